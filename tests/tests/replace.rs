@@ -1,6 +1,6 @@
 //! A member whose data is damaged or lost logs the commands that replace it. These tests run the
 //! commands exactly as printed, in a shell, with the etcdctl that `cargo xtask peers` built. Then
-//! the member must rejoin with all data. `KELSON_BIN` selects another binary.
+//! the member must rejoin with all data. With `--auto-heal`, it does so without commands.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,6 +10,7 @@ use kelson_api::etcdserverpb as pb;
 use kelson_tests::cluster::{CALM, Cluster, PATIENCE};
 use kelson_tests::run;
 use kelson_tests::server::{kelson_binary, root};
+use kelson_tests::tools::{etcdctl, files};
 use pb::kv_client::KvClient;
 
 /// Damages the data of a stopped member.
@@ -115,5 +116,55 @@ fn a_lone_member_is_not_told_to_leave() {
         assert_eq!(cluster.wait_end(0).code(), Some(1));
         let log = cluster.log_tail(0);
         assert!(log.contains("0000000000000001.wal") && commands(&log).is_none(), "{log}");
+    });
+}
+
+fn healing_cluster() -> Cluster {
+    Cluster::start(&kelson_binary(), 3, "http", &["--auto-heal".to_owned()])
+}
+
+#[test]
+fn a_damaged_member_heals_itself() {
+    run(async {
+        let mut cluster = healing_cluster();
+        for (victim, damage) in [flip, garble_identity, wipe].into_iter().enumerate() {
+            put(&cluster, victim, &victim.to_string()).await;
+            let old_id = cluster.id(victim).await;
+            cluster.stop(victim);
+            let dir = cluster.data_dir(victim);
+            damage(&dir.join("member"));
+            cluster.spawn(victim);
+            cluster.wait_for(victim, "/readyz");
+            assert_eq!(value(&cluster, victim).await, victim.to_string());
+            assert_ne!(cluster.id(victim).await, old_id, "the old id has forgotten votes");
+            assert!(dir.join("before-heal-1/member").exists() && !dir.join("healing").exists());
+            assert_eq!(etcdctl(&cluster.endpoint(victim), &["member", "list"]).lines().count(), 3);
+        }
+    });
+}
+
+#[test]
+fn healing_waits_for_a_majority_and_goes_on_after_a_cut() {
+    run(async {
+        let mut cluster = healing_cluster();
+        put(&cluster, 0, "kept").await;
+        let old_id = format!("{:x}", cluster.id(0).await);
+        cluster.stop(0);
+        cluster.stop(1);
+        let member = cluster.data_dir(0).join("member");
+        flip(&member);
+        let damaged = files(&member.join("wal"));
+        cluster.spawn(0);
+        assert_eq!(cluster.wait_end(0).code(), Some(1));
+        assert!(cluster.log_tail(0).contains("cannot heal itself"), "{}", cluster.log_tail(0));
+        assert!(files(&member.join("wal")) == damaged, "its log may have the only copy of a write");
+
+        // This is the state after an attempt that ended between the removal and the addition.
+        cluster.spawn(1);
+        cluster.wait_ready(1);
+        etcdctl(&cluster.endpoint(2), &["member", "remove", &old_id]);
+        cluster.spawn(0);
+        cluster.wait_for(0, "/readyz");
+        assert_eq!(value(&cluster, 0).await, "kept");
     });
 }

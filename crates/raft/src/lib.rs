@@ -34,7 +34,7 @@ mod transport;
 
 pub use self::core::codec::DecodeError;
 pub use self::core::config::{CompletionHook, NodeConfig, Simulated, StartReport};
-pub use self::core::connect::{PeerConnector, PeerIo, plain_connector};
+pub use self::core::connect::{PeerConnector, PeerIo, channel_to, plain_connector};
 pub use self::core::error::{AdoptError, SeedError, StartError};
 pub use self::core::identity::{bootstrap_member_id, cluster_id};
 pub use self::core::ids::{LogIndex, MemberId, Term};

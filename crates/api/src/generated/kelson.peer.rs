@@ -325,6 +325,23 @@ pub struct VersionReply {
     #[prost(string, tag = "2")]
     pub kelson_version: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplaceRequest {
+    #[prost(uint64, tag = "1")]
+    pub cluster_id: u64,
+    /// The member to remove; 0 = an interrupted attempt has removed it.
+    #[prost(uint64, tag = "2")]
+    pub old_id: u64,
+    #[prost(string, repeated, tag = "3")]
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "4")]
+    pub is_learner: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplaceReply {
+    #[prost(uint64, tag = "1")]
+    pub new_id: u64,
+}
 /// Generated client implementations.
 #[cfg(feature = "rpc")]
 pub mod peer_client {
@@ -1499,6 +1516,25 @@ pub mod side_client {
             req.extensions_mut().insert(GrpcMethod::new("kelson.peer.Side", "Version"));
             self.inner.unary(req, path, codec).await
         }
+        /// A process whose data are damaged asks to become a new member.
+        pub async fn replace(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReplaceRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReplaceReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kelson.peer.Side/Replace");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kelson.peer.Side", "Replace"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1544,6 +1580,11 @@ pub mod side_server {
             &self,
             request: tonic::Request<super::VersionRequest>,
         ) -> std::result::Result<tonic::Response<super::VersionReply>, tonic::Status>;
+        /// A process whose data are damaged asks to become a new member.
+        async fn replace(
+            &self,
+            request: tonic::Request<super::ReplaceRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReplaceReply>, tonic::Status>;
     }
     /// Calls between the services of two members: leases, hashes and versions.
     #[derive(Debug)]
@@ -1832,6 +1873,49 @@ pub mod side_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = VersionSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kelson.peer.Side/Replace" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReplaceSvc<T: Side>(pub Arc<T>);
+                    impl<T: Side> tonic::server::UnaryService<super::ReplaceRequest>
+                    for ReplaceSvc<T> {
+                        type Response = super::ReplaceReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReplaceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Side>::replace(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReplaceSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -5,8 +5,10 @@ use std::io;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tonic::transport::{Channel, Endpoint, Uri};
 
 /// A byte stream to another member.
 pub trait PeerIo: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -30,4 +32,20 @@ pub fn plain_connector() -> PeerConnector {
             Ok(Box::new(stream) as Box<dyn PeerIo>)
         })
     })
+}
+
+/// Connects to a peer URL, for the calls that need no identity.
+///
+/// # Errors
+/// Nobody answers there.
+pub async fn channel_to(
+    connect: &PeerConnector,
+    url: &str,
+) -> Result<Channel, tonic::transport::Error> {
+    let (connect, target) = (connect.clone(), url.to_owned());
+    let connector = tower::service_fn(move |_: Uri| {
+        let connecting = connect(target.clone());
+        async move { connecting.await.map(TokioIo::new) }
+    });
+    Endpoint::from_static("http://member").connect_with_connector(connector).await
 }

@@ -4,15 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
 use kelson_api::peer::peer_client::PeerClient;
 use kelson_api::peer::{DescribeReply, DescribeRequest};
 use kelson_storage::Identity;
-use tonic::transport::{Endpoint, Uri};
 use tonic::{Response, Status};
 
 use crate::core::config::{NodeConfig, sorted};
-use crate::core::connect::PeerConnector;
+use crate::core::connect::{PeerConnector, channel_to};
 use crate::core::error::StartError;
 use crate::core::types::Peer;
 
@@ -163,14 +161,8 @@ pub(crate) async fn describe(
     connect: &PeerConnector,
     url: &str,
 ) -> Result<DescribeReply, DescribeError> {
-    let (connect, target) = (connect.clone(), url.to_owned());
-    let endpoint = Endpoint::from_static("http://member");
-    let connector = tower::service_fn(move |_: Uri| {
-        let connecting = connect(target.clone());
-        async move { connecting.await.map(TokioIo::new) }
-    });
     let asking = async {
-        let channel = endpoint.connect_with_connector(connector).await;
+        let channel = channel_to(connect, url).await;
         let mut client = PeerClient::new(channel.map_err(DescribeError::Unreachable)?);
         let reply = client.describe(DescribeRequest {}).await;
         reply.map(Response::into_inner).map_err(DescribeError::Refused)

@@ -46,7 +46,8 @@ pub fn make_survivor(
 /// only the final sync has failed.
 pub fn replace_member(data_dir: &Path, aside: &Path, identity: Identity) -> Result<(), SeedError> {
     let _old = match DataDir::open_existing(data_dir) {
-        Err(OpenError::NoMember { .. }) => None,
+        // No process can run on a directory whose identity is damaged, so it needs no lock.
+        Err(OpenError::NoMember { .. } | OpenError::Damaged { .. }) => None,
         opened => Some(opened?),
     };
     let new = DataDir::open(aside)?;

@@ -108,6 +108,7 @@ impl Config {
             max_concurrent_streams: self.max_concurrent_streams,
             max_learners: self.max_learners,
             strict_reconfig_check: self.strict_reconfig_check,
+            auto_heal: self.auto_heal,
             warning_apply_duration: self.warning_apply_duration,
             warning_unary_request_duration: self.warning_unary_request_duration,
             fast_lease_keep_alive: self.feature_gates.enabled("FastLeaseKeepAlive"),

@@ -46,6 +46,8 @@ pub struct Limits {
     pub max_learners: usize,
     /// Refuse member changes that could lose the quorum of started members.
     pub strict_reconfig_check: bool,
+    /// Replace a member with damaged data when it asks for that.
+    pub auto_heal: bool,
     /// Requests slower than this are logged as `apply request took too long`.
     pub warning_apply_duration: Duration,
     /// Unary requests slower than this are logged as `request stats`.
@@ -101,6 +103,7 @@ impl Default for Limits {
             max_concurrent_streams: u32::MAX,
             max_learners: 1,
             strict_reconfig_check: true,
+            auto_heal: false,
             warning_apply_duration: Duration::from_millis(100),
             warning_unary_request_duration: Duration::from_millis(300),
             fast_lease_keep_alive: true,

@@ -1,6 +1,7 @@
 //! Runs the server process: binds the listeners, starts the member, connects the services to the
 //! sockets, waits for a signal, and shuts everything down in order. It handles no requests itself.
 
+mod heal;
 mod memory;
 mod node_config;
 mod notify;

@@ -6,14 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Request;
 use kelson_api::command::{MemberPublish, command::Op};
-use kelson_raft::Node;
 use kelson_storage::Reader;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
 
 use super::node_config::node_config;
-use super::{ServeError, log_replacement_commands, notify, texts};
+use super::{ServeError, heal, log_replacement_commands, notify, texts};
 use crate::app::App;
 use crate::auth::authenticator::{Authenticator, TokenProvider};
 use crate::background::{self, corruption, leadership};
@@ -226,7 +225,7 @@ impl Server {
         traffic: TrafficByUrl,
         token_provider: TokenProvider,
     ) -> Result<RunningMember, ServeError> {
-        let started = Node::start(node_config(config, dialer).await?).await;
+        let started = heal::start(node_config(config, dialer).await?, config.auto_heal).await;
         let (node, reader) =
             started.inspect_err(|error| log_replacement_commands(config, error))?;
         defragment_at_start(config, &reader).await?;

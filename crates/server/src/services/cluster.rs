@@ -12,6 +12,7 @@ use kelson_api::etcdserverpb::{
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse,
 };
+use kelson_api::peer::ReplaceRequest;
 use kelson_raft::MemberChange;
 use tonic::{Request, Response, Status};
 
@@ -54,6 +55,35 @@ impl ClusterService {
         let members = self.app.reader.members();
         let connections = members.iter().map(connection).collect();
         ClusterView { own, members, connections, is_strict: self.app.limits.strict_reconfig_check }
+    }
+
+    /// Removes a member whose data are damaged, and adds a new one with its URLs. Returns the new id.
+    pub(super) async fn replace(&self, request: ReplaceRequest) -> Result<u64, Status> {
+        let ReplaceRequest { cluster_id, old_id, peer_urls, is_learner } = request;
+        if !self.app.limits.auto_heal {
+            return Err(Status::permission_denied("it runs without --auto-heal"));
+        }
+        if cluster_id != self.app.node.status().cluster_id {
+            return Err(Status::permission_denied("it belongs to another cluster"));
+        }
+        // A majority without the damaged member answers, so it has all acknowledged writes.
+        self.app.node.read_barrier().await?;
+        // Nobody watches this change, so the checks hold whatever the flag says.
+        let strict_view = || ClusterView { is_strict: true, ..self.cluster_view() };
+        if old_id != 0 {
+            let view = strict_view();
+            let (old, connection) = view.find(old_id)?;
+            if connection != ConnectionState::Down || old.peer_ur_ls != peer_urls {
+                let text = format!("member {old_id:x} still runs, or has other peer URLs");
+                return Err(Status::failed_precondition(text));
+            }
+            view.check_remove(old_id)?;
+            self.app.node.change_members(MemberChange::Remove(old_id)).await?;
+            tracing::warn!(member = format!("{old_id:x}"), "removed a member with damaged data");
+        }
+        let addition = MemberAddRequest { peer_ur_ls: peer_urls.clone(), is_learner };
+        strict_view().check_add(&addition, self.app.limits.max_learners)?;
+        Ok(self.app.node.change_members(MemberChange::Add { peer_urls, is_learner }).await?)
     }
 
     /// The members after a change, by ascending id.

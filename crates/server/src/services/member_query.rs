@@ -1,6 +1,6 @@
 //! Answers the requests that other members' services send to the peer listeners: lease times from
-//! the leader, hashes, and the version. Every request must come from a member of this cluster.
-//! `lease` and `background` send these requests.
+//! the leader, hashes, and the version. `lease` and `background` send these requests. All must come
+//! from a member of this cluster, except that for a replacement, whose sender has lost its identity.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,11 +10,13 @@ use kelson_api::etcdserverpb::{
 };
 use kelson_api::peer::side_server::{Side, SideServer};
 use kelson_api::peer::{
-    ChainReply, ChainRequest, LeaseRenewReply, LeaseRenewRequest, VersionReply, VersionRequest,
+    ChainReply, ChainRequest, LeaseRenewReply, LeaseRenewRequest, ReplaceReply, ReplaceRequest,
+    VersionReply, VersionRequest,
 };
 use tonic::{Request, Response, Status};
 
 use super::blocking::BlockingPool;
+use super::cluster::ClusterService;
 use crate::app::App;
 use crate::lease::Lessor;
 use crate::version::{ETCD_VERSION, KELSON_VERSION};
@@ -80,6 +82,14 @@ impl Side for MemberQueryService {
         let hash = self.app.reader.chain_at(index).unwrap_or(0);
         let since = self.app.reader.chain_since();
         Ok(Response::new(ChainReply { index, hash, applied_index, since }))
+    }
+
+    async fn replace(
+        &self,
+        request: Request<ReplaceRequest>,
+    ) -> Result<Response<ReplaceReply>, Status> {
+        let new_id = ClusterService::new(&self.app).replace(request.into_inner()).await?;
+        Ok(Response::new(ReplaceReply { new_id }))
     }
 
     async fn version(

@@ -94,6 +94,12 @@ pub(super) fn cluster_flags() -> Vec<Flag> {
             "Refuse member changes that would lose the quorum."
         ),
         flag!(
+            "auto-heal",
+            auto_heal,
+            Full,
+            "A member with damaged or lost data joins again as a new one. Set it on all members."
+        ),
+        flag!(
             "pre-vote",
             pre_vote,
             Never("elections always ask first whether they can be won"),

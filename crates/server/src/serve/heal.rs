@@ -1,0 +1,155 @@
+//! `--auto-heal`: a member that cannot start because its data are damaged or lost asks the others to
+//! replace it. It gets a new id, because it has forgotten the votes of the old one. Its old files
+//! are set aside, and only after the cluster has agreed.
+
+use std::error::Error;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use kelson_api::Message;
+use kelson_api::peer::peer_client::PeerClient;
+use kelson_api::peer::side_client::SideClient;
+use kelson_api::peer::{DescribeRequest, ReplaceRequest};
+use kelson_raft::{Node, NodeConfig, StartError, channel_to, replace_member};
+use kelson_storage::{DataDir, Identity, Reader, check_movable, offline};
+
+use super::notify;
+
+/// Holds the request from before the removal until the next successful start. Without it, a member
+/// that an interrupted attempt has removed would look like one that the operator has removed.
+const REQUEST_FILE: &str = "healing";
+/// Most sets of damaged files. A disk that damages more needs a person.
+const ASIDE_MAX: u32 = 3;
+/// How long the others are asked. They must have been connected for five seconds.
+const PATIENCE: Duration = Duration::from_secs(20);
+const ANSWER_TIME: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_millis(500);
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// Starts the member. If `may_heal` and its data are damaged, it starts as a new member.
+pub(super) async fn start(
+    config: NodeConfig,
+    may_heal: bool,
+) -> Result<(Node, Reader), StartError> {
+    let mut started = Node::start(config.clone()).await;
+    if !may_heal {
+        return started;
+    }
+    let request_file = config.data_dir.join(REQUEST_FILE);
+    if let Err(damage) = &started {
+        let is_outside = matches!(damage, StartError::Removed(_) | StartError::OtherCluster(_));
+        if damage.is_data_loss() || is_outside && request_file.exists() {
+            tracing::warn!(%damage, "asking the other members to replace this one");
+            match heal(&config, damage.member()).await {
+                Ok(()) => started = Node::start(config).await,
+                Err(error) => tracing::error!(%error, "this member cannot heal itself"),
+            }
+        }
+    }
+    if started.is_ok()
+        && let Err(error) = fs::remove_file(&request_file)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, path = %request_file.display(), "cannot remove a file");
+    }
+    started
+}
+
+async fn heal(config: &NodeConfig, old_id: Option<u64>) -> Result<(), Failure> {
+    check_movable(&config.data_dir)?;
+    let aside = unused_dir(&config.data_dir)?;
+    let urls = tokio::task::block_in_place(|| other_urls(config));
+    let until = Instant::now() + PATIENCE;
+    for url in urls.iter().cycle() {
+        notify::extend_start("asking the other members to replace this one");
+        let answer = tokio::time::timeout(ANSWER_TIME, ask(config, url, old_id)).await;
+        match answer.unwrap_or_else(|late| Err(late.into())) {
+            Ok(identity) => {
+                tokio::task::block_in_place(|| replace_member(&config.data_dir, &aside, identity))?;
+                tracing::warn!(
+                    "local-member-id" = format!("{:x}", identity.member_id),
+                    "old-files" = %aside.display(),
+                    "this member was replaced, and gets its data from the others"
+                );
+                return Ok(());
+            }
+            Err(error) if Instant::now() >= until => return Err(format!("{url}: {error}").into()),
+            Err(_) => tokio::time::sleep(RETRY).await,
+        }
+    }
+    Err("neither its data nor --initial-cluster name another member".into())
+}
+
+/// The peer URLs of the others. The flags of the first member of a cluster often name only itself.
+fn other_urls(config: &NodeConfig) -> Vec<String> {
+    let state = DataDir::open_existing(&config.data_dir)
+        .and_then(|_lock| offline::examine(&config.data_dir));
+    let stored = state.ok().flatten().into_iter().flat_map(|state| state.members);
+    let flagged = config.initial_cluster.iter().flat_map(|(_, urls)| urls.clone());
+    let all = stored.flat_map(|member| member.peer_ur_ls).chain(flagged);
+    all.filter(|url| !config.advertise_peer_urls.contains(url)).collect()
+}
+
+/// Asks one member for the replacement.
+async fn ask(config: &NodeConfig, url: &str, old_id: Option<u64>) -> Result<Identity, Failure> {
+    let text = |status: tonic::Status| status.message().to_owned();
+    let channel = channel_to(&config.connect, url).await?;
+    let cluster = PeerClient::new(channel.clone()).describe(DescribeRequest {}).await;
+    let cluster = cluster.map_err(text)?.into_inner();
+    let is_own = |url: &String| config.advertise_peer_urls.contains(url);
+    let listed = cluster.members.into_iter().find(|member| member.peer_ur_ls.iter().any(is_own));
+    let request = match (saved_request(&config.data_dir)?, listed) {
+        // An id that an earlier attempt has got may be in a lost directory, so it is removed, too.
+        (Some(saved), listed) => {
+            ReplaceRequest { old_id: listed.map_or(0, |member| member.id), ..saved }
+        }
+        (None, Some(member)) if old_id.map_or(member.name == config.name, |id| id == member.id) => {
+            let request = ReplaceRequest {
+                cluster_id: cluster.cluster_id,
+                old_id: member.id,
+                peer_urls: member.peer_ur_ls,
+                is_learner: member.is_learner,
+            };
+            save_request(&config.data_dir, &request)?;
+            request
+        }
+        (None, _) => return Err("its cluster does not have this member".into()),
+    };
+    let cluster_id = request.cluster_id;
+    let reply = SideClient::new(channel).replace(request).await.map_err(text)?;
+    Ok(Identity { cluster_id, member_id: reply.into_inner().new_id })
+}
+
+fn saved_request(data_dir: &Path) -> Result<Option<ReplaceRequest>, Failure> {
+    match fs::read(data_dir.join(REQUEST_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        bytes => Ok(Some(ReplaceRequest::decode(&bytes?[..])?)),
+    }
+}
+
+fn save_request(data_dir: &Path, request: &ReplaceRequest) -> io::Result<()> {
+    let path = data_dir.join(REQUEST_FILE);
+    let draft = path.with_extension("tmp");
+    let mut file = File::create(&draft)?;
+    file.write_all(&request.encode_to_vec())?;
+    file.sync_all()?;
+    fs::rename(draft, path)?;
+    File::open(data_dir)?.sync_all()
+}
+
+fn unused_dir(data_dir: &Path) -> Result<PathBuf, Failure> {
+    for number in 1..=ASIDE_MAX {
+        let path = data_dir.join(format!("before-heal-{number}"));
+        if !path.try_exists()? {
+            return Ok(path);
+        }
+    }
+    let dir = data_dir.display();
+    Err(format!(
+        "it has done so {ASIDE_MAX} times: check the disk, then delete {dir}/before-heal-*"
+    )
+    .into())
+}
