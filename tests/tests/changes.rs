@@ -326,3 +326,37 @@ async fn a_lost_history_is_never_mixed_with_the_new_one() {
     assert!(refused.contains("there are 2 histories"), "{refused}");
     check(restore(&folder, dir.path(), &[&revision, &format!("--time={time}")]), moment).await;
 }
+
+#[tokio::test]
+async fn keys_come_back_into_a_running_cluster() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start(&kelson_binary(), &flags(folder.path()));
+    let endpoint = format!("--endpoints={}", server.endpoint());
+    let ctl = |line: &str| run(&kelson_binary(), line.split(' ').chain([endpoint.as_str()])).ok();
+    backed_up(folder.path(), "", 1).await;
+    let granted = ctl("lease grant 600");
+    let lease = granted.split(' ').nth(1).expect("an id");
+    let (lock, revoke) = (format!("put a/lock x --lease={lease}"), format!("lease revoke {lease}"));
+    for line in
+        ["put a/1 one", "put a/1 two", "put a/2 old", "put a/3 x", "del a/3", "put b x", &lock]
+    {
+        ctl(line);
+    }
+    let deleted = delete(&channel(&server), "a", "c").await;
+    saved(folder.path(), deleted).await;
+    ctl(&revoke);
+    ctl("put a/2 new");
+    let restore = |words: &[&str]| {
+        backup("restore-keys", folder.path(), &[&["--before-delete=b", &endpoint], words].concat())
+    };
+
+    assert!(restore(&["a/1", "--dry-run"]).ok().starts_with("a/1\nwould restore 1 of 1"));
+    assert!(restore(&["a/"]).failure(1).contains("add --prefix"));
+    assert_eq!(ctl("get a c"), "a/2\nnew\n");
+    let said = restore(&["a/", "--prefix", "--history"]).ok();
+    assert!(said.contains("1 of 3 keys\n1 exist") && said.contains("1 stay deleted"), "{said}");
+    assert_eq!(ctl("get a c"), "a/1\ntwo\na/2\nnew\n");
+    assert_eq!(ctl(&format!("get a/1 --rev={}", deleted + 2)), "a/1\none\n");
+    restore(&["a/2", "--overwrite"]).ok();
+    assert_eq!(ctl("get a c"), "a/1\ntwo\na/2\nold\n");
+}

@@ -6,8 +6,8 @@
 //!
 //! - `process_1`: signals for a command in a container.
 //! - `tools`: the commands for snapshots and for the files of a stopped member.
-//! - `backup`: `kelson backup`, for the backups that a cluster makes by itself.
 //! - `ctl`: the command line client, `etcdctl`.
+//! - `backup`: `kelson backup`, for the backups that a cluster makes by itself.
 //! - `recover`: `kelson recover` and `readdress`, for a cluster that lost its quorum or its addresses.
 //! - `log`: `kelson log`, which shows the raft log of a member.
 //! - `mirror`: `kelson mirror`, which copies a running cluster to another one.

@@ -3,6 +3,7 @@
 use clap::{Arg, ArgAction, ArgGroup, Command, value_parser};
 use kelson_server::backup::UtcTime;
 
+use crate::ctl::args::connection_flags;
 use crate::tools::args::restore_flags;
 
 const ABOUT: &str = "\
@@ -21,12 +22,7 @@ new cluster are so much higher that no client sees one twice.";
 pub(super) fn command() -> Command {
     let verify = Command::new("verify")
         .about("Reads a backup completely, and compares its content with what the cluster had.")
-        .arg(
-            Arg::new("work-dir")
-                .long("work-dir")
-                .value_name("FOLDER")
-                .help("where to unpack it for that time [default: with the backups, or $TMPDIR]"),
-        );
+        .arg(work_dir());
     let restore = Command::new("restore").about(SHORT).long_about(RESTORE).arg(
         Arg::new("keep-revisions")
             .long("keep-revisions")
@@ -35,6 +31,20 @@ pub(super) fn command() -> Command {
             .help("do not raise the revisions: only if no client remembers any"),
     );
     let restore = restore_flags(moment(choice(restore)))
+        .arg(
+            Arg::new("prefix")
+                .long("prefix")
+                .action(ArgAction::SetTrue)
+                .requires("before-delete")
+                .help("--before-delete is about all keys that begin with KEY"),
+        )
+        .arg(
+            Arg::new("sha256")
+                .long("sha256")
+                .value_name("DIGEST")
+                .requires("moment")
+                .help("fail unless the state is the same as on another member"),
+        )
         .mut_arg("bump-revision", |arg| {
             arg.hide_default_value(true)
                 .help("raise the revision by this much [default: 1000000000]")
@@ -47,6 +57,28 @@ pub(super) fn command() -> Command {
         .subcommand(from(Command::new("list").about("Lists the backups, the oldest first.")))
         .subcommand(choice(verify))
         .subcommand(restore)
+        .subcommand(restore_keys())
+}
+
+fn restore_keys() -> Command {
+    let switch = |name, help| Arg::new(name).long(name).action(ArgAction::SetTrue).help(help);
+    let command = Command::new("restore-keys")
+        .about("Writes keys of a backup into a running cluster. Keys that exist there stay.")
+        .after_help("Example:\n  $ kelson backup restore-keys --from /backups --prefix shop/")
+        .arg(Arg::new("name").value_name("KEY").required(true).help("the key to bring back"))
+        .arg(switch("prefix", "all keys that begin with KEY, also for --before-delete"))
+        .arg(switch("history", "first write the earlier values that the backup has"))
+        .arg(switch("overwrite", "also write keys that exist"))
+        .arg(switch("dry-run", "print the keys, and change nothing"))
+        .arg(work_dir());
+    moment(choice(command)).args(connection_flags())
+}
+
+fn work_dir() -> Arg {
+    Arg::new("work-dir")
+        .long("work-dir")
+        .value_name("FOLDER")
+        .help("where to unpack it for that time [default: with the backups, or $TMPDIR]")
 }
 
 /// Flags for a bucket and for encrypted backups, as the server has them.
@@ -112,20 +144,6 @@ fn moment(command: Command) -> Command {
                 .help("the state before the last deletion of this key"),
         )
         .group(ArgGroup::new("moment").args(["to-time", "to-revision", "before-delete"]))
-        .arg(
-            Arg::new("prefix")
-                .long("prefix")
-                .action(ArgAction::SetTrue)
-                .requires("before-delete")
-                .help("--before-delete is about all keys that begin with KEY"),
-        )
-        .arg(
-            Arg::new("sha256")
-                .long("sha256")
-                .value_name("DIGEST")
-                .requires("moment")
-                .help("fail unless the state is the same as on another member"),
-        )
 }
 
 /// Adds the flags that choose a backup.

@@ -1,11 +1,12 @@
 //! `kelson backup`: lists, verifies and restores the backups that a cluster has made by itself. It
-//! only reads the folder or the bucket of the backups, and needs no running member.
+//! only reads the folder or the bucket of the backups.
 //!
-//! `args` defines the flags, `choose` finds the backup that is meant, and `restore` makes a member of
-//! it.
+//! `args` defines the flags, and `choose` finds the backup that is meant. `restore` makes a member of
+//! it, and `keys` writes some of its keys into a running cluster.
 
 mod args;
 mod choose;
+mod keys;
 mod restore;
 
 use std::fmt::Write;
@@ -38,6 +39,10 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
     let done = runtime.and_then(|runtime| match matches.subcommand() {
         Some(("verify", matches)) => report_io(|| verify(&folder(matches, &runtime)?, matches)),
         Some(("restore", matches)) => restore::restore(&folder(matches, &runtime)?, matches),
+        Some(("restore-keys", matches)) => {
+            keys::restore(&folder(matches, &runtime)?, matches, &runtime)
+                .map_err(|error| error.to_string())
+        }
         Some((_, matches)) => list(&folder(matches, &runtime)?),
         None => Err("a command is missing".to_owned()),
     });
@@ -118,13 +123,17 @@ fn table(all: &[Found]) -> String {
     text
 }
 
+/// Where a backup is unpacked for a short time.
+fn work_dir(folder: &Folder, matches: &ArgMatches) -> PathBuf {
+    let given = matches.get_one::<String>("work-dir").map(PathBuf::from);
+    given.unwrap_or_else(|| folder.place().folder().map_or_else(std::env::temp_dir, PathBuf::from))
+}
+
 fn verify(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
     let all = folder.list().map_err(|error| error.to_string())?;
     let (found, record) = choose(&all, &wish(matches))?;
-    let work_dir = matches.get_one::<String>("work-dir").map(PathBuf::from);
-    let work_dir = work_dir
-        .unwrap_or_else(|| folder.place().folder().map_or_else(std::env::temp_dir, PathBuf::from));
-    let scratch = work_dir.join(format!("{}.{}.verify", record.name(), std::process::id()));
+    let scratch =
+        work_dir(folder, matches).join(format!("{}.{}.verify", record.name(), std::process::id()));
     let verified = backup::verify(folder, record, &scratch, &mut |_| Ok(()));
     verified.map_err(|error| error.to_string())?;
     let (path, revision) = (found.path.display(), record.revision);

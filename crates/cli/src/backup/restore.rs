@@ -89,7 +89,7 @@ pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, S
 }
 
 /// The moment that the user asked for, if it is not that of a backup.
-fn moment<'a>(
+pub(super) fn moment<'a>(
     folder: &'a Folder,
     all: &'a [Found],
     matches: &ArgMatches,

@@ -126,6 +126,15 @@ pub(crate) fn global_flags() -> Vec<Arg> {
     flags.into_iter().map(|flag| flag.global(true)).collect()
 }
 
+/// The same flags for a command that etcdctl does not have. Its help shows those for the connection.
+pub(crate) fn connection_flags() -> impl Iterator<Item = Arg> {
+    const SHOWN: [&str; 5] = ["endpoints", "user", "cacert", "cert", "key"];
+    global_flags().into_iter().map(|flag| {
+        let is_shown = SHOWN.contains(&flag.get_id().as_str());
+        flag.hide(!is_shown)
+    })
+}
+
 /// Reports a command line that cannot be parsed, or prints the help that it asks for.
 pub(super) fn refuse(root: &Command, words: &[OsString], error: &clap::Error) -> ExitCode {
     let asks_for_help =

@@ -82,7 +82,7 @@ const WORKERS_MIN: usize = 2;
 pub(crate) struct Failure {
     code: u8,
     /// Empty if the error was already printed.
-    text: String,
+    pub(crate) text: String,
 }
 
 impl Failure {
