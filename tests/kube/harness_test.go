@@ -47,6 +47,7 @@ type member struct {
 	scheme   transport
 	port     int
 	peerPort int
+	flags    []string
 	process  *process
 	// client speaks to this member only.
 	client *clientv3.Client
@@ -71,7 +72,7 @@ type world struct {
 	etcd    *clientv3.Client
 }
 
-func newWorld(t *testing.T, members int, transport transport) *world {
+func newWorld(t *testing.T, members int, transport transport, setups ...func(*world)) *world {
 	t.Helper()
 	dir := t.TempDir()
 	ports := freePorts(t, 2+2*members)
@@ -85,6 +86,9 @@ func newWorld(t *testing.T, members int, transport transport) *world {
 			name: fmt.Sprintf("kube-test-%d", i), scheme: transport,
 			port: ports[2+2*i], peerPort: ports[3+2*i],
 		})
+	}
+	for _, setup := range setups {
+		setup(w)
 	}
 	t.Cleanup(func() { w.stop(t) })
 	for _, m := range w.members {
@@ -183,7 +187,7 @@ func (w *world) startMember(m *member) (err error) {
 			"--client-cert-auth=true",
 		)
 	}
-	m.process, err = launch(filepath.Join(w.dir, m.name+".log"), w.storeBinary, args...)
+	m.process, err = launch(filepath.Join(w.dir, m.name+".log"), w.storeBinary, append(args, m.flags...)...)
 	return err
 }
 

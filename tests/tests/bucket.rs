@@ -59,6 +59,15 @@ impl Gateway {
         format!("--backup-s3-endpoint=http://127.0.0.1:{}", self.port)
     }
 
+    /// Starts three members that back themselves up here.
+    fn cluster(&self, flags: &[&str]) -> Cluster {
+        let env =
+            vec![("AWS_ACCESS_KEY_ID", KEY_ID.into()), ("AWS_SECRET_ACCESS_KEY", SECRET.into())];
+        let mut all = vec!["--backup-to=s3://backups/etcd".to_owned(), self.endpoint()];
+        all.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        Cluster::start_at(&kelson_binary(), vec![Place { data_dir: None, env }; 3], &all)
+    }
+
     /// Names of the objects with the prefix of the cluster.
     fn objects(&self) -> Vec<String> {
         let Ok(entries) = std::fs::read_dir(self.folder()) else { return Vec::new() };
@@ -138,12 +147,7 @@ async fn put(channel: Channel, key: &str, value: Vec<u8>) -> i64 {
 #[tokio::test]
 async fn backups_in_a_bucket_survive_the_leader_and_the_gateway() {
     let mut gateway = Gateway::start().await;
-    let env = vec![("AWS_ACCESS_KEY_ID", KEY_ID.into()), ("AWS_SECRET_ACCESS_KEY", SECRET.into())];
-    let place = Place { data_dir: None, env };
-    let flags = ["--backup-to=s3://backups/etcd", "--backup-interval=1s", "--backup-keep=2"];
-    let flags = flags.iter().map(|flag| (*flag).to_owned()).chain([gateway.endpoint()]);
-    let flags: Vec<String> = flags.collect();
-    let mut cluster = Cluster::start_at(&kelson_binary(), vec![place; 3], &flags);
+    let mut cluster = gateway.cluster(&["--backup-interval=1s", "--backup-keep=2"]);
     for index in 0..VALUES {
         // It cannot be compressed.
         let value = std::iter::repeat_with(|| fastrand::u8(..)).take(VALUE_LEN).collect();
@@ -189,4 +193,56 @@ async fn backups_in_a_bucket_survive_the_leader_and_the_gateway() {
     assert!(refused.contains("SignatureDoesNotMatch"), "{refused}");
     let refused = gateway.kelson(SECRET, &["list", "--from=s3://nowhere"]).failure(1);
     assert!(refused.contains("cannot read s3://nowhere: NoSuchBucket"), "{refused}");
+}
+
+/// `KELSON_BACKUP_MOMENTS` sets the number of moments before the crashes, and of those after them.
+#[tokio::test]
+async fn any_moment_comes_back_from_the_bucket() {
+    let count =
+        std::env::var("KELSON_BACKUP_MOMENTS").map_or(2, |text| text.parse().expect("a number"));
+    let mut gateway = Gateway::start().await;
+    let mut cluster =
+        gateway.cluster(&["--backup-interval=3s", "--backup-keep=1000", "--backup-lag=1s"]);
+    wait("no first backup", || gateway.backup_of(1)).await;
+    let leader = cluster.leader().await;
+    let channel = cluster.channel((leader + 1) % 3);
+    let write = async || {
+        let mut last = 0;
+        for _ in 0..5 * count {
+            let value = vec![fastrand::u8(..); fastrand::usize(..2000)];
+            last = put(channel.clone(), &format!("key{}", fastrand::u8(..30)), value).await;
+        }
+        last
+    };
+    let from = "--from=s3://backups/etcd";
+    for has_crashes in [false, true] {
+        if has_crashes {
+            write().await;
+            gateway.kill();
+            cluster.kill(leader);
+            write().await;
+            gateway.spawn().await;
+        }
+        let last = write().await;
+        let is_saved =
+            || gateway.kelson(SECRET, &["list", from]).out.contains(&format!(" 1 to {last}, "));
+        wait("the changes are not saved", || is_saved().then_some(())).await;
+        for revision in fastrand::choose_multiple(2..=last, count) {
+            let ask = || async {
+                MaintenanceClient::new(channel.clone())
+                    .hash_kv(pb::HashKvRequest { revision })
+                    .await
+            };
+            let hash = once_healthy(ask).await.expect("a hash").hash;
+            let target = tempfile::tempdir().expect("a directory");
+            let data_dir = format!("--data-dir={}", target.path().join("data").display());
+            let moment = format!("--to-revision={revision}");
+            gateway.kelson(SECRET, &["restore", from, &moment, &data_dir, "--keep-revisions"]).ok();
+            let found = run(&kelson_binary(), ["hashkv", &data_dir]).ok();
+            assert!(
+                found.contains(&format!("{hash}, {revision}, ")),
+                "{found} instead of {hash} at {revision}"
+            );
+        }
+    }
 }
