@@ -5,7 +5,8 @@
 //! `cargo xtask compare [--minutes N] [--seconds N] [NAME...]`: rounds of all works are repeated until
 //! the next one would not end within `--minutes` (30). In each round, both servers do one work after
 //! the other, and the next round reverses their order. `NAME` selects works, see [`work::WORKS`]; the
-//! names `load` and `size` draw the plots in docs/img instead. `--bin PATH` and `--peers DIR` name a
+//! names `load` and `size` draw the plots in docs/img instead, and `scale` prints a table of its own.
+//! `--bin PATH` and `--peers DIR` name a
 //! Kelson, and a folder with `etcd` and `benchmark`; otherwise both are built first.
 //!
 //! The load comes from `kelson bench`, and for two rows from etcd's `benchmark`. The command holds
@@ -13,6 +14,7 @@
 
 mod million;
 mod plots;
+mod scale;
 mod table;
 mod work;
 
@@ -85,6 +87,9 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let _locks = build_locks()?;
     for plot in options.names.iter().filter(|name| plots::NAMES.contains(&name.as_str())) {
         plots::draw(plot, &options)?;
+    }
+    if options.names.iter().any(|name| name == scale::NAME) {
+        scale::measure(&options)?;
     }
     let is_wanted =
         |name: &str| options.names.is_empty() || options.names.iter().any(|n| n == name);
@@ -187,7 +192,7 @@ impl Options {
 }
 
 fn names_all() -> impl Iterator<Item = &'static str> {
-    WORKS.iter().map(|work| work.name).chain([million::NAME]).chain(plots::NAMES)
+    WORKS.iter().map(|work| work.name).chain([million::NAME, scale::NAME]).chain(plots::NAMES)
 }
 
 fn build() -> Result<PathBuf, String> {

@@ -60,7 +60,7 @@ fn spawn(
     let client = format!("http://127.0.0.1:{port}");
     let peer = format!("http://127.0.0.1:{peer_port}");
     let child = Command::new(binary)
-        .args(["--log-level=error", "--quota-backend-bytes=8589934592"])
+        .args(["--log-level=error", "--quota-backend-bytes=34359738368"])
         .arg(format!("--name={name}"))
         .arg(format!("--data-dir={}", dir.join("data").display()))
         .arg(format!("--listen-client-urls={client}"))
