@@ -40,6 +40,7 @@ pub use mvcc::compact::RevisionPin;
 pub use mvcc::feed::Feed;
 pub use mvcc::reader::{Reader, StreamChunk, StreamedRange};
 pub use mvcc::store::Store;
+pub use mvcc::usage::{Figures, Usage, kind_and_group};
 pub use open::open;
 pub use transfer::{ReceivedState, StateReceiver, StateSender, TransferError};
 

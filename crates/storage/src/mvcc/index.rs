@@ -12,6 +12,7 @@ use super::blocks::{Blocks, Position};
 pub(crate) use super::entry::IndexEntry;
 use super::entry::{self, NO_HISTORY};
 use super::span::KeySpan;
+use super::usage::Usage;
 use crate::base::types::RevisionKey;
 
 /// Memory of a superseded revision. Lists of them have unused space. Unit: bytes.
@@ -81,6 +82,7 @@ pub(crate) struct Index {
     free_slots: Vec<u32>,
     in_use: i64,
     memory: i64,
+    usage: Usage,
 }
 
 impl Index {
@@ -101,6 +103,10 @@ impl Index {
     /// Memory of keys, revisions and the values that are loaded. Unit: bytes.
     pub(crate) fn memory(&self) -> i64 {
         self.memory
+    }
+
+    pub(crate) fn usage(&self) -> &Usage {
+        &self.usage
     }
 
     /// Returns the entry of a key, and where `record_at` puts its next revision.
@@ -128,10 +134,14 @@ impl Index {
         self.memory += entry::memory(row_size);
         let position = match place {
             Ok(position) => position,
-            Err(position) => return self.entries.insert(position, key, entry),
+            Err(position) => {
+                self.usage.record(key, row_size, entry.is_live(), None);
+                return self.entries.insert(position, key, entry);
+            }
         };
         let previous = self.entries.entry_at(position);
         let old = OldRevision::of(previous);
+        self.usage.record(key, row_size, entry.is_live(), previous.is_live().then(|| old.size()));
         self.memory += OLD_REVISION_BYTES - previous.memory();
         entry.history = previous.history;
         if entry.history == NO_HISTORY {
@@ -259,9 +269,11 @@ impl Index {
                 && !old_revisions.is_empty()
             {
                 let removed_before = removed_rows.len();
-                self.in_use -= drop_old_revisions(old_revisions, entry, compacted, removed_rows);
-                let removed = removed_rows.len() - removed_before;
-                self.memory -= OLD_REVISION_BYTES * i64::try_from(removed).expect("one key");
+                let freed = drop_old_revisions(old_revisions, entry, compacted, removed_rows);
+                let removed = i64::try_from(removed_rows.len() - removed_before).expect("one key");
+                self.in_use -= freed;
+                self.memory -= OLD_REVISION_BYTES * removed;
+                self.usage.forget(entry.key(), removed, freed - ROW_OVERHEAD * removed);
             }
         }
         let next = last.filter(|_| visited == keys).map(|entry| entry.key().into());
@@ -276,6 +288,7 @@ impl Index {
         let entry = self.entries.remove(key).expect("found in this walk, under the same lock");
         self.in_use -= cost(entry.size());
         self.memory -= entry.memory();
+        self.usage.forget(key, 1, entry.size().into());
         removed_rows.push((entry.at(), true));
         if entry.history != NO_HISTORY {
             self.histories[entry.history as usize] = Vec::new();

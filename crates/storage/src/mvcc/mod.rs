@@ -23,6 +23,7 @@ pub(crate) mod state;
 pub(crate) mod store;
 pub(crate) mod txn;
 mod unload;
+pub(crate) mod usage;
 pub(crate) mod view;
 pub(crate) mod walk;
 pub(crate) mod write;

@@ -22,6 +22,7 @@ use super::row;
 use super::span::KeySpan;
 use super::state::{RequestError, State, count};
 use super::txn::{self, TxnTarget};
+use super::usage::Usage;
 use super::view::next_revision_key;
 use super::walk::{KeyWalk, count_keys, find};
 use crate::backend::disk_space::DiskSpace;
@@ -384,6 +385,11 @@ impl Reader {
     /// Durations of the checkpoints since the last call.
     pub fn take_checkpoints(&self) -> Vec<Duration> {
         self.state.persister().take_checkpoints()
+    }
+
+    /// The figures by prefix, as a copy.
+    pub fn usage(&self) -> Usage {
+        self.state.index.read().usage().clone()
     }
 
     /// Number of keys that exist at the store revision.

@@ -1,0 +1,225 @@
+//! What fills the store: keys, bytes and revisions by prefix, and the largest keys. The index reports
+//! each row that comes or goes, so the figures are exact without a scan. Nothing here is stored.
+
+use std::collections::HashMap;
+use std::ops::AddAssign;
+use std::sync::Arc;
+
+use foldhash::fast::RandomState;
+
+/// Most groups with figures of their own. The keys of further ones count for their kind only.
+const GROUPS_MAX: usize = 32_768;
+/// Most kinds with such keys. The keys of further ones count without a prefix.
+const KINDS_MAX: usize = 1024;
+/// Longest prefix. Unit: bytes.
+const PREFIX_MAX: usize = 256;
+/// Number of the largest keys that are known.
+const LARGEST_MAX: usize = 128;
+/// Longer keys are not listed among the largest ones. Unit: bytes.
+const LISTED_KEY_MAX: usize = 4096;
+
+/// Where Kubernetes and OpenShift keep their objects.
+const KUBERNETES_ROOTS: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
+
+type ByKey<T> = HashMap<Arc<[u8]>, T, RandomState>;
+
+/// The kind and the group of a key, which are two of its prefixes. For Kubernetes they end after the
+/// resource and after the namespace, otherwise after the first and the second folder.
+#[must_use]
+pub fn kind_and_group(key: &[u8]) -> (&[u8], &[u8]) {
+    let key = &key[..key.len().min(PREFIX_MAX)];
+    let folder_end = |start: usize| {
+        let slash = key[start..].iter().position(|byte| *byte == b'/');
+        slash.map_or(start, |at| start + at + 1)
+    };
+    let kind = match KUBERNETES_ROOTS.iter().find(|root| key.starts_with(root)) {
+        Some(root) => {
+            let end = folder_end(root.len());
+            let folder = &key[root.len()..end];
+            let is_api_group = folder.contains(&b'.') || folder == b"services/";
+            if is_api_group { folder_end(end) } else { end }
+        }
+        None => folder_end(usize::from(key.starts_with(b"/"))),
+    };
+    (&key[..kind], &key[..folder_end(kind)])
+}
+
+/// What the keys of a prefix hold. The size of a revision is that of its encoded `KeyValue`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Figures {
+    /// Keys that exist.
+    pub keys: i64,
+    /// Size of their newest revisions.
+    pub bytes: i64,
+    /// Revisions that no compaction has removed, deletions included.
+    pub revisions: i64,
+    /// Size of these revisions.
+    pub history_bytes: i64,
+    /// Revisions that were ever counted. Only the difference of two readings has a meaning.
+    pub writes: i64,
+}
+
+impl AddAssign for Figures {
+    fn add_assign(&mut self, more: Self) {
+        self.keys += more.keys;
+        self.bytes += more.bytes;
+        self.revisions += more.revisions;
+        self.history_bytes += more.history_bytes;
+        self.writes += more.writes;
+    }
+}
+
+/// The figures of a store. A key counts in exactly one place as long as it has a revision.
+#[derive(Clone, Debug, Default)]
+pub struct Usage {
+    groups: ByKey<Figures>,
+    /// By kind, the keys whose group found no room.
+    ungrouped: ByKey<Figures>,
+    /// The keys whose kind found no room either.
+    others: Figures,
+    total: Figures,
+    largest: ByKey<u32>,
+    /// No key in `largest` is smaller.
+    largest_min: u32,
+}
+
+impl Usage {
+    /// Counts a new revision of `size` bytes. `replaced` is the size of the key before, if it existed.
+    pub fn record(&mut self, key: &[u8], size: u32, is_put: bool, replaced: Option<u32>) {
+        let change = Figures {
+            keys: i64::from(is_put) - i64::from(replaced.is_some()),
+            bytes: i64::from(is_put) * i64::from(size) - i64::from(replaced.unwrap_or(0)),
+            revisions: 1,
+            history_bytes: size.into(),
+            writes: 1,
+        };
+        self.add(key, change);
+        if replaced.is_some_and(|size| size >= self.largest_min) {
+            self.largest.remove(key);
+        }
+        let has_place = size > self.largest_min || self.largest.len() < LARGEST_MAX;
+        if is_put && has_place && key.len() <= LISTED_KEY_MAX {
+            self.list(key, size);
+        }
+    }
+
+    /// Counts revisions of a key that a compaction has removed.
+    pub(super) fn forget(&mut self, key: &[u8], revisions: i64, bytes: i64) {
+        self.add(
+            key,
+            Figures { revisions: -revisions, history_bytes: -bytes, ..Figures::default() },
+        );
+    }
+
+    fn add(&mut self, key: &[u8], change: Figures) {
+        self.total += change;
+        let (kind, group) = kind_and_group(key);
+        // A wider place that is in use may have earlier revisions of this key, so no narrower one is
+        // opened beside it.
+        if add_to(&mut self.groups, group, change) || add_to(&mut self.ungrouped, kind, change) {
+            return;
+        }
+        let is_new = self.others.revisions == 0;
+        if is_new && self.groups.len() < GROUPS_MAX {
+            self.groups.insert(group.into(), change);
+        } else if is_new && self.ungrouped.len() < KINDS_MAX {
+            self.ungrouped.insert(kind.into(), change);
+        } else {
+            self.others += change;
+        }
+    }
+
+    fn list(&mut self, key: &[u8], size: u32) {
+        self.largest.insert(key.into(), size);
+        self.largest_min = self.largest_min.min(size);
+        if self.largest.len() > LARGEST_MAX
+            && let Some((key, size)) = self.largest.iter().min_by_key(|(_, size)| **size)
+        {
+            self.largest_min = *size;
+            self.largest.remove(&Arc::clone(key));
+        }
+    }
+
+    /// The figures of all keys.
+    #[must_use]
+    pub fn total(&self) -> Figures {
+        self.total
+    }
+
+    /// Prefixes with their figures, which add up to the total. A prefix may come twice.
+    pub fn groups(&self) -> impl Iterator<Item = (&[u8], Figures)> {
+        let named = self.groups.iter().chain(&self.ungrouped);
+        let others = (self.others.revisions > 0).then_some((&[][..], self.others));
+        named.map(|(prefix, figures)| (&prefix[..], *figures)).chain(others)
+    }
+
+    /// The figures of each kind, the largest history first.
+    #[must_use]
+    pub fn kinds(&self) -> Vec<(&[u8], Figures)> {
+        let mut kinds = HashMap::<_, Figures>::new();
+        for (prefix, figures) in self.groups() {
+            *kinds.entry(kind_and_group(prefix).0).or_default() += figures;
+        }
+        let mut kinds = Vec::from_iter(kinds);
+        kinds.sort_unstable_by_key(|(kind, figures)| (-figures.history_bytes, *kind));
+        kinds
+    }
+
+    /// The largest keys with their sizes, the largest first. When one of them goes, keys that are
+    /// written later compete for its place, but older ones do not.
+    #[must_use]
+    pub fn largest(&self) -> Vec<(&[u8], u32)> {
+        let mut keys: Vec<_> = self.largest.iter().map(|(key, size)| (&key[..], *size)).collect();
+        keys.sort_unstable_by_key(|(key, size)| (std::cmp::Reverse(*size), *key));
+        keys
+    }
+}
+
+/// Returns false if the table does not have the prefix.
+fn add_to(table: &mut ByKey<Figures>, prefix: &[u8], change: Figures) -> bool {
+    let Some(figures) = table.get_mut(prefix) else { return false };
+    *figures += change;
+    if figures.revisions == 0 {
+        table.remove(prefix);
+    }
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kinds_and_namespaces_are_recognized() {
+        for parts in [
+            ["/registry/pods/", "shop/", "web"],
+            ["/registry/minions/", "", "node.example"],
+            ["/registry/services/specs/", "shop/", "web"],
+            ["/registry/cert-manager.io/issuers/", "shop/", "web"],
+            ["/a.b/", "c/", "d/e"],
+            ["a/", "", "b"],
+            ["", "", "plain"],
+        ] {
+            let (key, group) = (parts.concat(), parts[..2].concat());
+            let expected = (parts[0].as_bytes(), group.as_bytes());
+            assert_eq!(kind_and_group(key.as_bytes()), expected);
+            assert_eq!(kind_and_group(group.as_bytes()), expected);
+        }
+    }
+
+    /// Places become free while keys that had found none still exist.
+    #[test]
+    fn full_tables_stay_bounded_and_exact() {
+        let mut usage = Usage::default();
+        let keys = (1..40_000).map(|size| (format!("{size}/group/key").into_bytes(), size));
+        keys.clone().for_each(|(key, size)| usage.record(&key, size, true, None));
+        assert_eq!(usage.groups().count(), GROUPS_MAX + KINDS_MAX + 1);
+        assert_eq!(usage.groups().map(|(_, figures)| figures.keys).sum::<i64>(), 39_999);
+        assert!(usage.largest().iter().map(|key| key.1).eq((1..40_000).rev().take(LARGEST_MAX)));
+        for (key, size) in keys {
+            usage.record(&key, 5, false, Some(size));
+            usage.forget(&key, 2, i64::from(size) + 5);
+        }
+        assert_eq!((usage.groups().count(), usage.largest().len()), (0, 0));
+    }
+}
