@@ -116,6 +116,12 @@ impl<T: Default> Connection<T> {
         self.queued + self.output.len() - self.written
     }
 
+    /// The part of [`Connection::queued`] that is still in the queue of one stream.
+    #[must_use]
+    pub fn queued_on(&self, stream: u32) -> usize {
+        self.streams.get(&stream).map_or(0, |known| known.queue.len())
+    }
+
     /// The next stream that needs more data.
     pub fn next_drained(&mut self) -> Option<u32> {
         self.drained.pop()

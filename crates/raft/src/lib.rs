@@ -53,3 +53,4 @@ pub use peers::link::PeerCounters;
 pub use peers::{Credentials, PeerChannel};
 pub use snapshot::pace::Pace;
 pub use storage::status::{NodeCounters, Status};
+pub use storage::waiters::ProposalTimes;

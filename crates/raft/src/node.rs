@@ -40,6 +40,7 @@ use crate::snapshot::Transfers;
 use crate::snapshot::purge::Retention;
 use crate::storage::state_machine::{Raft, SharedStore};
 use crate::storage::status::{NodeCounters, Status};
+use crate::storage::waiters::ProposalTimes;
 use crate::transport::peer_service::PeerService;
 
 /// Pause between two attempts of a starting member to pass a read barrier.
@@ -291,7 +292,7 @@ impl Node {
     /// If the future is dropped while the command is queued, the command is not proposed. After
     /// that its outcome is unknown.
     pub async fn propose(&self, op: Op) -> Result<Outcome, ProposeError> {
-        self.inner.proposer.propose(None, op, Urgency::Normal).await
+        Ok(self.inner.proposer.propose(None, op, Urgency::Normal).await?.0)
     }
 
     /// Like [`Node::propose`], on behalf of a client. The client's permissions are checked when the
@@ -303,23 +304,26 @@ impl Node {
     /// # Cancel safety
     /// As [`Node::propose`].
     pub async fn propose_for(&self, auth_info: AuthInfo, op: Op) -> Result<Outcome, ProposeError> {
-        self.inner.proposer.propose(Some(auth_info), op, Urgency::Normal).await
+        Ok(self.inner.proposer.propose(Some(auth_info), op, Urgency::Normal).await?.0)
     }
 
-    /// Combines [`Node::propose_for`] and [`Node::propose_urgent`].
-    pub async fn propose_urgent_for(
+    /// Like [`Node::propose_for`], and also tells where the time went. `is_urgent` has the effect of
+    /// [`Node::propose_urgent`].
+    pub async fn propose_timed(
         &self,
         auth_info: AuthInfo,
         op: Op,
-    ) -> Result<Outcome, ProposeError> {
-        self.inner.proposer.propose(Some(auth_info), op, Urgency::Urgent).await
+        is_urgent: bool,
+    ) -> Result<(Outcome, ProposalTimes), ProposeError> {
+        let urgency = if is_urgent { Urgency::Urgent } else { Urgency::Normal };
+        self.inner.proposer.propose(Some(auth_info), op, urgency).await
     }
 
     /// Like [`Node::propose`], but ahead of queued client commands and with twice their limit on
     /// committed entries that are not yet applied. Commands that free resources use it, such as
     /// lease revocations and compactions.
     pub async fn propose_urgent(&self, op: Op) -> Result<Outcome, ProposeError> {
-        self.inner.proposer.propose(None, op, Urgency::Urgent).await
+        Ok(self.inner.proposer.propose(None, op, Urgency::Urgent).await?.0)
     }
 
     /// Like [`Node::propose_urgent`], but only while this member leads `term`; the command is never
@@ -332,7 +336,7 @@ impl Node {
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
     pub async fn propose_as_leader(&self, op: Op, term: Term) -> Result<Outcome, ProposeError> {
-        self.inner.proposer.propose_as_leader(&self.inner.raft, op, term).await
+        Ok(self.inner.proposer.propose_as_leader(&self.inner.raft, op, term).await?.0)
     }
 
     /// Waits until this member has applied every write that any member acknowledged before the

@@ -6,9 +6,11 @@
 //! Each module uses only those above it in this list:
 //!
 //! - `version`: the versions of etcd and of Kelson that this program reports.
+//! - `text`: shows the bytes of clients as text.
 //! - `metrics`: the metrics that code updates as events happen.
 //! - `config`: the settings, from flags, environment or a file, and the limits of requests.
 //! - `logging`: where the log goes, and its format.
+//! - `activity`: who calls and what that costs, and the limits that keep clients from hurting others.
 //! - `net`: everything between a socket and a service: listeners, TLS, connections to others.
 //! - `auth`: who makes a request: tokens and client certificates.
 //! - `app`: what every service and background task receives, above all the member itself.
@@ -25,6 +27,7 @@
 //! - `fuzz`: the bodies of the fuzz targets.
 //! - `serve`: starts all this, and stops it in order.
 
+pub mod activity;
 pub mod app;
 mod auth;
 pub mod background;
@@ -44,6 +47,7 @@ mod quota;
 mod scrape;
 pub mod serve;
 pub mod services;
+pub mod text;
 pub mod version;
 pub mod watch;
 

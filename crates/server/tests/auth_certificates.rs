@@ -107,6 +107,7 @@ impl Member {
             stopping,
             probes: Arc::default(),
             traffic: Default::default(),
+            activity: Arc::default(),
             alarm_causes: Default::default(),
         };
         let housekeeping = background::start(&app, &CorruptionChecks::default());

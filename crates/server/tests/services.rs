@@ -62,6 +62,7 @@ impl Member {
             stopping,
             probes: Arc::default(),
             traffic: TrafficByUrl::default(),
+            activity: Arc::default(),
             alarm_causes: Arc::default(),
         };
         let housekeeping = background::start(&app, &CorruptionChecks::default());

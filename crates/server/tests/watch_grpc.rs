@@ -51,6 +51,7 @@ impl Member {
             stopping,
             probes: Arc::default(),
             traffic: TrafficByUrl::default(),
+            activity: Arc::default(),
             alarm_causes: Default::default(),
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");

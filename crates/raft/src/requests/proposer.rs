@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use kelson_api::command::{AuthInfo, Batch, Command, command::Op};
 use kelson_api::{Error, Message};
 use kelson_storage::log::Log;
-use kelson_storage::{Outcome, Reader, failpoint};
+use kelson_storage::{Reader, failpoint};
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
 use parking_lot::Mutex;
@@ -26,7 +26,7 @@ use crate::requests::forward::Forwarder;
 use crate::requests::reads::ReadBarriers;
 use crate::storage::state_machine::Raft;
 use crate::storage::status::Status;
-use crate::storage::waiters::Waiters;
+use crate::storage::waiters::{ProposalResult, Waiters};
 
 /// Maximum number of commands in one entry.
 const BATCH_COMMANDS: usize = 256;
@@ -168,7 +168,7 @@ impl Proposer {
         auth_info: Option<AuthInfo>,
         op: Op,
         urgency: Urgency,
-    ) -> Result<Outcome, ProposeError> {
+    ) -> ProposalResult {
         let result = self.propose_uncounted(auth_info, op, urgency).await;
         if result.is_err() {
             self.failed.fetch_add(1, Ordering::Relaxed);
@@ -184,7 +184,7 @@ impl Proposer {
         raft: &Raft,
         op: Op,
         Term(term): Term,
-    ) -> Result<Outcome, ProposeError> {
+    ) -> ProposalResult {
         let request_id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
         let command = Command { request_id, origin: self.member_id, auth_info: None, op: Some(op) };
         let admitted = self.admit(command.encoded_len(), Urgency::Urgent);
@@ -226,7 +226,7 @@ impl Proposer {
         auth_info: Option<AuthInfo>,
         op: Op,
         urgency: Urgency,
-    ) -> Result<Outcome, ProposeError> {
+    ) -> ProposalResult {
         let request_id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
         let command = Command { request_id, origin: self.member_id, auth_info, op: Some(op) };
         let bytes = command.encoded_len();

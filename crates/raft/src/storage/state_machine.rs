@@ -82,6 +82,7 @@ impl StateMachine {
                 store.apply(id, &[]).unwrap_or_else(|e| abort("apply a blank entry", &e));
             }
             Payload::Commands(commands) => {
+                let start = std::time::Instant::now();
                 let batch = Batch::decode(commands.0).map_err(io::Error::other)?;
                 let outcomes = store
                     .apply(id, &batch.commands)
@@ -91,7 +92,8 @@ impl StateMachine {
                 self.progress.set_applied(id);
                 let results = batch.commands.iter().zip(outcomes);
                 let ours = results.filter(|(command, _)| command.origin == self.member_id);
-                self.waiters.complete(ours.map(|(command, outcome)| (command.request_id, outcome)));
+                let ours = ours.map(|(command, outcome)| (command.request_id, outcome));
+                self.waiters.complete(ours, start);
                 return Ok(());
             }
             Payload::Membership(membership, change) => {

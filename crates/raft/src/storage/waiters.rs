@@ -3,7 +3,7 @@
 //! take a short lock and do no I/O.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kelson_api::Error;
 use kelson_storage::Outcome;
@@ -13,14 +13,23 @@ use tokio::sync::oneshot;
 use crate::core::propose_error::ProposeError;
 
 /// The result for a caller.
-pub(crate) type ProposalResult = Result<Outcome, ProposeError>;
+pub(crate) type ProposalResult = Result<(Outcome, ProposalTimes), ProposeError>;
+
+/// Where the time of a command went after it had left the queue.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ProposalTimes {
+    /// Until a majority had it on disk, and this member began to apply it.
+    pub replication: Duration,
+    /// For applying its entry.
+    pub apply: Duration,
+}
 
 struct Waiter {
     answer: oneshot::Sender<ProposalResult>,
     deadline: Instant,
     /// Set once the command was given to consensus. Its outcome is then unknown until it is
     /// applied.
-    is_proposed: bool,
+    proposed_at: Option<Instant>,
     /// The number of leader changes seen when the caller arrived.
     leader_changes: u64,
 }
@@ -29,7 +38,7 @@ impl Waiter {
     /// Answers the caller without a result. If the command is still in the queue, it is never
     /// proposed, because the proposer drops commands without a waiting caller.
     fn give_up(self, reason: Error) {
-        let error = match self.is_proposed {
+        let error = match self.proposed_at.is_some() {
             true => ProposeError::Unknown(reason),
             false => ProposeError::NotProposed(reason),
         };
@@ -53,7 +62,7 @@ impl Waiters {
         leader_changes: u64,
     ) -> oneshot::Receiver<ProposalResult> {
         let (answer, receiver) = oneshot::channel();
-        let waiter = Waiter { answer, deadline, is_proposed: false, leader_changes };
+        let waiter = Waiter { answer, deadline, proposed_at: None, leader_changes };
         self.by_request.lock().insert(request_id, waiter);
         receiver
     }
@@ -71,10 +80,11 @@ impl Waiters {
     /// Marks the commands of these items as proposed. Removes the items whose callers are gone; the
     /// proposer must not propose them.
     pub(crate) fn mark_proposed<T>(&self, items: &mut Vec<T>, request_id: impl Fn(&T) -> u64) {
+        let now = Instant::now();
         let mut waiters = self.by_request.lock();
         items.retain(|item| match waiters.get_mut(&request_id(item)) {
             Some(waiter) => {
-                waiter.is_proposed = true;
+                waiter.proposed_at = Some(now);
                 true
             }
             None => false,
@@ -86,13 +96,18 @@ impl Waiters {
         let mut waiters = self.by_request.lock();
         for id in request_ids {
             if let Some(waiter) = waiters.get_mut(&id) {
-                waiter.is_proposed = false;
+                waiter.proposed_at = None;
             }
         }
     }
 
     /// Answers the callers of one entry, in order. Callers that are gone are skipped.
-    pub(crate) fn complete(&self, outcomes: impl Iterator<Item = (u64, Outcome)>) {
+    pub(crate) fn complete(
+        &self,
+        outcomes: impl Iterator<Item = (u64, Outcome)>,
+        apply_start: Instant,
+    ) {
+        let apply = apply_start.elapsed();
         let mut answers = Vec::new();
         {
             let mut waiters = self.by_request.lock();
@@ -102,7 +117,8 @@ impl Waiters {
             }
             for (id, outcome) in outcomes {
                 if let Some(waiter) = waiters.remove(&id) {
-                    answers.push((waiter.answer, outcome));
+                    let replication = apply_start - waiter.proposed_at.unwrap_or(apply_start);
+                    answers.push((waiter.answer, (outcome, ProposalTimes { replication, apply })));
                 }
             }
         }
@@ -138,7 +154,8 @@ impl Waiters {
                 return;
             }
             let waiter = first.remove();
-            let reason = match (waiter.is_proposed, waiter.leader_changes == leader_changes) {
+            let is_proposed = waiter.proposed_at.is_some();
+            let reason = match (is_proposed, waiter.leader_changes == leader_changes) {
                 (false, _) => Error::ProposalNotAccepted,
                 (true, true) => Error::Timeout,
                 (true, false) => Error::TimeoutLeaderFailure,

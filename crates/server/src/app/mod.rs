@@ -13,6 +13,7 @@ use kelson_raft::Node;
 use kelson_storage::Reader;
 use tokio::sync::watch;
 
+use crate::activity::Activity;
 use crate::auth::authenticator::Authenticator;
 use crate::config::limits::Limits;
 use crate::metrics::Metrics;
@@ -42,6 +43,8 @@ pub struct App {
     pub traffic: TrafficByUrl,
     /// Why this member has raised its NOSPACE alarm.
     pub alarm_causes: Arc<AlarmCauses>,
+    /// What the clients do.
+    pub activity: Arc<Activity>,
 }
 
 /// Why this member has raised its NOSPACE alarm since its start. An alarm without a cause was

@@ -11,6 +11,7 @@ use kelson_api::etcdserverpb::TxnRequest;
 use kelson_raft::Node;
 use kelson_storage::{Outcome, Reader, Reply};
 
+use crate::activity::call::Call;
 use crate::auth::jwt::Jwt;
 use crate::config::{Config, InvalidValue};
 
@@ -119,10 +120,10 @@ impl Authenticator {
     }
 
     /// The caller of a request with these credentials.
-    pub(crate) fn caller(self: &Arc<Self>, credentials: Credentials) -> Caller {
+    pub(crate) fn caller(self: &Arc<Self>, credentials: Credentials, call: Arc<Call>) -> Caller {
         let Credentials { token, common_name } = credentials;
         let name = common_name.filter(|_| self.takes_certificates);
-        Caller { authenticator: Arc::clone(self), token, name }
+        Caller { authenticator: Arc::clone(self), token, name, call }
     }
 
     async fn recognize(&self, token: &str) -> Result<AuthInfo, Error> {
@@ -235,6 +236,7 @@ pub struct Caller {
     authenticator: Arc<Authenticator>,
     token: Option<String>,
     name: Option<String>,
+    pub(crate) call: Arc<Call>,
 }
 
 impl Caller {
@@ -246,7 +248,9 @@ impl Caller {
     async fn identify(&self) -> Result<Option<AuthInfo>, Error> {
         let reader = &self.authenticator.reader;
         if let Some(token) = self.token.as_ref().filter(|_| reader.is_auth_enabled()) {
-            return self.authenticator.recognize(token).await.map(Some);
+            let auth_info = self.authenticator.recognize(token).await?;
+            self.call.notes().user.clone_from(&auth_info.user);
+            return Ok(Some(auth_info));
         }
         let auth_info =
             |name: &String| AuthInfo { user: name.clone(), auth_revision: reader.auth_revision() };
@@ -318,7 +322,7 @@ impl Caller {
     /// # Errors
     /// `InvalidAuthToken`, and those of `Node::propose_for`.
     pub(crate) async fn propose(&self, op: Op) -> Result<Outcome, Error> {
-        Ok(self.authenticator.node.propose_for(self.auth_info().await?, op).await?)
+        self.replicate(op, false).await
     }
 
     /// As [`Caller::propose`], for commands that free resources: they go ahead of others.
@@ -326,7 +330,16 @@ impl Caller {
     /// # Errors
     /// As [`Caller::propose`].
     pub(crate) async fn propose_urgent(&self, op: Op) -> Result<Outcome, Error> {
-        Ok(self.authenticator.node.propose_urgent_for(self.auth_info().await?, op).await?)
+        self.replicate(op, true).await
+    }
+
+    async fn replicate(&self, op: Op, is_urgent: bool) -> Result<Outcome, Error> {
+        let auth_info = self.auth_info().await?;
+        let result = self.authenticator.node.propose_timed(auth_info, op, is_urgent).await;
+        let (outcome, times) = result?;
+        let mut notes = self.call.notes();
+        (notes.replication, notes.apply) = (times.replication, times.apply);
+        Ok(outcome)
     }
 }
 

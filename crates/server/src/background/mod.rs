@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
+use crate::activity::TICK;
 use crate::app::App;
 use crate::config::Config;
 use crate::lease::Lessor;
@@ -71,7 +72,17 @@ pub fn start(app: &App, checks: &CorruptionChecks) -> Tasks {
     tasks.spawn(Arc::clone(&app.authenticator).run());
     tasks.spawn(disk::run(app.clone()));
     tasks.spawn(space::run(app.clone()));
+    tasks.spawn(tick_activity(app.clone()));
     Tasks { lessor, tasks }
+}
+
+async fn tick_activity(app: App) {
+    loop {
+        let before = app.reader.revision();
+        tokio::time::sleep(TICK).await;
+        app.activity
+            .tick(app.reader.sizes().in_use.unsigned_abs(), app.reader.revision() != before);
+    }
 }
 
 impl Tasks {

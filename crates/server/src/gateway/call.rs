@@ -2,6 +2,8 @@
 //! headers as one from the network, so the same checks, metrics and limits apply. The services see
 //! neither a client certificate nor a client address.
 
+use std::sync::Arc;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -10,6 +12,7 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use tonic::{Code, Status};
 
+use crate::activity::client::Remote;
 use crate::net::grpc_layer::GrpcService;
 
 /// Compression flag and length, before each message.
@@ -20,6 +23,7 @@ pub(super) async fn call(
     service: &GrpcService,
     path: &str,
     headers: HeaderMap,
+    remote: &Arc<Remote>,
     requests: impl Stream<Item = Bytes> + Send + 'static,
 ) -> CallReplies {
     let frames = requests.map(|message| Ok::<_, Status>(Frame::data(framed(&message))));
@@ -30,6 +34,7 @@ pub(super) async fn call(
     // Paths come from the descriptors, so they always parse.
     *request.uri_mut() = path.parse().unwrap_or_default();
     *request.headers_mut() = headers;
+    request.extensions_mut().insert(Arc::clone(remote));
     let grpc = HeaderValue::from_static("application/grpc");
     request.headers_mut().insert(header::CONTENT_TYPE, grpc);
     request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));

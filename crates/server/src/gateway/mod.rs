@@ -28,6 +28,7 @@ use tonic::{Code, Status};
 use self::call::CallReplies;
 use self::routes::Route;
 use self::values::{JsonError, JsonSplitter};
+use crate::activity::client::Remote;
 use crate::net::grpc_layer::GrpcService;
 use crate::net::listen::HttpResponse;
 
@@ -49,6 +50,8 @@ type ResponseLines = BoxStream<'static, String>;
 /// The gateway of a member. Clones share its state.
 #[derive(Clone)]
 pub struct Gateway {
+    /// The connection whose request this copy of the gateway serves.
+    remote: Arc<Remote>,
     /// The gRPC services; `None` until the member can serve clients.
     grpc: watch::Receiver<Option<GrpcService>>,
     /// Longest JSON value in a request. Base64 makes bytes a third longer, and field names take
@@ -63,6 +66,7 @@ impl Gateway {
     #[must_use]
     pub fn new(grpc: watch::Receiver<Option<GrpcService>>, message_bytes_max: usize) -> Self {
         Self {
+            remote: Arc::default(),
             grpc,
             value_bytes_max: message_bytes_max.saturating_mul(2),
             sockets: Arc::new(Semaphore::new(SOCKETS_MAX)),
@@ -80,6 +84,11 @@ impl Gateway {
     /// # Cancel safety
     /// Dropping the future cancels the gRPC call.
     pub async fn call(&self, request: Request<tonic::body::Body>) -> HttpResponse {
+        let remote = request.extensions().get().cloned().unwrap_or_default();
+        Self { remote, ..self.clone() }.answer(request).await
+    }
+
+    async fn answer(&self, request: Request<tonic::body::Body>) -> HttpResponse {
         let path = Self::below_root(request.uri().path()).unwrap_or_default();
         let Some(route) = routes::find(path) else {
             return error_response(&Status::not_found("Not Found"));
@@ -123,10 +132,10 @@ impl Gateway {
         let service = self.service().await?;
         let path = &route.grpc_path;
         let mut replies = if route.takes_stream {
-            call::call(&service, path, metadata, reader.messages()).await
+            call::call(&service, path, metadata, &self.remote, reader.messages()).await
         } else {
             let message = reader.message().await?.unwrap_or_default();
-            call::call(&service, path, metadata, stream::iter([message])).await
+            call::call(&service, path, metadata, &self.remote, stream::iter([message])).await
         };
         let Some(first) = replies.next().await? else { return Ok(CallResponse::Empty) };
         let first = json::to_json(&route.output, first)?;

@@ -423,6 +423,7 @@ mod tests {
             stopping,
             probes: Arc::default(),
             traffic: TrafficByUrl::default(),
+            activity: Arc::default(),
             alarm_causes: Arc::default(),
         }));
         let grant = Op::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 100 });

@@ -5,7 +5,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -15,11 +15,14 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use crate::config::show_duration;
+use crate::activity::Activity;
+use crate::activity::call::Call;
+use crate::activity::client::Remote;
 use crate::metrics::Metrics;
-use crate::metrics::grpc::{CANCELED, CODES, MethodMetrics};
+use crate::metrics::grpc::CODES;
+use crate::net::counted_call::{CountedCall, Counters};
 use crate::net::direct::DirectService;
-use crate::net::shutdown::{RequestGuard, Shutdown};
+use crate::net::shutdown::Shutdown;
 
 /// Most values of `client-api-version` that get their own label. Others are counted as `unknown`,
 /// so that clients cannot grow the registry.
@@ -30,11 +33,8 @@ const CLIENT_VERSIONS_MAX: usize = 16;
 pub struct GrpcService {
     routes: Routes,
     direct: Arc<dyn DirectService>,
-    metrics: Arc<Metrics>,
-    shutdown: Shutdown,
+    counters: Arc<Counters>,
     client_versions: Arc<parking_lot::Mutex<Vec<String>>>,
-    /// Unary calls that take longer than this are logged; 0 turns that off.
-    slow: Duration,
 }
 
 impl GrpcService {
@@ -48,7 +48,19 @@ impl GrpcService {
         slow: Duration,
     ) -> Self {
         let routes = routes.prepare();
-        Self { routes, direct, metrics, shutdown, client_versions: Arc::default(), slow }
+        let counters = Arc::new(Counters { metrics, activity: Arc::default(), shutdown, slow });
+        Self { routes, direct, counters, client_versions: Arc::default() }
+    }
+
+    /// Records the calls in `activity`, and holds clients to its budget.
+    #[must_use]
+    pub fn recording_in(mut self, activity: Arc<Activity>) -> Self {
+        Arc::make_mut(&mut self.counters).activity = activity;
+        self
+    }
+
+    pub(crate) fn activity(&self) -> &Arc<Activity> {
+        &self.counters.activity
     }
 
     /// The service of the calls that need no route.
@@ -57,8 +69,8 @@ impl GrpcService {
     }
 
     /// Begins to count a call; `None` if there is no such method.
-    pub(crate) fn count(&self, path: &str) -> Option<CountedCall> {
-        CountedCall::start(&self.metrics, path, &self.shutdown, self.slow)
+    pub(crate) fn count(&self, path: &str, call: Arc<Call>) -> Option<CountedCall> {
+        CountedCall::start(&self.counters, path, call)
     }
 
     /// Whether a request is gRPC rather than plain HTTP.
@@ -74,13 +86,18 @@ impl GrpcService {
     /// # Cancel safety
     /// If the client resets the stream, the future is dropped. This also drops the future of the
     /// service and counts the call as canceled.
-    pub async fn call<B>(&self, request: Request<B>) -> Response<tonic::body::Body>
+    pub async fn call<B>(&self, mut request: Request<B>) -> Response<tonic::body::Body>
     where
         B: Body<Data = Bytes> + Send + Unpin + 'static,
         B::Error: Into<tonic::codegen::StdError>,
     {
         let path = request.uri().path().to_owned();
-        let Some(call) = self.count(&path) else {
+        let remote = request.extensions().get::<Arc<Remote>>().cloned().unwrap_or_default();
+        let call = self
+            .activity()
+            .begin(&remote, |name| request.headers().get(name).map(HeaderValue::as_bytes));
+        request.extensions_mut().insert(Arc::clone(&call));
+        let Some(call) = self.count(&path, call) else {
             // Unknown method: the services answer with an error, and nothing is counted.
             let answer = self.routes.clone().oneshot(request.map(tonic::body::Body::new)).await;
             return answer.unwrap_or_else(|never| match never {});
@@ -89,7 +106,7 @@ impl GrpcService {
         self.client_counter(call.method.kind, version).inc();
         let timeout = request.headers().get("grpc-timeout");
         let deadline = timeout.and_then(|value| timeout_in(value.as_bytes()));
-        let received = self.metrics.network_client_grpc_received_bytes.clone();
+        let received = self.counters.metrics.network_client_grpc_received_bytes.clone();
         let messages = call.method.received.clone();
         let request = request.map(|body| {
             tonic::body::Body::new(CountedRequest {
@@ -109,7 +126,8 @@ impl GrpcService {
                 Err(_) => Ok(deadline_exceeded()),
             },
         };
-        let response = answer.unwrap_or_else(|never| match never {});
+        let mut response = answer.unwrap_or_else(|never| match never {});
+        response.extensions_mut().insert(Arc::clone(&call.call));
         // A response without messages has its code in the headers and no trailers.
         let code = code_of(response.headers());
         let mut body = CountedResponse { body: None, counter: MessageCounter::default(), call };
@@ -125,7 +143,7 @@ impl GrpcService {
     /// The counter of calls from clients with this API version.
     pub(crate) fn client_counter(&self, kind: &str, version: Option<&[u8]>) -> IntCounter {
         let kind = if kind == "unary" { "unary" } else { "stream" };
-        let requests = &self.metrics.server_client_requests;
+        let requests = &self.counters.metrics.server_client_requests;
         let version = version.and_then(|value| std::str::from_utf8(value).ok());
         let Some(version) = version.filter(|text| !text.is_empty()) else {
             return requests.with_label_values(&[kind, "unknown"]);
@@ -167,90 +185,6 @@ pub(crate) fn timeout_in(value: &[u8]) -> Option<Duration> {
         "n" => Duration::from_nanos(value),
         _ => return None,
     })
-}
-
-/// One call from start to end. It is counted as handled exactly once, at the latest when it is
-/// dropped.
-pub(crate) struct CountedCall {
-    metrics: Arc<Metrics>,
-    method: Arc<MethodMetrics>,
-    started: Instant,
-    slow: Duration,
-    is_finished: bool,
-    /// Makes a graceful shutdown wait for unary calls.
-    _guard: Option<RequestGuard>,
-}
-
-impl CountedCall {
-    fn start(
-        metrics: &Arc<Metrics>,
-        path: &str,
-        shutdown: &Shutdown,
-        slow: Duration,
-    ) -> Option<Self> {
-        let method = Arc::clone(metrics.grpc.method(path)?);
-        method.started.inc();
-        let guard = (method.kind == "unary").then(|| shutdown.request());
-        Some(Self {
-            metrics: Arc::clone(metrics),
-            method,
-            started: Instant::now(),
-            slow,
-            is_finished: false,
-            _guard: guard,
-        })
-    }
-
-    /// Counts a part of the request.
-    pub(crate) fn received_bytes(&self, len: usize) {
-        self.metrics.network_client_grpc_received_bytes.inc_by(len as u64);
-    }
-
-    /// Counts the message of the request.
-    pub(crate) fn received_message(&self) {
-        self.method.received.inc();
-    }
-
-    /// The counter of received messages, for streams.
-    pub(crate) fn received_counter(&self) -> IntCounter {
-        self.method.received.clone()
-    }
-
-    /// Counts messages of the response.
-    pub(crate) fn sent(&self, messages: u64, len: usize) {
-        self.metrics.network_client_grpc_sent_bytes.inc_by(len as u64);
-        self.method.sent.inc_by(messages);
-    }
-
-    /// Counts the end of the call.
-    pub(crate) fn finish(&mut self, code: usize) {
-        if std::mem::replace(&mut self.is_finished, true) {
-            return;
-        }
-        let method = &self.method;
-        method.handled[code].inc();
-        if let Some(duration) = &method.duration {
-            duration.observe(code == Code::Ok as usize, self.started);
-        }
-        if let Some(handling) = &method.handling {
-            handling.observe(self.started.elapsed().as_secs_f64());
-        }
-        let took = self.started.elapsed();
-        if method.kind == "unary" && took > self.slow && !self.slow.is_zero() {
-            tracing::warn!(
-                method = method.path,
-                code = CODES[code],
-                "time spent" = show_duration(took),
-                "request stats"
-            );
-        }
-    }
-}
-
-impl Drop for CountedCall {
-    fn drop(&mut self) {
-        self.finish(CANCELED);
-    }
 }
 
 /// Counts the messages in a gRPC byte stream. Each message is preceded by a flag byte and four
@@ -345,10 +279,7 @@ impl Body for CountedResponse {
         match &frame {
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
-                    let sent = &this.call.metrics.network_client_grpc_sent_bytes;
-                    sent.inc_by(data.len() as u64);
-                    let messages = this.counter.count(data);
-                    this.call.method.sent.inc_by(messages);
+                    this.call.sent(this.counter.count(data), data.len());
                 } else if let Some(code) = frame.trailers_ref().and_then(code_of) {
                     this.call.finish(code);
                 }
@@ -371,6 +302,7 @@ impl Body for CountedResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::metrics::grpc::CANCELED;
 
     #[test]
     fn frames_are_counted_however_they_are_cut() {
@@ -412,15 +344,18 @@ mod tests {
     fn a_dropped_call_is_counted_as_canceled_once() {
         let metrics = Arc::new(Metrics::new(false));
         let (shutdown, slow) = (Shutdown::default(), Duration::from_secs(60));
+        let activity = Arc::default();
+        let counters =
+            Arc::new(Counters { metrics: Arc::clone(&metrics), activity, shutdown, slow });
         let path = "/etcdserverpb.Watch/Watch";
-        drop(CountedCall::start(&metrics, path, &shutdown, slow).expect("a known path"));
-        let mut call = CountedCall::start(&metrics, path, &shutdown, slow).expect("a known path");
+        drop(CountedCall::start(&counters, path, Arc::default()).expect("a known path"));
+        let mut call = CountedCall::start(&counters, path, Arc::default()).expect("a known path");
         call.finish(0);
         drop(call);
         let method = metrics.grpc.method(path).expect("a known path");
         assert_eq!(method.started.get(), 2);
         assert_eq!(method.handled[CANCELED].get(), 1);
         assert_eq!(method.handled[0].get(), 1);
-        assert!(CountedCall::start(&metrics, "/x/Y", &shutdown, slow).is_none());
+        assert!(CountedCall::start(&counters, "/x/Y", Arc::default()).is_none());
     }
 }

@@ -3,6 +3,7 @@
 //! other members; `direct` is the short way of the most frequent calls. `discovery` finds the members of a new cluster, and `shutdown` ends requests and
 //! connections in order.
 
+mod counted_call;
 pub mod dial;
 pub mod direct;
 pub mod discovery;

@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::node_config::node_config;
 use super::{ServeError, heal, log_replacement_commands, notify, texts};
+use crate::activity::Activity;
 use crate::app::App;
 use crate::auth::authenticator::{Authenticator, TokenProvider};
 use crate::background::{self, corruption, leadership};
@@ -225,6 +226,7 @@ impl Server {
         traffic: TrafficByUrl,
         token_provider: TokenProvider,
     ) -> Result<RunningMember, ServeError> {
+        let activity = Arc::new(Activity::new(config.memory_limit.0));
         let started = heal::start(node_config(config, dialer).await?, config.auto_heal).await;
         let (node, reader) =
             started.inspect_err(|error| log_replacement_commands(config, error))?;
@@ -240,6 +242,7 @@ impl Server {
             stopping: self.shutdown.stopping(),
             probes: Arc::default(),
             traffic,
+            activity,
             alarm_causes: Arc::default(),
         };
         let background = background::start(&app, &background::CorruptionChecks::new(config));
@@ -288,7 +291,7 @@ impl Server {
         let slow = app.limits.warning_unary_request_duration;
         let metrics = Arc::clone(&self.metrics);
         let grpc = GrpcService::new(services, metrics, self.shutdown.clone(), slow);
-        self.grpc.send_replace(Some(grpc));
+        self.grpc.send_replace(Some(grpc.recording_in(Arc::clone(&app.activity))));
         tracing::info!("ready to serve client requests");
         for (address, is_tls) in &self.client_addresses {
             if *is_tls {

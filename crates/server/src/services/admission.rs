@@ -3,10 +3,13 @@
 //! error if there is none. An admitted call comes with its caller, whose permissions the service
 //! must check. `validate` checks the requests themselves.
 
+use std::sync::Arc;
+
 use kelson_api::Error;
 use tonic::metadata::MetadataMap;
-use tonic::{Extensions, Request};
+use tonic::{Extensions, Request, Status};
 
+use crate::activity::call::Call;
 use crate::app::App;
 use crate::auth::authenticator::{Caller, Credentials};
 use crate::net::listen::ClientCommonName;
@@ -49,7 +52,7 @@ impl Admission {
         if info.requires_leader && self.app.node.status().leader.is_none() {
             return Err(Error::NoLeader);
         }
-        Ok(self.app.authenticator.caller(info.credentials))
+        Ok(self.app.authenticator.caller(info.credentials, info.call))
     }
 
     /// Admits a unary call that learners refuse. Returns its caller and its message.
@@ -70,6 +73,7 @@ impl Admission {
     ///
     /// # Errors
     /// As [`Admission::admit_unary`], and `Stopped` if the server stops while the stream waits.
+    /// `ResourceExhausted` if the client has too many streams.
     ///
     /// # Cancel safety
     /// Dropping the future has no effect.
@@ -78,7 +82,7 @@ impl Admission {
         metadata: &MetadataMap,
         extensions: &Extensions,
         learner_serves: bool,
-    ) -> Result<(Caller, LeaderWatch), Error> {
+    ) -> Result<(Caller, LeaderWatch), Status> {
         self.admit_stream_call(CallInfo::new(metadata, extensions), learner_serves).await
     }
 
@@ -93,14 +97,15 @@ impl Admission {
         &self,
         info: CallInfo,
         learner_serves: bool,
-    ) -> Result<(Caller, LeaderWatch), Error> {
+    ) -> Result<(Caller, LeaderWatch), Status> {
         self.check_call(&info, learner_serves)?;
+        info.call.open_stream()?;
         let required = info.requires_leader;
         let leader_watch = LeaderWatch { admission: self.clone(), required, misses: 0 };
         if required {
             self.wait_for_leader(leader_watch.clone()).await?;
         }
-        Ok((self.app.authenticator.caller(info.credentials), leader_watch))
+        Ok((self.app.authenticator.caller(info.credentials, info.call), leader_watch))
     }
 
     /// Returns once the member knows a leader.
@@ -130,24 +135,28 @@ pub(super) struct CallInfo {
     /// Whether the client wants an error if there is no leader.
     requires_leader: bool,
     credentials: Credentials,
+    call: Arc<Call>,
 }
 
 impl CallInfo {
     pub(super) fn new(metadata: &MetadataMap, extensions: &Extensions) -> Self {
         let common_name = extensions.get::<ClientCommonName>().map(|name| &*name.0);
-        Self::read(|name| metadata.get(name).map(|value| value.as_bytes()), common_name)
+        let call = extensions.get().cloned().unwrap_or_default();
+        Self::read(|name| metadata.get(name).map(|value| value.as_bytes()), common_name, call)
     }
 
     /// Takes the header with a given name from `header`.
     pub(super) fn read<'a>(
         header: impl Fn(&str) -> Option<&'a [u8]>,
         common_name: Option<&str>,
+        call: Arc<Call>,
     ) -> Self {
         let version = header("client-api-version");
         Self {
             is_version_text: version.is_none_or(|text| std::str::from_utf8(text).is_ok()),
             requires_leader: header("hasleader") == Some(b"true"),
             credentials: Credentials::read(header, common_name),
+            call,
         }
     }
 }

@@ -7,7 +7,6 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use kelson_api::Message;
-use kelson_http2::Head;
 use tonic::Status;
 
 use super::admission::CallInfo;
@@ -36,7 +35,7 @@ impl DirectService for DirectCalls {
     }
 
     fn call(&self, request: DirectRequest<'_, Bytes>) -> DirectFuture {
-        let info = call_info(request.head, request.common_name);
+        let info = call_info(&request);
         let kv = Arc::clone(&self.kv);
         // Each method has types of its own, so that this cannot be a function.
         macro_rules! start {
@@ -64,7 +63,7 @@ impl DirectService for DirectCalls {
     }
 
     fn open(&self, request: DirectRequest<'_, RequestSource>) -> OpenFuture {
-        let info = call_info(request.head, request.common_name);
+        let info = call_info(&request);
         let (source, bytes_max) = (request.input, self.message_bytes_max);
         if request.method == DirectMethod::Watch {
             let service = Arc::clone(&self.watch);
@@ -83,8 +82,9 @@ impl DirectService for DirectCalls {
     }
 }
 
-fn call_info(head: &Head, common_name: Option<&str>) -> CallInfo {
-    CallInfo::read(|name| head.get(name).map(|value| &value[..]), common_name)
+fn call_info<T>(request: &DirectRequest<'_, T>) -> CallInfo {
+    let DirectRequest { head, common_name, call, .. } = *request;
+    CallInfo::read(|name| head.get(name).map(|value| &value[..]), common_name, Arc::clone(call))
 }
 
 /// Writes the responses of a stream as bytes.

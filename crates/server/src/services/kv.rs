@@ -4,8 +4,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::kv_server::Kv;
+use kelson_api::etcdserverpb::request_op::Request as Operation;
 use kelson_api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
@@ -14,7 +16,8 @@ use tonic::{Request, Response, Status};
 
 use super::admission::{Admission, CallInfo};
 use super::blocking::BlockingPool;
-use super::{range_stream, validate};
+use super::{range_stream, reads, validate};
+use crate::activity::call::Call;
 use crate::app::App;
 use crate::quota::{self, Quota};
 
@@ -34,36 +37,30 @@ impl KvService {
 
     /// Waits until this member has applied everything that was acknowledged before, unless the
     /// client accepts older data.
-    async fn catch_up(&self, serializable: bool) -> Result<(), Error> {
+    async fn catch_up(&self, call: &Call, serializable: bool) -> Result<(), Error> {
         if !serializable {
-            self.app.node.read_barrier().await?;
+            let start = Instant::now();
+            let passed = self.app.node.read_barrier().await;
+            call.notes().replication = start.elapsed();
+            passed?;
         }
         Ok(())
     }
 
-    async fn read(&self, request: RangeRequest) -> Result<(RangeResponse, i64), Status> {
+    async fn read(
+        &self,
+        call: &Call,
+        request: RangeRequest,
+    ) -> Result<(RangeResponse, i64), Status> {
         let start = Instant::now();
-        let answer = if self.app.reader.is_quick(&request) {
-            self.app.reader.range(&request)
-        } else {
-            let reader = self.app.reader.clone();
-            self.blocking.run(move || reader.range(&request)).await?
-        };
+        let answer = reads::run(&self.app.reader, &self.blocking, call, request).await;
         self.app.metrics.server_range_duration.observe(answer.is_ok(), start);
-        let took = start.elapsed();
+        let took = call.notes().apply;
         let expected = self.app.limits.warning_apply_duration;
         if took > expected && !expected.is_zero() {
             tracing::warn!(op = "Range", ?took, ?expected, "apply request took too long");
         }
-        Ok(answer?)
-    }
-
-    async fn read_txn(&self, request: TxnRequest) -> Result<(TxnResponse, i64), Status> {
-        if self.app.reader.is_quick_txn(&request) {
-            return Ok(self.app.reader.txn_read_only(&request)?);
-        }
-        let reader = self.app.reader.clone();
-        Ok(self.blocking.run(move || reader.txn_read_only(&request)).await??)
+        answer
     }
 }
 
@@ -75,10 +72,11 @@ impl KvService {
         request: RangeRequest,
     ) -> Result<RangeResponse, Status> {
         let caller = self.admission.admit_call(info, request.serializable)?;
+        caller.call.note_range(&request.key, &request.range_end);
         validate::range(&request)?;
-        self.catch_up(request.serializable).await?;
+        self.catch_up(&caller.call, request.serializable).await?;
         let permit = caller.authorize_range(&request.key, &request.range_end).await?;
-        let (mut response, revision) = self.read(request).await?;
+        let (mut response, revision) = self.read(&caller.call, request).await?;
         permit.recheck()?;
         response.header = self.app.header(revision);
         Ok(response)
@@ -90,6 +88,7 @@ impl KvService {
         request: PutRequest,
     ) -> Result<PutResponse, Status> {
         let caller = self.admission.admit_call(info, false)?;
+        caller.call.note_range(&request.key, &Bytes::new());
         let cost = quota::put_cost(&request);
         self.quota.admit(cost).await?;
         validate::put(&request)?;
@@ -105,6 +104,7 @@ impl KvService {
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Status> {
         let caller = self.admission.admit_call(info, false)?;
+        caller.call.note_range(&request.key, &request.range_end);
         validate::delete_range(&request)?;
         let (mut response, revision) = caller.delete_range(request).await?;
         response.header = self.app.header(revision);
@@ -117,6 +117,9 @@ impl KvService {
         request: TxnRequest,
     ) -> Result<TxnResponse, Status> {
         let caller = self.admission.admit_call(info, false)?;
+        if let Some(key) = first_key(&request) {
+            caller.call.note_range(key, &Bytes::new());
+        }
         let cost = quota::txn_cost(&request);
         self.quota.admit(cost).await?;
         validate::txn(&request, self.app.limits.max_txn_ops)?;
@@ -125,9 +128,10 @@ impl KvService {
         let durations = if is_read_only { &durations.read_only_txn } else { &durations.txn };
         let running = durations.start();
         let (mut response, revision) = if is_read_only {
-            self.catch_up(validate::is_serializable(&request)).await?;
+            self.catch_up(&caller.call, validate::is_serializable(&request)).await?;
             let permit = caller.authorize_txn(&request).await?;
-            let answer = self.read_txn(request).await?;
+            let answer =
+                reads::run(&self.app.reader, &self.blocking, &caller.call, request).await?;
             permit.recheck()?;
             answer
         } else {
@@ -138,6 +142,19 @@ impl KvService {
         running.succeed();
         response.header = self.app.header(revision);
         Ok(response)
+    }
+}
+
+/// The key under which a transaction is counted.
+fn first_key(request: &TxnRequest) -> Option<&Bytes> {
+    if let Some(compare) = request.compare.first() {
+        return Some(&compare.key);
+    }
+    match request.success.first()?.request.as_ref()? {
+        Operation::RequestRange(range) => Some(&range.key),
+        Operation::RequestPut(put) => Some(&put.key),
+        Operation::RequestDeleteRange(deletion) => Some(&deletion.key),
+        Operation::RequestTxn(nested) => first_key(nested),
     }
 }
 
@@ -166,10 +183,12 @@ impl Kv for KvService {
         let (metadata, extensions, request) = request.into_parts();
         let (caller, leader_watch) =
             self.admission.admit_stream(&metadata, &extensions, false).await?;
+        caller.call.note_range(&request.key, &request.range_end);
         validate::range_stream(&request)?;
-        self.catch_up(request.serializable).await?;
+        self.catch_up(&caller.call, request.serializable).await?;
         let permit = caller.authorize_range(&request.key, &request.range_end).await?;
-        let conditions = range_stream::StreamConditions { leader_watch, permit };
+        let share = Arc::clone(&caller.call.client.share);
+        let conditions = range_stream::StreamConditions { leader_watch, permit, share };
         let chunks = range_stream::start(&self.app, &self.blocking, request, conditions);
         Ok(Response::new(chunks.await?))
     }

@@ -23,6 +23,7 @@ mod maintenance;
 pub(crate) mod member_query;
 pub mod peer_urls;
 mod range_stream;
+mod reads;
 mod snapshot;
 pub mod validate;
 

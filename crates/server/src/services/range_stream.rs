@@ -2,6 +2,7 @@
 //! list at once. A chunk is read only after the client has taken the previous one.
 
 use std::pin::Pin;
+use std::sync::Arc;
 
 use futures::Stream;
 use kelson_api::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
@@ -11,6 +12,7 @@ use tonic::Status;
 
 use super::admission::LeaderWatch;
 use super::blocking::BlockingPool;
+use crate::activity::budget::{LARGE, Share};
 use crate::app::App;
 use crate::auth::authenticator::ReadPermit;
 
@@ -56,6 +58,7 @@ pub(super) async fn start(
 pub(super) struct StreamConditions {
     pub(super) leader_watch: LeaderWatch,
     pub(super) permit: ReadPermit,
+    pub(super) share: Arc<Share>,
 }
 
 /// A range that is being sent.
@@ -95,12 +98,19 @@ impl RangeChunks {
             }
         };
         let mut response = RangeResponse { kvs: chunk.kvs, ..Default::default() };
+        let len = response.encoded_len();
+        if len >= LARGE {
+            self.conditions.share.charge(len);
+            if let Some(turn) = self.conditions.share.turn(len) {
+                tokio::time::sleep_until(turn).await;
+            }
+        }
         if chunk.is_last {
             response.header = self.app.header(range.started_revision());
             response.more = range.more();
             response.count = range.count();
         } else {
-            self.size.adapt(response.encoded_len());
+            self.size.adapt(len);
             self.range = Some(range);
         }
         Ok(Some(RangeStreamResponse { range_response: Some(response) }))

@@ -96,6 +96,7 @@ impl WatchService {
         });
         let (member, hub) = (self.member.clone(), self.hub.clone());
         let stream = WatchStream::new(member, hub, self.options, requests, end_signal);
+        caller.call.notes().watch = Some(stream.gauges());
         Ok(stream.with_authorizer(range_authorizer(caller)).responses())
     }
 }
@@ -104,6 +105,7 @@ impl WatchService {
 fn range_authorizer(caller: Caller) -> RangeAuthorizer {
     let caller = Arc::new(caller);
     Box::new(move |key, range_end| {
+        caller.call.note_range(&key, &range_end);
         let caller = Arc::clone(&caller);
         async move { caller.authorize_range(&key, &range_end).await.map(drop) }.boxed()
     })

@@ -96,7 +96,7 @@ pub(super) enum HubRequest {
 #[derive(Default)]
 pub(super) struct QueueState {
     /// Bytes of events in the queue.
-    queued_bytes: AtomicUsize,
+    pub(super) queued_bytes: Arc<AtomicUsize>,
     /// Set when the hub closes the queue: the first revision that it did not deliver.
     lost_from: AtomicI64,
 }

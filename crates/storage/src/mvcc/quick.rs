@@ -38,6 +38,20 @@ impl Reader {
         compares.chain(ranges).try_fold(QUICK_KEYS, usize::checked_sub).is_some()
     }
 
+    /// About how many keys a range returns, and their bytes, judged by the mean of the store.
+    pub fn estimate(&self, request: &RangeRequest) -> (u64, u64) {
+        if request.count_only {
+            return (0, 0);
+        }
+        let index = self.state.index.read();
+        let limit = u64::try_from(request.limit).ok().filter(|limit| *limit > 0);
+        let keys = index.count(&KeySpan::new(&request.key, &request.range_end));
+        let keys = keys.min(limit.unwrap_or(u64::MAX));
+        let total = index.usage().total();
+        let mean = if range::needs_values(request) { total.bytes / total.keys.max(1) } else { 0 };
+        (keys, keys * mean.unsigned_abs())
+    }
+
     /// Number of keys that a range visits, deleted ones included. `usize::MAX` if it may read the
     /// disk. Above `QUICK_KEYS` the number is not exact.
     fn keys_visited(&self, request: &RangeRequest) -> usize {

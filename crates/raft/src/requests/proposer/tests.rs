@@ -60,7 +60,7 @@ impl Rig {
         id: u64,
         bytes: usize,
         urgency: Urgency,
-    ) -> tokio::sync::oneshot::Receiver<crate::storage::waiters::ProposalResult> {
+    ) -> tokio::sync::oneshot::Receiver<ProposalResult> {
         let deadline = Instant::now() + Duration::from_secs(3600);
         let receiver = self.proposer.waiters.add(id, deadline, 0);
         self.proposer.enqueue(queued_put(id, bytes), urgency).expect("there is room");

@@ -4,10 +4,12 @@
 //! `message` puts the message of a unary call together. `request_body` brings the body of any other
 //! call to its service, and `requests` reads the messages in it.
 
+mod large;
 mod message;
 mod request_body;
 mod requests;
 
+use std::sync::Arc;
 use std::task::Context;
 
 use futures::future::BoxFuture;
@@ -16,13 +18,18 @@ use kelson_api::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse, 
 use kelson_http2::Head;
 use tonic::Status;
 
+pub(crate) use self::large::LargeReply;
 pub(crate) use self::message::{NOT_PROTOBUF, PartialMessage, decode};
 use self::request_body::RequestBody;
 pub(crate) use self::request_body::{BodySender, channel};
 pub use self::requests::{RequestSource, Requests};
+use crate::activity::call::Call;
 
 /// Compression flag and length, before each message.
 pub(crate) const MESSAGE_HEADER: usize = 5;
+
+/// Longest response. Source: etcd.
+const SEND_MAX: usize = i32::MAX as usize;
 
 /// A method that can be called directly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +74,8 @@ pub struct DirectRequest<'a, T> {
     pub head: &'a Head,
     /// The common name in the client's certificate.
     pub common_name: Option<&'a str>,
+    /// Where the service notes what it learns about the call.
+    pub call: &'a Arc<Call>,
     /// What the client sends, not decoded.
     pub input: T,
 }
@@ -83,14 +92,18 @@ pub enum DirectReply {
 
 impl DirectReply {
     /// Length of the message with its header.
-    pub(crate) fn len(&self) -> usize {
-        MESSAGE_HEADER
-            + match self {
-                Self::Range(reply) => reply.encoded_len(),
-                Self::Put(reply) => reply.encoded_len(),
-                Self::DeleteRange(reply) => reply.encoded_len(),
-                Self::Txn(reply) => reply.encoded_len(),
-            }
+    pub(crate) fn len(&self) -> Result<usize, Status> {
+        let len = match self {
+            Self::Range(reply) => reply.encoded_len(),
+            Self::Put(reply) => reply.encoded_len(),
+            Self::DeleteRange(reply) => reply.encoded_len(),
+            Self::Txn(reply) => reply.encoded_len(),
+        };
+        if len > SEND_MAX {
+            let text = format!("trying to send message larger than max ({len} vs. {SEND_MAX})");
+            return Err(Status::resource_exhausted(text));
+        }
+        Ok(MESSAGE_HEADER + len)
     }
 
     /// Appends the message with its header.

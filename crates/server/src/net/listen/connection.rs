@@ -22,7 +22,8 @@ use tonic::body::Body;
 use super::http2::{Client, FAREWELL_TIMEOUT, GrpcSource, Http2Server};
 use super::rules::ConnectionRules;
 use super::stream::{AcceptedStream, TLS_HANDSHAKE};
-use super::{ClientCommonName, HttpResponse, OverTls};
+use super::{ClientCommonName, HttpResponse};
+use crate::activity::client::Remote;
 use crate::net::shutdown::Shutdown;
 use crate::net::tls::ServerTls;
 
@@ -55,7 +56,7 @@ where
         let _open = self.shutdown.connection();
         let (peer_name, address) = (stream.peer_name(), stream.address());
         let Some(tls) = &self.tls else {
-            return self.serve(stream, None, false).await;
+            return self.serve(stream, address, None, false).await;
         };
         // The connection waits for the first byte before it takes one of the permits for
         // handshakes, so that silent clients cannot use them up.
@@ -68,7 +69,7 @@ where
             Err(_) => return self.log_rejected(&peer_name, "the TLS handshake took too long"),
         };
         if !is_tls && self.takes_plain {
-            return self.serve(stream, None, false).await;
+            return self.serve(stream, address, None, false).await;
         }
         if !is_tls {
             let error = "tls: first record does not look like a TLS handshake; the client has to use \
@@ -84,7 +85,7 @@ where
             Ok(Ok(stream)) => match self.check(&stream, address).await {
                 Ok(()) => {
                     let name = client_name(&stream);
-                    return self.serve(stream, name, true).await;
+                    return self.serve(stream, address, name, true).await;
                 }
                 Err(error) => error,
             },
@@ -118,11 +119,17 @@ where
         }
     }
 
-    async fn serve<S>(&self, stream: S, common_name: Option<ClientCommonName>, is_tls: bool)
-    where
+    async fn serve<S>(
+        &self,
+        stream: S,
+        address: Option<SocketAddr>,
+        common_name: Option<ClientCommonName>,
+        is_tls: bool,
+    ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let client = Client { common_name, is_tls };
+        let remote = Arc::new(Remote::new(address, common_name.clone().map(|name| name.0)));
+        let client = Client { common_name, is_tls, remote };
         if self.rules.is_for_members {
             return Box::pin(self.serve_hyper(stream, client)).await;
         }
@@ -177,12 +184,7 @@ where
         let handler = self.handler.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             let mut request = request.map(Body::new);
-            if let Some(name) = &client.common_name {
-                request.extensions_mut().insert(name.clone());
-            }
-            if client.is_tls {
-                request.extensions_mut().insert(OverTls);
-            }
+            client.describe(request.extensions_mut());
             let answer = handler(request);
             async move { Ok::<_, Infallible>(answer.await) }
         });

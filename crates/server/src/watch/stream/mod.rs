@@ -11,6 +11,7 @@ mod requests;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,6 +29,7 @@ use self::progress::progress_timer;
 use super::hub::{Delivery, HubGone, HubHandle, Subscription};
 use super::watchers::{Interest, WatcherState, Watchers};
 use super::{WatchReply, WatchSource, WatcherKey};
+use crate::activity::call::WatchGauges;
 
 /// The watch id in responses about the whole stream or about a watcher that was not created.
 const NO_WATCH_ID: i64 = -1;
@@ -83,6 +85,7 @@ pub struct WatchStream<S: WatchSource, R> {
     state: StreamState,
     /// What this stream has added to the gauge of slow watchers.
     reported_slow: usize,
+    gauges: Arc<WatchGauges>,
 }
 
 /// Whether the stream continues.
@@ -125,6 +128,7 @@ where
             rare_inputs: Arc::default(),
             state: StreamState::Running,
             reported_slow: 0,
+            gauges: Arc::default(),
         }
     }
 
@@ -133,6 +137,11 @@ where
     pub fn with_authorizer(mut self, authorizer: RangeAuthorizer) -> Self {
         self.authorizer = Some(authorizer);
         self
+    }
+
+    /// Shows the state of the stream to others.
+    pub fn gauges(&self) -> Arc<WatchGauges> {
+        Arc::clone(&self.gauges)
     }
 
     /// The responses as a stream that ends with the status of the call.
@@ -165,12 +174,14 @@ where
                 // close their side right after the create request and continue to listen.
                 return None;
             }
+            self.gauges.ready_bytes.store(0, Relaxed);
             self.start_slice();
             let input = self.next_input().await;
             if self.handle_input(input).await.is_err() {
                 self.end(Err(Error::Stopped.into()));
             }
             self.report_slow();
+            self.gauges.watchers.store(self.watchers.len(), Relaxed);
         }
     }
 }
@@ -243,7 +254,9 @@ impl<S: WatchSource, R> WatchStream<S, R> {
             return Ok(());
         }
         if self.subscription.is_none() {
-            self.subscription = Some(self.hub.subscribe().await?);
+            let subscription = self.hub.subscribe().await?;
+            *self.gauges.queued_bytes.lock() = Arc::clone(&subscription.queue_state.queued_bytes);
+            self.subscription = Some(subscription);
         }
         let subscription = self.subscription.as_ref().expect("it was opened just now");
         subscription.join(std::mem::take(&mut self.joining)).await
@@ -290,6 +303,14 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         let Some(watcher) = self.watchers.get_mut(watcher_key) else { return };
         watcher.is_active = true;
         self.hub.stats.count_events_sent(frames.len() as u64);
+        let ready =
+            self.gauges.ready_bytes.load(Relaxed) + frames.iter().map(Bytes::len).sum::<usize>();
+        self.gauges.ready_bytes.store(ready, Relaxed);
+        // The header of events from history has the newest revision, not theirs.
+        let is_live = watcher.state == WatcherState::Live;
+        self.gauges
+            .revision
+            .store(if is_live { header.revision } else { watcher.interest.next }, Relaxed);
         let response = WatchReply::events(header, watcher.watch_id, frames);
         if watcher.fragment {
             self.ready.extend(response.into_fragments(self.options.fragment_bytes));

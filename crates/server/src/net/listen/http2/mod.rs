@@ -3,6 +3,7 @@
 //! frequent calls go directly to their service; all others go to the handler of the listener.
 
 mod calls;
+mod meter;
 mod work;
 
 use std::future::Future;
@@ -23,12 +24,15 @@ use tokio::time::{Sleep, sleep, sleep_until};
 use tonic::body::Body;
 
 use self::calls::{CallKey, Calls};
+use self::meter::Meter;
 use self::work::{Deadline, Work, deadline_exceeded};
 use super::{ClientCommonName, HttpResponse, OverTls};
+use crate::activity::client::Remote;
+use crate::net::counted_call::CountedCall;
 use crate::net::direct::{
     self, BodySender, DirectMethod, DirectRequest, PartialMessage, RequestSource,
 };
-use crate::net::grpc_layer::{CountedCall, GrpcService};
+use crate::net::grpc_layer::GrpcService;
 
 /// Most bytes that are read at a time. All connections of a thread share the buffer.
 const READ_BYTES: usize = 64 * 1024;
@@ -58,11 +62,25 @@ thread_local! {
 pub type GrpcSource = watch::Receiver<Option<GrpcService>>;
 
 /// What the server knows of the client.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct Client {
     /// The common name in its certificate.
     pub(super) common_name: Option<ClientCommonName>,
     pub(super) is_tls: bool,
+    pub(super) remote: Arc<Remote>,
+}
+
+impl Client {
+    /// Adds all this to the extensions of a request.
+    pub(super) fn describe(&self, extensions: &mut http::Extensions) {
+        if let Some(name) = &self.common_name {
+            extensions.insert(name.clone());
+        }
+        if self.is_tls {
+            extensions.insert(OverTls);
+        }
+        extensions.insert(Arc::clone(&self.remote));
+    }
 }
 
 /// What is kept for an open stream.
@@ -102,6 +120,7 @@ pub(super) struct Http2Server<S, H> {
     /// `None` if the listener does not serve gRPC.
     grpc_source: Option<GrpcSource>,
     grpc: Option<GrpcService>,
+    meter: Meter,
     /// Count the unary calls and the streams of clients with an API version.
     client_counters: [Option<(Option<Bytes>, IntCounter)>; 2],
     connection: kelson_http2::Connection<Slot>,
@@ -139,6 +158,7 @@ where
             handler,
             grpc_source,
             grpc: None,
+            meter: Meter::new(now),
             client_counters: [None, None],
             connection: kelson_http2::Connection::new(limits, now),
             calls: Calls::new(),
@@ -178,7 +198,12 @@ where
         let len = space.filled().len();
         match read {
             Poll::Ready(Ok(())) if len > 0 => self.receive(&buffer[..kept + len], now),
-            Poll::Ready(_) => self.end = Some(End::Gone),
+            Poll::Ready(_) => {
+                if self.connection.open_streams() > 0 {
+                    self.meter.note_cut(&self.client.remote, now);
+                }
+                self.end = Some(End::Gone);
+            }
             Poll::Pending => {}
         }
         READ_BUFFER.set(buffer);
@@ -206,10 +231,12 @@ where
 
     fn handle(&mut self, event: Event<'_, Slot>) {
         match event {
-            Event::Request { stream, head, is_end } => match DirectMethod::of(&head) {
-                Some(method) if !is_end && self.is_serving() => self.begin(stream, method, head),
-                _ => self.serve(stream, &head, is_end),
-            },
+            Event::Request { stream, head, is_end } => {
+                match (self.is_serving(), DirectMethod::of(&head)) {
+                    (true, Some(method)) if !is_end => self.begin(stream, method, head),
+                    _ => self.serve(stream, &head, is_end),
+                }
+            }
             Event::Data { stream, bytes, is_end } => self.data(stream, bytes, is_end),
             Event::Reset { slot } => {
                 if let Slot::Running { call, .. } = slot {
@@ -223,6 +250,7 @@ where
     fn is_serving(&mut self) -> bool {
         if let (None, Some(source)) = (&self.grpc, &self.grpc_source) {
             self.grpc = source.borrow().clone();
+            self.meter.activity = self.grpc.as_ref().map(|grpc| Arc::clone(grpc.activity()));
         }
         self.grpc.is_some()
     }
@@ -241,7 +269,8 @@ where
         if let Some((_, counter)) = counter {
             counter.inc();
         }
-        let Some(counted) = grpc.count(&String::from_utf8_lossy(&head.path)) else { return };
+        let call = grpc.activity().begin(&self.client.remote, |name| Some(&head.get(name)?[..]));
+        let Some(counted) = grpc.count(&String::from_utf8_lossy(&head.path), call) else { return };
         if !method.is_stream() {
             let message = PartialMessage::default();
             if let Some(slot) = self.connection.slot(stream) {
@@ -256,7 +285,8 @@ where
         }
         let input = RequestSource { body, received: counted.received_counter() };
         let common_name = self.client.common_name.as_ref().map(|name| &*name.0);
-        let request = DirectRequest { method, head: &head, common_name, input };
+        let request =
+            DirectRequest { method, head: &head, common_name, call: &counted.call, input };
         let opening = grpc.direct().open(request);
         let deadline = Deadline::of(&head);
         self.run(call, stream, Work::Open { opening, counted, deadline });
@@ -290,7 +320,13 @@ where
             }
             Ok(input) => {
                 let common_name = self.client.common_name.as_ref().map(|name| &*name.0);
-                service.call(DirectRequest { method, head: &head, common_name, input })
+                service.call(DirectRequest {
+                    method,
+                    head: &head,
+                    common_name,
+                    call: &counted.call,
+                    input,
+                })
             }
         };
         let call = self.calls.reserve();
@@ -311,12 +347,7 @@ where
             (Some(sender), Body::new(body))
         };
         let mut request = request.map(|()| body);
-        if let Some(name) = &self.client.common_name {
-            request.extensions_mut().insert(name.clone());
-        }
-        if self.client.is_tls {
-            request.extensions_mut().insert(OverTls);
-        }
+        self.client.describe(request.extensions_mut());
         let is_head = request.method() == http::Method::HEAD;
         let response = Box::pin((self.handler)(request));
         if let Some(slot) = self.connection.slot(stream) {
@@ -330,7 +361,8 @@ where
         let waker = self.calls.waker(call);
         let mut context = Context::from_waker(&waker);
         let (connection, messages) = (&mut self.connection, &mut self.messages);
-        let polled = AssertUnwindSafe(|| work.poll(connection, stream, &mut context, messages));
+        let polled =
+            AssertUnwindSafe(|| work.poll(connection, stream, &mut context, messages, &self.meter));
         // The panic hook has logged the reason.
         let left = catch_unwind(polled).unwrap_or_else(|_| {
             self.connection.reset(stream, ErrorCode::InternalError);
@@ -442,6 +474,7 @@ where
             }
             let has_read = this.end.is_none() && this.poll_read(context, now).is_ready();
             let has_run = this.end.is_none() && this.run_woken();
+            let has_sent = this.connection.queued() > 0;
             let is_written = match this.poll_write(context) {
                 Poll::Ready(Ok(())) => true,
                 Poll::Ready(Err(_)) => {
@@ -450,6 +483,7 @@ where
                 }
                 Poll::Pending => false,
             };
+            this.meter.note_turn(this.connection.queued(), has_read || has_sent, now);
             if matches!(this.end, Some(End::Gone)) {
                 return Poll::Ready(());
             }

@@ -2,20 +2,27 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, header};
-use hyper::body::Body as _;
+use hyper::body::{Body as _, Frame};
 use kelson_http2::{Connection, ErrorCode, Fields, Head};
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::Status;
 use tonic::body::Body;
 
+use super::meter::{Meter, Turn};
 use super::{GRPC_HEAD, GRPC_OK, Slot};
-use crate::net::direct::{DirectFuture, DirectReply, OpenFuture, Progress, ReplyStream};
-use crate::net::grpc_layer::{CountedCall, timeout_in};
+use crate::activity::budget::LARGE;
+use crate::activity::call::Call;
+use crate::net::counted_call::CountedCall;
+use crate::net::direct::{
+    DirectFuture, DirectReply, LargeReply, OpenFuture, Progress, ReplyStream,
+};
+use crate::net::grpc_layer::timeout_in;
 use crate::net::listen::HttpResponse;
 
 const HEAD: Fields<'_> = &[field(GRPC_HEAD)];
@@ -31,7 +38,8 @@ pub(super) enum Work {
     Open { opening: OpenFuture, counted: CountedCall, deadline: Option<Deadline> },
     Stream { replies: Box<dyn ReplyStream>, counted: CountedCall },
     Response { response: BoxFuture<'static, HttpResponse>, is_head: bool },
-    Body(Body),
+    Large { reply: Box<LargeReply>, counted: CountedCall },
+    Body(Body, Option<Arc<Call>>),
 }
 
 /// When a call ends without an answer. The timer starts only if the call has to wait.
@@ -60,6 +68,7 @@ impl Work {
         stream: u32,
         context: &mut Context<'_>,
         messages: &mut Vec<u8>,
+        meter: &Meter,
     ) -> Option<Self> {
         loop {
             self = match self {
@@ -71,8 +80,23 @@ impl Work {
                         }
                         Poll::Pending => return Some(Self::Direct { reply, counted, deadline }),
                     };
-                    answer(connection, stream, counted, result);
-                    return None;
+                    answer(connection, stream, counted, result, meter)?
+                }
+                Self::Large { mut reply, mut counted } => {
+                    match meter.turn(connection, stream, Some(&counted.call), context.waker()) {
+                        Turn::Send => {}
+                        Turn::Wait => return Some(Self::Large { reply, counted }),
+                        Turn::End => return None,
+                    }
+                    match reply.poll_piece(&counted.call.client.share, context) {
+                        Poll::Pending => return Some(Self::Large { reply, counted }),
+                        Poll::Ready(Some(piece)) => connection.send_data(stream, piece),
+                        Poll::Ready(None) => {
+                            end_stream(connection, stream, &mut counted, Ok(()));
+                            return None;
+                        }
+                    }
+                    Self::Large { reply, counted }
                 }
                 Self::Open { mut opening, mut counted, mut deadline } => {
                     let opened = match opening.as_mut().poll(context) {
@@ -94,8 +118,10 @@ impl Work {
                     }
                 }
                 Self::Stream { mut replies, mut counted } => {
-                    if connection.must_wait(stream) {
-                        return Some(Self::Stream { replies, counted });
+                    match meter.turn(connection, stream, Some(&counted.call), context.waker()) {
+                        Turn::Send => {}
+                        Turn::Wait => return Some(Self::Stream { replies, counted }),
+                        Turn::End => return None,
                     }
                     messages.clear();
                     let (number, progress) = replies.write(context, messages);
@@ -116,11 +142,20 @@ impl Work {
                     let Poll::Ready(response) = response.as_mut().poll(context) else {
                         return Some(Self::Response { response, is_head });
                     };
-                    Self::Body(send_head(connection, stream, response, is_head)?)
+                    let call = response.extensions().get().cloned();
+                    Self::Body(send_head(connection, stream, response, is_head)?, call)
                 }
-                Self::Body(mut body) => {
-                    let is_done = send_body(connection, stream, &mut body, context);
-                    return (!is_done).then_some(Self::Body(body));
+                Self::Body(mut body, call) => {
+                    let sent = match meter.turn(connection, stream, call.as_ref(), context.waker())
+                    {
+                        Turn::Send => send_frame(connection, stream, &mut body, context),
+                        Turn::Wait => Poll::Pending,
+                        Turn::End => return None,
+                    };
+                    match sent {
+                        Poll::Pending => return Some(Self::Body(body, call)),
+                        Poll::Ready(has_more) => has_more.then_some(Self::Body(body, call))?,
+                    }
                 }
             }
         }
@@ -142,22 +177,33 @@ pub(super) fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// Sends the answer of a direct call.
+/// Sends the answer of a direct call. Returns what is left to do for a large one.
 fn answer(
     connection: &mut Connection<Slot>,
     stream: u32,
     mut counted: CountedCall,
     result: Result<DirectReply, Status>,
-) {
+    meter: &Meter,
+) -> Option<Work> {
+    let result = result.and_then(|reply| {
+        if matches!(reply, DirectReply::Range(_)) {
+            meter.admit_read(connection.queued())?;
+        }
+        Ok((reply.len()?, reply))
+    });
     match result {
-        Ok(reply) => {
-            let len = reply.len();
+        Ok((len, reply)) => {
             counted.sent(1, len);
+            if len >= LARGE {
+                connection.send_head(stream, 200, HEAD, false);
+                return Some(Work::Large { reply: Box::new(LargeReply::new(reply, len)), counted });
+            }
             counted.finish(0);
             connection.respond(stream, HEAD, len, |out| reply.write(out), OK);
         }
         Err(status) => send_error(connection, stream, &mut counted, status),
     }
+    None
 }
 
 /// Sends a response that consists of an error only.
@@ -215,35 +261,25 @@ fn send_head(
     (!is_end).then_some(body)
 }
 
-/// Sends what is ready of a body. Returns whether that was all.
-fn send_body(
+/// Sends the next frame of a body. Returns whether more may follow.
+fn send_frame(
     connection: &mut Connection<Slot>,
     stream: u32,
     body: &mut Body,
     context: &mut Context<'_>,
-) -> bool {
-    while !connection.must_wait(stream) {
-        match Pin::new(&mut *body).poll_frame(context) {
-            Poll::Pending => return false,
-            Poll::Ready(None) => {
-                connection.send_end(stream, &[]);
-                return true;
-            }
-            Poll::Ready(Some(Err(_))) => {
-                connection.reset(stream, ErrorCode::InternalError);
-                return true;
-            }
-            Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
-                Ok(data) => connection.send_data(stream, data),
-                Err(frame) => {
-                    let trailers = frame.into_trailers().unwrap_or_default();
-                    connection.send_end(stream, &fields(&trailers));
-                    return true;
-                }
-            },
+) -> Poll<bool> {
+    match ready!(Pin::new(body).poll_frame(context)).map(|frame| frame.map(Frame::into_data)) {
+        Some(Ok(Ok(data))) => {
+            connection.send_data(stream, data);
+            return Poll::Ready(true);
         }
+        Some(Ok(Err(frame))) => {
+            connection.send_end(stream, &fields(&frame.into_trailers().unwrap_or_default()))
+        }
+        Some(Err(_)) => drop(connection.reset(stream, ErrorCode::InternalError)),
+        None => connection.send_end(stream, &[]),
     }
-    false
+    Poll::Ready(false)
 }
 
 fn fields(headers: &HeaderMap) -> Vec<(&[u8], &[u8])> {

@@ -1,0 +1,75 @@
+//! A client is one program on one machine, with any number of connections.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, OnceLock};
+
+use super::budget::{Budget, Share};
+use crate::text::shortened;
+
+/// The other end of a connection. Requests have it among their extensions.
+#[derive(Default)]
+pub struct Remote {
+    pub(super) address: Option<SocketAddr>,
+    common_name: Option<Arc<str>>,
+    /// Known from the first call on.
+    pub(crate) client: OnceLock<Arc<Client>>,
+}
+
+impl Remote {
+    /// `address` is `None` on a Unix socket.
+    #[must_use]
+    pub fn new(address: Option<SocketAddr>, common_name: Option<Arc<str>>) -> Self {
+        Self { address, common_name, client: OnceLock::new() }
+    }
+
+    pub(super) fn name(&self, agent: &[u8]) -> ClientName {
+        ClientName {
+            address: self.address.map(|address| address.ip().to_canonical()),
+            certificate: shortened(self.common_name.as_deref().unwrap_or_default().as_bytes()),
+            agent: shortened(agent),
+        }
+    }
+}
+
+/// What tells clients apart. The texts are ready to be shown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct ClientName {
+    address: Option<IpAddr>,
+    /// The common name in its certificate.
+    pub certificate: String,
+    agent: String,
+}
+
+impl fmt::Display for ClientName {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.certificate.is_empty() {
+            write!(out, "{} at ", self.certificate)?;
+        }
+        match self.address {
+            Some(address) => write!(out, "{address}")?,
+            None => write!(out, "no address")?,
+        }
+        if self.agent.is_empty() { Ok(()) } else { write!(out, " ({})", self.agent) }
+    }
+}
+
+/// A client.
+pub struct Client {
+    /// Who it is.
+    pub name: ClientName,
+    /// What it holds of the budget.
+    pub share: Arc<Share>,
+}
+
+impl Client {
+    pub(super) fn new(name: ClientName, budget: &Arc<Budget>) -> Self {
+        Self { name, share: Arc::new(Share::new(Arc::clone(budget))) }
+    }
+}
+
+impl Default for Client {
+    fn default() -> Self {
+        Self::new(ClientName::default(), &Arc::default())
+    }
+}

@@ -1,0 +1,85 @@
+//! Who calls this member and what that costs. `call` follows one call through the layers, and `window`
+//! sums up the calls of the last minutes. `budget` limits what one `client` can take from the others,
+//! and `stalls` ends responses that nobody reads when their memory is needed.
+
+pub mod budget;
+pub mod call;
+pub mod client;
+pub mod stalls;
+pub mod window;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use budget::Budget;
+use call::Call;
+use client::{Client, ClientName, Remote};
+use stalls::Stalls;
+use window::Window;
+
+/// How often [`Activity::tick`] has to be called.
+pub const TICK: Duration = Duration::from_secs(1);
+
+/// Most clients that are told apart. Further ones count as one.
+const CLIENTS_MAX: usize = 16_384;
+
+/// What the clients of one member do.
+#[derive(Default)]
+pub struct Activity {
+    /// The limits that all clients share.
+    pub budget: Arc<Budget>,
+    /// The calls of the last minutes.
+    pub window: Window,
+    /// The responses that wait for their clients.
+    pub stalls: Stalls,
+    clients: Mutex<HashMap<ClientName, Arc<Client>>>,
+}
+
+impl Activity {
+    /// For a member with this `--memory-limit`.
+    #[must_use]
+    pub fn new(memory_limit: u64) -> Self {
+        Self { budget: Arc::new(Budget::new(memory_limit)), ..Self::default() }
+    }
+
+    /// Begins a call on a connection. Takes the header with a given name from `header`.
+    pub fn begin<'a>(
+        &self,
+        remote: &Arc<Remote>,
+        header: impl Fn(&str) -> Option<&'a [u8]>,
+    ) -> Arc<Call> {
+        let client = remote.client.get_or_init(|| {
+            let agent = header("user-agent").or_else(|| header("grpcgateway-user-agent"));
+            self.client(remote.name(agent.unwrap_or_default()))
+        });
+        Arc::new(Call::new(Arc::clone(client), remote.address))
+    }
+
+    fn client(&self, name: ClientName) -> Arc<Client> {
+        let mut clients = self.clients.lock();
+        let has_room = clients.len() < CLIENTS_MAX || clients.contains_key(&name);
+        let entry = clients.entry(if has_room { name } else { ClientName::default() });
+        Arc::clone(
+            entry.or_insert_with_key(|name| Arc::new(Client::new(name.clone(), &self.budget))),
+        )
+    }
+
+    /// The clients that are connected or were so lately.
+    pub fn clients(&self) -> Vec<Arc<Client>> {
+        self.clients.lock().values().cloned().collect()
+    }
+
+    /// Lets time pass. `store_bytes` is the size of the data, and `is_written` says whether they have
+    /// changed since the last call.
+    pub fn tick(&self, store_bytes: u64, is_written: bool) {
+        self.budget.tick(store_bytes, is_written);
+        self.window.tick();
+        self.stalls.tick(&self.budget);
+        self.clients
+            .lock()
+            .retain(|_, client| client.share.tick() || Arc::strong_count(client) > 1);
+    }
+}

@@ -1,0 +1,208 @@
+//! The calls of the last five minutes: their sums by client, method and kind of key, and the slowest
+//! ones. Also the connections that were cut while they were idle.
+
+use std::cmp::Reverse;
+use std::collections::{HashMap, VecDeque};
+use std::hash::BuildHasher;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use foldhash::fast::RandomState;
+use kelson_storage::kind_and_group;
+use parking_lot::Mutex;
+
+use super::call::{Call, Notes};
+use super::client::Client;
+use crate::text::shortened;
+
+const TICKS_PER_PERIOD: u32 = 10;
+const PERIODS: usize = 30;
+/// Threads record in different places, so that they do not wait for each other.
+const SHARDS: usize = 8;
+/// Most sums per shard and tick. Further ones are left out, unless their call is expensive.
+const SUMS_MAX: usize = 1024;
+const EXPENSIVE: Duration = Duration::from_millis(10);
+/// A period keeps this many of its most expensive sums, and of its slowest calls.
+const SUMS_KEPT: usize = 512;
+const SLOW_KEPT: usize = 10;
+/// Number of cut connections that are remembered.
+const CUTS_KEPT: usize = 64;
+
+/// Who has asked for what. The texts are ready to be shown.
+#[derive(Clone)]
+pub struct Subject {
+    /// The client.
+    pub client: Arc<Client>,
+    /// Its user.
+    pub user: String,
+    /// The method, or `List` for a read of a range.
+    pub method: String,
+    /// The key, or in a sum its kind.
+    pub key: String,
+}
+
+/// Calls with the same subject.
+#[derive(Clone, Copy, Default)]
+pub struct Sum {
+    /// Their number.
+    pub calls: u64,
+    /// The number of those that failed.
+    pub failed: u64,
+    /// Size of their responses.
+    pub bytes: u64,
+    /// Their durations. Streams have none.
+    pub time: Duration,
+}
+
+impl Sum {
+    fn add(&mut self, more: Self) {
+        self.calls += more.calls;
+        self.failed += more.failed;
+        self.bytes += more.bytes;
+        self.time += more.time;
+    }
+}
+
+/// One of the slowest calls.
+#[derive(Clone)]
+pub struct SlowCall {
+    /// Who has asked for what.
+    pub subject: Subject,
+    /// When it ended.
+    pub end: Instant,
+    /// Its duration.
+    pub time: Duration,
+    /// The part of it spent waiting for a majority.
+    pub replication: Duration,
+    /// The part of it spent in the store.
+    pub apply: Duration,
+}
+
+/// The calls of some time.
+#[derive(Default)]
+pub struct Period {
+    /// Its length.
+    pub ticks: u32,
+    /// By the hash of their subject.
+    pub sums: HashMap<u64, (Subject, Sum), RandomState>,
+    /// The slowest first.
+    pub slowest: Vec<SlowCall>,
+}
+
+impl Period {
+    fn add(&mut self, other: &Self) {
+        self.ticks += other.ticks;
+        for (hash, (subject, sum)) in &other.sums {
+            self.sums.entry(*hash).or_insert_with(|| (subject.clone(), Sum::default())).1.add(*sum);
+        }
+        other.slowest.iter().for_each(|call| self.rank(call.time, || call.clone()));
+    }
+
+    fn rank(&mut self, time: Duration, call: impl FnOnce() -> SlowCall) {
+        let place = self.slowest.partition_point(|known| known.time >= time);
+        if place < SLOW_KEPT && !time.is_zero() {
+            self.slowest.insert(place, call());
+            self.slowest.truncate(SLOW_KEPT);
+        }
+    }
+
+    fn trim(&mut self) {
+        let mut sums: Vec<_> = self.sums.drain().collect();
+        // Sending a byte costs about a nanosecond.
+        sums.sort_unstable_by_key(|(_, (_, sum))| {
+            Reverse(sum.time + Duration::from_nanos(sum.bytes))
+        });
+        self.sums = sums.into_iter().take(SUMS_KEPT).collect();
+    }
+}
+
+/// A connection with open streams that the other side has ended after a silence.
+#[derive(Clone)]
+pub struct Cut {
+    /// Whose it was.
+    pub client: Arc<Client>,
+    /// When it ended.
+    pub end: Instant,
+    /// Length of the silence.
+    pub idle: Duration,
+}
+
+/// The calls of the last five minutes.
+#[derive(Default)]
+pub struct Window {
+    hasher: foldhash::quality::RandomState,
+    /// The calls since the last tick.
+    shards: [Mutex<Period>; SHARDS],
+    /// The newest first.
+    periods: Mutex<VecDeque<Period>>,
+    cuts: Mutex<VecDeque<Cut>>,
+}
+
+impl Window {
+    /// Counts a call that has ended.
+    pub(crate) fn record(&self, call: &Call, method: &str, sum: Sum) {
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static SHARD: usize = THREADS.fetch_add(1, Ordering::Relaxed) % SHARDS);
+
+        let Notes { key, range_end, user, replication, apply, .. } = &*call.notes();
+        let method =
+            if method.starts_with("Range") && !range_end.is_empty() { "List" } else { method };
+        let kind = kind_and_group(key).0;
+        let subject = |key| Subject {
+            client: Arc::clone(&call.client),
+            user: shortened(user.as_bytes()),
+            method: method.to_owned(),
+            key: shortened(key),
+        };
+        let hash = self.hasher.hash_one((Arc::as_ptr(&call.client), user, method, kind));
+        let mut shard = self.shards[SHARD.with(|shard| *shard)].lock();
+        let room = if sum.time < EXPENSIVE { SUMS_MAX } else { 2 * SUMS_MAX };
+        if shard.sums.len() < room || shard.sums.contains_key(&hash) {
+            shard.sums.entry(hash).or_insert_with(|| (subject(kind), Sum::default())).1.add(sum);
+        }
+        let (time, replication, apply) = (sum.time, *replication, *apply);
+        shard.rank(time, || SlowCall {
+            subject: subject(key),
+            end: Instant::now(),
+            time,
+            replication,
+            apply,
+        });
+    }
+
+    pub(crate) fn record_cut(&self, client: Arc<Client>, idle: Duration) {
+        let mut cuts = self.cuts.lock();
+        cuts.push_front(Cut { client, end: Instant::now(), idle });
+        cuts.truncate(CUTS_KEPT);
+    }
+
+    pub(super) fn tick(&self) {
+        let mut periods = self.periods.lock();
+        if periods.front().is_none_or(|period| period.ticks == TICKS_PER_PERIOD) {
+            periods.push_front(Period::default());
+            periods.truncate(PERIODS);
+        }
+        for shard in &self.shards {
+            let calls = std::mem::take(&mut *shard.lock());
+            periods[0].add(&calls);
+        }
+        periods[0].ticks += 1;
+        periods[0].trim();
+    }
+
+    /// The calls of the last 10 to 20 seconds, and those of the whole window.
+    pub fn read(&self) -> [Period; 2] {
+        let periods = self.periods.lock();
+        [2, PERIODS].map(|count| {
+            let mut all = Period::default();
+            periods.iter().take(count).for_each(|period| all.add(period));
+            all
+        })
+    }
+
+    /// The last connections that were cut, the newest first.
+    pub fn cuts(&self) -> Vec<Cut> {
+        self.cuts.lock().iter().cloned().collect()
+    }
+}

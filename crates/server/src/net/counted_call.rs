@@ -1,0 +1,118 @@
+//! Counts one call of a client, for the metrics and among the calls of the last minutes.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use prometheus::IntCounter;
+use tonic::Code;
+
+use crate::activity::Activity;
+use crate::activity::call::Call;
+use crate::activity::window::Sum;
+use crate::config::show_duration;
+use crate::metrics::Metrics;
+use crate::metrics::grpc::{CANCELED, CODES, MethodMetrics};
+use crate::net::shutdown::{RequestGuard, Shutdown};
+
+/// Where calls are counted.
+#[derive(Clone)]
+pub(super) struct Counters {
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) activity: Arc<Activity>,
+    pub(super) shutdown: Shutdown,
+    /// Unary calls that take longer than this are logged; 0 turns that off.
+    pub(super) slow: Duration,
+}
+
+/// One call from start to end. It is counted as handled exactly once, at the latest when it is
+/// dropped.
+pub(crate) struct CountedCall {
+    counters: Arc<Counters>,
+    pub(super) method: Arc<MethodMetrics>,
+    pub(crate) call: Arc<Call>,
+    started: Instant,
+    sent_bytes: u64,
+    is_finished: bool,
+    /// Makes a graceful shutdown wait for unary calls.
+    _guard: Option<RequestGuard>,
+}
+
+impl CountedCall {
+    pub(super) fn start(counters: &Arc<Counters>, path: &str, call: Arc<Call>) -> Option<Self> {
+        let method = Arc::clone(counters.metrics.grpc.method(path)?);
+        method.started.inc();
+        let guard = (method.kind == "unary").then(|| counters.shutdown.request());
+        Some(Self {
+            counters: Arc::clone(counters),
+            method,
+            call,
+            started: Instant::now(),
+            sent_bytes: 0,
+            is_finished: false,
+            _guard: guard,
+        })
+    }
+
+    /// Counts a part of the request.
+    pub(crate) fn received_bytes(&self, len: usize) {
+        self.counters.metrics.network_client_grpc_received_bytes.inc_by(len as u64);
+    }
+
+    /// Counts the message of the request.
+    pub(crate) fn received_message(&self) {
+        self.method.received.inc();
+    }
+
+    /// The counter of received messages, for streams.
+    pub(crate) fn received_counter(&self) -> IntCounter {
+        self.method.received.clone()
+    }
+
+    /// Counts messages of the response.
+    pub(crate) fn sent(&mut self, messages: u64, len: usize) {
+        self.sent_bytes += len as u64;
+        self.counters.metrics.network_client_grpc_sent_bytes.inc_by(len as u64);
+        self.method.sent.inc_by(messages);
+    }
+
+    /// Counts the end of the call.
+    pub(crate) fn finish(&mut self, code: usize) {
+        if std::mem::replace(&mut self.is_finished, true) {
+            return;
+        }
+        let method = &self.method;
+        method.handled[code].inc();
+        if let Some(duration) = &method.duration {
+            duration.observe(code == Code::Ok as usize, self.started);
+        }
+        if let Some(handling) = &method.handling {
+            handling.observe(self.started.elapsed().as_secs_f64());
+        }
+        let took = self.started.elapsed();
+        let name = method.path.rsplit('/').next().unwrap_or_default();
+        // Streams and contenders last as long as their clients want.
+        let is_timed = method.kind == "unary" && !matches!(name, "Lock" | "Campaign");
+        let sum = Sum {
+            calls: 1,
+            failed: u64::from(is_timed && code != Code::Ok as usize),
+            bytes: self.sent_bytes,
+            time: if is_timed { took } else { Duration::ZERO },
+        };
+        self.counters.activity.window.record(&self.call, name, sum);
+        if method.kind == "unary" && took > self.counters.slow && !self.counters.slow.is_zero() {
+            tracing::warn!(
+                method = method.path,
+                code = CODES[code],
+                client = %self.call.client.name,
+                "time spent" = show_duration(took),
+                "request stats"
+            );
+        }
+    }
+}
+
+impl Drop for CountedCall {
+    fn drop(&mut self) {
+        self.finish(CANCELED);
+    }
+}
