@@ -11,6 +11,7 @@
 //! - `config`: the settings, from flags, environment or a file, and the limits of requests.
 //! - `logging`: where the log goes, and its format.
 //! - `activity`: who calls and what that costs, and the limits that keep clients from hurting others.
+//! - `audit`: the file that says who has changed what.
 //! - `net`: everything between a socket and a service: listeners, TLS, connections to others.
 //! - `auth`: who makes a request: tokens and client certificates.
 //! - `app`: what every service and background task receives, above all the member itself.
@@ -29,6 +30,7 @@
 
 pub mod activity;
 pub mod app;
+pub mod audit;
 mod auth;
 pub mod background;
 pub mod backup;

@@ -222,7 +222,7 @@ fn console_line(metadata: &Metadata<'_>, time: &str, fields: EventFields) -> Str
 }
 
 /// Formats a time as `2006-01-02T15:04:05.000000Z`.
-fn timestamp(time: SystemTime) -> String {
+pub(crate) fn timestamp(time: SystemTime) -> String {
     let time = OffsetDateTime::from(time);
     let (year, month, day) = time.to_calendar_date();
     let (hour, minute, second, micros) = time.to_hms_micro();

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use kelson_api::Error;
 use kelson_api::command::{AuthInfo, Login, command::Op};
 use kelson_api::etcdserverpb::TxnRequest;
-use kelson_raft::Node;
+use kelson_raft::{MemberChange, Node, ProposeError};
 use kelson_storage::{Outcome, Reader, Reply};
 
 use crate::activity::call::Call;
+use crate::audit::Audit;
 use crate::auth::jwt::Jwt;
 use crate::config::{Config, InvalidValue};
 
@@ -77,6 +78,8 @@ pub struct Authenticator {
     /// Whether a verified client certificate identifies a user, as a token does.
     takes_certificates: bool,
     started: Instant,
+    /// Where the changes of callers are logged.
+    pub(crate) audit: Option<Audit>,
 }
 
 impl Authenticator {
@@ -90,6 +93,7 @@ impl Authenticator {
             ttl: 300_000,
             takes_certificates: false,
             started: Instant::now(),
+            audit: None,
         }
     }
 
@@ -333,9 +337,24 @@ impl Caller {
         self.replicate(op, true).await
     }
 
+    /// Changes the members on behalf of the caller, whose permission the service has checked.
+    pub(crate) async fn change_members(&self, change: MemberChange) -> Result<u64, ProposeError> {
+        let pending =
+            self.authenticator.audit.as_ref().map(|audit| audit.members(&self.call, &change));
+        let result = self.authenticator.node.change_members(change).await;
+        if let Some(pending) = pending {
+            pending.finish(result.as_ref().map(|_| None));
+        }
+        result
+    }
+
     async fn replicate(&self, op: Op, is_urgent: bool) -> Result<Outcome, Error> {
         let auth_info = self.auth_info().await?;
+        let pending = self.authenticator.audit.as_ref().map(|audit| audit.command(&self.call, &op));
         let result = self.authenticator.node.propose_timed(auth_info, op, is_urgent).await;
+        if let Some(pending) = pending {
+            pending.finish(result.as_ref().map(|(outcome, _)| Some(outcome)));
+        }
         let (outcome, times) = result?;
         let mut notes = self.call.notes();
         (notes.replication, notes.apply) = (times.replication, times.apply);

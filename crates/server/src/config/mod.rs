@@ -178,6 +178,11 @@ pub struct Config {
     pub distributed_tracing_service_name: String,
     pub distributed_tracing_instance_id: String,
     pub distributed_tracing_sampling_rate: u32,
+    pub audit_log: String,
+    pub audit_log_include: Vec<String>,
+    pub audit_log_exclude: Vec<String>,
+    pub audit_log_max_size: ByteSize,
+    pub audit_log_keep: u32,
 }
 
 /// Parses a default URL from a constant of this file.
@@ -299,6 +304,11 @@ impl Default for Config {
             distributed_tracing_service_name: "etcd".into(),
             distributed_tracing_instance_id: String::new(),
             distributed_tracing_sampling_rate: 0,
+            audit_log: String::new(),
+            audit_log_include: Vec::new(),
+            audit_log_exclude: Vec::new(),
+            audit_log_max_size: ByteSize(100 << 20),
+            audit_log_keep: 10,
         }
     }
 }

@@ -26,6 +26,11 @@ impl Lessor {
         if self.app.reader.granted_lease(id).is_some_and(|lease| lease.grant == grant) {
             let revoke = Op::LeaseRevoke(LeaseRevokeRequest { id });
             let result = self.app.node.propose_as_leader(revoke, term).await;
+            if let (Some(audit), Ok(outcome)) = (&self.app.authenticator.audit, &result)
+                && outcome.result.is_ok()
+            {
+                audit.expiry(id, outcome.revision);
+            }
             let is_open = matches!(result, Err(ProposeError::Unknown(_)));
             match result.map_err(Error::from).and_then(|outcome| outcome.result) {
                 Ok(_) => self.app.metrics.server_lease_expired.inc(),

@@ -57,6 +57,9 @@ pub enum ServeError {
     /// The defragmentation at startup failed.
     #[error("defragmentation at the start failed: {0}")]
     Defragment(String),
+    /// The audit log cannot be written.
+    #[error("cannot open --audit-log={0}: {1}")]
+    Audit(String, #[source] std::io::Error),
     /// A signal handler cannot be installed.
     #[error("cannot handle signals: {0}")]
     Signals(std::io::Error),

@@ -15,6 +15,7 @@ use super::node_config::node_config;
 use super::{ServeError, heal, log_replacement_commands, notify, texts};
 use crate::activity::Activity;
 use crate::app::App;
+use crate::audit::Audit;
 use crate::auth::authenticator::{Authenticator, TokenProvider};
 use crate::background::{self, corruption, leadership};
 use crate::backup;
@@ -227,12 +228,15 @@ impl Server {
         token_provider: TokenProvider,
     ) -> Result<RunningMember, ServeError> {
         let activity = Arc::new(Activity::new(config.memory_limit.0));
+        let audit = Audit::open(config)
+            .map_err(|error| ServeError::Audit(config.audit_log.clone(), error))?;
         let started = heal::start(node_config(config, dialer).await?, config.auto_heal).await;
         let (node, reader) =
             started.inspect_err(|error| log_replacement_commands(config, error))?;
         defragment_at_start(config, &reader).await?;
-        let authenticator =
+        let mut authenticator =
             Authenticator::new(node.clone(), reader.clone()).with_flags(token_provider, config);
+        authenticator.audit = audit;
         let app = App {
             node,
             reader,
@@ -324,6 +328,9 @@ impl Server {
             backups.shutdown().await;
             background.stop().await;
             app.node.shutdown().await;
+            if let Some(audit) = &app.authenticator.audit {
+                audit.flush();
+            }
         }
         self.peer_shutdown.begin();
         self.peer_shutdown.close();

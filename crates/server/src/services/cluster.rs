@@ -230,7 +230,7 @@ impl Cluster for ClusterService {
         self.cluster_view().check_add(&request, self.app.limits.max_learners)?;
         let peer_urls = peer_urls::parse(&request.peer_ur_ls)?;
         let change = MemberChange::Add { peer_urls, is_learner: request.is_learner };
-        let id = self.app.node.change_members(change).await?;
+        let id = caller.change_members(change).await?;
         let members = self.members();
         let member = members.iter().find(|member| member.id == id).cloned();
         let header = self.app.header(0);
@@ -245,7 +245,7 @@ impl Cluster for ClusterService {
         caller.require_admin().await?;
         let id = request.id;
         self.cluster_view().check_remove(id)?;
-        self.app.node.change_members(MemberChange::Remove(id)).await?;
+        caller.change_members(MemberChange::Remove(id)).await?;
         let header = self.app.header(0);
         // A member that has removed itself may still have its row.
         let members = self.members().into_iter().filter(|member| member.id != id).collect();
@@ -263,7 +263,7 @@ impl Cluster for ClusterService {
         // in etcd, the URLs keep their order.
         let peer_urls = request.peer_ur_ls.iter().map(|url| url.trim().to_owned()).collect();
         let change = MemberChange::Update { id: request.id, peer_urls };
-        self.app.node.change_members(change).await?;
+        caller.change_members(change).await?;
         let header = self.app.header(0);
         Ok(Response::new(MemberUpdateResponse { header, members: self.members() }))
     }
@@ -290,7 +290,7 @@ impl Cluster for ClusterService {
         let id = request.id;
         let promoting = async {
             self.cluster_view().check_promote(id)?;
-            Ok::<_, Error>(self.app.node.change_members(MemberChange::Promote(id)).await?)
+            Ok::<_, Error>(caller.change_members(MemberChange::Promote(id)).await?)
         };
         if let Err(error) = promoting.await {
             let failures = &self.app.metrics.peers.promote_failures;

@@ -42,6 +42,7 @@ const VALUES: &[(&str, &str, &[&str])] = &[
     ("bcrypt-cost", "12", &[]),
     ("backup-s3-endpoint", "http://127.0.0.1:7", &[]),
     ("memory-limit", "4GiB", &[]),
+    ("audit-log-max-size", "1GiB", &[]),
     ("metrics", "extensive", &[]),
     ("logger", "zap", &[]),
     ("log-level", "debug", &[]),

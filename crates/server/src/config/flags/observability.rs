@@ -16,6 +16,21 @@ pub(super) fn observability_flags() -> Vec<Flag> {
         ),
         flag!("metrics", metrics, Full, "basic, or extensive for times of every method."),
         flag!("enable-grpc-gateway", enable_grpc_gateway, Full, "Serve JSON under /v3/."),
+        flag!("audit-log", audit_log, Full, "File that gets one line of JSON for each change."),
+        flag!(
+            "audit-log-include",
+            audit_log_include,
+            Full,
+            "Of keys, log only those with these prefixes."
+        ),
+        flag!("audit-log-exclude", audit_log_exclude, Full, "Do not log keys with these prefixes."),
+        flag!(
+            "audit-log-max-size",
+            audit_log_max_size,
+            Full,
+            "Begin a new file at this size; 0 = never."
+        ),
+        flag!("audit-log-keep", audit_log_keep, Full, "How many full files stay."),
         flag!("logger", logger, Full, "zap is the only one."),
         flag!("log-outputs", log_outputs, Full, "stdout, stderr, default or file names."),
         flag!("log-level", log_level, Full, "debug, info, warn, error, panic or fatal."),

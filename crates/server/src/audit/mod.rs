@@ -1,0 +1,191 @@
+//! `--audit-log`: one line of JSON for each change that a client asks this member for. Only this
+//! member knows the client's address, so the logs of all members together tell the whole story.
+
+mod change;
+mod file;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::SystemTime;
+
+use kelson_api::command::command::Op;
+use kelson_raft::{MemberChange, ProposeError};
+use kelson_storage::{Outcome, Reply};
+
+use crate::activity::call::Call;
+use crate::config::Config;
+use crate::logging::timestamp;
+use crate::text::shown;
+use change::{Change, changes};
+use file::AuditFile;
+
+/// The result of a change that may still be made, because its call has ended before the answer.
+const UNKNOWN: &str = "unknown";
+
+/// The audit log of a member.
+pub struct Audit {
+    file: Arc<AuditFile>,
+    include: Vec<String>,
+    exclude: Vec<String>,
+}
+
+#[derive(serde::Serialize)]
+struct Line<'a> {
+    time: String,
+    user: String,
+    certificate: &'a str,
+    address: Option<SocketAddr>,
+    operation: &'a str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    target: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    key: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    range_end: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deleted: Option<i64>,
+    revision: Option<i64>,
+    result: &'a str,
+}
+
+impl Audit {
+    /// Opens the file; `None` without the flag.
+    pub(crate) fn open(config: &Config) -> io::Result<Option<Self>> {
+        if config.audit_log.is_empty() {
+            return Ok(None);
+        }
+        let prefixes =
+            |given: &[String]| given.iter().filter(|prefix| !prefix.is_empty()).cloned().collect();
+        let (include, exclude) =
+            (prefixes(&config.audit_log_include), prefixes(&config.audit_log_exclude));
+        Ok(Some(Self { file: AuditFile::start(config)?, include, exclude }))
+    }
+
+    /// Number of lines that found no room.
+    #[must_use]
+    pub fn lost(&self) -> u64 {
+        self.file.lost.load(Ordering::Relaxed)
+    }
+
+    /// Writes the lines that wait. Blocks.
+    pub(crate) fn flush(&self) {
+        if let Err(error) = self.file.flush() {
+            tracing::error!(%error, "the last lines of --audit-log are lost");
+        }
+    }
+
+    /// Begins the lines of a command.
+    pub(crate) fn command<'a>(&'a self, call: &'a Call, op: &Op) -> Pending<'a> {
+        Pending { audit: self, call, subject: Some(Box::new(Subject::Command(op.clone()))) }
+    }
+
+    /// Begins the line of a change of members.
+    pub(crate) fn members<'a>(&'a self, call: &'a Call, change: &MemberChange) -> Pending<'a> {
+        let subject = match change {
+            MemberChange::Add { peer_urls, .. } => {
+                Subject::Members("member add", peer_urls.join(","))
+            }
+            MemberChange::Promote(id) => Subject::Members("member promote", format!("{id:x}")),
+            MemberChange::Update { id, .. } => Subject::Members("member update", format!("{id:x}")),
+            MemberChange::Remove(id) => Subject::Members("member remove", format!("{id:x}")),
+        };
+        Pending { audit: self, call, subject: Some(Box::new(subject)) }
+    }
+
+    /// Logs that this member, as the leader, has ended a lease and deleted its keys.
+    pub(crate) fn expiry(&self, lease: i64, revision: i64) {
+        let change = Change { operation: "lease expiry", lease, ..Change::default() };
+        self.write(None, &change, Some(revision), "ok");
+    }
+
+    /// A deleted range is logged if it touches an included prefix, unless it lies in an excluded one.
+    fn is_wanted(&self, change: &Change<'_>) -> bool {
+        let Change { operation, key, range_end, .. } = *change;
+        let is_endless = range_end == b"\0";
+        let touches = |prefix: &[u8]| {
+            key.starts_with(prefix) || key < prefix && (is_endless || prefix < range_end)
+        };
+        let lies_in = |prefix: &[u8]| {
+            // The last byte of a text is never 0xff.
+            let end = || {
+                prefix.iter().enumerate().map(|(at, byte)| byte + u8::from(at + 1 == prefix.len()))
+            };
+            key.starts_with(prefix) && !is_endless && range_end.iter().copied().le(end())
+        };
+        let is_included =
+            self.include.is_empty() || self.include.iter().map(String::as_bytes).any(touches);
+        let is_excluded = self.exclude.iter().map(String::as_bytes).any(lies_in);
+        !matches!(operation, "put" | "delete") || is_included && !is_excluded
+    }
+
+    fn write(&self, call: Option<&Call>, change: &Change<'_>, revision: Option<i64>, result: &str) {
+        if !self.is_wanted(change) {
+            return;
+        }
+        let line = Line {
+            time: timestamp(SystemTime::now()),
+            user: call.map(|call| shown(call.notes().user.as_bytes())).unwrap_or_default(),
+            certificate: call.map_or("", |call| &call.client.name.certificate),
+            address: call.and_then(|call| call.address),
+            operation: change.operation,
+            target: shown(change.target.as_bytes()),
+            key: shown(change.key),
+            range_end: shown(change.range_end),
+            lease: (change.lease != 0).then(|| format!("{:016x}", change.lease)),
+            deleted: change.deleted,
+            revision,
+            result,
+        };
+        self.file.push(&serde_json::to_vec(&line).expect("numbers and texts always serialize"));
+    }
+}
+
+enum Subject {
+    Command(Op),
+    Members(&'static str, String),
+}
+
+/// A change without a result yet. If it is dropped, it is logged as unknown, so that no client can
+/// hide a change by hanging up.
+pub(crate) struct Pending<'a> {
+    audit: &'a Audit,
+    call: &'a Call,
+    subject: Option<Box<Subject>>,
+}
+
+impl Pending<'_> {
+    /// Logs the result. Only commands have an outcome.
+    pub(crate) fn finish(mut self, result: Result<Option<&Outcome>, &ProposeError>) {
+        match result {
+            Ok(Some(Outcome { revision, result: Ok(reply) })) => {
+                self.write(Some(reply), Some(*revision), "ok")
+            }
+            Ok(None) => self.write(None, None, "ok"),
+            Err(ProposeError::Unknown(_)) => self.write(None, None, UNKNOWN),
+            Ok(Some(Outcome { result: Err(error), .. })) => self.write(None, None, error.text()),
+            Err(error) => self.write(None, None, kelson_api::Error::from(*error).text()),
+        }
+    }
+
+    fn write(&mut self, reply: Option<&Reply>, revision: Option<i64>, result: &str) {
+        let write =
+            |change: &Change<'_>| self.audit.write(Some(self.call), change, revision, result);
+        match self.subject.take().map(|subject| *subject) {
+            Some(Subject::Command(op)) => changes(&op, reply).iter().for_each(write),
+            Some(Subject::Members(operation, target)) => {
+                write(&Change { operation, target, ..Change::default() })
+            }
+            None => {}
+        }
+    }
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        self.write(None, None, UNKNOWN);
+    }
+}
