@@ -16,10 +16,11 @@ mod generated {
     pub mod v3electionpb { include!("generated/v3electionpb.rs"); }
     pub mod health { include!("generated/grpc.health.v1.rs"); }
     pub mod command { include!("generated/kelson.command.rs"); }
+    pub mod otlp { include!("generated/opentelemetry.proto.collector.trace.v1.rs"); }
     pub mod peer { include!("generated/kelson.peer.rs"); }
 }
 
-pub use generated::{authpb, command, etcdserverpb, health, mvccpb, peer, v3electionpb, v3lockpb};
+pub use generated::{authpb, command, etcdserverpb, health, mvccpb, otlp, peer, v3electionpb, v3lockpb};
 
 /// Descriptors of etcd's packages, as an encoded `FileDescriptorSet`, for code that needs the names
 /// of messages and fields. Source: proto/etcd.

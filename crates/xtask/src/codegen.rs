@@ -6,7 +6,7 @@ use std::fs;
 
 use crate::root;
 
-const FILES: [&str; 8] = [
+const FILES: [&str; 9] = [
     "etcd/kv.proto",
     "etcd/auth.proto",
     "etcd/rpc.proto",
@@ -15,6 +15,7 @@ const FILES: [&str; 8] = [
     "etcd/health.proto",
     "internal/command.proto",
     "internal/peer.proto",
+    "otlp/trace.proto",
 ];
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {

@@ -42,6 +42,15 @@ pub struct Notes {
     pub(crate) reservation: Option<Reservation>,
     stream_place: Option<StreamPlace>,
     pub(super) flow: Flow,
+    /// Set if the call is traced.
+    pub(super) trace: Option<TraceParent>,
+}
+
+/// The trace that a call belongs to, and the client's span in it.
+#[derive(Clone, Copy)]
+pub(super) struct TraceParent {
+    pub(super) trace: u128,
+    pub(super) span: Option<u64>,
 }
 
 /// How the response gets on.

@@ -6,6 +6,7 @@ pub mod budget;
 pub mod call;
 pub mod client;
 pub mod stalls;
+mod traces;
 pub mod window;
 
 use std::collections::HashMap;
@@ -14,10 +15,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::config::Config;
 use budget::Budget;
 use call::Call;
 use client::{Client, ClientName, Remote};
 use stalls::Stalls;
+use traces::Tracer;
 use window::Window;
 
 /// How often [`Activity::tick`] has to be called.
@@ -35,14 +38,16 @@ pub struct Activity {
     pub window: Window,
     /// The responses that wait for their clients.
     pub stalls: Stalls,
+    pub(crate) tracer: Option<Tracer>,
     clients: Mutex<HashMap<ClientName, Arc<Client>>>,
 }
 
 impl Activity {
-    /// For a member with this `--memory-limit`.
+    /// Reads the flags. Call it inside the runtime.
     #[must_use]
-    pub fn new(memory_limit: u64) -> Self {
-        Self { budget: Arc::new(Budget::new(memory_limit)), ..Self::default() }
+    pub fn new(config: &Config) -> Self {
+        let budget = Arc::new(Budget::new(config.memory_limit.0));
+        Self { budget, tracer: Tracer::start(config), ..Self::default() }
     }
 
     /// Begins a call on a connection. Takes the header with a given name from `header`.
@@ -55,7 +60,11 @@ impl Activity {
             let agent = header("user-agent").or_else(|| header("grpcgateway-user-agent"));
             self.client(remote.name(agent.unwrap_or_default()))
         });
-        Arc::new(Call::new(Arc::clone(client), remote.address))
+        let call = Call::new(Arc::clone(client), remote.address);
+        if let Some(tracer) = &self.tracer {
+            call.notes().trace = tracer.choose(header("traceparent"));
+        }
+        Arc::new(call)
     }
 
     fn client(&self, name: ClientName) -> Arc<Client> {

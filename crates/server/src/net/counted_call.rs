@@ -99,6 +99,9 @@ impl CountedCall {
             time: if is_timed { took } else { Duration::ZERO },
         };
         self.counters.activity.window.record(&self.call, name, sum);
+        if let Some(tracer) = &self.counters.activity.tracer {
+            tracer.finish(&self.call, &method.path, code, took);
+        }
         if method.kind == "unary" && took > self.counters.slow && !self.counters.slow.is_zero() {
             tracing::warn!(
                 method = method.path,

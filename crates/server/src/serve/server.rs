@@ -227,7 +227,7 @@ impl Server {
         traffic: TrafficByUrl,
         token_provider: TokenProvider,
     ) -> Result<RunningMember, ServeError> {
-        let activity = Arc::new(Activity::new(config.memory_limit.0));
+        let activity = Arc::new(Activity::new(config));
         let audit = Audit::open(config)
             .map_err(|error| ServeError::Audit(config.audit_log.clone(), error))?;
         let started = heal::start(node_config(config, dialer).await?, config.auto_heal).await;

@@ -3,8 +3,6 @@
 use super::{Effect, Flag, kind_of};
 use crate::config::value::FlagValue;
 
-const NO_TRACING: Effect = Effect::Later("distributed tracing is not offered yet");
-
 pub(super) fn observability_flags() -> Vec<Flag> {
     use Effect::{Full, Later, None as Never};
     vec![
@@ -50,31 +48,31 @@ pub(super) fn observability_flags() -> Vec<Flag> {
         flag!(
             "enable-distributed-tracing",
             enable_distributed_tracing,
-            NO_TRACING,
+            Full,
             "Send traces by OpenTelemetry."
         ),
         flag!(
             "distributed-tracing-address",
             distributed_tracing_address,
-            NO_TRACING,
+            Full,
             "Address of the collector."
         ),
         flag!(
             "distributed-tracing-service-name",
             distributed_tracing_service_name,
-            NO_TRACING,
+            Full,
             "Service name in traces."
         ),
         flag!(
             "distributed-tracing-instance-id",
             distributed_tracing_instance_id,
-            NO_TRACING,
+            Full,
             "Instance in traces."
         ),
         flag!(
             "distributed-tracing-sampling-rate",
             distributed_tracing_sampling_rate,
-            NO_TRACING,
+            Full,
             "Traces kept per million."
         ),
     ]
