@@ -20,10 +20,11 @@
 //! - `lease`: the lessor, which decides when a lease ends.
 //! - `backup`: scheduled backups to a folder, and the way to read them.
 //! - `background`: the tasks that run without a request, such as compaction and probes.
+//! - `scrape`: the metrics that are read from the member when somebody asks for them.
+//! - `report`: what fills the cluster, what slows it and what is wrong with it.
 //! - `services`: the gRPC services for clients and for other members.
 //! - `gateway`: the same services as JSON over HTTP.
-//! - `scrape`: the metrics that are read from the member when somebody asks for them.
-//! - `http`: health checks, versions, metrics and the gateway's paths.
+//! - `http`: health checks, versions, metrics, the status page and the gateway's paths.
 //! - `failpoints`: the HTTP endpoint that arms failpoints, in builds that have them.
 //! - `fuzz`: the bodies of the fuzz targets.
 //! - `serve`: starts all this, and stops it in order.
@@ -46,6 +47,7 @@ pub mod logging;
 pub mod metrics;
 mod net;
 mod quota;
+pub mod report;
 mod scrape;
 pub mod serve;
 pub mod services;

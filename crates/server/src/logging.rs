@@ -2,6 +2,7 @@
 //! with level, time, caller, message and fields, or tab-separated text with `--log-format=console`.
 //! Lines go to standard error, standard output or files. Files are not rotated.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -44,6 +45,22 @@ const MUTE_TARGETS: [&str; 3] =
 
 /// Target of the error that ends the process. Its lines have the level `fatal`, as in etcd.
 pub const FATAL: &str = "fatal";
+
+/// The last lines, for `kelson diagnose`, and their limits in number and in characters.
+static RECENT: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
+const RECENT_LINES: usize = 1000;
+const RECENT_LINE_MAX: usize = 2000;
+
+/// The last lines of the log.
+pub(crate) fn recent() -> String {
+    RECENT.lock().iter().rev().flat_map(|line| [line.trim_end(), "\n"]).collect()
+}
+
+fn remember(line: &str) {
+    let mut recent = RECENT.lock();
+    recent.push_front(line.chars().take(RECENT_LINE_MAX).collect());
+    recent.truncate(RECENT_LINES);
+}
 
 /// Where log lines are written.
 enum LogOutput {
@@ -119,6 +136,7 @@ impl<S: Subscriber> Layer<S> for ZapLayer {
         } else {
             console_line(event.metadata(), &time, fields)
         };
+        remember(&line);
         for output in self.outputs.iter() {
             // A full disk or a closed pipe must not stop the member.
             let _unwritten = match output {

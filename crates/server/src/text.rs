@@ -1,5 +1,5 @@
 //! Shows keys and other bytes of clients as text that can neither steer a terminal nor pass for
-//! another key.
+//! another key, and sizes as people read them.
 
 /// Printable UTF-8 stays as it is. A backslash is doubled, and other bytes are written as a shell's
 /// `$'...'` reads them: `\n`, `\x1b`.
@@ -34,9 +34,46 @@ fn is_hidden(letter: char) -> bool {
         || matches!(letter, '\u{2060}'..='\u{2069}' | '\u{feff}')
 }
 
+/// A size as etcd's tools write it: `20 kB`, `1.5 MB`.
+#[must_use]
+pub fn human(bytes: u64) -> String {
+    const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
+    if bytes < 10 {
+        return format!("{bytes} B");
+    }
+    let mut unit = 0;
+    let mut size = bytes as f64;
+    while size >= 1000.0 && unit + 1 < UNITS.len() {
+        size /= 1000.0;
+        unit += 1;
+    }
+    let size = (size * 10.0 + 0.5).floor() / 10.0;
+    match size < 10.0 {
+        true => format!("{size:.1} {}", UNITS[unit]),
+        false => format!("{size:.0} {}", UNITS[unit]),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sizes_are_written_like_etcds() {
+        let cases = [
+            (0, "0 B"),
+            (9, "9 B"),
+            (10, "10 B"),
+            (999, "999 B"),
+            (20_480, "20 kB"),
+            (1_540_000, "1.5 MB"),
+            (9_960_000, "10 MB"),
+            (82_854_982, "83 MB"),
+        ];
+        for (bytes, text) in cases {
+            assert_eq!(human(bytes), text);
+        }
+    }
 
     #[test]
     fn only_what_cannot_be_printed_is_escaped() {

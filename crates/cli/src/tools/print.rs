@@ -3,6 +3,7 @@
 use std::io::Write;
 
 use clap::ArgMatches;
+pub(crate) use kelson_server::text::human;
 
 use super::ToolError;
 
@@ -93,45 +94,4 @@ pub(crate) fn table(titles: &[&str], rows: &[Vec<String>]) -> String {
     }
     rows.iter().for_each(|row| text += &cells(row, &|cell, width| format!("{cell:>width$}")));
     text + &line("└", "┴", "┘")
-}
-
-/// A size as etcd's tools write it: `20 kB`, `1.5 MB`.
-pub(crate) fn human(bytes: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
-    if bytes < 10 {
-        return format!("{bytes} B");
-    }
-    let mut unit = 0;
-    let mut size = bytes as f64;
-    while size >= 1000.0 && unit + 1 < UNITS.len() {
-        size /= 1000.0;
-        unit += 1;
-    }
-    let size = (size * 10.0 + 0.5).floor() / 10.0;
-    match size < 10.0 {
-        true => format!("{size:.1} {}", UNITS[unit]),
-        false => format!("{size:.0} {}", UNITS[unit]),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::human;
-
-    #[test]
-    fn sizes_are_written_like_etcds() {
-        let cases = [
-            (0, "0 B"),
-            (9, "9 B"),
-            (10, "10 B"),
-            (999, "999 B"),
-            (20_480, "20 kB"),
-            (1_540_000, "1.5 MB"),
-            (9_960_000, "10 MB"),
-            (82_854_982, "83 MB"),
-        ];
-        for (bytes, text) in cases {
-            assert_eq!(human(bytes), text);
-        }
-    }
 }

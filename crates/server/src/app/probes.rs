@@ -30,6 +30,7 @@ struct PeerState {
     last_heard: Option<Instant>,
     /// From its last answer.
     version: Option<String>,
+    round_trip: Duration,
 }
 
 impl Probes {
@@ -53,6 +54,19 @@ impl Probes {
     #[must_use]
     pub fn version(&self, member: u64) -> Option<String> {
         self.members.lock().get(&member)?.version.clone()
+    }
+
+    /// The last round trip to each member that answers.
+    pub(crate) fn round_trips(&self) -> Vec<(u64, Duration)> {
+        let members = self.members.lock();
+        members
+            .iter()
+            .filter_map(|(id, peer)| peer.active_since.map(|_| (*id, peer.round_trip)))
+            .collect()
+    }
+
+    pub(crate) fn record_round_trip(&self, member: u64, time: Duration) {
+        self.members.lock().entry(member).or_default().round_trip = time;
     }
 
     /// Records a call from a member. It can be reached now, so it is asked at once if it was not

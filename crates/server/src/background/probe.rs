@@ -89,6 +89,7 @@ async fn ask(app: App, member: u64) -> u64 {
     match answer {
         Ok(Ok(answer)) => {
             peers.round_trip.with_label_values(&[&to]).observe(started.elapsed().as_secs_f64());
+            app.probes.record_round_trip(member, started.elapsed());
             app.probes.record_answer(member, answer.into_inner().etcd_version, Instant::now());
         }
         Ok(Err(_)) | Err(_) => {

@@ -183,6 +183,8 @@ pub struct Config {
     pub audit_log_exclude: Vec<String>,
     pub audit_log_max_size: ByteSize,
     pub audit_log_keep: u32,
+    pub status_on_client_urls: bool,
+    pub status_public: bool,
 }
 
 /// Parses a default URL from a constant of this file.
@@ -309,6 +311,8 @@ impl Default for Config {
             audit_log_exclude: Vec::new(),
             audit_log_max_size: ByteSize(100 << 20),
             audit_log_keep: 10,
+            status_on_client_urls: false,
+            status_public: false,
         }
     }
 }

@@ -3,6 +3,7 @@
 //! state and change none.
 
 mod health;
+mod status;
 
 use std::io::Write;
 use std::sync::{Arc, OnceLock};
@@ -19,7 +20,8 @@ use crate::app::App;
 use crate::config::{Config, FeatureGates};
 use crate::gateway::Gateway;
 use crate::metrics::Metrics;
-use crate::net::listen::{ClientCommonName, HttpResponse};
+use crate::net::listen::{ClientCommonName, HttpResponse, OverTls};
+use crate::report::Reporter;
 use crate::scrape;
 use crate::version::ETCD_VERSION;
 
@@ -59,6 +61,7 @@ struct HttpState {
     takes_certificates: bool,
     cors: Vec<String>,
     host_whitelist: Vec<String>,
+    status: status::StatusPage,
 }
 
 impl HttpService {
@@ -76,12 +79,18 @@ impl HttpService {
                 app,
                 metrics,
                 gates: config.feature_gates.clone(),
+                status: status::StatusPage::new(config, gateway.clone()),
                 gateway: config.enable_grpc_gateway.then_some(gateway),
                 takes_certificates: config.client_tls.client_cert_auth,
                 cors: config.cors.clone(),
                 host_whitelist: config.host_whitelist.clone(),
             }),
         }
+    }
+
+    /// Gives the status page its content, once the member runs.
+    pub(crate) fn show(&self, reporter: Arc<Reporter>) {
+        self.state.status.reporter.get_or_init(|| reporter);
     }
 
     /// Answers one request.
@@ -94,12 +103,17 @@ impl HttpService {
         request: Request<tonic::body::Body>,
     ) -> HttpResponse {
         let state = &self.state;
+        if state.status.serves(listener_kind, request.uri().path()) {
+            if request.extensions().get::<OverTls>().is_none() && !state.allows_host(&request) {
+                return wrong_host();
+            }
+            return state.status.answer(request).await;
+        }
         let ListenerKind::Client { is_tls } = listener_kind else {
             return self.route(listener_kind, &request.map(drop)).await;
         };
         if !is_tls && !state.allows_host(&request) {
-            let text = "the Host header of the request is not in --host-whitelist";
-            return error(StatusCode::MISDIRECTED_REQUEST, text);
+            return wrong_host();
         }
         if is_tls && state.relies_on_certificate(&request) {
             // As in etcd, this check comes first: it refuses even CORS preflight requests.
@@ -213,12 +227,12 @@ impl HttpState {
         if method != Method::GET && method != Method::HEAD {
             return method_not_allowed();
         }
-        if let Some(app) = self.app.get() {
-            scrape::peers::refresh(&self.metrics.peers, app);
-        }
-        // Collect the sources first: some of them update metrics of the registry.
-        let found = scrape::collect(self.app.get(), &self.gates);
-        let text = self.metrics.render(found);
+        let text = scrape::page(
+            &self.metrics,
+            self.app.get(),
+            &self.gates,
+            self.status.is_open_to(request),
+        );
         let content_type = "text/plain; version=0.0.4; charset=utf-8";
         if !accepts_gzip(request.headers()) {
             return with_type(content_type, text);
@@ -350,6 +364,11 @@ fn redirect(to: &'static str) -> HttpResponse {
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
     response.headers_mut().insert(header::LOCATION, HeaderValue::from_static(to));
     response
+}
+
+fn wrong_host() -> HttpResponse {
+    let text = "the Host header of the request is not in --host-whitelist";
+    error(StatusCode::MISDIRECTED_REQUEST, text)
 }
 
 fn not_found() -> HttpResponse {

@@ -3,6 +3,7 @@
 //! `/proc`.
 
 pub(crate) mod peers;
+mod usage;
 
 use std::fs;
 
@@ -15,15 +16,21 @@ use kelson_storage::{DurationHistogram, StoreTimes};
 
 use crate::app::App;
 use crate::config::FeatureGates;
+use crate::metrics::Metrics;
 use crate::version::{ETCD_VERSION, KELSON_VERSION};
 
 /// Metric families that are being collected.
 #[derive(Default)]
 struct MetricFamilies(Vec<MetricFamily>);
 
-/// Collects all metrics that have a source. `app` is `None` while the member is starting.
-#[must_use]
-pub(crate) fn collect(app: Option<&App>, gates: &FeatureGates) -> Vec<MetricFamily> {
+/// The text of `/metrics`. `app` is `None` while the member is starting. `shows_prefixes` says whether
+/// the reader may know the names of keys.
+pub(crate) fn page(
+    metrics: &Metrics,
+    app: Option<&App>,
+    gates: &FeatureGates,
+    shows_prefixes: bool,
+) -> Vec<u8> {
     let mut families = MetricFamilies::default();
     versions(&mut families, gates);
     process(&mut families);
@@ -32,10 +39,16 @@ pub(crate) fn collect(app: Option<&App>, gates: &FeatureGates) -> Vec<MetricFami
             consensus(&mut families, app);
             store(&mut families, app);
             log(&mut families, app);
+            peers::refresh(&metrics.peers, app);
+            usage::budget(&mut families, app);
+            if shows_prefixes {
+                usage::kinds(&mut families, app);
+            }
         }
         None => families.gauge("etcd_server_has_leader", HAS_LEADER, 0.0),
     }
-    families.0
+    // The sources come first, because some of them update metrics of the registry.
+    metrics.render(families.0)
 }
 
 const HAS_LEADER: &str = "Whether or not a leader exists. 1 is existence, 0 is not.";

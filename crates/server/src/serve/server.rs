@@ -30,6 +30,7 @@ use crate::net::listen::{ConnectionLimit, ConnectionRules, Listener, OverTls};
 use crate::net::peer_layer::PeerGrpcService;
 use crate::net::shutdown::Shutdown;
 use crate::net::tls::ServerTls;
+use crate::report::Reporter;
 use crate::services;
 
 /// Pause between two attempts to publish this member's name and client URLs.
@@ -72,8 +73,9 @@ enum ClientRole {
 pub(super) struct RunningMember {
     pub(super) app: App,
     background: background::Tasks,
-    /// Makes scheduled backups.
-    backups: JoinSet<()>,
+    reporter: Arc<Reporter>,
+    /// Make scheduled backups, and record the history for reports.
+    tasks: JoinSet<()>,
 }
 
 impl Server {
@@ -250,12 +252,16 @@ impl Server {
             alarm_causes: Arc::default(),
         };
         let background = background::start(&app, &background::CorruptionChecks::new(config));
-        let mut backups = JoinSet::new();
+        let mut tasks = JoinSet::new();
+        let reporter = Reporter::new(&app, config);
+        tasks.spawn(Arc::clone(&reporter).run());
+        self.http.show(Arc::clone(&reporter));
         if let Some(schedule) = backup::Schedule::from_flags(config) {
-            backups.spawn(backup::run(app.clone(), schedule));
+            tasks.spawn(backup::run(app.clone(), schedule));
         }
         let routes = app.node.peer_routes();
-        let routes = routes.add_service(services::member_query::server(&app, background.lessor()));
+        let side = services::member_query::server(&app, background.lessor(), Arc::clone(&reporter));
+        let routes = routes.add_service(side);
         self.peer_grpc.send_replace(Some(PeerGrpcService::new(
             routes,
             app.reader.clone(),
@@ -263,7 +269,7 @@ impl Server {
         )));
         // This cannot fail, because a server starts only one member.
         let _is_first = self.app.set(app.clone());
-        Ok(RunningMember { app, background, backups })
+        Ok(RunningMember { app, background, reporter, tasks })
     }
 
     /// Waits until the member has caught up, publishes its name and client URLs, and then serves
@@ -291,7 +297,8 @@ impl Server {
         app.reader.forget_tokens();
         // As in etcd, publish first: the first response to a client can then name this member.
         publish(app, config).await;
-        let services = services::for_clients(app, member.background.lessor());
+        let (routes, direct) = services::for_clients(app, member.background.lessor());
+        let services = (routes.add_service(services::insight::server(&member.reporter)), direct);
         let slow = app.limits.warning_unary_request_duration;
         let metrics = Arc::clone(&self.metrics);
         let grpc = GrpcService::new(services, metrics, self.shutdown.clone(), slow);
@@ -324,8 +331,8 @@ impl Server {
         tokio::time::sleep(FLUSH_TIME).await;
         self.shutdown.close();
         while self.tasks.join_next().await.is_some() {}
-        if let Some(RunningMember { app, background, mut backups }) = member {
-            backups.shutdown().await;
+        if let Some(RunningMember { app, background, mut tasks, .. }) = member {
+            tasks.shutdown().await;
             background.stop().await;
             app.node.shutdown().await;
             if let Some(audit) = &app.authenticator.audit {

@@ -11,7 +11,7 @@ use kelson_api::etcdserverpb::{
 use kelson_api::peer::side_server::{Side, SideServer};
 use kelson_api::peer::{
     ChainReply, ChainRequest, LeaseRenewReply, LeaseRenewRequest, ReplaceReply, ReplaceRequest,
-    VersionReply, VersionRequest,
+    ReportReply, ReportRequest, VersionReply, VersionRequest,
 };
 use tonic::{Request, Response, Status};
 
@@ -19,6 +19,7 @@ use super::blocking::BlockingPool;
 use super::cluster::ClusterService;
 use crate::app::App;
 use crate::lease::Lessor;
+use crate::report::Reporter;
 use crate::version::{ETCD_VERSION, KELSON_VERSION};
 
 /// Serves the other members.
@@ -26,11 +27,21 @@ pub(crate) struct MemberQueryService {
     app: App,
     lessor: Arc<Lessor>,
     blocking: BlockingPool,
+    reporter: Arc<Reporter>,
 }
 
 /// Creates the service for the peer listeners.
-pub(crate) fn server(app: &App, lessor: Arc<Lessor>) -> SideServer<MemberQueryService> {
-    SideServer::new(MemberQueryService { app: app.clone(), lessor, blocking: BlockingPool::new() })
+pub(crate) fn server(
+    app: &App,
+    lessor: Arc<Lessor>,
+    reporter: Arc<Reporter>,
+) -> SideServer<MemberQueryService> {
+    SideServer::new(MemberQueryService {
+        app: app.clone(),
+        lessor,
+        reporter,
+        blocking: BlockingPool::new(),
+    })
 }
 
 #[tonic::async_trait]
@@ -90,6 +101,14 @@ impl Side for MemberQueryService {
     ) -> Result<Response<ReplaceReply>, Status> {
         let new_id = ClusterService::new(&self.app).replace(request.into_inner()).await?;
         Ok(Response::new(ReplaceReply { new_id }))
+    }
+
+    async fn state(
+        &self,
+        request: Request<ReportRequest>,
+    ) -> Result<Response<ReportReply>, Status> {
+        self.app.node.check_peer(request.metadata())?;
+        Ok(super::insight::reply(&self.reporter.state(request.get_ref().for_support).await?))
     }
 
     async fn version(

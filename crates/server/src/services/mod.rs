@@ -16,6 +16,7 @@ mod direct;
 mod downgrade;
 mod election;
 mod health;
+pub(crate) mod insight;
 mod kv;
 mod lease;
 mod lock;

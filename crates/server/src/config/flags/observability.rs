@@ -29,6 +29,18 @@ pub(super) fn observability_flags() -> Vec<Flag> {
             "Begin a new file at this size; 0 = never."
         ),
         flag!("audit-log-keep", audit_log_keep, Full, "How many full files stay."),
+        flag!(
+            "status-on-client-urls",
+            status_on_client_urls,
+            Full,
+            "Serve the page /status on the client URLs, too."
+        ),
+        flag!(
+            "status-public",
+            status_public,
+            Full,
+            "Show names of keys and clients on /status and /metrics without login or certificate."
+        ),
         flag!("logger", logger, Full, "zap is the only one."),
         flag!("log-outputs", log_outputs, Full, "stdout, stderr, default or file names."),
         flag!("log-level", log_level, Full, "debug, info, warn, error, panic or fatal."),

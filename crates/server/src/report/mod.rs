@@ -1,0 +1,192 @@
+//! What fills the cluster, what slows it and what is wrong with it, for the status page and the tools.
+//! Each member describes its own `state`; the one that is asked collects them, adds the `fill` of its
+//! store, and derives the `findings`. None of this needs a leader. `tables` lays a report out.
+
+mod compare;
+mod fill;
+mod findings;
+mod history;
+mod load;
+pub mod model;
+mod state;
+pub mod tables;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use kelson_api::command::AuthInfo;
+use kelson_api::etcdserverpb;
+use kelson_api::peer::ReportRequest;
+use kelson_api::peer::side_client::SideClient;
+use tokio::sync::Mutex;
+use tonic::{Code, Status};
+
+use crate::app::App;
+use crate::config::Config;
+use crate::logging::timestamp;
+use crate::text::shortened;
+use history::History;
+use model::{Member, Report, State};
+
+pub use fill::fill;
+
+/// Longest wait for the state of a member.
+const ANSWER_TIME: Duration = Duration::from_secs(2);
+/// The members are asked at most this often, however many people look.
+const FRESH: Duration = Duration::from_millis(500);
+/// Largest state of a member. Unit: bytes.
+const STATE_MAX: usize = 32 << 20;
+
+/// Who reads a report.
+pub(crate) enum Viewer {
+    /// May see everything.
+    Root,
+    /// Sees the keys that this user may read, and no clients.
+    User(AuthInfo),
+    /// Sees no keys and no clients.
+    Stranger,
+}
+
+/// Makes the reports of one member.
+pub struct Reporter {
+    pub(crate) app: App,
+    config: Config,
+    history: History,
+    /// The members as they were last seen. The lock lets one report be made at a time.
+    seen: Mutex<Option<(Instant, Vec<Member>)>>,
+}
+
+impl Reporter {
+    pub(crate) fn new(app: &App, config: &Config) -> Arc<Self> {
+        Arc::new(Self {
+            app: app.clone(),
+            config: config.clone(),
+            history: History::default(),
+            seen: Mutex::default(),
+        })
+    }
+
+    /// Records the history until the future is dropped.
+    pub(crate) async fn run(self: Arc<Self>) {
+        self.history.run(&self.app).await;
+    }
+
+    pub(crate) fn viewer(&self, user: AuthInfo) -> Viewer {
+        if self.app.reader.check_admin(&user).is_ok() { Viewer::Root } else { Viewer::User(user) }
+    }
+
+    async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let reporter = Arc::clone(self);
+        let done = tokio::task::spawn_blocking(move || work(&reporter)).await;
+        done.map_err(|error| Status::internal(format!("the report failed: {error}")))
+    }
+
+    /// This member's part of a report.
+    pub(crate) async fn state(self: &Arc<Self>, for_support: bool) -> Result<State, Status> {
+        self.blocking(move |Self { app, config, history, .. }| {
+            let mut state = state::state(app, config, history);
+            if for_support {
+                state.files = state::support_files(app, config);
+            }
+            state
+        })
+        .await
+    }
+
+    /// The caller checks that only root asks `for_support`.
+    pub(crate) async fn report(
+        self: &Arc<Self>,
+        viewer: Viewer,
+        for_support: bool,
+    ) -> Result<Report, Status> {
+        let mut seen = self.seen.lock().await;
+        let members = match &*seen {
+            _ if for_support => self.members(true).await,
+            Some((time, members)) if time.elapsed() < FRESH => members.clone(),
+            _ => {
+                let members = self.members(false).await;
+                seen.insert((Instant::now(), members)).1.clone()
+            }
+        };
+        self.blocking(move |reporter| reporter.assemble(&viewer, members)).await
+    }
+
+    fn assemble(&self, viewer: &Viewer, mut members: Vec<Member>) -> Report {
+        let reader = &self.app.reader;
+        let is_restricted = !matches!(viewer, Viewer::Root);
+        if is_restricted {
+            members
+                .iter_mut()
+                .flat_map(|member| &mut member.state)
+                .for_each(|state| state.load = Default::default());
+        }
+        let earlier = self.history.usages.lock().back().cloned();
+        let earlier = earlier.as_ref().map(|(usage, time)| (&**usage, time.elapsed()));
+        let alarms = reader.alarms().into_iter();
+        let mut report = Report {
+            time: timestamp(SystemTime::now()),
+            cluster_id: format!("{:x}", self.app.node.status().cluster_id),
+            served_by: shortened(self.config.name.as_bytes()),
+            is_restricted,
+            findings: Vec::new(),
+            members,
+            fill: match viewer {
+                Viewer::Root => fill(&reader.usage(), earlier, |_, _| true),
+                Viewer::User(user) => fill(&reader.usage(), earlier, |key, end| {
+                    reader.check_range(user, key, end).is_ok()
+                }),
+                Viewer::Stranger => Default::default(),
+            },
+            leases: reader.leases().len(),
+            alarms: alarms
+                .map(|alarm| {
+                    (alarm.alarm().as_str_name().to_owned(), format!("{:x}", alarm.member_id))
+                })
+                .collect(),
+        };
+        report.findings = findings::find(&report);
+        report
+    }
+
+    async fn members(self: &Arc<Self>, for_support: bool) -> Vec<Member> {
+        let asked = self.app.reader.members().into_iter().map(|row| self.member(row, for_support));
+        let mut members = futures::future::join_all(asked).await;
+        members.sort_by(|one, other| one.name.cmp(&other.name));
+        compare::complete(&mut members);
+        members
+    }
+
+    async fn member(self: &Arc<Self>, row: etcdserverpb::Member, for_support: bool) -> Member {
+        let id = format!("{:x}", row.id);
+        let name = if row.name.is_empty() { id.clone() } else { shortened(row.name.as_bytes()) };
+        let mut member = Member { id, name, is_learner: row.is_learner, ..Member::default() };
+        let asked = state::unix_ms();
+        match tokio::time::timeout(ANSWER_TIME, self.ask(row.id, for_support)).await {
+            Ok(Ok(state)) => {
+                // A clock that agrees with this one shows a time between question and answer.
+                member.clock_offset_ms =
+                    state.unix_ms - state.unix_ms.max(asked).min(state::unix_ms());
+                member.state = Some(state);
+            }
+            Ok(Err(status)) if status.code() == Code::Unimplemented => {
+                member.error = findings::OLDER_VERSION.to_owned()
+            }
+            Ok(Err(status)) => member.error = shortened(status.message().as_bytes()),
+            Err(_) => member.error = format!("no answer within {ANSWER_TIME:?}"),
+        }
+        member
+    }
+
+    async fn ask(self: &Arc<Self>, id: u64, for_support: bool) -> Result<State, Status> {
+        if id == self.app.node.status().member_id {
+            return self.state(for_support).await;
+        }
+        let mut client =
+            SideClient::new(self.app.node.peer_channel(id)).max_decoding_message_size(STATE_MAX);
+        let reply = client.state(ReportRequest { for_support }).await?.into_inner();
+        serde_json::from_slice(&reply.json).map_err(|error| Status::internal(error.to_string()))
+    }
+}

@@ -1,0 +1,237 @@
+//! A report as JSON. Members and tools of other versions read it, so fields are only added. Keys and
+//! other texts of clients have passed `text::shown`.
+#![allow(missing_docs, reason = "most fields have their meaning and their unit in their name")]
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The state of a cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    pub time: String,
+    pub cluster_id: String,
+    /// Name of the member that has made the report.
+    pub served_by: String,
+    /// The reader lacks the role root, so clients and some keys are left out.
+    pub is_restricted: bool,
+    pub findings: Vec<Finding>,
+    pub members: Vec<Member>,
+    pub fill: Fill,
+    pub leases: usize,
+    /// Each with the id of its member.
+    pub alarms: Vec<(String, String)>,
+}
+
+/// A problem.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Finding {
+    /// Stays the same in all versions, for programs.
+    pub code: String,
+    pub is_urgent: bool,
+    pub title: String,
+    pub evidence: String,
+    pub fix: String,
+}
+
+/// A member, as seen by the one that makes the report.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Member {
+    pub id: String,
+    pub name: String,
+    pub is_learner: bool,
+    /// Committed entries that it lacks.
+    pub lag_entries: u64,
+    /// Age of the first of them.
+    pub lag_seconds: usize,
+    /// How far its clock is certainly ahead.
+    pub clock_offset_ms: i64,
+    /// Why it has no state.
+    pub error: String,
+    pub state: Option<State>,
+}
+
+/// What a member says about itself.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct State {
+    pub version: String,
+    pub unix_ms: i64,
+    pub is_leader: bool,
+    pub has_leader: bool,
+    pub revision: i64,
+    pub committed: u64,
+    pub applied: u64,
+    /// On the leader, how much of the log each member has on disk.
+    pub matched: BTreeMap<String, u64>,
+    /// By the id of each member that answers it.
+    pub round_trips_ms: BTreeMap<String, f64>,
+    /// The usual time for a sync of the log in the last seconds.
+    pub sync_ms: f64,
+    pub disk_free_bytes: Option<u64>,
+    pub is_disk_full: bool,
+    pub database_bytes: i64,
+    pub quota_bytes: i64,
+    pub memory_bytes: u64,
+    pub watch_streams: i64,
+    pub watchers: i64,
+    pub refusals: u64,
+    pub audit_lost_lines: u64,
+    pub certificates: Vec<Certificate>,
+    pub backups: Option<Backups>,
+    /// One per second, the newest first.
+    pub history: Vec<Sample>,
+    pub load: Load,
+    /// For support: texts by file name.
+    pub files: BTreeMap<String, String>,
+}
+
+/// One second of a member.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Sample {
+    pub committed: u64,
+    pub writes: u64,
+    pub reads: u64,
+    pub sent_bytes: u64,
+    /// The mean time of a sync, or how long the current one has lasted.
+    pub sync_ms: Option<f64>,
+    pub in_use_bytes: i64,
+    pub memory_bytes: u64,
+}
+
+/// A file with certificates.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Certificate {
+    pub flag: String,
+    pub seconds_left: i64,
+}
+
+/// What a member knows about scheduled backups.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Backups {
+    pub interval_seconds: i64,
+    /// Of the newest verified one.
+    pub age_seconds: Option<i64>,
+    pub failures: u64,
+}
+
+/// What the clients of a member do.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Load {
+    pub requests: Vec<Requests>,
+    pub slowest: Vec<SlowRequest>,
+    pub stalls: Vec<Stall>,
+    pub clients: Vec<Client>,
+    pub cuts: Vec<Cut>,
+}
+
+/// Calls of one client with one method and kind of key.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Requests {
+    pub client: String,
+    pub method: String,
+    pub prefix: String,
+    /// This and the next three cover five minutes.
+    pub calls: u64,
+    pub failed: u64,
+    pub bytes: u64,
+    pub mean_ms: f64,
+    /// The time that the next two cover.
+    pub recent_seconds: u32,
+    pub recent_calls: u64,
+    pub recent_bytes: u64,
+}
+
+/// A slow call. Its four parts add up to its time.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SlowRequest {
+    pub client: String,
+    pub method: String,
+    pub key: String,
+    pub seconds_ago: u64,
+    pub ms: f64,
+    pub queue_ms: f64,
+    /// Estimated from the syncs of that second.
+    pub disk_ms: f64,
+    pub network_ms: f64,
+    pub apply_ms: f64,
+    /// The member whose disk completed the majority.
+    pub disk_of: String,
+}
+
+/// The responses that one client does not accept.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Stall {
+    pub client: String,
+    /// The first key of the most expensive one.
+    pub key: String,
+    pub streams: usize,
+    pub watchers: usize,
+    pub revisions_behind: i64,
+    pub seconds: u32,
+    pub bytes: usize,
+}
+
+/// A client with open streams, or one that is slowed down.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Client {
+    pub name: String,
+    pub streams: usize,
+    pub is_slowed: bool,
+}
+
+/// A connection with open streams that ended after a silence.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Cut {
+    pub client: String,
+    pub seconds_ago: u64,
+    pub idle_seconds: u64,
+}
+
+/// What fills a store, the largest first.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Fill {
+    pub kinds: Vec<Prefix>,
+    /// For Kubernetes, the namespaces of each kind.
+    pub groups: Vec<Prefix>,
+    /// The groups that grow fastest or get the most writes.
+    pub busiest: Vec<Prefix>,
+    /// Keys with their sizes.
+    pub largest: Vec<(String, u32)>,
+}
+
+/// The keys with a prefix. The rates are those of the last 5 to 10 seconds.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Prefix {
+    pub prefix: String,
+    pub keys: i64,
+    pub bytes: i64,
+    pub revisions: i64,
+    pub history_bytes: i64,
+    pub writes_per_second: f64,
+    pub new_keys_per_second: f64,
+    pub new_bytes_per_second: f64,
+}
+
+impl Report {
+    /// The members that have answered, by name.
+    pub fn states(&self) -> impl Iterator<Item = (&str, &State)> {
+        self.members
+            .iter()
+            .filter_map(|member| Some((member.name.as_str(), member.state.as_ref()?)))
+    }
+}

@@ -1,0 +1,124 @@
+//! What this member says about itself in a report.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
+
+use super::history::{History, memory_bytes};
+use super::load::{load, ms};
+use super::model::{Backups, Certificate, Sample, State};
+use crate::app::App;
+use crate::config::{Config, FLAGS};
+use crate::version::KELSON_VERSION;
+use crate::{logging, scrape};
+
+pub(super) fn unix_ms() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64
+}
+
+/// Reads files, so it may block.
+pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
+    let (status, now) = (app.node.status(), unix_ms());
+    let history = Vec::from(history.samples.lock().clone());
+    let backups = (!config.backup_to.is_empty()).then(|| app.metrics.backups());
+    let round_trips = app.probes.round_trips().into_iter();
+    State {
+        version: KELSON_VERSION.to_owned(),
+        unix_ms: now,
+        is_leader: status.is_leader,
+        has_leader: status.leader.is_some(),
+        revision: app.reader.revision(),
+        committed: status.committed_index,
+        applied: status.applied_index,
+        matched: app
+            .node
+            .matched()
+            .iter()
+            .map(|(id, index)| (format!("{:x}", id.0), index.0))
+            .collect(),
+        round_trips_ms: round_trips.map(|(id, time)| (format!("{id:x}"), ms(time))).collect(),
+        sync_ms: usual_sync_ms(&history),
+        disk_free_bytes: app.reader.disk_space().map(|space| space.free_bytes),
+        is_disk_full: app.node.is_short_of_disk(),
+        database_bytes: app.reader.sizes().total,
+        quota_bytes: app.limits.quota_backend_bytes,
+        memory_bytes: memory_bytes(),
+        watch_streams: app.metrics.mvcc_watch_stream.get(),
+        watchers: app.metrics.mvcc_watcher.get(),
+        refusals: app.activity.budget.refusals.load(Relaxed),
+        audit_lost_lines: app.authenticator.audit.as_ref().map_or(0, |audit| audit.lost()),
+        certificates: certificates(config, now / 1000),
+        backups: backups.map(|backups| Backups {
+            interval_seconds: backups.interval.get(),
+            age_seconds: Some(backups.verified_time.get())
+                .filter(|time| *time > 0)
+                .map(|time| now / 1000 - time),
+            failures: backups.failures.get(),
+        }),
+        history,
+        load: load(app),
+        files: BTreeMap::new(),
+    }
+}
+
+/// The median of the last five seconds that had syncs, so that a single slow one is no finding.
+fn usual_sync_ms(history: &[Sample]) -> f64 {
+    let mut times: Vec<f64> = history.iter().filter_map(|sample| sample.sync_ms).take(5).collect();
+    times.sort_by(f64::total_cmp);
+    times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0.0)
+}
+
+fn certificates(config: &Config, now: i64) -> Vec<Certificate> {
+    let is_certificate =
+        |name: &str| name.ends_with("cert-file") || name.ends_with("trusted-ca-file");
+    let found = FLAGS.iter().filter(|flag| is_certificate(flag.name)).filter_map(|flag| {
+        let ends = CertificateDer::pem_file_iter((flag.show)(config))
+            .ok()?
+            .map_while(Result::ok)
+            .filter_map(|der| {
+                Some(
+                    x509_parser::parse_x509_certificate(&der)
+                        .ok()?
+                        .1
+                        .validity()
+                        .not_after
+                        .timestamp(),
+                )
+            });
+        // A chain needs all its certificates. A list of CAs may keep one that was replaced.
+        let end = if flag.name.ends_with("ca-file") { ends.max() } else { ends.min() }?;
+        Some(Certificate { flag: format!("--{}", flag.name), seconds_left: end - now })
+    });
+    found.collect()
+}
+
+/// The settings that are not the default, the metrics and the end of the log, without secrets.
+pub(super) fn support_files(app: &App, config: &Config) -> BTreeMap<String, String> {
+    let defaults = Config::default();
+    let changed = FLAGS.iter().filter(|flag| (flag.show)(config) != (flag.show)(&defaults));
+    let settings = changed.map(|flag| {
+        let is_secret = matches!(
+            flag.name,
+            "discovery-user" | "discovery-password" | "discovery-token" | "initial-cluster-token"
+        );
+        (flag.name, (flag.show)(config), is_secret)
+    });
+    let (mut flags, mut log) = (String::new(), logging::recent());
+    for (name, mut value, is_secret) in settings {
+        let logins =
+            value.split("://").skip(1).filter_map(|url| Some(url.rsplit_once('@')?.0.to_owned()));
+        let secrets = if is_secret { vec![value.clone()] } else { logins.collect() };
+        for secret in secrets.iter().filter(|secret| !secret.is_empty()) {
+            (value, log) = (value.replace(secret, "REMOVED"), log.replace(secret, "REMOVED"));
+        }
+        flags += &format!("--{name}={value}\n");
+    }
+    let metrics = scrape::page(&app.metrics, Some(app), &config.feature_gates, true);
+    let metrics = String::from_utf8_lossy(&metrics).into_owned();
+    [("flags.txt", flags), ("log.txt", log), ("metrics.txt", metrics)]
+        .map(|(name, text)| (name.to_owned(), text))
+        .into()
+}

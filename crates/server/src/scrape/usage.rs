@@ -1,0 +1,52 @@
+//! Metrics of what fills the store, and of the budget of clients.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use kelson_storage::Figures;
+
+use super::{MetricFamilies, labels};
+use crate::app::App;
+use crate::text::shown;
+
+/// Number of the largest kinds that have metrics.
+const KINDS_MAX: usize = 64;
+
+pub(super) fn kinds(families: &mut MetricFamilies, app: &App) {
+    let usage = app.reader.usage();
+    let kinds = usage.kinds();
+    let mut add = |name, help, value: fn(&Figures) -> i64| {
+        let rows = kinds.iter().take(KINDS_MAX);
+        let rows = rows
+            .map(|(kind, figures)| (labels(&[("prefix", &shown(kind))]), value(figures) as f64));
+        if !kinds.is_empty() {
+            families.gauges(name, help, rows.collect());
+        }
+    };
+    add("kelson_prefix_keys", "Keys that exist.", |figures| figures.keys);
+    add("kelson_prefix_bytes", "Size of their newest revisions.", |figures| figures.bytes);
+    add("kelson_prefix_revisions", "Revisions that are kept.", |figures| figures.revisions);
+    add("kelson_prefix_history_bytes", "Size of these revisions.", |figures| figures.history_bytes);
+}
+
+pub(super) fn budget(families: &mut MetricFamilies, app: &App) {
+    let budget = &app.activity.budget;
+    families.gauge(
+        "kelson_responses_reserved_bytes",
+        "Memory of large responses.",
+        budget.reserved() as f64,
+    );
+    families.gauge(
+        "kelson_responses_waiting",
+        "Calls that wait for such memory.",
+        budget.waiting() as f64,
+    );
+    let help = "Calls that were refused or ended to protect other clients.";
+    families.counter("kelson_overload_refusals_total", help, budget.refusals.load(Relaxed));
+    if let Some(audit) = &app.authenticator.audit {
+        families.counter(
+            "kelson_audit_lost_lines_total",
+            "Lines that the audit log lacks.",
+            audit.lost(),
+        );
+    }
+}
