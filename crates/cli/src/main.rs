@@ -9,6 +9,7 @@
 //! - `ctl`: the command line client, `etcdctl`.
 //! - `backup`: `kelson backup`, for the backups that a cluster makes by itself.
 //! - `recover`: `kelson recover` and `readdress`, for a cluster that lost its quorum or its addresses.
+//! - `insight`: `kelson top`, `doctor`, `diagnose`, `inspect` and `history`.
 //! - `log`: `kelson log`, which shows the raft log of a member.
 //! - `mirror`: `kelson mirror`, which copies a running cluster to another one.
 //! - `bench`: `kelson bench`, which measures a running cluster.
@@ -17,6 +18,7 @@
 mod backup;
 mod bench;
 mod ctl;
+mod insight;
 mod lab;
 mod log;
 mod mirror;
@@ -51,6 +53,9 @@ fn main() -> ExitCode {
         Some("ctl") => return tools::run("etcdctl", &arguments[1..]).unwrap_or(ExitCode::FAILURE),
         Some("backup") => return backup::run(&arguments[1..]),
         Some("bench") => return bench::run(&arguments[1..]),
+        Some("top" | "doctor" | "diagnose" | "inspect" | "history") => {
+            return insight::run(&arguments);
+        }
         Some("lab") => return lab::run(&arguments[1..]),
         Some("log") => return log::run(&arguments[1..]),
         Some("mirror") => return mirror::run(&arguments[1..]),
@@ -67,6 +72,9 @@ fn main() -> ExitCode {
         Ok(Invocation::Help) => {
             let more = "Requests to a running cluster:\n\n  kelson put greeting hello\n  \
                         kelson ctl --help\n\n\
+                        What fills a cluster, what slows it, what is wrong with it:\n\n  \
+                        kelson top\n  kelson doctor\n  kelson diagnose\n  kelson inspect FILE\n  \
+                        kelson history KEY\n\n\
                         A cluster on this machine to try out:\n\n  kelson lab --help\n\n\
                         How fast a cluster is:\n\n  kelson bench --help\n\n\
                         The Raft log of a member, entry by entry:\n\n  kelson log --help\n\n\

@@ -115,7 +115,7 @@ impl Settings {
     }
 
     /// When a short command that starts now must end.
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         Some(Instant::now() + self.command_timeout)
     }
 

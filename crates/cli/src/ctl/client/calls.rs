@@ -73,3 +73,9 @@ calls! {
         "RoleRevokePermission" AuthRoleRevokePermissionRequest => AuthRoleRevokePermissionResponse false;
     }
 }
+
+impl Call for kelson_api::peer::ReportRequest {
+    type Response = kelson_api::peer::ReportReply;
+    const PATH: &'static str = "/kelson.peer.Insight/Report";
+    const IS_REPEATABLE: bool = true;
+}

@@ -1,0 +1,60 @@
+//! The command lines.
+
+use clap::{Arg, Command, value_parser};
+
+use crate::ctl::args::{connection_flags, switch, text};
+
+pub(super) fn root() -> Command {
+    let command = |name, about, example| {
+        Command::new(name).about(about).after_help(format!("Example:\n  $ kelson {name} {example}"))
+    };
+    let rows = text("rows", "NUMBER", "most rows of each table")
+        .value_parser(value_parser!(usize))
+        .default_value("10");
+    let data_dir =
+        text("data-dir", "DIR", "check this stopped member; with --endpoints, the cluster too");
+    let top = command(
+        "top",
+        "Shows the members, what fills the cluster and what slows it.",
+        "fill --rows 50 --once",
+    )
+    .arg(Arg::new("view").value_parser(["overview", "fill", "load"]).help("only this part"))
+    .arg(switch("once", "print once, also on a terminal"))
+    .arg(&rows);
+    let doctor = command(
+        "doctor",
+        "Names each problem with its evidence and its fix. Exits with 1 if there is one.",
+        "--endpoints 10.0.0.1:2379",
+    )
+    .arg(&data_dir);
+    let diagnose = command(
+        "diagnose",
+        "Packs the report, and the flags, metrics and last log lines of all members.",
+        "support.tar.gz",
+    )
+    .arg(Arg::new("file").value_name("FILE").default_value("kelson-diagnosis.tar.gz"))
+    .arg(data_dir);
+    let inspect = command(
+        "inspect",
+        "Shows what fills a snapshot or a data directory, of etcd or Kelson.",
+        "backup.db",
+    )
+    .arg(Arg::new("path").value_name("PATH").required(true))
+    .arg(rows);
+    let history = command(
+        "history",
+        "Shows the revisions of a key that are not compacted, and their differences.",
+        "/registry/configmaps/shop/web",
+    )
+    .arg(Arg::new("name").value_name("KEY").required(true));
+    let clients = [top, doctor, diagnose, history].map(|command| {
+        command.args(connection_flags()).mut_arg("write-out", |flag| format(flag).hide(false))
+    });
+    let inspect =
+        inspect.arg(format(text("write-out", "FORMAT", "").short('w').default_value("simple")));
+    Command::new("kelson").args_override_self(true).subcommands(clients).subcommand(inspect)
+}
+
+fn format(flag: Arg) -> Arg {
+    flag.value_parser(["simple", "json"]).help("output format")
+}

@@ -1,0 +1,48 @@
+//! `kelson diagnose`: one archive for somebody who helps. The members leave their secrets out.
+
+use std::fs::OpenOptions;
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::time::UNIX_EPOCH;
+
+use clap::ArgMatches;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+
+use super::doctor::examine;
+use super::{print, text, wants_json};
+use crate::ctl::Failure;
+use crate::tools::out;
+
+pub(super) async fn diagnose(matches: &ArgMatches) -> Result<(), Failure> {
+    let mut report = examine(matches, true).await?;
+    let mut files = Vec::new();
+    for member in &mut report.members {
+        let own = member.state.iter_mut().flat_map(|state| std::mem::take(&mut state.files));
+        files.extend(own.map(|(name, content)| (format!("{}/{name}", member.id), content)));
+    }
+    let findings = print::findings(&report.findings);
+    files.push(("doctor.txt".to_owned(), findings.clone()));
+    files.push(("top.txt".to_owned(), print::report(&report, "", usize::MAX)));
+    files.push(("report.json".to_owned(), print::json(&report)));
+    let path = text(matches, "file");
+    pack(path, &files).map_err(|error| Failure::error(format!("cannot write {path}: {error}")))?;
+    out(&if wants_json(matches) { print::json(&report.findings) } else { findings });
+    eprintln!(
+        "{path} is written. It has names of keys, users and machines, but no values or passwords."
+    );
+    Ok(())
+}
+
+fn pack(path: &str, files: &[(String, String)]) -> io::Result<()> {
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
+    for (name, content) in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        header.set_mode(0o600);
+        header.set_mtime(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
+        archive.append_data(&mut header, format!("kelson-diagnosis/{name}"), content.as_bytes())?;
+    }
+    archive.into_inner()?.finish()?.sync_all()
+}

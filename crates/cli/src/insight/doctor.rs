@@ -1,0 +1,68 @@
+//! `kelson doctor`: the findings of a running cluster, of the files of a stopped member, or of both.
+
+use std::path::Path;
+
+use clap::ArgMatches;
+use clap::parser::ValueSource;
+use kelson_server::report::model::{Finding, Report};
+
+use super::{fetch, print, text, wants_json};
+use crate::ctl::Failure;
+use crate::ctl::settings::Settings;
+use crate::tools::{out, refuse_root_for_others, report_io};
+
+pub(super) async fn doctor(matches: &ArgMatches) -> Result<(), Failure> {
+    let Report { findings, is_restricted, .. } = examine(matches, false).await?;
+    out(&if wants_json(matches) { print::json(&findings) } else { print::findings(&findings) });
+    if is_restricted {
+        eprint!("{}", print::RESTRICTED);
+    }
+    if findings.is_empty() { Ok(()) } else { Err(Failure::error("")) }
+}
+
+/// The report of the cluster, with the findings of `--data-dir`. If the cluster gives none, that is a
+/// finding, too.
+pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<Report, Failure> {
+    let dir = text(matches, "data-dir");
+    let mut report = Report::default();
+    let names_cluster = matches.value_source("endpoints") == Some(ValueSource::CommandLine)
+        || std::env::var_os("ETCDCTL_ENDPOINTS").is_some();
+    if dir.is_empty() || names_cluster {
+        let settings = Settings::read(matches).await?;
+        match async { fetch(&settings, &settings.client(None).await?, for_support).await }.await {
+            Ok(fetched) => report = fetched,
+            Err(failure) => {
+                let fix = "Check --endpoints, --cacert, --cert, --key and --user. A member that has had no \
+                           leader since its start answers only on its page /status. For a stopped one, \
+                           run `kelson doctor --data-dir DIR`.";
+                report.findings.push(urgent(
+                    "no-report",
+                    "The cluster gives no report",
+                    failure.text,
+                    fix,
+                ));
+            }
+        }
+    }
+    if !dir.is_empty() {
+        refuse_root_for_others(Path::new(dir), "member/identity").map_err(Failure::error)?;
+        let checked = report_io(|| kelson_raft::check(Path::new(dir))).map_err(Failure::error)?;
+        let title = format!("The files in {dir} have a problem");
+        let fix = "If the member does not start, its log has the commands that replace it. Without \
+                   other members, run `kelson backup restore`.";
+        report.findings.extend(
+            checked.problems.into_iter().map(|problem| urgent("files", &title, problem, fix)),
+        );
+    }
+    Ok(report)
+}
+
+fn urgent(code: &str, title: &str, evidence: String, fix: &str) -> Finding {
+    Finding {
+        code: code.to_owned(),
+        is_urgent: true,
+        title: title.to_owned(),
+        evidence,
+        fix: fix.to_owned(),
+    }
+}

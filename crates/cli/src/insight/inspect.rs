@@ -1,0 +1,74 @@
+//! `kelson inspect`: what fills a snapshot or a data directory.
+
+use std::collections::HashMap;
+use std::error::Error;
+use std::path::Path;
+
+use clap::ArgMatches;
+use kelson_api::Message;
+use kelson_api::mvccpb::KeyValue;
+use kelson_server::report::{fill, tables};
+use kelson_storage::Usage;
+use kelson_storage::etcd::Database;
+use kelson_storage::offline::open_stopped;
+
+use super::{print, text, wants_json};
+use crate::ctl::Failure;
+use crate::tools::{human, out, refuse_root_for_others, report_io};
+
+pub(super) fn inspect(matches: &ArgMatches) -> Result<(), Failure> {
+    let usage = report_io(|| read(Path::new(text(matches, "path")))).map_err(Failure::error)?;
+    let fill = fill(&usage, None, |_, _| true);
+    if wants_json(matches) {
+        out(&print::json(&fill));
+        return Ok(());
+    }
+    let total = usage.total();
+    let [size, history] =
+        [total.bytes, total.history_bytes].map(|bytes| human(bytes.unsigned_abs()));
+    out(&format!(
+        "{} keys with {size}; {} revisions with {history}\n",
+        total.keys, total.revisions
+    ));
+    let rows = matches.get_one("rows").copied().unwrap_or(0);
+    tables::of_fill(&fill, false).iter().for_each(|table| out(&print::table(table, rows)));
+    Ok(())
+}
+
+fn read(path: &Path) -> Result<Usage, Box<dyn Error>> {
+    if path.extension().is_some_and(|ending| ending == "zst" || ending == "gz" || ending == "age") {
+        return Err(format!(
+            "{} is packed: run `zstd -d`, `gzip -d` or `age -d` first",
+            path.display()
+        )
+        .into());
+    }
+    if !path.is_dir() {
+        return count(&Database::open(path)?);
+    }
+    if !path.join("member/identity").try_exists()? {
+        return count(&Database::open(&path.join("member/snap/db"))?);
+    }
+    refuse_root_for_others(path, "member/identity")?;
+    Ok(open_stopped(path)?.reader.usage())
+}
+
+fn count(database: &Database) -> Result<Usage, Box<dyn Error>> {
+    let (mut usage, mut sizes) = (Usage::default(), HashMap::new());
+    database.for_each_row::<Box<dyn Error>>(|row| {
+        let size = u32::try_from(row.kv.len())?;
+        let damaged = |error| format!("revision {} is damaged: {error}", row.key.main);
+        let key = KeyValue::decode(row.kv).map_err(damaged)?.key;
+        // `--bump-revision` writes a row without a key.
+        if !key.is_empty() {
+            let replaced = if row.tombstone {
+                sizes.remove(&key[..])
+            } else {
+                sizes.insert(key.to_vec(), size)
+            };
+            usage.record(&key, size, !row.tombstone, replaced);
+        }
+        Ok(())
+    })?;
+    Ok(usage)
+}

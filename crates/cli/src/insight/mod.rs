@@ -1,0 +1,61 @@
+//! The commands that answer questions: `top` and `inspect` say what fills and slows a store, `doctor`
+//! and `diagnose` what is wrong with it, and `history` what has happened to a key.
+
+mod args;
+mod diagnose;
+mod doctor;
+mod history;
+mod inspect;
+mod print;
+mod top;
+
+use std::process::ExitCode;
+
+use clap::ArgMatches;
+use kelson_api::peer::ReportRequest;
+use kelson_server::report::model::Report;
+use tonic::Code;
+
+use crate::ctl::Failure;
+use crate::ctl::client::{CallError, Client};
+use crate::ctl::settings::Settings;
+use crate::process_1::end_on_signals;
+
+/// Runs the command that the first argument names.
+pub(crate) fn run(arguments: &[String]) -> ExitCode {
+    let matches = args::root()
+        .get_matches_from(std::iter::once("kelson").chain(arguments.iter().map(String::as_str)));
+    let runtime = end_on_signals()
+        .map_err(Failure::error)
+        .and_then(|()| tokio::runtime::Runtime::new().map_err(Failure::error));
+    let done = runtime.and_then(|runtime| match matches.subcommand() {
+        Some(("top", matches)) => runtime.block_on(top::top(matches)),
+        Some(("doctor", matches)) => runtime.block_on(doctor::doctor(matches)),
+        Some(("diagnose", matches)) => runtime.block_on(diagnose::diagnose(matches)),
+        Some(("history", matches)) => runtime.block_on(history::history(matches)),
+        Some((_, matches)) => inspect::inspect(matches),
+        None => Err(Failure::error("a command is missing")),
+    });
+    done.inspect_err(Failure::report).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+fn text<'a>(matches: &'a ArgMatches, flag: &str) -> &'a str {
+    matches.get_one::<String>(flag).map_or("", String::as_str)
+}
+
+fn wants_json(matches: &ArgMatches) -> bool {
+    text(matches, "write-out") == "json"
+}
+
+async fn fetch(settings: &Settings, client: &Client, for_support: bool) -> Result<Report, Failure> {
+    let endpoints = settings.options.endpoints.join(",");
+    match client.until(settings.deadline()).call(ReportRequest { for_support }).await {
+        Ok(reply) => serde_json::from_slice(&reply.json).map_err(Failure::error),
+        Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
+            Err(Failure::error(format!(
+                "{endpoints} is an etcd or an older Kelson: save a snapshot, and run `kelson inspect` on it"
+            )))
+        }
+        Err(error) => Err(Failure::error(format!("{endpoints}: {error}"))),
+    }
+}

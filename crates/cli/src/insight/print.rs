@@ -1,0 +1,69 @@
+//! Tables and findings for a terminal. Their texts are escaped already.
+
+use kelson_server::report::model::{Finding, Report};
+use kelson_server::report::tables::{self, Table};
+use ratatui::text::Span;
+
+pub(super) const RESTRICTED: &str =
+    "Clients, and keys that you may not read, are left out: use --user root.\n";
+
+pub(super) fn json(content: &impl serde::Serialize) -> String {
+    serde_json::to_string(content).expect("numbers and texts always serialize") + "\n"
+}
+
+/// One view of a report, or all if `view` is empty.
+pub(super) fn report(report: &Report, view: &str, rows: usize) -> String {
+    let mut text: String = report.findings.iter().map(|finding| heading(finding) + "\n").collect();
+    if report.is_restricted {
+        text += RESTRICTED;
+    }
+    let chosen =
+        tables::of_report(report).into_iter().filter(|table| view.is_empty() || table.view == view);
+    text.extend(
+        chosen.map(|chosen| {
+            table(&chosen, if chosen.view == "overview" { usize::MAX } else { rows })
+        }),
+    );
+    text
+}
+
+fn heading(finding: &Finding) -> String {
+    format!("{}: {}", if finding.is_urgent { "URGENT" } else { "WARNING" }, finding.title)
+}
+
+pub(super) fn findings(findings: &[Finding]) -> String {
+    if findings.is_empty() {
+        return "No problem found.\n".to_owned();
+    }
+    let each = findings.iter().map(|finding| {
+        format!("{}\n  {}\n  Fix: {}\n", heading(finding), finding.evidence, finding.fix)
+    });
+    each.collect::<Vec<_>>().join("\n")
+}
+
+/// The first rows of a table; nothing if it has none.
+pub(super) fn table(table: &Table, rows_max: usize) -> String {
+    let rows = &table.rows[..table.rows.len().min(rows_max)];
+    if rows.is_empty() {
+        return String::new();
+    }
+    let mut lines = vec![String::new(); rows.len() + 1];
+    for (at, heading) in table.columns.iter().map(|name| name.to_uppercase()).enumerate() {
+        let cells = rows.iter().map(|row| row.get(at));
+        let is_number = cells.clone().flatten().any(|cell| cell.1.is_some());
+        let texts =
+            std::iter::once(&heading[..]).chain(cells.map(|cell| cell.map_or("", |cell| &cell.0)));
+        let width = |text: &str| Span::raw(text).width();
+        let widest = texts.clone().map(width).max().unwrap_or(0);
+        for (line, text) in lines.iter_mut().zip(texts) {
+            let gap = " ".repeat(widest - width(text));
+            line.extend(if is_number { ["  ", &gap, text] } else { ["  ", text, &gap] });
+        }
+    }
+    let mut text = format!("\n{}", table.title);
+    if rows.len() < table.rows.len() {
+        text += &format!(" (first {})", rows.len());
+    }
+    text.extend(lines.iter().flat_map(|line| ["\n", line.trim_end()]));
+    text + "\n"
+}
