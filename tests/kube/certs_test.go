@@ -25,6 +25,8 @@ type pki struct {
 	caFile string
 	caCert *x509.Certificate
 	caKey  crypto.Signer
+	// life is how long the next certificate lasts.
+	life time.Duration
 
 	storeServer    certPair
 	storeClient    certPair
@@ -36,14 +38,14 @@ type certPair struct{ certFile, keyFile string }
 
 func newPKI(t *testing.T, dir string) *pki {
 	t.Helper()
-	p := &pki{dir: dir, caFile: filepath.Join(dir, "ca.crt")}
+	p := &pki{dir: dir, caFile: filepath.Join(dir, "ca.crt"), life: 365 * 24 * time.Hour}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	must(t, err, "make the CA key")
 	template := &x509.Certificate{
 		SerialNumber:          big.NewInt(1),
 		Subject:               pkix.Name{CommonName: "kelson-test-ca"},
 		NotBefore:             time.Now().Add(-time.Hour),
-		NotAfter:              time.Now().Add(24 * time.Hour),
+		NotAfter:              time.Now().Add(p.life),
 		KeyUsage:              x509.KeyUsageCertSign | x509.KeyUsageDigitalSignature,
 		BasicConstraintsValid: true,
 		IsCA:                  true,
@@ -73,7 +75,7 @@ func (p *pki) issue(t *testing.T, serial int64, name string, usage ...x509.ExtKe
 		SerialNumber: big.NewInt(serial),
 		Subject:      pkix.Name{CommonName: name},
 		NotBefore:    time.Now().Add(-time.Hour),
-		NotAfter:     time.Now().Add(24 * time.Hour),
+		NotAfter:     time.Now().Add(p.life),
 		KeyUsage:     x509.KeyUsageDigitalSignature,
 		ExtKeyUsage:  usage,
 		IPAddresses:  []net.IP{net.IPv4(127, 0, 0, 1)},

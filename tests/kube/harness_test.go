@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -48,23 +49,26 @@ type member struct {
 	port     int
 	peerPort int
 	flags    []string
-	process  *process
+	// variables are added to its environment.
+	variables []string
+	process   *process
 	// client speaks to this member only.
 	client *clientv3.Client
 }
 
 // world is one store of one or more members and one kube-apiserver on loopback.
 type world struct {
-	pki          *pki
-	transport    transport
-	dir          string
-	apiPort      int
-	secondPort   int
-	members      []*member
-	apiserver    *process
-	second       *process
-	storeBinary  string
-	apiserverBin string
+	pki            *pki
+	transport      transport
+	dir            string
+	apiPort        int
+	secondPort     int
+	members        []*member
+	apiserver      *process
+	second         *process
+	storeBinary    string
+	apiserverBin   string
+	apiserverFlags []string
 
 	clients *kubernetes.Clientset
 	dynamic *dynamic.DynamicClient
@@ -187,7 +191,8 @@ func (w *world) startMember(m *member) (err error) {
 			"--client-cert-auth=true",
 		)
 	}
-	m.process, err = launch(filepath.Join(w.dir, m.name+".log"), w.storeBinary, append(args, m.flags...)...)
+	args = slices.Concat(m.variables, []string{w.storeBinary}, args, m.flags)
+	m.process, err = launch(filepath.Join(w.dir, m.name+".log"), "env", args...)
 	return err
 }
 
@@ -240,7 +245,7 @@ func (w *world) launchAPIServer(t *testing.T, log string, port int, address stri
 			"--etcd-keyfile="+w.pki.storeClient.keyFile,
 		)
 	}
-	return start(t, filepath.Join(w.dir, log), w.apiserverBin, args...)
+	return start(t, filepath.Join(w.dir, log), w.apiserverBin, append(args, w.apiserverFlags...)...)
 }
 
 // waitAPIServer waits for /readyz, which covers the store, all post-start hooks and informers.
@@ -285,7 +290,7 @@ func (w *world) stop(t *testing.T) {
 		if p != nil {
 			p.kill()
 			if t.Failed() {
-				t.Logf("log of %s ends with:\n%s", filepath.Base(p.program), p.logTail())
+				t.Logf("log of %s ends with:\n%s", filepath.Base(p.logPath), p.logTail())
 			}
 		}
 	}

@@ -20,7 +20,9 @@ mod generated {
     pub mod peer { include!("generated/kelson.peer.rs"); }
 }
 
-pub use generated::{authpb, command, etcdserverpb, health, mvccpb, otlp, peer, v3electionpb, v3lockpb};
+pub use generated::{
+    authpb, command, etcdserverpb, health, mvccpb, otlp, peer, v3electionpb, v3lockpb,
+};
 
 /// Descriptors of etcd's packages, as an encoded `FileDescriptorSet`, for code that needs the names
 /// of messages and fields. Source: proto/etcd.

@@ -5,7 +5,7 @@
 //! `cargo xtask compare [--minutes N] [--seconds N] [NAME...]`: rounds of all works are repeated until
 //! the next one would not end within `--minutes` (30). In each round, both servers do one work after
 //! the other, and the next round reverses their order. `NAME` selects works, see [`work::WORKS`]; the
-//! names `load` and `size` draw the plots in docs/img instead, and `scale` prints a table of its own.
+//! names `load` and `size` draw the plots in docs/img instead, and `scale` and `overload` print their own tables.
 //! `--bin PATH` and `--peers DIR` name a
 //! Kelson, and a folder with `etcd` and `benchmark`; otherwise both are built first.
 //!
@@ -13,6 +13,7 @@
 //! cargo's build locks, so that no build disturbs the measurement.
 
 mod million;
+mod overload;
 mod plots;
 mod scale;
 mod table;
@@ -90,6 +91,9 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     }
     if options.names.iter().any(|name| name == scale::NAME) {
         scale::measure(&options)?;
+    }
+    if options.names.iter().any(|name| name == overload::NAME) {
+        overload::measure(&options).map_err(|error| error.to_string())?;
     }
     let is_wanted =
         |name: &str| options.names.is_empty() || options.names.iter().any(|n| n == name);
@@ -192,7 +196,11 @@ impl Options {
 }
 
 fn names_all() -> impl Iterator<Item = &'static str> {
-    WORKS.iter().map(|work| work.name).chain([million::NAME, scale::NAME]).chain(plots::NAMES)
+    WORKS
+        .iter()
+        .map(|work| work.name)
+        .chain([million::NAME, scale::NAME, overload::NAME])
+        .chain(plots::NAMES)
 }
 
 fn build() -> Result<PathBuf, String> {

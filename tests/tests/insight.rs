@@ -1,0 +1,304 @@
+//! `kelson top`, `doctor`, `diagnose`, `inspect` and `history`, the audit log, and the limits that
+//! protect clients from each other. tests/kube has the page in a browser, and the traces.
+
+use std::path::Path;
+use std::time::Duration;
+
+use kelson_api::{Message, etcdserverpb as pb};
+use kelson_http2::frame::{ErrorCode, flag, kind, setting};
+use kelson_test_util::{eventually, free_port};
+use kelson_tests::cluster::Cluster;
+use kelson_tests::frames::{RawClient, put_call};
+use kelson_tests::metrics::metrics;
+use kelson_tests::server::{Server, http_get, kelson_binary};
+use kelson_tests::tools::{Said, run};
+use kelson_tests::watch::all_from;
+use pb::kv_client::KvClient;
+use serde_json::Value;
+
+const ODD_KEY: &str = "=<b>\"ä\x1b[2J\n/+x";
+const ODD_SHOWN: &str = r#"=<b>"ä\x1b[2J\n/+x"#;
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+const RANGE: &str = "/etcdserverpb.KV/Range";
+
+fn start(flags: &str) -> Server {
+    Server::start(
+        &kelson_binary(),
+        &flags.split_whitespace().map(str::to_owned).collect::<Vec<_>>(),
+    )
+}
+
+fn kelson(server: &Server, line: &str) -> Said {
+    let endpoint = format!("--endpoints={}", server.endpoint());
+    run(
+        &kelson_binary(),
+        line.split(' ').chain([&endpoint, "--dial-timeout=1m", "--command-timeout=1m"]),
+    )
+}
+
+fn script(server: &Server, lines: &str) {
+    lines.split("; ").for_each(|line| drop(kelson(server, line).ok()));
+}
+
+fn json(text: &str) -> Value {
+    serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
+}
+
+fn audit_lines(path: &Path) -> Vec<Value> {
+    std::fs::read_to_string(path).expect("the audit log").lines().map(json).collect()
+}
+
+#[test]
+fn an_odd_key_stays_text_everywhere() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [audit, snapshot] =
+        ["audit", "snapshot"].map(|name| dir.path().join(name).display().to_string());
+    let mut server = start(&format!("--audit-log={audit}"));
+    script(
+        &server,
+        &format!(
+            "put {ODD_KEY} 1; put {ODD_KEY} 22; put a/b 1; del a/b; ctl snapshot save {snapshot}"
+        ),
+    );
+    let inspect = |path: &str, format| run(&kelson_binary(), ["inspect", path, format]).ok();
+    for text in [
+        kelson(&server, "top").ok(),
+        kelson(&server, &format!("history {ODD_KEY}")).ok(),
+        inspect(&snapshot, "-wsimple"),
+    ] {
+        assert!(text.contains(ODD_SHOWN) && !text.contains('\x1b'), "{text}");
+    }
+    let page = http_get(server.client_port(), "/metrics").expect("metrics").1;
+    assert!(page.contains(r#"kelson_prefix_revisions{prefix="=<b>\"ä\\x1b[2J\\n/"} 2"#), "{page}");
+    let live = json(&kelson(&server, "top -wjson").ok())["fill"].take();
+    assert_eq!(live["largest"][0][0], ODD_SHOWN);
+    server.stop();
+    assert_eq!(audit_lines(Path::new(&audit))[0]["key"], ODD_SHOWN);
+    let saved = inspect(&snapshot, "-wjson");
+    assert_eq!(saved, inspect(&server.data_dir().display().to_string(), "-wjson"));
+    assert_eq!(json(&saved)["largest"], live["largest"]);
+}
+
+#[test]
+fn who_may_not_read_a_key_does_not_see_it() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let port = free_port();
+    let server = start(&format!(
+        "--log-level=info --bcrypt-cost=4 --listen-metrics-urls=http://127.0.0.1:{port} --initial-cluster-token=hush1"
+    ));
+    let pages = || {
+        ["/status/report.json", "/status/page.json", "/metrics"]
+            .map(|path| http_get(port, path).expect("a page").1)
+    };
+    script(&server, "put shop/open/a 1; put shop/private/b hush2; put private/c 1");
+    eventually("the requests are listed", || {
+        kelson(&server, "top load").ok().contains("Put private/")
+    });
+    assert!(pages().iter().all(|page| page.contains("private")));
+    assert_eq!(http_get(server.client_port(), "/status/").expect("an answer").0, 404);
+    script(
+        &server,
+        "role add shop; role grant-permission shop read shop/open/ --prefix; user add u:p",
+    );
+    script(
+        &server,
+        "user grant-role u shop; user add root:hush3; user grant-role root root; auth enable",
+    );
+
+    assert!(pages().iter().all(|page| !page.contains("private") && !page.contains("shop")));
+    assert!(!kelson(&server, "top -wjson").ok().contains("shop"));
+    let seen = kelson(&server, "top -wjson --user=u:p").ok();
+    assert!(seen.contains("shop/open/a") && !seen.contains("private"), "{seen}");
+    assert_eq!(
+        json(&seen)["fill"]["kinds"][0]["keys"],
+        1,
+        "the other key of the kind does not count"
+    );
+    let packed = |user: &str| {
+        let file = dir.path().join(&user[..1]).display().to_string();
+        kelson(&server, &format!("diagnose {file} --user={user}")).ok();
+        run(Path::new("tar"), ["-xzOf", &file]).ok()
+    };
+    assert!(!packed("u:p").contains("--bcrypt-cost"));
+    let all = packed("root:hush3");
+    for part in
+        ["shop/private/b", "--bcrypt-cost=4", "etcd_server_has_leader", "serving client traffic"]
+    {
+        assert!(all.contains(part) && !all.contains("hush"), "{part}");
+    }
+}
+
+#[test]
+fn history_shows_differences_across_deletions_and_compactions() {
+    let server = start("");
+    script(&server, "put k a\nb; put k a\nc; put other 1; del k; put k d; del k; put other 2");
+    let later =
+        "revision 5: k deleted\nrevision 6: k, version 1, 1 B\n  + d\nrevision 7: k deleted\n";
+    let first = "revision 2: k, version 1, 3 B\n  + a\n  + b\n";
+    let second = "revision 3: k, version 2, 3 B\n";
+    assert_eq!(
+        kelson(&server, "history k").ok(),
+        format!("{first}{second}    a\n  - b\n  + c\n{later}")
+    );
+    script(&server, "compaction 4");
+    assert_eq!(kelson(&server, "history k").ok(), format!("{second}  + a\n  + c\n{later}"));
+    assert!(kelson(&server, "history never").failure(1).contains("no revision of never"));
+}
+
+#[test]
+fn the_audit_log_says_who_has_changed_what() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("audit");
+    let mut server = start(&format!(
+        "--bcrypt-cost=4 --audit-log={} --audit-log-include=b/ --audit-log-exclude=b/noise/",
+        path.display()
+    ));
+    script(
+        &server,
+        "put a hush; put b/1 hush; put b/noise/1 hush; del --prefix b/noise/; get b/1; del a c",
+    );
+    kelson_tests::run(async {
+        let put = |key: &'static str| {
+            let put = pb::PutRequest { key: key.into(), ..Default::default() };
+            vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }]
+        };
+        let request =
+            pb::TxnRequest { compare: Vec::new(), success: put("b/taken"), failure: put("b/not") };
+        KvClient::connect(server.endpoint())
+            .await
+            .expect("connects")
+            .txn(request)
+            .await
+            .expect("an answer");
+    });
+    script(&server, "lease grant 1");
+    eventually("the lease ends", || {
+        std::fs::read_to_string(&path).is_ok_and(|text| text.contains("expiry"))
+    });
+    script(&server, "user add u:hush; user add root:hush; user grant-role root root; auth enable");
+    kelson(&server, "del b/taken --user=u:hush").failure(1);
+    server.stop();
+
+    let lines = audit_lines(&path);
+    let short = |line: &Value| {
+        let fields = ["user", "operation", "target", "key", "deleted", "revision", "result"]
+            .map(|name| &line[name]);
+        let texts = fields
+            .iter()
+            .filter(|field| !field.is_null())
+            .map(|field| field.to_string().replace('"', ""));
+        texts.collect::<Vec<_>>().join(" ").trim().to_owned()
+    };
+    assert_eq!(
+        lines.iter().map(short).collect::<Vec<_>>(),
+        [
+            "put b/1 3 ok",
+            "delete a 2 6 ok",
+            "put b/taken 7 ok",
+            "lease grant 7 ok",
+            "lease expiry 7 ok",
+            "user add u 7 ok",
+            "user add root 7 ok",
+            "user grant-role root root 7 ok",
+            "auth enable 7 ok",
+            "u delete b/taken etcdserver: permission denied",
+        ]
+    );
+    assert!(lines[0]["address"].as_str().is_some_and(|address| address.starts_with("127.0.0.1:")));
+    assert!(!format!("{lines:?}").contains("hush"));
+}
+
+#[test]
+fn without_a_majority_the_doctor_answers_and_an_open_write_is_logged() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("audit");
+    let mut cluster =
+        Cluster::start(&kelson_binary(), 2, "http", &[format!("--audit-log={}", path.display())]);
+    let endpoint = format!("--endpoints={}", cluster.endpoint(0));
+    run(&kelson_binary(), ["get", "k", &endpoint, "--command-timeout=1m"]).ok();
+    cluster.kill(1);
+    run(&kelson_binary(), ["put", "k", "v", &endpoint, "--command-timeout=3s"]).failure(1);
+    std::fs::remove_dir_all(cluster.data_dir(1).join("member/wal")).expect("removes the log");
+    let stopped = format!("--data-dir={}", cluster.data_dir(1).display());
+    eventually("all problems are named", || {
+        let said = run(&kelson_binary(), ["doctor", &endpoint, &stopped]);
+        let problems = ["There is no leader", "m1 does not answer", "has 2 voters", "The files in"];
+        said.code == Some(1) && problems.iter().all(|problem| said.out.contains(problem))
+    });
+    cluster.stop(0);
+    assert_eq!(audit_lines(&path)[0]["result"], "unknown");
+}
+
+#[test]
+fn cuts_of_idle_streams_are_recognized() {
+    let server = start("");
+    std::thread::scope(|threads| {
+        for number in 0..5 {
+            let server = &server;
+            threads.spawn(move || {
+                std::thread::sleep(number * Duration::from_millis(1100));
+                let mut client = call_often(server, 1 << 16, 1, WATCH, &all_from(0));
+                client.read_until(kind::DATA).expect("the watch is created");
+                std::thread::sleep(Duration::from_secs(5));
+            });
+        }
+    });
+    eventually("the doctor knows", || {
+        kelson(&server, "doctor").out.contains("cuts the idle streams")
+    });
+}
+
+/// Makes the same call on many streams, each of which accepts `window` bytes.
+fn call_often(
+    server: &Server,
+    window: u32,
+    count: u32,
+    path: &str,
+    request: &impl Message,
+) -> RawClient {
+    let mut client = RawClient::connect(server, &[(setting::INITIAL_WINDOW_SIZE, window)]);
+    let mut frames = Vec::new();
+    (0..count).for_each(|call| put_call(&mut frames, 2 * call + 1, path, &request.encode_to_vec()));
+    assert!(client.send(&frames));
+    client
+}
+
+#[test]
+fn clients_that_do_not_read_lose_their_memory_to_others() {
+    const BUDGET: f64 = (64 << 20) as f64;
+    let server = start("--memory-limit=512MiB");
+    let value = "v".repeat(100_000);
+    (0..20).for_each(|key| script(&server, &format!("put k{key} {value}")));
+    let reset_code =
+        |client: &mut RawClient| client.read_until(kind::RST_STREAM).expect("a reset").1[3];
+
+    let list = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let mut lists = call_often(&server, 0, 200, RANGE, &list);
+    eventually("most lists wait", || metrics(&server)["kelson_responses_waiting"] > 100.0);
+    assert!(metrics(&server)["kelson_responses_reserved_bytes"] <= BUDGET / 2.0);
+    assert_eq!(kelson(&server, "get k l").ok().matches(&value).count(), 20, "others need not wait");
+
+    let mut watches = call_often(&server, 0, 50, WATCH, &all_from(1));
+    assert_eq!(reset_code(&mut watches), ErrorCode::RefusedStream as u8);
+    assert!(
+        metrics(&server)["etcd_debugging_mvcc_watch_stream_total"] > 10.0,
+        "those that fit stay"
+    );
+    assert_eq!(reset_code(&mut lists), ErrorCode::EnhanceYourCalm as u8);
+    drop((lists, watches));
+    eventually("nothing is reserved", || {
+        metrics(&server)["kelson_responses_reserved_bytes"] == 0.0
+    });
+
+    let mut gets = call_often(
+        &server,
+        0,
+        1000,
+        RANGE,
+        &pb::RangeRequest { key: "k1".into(), ..Default::default() },
+    );
+    let heads = std::iter::from_fn(|| gets.read_until(kind::HEADERS)).take(1000);
+    let queued = heads.filter(|(head, _)| !head.has(flag::END_STREAM)).count();
+    assert!(queued > 0 && ((queued - 1) * value.len()) as f64 <= BUDGET, "{queued}");
+    assert!(kelson(&server, "get k1").ok().contains(&value));
+}
