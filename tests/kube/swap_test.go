@@ -28,6 +28,7 @@ import (
 type controlPlane struct {
 	name, address, manifest, dataDir, pki string
 	client                                *clientv3.Client
+	round                                 int
 }
 
 const clusterConfig = `
@@ -189,7 +190,9 @@ func (m *controlPlane) waitServes(t *testing.T) {
 
 func (m *controlPlane) setImage(t *testing.T, path, image string) {
 	t.Helper()
-	output(t, "sed", "-i", "s#image: .*#image: "+image+"#", path)
+	// The label makes it another pod in each round. The kubelet takes a pod that comes back again and again
+	// for one that crashes, and lets it wait for minutes.
+	output(t, "sed", "-i", fmt.Sprintf("s#image: .*#image: %s#; s#tier: .*#tier: round-%d#", image, m.round), path)
 }
 
 // swapAndBack changes one, two or three members, and goes back at a random moment.
@@ -199,6 +202,9 @@ func (n *node) swapAndBack(t *testing.T, members []*controlPlane, l *load, round
 	random := rand.New(rand.NewSource(int64(round)))
 	pause := func(most int) time.Duration { return time.Duration(random.Intn(most * int(time.Second))) }
 	n.beginRound()
+	for _, m := range members {
+		m.round = round
+	}
 	changed := min(3, 1+round%4)
 	var order []*controlPlane
 	for _, index := range random.Perm(3)[:changed] {
