@@ -304,7 +304,8 @@ impl Cluster {
         self.signal(index, rustix::process::Signal::CONT);
     }
 
-    fn signal(&self, index: usize, signal: rustix::process::Signal) -> rustix::process::Pid {
+    /// Sends a signal to a member.
+    pub fn signal(&self, index: usize, signal: rustix::process::Signal) -> rustix::process::Pid {
         let child = self.members[index].child.as_ref().expect("it runs");
         let pid = rustix::process::Pid::from_child(child);
         rustix::process::kill_process(pid, signal).expect("send a signal");

@@ -257,3 +257,21 @@ fn a_cluster_goes_back_with_all_its_members() {
         assert_eq!(hash_kv(&endpoint, 2), hash, "member {index}");
     }
 }
+
+/// A member starts its process again when a leader first calls. It must not forget a signal over that.
+#[test]
+fn a_member_that_is_stopping_does_not_start_again() {
+    let mut cluster = Cluster::start(&etcd_binary(), 3, "http", &[]);
+    (0..3).for_each(|index| cluster.stop(index));
+    cluster.become_of(&kelson_binary());
+    cluster.spawn(0);
+    wait_for_log(&cluster, 0, "when most members of the cluster run Kelson");
+    cluster.pause(0);
+    (1..3).for_each(|index| cluster.spawn(index));
+    cluster.wait_ready(1);
+    cluster.signal(0, rustix::process::Signal::TERM);
+    cluster.resume(0);
+    cluster.wait_end(0);
+    cluster.spawn(0);
+    cluster.wait_ready(0);
+}

@@ -71,6 +71,9 @@ pub struct NodeConfig {
     pub connect: PeerConnector,
     /// Tells the service manager that a long start makes progress.
     pub start_report: StartReport,
+    /// Called before the process starts again to complete the takeover of an etcd. It may end the
+    /// process instead.
+    pub before_restart: Arc<dyn Fn() + Send + Sync>,
     /// Simulated parts of the machine. Only simulations set this.
     pub simulated: Option<Simulated>,
     /// Settings of the store: checkpoints, compaction, memory. Its `data_dir` is replaced by the
@@ -104,6 +107,7 @@ impl NodeConfig {
             etcd_wal_dir: None,
             connect: plain_connector(),
             start_report: Arc::new(|_| {}),
+            before_restart: Arc::new(|| {}),
         }
     }
 

@@ -126,7 +126,9 @@ impl Inner {
             config.simulated.as_ref().map(|simulated| simulated.completion_hook.clone());
         let waits_for_majority = pending_takeover.is_some();
         let before_write = pending_takeover.map(|pending| -> BeforeWrite {
+            let before_restart = Arc::clone(&config.before_restart);
             Arc::new(move || {
+                before_restart();
                 pending.start_again();
             })
         });

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::flag;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Notify, watch};
 
@@ -65,8 +67,8 @@ impl StopSignal {
     pub fn end_process(self) -> ! {
         if std::process::id() != 1 {
             let number = match self {
-                Self::Terminate => signal_hook::consts::SIGTERM,
-                Self::Interrupt => signal_hook::consts::SIGINT,
+                Self::Terminate => SIGTERM,
+                Self::Interrupt => SIGINT,
             };
             if let Err(error) = signal_hook::low_level::emulate_default_handler(number) {
                 tracing::warn!(%error, "cannot re-raise the signal");
@@ -74,6 +76,27 @@ impl StopSignal {
         }
         std::process::exit(0)
     }
+}
+
+/// Returns what to call before the process starts again, which would forget a signal. It ends the
+/// process if one has arrived, and lets later ones end it at once.
+pub(crate) fn signal_guard() -> std::io::Result<impl Fn() + Send + Sync> {
+    let (received, is_restarting) = (Arc::default(), Arc::default());
+    for number in [SIGTERM, SIGINT] {
+        flag::register_usize(number, Arc::clone(&received), number as usize)?;
+        match std::process::id() {
+            1 => flag::register_conditional_shutdown(number, 0, Arc::clone(&is_restarting))?,
+            _ => flag::register_conditional_default(number, Arc::clone(&is_restarting))?,
+        };
+    }
+    Ok(move || {
+        is_restarting.store(true, Ordering::SeqCst);
+        match received.load(Ordering::SeqCst) as i32 {
+            SIGTERM => StopSignal::Terminate.end_process(),
+            SIGINT => StopSignal::Interrupt.end_process(),
+            _ => {}
+        }
+    })
 }
 
 /// The shutdown state of a running server, shared by its listeners and requests.

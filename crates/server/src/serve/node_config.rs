@@ -10,6 +10,7 @@ use crate::config::{Config, Url};
 use crate::net::dial::Dialer;
 use crate::net::discovery::{self, DiscoveryError};
 use crate::net::dns::Resolver;
+use crate::net::shutdown::signal_guard;
 
 /// Number of heartbeats within which a leader on the same machine contacts a member that starts.
 const NEAR_HEARTBEATS: u32 = 3;
@@ -58,6 +59,7 @@ pub(super) async fn node_config(
         etcd_wal_dir: (!config.wal_dir.is_empty()).then(|| config.wal_dir.clone().into()),
         connect: dialer.connector(),
         start_report: Arc::new(notify::extend_start),
+        before_restart: Arc::new(signal_guard().map_err(ServeError::Signals)?),
         storage,
         ..NodeConfig::with_defaults(&config.data_dir)
     })
