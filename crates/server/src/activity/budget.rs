@@ -40,6 +40,8 @@ pub struct Budget {
     pub bytes: usize,
     /// One permit per KiB.
     memory: Arc<Semaphore>,
+    /// The share of all greedy clients together. They are slow, so they hold memory for long.
+    greedy_memory: Arc<Semaphore>,
     /// One handle for each call that waits for memory, and this one.
     waiting: Arc<()>,
     streams: AtomicUsize,
@@ -68,6 +70,7 @@ impl Budget {
         Self {
             bytes,
             memory: Arc::new(Semaphore::new(bytes >> 10)),
+            greedy_memory: Arc::new(Semaphore::new((bytes / 2) >> 10)),
             waiting: Arc::default(),
             streams: AtomicUsize::new(0),
             queued: AtomicUsize::new(0),
@@ -134,13 +137,17 @@ impl Share {
         (bytes.min(self.budget.bytes / 2) >> 10) as u32
     }
 
+    fn own_memory(&self) -> &Arc<Semaphore> {
+        if self.is_greedy() { &self.budget.greedy_memory } else { &self.memory }
+    }
+
     /// Waits for memory: first behind the client's own calls, then behind those of all.
     pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reservation, Status> {
         let _waiting = Arc::clone(&self.budget.waiting);
         let take = |from| Arc::<Semaphore>::clone(from).acquire_many_owned(self.permits(bytes));
         let both = async {
             Some(Reservation([
-                take(&self.memory).await.ok()?,
+                take(self.own_memory()).await.ok()?,
                 take(&self.budget.memory).await.ok()?,
             ]))
         };
@@ -160,7 +167,8 @@ impl Share {
         let has = held.as_ref().map_or(0, |held| held.0[0].num_permits() as u32);
         let missing = self.permits(bytes).saturating_sub(has);
         let take = |from| Arc::<Semaphore>::clone(from).try_acquire_many_owned(missing).ok();
-        let mut both = [take(&self.memory)?, take(&self.budget.memory)?];
+        let own = held.as_ref().map_or(self.own_memory(), |held| held.0[0].semaphore());
+        let mut both = [take(own)?, take(&self.budget.memory)?];
         for (new, old) in both.iter_mut().zip(held.into_iter().flat_map(|held| held.0)) {
             new.merge(old);
         }
@@ -235,6 +243,16 @@ mod tests {
         let streams: Vec<_> = std::iter::from_fn(|| greedy.open_stream().ok()).collect();
         assert_eq!((streams.len(), greedy.streams()), (STREAMS_MIN / 2, STREAMS_MIN / 2));
         assert!(other.open_stream().is_ok());
+    }
+
+    #[test]
+    fn greedy_clients_leave_half_of_the_memory() {
+        let [one, other, modest] = shares();
+        one.charge(100 << 30);
+        other.charge(100 << 30);
+        let _held = one.try_extend(None, usize::MAX).expect("one half");
+        assert!(other.try_extend(None, LARGE).is_none());
+        assert!(modest.try_extend(None, usize::MAX).is_some());
     }
 
     #[test]
