@@ -22,15 +22,15 @@ pub(super) const NAME: &str = "overload";
 /// The listed range has seven eighths of these keys.
 const FILL: &str =
     "txn-put --val-size=4096 --key-size=16 --key-space-size=147000 --txn-ops=100 --total=1470";
-const LISTS: &str = "range ! \u{10000} --duration=30s";
-const PUTS: &str = "put --val-size=256 --key-space-size=1000 --rate=1000 --duration=30s";
+const LISTS: &str = "range ! \u{10000} --duration=40s";
+const PUTS: &str = "put --val-size=256 --key-space-size=1000 --rate=1000 --duration=20s";
 
 pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
     let runtime = tokio::runtime::Runtime::new()?;
     println!(
-        "| | put p99 alone, ms | beside them | memory alone, MiB | highest beside them | lists |"
+        "| | put p99 alone, ms | first 20 s | next 20 s | memory alone, MiB | highest | lists |"
     );
-    println!("|---|---|---|---|---|---|");
+    println!("|---|---|---|---|---|---|---|");
     for peer in options.pair.iter().rev() {
         let cluster = Cluster::start(peer, 1)?;
         let work = |clients, args| {
@@ -46,22 +46,24 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
         work(10, FILL)?;
         // The first puts still wait for the disk to finish with those keys.
         p99()?;
+        p99()?;
         let (alone, memory_alone) = (p99()?, memory());
         let _watchers = runtime.block_on(stalled_watchers(&cluster))?;
         // The watchers still accept events until their buffers are full.
         work(10, "put --val-size=256 --rate=200 --total=600")?;
         let mut highest = 0;
         let (beside, lists) = thread::scope(|threads| {
-            let (puts, lists) = (threads.spawn(p99), threads.spawn(|| work(10, LISTS)));
+            let (puts, lists) =
+                (threads.spawn(|| (p99(), p99())), threads.spawn(|| work(10, LISTS)));
             while !lists.is_finished() {
                 highest = highest.max(memory());
                 thread::sleep(Duration::from_millis(100));
             }
             (puts.join().expect("it does not panic"), lists.join().expect("it does not panic"))
         });
-        let (beside, lists) = (beside?, &lists?["kinds"]["range"]["count"]);
+        let (first, next, lists) = (beside.0?, beside.1?, &lists?["kinds"]["range"]["count"]);
         println!(
-            "| {} | {alone:.1} | {beside:.1} | {memory_alone} | {highest} | {lists} |",
+            "| {} | {alone:.1} | {first:.1} | {next:.1} | {memory_alone} | {highest} | {lists} |",
             peer.name
         );
     }
