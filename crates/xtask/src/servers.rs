@@ -76,10 +76,12 @@ fn spawn(
 }
 
 fn wait(servers: &[Server], binary: &Path, fresh: bool) -> Result<(), String> {
-    let deadline = Instant::now() + Duration::from_secs(180);
+    // A start reads all data, which takes minutes with many millions of keys.
+    let seconds = if fresh { 180 } else { 900 };
+    let deadline = Instant::now() + Duration::from_secs(seconds);
     while !servers.iter().all(|server| healthy(server.port)) {
         if Instant::now() > deadline {
-            return Err(format!("{} does not serve within 180 s", binary.display()));
+            return Err(format!("{} does not serve within {seconds} s", binary.display()));
         }
         std::thread::sleep(Duration::from_millis(5));
     }

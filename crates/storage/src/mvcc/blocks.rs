@@ -6,10 +6,10 @@
 //! Each row that a search looks at is likely a cache miss, so a search for an existing key reads
 //! small arrays instead: one with a key for each block, and one with a tag for each entry.
 
-use std::cmp::Ordering;
 use std::ops::Bound;
 
 use super::entry::IndexEntry;
+use super::pages::{Pages, search};
 use crate::backend::chain::ContentHasher;
 
 /// Largest number of entries in a block. With larger blocks an insertion moves more entries; with
@@ -28,10 +28,10 @@ const TAGS_AT_ONCE: usize = 32;
 /// All entries. No block is empty.
 #[derive(Default)]
 pub(super) struct Blocks {
-    blocks: Vec<Block>,
+    blocks: Pages<Block>,
     /// For each block, a key that is above all keys before the block, and not above those in it.
     /// The first one is never compared.
-    starts: Vec<Box<[u8]>>,
+    starts: Pages<Box<[u8]>>,
     /// No key is above this one.
     last: Vec<u8>,
     live: u64,
@@ -86,7 +86,7 @@ impl Blocks {
 
     /// The block that contains a key if it exists.
     fn block_of(&self, key: &[u8]) -> usize {
-        match search(&self.starts, |start| (**start).cmp(key)) {
+        match self.starts.search(|start| (**start).cmp(key)) {
             Ok(block) => block,
             Err(next_block) => next_block.saturating_sub(1),
         }
@@ -215,12 +215,12 @@ impl Blocks {
 
     /// Number of entries.
     pub(super) fn len(&self) -> usize {
-        self.blocks.iter().map(|block| block.entries.len()).sum()
+        self.blocks.iter_from(0).map(|block| block.entries.len()).sum()
     }
 
     /// Every entry in key order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &IndexEntry> {
-        self.blocks.iter().flat_map(|block| &block.entries)
+        self.blocks.iter_from(0).flat_map(|block| &block.entries)
     }
 
     /// Number of live entries within bounds.
@@ -264,7 +264,7 @@ impl Blocks {
             Bound::Excluded(key) => before(key),
             Bound::Unbounded => Position { block: self.blocks.len(), at: 0 },
         };
-        let blocks = self.blocks.iter().enumerate().take(last.block + 1).skip(first.block);
+        let blocks = (first.block..=last.block).zip(self.blocks.iter_from(first.block));
         blocks.map(move |(number, block)| {
             let from = if number == first.block { first.at } else { 0 };
             let to = if number == last.block { last.at } else { block.entries.len() };
@@ -341,22 +341,6 @@ fn tag(key: &[u8]) -> u16 {
     digest.finish() as u16
 }
 
-/// Binary search with branches. Each step reads memory that is seldom in the cache. With a branch
-/// the processor can fetch ahead along the path that it predicts, which the search of the standard
-/// library does not allow.
-fn search<T>(list: &[T], compare: impl Fn(&T) -> Ordering) -> Result<usize, usize> {
-    let (mut low, mut high) = (0, list.len());
-    while low < high {
-        let middle = low.midpoint(high);
-        match compare(&list[middle]) {
-            Ordering::Less => low = middle + 1,
-            Ordering::Equal => return Ok(middle),
-            Ordering::Greater => high = middle,
-        }
-    }
-    Err(low)
-}
-
 fn live(entries: &[IndexEntry]) -> u32 {
     entries.iter().map(|entry| u32::from(entry.is_live())).sum()
 }
@@ -393,7 +377,7 @@ mod tests {
         let mut last: &[u8] = &[];
         assert!(blocks.iter().all(|entry| entry.key() <= blocks.last.as_slice()));
         assert_eq!(blocks.blocks.len(), blocks.starts.len());
-        for (number, block) in blocks.blocks.iter().enumerate() {
+        for (number, block) in blocks.blocks.iter_from(0).enumerate() {
             assert!((1..=BLOCK_MAX).contains(&block.entries.len()));
             let start: &[u8] = &blocks.starts[number];
             assert!(number == 0 || last < start && start <= block.entries[0].key());

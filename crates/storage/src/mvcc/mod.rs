@@ -13,6 +13,7 @@ pub(crate) mod index;
 pub(crate) mod lease;
 pub(crate) mod load;
 pub(crate) mod memory;
+mod pages;
 mod quick;
 pub(crate) mod range;
 pub(crate) mod reader;
