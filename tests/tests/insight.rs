@@ -302,3 +302,17 @@ fn clients_that_do_not_read_lose_their_memory_to_others() {
     assert!(queued > 0 && ((queued - 1) * value.len()) as f64 <= BUDGET, "{queued}");
     assert!(kelson(&server, "get k1").ok().contains(&value));
 }
+
+#[test]
+fn a_member_stops_although_its_audit_log_hangs() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("audit");
+    let mut server = start(&format!("--audit-log={}", path.display()));
+    // Opening a pipe blocks until somebody reads it.
+    let pipe = dir.path().join("pipe");
+    run(Path::new("mkfifo"), [&pipe]).ok();
+    std::fs::rename(pipe, path).expect("replace the log");
+    script(&server, "put a b");
+    server.stop();
+    assert!(server.log_tail().contains("--audit-log are lost"), "{}", server.log_tail());
+}

@@ -8,7 +8,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use kelson_api::command::command::Op;
 use kelson_raft::{MemberChange, ProposeError};
@@ -23,6 +23,9 @@ use file::AuditFile;
 
 /// The result of a change that may still be made, because its call has ended before the answer.
 const UNKNOWN: &str = "unknown";
+
+/// How long a member that stops waits for the file.
+const FLUSH_MAX: Duration = Duration::from_secs(5);
 
 /// The audit log of a member.
 pub struct Audit {
@@ -71,9 +74,16 @@ impl Audit {
         self.file.lost.load(Ordering::Relaxed)
     }
 
-    /// Writes the lines that wait. Blocks.
-    pub(crate) fn flush(&self) {
-        if let Err(error) = self.file.flush() {
+    /// Writes the lines that wait. A volume that hangs must not keep the member from stopping.
+    pub(crate) async fn flush(&self) {
+        let (file, (done, flushed)) = (Arc::clone(&self.file), tokio::sync::oneshot::channel());
+        // The runtime would wait for a thread of its own pool.
+        let started = std::thread::Builder::new().spawn(move || done.send(file.flush()));
+        let result = match tokio::time::timeout(FLUSH_MAX, flushed).await {
+            Ok(Ok(result)) => result,
+            _ => started.and(Err(io::ErrorKind::TimedOut.into())),
+        };
+        if let Err(error) = result {
             tracing::error!(%error, "the last lines of --audit-log are lost");
         }
     }

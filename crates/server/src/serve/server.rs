@@ -336,7 +336,7 @@ impl Server {
             background.stop().await;
             app.node.shutdown().await;
             if let Some(audit) = &app.authenticator.audit {
-                audit.flush();
+                audit.flush().await;
             }
         }
         self.peer_shutdown.begin();
