@@ -116,7 +116,8 @@ fn who_may_not_read_a_key_does_not_see_it() {
     );
     let packed = |user: &str| {
         let file = dir.path().join(&user[..1]).display().to_string();
-        kelson(&server, &format!("diagnose {file} --user={user}")).ok();
+        let said = kelson(&server, &format!("diagnose {file} --user={user}"));
+        assert_eq!(said.code, Some(i32::from(user == "u:p")), "{said:?}");
         run(Path::new("tar"), ["-xzOf", &file]).ok()
     };
     assert!(!packed("u:p").contains("--bcrypt-cost"));
@@ -301,6 +302,26 @@ fn clients_that_do_not_read_lose_their_memory_to_others() {
     let queued = heads.filter(|(head, _)| !head.has(flag::END_STREAM)).count();
     assert!(queued > 0 && ((queued - 1) * value.len()) as f64 <= BUDGET, "{queued}");
     assert!(kelson(&server, "get k1").ok().contains(&value));
+}
+
+#[test]
+fn what_cannot_be_examined_is_not_taken_for_healthy() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("server.pem");
+    std::fs::copy(kelson_tests::tls::certificate("usual.pem"), &file).expect("a copy");
+    let flags = [format!("--cert-file={}", file.display())];
+    let (mut server, _) = Server::start_with_tls(&kelson_binary(), &flags);
+    assert!(!kelson(&server, "doctor").out.contains("--cert-file"));
+    std::fs::remove_file(file).expect("it is there");
+    eventually("the doctor knows", || {
+        kelson(&server, "doctor").out.contains("cannot read a certificate from --cert-file")
+    });
+    server.stop();
+    let archive = dir.path().join("archive").display().to_string();
+    let endpoint = format!("--endpoints={}", server.endpoint());
+    let words =
+        ["diagnose", &archive, &endpoint, "--dial-timeout=200ms", "--command-timeout=200ms"];
+    assert!(run(&kelson_binary(), words).failure(1).contains("lacks the report"));
 }
 
 #[test]

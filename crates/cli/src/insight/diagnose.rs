@@ -9,7 +9,7 @@ use clap::ArgMatches;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use super::doctor::examine;
+use super::doctor::{NO_REPORT, examine};
 use super::{print, text, wants_json};
 use crate::ctl::Failure;
 use crate::tools::out;
@@ -31,6 +31,9 @@ pub(super) async fn diagnose(matches: &ArgMatches) -> Result<(), Failure> {
     eprintln!(
         "{path} is written. It has names of keys, users and machines, but no values or passwords."
     );
+    if report.findings.iter().any(|finding| finding.code == NO_REPORT) {
+        return Err(Failure::error("the archive lacks the report of the cluster"));
+    }
     Ok(())
 }
 

@@ -11,6 +11,8 @@ use crate::ctl::Failure;
 use crate::ctl::settings::Settings;
 use crate::tools::{out, refuse_root_for_others, report_io};
 
+pub(super) const NO_REPORT: &str = "no-report";
+
 pub(super) async fn doctor(matches: &ArgMatches) -> Result<(), Failure> {
     let Report { findings, is_restricted, .. } = examine(matches, false).await?;
     out(&if wants_json(matches) { print::json(&findings) } else { print::findings(&findings) });
@@ -36,7 +38,7 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
                            leader since its start answers only on its page /status. For a stopped one, \
                            run `kelson doctor --data-dir DIR`.";
                 report.findings.push(urgent(
-                    "no-report",
+                    NO_REPORT,
                     "The cluster gives no report",
                     failure.text,
                     fix,

@@ -213,6 +213,11 @@ impl Findings {
     }
 
     fn deadlines(&mut self, name: &str, state: &State) {
+        for flag in &state.unreadable_certificates {
+            let title = format!("{name} cannot read a certificate from {flag}");
+            let evidence = "Its end is unknown, and the next start may fail.".to_owned();
+            self.add("certificate", true, title, evidence, "Check the file and its permissions.");
+        }
         for certificate in state.certificates.iter().filter(|file| file.seconds_left < 14 * DAY) {
             let (flag, left) = (&certificate.flag, certificate.seconds_left);
             let time = duration(left.abs() as f64 * 1e3);

@@ -81,6 +81,8 @@ pub struct State {
     pub refusals: u64,
     pub audit_lost_lines: u64,
     pub certificates: Vec<Certificate>,
+    /// Flags whose file is missing, closed to the member, or without a certificate.
+    pub unreadable_certificates: Vec<String>,
     pub backups: Option<Backups>,
     /// One per second, the newest first.
     pub history: Vec<Sample>,

@@ -25,6 +25,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
     let history = Vec::from(history.samples.lock().clone());
     let backups = (!config.backup_to.is_empty()).then(|| app.metrics.backups());
     let round_trips = app.probes.round_trips().into_iter();
+    let (certificates, unreadable_certificates) = certificates(config, now / 1000);
     State {
         version: KELSON_VERSION.to_owned(),
         unix_ms: now,
@@ -50,7 +51,8 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
         watchers: app.metrics.mvcc_watcher.get(),
         refusals: app.activity.budget.refusals.load(Relaxed),
         audit_lost_lines: app.authenticator.audit.as_ref().map_or(0, |audit| audit.lost()),
-        certificates: certificates(config, now / 1000),
+        certificates,
+        unreadable_certificates,
         backups: backups.map(|backups| Backups {
             interval_seconds: backups.interval.get(),
             age_seconds: Some(backups.verified_time.get())
@@ -71,28 +73,25 @@ fn usual_sync_ms(history: &[Sample]) -> f64 {
     times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0.0)
 }
 
-fn certificates(config: &Config, now: i64) -> Vec<Certificate> {
+/// The files that can be read, and the flags of the others.
+fn certificates(config: &Config, now: i64) -> (Vec<Certificate>, Vec<String>) {
     let is_certificate =
         |name: &str| name.ends_with("cert-file") || name.ends_with("trusted-ca-file");
-    let found = FLAGS.iter().filter(|flag| is_certificate(flag.name)).filter_map(|flag| {
-        let ends = CertificateDer::pem_file_iter((flag.show)(config))
-            .ok()?
-            .map_while(Result::ok)
-            .filter_map(|der| {
-                Some(
-                    x509_parser::parse_x509_certificate(&der)
-                        .ok()?
-                        .1
-                        .validity()
-                        .not_after
-                        .timestamp(),
-                )
-            });
+    let (mut readable, mut unreadable) = (Vec::new(), Vec::new());
+    for setting in FLAGS.iter().filter(|flag| is_certificate(flag.name)) {
+        let (flag, path) = (format!("--{}", setting.name), (setting.show)(config));
+        let all = CertificateDer::pem_file_iter(&path).into_iter().flatten().map_while(Result::ok);
+        let ends = all.filter_map(|der| {
+            Some(x509_parser::parse_x509_certificate(&der).ok()?.1.validity().not_after.timestamp())
+        });
         // A chain needs all its certificates. A list of CAs may keep one that was replaced.
-        let end = if flag.name.ends_with("ca-file") { ends.max() } else { ends.min() }?;
-        Some(Certificate { flag: format!("--{}", flag.name), seconds_left: end - now })
-    });
-    found.collect()
+        match if flag.ends_with("ca-file") { ends.max() } else { ends.min() } {
+            Some(end) => readable.push(Certificate { flag, seconds_left: end - now }),
+            None if path.is_empty() => {}
+            None => unreadable.push(flag),
+        }
+    }
+    (readable, unreadable)
 }
 
 /// The settings that are not the default, the metrics and the end of the log, without secrets.
