@@ -1,4 +1,4 @@
-//! The members of a running etcd cluster switch to Kelson one after another, and can switch back:
+//! etcd 3.4 shares no cluster with Kelson. Its members switch one after another, and can switch back:
 //! until most members run Kelson, etcd's files stay unchanged, so an operator can start etcd on
 //! them again. No acknowledged write is lost, whenever a member switches. `KELSON_SWAP_ROUNDS` sets
 //! the number of changes (default: 4), and of whole swaps that are undone (default: a quarter).
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use kelson_tests::cluster::{CALM, Cluster, PATIENCE};
 use kelson_tests::server::{etcd_binary, http_get, kelson_binary};
-use kelson_tests::tools::{etcdctl, files, hash_kv, run, try_etcdctl};
+use kelson_tests::tools::{etcdctl, files, hash_kv, peer, run, try_etcdctl};
 
 /// Writes numbered keys to all members until it is stopped.
 struct Writer {
@@ -61,6 +61,10 @@ impl Writer {
     }
 }
 
+fn old_etcd() -> std::path::PathBuf {
+    peer("etcd-3.4")
+}
+
 fn wait_for_log(cluster: &Cluster, index: usize, text: &str) {
     let deadline = Instant::now() + PATIENCE;
     while !std::fs::read_to_string(cluster.log_path(index)).is_ok_and(|log| log.contains(text)) {
@@ -86,7 +90,7 @@ fn random_pause(round: usize, most: u64) -> Duration {
 #[test]
 fn one_member_goes_back_at_any_moment() {
     let rounds = rounds();
-    let mut cluster = Cluster::start(&etcd_binary(), 3, "http", &[CALM.to_owned()]);
+    let mut cluster = Cluster::start(&old_etcd(), 3, "http", &[CALM.to_owned()]);
     let writer = Writer::start(&cluster);
     for round in 0..rounds {
         let index = round % 3;
@@ -103,7 +107,7 @@ fn one_member_goes_back_at_any_moment() {
             cluster.stop(index)
         }
         assert!(before == files(&member), "round {round}: etcd's files have changed");
-        cluster.become_of(&etcd_binary());
+        cluster.become_of(&old_etcd());
         cluster.spawn(index);
         cluster.wait_ready(index);
     }
@@ -120,12 +124,12 @@ fn one_member_goes_back_at_any_moment() {
 
 #[test]
 fn members_serve_once_most_run_kelson() {
-    let mut cluster = Cluster::start(&etcd_binary(), 3, "http", &[CALM.to_owned()]);
+    let mut cluster = Cluster::start(&old_etcd(), 3, "http", &[CALM.to_owned()]);
     let writer = Writer::start(&cluster);
     cluster.stop(0);
     cluster.become_of(&kelson_binary());
     cluster.spawn(0);
-    wait_for_log(&cluster, 0, "when most members of the cluster run Kelson");
+    wait_for_log(&cluster, 0, "when it finds a majority that runs Kelson");
     // The Kelson member refuses calls, so clients use the two etcd members, which still serve.
     let refused = try_etcdctl(&cluster.endpoint(0), &["put", "a", "b", "--command-timeout=2s"]);
     assert_ne!(refused.code, Some(0));
@@ -167,21 +171,21 @@ fn export_all(cluster: &mut Cluster) {
     for (index, dir) in dirs.iter().enumerate() {
         let (to, name, url) = (format!("{dir}.out"), format!("m{index}"), cluster.peer_url(index));
         let words = ["export", "--data-dir", &newest, "--to", &to, "--name", &name];
-        let words = words.into_iter().chain(["--initial-cluster", &list]);
+        let words = words.into_iter().chain(["--initial-cluster", &list, "--etcd-version=3.4"]);
         run(&kelson_binary(), words.chain(["--initial-advertise-peer-urls", &url])).ok();
     }
     for dir in &dirs {
         std::fs::rename(format!("{dir}/member"), format!("{dir}/member.kelson")).expect("rename");
         std::fs::rename(format!("{dir}.out/member"), format!("{dir}/member")).expect("rename");
     }
-    cluster.become_of(&etcd_binary());
+    cluster.become_of(&old_etcd());
     (0..3).for_each(|index| cluster.spawn(index));
 }
 
 #[test]
 fn a_swap_of_all_members_is_undone_at_any_moment() {
     for round in 0..rounds().div_ceil(4) {
-        let mut cluster = Cluster::start(&etcd_binary(), 3, "http", &[CALM.to_owned()]);
+        let mut cluster = Cluster::start(&old_etcd(), 3, "http", &[CALM.to_owned()]);
         let writer = Writer::start(&cluster);
         let mut etcds_files = Vec::new();
         // The swap is given up after this time, somewhere between the first member and the last.
@@ -208,7 +212,7 @@ fn a_swap_of_all_members_is_undone_at_any_moment() {
             (0..3).for_each(|index| cluster.wait_ready(index));
             export_all(&mut cluster);
         } else {
-            cluster.become_of(&etcd_binary());
+            cluster.become_of(&old_etcd());
             (0..swapped).for_each(|index| cluster.spawn(index));
         }
         (0..3).for_each(|index| cluster.wait_ready(index));
@@ -261,11 +265,13 @@ fn a_cluster_goes_back_with_all_its_members() {
 /// A member starts its process again when a leader first calls. It must not forget a signal over that.
 #[test]
 fn a_member_that_is_stopping_does_not_start_again() {
-    let mut cluster = Cluster::start(&etcd_binary(), 3, "http", &[]);
+    let mut cluster = Cluster::start(&old_etcd(), 3, "http", &[]);
+    // etcd 3.4 records its place in the log only with a write.
+    (0..3).for_each(|index| drop(etcdctl(&cluster.endpoint(index), &["put", "a", "b"])));
     (0..3).for_each(|index| cluster.stop(index));
     cluster.become_of(&kelson_binary());
     cluster.spawn(0);
-    wait_for_log(&cluster, 0, "when most members of the cluster run Kelson");
+    wait_for_log(&cluster, 0, "when it finds a majority that runs Kelson");
     cluster.pause(0);
     (1..3).for_each(|index| cluster.spawn(index));
     cluster.wait_ready(1);

@@ -10,6 +10,7 @@
 //! - `backup`: `kelson backup`, for the backups that a cluster makes by itself.
 //! - `recover`: `kelson recover` and `readdress`, for a cluster that lost its quorum or its addresses.
 //! - `insight`: `kelson top`, `doctor`, `diagnose`, `inspect` and `history`.
+//! - `hand_back`: `kelson hand-back`, which begins the way back to etcd.
 //! - `log`: `kelson log`, which shows the raft log of a member.
 //! - `mirror`: `kelson mirror`, which copies a running cluster to another one.
 //! - `bench`: `kelson bench`, which measures a running cluster.
@@ -18,6 +19,7 @@
 mod backup;
 mod bench;
 mod ctl;
+mod hand_back;
 mod insight;
 mod lab;
 mod log;
@@ -56,6 +58,7 @@ fn main() -> ExitCode {
         Some("top" | "doctor" | "diagnose" | "inspect" | "history") => {
             return insight::run(&arguments);
         }
+        Some("hand-back") => return hand_back::run(&arguments),
         Some("lab") => return lab::run(&arguments[1..]),
         Some("log") => return log::run(&arguments[1..]),
         Some("mirror") => return mirror::run(&arguments[1..]),
@@ -85,6 +88,7 @@ fn main() -> ExitCode {
                         A cluster that has lost its quorum, or whose members all have moved:\n\n  \
                         kelson recover --help\n  kelson readdress --help\n\n\
                         Backups that a cluster has made by itself:\n\n  kelson backup --help\n\n\
+                        Back to etcd, one member at a time:\n\n  kelson hand-back --help\n\n\
                         Follow another cluster until clients are moved over:\n\n  kelson mirror --help\n";
             print(&format!("{}\n{more}", config::help_text()))
         }

@@ -6,6 +6,8 @@ pub(crate) mod codec;
 pub(crate) mod config;
 pub(crate) mod connect;
 pub(crate) mod error;
+pub(crate) mod etcd_entry;
+pub(crate) mod etcd_http;
 pub(crate) mod identity;
 pub(crate) mod ids;
 pub(crate) mod progress;

@@ -12,6 +12,7 @@
 //! - `transport`: openraft's messages to other members, and the service that answers theirs.
 //! - `offline`: opens, makes, takes over, exports, checks and recovers the files of a member that does
 //!   not run.
+//! - `etcd`: translates the messages to and from members that run etcd.
 //! - `node`: a running member: starts all of the above and passes each call on.
 //!
 //! A write passes `proposer` (admission, batching) -> openraft -> `log_store` (fsync on the log's
@@ -23,6 +24,7 @@
 //! The crate does not talk to clients and does not decide what a command does.
 
 mod core;
+mod etcd;
 mod membership;
 mod node;
 mod offline;
@@ -36,20 +38,24 @@ pub use self::core::codec::DecodeError;
 pub use self::core::config::{CompletionHook, NodeConfig, Simulated, StartReport};
 pub use self::core::connect::{PeerConnector, PeerIo, channel_to, plain_connector};
 pub use self::core::error::{AdoptError, SeedError, StartError};
+pub use self::core::etcd_http::FROM_KELSON;
 pub use self::core::identity::{bootstrap_member_id, cluster_id};
 pub use self::core::ids::{LogIndex, MemberId, Term};
 pub use self::core::propose_error::ProposeError;
+#[doc(hidden)]
+pub use etcd::message as etcd_message;
 pub use membership::changes::MemberChange;
 pub use node::Node;
 pub use offline::adopt::{EtcdImport, import_etcd};
 pub use offline::check::{CheckReport, check};
 pub use offline::dump::{DecodedRecord, DumpError, decode_log};
-pub use offline::export::{Export, ExportError, export};
+pub use offline::export::{Export, ExportError, HandBack, export, hand_back};
 pub use offline::readdress::readdress;
 pub use offline::recover::{make_survivor, replace_member};
 pub use offline::restore::{Restore, RestoreError, restore, restore_unpacked};
 pub use offline::survey::{PeerAnswer, Survey, ask_member, survey};
 pub use peers::link::PeerCounters;
+pub use peers::route::Route;
 pub use peers::{Credentials, PeerChannel};
 pub use snapshot::pace::Pace;
 pub use storage::status::{NodeCounters, Status};

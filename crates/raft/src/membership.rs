@@ -3,6 +3,8 @@
 pub(crate) mod campaign;
 pub(crate) mod changes;
 pub(crate) mod disk_stall;
+pub(crate) mod etcd_rule;
 pub(crate) mod force_new_cluster;
 pub(crate) mod join;
 pub(crate) mod sole_voter;
+pub(crate) mod transfer;

@@ -19,6 +19,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 
@@ -28,8 +29,10 @@ use crate::core::ids::{LogIndex, MemberId, Term};
 use crate::core::progress::Progress;
 use crate::core::propose_error::ProposeError;
 use crate::core::types::{RaftLogId, storage_log_id};
+use crate::etcd::EtcdPeers;
 use crate::membership::campaign::Campaign;
 use crate::membership::changes::{MemberChange, MembershipChanger, is_already_made};
+use crate::membership::transfer::LeadershipTransfer;
 use crate::peers::link::PeerCounters;
 use crate::peers::{PeerChannel, Peers};
 use crate::requests::forward::Forwarder;
@@ -45,8 +48,6 @@ use crate::transport::peer_service::PeerService;
 
 /// Pause between two attempts of a starting member to pass a read barrier.
 const READY_RETRY: Duration = Duration::from_millis(50);
-/// How long to wait for a transfer of leadership before requesting it again.
-const TRANSFER_RETRY: Duration = Duration::from_millis(30);
 
 /// A member of a cluster. Clones are handles to the same member.
 #[derive(Clone)]
@@ -67,6 +68,8 @@ struct Inner {
     forwarder: Forwarder,
     membership_changer: Arc<MembershipChanger>,
     campaign: Campaign,
+    leadership_transfer: LeadershipTransfer,
+    etcd_peers: Arc<EtcdPeers>,
     transfers: Transfers,
     status: watch::Receiver<Status>,
     stopping: Arc<AtomicBool>,
@@ -129,6 +132,7 @@ impl Node {
             membership_changer: inner.membership_changer.clone(),
             transfers: inner.transfers.clone(),
             vote_requests: inner.campaign.vote_requests.clone(),
+            rule: inner.campaign.rule.clone(),
         };
         Routes::new(service.server())
     }
@@ -336,7 +340,8 @@ impl Node {
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
     pub async fn propose_as_leader(&self, op: Op, term: Term) -> Result<Outcome, ProposeError> {
-        Ok(self.inner.proposer.propose_as_leader(&self.inner.raft, op, term).await?.0)
+        let inner = &self.inner;
+        Ok(inner.proposer.propose_as_leader(&inner.raft, &inner.reader, op, term).await?.0)
     }
 
     /// Waits until this member has applied every write that any member acknowledged before the
@@ -380,8 +385,8 @@ impl Node {
         self.inner.status.clone()
     }
 
-    /// Whether this member was made from the files of an etcd, and serves only when most members of
-    /// the cluster run Kelson. The process then starts again by itself.
+    /// Whether this member was made from the files of an etcd, and waits for a leader or an election.
+    /// The process then starts again by itself.
     pub fn waits_for_majority(&self) -> bool {
         self.inner.waits_for_majority
     }
@@ -422,27 +427,27 @@ impl Node {
         if target == inner.member_id {
             return Ok(());
         }
-        // Check first that the target answers: once the transfer has started, this member accepts
-        // no entries until another member leads, and the transfer cannot be canceled.
-        if inner.peers.link(target).describe(inner.election_timeout / 2).await.is_none() {
-            return Err(Error::TimeoutLeaderTransfer);
-        }
-        let deadline = tokio::time::Instant::now() + inner.election_timeout;
-        let mut status = inner.status.clone();
-        loop {
-            // The first call stops new entries. The target ignores these calls until it has all
-            // earlier entries.
-            inner.raft.trigger().transfer_leader(target).await.map_err(|_| Error::Stopped)?;
-            let led = status.wait_for(|status| status.leader == Some(target));
-            match tokio::time::timeout(TRANSFER_RETRY, led).await {
-                Ok(Ok(_)) => return Ok(()),
-                Ok(Err(_)) => return Err(Error::Stopped),
-                Err(_) if tokio::time::Instant::now() >= deadline => {
-                    return Err(Error::TimeoutLeaderTransfer);
-                }
-                Err(_) => {}
-            }
-        }
+        inner.leadership_transfer.to(target).await
+    }
+
+    /// If this member leads, passes leadership to a voter that runs etcd.
+    ///
+    /// # Errors
+    /// `NotLeader`, `BadLeaderTransferee` (no such voter answers), `TimeoutLeaderTransfer`.
+    pub async fn move_leader_to_etcd(&self) -> Result<(), Error> {
+        let etcd = self.inner.leadership_transfer.running_etcd().await;
+        self.move_leader(etcd.ok_or(Error::BadLeaderTransferee)?).await
+    }
+
+    /// Whether calls to this member go to an etcd.
+    pub fn runs_etcd(&self, member: u64) -> bool {
+        self.inner.peers.link_to_etcd(member).is_some()
+    }
+
+    /// Answers a request of an etcd for a path that begins with `/raft`. Serve it on the peer listeners
+    /// only.
+    pub async fn answer_etcd(&self, request: http::Request<Body>) -> http::Response<Body> {
+        self.inner.etcd_peers.answer(request).await
     }
 
     /// Whether this member's disk is so full that it may soon accept no more entries.
@@ -464,6 +469,7 @@ impl Node {
         inner.stopping.store(true, Ordering::SeqCst);
         inner.proposer.close();
         inner.reads.close();
+        inner.etcd_peers.close();
         if let Err(error) = inner.raft.shutdown().await {
             tracing::warn!(%error, "consensus did not stop cleanly");
         }

@@ -8,6 +8,7 @@
 //! to such a member are therefore refused.
 
 pub(crate) mod link;
+pub(crate) mod route;
 pub(crate) mod voter_log;
 
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ use crate::core::connect::{PeerConnector, PeerIo};
 use crate::core::error::{abort, outdated_text};
 use crate::core::progress::Progress;
 use crate::peers::link::{Link, PeerCounters};
+use crate::peers::route::{Route, StandIn};
 
 /// Metadata keys of the calls between members. Ids are lower-case hex.
 const CLUSTER: &str = "kelson-cluster";
@@ -53,7 +55,7 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 pub(crate) const MESSAGE_MAX: usize = 1 << 30;
 
 /// A channel to another member that adds this member's credentials to each call.
-pub type PeerChannel = InterceptedService<Channel, Credentials>;
+pub type PeerChannel = InterceptedService<Route, Credentials>;
 
 /// The metadata that this member adds to each call to one other member: its own identity, and the
 /// id of the other member's data directory, if known.
@@ -198,6 +200,21 @@ impl Peers {
         }
     }
 
+    /// Records the peer URLs that a member states, unless it is known.
+    pub(crate) fn record_first_urls(&self, id: u64, urls: Vec<String>) {
+        self.inner.recorded_urls.lock().entry(id).or_insert(urls);
+    }
+
+    /// Opens a byte stream to a member.
+    pub(crate) async fn connect(&self, id: u64) -> io::Result<Box<dyn PeerIo>> {
+        self.inner.connect(id).await
+    }
+
+    /// The link to a member, if an etcd runs there.
+    pub(crate) fn link_to_etcd(&self, id: u64) -> Option<Arc<Link>> {
+        self.inner.links.lock().get(&id).filter(|link| link.is_etcd()).cloned()
+    }
+
     /// The connections to a member. They are opened by the first call.
     pub(crate) fn link(&self, id: u64) -> Arc<Link> {
         let mut links = self.inner.links.lock();
@@ -332,6 +349,14 @@ impl Peers {
         response
     }
 
+    /// A reply in the name of an etcd, which has no id for its data directory.
+    pub(crate) fn reply_of_etcd<T>(&self, id: u64, message: T) -> Response<T> {
+        let mut response = Response::new(message);
+        let known = self.inner.reader.storage_uuid(id).unwrap_or_default();
+        response.metadata_mut().insert(STORAGE, ascii(&hex(&known)));
+        response
+    }
+
     /// The reply that opens a stream of entries. It also contains the index of this member's last
     /// entry.
     pub(crate) fn stream_reply<T>(&self, stream: T, last: u64) -> Response<T> {
@@ -369,6 +394,10 @@ impl NamedDataDir {
         if self.uuid.is_some_and(|uuid| uuid[..] == known[..]) {
             return Ok(());
         }
+        // A member that goes to etcd and back gets a new directory with all its promises.
+        if self.reader.is_mixed() {
+            return Ok(());
+        }
         Err(Status::failed_precondition(format!(
             "member {id:x} has another data directory than before, so it may have lost what it \
              promised: remove it with `etcdctl member remove {id:x}` and add it again as a new member"
@@ -380,7 +409,11 @@ impl Inner {
     fn open_link(self: Arc<Self>, id: u64) -> Link {
         let reader = self.reader.clone();
         let credentials = Credentials::new(self.identity, self.storage_uuid, id, reader);
-        Link::new(id, || InterceptedService::new(self.clone().channel(id), credentials.clone()))
+        let stand_in = StandIn::default();
+        Link::new(id, stand_in.clone(), || {
+            let route = Route { channel: self.clone().channel(id), stand_in: stand_in.clone() };
+            InterceptedService::new(route, credentials.clone())
+        })
     }
 
     fn channel(self: Arc<Self>, id: u64) -> Channel {

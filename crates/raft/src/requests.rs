@@ -1,5 +1,6 @@
 //! Passes writes and linearizable reads to the leader.
 
+pub(crate) mod for_etcd;
 pub(crate) mod forward;
 pub(crate) mod proposer;
 pub(crate) mod read_index;

@@ -24,7 +24,8 @@ use tonic::{Status, Streaming};
 use crate::core::background::{BackgroundWorker, blocking};
 use crate::core::codec;
 use crate::core::types::{
-    Snapshot, SnapshotHandle, SnapshotMeta, StoredMembership, Vote, raft_log_id,
+    Membership, RaftLogId, Snapshot, SnapshotHandle, SnapshotMeta, StoredMembership, Vote,
+    raft_log_id,
 };
 use crate::core::wire;
 use crate::peers::Peers;
@@ -40,7 +41,7 @@ const CHUNKS_AHEAD: usize = 4;
 /// Maximum time for the receiver's last step, which makes everything durable.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
 /// The receiver gives up after this time without a chunk.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Snapshot transfers from and to this member. Clones share them.
 #[derive(Clone)]
@@ -52,12 +53,12 @@ pub(crate) struct Transfers {
     /// kept.
     outgoing: Arc<Mutex<BTreeMap<u64, u64>>>,
     next_id: Arc<AtomicU64>,
-    incoming: IncomingSnapshots,
+    pub(crate) incoming: IncomingSnapshots,
     is_simulated: bool,
 }
 
 /// Keeps the log after the index of one transfer until it is dropped.
-struct KeptLog {
+pub(crate) struct KeptLog {
     transfers: Transfers,
     id: u64,
 }
@@ -93,7 +94,7 @@ impl Transfers {
         all.await.expect("the semaphore is never closed")
     }
 
-    fn keep_log_after(&self, index: u64) -> KeptLog {
+    pub(crate) fn keep_log_after(&self, index: u64) -> KeptLog {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         self.outgoing.lock().insert(id, index);
         KeptLog { transfers: self.clone(), id }
@@ -120,15 +121,15 @@ pub(crate) async fn send(
 }
 
 /// Updates the counters of the link when a transfer begins and when it ends in any way.
-struct CountedTransfer<'a> {
+pub(crate) struct CountedTransfer<'a> {
     link: &'a Link,
     direction: Direction,
     begun: Instant,
-    is_done: bool,
+    pub(crate) is_done: bool,
 }
 
 impl<'a> CountedTransfer<'a> {
-    fn begin(link: &'a Link, direction: Direction) -> Self {
+    pub(crate) fn begin(link: &'a Link, direction: Direction) -> Self {
         link.note_snapshot_started(direction);
         CountedTransfer { link, direction, begun: Instant::now(), is_done: false }
     }
@@ -147,6 +148,13 @@ async fn stream_state(
     link: &Link,
     vote: &Vote,
 ) -> Result<Vote, Status> {
+    if link.is_etcd() {
+        // Its stand-in reads the state itself, in etcd's format.
+        let header = SnapshotHeader { leader: Some(wire::encode_vote(vote)), ..Default::default() };
+        let parts = futures::stream::iter([SnapshotPart { part: Some(Part::Header(header)) }]);
+        let reply = peers.check_reply(link, link.snapshot().snapshot(parts).await)?;
+        return wire::decode_vote(reply.vote.as_ref());
+    }
     let begun = Instant::now();
     let reader = transfers.reader.clone();
     let opened = blocking(transfers.is_simulated, move || reader.transfer()).await;
@@ -242,6 +250,20 @@ pub(crate) async fn receive(
         return Err(Status::data_loss("the snapshot has other members than it was said to have"));
     }
     tracing::info!(index = applied.index, took = ?begun.elapsed(), "received database snapshot");
+    let own = install(raft, transfers, vote, received, (membership_log_id, membership)).await?;
+    counted.is_done = true;
+    Ok(SnapshotReply { vote: Some(wire::encode_vote(&own)) })
+}
+
+/// Has openraft install a state from the leader with `vote`. Returns the vote of this member.
+pub(crate) async fn install(
+    raft: &Raft,
+    transfers: &Transfers,
+    vote: Vote,
+    received: ReceivedState,
+    (membership_log_id, membership): (Option<RaftLogId>, Membership),
+) -> Result<Vote, Status> {
+    let applied = received.applied();
     let meta = SnapshotMeta {
         last_log_id: raft_log_id(applied),
         last_membership: StoredMembership::new(membership_log_id, membership),
@@ -255,8 +277,7 @@ pub(crate) async fn receive(
     let kept =
         tokio::time::timeout(FINISH_TIMEOUT, wait_until_durable(&log, &state, applied.index)).await;
     kept.map_err(|_| Status::deadline_exceeded("the log does not become durable"))?;
-    counted.is_done = true;
-    Ok(SnapshotReply { vote: Some(wire::encode_vote(&response.vote)) })
+    Ok(response.vote)
 }
 
 /// Waits until the log or the state is durable up to `index`.

@@ -58,7 +58,8 @@ fn group_of(program: &Program) -> &'static str {
         ("tests", "golden") => "golden",
         (
             "tests",
-            "adopt" | "bucket" | "mirror" | "replace" | "restore" | "round_trip" | "way_back",
+            "adopt" | "bucket" | "mirror" | "mixed" | "replace" | "restore" | "round_trip"
+            | "way_back",
         ) => "etcd",
         ("tests", name) if name != "kelson_tests" => "members",
         ("tests/sim", _) => "sim",

@@ -47,6 +47,9 @@ usage: kelson-sim crash-points [--operations 1000] [--seed 1] [--subsets 1] [--o
   Leads such clusters from one state to the next: members are added, promoted, removed, restarted, put back
   to older data, replaced, while the seed draws what hurts each step. --path takes these transitions.
 
+       kelson-sim mixed [--seed N | --seeds A..B] [--workers 2]
+  Four Kelson members join members that follow the rules of etcd. The network splits during changes of members.
+
        kelson-sim links [--members 3|4|5] [--seed N | --seeds A..B] [--workers 2]
                         [--round-trip MS] [--sync MS]
   Takes every set of running members and of links between them in which one member reaches a majority, one
@@ -85,6 +88,7 @@ fn run_command(
         Some("member") => member(&words.collect::<Vec<_>>()),
         Some("turmoil") => command::turmoil(Args::new(words)),
         Some("walk") => command::walk(Args::new(words)),
+        Some("mixed") => command::mixed(Args::new(words)),
         Some("links") => command::links(Args::new(words)),
         Some("cluster") => command::cluster(&words.collect::<Vec<_>>()),
         Some("worker") => work(&words.collect::<Vec<_>>()),

@@ -85,6 +85,13 @@ fn five_members_break_no_rule() {
     assert!(text.contains("ring "), "no ring: {text}");
 }
 
+#[test]
+fn clusters_with_etcd_members_break_no_rule() {
+    let output = simulate("mixed", &["--seeds", "7..11"]);
+    let text = said(&output);
+    assert!(output.status.success() && text.contains("violations 0"), "{text}");
+}
+
 /// A few walks; `kelson-sim walk --seeds 1..2001` covers all transitions.
 #[test]
 fn a_cluster_keeps_its_promises_between_two_states() {

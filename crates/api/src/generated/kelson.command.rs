@@ -98,7 +98,7 @@ pub struct MemberPublish {
     pub name: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "3")]
     pub client_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Identity of the data directory; empty = unchanged.
+    /// Identity of the data directory; empty = the member runs etcd, or is about to.
     #[prost(bytes = "bytes", tag = "4")]
     pub storage_uuid: ::prost::bytes::Bytes,
 }

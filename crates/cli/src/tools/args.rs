@@ -231,10 +231,16 @@ fn export() -> Command {
             "Makes a data directory of etcd from the state of a member that does not run: one member \
              of a new cluster. Without --initial-cluster that member is alone, with the name and the \
              peer URLs that it has now. For several, add --each-member, or run it once for each on the \
-             same state.",
+             same state. With --in-place, the member stays in its running cluster, and etcd takes its \
+             place; see `kelson hand-back --help`.",
         )
         .arg(Arg::new("data-dir").long("data-dir").required(true).help("the member's directory"))
-        .arg(Arg::new("to").long("to").required(true).help("the directory to make"))
+        .arg(Arg::new("to").long("to").required_unless_present("in-place").help("the directory to make"))
+        .arg(
+            switch("in-place")
+                .conflicts_with_all(["to", "each-member", "name", "initial-cluster", "initial-cluster-token", "initial-advertise-peer-urls"])
+                .help("give this member of a running cluster to etcd, with its ids, vote and log"),
+        )
         .arg(
             text("etcd-version", "3.7")
                 .value_parser(PossibleValuesParser::new(["3.4", "3.5", "3.6", "3.7"]))

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use kelson_api::etcdserverpb::Member;
-use kelson_raft::{Export, Restore, RestoreError};
+use kelson_raft::{Export, HandBack, Restore, RestoreError};
 use kelson_server::config::{Config, FlagValue as _, Url, parse_members};
 use kelson_storage::etcd::{Database, DigestCheck, EtcdVersion, Imported, check_digest};
 use kelson_storage::offline::StoppedMember;
@@ -97,6 +97,9 @@ pub(crate) fn carry_out(
 /// `kelson export`: makes data directories of etcd from a stopped member.
 pub(super) fn export(matches: &ArgMatches) -> Result<(), ToolError> {
     let text = |name: &str| matches.get_one::<String>(name).cloned().unwrap_or_default();
+    if matches.get_one::<bool>("in-place").copied().unwrap_or_default() {
+        return export_in_place(Path::new(&text("data-dir")), &text("etcd-version"));
+    }
     let stopped = offline::open(Path::new(&text("data-dir")))?;
     offline::check_complete(&stopped)?;
     let (to, token) = (PathBuf::from(text("to")), text("initial-cluster-token"));
@@ -113,6 +116,26 @@ pub(super) fn export(matches: &ArgMatches) -> Result<(), ToolError> {
         false => single_member(&stopped, token)?,
     };
     export_member(&stopped, matches, member, to)
+}
+
+fn export_in_place(dir: &Path, version: &str) -> Result<(), ToolError> {
+    if version == "3.4" {
+        return Err(ToolError::new(
+            "etcd 3.4 cannot share a cluster with Kelson: export with --each-member",
+        ));
+    }
+    super::refuse_root_for_others(dir, "member/identity").map_err(ToolError::new)?;
+    let text = match kelson_raft::hand_back(dir, version).map_err(ToolError::new)? {
+        HandBack::Done(aside) => {
+            format!("Kelson's files are in {}, and are of no further use", aside.display())
+        }
+        HandBack::IsEtcd => "nothing had to be changed".to_owned(),
+    };
+    super::out(&format!(
+        "start etcd {version} on {} with its usual flags; {text}\n",
+        dir.display()
+    ));
+    Ok(())
 }
 
 fn export_member(

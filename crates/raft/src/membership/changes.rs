@@ -26,6 +26,7 @@ use crate::core::config::NodeConfig;
 use crate::core::identity::added_member_id;
 use crate::core::propose_error::ProposeError;
 use crate::core::types::{Commands, Payload, Peer, RaftLogId, TypeConfig, storage_log_id};
+use crate::membership::transfer::LeadershipTransfer;
 use crate::peers::Peers;
 use crate::requests::read_index::{ConsensusStopped, LeadershipCheck};
 use crate::storage::state_machine::Raft;
@@ -122,6 +123,7 @@ pub(crate) struct MembershipChanger {
     reader: Reader,
     peers: Peers,
     leadership_check: Arc<LeadershipCheck>,
+    leadership_transfer: LeadershipTransfer,
     timeout: Duration,
     max_learners: usize,
     /// Held during a change, so that only one is made at a time.
@@ -134,6 +136,7 @@ impl MembershipChanger {
         reader: Reader,
         peers: Peers,
         leadership_check: Arc<LeadershipCheck>,
+        leadership_transfer: LeadershipTransfer,
         config: &NodeConfig,
     ) -> Arc<MembershipChanger> {
         let (timeout, max_learners) = (config.request_timeout(), config.max_learners);
@@ -143,6 +146,7 @@ impl MembershipChanger {
             reader,
             peers,
             leadership_check,
+            leadership_transfer,
             timeout,
             max_learners,
             change_lock,
@@ -177,6 +181,7 @@ impl MembershipChanger {
             WaitError::Timeout(..) => Error::NotLeader,
             WaitError::ShuttingDown => Error::Stopped,
         })?;
+        self.leave_to_etcd(&change).await?;
         self.finish_change().await.map_err(|error| match error {
             ProposeError::Unknown(Error::Stopped) => Error::Stopped,
             // Only the outcome of the unfinished change is unknown, so the caller may ask again.
@@ -186,6 +191,24 @@ impl MembershipChanger {
         let newest = self.applied_membership_id().await?;
         let (table_change, raft_change) = self.plan(change)?;
         Ok(PlannedChange { newest, table_change, raft_change })
+    }
+
+    /// While members run etcd, one of them makes the changes, because openraft's two entries have no
+    /// form for etcd. If none answers, this member may only remove them.
+    async fn leave_to_etcd(&self, change: &Change) -> Result<(), Error> {
+        let etcds = self.reader.etcd_members();
+        if etcds.is_empty() {
+            return Ok(());
+        }
+        if let Some(etcd) = self.leadership_transfer.running_etcd().await {
+            // The caller asks the next leader, which may be this one again.
+            self.leadership_transfer.to(etcd).await.ok();
+            return Err(Error::NotLeader);
+        }
+        match change {
+            Change::Remove(id) if etcds.contains(id) => Ok(()),
+            _ => Err(Error::UnhealthyCluster),
+        }
     }
 
     /// Returns the change of the members table and the matching change for openraft.

@@ -7,11 +7,13 @@ use std::time::Duration;
 use kelson_api::peer::peer_client::PeerClient;
 use kelson_api::peer::{DescribeReply, DescribeRequest};
 use kelson_storage::Identity;
+use kelson_storage::etcd::parse_member;
 use tonic::{Response, Status};
 
 use crate::core::config::{NodeConfig, sorted};
 use crate::core::connect::{PeerConnector, channel_to};
 use crate::core::error::StartError;
+use crate::core::etcd_http::{self, CLUSTER_ID, Connection, FROM_KELSON};
 use crate::core::types::Peer;
 
 /// Maximum time for one member to answer.
@@ -132,8 +134,10 @@ fn match_members(
 
 /// Whether the cluster has seen a data directory of this member.
 fn knows_data_dir(description: &DescribeReply, member: u64) -> bool {
+    // One that has run etcd has published only its URLs.
+    let mut published = description.members.iter().filter(|row| !row.client_ur_ls.is_empty());
     let mut known = description.identities.iter();
-    known.any(|known| known.id == member)
+    known.any(|known| known.id == member) || published.any(|row| row.id == member)
 }
 
 /// The peer URLs of the other members in `--initial-cluster`.
@@ -167,7 +171,28 @@ pub(crate) async fn describe(
         let reply = client.describe(DescribeRequest {}).await;
         reply.map(Response::into_inner).map_err(DescribeError::Refused)
     };
-    tokio::time::timeout(ANSWER_TIMEOUT, asking).await.unwrap_or(Err(DescribeError::Late))
+    let both = async {
+        match asking.await {
+            Err(error) => describe_etcd(connect, url).await.ok_or(error),
+            description => description,
+        }
+    };
+    tokio::time::timeout(ANSWER_TIMEOUT, both).await.unwrap_or(Err(DescribeError::Late))
+}
+
+/// The same for a member that runs etcd; `None` if there is none.
+async fn describe_etcd(connect: &PeerConnector, url: &str) -> Option<DescribeReply> {
+    let mut connection = Connection::open(connect(url.to_owned()).await.ok()?).await.ok()?;
+    let request = etcd_http::request(http::Method::GET, "/members", Default::default());
+    let answer = connection.call(request).await.ok()?;
+    let rows: Vec<serde_json::Value> = serde_json::from_slice(&answer.body).ok()?;
+    let members = rows.iter().map(|row| parse_member(row.to_string().as_bytes()));
+    let description = DescribeReply {
+        cluster_id: etcd_http::id_in(&answer.headers, CLUSTER_ID)?,
+        members: members.collect::<Option<_>>()?,
+        ..DescribeReply::default()
+    };
+    (!answer.headers.contains_key(FROM_KELSON)).then_some(description)
 }
 
 /// The innermost cause of a transport error, whose outer message says nothing useful.

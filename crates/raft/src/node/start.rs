@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kelson_storage::{DataDir, Reader};
@@ -17,16 +17,19 @@ use crate::core::error::{StartError, abort};
 use crate::core::ids::{MemberId, Term};
 use crate::core::progress::Progress;
 use crate::core::types::Peer;
+use crate::etcd::{EtcdPeers, Local};
 use crate::membership::campaign::{Campaign, heartbeats};
 use crate::membership::changes::MembershipChanger;
 use crate::membership::disk_stall::DiskStallMonitor;
+use crate::membership::etcd_rule::EtcdRule;
 use crate::membership::join::{self, FirstStart};
 use crate::membership::sole_voter;
+use crate::membership::transfer::LeadershipTransfer;
 use crate::offline::adopt::{self, PendingTakeover};
 use crate::offline::open::{OpenedFiles, open_files, run_blocking};
 use crate::peers::Peers;
 use crate::requests::forward::Forwarder;
-use crate::requests::proposer::{Proposer, ProposerLimits};
+use crate::requests::proposer::{Proposer, ProposerLimits, first_request_id};
 use crate::requests::read_index::{self, LeadershipCheck};
 use crate::requests::reads::ReadBarriers;
 use crate::snapshot::Transfers;
@@ -166,7 +169,15 @@ impl Inner {
                 return Err(StartError::consensus(error));
             }
         };
+        let rule = EtcdRule {
+            raft: raft.clone(),
+            log: log.clone(),
+            reader: reader.clone(),
+            peers: peers.clone(),
+            election_timeout: config.election_timeout,
+        };
         let campaign = Campaign {
+            rule: rule.clone(),
             raft: raft.clone(),
             progress: progress.clone(),
             vote_requests,
@@ -199,7 +210,7 @@ impl Inner {
         let proposer = Proposer::new(
             member_id,
             limits,
-            waiters,
+            waiters.clone(),
             progress.clone(),
             log.clone(),
             status.clone(),
@@ -213,14 +224,50 @@ impl Inner {
         );
         let reads =
             ReadBarriers::new(progress.clone(), leadership_check.clone(), status.clone(), timeout);
-        tokio::spawn(proposer.clone().run(raft.clone(), forwarder.clone(), reads.clone()));
+        tokio::spawn(proposer.clone().run(
+            raft.clone(),
+            reader.clone(),
+            forwarder.clone(),
+            reads.clone(),
+        ));
         tokio::spawn(proposer.clone().expire());
         tokio::spawn(reads.clone().run(raft.clone(), forwarder.clone()));
+        let leadership_transfer = LeadershipTransfer {
+            raft: raft.clone(),
+            peers: peers.clone(),
+            status: status.clone(),
+            election_timeout: config.election_timeout,
+        };
+        let etcd_peers = EtcdPeers::start(Local {
+            identity,
+            peer_urls: config.advertise_peer_urls.clone(),
+            raft: raft.clone(),
+            log: log.clone(),
+            reader: reader.clone(),
+            peers: peers.clone(),
+            progress: progress.clone(),
+            status: status.clone(),
+            proposer: proposer.clone(),
+            waiters,
+            forwarder: forwarder.clone(),
+            leadership_check: leadership_check.clone(),
+            leadership_transfer: leadership_transfer.clone(),
+            rule,
+            transfers: transfers.clone(),
+            election_timeout: config.election_timeout,
+            request_timeout: timeout,
+            max_learners: config.max_learners,
+            is_simulated,
+            followed: AtomicU64::new(0),
+            next_context: AtomicU64::new(first_request_id()),
+            is_closed: watch::Sender::new(false),
+        });
         let membership_changer = MembershipChanger::new(
             raft.clone(),
             reader.clone(),
             peers.clone(),
             leadership_check.clone(),
+            leadership_transfer.clone(),
             config,
         );
         tokio::spawn(membership_changer.clone().promote_new_voters(status.clone()));
@@ -257,6 +304,8 @@ impl Inner {
             stopping,
             consensus_watch: Mutex::new(Some(consensus_watch)),
             campaign,
+            leadership_transfer,
+            etcd_peers,
             election_timeout: config.election_timeout,
             timeout,
             identity,

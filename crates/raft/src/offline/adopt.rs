@@ -7,7 +7,7 @@
 //! be taken over one after the other. As after a restart, they then agree on which entries are
 //! committed.
 //!
-//! Until most members run Kelson, no vote and no entry is written, and etcd's files stay in place:
+//! Until the member has to write a vote or an entry, etcd's files stay in place:
 //! an operator who goes back to etcd gets the old member, with everything that etcd acknowledged.
 //! Before the first vote or entry, the process starts again with etcd's files moved aside.
 
@@ -16,13 +16,10 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use kelson_api::Message;
-use kelson_api::command::command::Op;
-use kelson_api::command::{Batch, Command, MembersChange};
 use kelson_api::etcdserverpb::Member;
 use kelson_storage::etcd::{
-    ConfChange, ConfChangeKind, Database, DatabaseMetadata, EtcdEntry, EtcdLog, EtcdPayload,
-    ImportPlan, ImportTarget, Imported, Takeover, import, read_wal,
+    Database, DatabaseMetadata, EtcdEntry, EtcdLog, EtcdPayload, ImportPlan, ImportTarget,
+    Imported, Takeover, import, read_wal,
 };
 use kelson_storage::{DataDir, Identity, LogId, OpenError, log};
 use parking_lot::Mutex;
@@ -30,7 +27,8 @@ use parking_lot::Mutex;
 use crate::core::codec;
 use crate::core::config::StartReport;
 use crate::core::error::{AdoptError, abort};
-use crate::core::types::{Commands, Entry, Payload, Vote, raft_log_id};
+use crate::core::etcd_entry::{MembersAt, TooDeep};
+use crate::core::types::{Entry, Vote, raft_log_id};
 use crate::offline::seed;
 
 /// Pause between two reports about the progress.
@@ -50,12 +48,14 @@ impl PendingTakeover {
     }
 
     /// Starts this process again, which then moves etcd's files aside. Call this before the first
-    /// vote or entry is written, which happens only when most members run Kelson.
+    /// vote or entry is written.
     pub(crate) fn start_again(&self) -> ! {
         if let Err(error) = self.takeover.allow() {
             abort("take over the data of etcd", &error);
         }
-        tracing::info!("most members run Kelson; starting again with the data of etcd");
+        tracing::info!(
+            "this member takes part in its cluster; starting again with the data of etcd"
+        );
         let mut arguments = std::env::args_os();
         // The program may be installed as `etcd`, and recognizes that by this name.
         let name = arguments.next().unwrap_or_default();
@@ -67,7 +67,7 @@ impl PendingTakeover {
 }
 
 /// Takes over a data directory if it belongs to etcd. `wal_dir` is etcd's log directory, if it is
-/// not in `data_dir`. Returns the new member if it has to wait until most members run Kelson; with
+/// not in `data_dir`. Returns the new member if it has to wait for the other members; with
 /// `at_once` it does not wait. Blocks for seconds per million keys.
 ///
 /// # Errors
@@ -243,7 +243,7 @@ impl<'a> EtcdData<'a> {
             applied: self.applied,
             membership: codec::encode_membership(&membership),
             members: self.members.values().cloned().collect(),
-            removed: std::mem::take(&mut self.metadata.removed),
+            removed: self.metadata.removed.clone(),
             cluster_version: (!version.is_empty()).then_some(version),
             raise: None,
         };
@@ -255,7 +255,10 @@ impl<'a> EtcdData<'a> {
         // another vote.
         let vote = Vote::new(term, voted_for);
         let entries = std::mem::take(&mut self.log.entries);
-        let entries = entries.into_iter().map(|entry| convert_entry(entry, &mut self.members));
+        // etcd's limit for learners is not in its files.
+        let (removed, max_learners) = (self.metadata.removed.into_iter().collect(), usize::MAX);
+        let mut members = MembersAt { members: self.members, removed, max_learners };
+        let entries = entries.into_iter().map(|entry| convert_entry(entry, &mut members));
         let entries = entries.collect::<Result<Vec<_>, _>>()?;
         seed::write(target, identity, &vote, self.applied, entries)?;
         Ok(imported)
@@ -310,108 +313,15 @@ fn refuse_uncommitted_changes(
 }
 
 /// Converts an entry of etcd's log.
-fn convert_entry(
-    entry: EtcdEntry,
-    members: &mut BTreeMap<u64, Member>,
-) -> Result<log::Entry, AdoptError> {
+fn convert_entry(entry: EtcdEntry, members: &mut MembersAt) -> Result<log::Entry, AdoptError> {
     let index = entry.id.index;
-    let members_change = |op| {
-        let command = Command { op: Some(op), ..Command::default() };
-        Commands(Batch { commands: vec![command] }.encode_to_vec().into())
-    };
-    let payload = match entry.payload {
-        EtcdPayload::Blank => Payload::Blank,
-        // Kelson wraps a command in more messages than etcd's log, so its nesting may exceed the
-        // decoder's limit.
-        EtcdPayload::Commands(batch) if Batch::decode(batch.clone()).is_err() => {
-            return Err(AdoptError::Refused(format!(
-                "entry {index} of etcd's log has too many transactions within one another: start etcd \
-                 once and stop it in order, so that the entry is in its database"
-            )));
-        }
-        EtcdPayload::Commands(batch) => Payload::Commands(Commands(batch)),
-        EtcdPayload::Members(change) => match change_members(change, members) {
-            Some(change) => Payload::Membership(
-                seed::membership(members)?,
-                members_change(Op::MembersChange(change)),
-            ),
-            // etcd rejects this change when it applies the entry, so it has no effect.
-            None => Payload::Blank,
-        },
-    };
+    let payload = members.payload(entry.payload, entry.original).map_err(|TooDeep| {
+        AdoptError::Refused(format!(
+            "entry {index} of etcd's log has too many transactions within one another: start etcd \
+             once and stop it in order, so that the entry is in its database"
+        ))
+    })?;
     let log_id = raft_log_id(entry.id);
     let log_id = log_id.ok_or_else(|| AdoptError::Refused("the log has an entry 0".to_owned()))?;
     Ok(codec::encode_entry(&Entry { log_id, payload }))
-}
-
-/// Applies a membership change to `members`; `None` if etcd would reject it.
-fn change_members(
-    change: ConfChange,
-    members: &mut BTreeMap<u64, Member>,
-) -> Option<MembersChange> {
-    let id = change.member_id;
-    let known = members.get(&id).cloned();
-    let is_taken = |urls: &[String]| {
-        let mut others = members.values().filter(|member| member.id != id);
-        others.any(|member| member.peer_ur_ls.iter().any(|url| urls.contains(url)))
-    };
-    let put = match (change.kind, known, change.member) {
-        (ConfChangeKind::Remove, Some(_), _) => {
-            members.remove(&id);
-            return Some(MembersChange { put: Vec::new(), remove: vec![id] });
-        }
-        (ConfChangeKind::AddVoter, Some(known), _) if change.is_promote && known.is_learner => {
-            Member { is_learner: false, ..known }
-        }
-        (ConfChangeKind::AddVoter | ConfChangeKind::AddLearner, None, Some(new))
-            if !change.is_promote && !is_taken(&new.peer_ur_ls) =>
-        {
-            Member { is_learner: change.kind == ConfChangeKind::AddLearner, ..new }
-        }
-        (ConfChangeKind::Update, Some(known), Some(new)) if !is_taken(&new.peer_ur_ls) => {
-            Member { peer_ur_ls: new.peer_ur_ls, ..known }
-        }
-        _ => return None,
-    };
-    members.insert(id, put.clone());
-    Some(MembersChange { put: vec![put], remove: Vec::new() })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn member(id: u64, is_learner: bool) -> Member {
-        let peer_ur_ls = vec![format!("http://127.0.0.1:{id}")];
-        Member { id, peer_ur_ls, is_learner, ..Member::default() }
-    }
-
-    fn change(kind: ConfChangeKind, about: Member, is_promote: bool) -> ConfChange {
-        ConfChange { kind, member_id: about.id, member: Some(about), is_promote }
-    }
-
-    #[test]
-    fn changes_of_members_follow_etcds_rules() {
-        let mut members = BTreeMap::from([(1, member(1, false))]);
-        let added = change(ConfChangeKind::AddLearner, member(2, true), false);
-        assert!(change_members(added.clone(), &mut members).is_some());
-        assert!(members[&2].is_learner);
-        assert_eq!(change_members(added, &mut members), None, "it is there already");
-        let promoted = change(ConfChangeKind::AddVoter, member(2, false), true);
-        assert!(change_members(promoted.clone(), &mut members).is_some());
-        assert!(!members[&2].is_learner);
-        assert_eq!(change_members(promoted, &mut members), None, "it is a voter already");
-        let twin = Member { id: 3, ..member(2, false) };
-        let twin = change(ConfChangeKind::AddVoter, twin, false);
-        assert_eq!(change_members(twin, &mut members), None, "its URL is taken");
-        let moved = Member { peer_ur_ls: vec!["http://new:1".to_owned()], ..member(2, false) };
-        let moved = change(ConfChangeKind::Update, moved, false);
-        assert!(change_members(moved, &mut members).is_some());
-        assert_eq!(members[&2].peer_ur_ls, ["http://new:1"]);
-        let removed = change(ConfChangeKind::Remove, member(2, false), false);
-        let done = change_members(removed.clone(), &mut members).expect("it is there");
-        assert_eq!(done.remove, [2]);
-        assert_eq!(change_members(removed, &mut members), None, "it is gone already");
-        assert_eq!(members.keys().copied().collect::<Vec<_>>(), [1]);
-    }
 }

@@ -1,16 +1,24 @@
 //! `kelson export`: writes the state of a stopped member as a data directory for etcd. Like
 //! `restore`, it creates one member of a new cluster. For several members, run it once for each on
-//! the same state.
+//! the same state. With `--in-place`, the member stays what it is in its cluster, and only runs etcd.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use kelson_api::etcdserverpb::Member;
-use kelson_storage::etcd::{EtcdVersion, NewClusterSpec};
+use kelson_storage::etcd::{
+    EtcdVersion, HandedBack, NewClusterSpec, RaftEntry, SnapshotMetadata, finish_hand_back,
+    is_etcd_dir, prepare_hand_back,
+};
+use kelson_storage::log::Log;
 use kelson_storage::offline::StoppedMember;
-use kelson_storage::{Identity, OpenError};
+use kelson_storage::{DataDir, Identity, OpenError};
 
+use crate::core::codec;
 use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
+use crate::core::etcd_entry::for_etcd;
+use crate::core::types::{Membership, Payload};
+use crate::offline::open::{OpenedFiles, open_files};
 
 /// The member and the cluster for which to write a directory.
 #[derive(Clone, Debug, Default)]
@@ -38,6 +46,9 @@ pub enum ExportError {
     /// The state cannot be read, or the target cannot be written.
     #[error(transparent)]
     Files(#[from] OpenError),
+    /// etcd could not take the member's place in its cluster.
+    #[error("{0}")]
+    Refused(String),
 }
 
 /// Writes the directory. Blocks.
@@ -61,4 +72,105 @@ pub fn export(stopped: &StoppedMember, request: &Export) -> Result<Identity, Exp
         NewClusterSpec { identity, members: members.collect(), version: request.version };
     kelson_storage::etcd::export(&stopped.reader, &new_cluster, &request.target)?;
     Ok(identity)
+}
+
+/// Memory for keys and values while a member is handed back. Unit: bytes.
+const KEYS_BYTES: i64 = 256 << 20;
+/// Bytes of entries that are read at a time.
+const READ_BYTES: usize = 4 << 20;
+
+/// The advice for a member that has stopped at an unsuitable moment.
+const TRY_LATER: &str =
+    "start Kelson, wait until it is healthy, stop it with SIGTERM, and try again";
+
+/// What [`hand_back`] has found or done.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HandBack {
+    /// The directory belongs to etcd now, and Kelson's files are in this folder.
+    Done(PathBuf),
+    /// It belonged to etcd before.
+    IsEtcd,
+}
+
+/// Turns the directory of a stopped member into one for etcd `version`, such as `3.6`, with the same ids,
+/// vote and log. Blocks.
+///
+/// # Errors
+/// See [`ExportError`].
+pub fn hand_back(data_dir: &Path, version: &str) -> Result<HandBack, ExportError> {
+    if let Some(aside) = finish_hand_back(data_dir)? {
+        return Ok(HandBack::Done(aside));
+    }
+    if is_etcd_dir(data_dir) {
+        return Ok(HandBack::IsEtcd);
+    }
+    let mut config = NodeConfig::with_defaults(data_dir);
+    config.storage.keys_bytes = KEYS_BYTES;
+    let files = open_files(&config, DataDir::open_existing(data_dir)?, None)?;
+    let prepared =
+        promises(&files, version).and_then(|member| Ok(prepare_hand_back(data_dir, member)?));
+    files.log.shutdown();
+    files.store.shutdown();
+    prepared?;
+    Ok(finish_hand_back(data_dir)?.map_or(HandBack::IsEtcd, HandBack::Done))
+}
+
+/// Everything that etcd has to know.
+fn promises(files: &OpenedFiles, version: &str) -> Result<HandedBack, ExportError> {
+    let OpenedFiles { reader, identity, vote, .. } = files;
+    let command = format!("`kelson hand-back {:x} --etcd-version {version}`", identity.member_id);
+    if !reader.is_mixed() {
+        return Err(ExportError::Refused(format!(
+            "the cluster expects no etcd: start this member, run {command}, stop it with SIGTERM, and try \
+             again"
+        )));
+    }
+    let minor = |text: &str| text.split('.').nth(1).and_then(|minor| minor.parse::<u32>().ok());
+    if let Some(cluster) =
+        reader.cluster_version().filter(|cluster| minor(cluster) > minor(version))
+    {
+        return Err(ExportError::Refused(format!(
+            "etcd {version} does not start in a cluster of version {cluster}: choose a newer one, or start \
+             this member and run {command}"
+        )));
+    }
+    let (snapshot, membership, database) = reader.raft_snapshot().map_err(OpenError::from)?;
+    let membership = codec::decode_membership(membership).map_err(StartError::from)?;
+    if !fits(&snapshot.metadata, &membership)
+        || files
+            .addresses
+            .as_ref()
+            .is_some_and(|moved| moved.count_after(reader.membership().map(|(id, _)| id)))
+    {
+        return Err(ExportError::Refused(format!("a change of members is under way: {TRY_LATER}")));
+    }
+    let entries = entries_after(&files.log, snapshot.metadata.index)?;
+    let (term, vote) = (vote.leader_id.term, vote.leader_id.voted_for);
+    Ok(HandedBack { identity: *identity, term, vote, snapshot, database, entries })
+}
+
+fn entries_after(log: &Log, index: u64) -> Result<Vec<RaftEntry>, ExportError> {
+    let (mut entries, end) = (Vec::new(), log.last_id().index + 1);
+    loop {
+        let from = index + 1 + entries.len() as u64;
+        if from >= end {
+            return Ok(entries);
+        }
+        for entry in log.read(from, end, READ_BYTES).map_err(StartError::from)? {
+            let index = entry.id.index;
+            let entry = codec::decode_entry(entry).map_err(StartError::from)?;
+            // etcd relies on knowing that all but the last change of members are committed.
+            let is_change = matches!(entry.payload, Payload::Membership(..));
+            let refused =
+                || ExportError::Refused(format!("etcd cannot take entry {index}: {TRY_LATER}"));
+            entries.push(for_etcd(&entry).filter(|_| !is_change).ok_or_else(refused)?);
+        }
+    }
+}
+
+/// Whether etcd would count the voters that openraft counts.
+pub(crate) fn fits(metadata: &SnapshotMetadata, membership: &Membership) -> bool {
+    let mut voters = metadata.conf_state.voters.clone();
+    voters.sort_unstable();
+    matches!(&membership.get_joint_config()[..], [ours] if ours.iter().eq(&voters))
 }

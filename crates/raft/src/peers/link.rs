@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 use kelson_api::peer::peer_client::PeerClient;
 use kelson_api::peer::{DescribeReply, DescribeRequest};
 use parking_lot::Mutex;
+use tonic::service::Routes;
 use tonic::{Response, Status};
 
 use crate::core::ids::{LogIndex, MemberId};
 use crate::core::types::Vote;
+use crate::peers::route::StandIn;
 use crate::peers::voter_log::VoterLog;
 use crate::peers::{MESSAGE_MAX, PeerChannel};
 
@@ -23,6 +25,7 @@ pub(crate) struct Link {
     control: PeerChannel,
     /// For snapshots.
     snapshot: PeerChannel,
+    stand_in: StandIn,
     /// Since when the member has answered every call.
     active_since: Mutex<Option<Instant>>,
     /// The highest committed index that the member has acknowledged.
@@ -96,12 +99,13 @@ pub(crate) enum Direction {
 
 impl Link {
     /// `open` creates one connection.
-    pub(crate) fn new(id: u64, open: impl Fn() -> PeerChannel) -> Self {
+    pub(crate) fn new(id: u64, stand_in: StandIn, open: impl Fn() -> PeerChannel) -> Self {
         Self {
             id,
             bulk: open(),
             control: open(),
             snapshot: open(),
+            stand_in,
             active_since: Mutex::new(None),
             acknowledged_committed: AtomicU64::new(0),
             matched: MatchIndex::default(),
@@ -109,6 +113,16 @@ impl Link {
             is_failure_logged: AtomicBool::new(false),
             counters: Mutex::default(),
         }
+    }
+
+    /// Whether calls go to a member that runs etcd.
+    pub(crate) fn is_etcd(&self) -> bool {
+        self.stand_in.read().is_some()
+    }
+
+    /// Sets the services that get all further calls instead of the network.
+    pub(crate) fn set_stand_in(&self, routes: Option<Routes>) {
+        *self.stand_in.write() = routes;
     }
 
     pub(crate) fn bulk(&self) -> PeerClient<PeerChannel> {

@@ -22,6 +22,7 @@ use crate::core::ids::Term;
 use crate::core::progress::Progress;
 use crate::core::propose_error::ProposeError;
 use crate::core::types::{CallbackResponder, Commands, CommittedLeaderId, TypeConfig};
+use crate::requests::for_etcd::entry_of;
 use crate::requests::forward::Forwarder;
 use crate::requests::reads::ReadBarriers;
 use crate::storage::state_machine::Raft;
@@ -125,7 +126,7 @@ impl Drop for WaiterGuard<'_> {
 /// from before a restart may be applied again while new callers wait, and must not match their ids.
 /// The clock would not be enough: a restored machine, or one without a battery-backed clock, may
 /// show the same time at each start.
-fn first_request_id() -> u64 {
+pub(crate) fn first_request_id() -> u64 {
     let since_epoch = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let random = getrandom::u64().unwrap_or_else(|_| since_epoch().as_nanos() as u64);
     // Dropping two bits saves a byte per command in the log.
@@ -182,6 +183,7 @@ impl Proposer {
     pub(crate) async fn propose_as_leader(
         &self,
         raft: &Raft,
+        reader: &Reader,
         op: Op,
         Term(term): Term,
     ) -> ProposalResult {
@@ -194,7 +196,10 @@ impl Proposer {
         let mut answer = self.waiters.add(request_id, deadline, leader_changes);
         let _waiter_guard = WaiterGuard { waiters: &self.waiters, request_id };
         self.waiters.mark_proposed(&mut vec![request_id], |id| *id);
-        let entry = Commands(Batch { commands: vec![command] }.encode_to_vec().into());
+        let entry = match reader.is_mixed() {
+            true => entry_of(reader, &command).map_err(ProposeError::NotProposed)?,
+            false => Commands(Batch { commands: vec![command] }.encode_to_vec().into()),
+        };
         let (sender, write_result) = tokio::sync::oneshot::channel();
         // Sending fails only if the caller is gone.
         let responder = CallbackResponder::new(move |result: ClientWriteResult<TypeConfig>| {
@@ -295,6 +300,7 @@ impl Proposer {
     pub(crate) async fn run(
         self: Arc<Self>,
         raft: Raft,
+        reader: Reader,
         forwarder: Forwarder,
         reads: Arc<ReadBarriers>,
     ) {
@@ -320,13 +326,43 @@ impl Proposer {
                 let status = status.borrow();
                 (status.leader, status.is_leader)
             };
+            let is_mixed = reader.is_mixed();
+            let (batch, entries) =
+                if is_mixed { self.for_etcd(&reader, batch) } else { (batch, Vec::new()) };
             match leader {
+                _ if batch.is_empty() => {}
                 Some(leader) if !is_leader => {
                     self.forward(&forwarder, &reads, leader, batch, permit)
                 }
-                _ => self.propose_locally(&raft, batch, permit).await,
+                _ if is_mixed => {
+                    let permit = Arc::new(permit);
+                    for (queued, entry) in batch.into_iter().zip(entries) {
+                        self.propose_locally(&raft, vec![queued], Some(entry), permit.clone())
+                            .await;
+                    }
+                }
+                _ => self.propose_locally(&raft, batch, None, permit).await,
             }
         }
+    }
+
+    /// The commands that etcd may apply, and the entry for each. The callers of the others fail.
+    fn for_etcd(
+        &self,
+        reader: &Reader,
+        mut batch: Vec<QueuedCommand>,
+    ) -> (Vec<QueuedCommand>, Vec<Commands>) {
+        let mut entries = Vec::new();
+        batch.retain(|queued| {
+            let made = entry_of(reader, &queued.command).map(|entry| entries.push(entry));
+            made.map_err(|error| {
+                self.bytes_in_flight.fetch_sub(queued.bytes, Ordering::Relaxed);
+                let id = [queued.command.request_id].into_iter();
+                self.waiters.fail(id, ProposeError::NotProposed(error));
+            })
+            .is_ok()
+        });
+        (batch, entries)
     }
 
     /// Waits for commands and returns the next batch. `None` if the proposer was closed, or if an
@@ -452,16 +488,18 @@ impl Proposer {
         }
     }
 
-    /// Gives one entry to consensus. `permit` is released when the entry is applied or refused.
+    /// Gives one entry to consensus: the encoded batch, unless there is another `entry` for it.
+    /// `permit` is released when the entry is applied or refused.
     async fn propose_locally(
         self: &Arc<Self>,
         raft: &Raft,
         batch: Vec<QueuedCommand>,
-        permit: OwnedSemaphorePermit,
+        entry: Option<Commands>,
+        permit: impl Send + 'static,
     ) {
         let bytes: usize = batch.iter().map(|queued| queued.bytes).sum();
         let batch = Batch { commands: batch.into_iter().map(|queued| queued.command).collect() };
-        let entry = Commands(batch.encode_to_vec().into());
+        let entry = entry.unwrap_or_else(|| Commands(batch.encode_to_vec().into()));
         let proposer = self.clone();
         let responder = CallbackResponder::new(move |result: ClientWriteResult<TypeConfig>| {
             proposer.bytes_in_flight.fetch_sub(bytes, Ordering::Relaxed);

@@ -22,7 +22,7 @@ use crate::core::error::StartError;
 use crate::core::ids::LogIndex;
 use crate::core::progress::Progress;
 use crate::core::types::{
-    Entry, Membership, Payload, RaftLogId, TypeConfig, Vote, raft_log_id, storage_log_id,
+    Commands, Entry, Membership, Payload, RaftLogId, TypeConfig, Vote, raft_log_id, storage_log_id,
 };
 
 /// Maximum bytes of entries read for one message to a peer or one step of applying.
@@ -37,12 +37,25 @@ pub(crate) fn memberships(
     log: &Log,
     reader: &Reader,
 ) -> Result<Vec<(LogId, Membership)>, StartError> {
+    // First, so that a change that is applied meanwhile is found twice rather than not at all.
+    let applied = reader.applied().index;
     let mut found = Vec::new();
     if let Some((id, bytes)) = reader.membership() {
         found.push((id, codec::decode_membership(bytes)?));
     }
+    let later = membership_entries(log, applied + 1)?;
+    found.extend(later.into_iter().map(|(id, membership, _)| (id, membership)));
+    Ok(found)
+}
+
+/// The entries from index `from` on that have a membership. Blocks while it reads.
+pub(crate) fn membership_entries(
+    log: &Log,
+    from: u64,
+) -> Result<Vec<(LogId, Membership, Commands)>, StartError> {
+    let mut found = Vec::new();
     let end = log.last_id().index + 1;
-    let mut from = log.first_index().max(reader.applied().index + 1);
+    let mut from = log.first_index().max(from);
     while from < end {
         let entries = log.read(from, end, READ_CHUNK_BYTES)?;
         if entries.is_empty() {
@@ -51,8 +64,8 @@ pub(crate) fn memberships(
         from += entries.len() as u64;
         for entry in entries {
             let id = entry.id;
-            if let Payload::Membership(membership, _) = codec::decode_entry(entry)?.payload {
-                found.push((id, membership));
+            if let Payload::Membership(membership, change) = codec::decode_entry(entry)?.payload {
+                found.push((id, membership, change));
             }
         }
     }

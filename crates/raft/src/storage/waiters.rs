@@ -72,6 +72,12 @@ impl Waiters {
         self.by_request.lock().len()
     }
 
+    /// Whether one of these callers still waits.
+    pub(crate) fn has_any(&self, request_ids: &[u64]) -> bool {
+        let waiters = self.by_request.lock();
+        request_ids.iter().any(|id| waiters.contains_key(id))
+    }
+
     /// Removes a caller that stopped waiting.
     pub(crate) fn remove(&self, request_id: u64) {
         self.by_request.lock().remove(&request_id);

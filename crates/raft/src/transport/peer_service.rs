@@ -25,14 +25,17 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::core::error::abort;
+use crate::core::etcd_entry::original_in;
 use crate::core::ids::{LogIndex, MemberId};
 use crate::core::progress::Progress;
 use crate::core::types::{CallbackResponder, Commands, RaftLogId, TypeConfig, storage_log_id};
 use crate::core::wire;
 use crate::membership::campaign::VoteRequests;
 use crate::membership::changes::MembershipChanger;
+use crate::membership::etcd_rule::EtcdRule;
 use crate::peers::link::lost_log_text;
 use crate::peers::{MESSAGE_MAX, Peers};
+use crate::requests::for_etcd::entry_of;
 use crate::requests::forward::NO_SPACE;
 use crate::requests::proposer::Proposer;
 use crate::requests::read_index::LeadershipCheck;
@@ -56,6 +59,7 @@ pub(crate) struct PeerService {
     pub(crate) membership_changer: Arc<MembershipChanger>,
     pub(crate) transfers: Transfers,
     pub(crate) vote_requests: Arc<VoteRequests>,
+    pub(crate) rule: EtcdRule,
 }
 
 impl PeerService {
@@ -71,7 +75,7 @@ type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 /// Waits until the log has the entry at `index` on disk. openraft takes a vote on disk for a sign
 /// that all earlier entries are there, too. But on a full disk the log writes votes ahead of
 /// entries.
-async fn wait_until_written(log: &Log, index: u64) {
+pub(crate) async fn wait_until_written(log: &Log, index: u64) {
     while !is_written(log, index) {
         tokio::time::sleep(WRITTEN_CHECK_INTERVAL).await;
     }
@@ -191,6 +195,10 @@ impl Peer for PeerService {
     ) -> Result<Response<TransferLeaderReply>, Status> {
         self.peers.check_sender(request.metadata())?;
         let request = wire::decode_transfer_request(request.get_ref())?;
+        if *request.to_node_id() == self.identity.member_id && self.rule.forbids_campaign().await {
+            let refusal = "a change of members is not applied yet".to_owned();
+            return Ok(self.peers.reply(TransferLeaderReply { refusal }));
+        }
         let result = self.raft.handle_transfer_leader(request).await.map_err(consensus_stopped)?;
         let refusal = result.err().map(|refusal| refusal.to_string()).unwrap_or_default();
         Ok(self.peers.reply(TransferLeaderReply { refusal }))
@@ -203,9 +211,8 @@ impl Peer for PeerService {
         self.peers.check_sender(request.metadata())?;
         let batch = request.into_inner().batch;
         // Every member must be able to decode what enters the log, now and later.
-        if let Err(error) = Batch::decode(batch.clone()) {
-            return Err(Status::invalid_argument(format!("a malformed batch: {error}")));
-        }
+        let malformed = |error| Status::invalid_argument(format!("a malformed batch: {error}"));
+        let commands = Batch::decode(batch.clone()).map_err(malformed)?.commands;
         let forwarded_bytes = match self.proposer.admit_forwarded(batch.len()) {
             Ok(bytes) => bytes,
             Err(refusal) => {
@@ -216,21 +223,41 @@ impl Peer for PeerService {
                 return Ok(reply);
             }
         };
-        let (sender, receiver) = tokio::sync::oneshot::channel();
-        let responder = CallbackResponder::new(move |result: ClientWriteResult<TypeConfig>| {
-            drop(forwarded_bytes);
-            // Sending fails if the calling member canceled the call.
-            drop(sender.send(result));
-        });
-        let outcome = match self.raft.client_write_ff(Commands(batch), Some(responder)).await {
-            // Consensus has ended and accepted nothing.
-            Err(_) => Outcome::NotLeader,
-            Ok(()) => match receiver.await {
-                Ok(Ok(_)) => Outcome::Applied,
-                Ok(Err(ClientWriteError::ForwardToLeader(_))) => Outcome::NotLeader,
-                Ok(Err(_)) | Err(_) => Outcome::Unknown,
-            },
-        };
+        let mut entries = vec![Commands(batch)];
+        // An entry that already has a form for etcd comes from one, and stays as it is.
+        if self.reader.is_mixed() && original_in(&entries[0]).is_none() {
+            // The sender has checked its commands, so one fails only if permissions have changed since.
+            entries = commands.iter().flat_map(|command| entry_of(&self.reader, command)).collect();
+        }
+        let forwarded_bytes = Arc::new(forwarded_bytes);
+        let mut results = Vec::new();
+        for entry in entries {
+            let (sender, receiver) = tokio::sync::oneshot::channel();
+            let forwarded_bytes = forwarded_bytes.clone();
+            let responder = CallbackResponder::new(move |result: ClientWriteResult<TypeConfig>| {
+                drop(forwarded_bytes);
+                // Sending fails if the calling member canceled the call.
+                drop(sender.send(result));
+            });
+            results
+                .push(self.raft.client_write_ff(entry, Some(responder)).await.map(|()| receiver));
+        }
+        let mut outcome = None;
+        for result in results {
+            let one = match result {
+                // Consensus has ended and accepted nothing.
+                Err(_) => Outcome::NotLeader,
+                Ok(receiver) => match receiver.await {
+                    Ok(Ok(_)) => Outcome::Applied,
+                    Ok(Err(ClientWriteError::ForwardToLeader(_))) => Outcome::NotLeader,
+                    Ok(Err(_)) | Err(_) => Outcome::Unknown,
+                },
+            };
+            // A batch of which a part was appended must not be proposed again.
+            outcome =
+                Some(if outcome.is_none_or(|all| all == one) { one } else { Outcome::Unknown });
+        }
+        let outcome = outcome.unwrap_or(Outcome::Unknown);
         Ok(self.peers.reply(ForwardReply { outcome: outcome.into() }))
     }
 

@@ -119,7 +119,8 @@ async fn compare_once(app: &App) -> bool {
     }
     let Some(ours) = own_hash(app, 0).await else { return false };
     let mut answers = BTreeMap::new();
-    for member in members {
+    // `etcd_hashes` compares with etcd.
+    for member in members.into_iter().filter(|member| !app.node.runs_etcd(*member)) {
         if let Some(answer) = peer_hash(app, member, ours.hash_revision).await {
             answers.insert(member, answer);
         }
@@ -173,7 +174,7 @@ pub(crate) async fn check_at_start(app: &App) -> Result<(), Inconsistent> {
     let revision = ours.hash_revision;
     tracing::info!(revision, "starting initial corruption check");
     let mut differing = Vec::new();
-    for member in members {
+    for member in members.into_iter().filter(|member| !app.node.runs_etcd(*member)) {
         let Some(theirs) = peer_hash(app, member, revision).await else { continue };
         if theirs.compact_revision == ours.compact_revision && theirs.hash != ours.hash {
             report(member, &ours, &theirs);
@@ -205,7 +206,7 @@ async fn own_hash(app: &App, revision: i64) -> Option<HashKv> {
 }
 
 /// The hash of another member's key space at a revision; `None` if the member returns none.
-async fn peer_hash(app: &App, member: u64, revision: i64) -> Option<HashKvResponse> {
+pub(super) async fn peer_hash(app: &App, member: u64, revision: i64) -> Option<HashKvResponse> {
     for attempt in 0..HASH_ATTEMPTS {
         if attempt > 0 {
             tokio::time::sleep(HASH_PAUSE).await;

@@ -6,6 +6,7 @@
 pub mod compact;
 pub mod corruption;
 mod disk;
+pub mod etcd_hashes;
 pub mod leadership;
 pub mod probe;
 mod space;

@@ -7,6 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use kelson_api::command::MemberPublish;
+use kelson_api::command::command::Op;
 use kelson_api::peer::VersionRequest;
 use kelson_api::peer::side_client::SideClient;
 use kelson_raft::Node;
@@ -90,7 +92,15 @@ async fn ask(app: App, member: u64) -> u64 {
         Ok(Ok(answer)) => {
             peers.round_trip.with_label_values(&[&to]).observe(started.elapsed().as_secs_f64());
             app.probes.record_round_trip(member, started.elapsed());
-            app.probes.record_answer(member, answer.into_inner().etcd_version, Instant::now());
+            let answer = answer.into_inner();
+            app.probes.record_answer(member, answer.etcd_version, Instant::now());
+            // etcd makes no such calls. Its messages come over the connections of this member.
+            if answer.kelson_version.is_empty() {
+                app.probes.record_call(member, Instant::now());
+            }
+            if answer.takes_caller_for_etcd {
+                publish_again(&app).await;
+            }
         }
         Ok(Err(_)) | Err(_) => {
             if let Ok(Err(refusal)) = &answer {
@@ -103,4 +113,20 @@ async fn ask(app: App, member: u64) -> u64 {
         }
     }
     member
+}
+
+/// Repeats that this member runs Kelson. A member whose state has come from an etcd does not know it.
+async fn publish_again(app: &App) {
+    let id = app.node.status().member_id;
+    // After the barrier, this member knows if it is being handed back.
+    if app.reader.storage_uuid(id).is_none() || app.node.read_barrier().await.is_err() {
+        return;
+    }
+    let row = app.reader.members().into_iter().find(|row| row.id == id);
+    if let (Some(row), Some(storage_uuid)) = (row, app.reader.storage_uuid(id)) {
+        let publish =
+            MemberPublish { id, name: row.name, client_urls: row.client_ur_ls, storage_uuid };
+        // After a failure, the next answer leads here again.
+        drop(app.node.propose(Op::MemberPublish(publish)).await);
+    }
 }

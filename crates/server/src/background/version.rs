@@ -1,5 +1,5 @@
 //! Sets the cluster version: the lowest minor version among the members, which the leader writes to
-//! the log. It only increases. It switches no API of this server on or off; tools and other members
+//! the log. Only `kelson hand-back` lowers it. It switches no API of this server on or off; tools and other members
 //! read it.
 
 use std::time::Duration;
@@ -57,6 +57,10 @@ pub(super) async fn run(app: App) {
 }
 
 async fn raise(app: &App) {
+    // The version may have been lowered for an etcd that is about to start.
+    if app.reader.is_mixed() {
+        return;
+    }
     let own = app.node.status().member_id;
     let members = app.reader.members();
     let versions = members.iter().map(|member| match member.id {

@@ -1,24 +1,27 @@
 //! The plain HTTP endpoints beside gRPC: health checks, versions, metrics, and the few paths of the
-//! peer port that tools use. Paths, bodies and status codes are those of etcd. The handlers read
-//! state and change none.
+//! peer port that tools use. Paths, bodies and status codes are those of etcd. Only those for members of
+//! etcd change state.
 
+mod etcd_peers;
 mod health;
+mod response;
 mod status;
 
 use std::io::Write;
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::header::{self, HeaderName, HeaderValue};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
-use http_body_util::Full;
 use serde_json::json;
 
+use self::etcd_peers::EtcdPaths;
+use self::response::{body, error, method_not_allowed, not_found, redirect, with_type, wrong_host};
 use crate::app::App;
 use crate::config::{Config, FeatureGates};
 use crate::gateway::Gateway;
+use crate::lease::Lessor;
 use crate::metrics::Metrics;
 use crate::net::listen::{ClientCommonName, HttpResponse, OverTls};
 use crate::report::Reporter;
@@ -62,6 +65,8 @@ struct HttpState {
     cors: Vec<String>,
     host_whitelist: Vec<String>,
     status: status::StatusPage,
+    /// Set once the member runs.
+    etcd_paths: OnceLock<EtcdPaths>,
 }
 
 impl HttpService {
@@ -78,6 +83,7 @@ impl HttpService {
             state: Arc::new(HttpState {
                 app,
                 metrics,
+                etcd_paths: OnceLock::new(),
                 gates: config.feature_gates.clone(),
                 status: status::StatusPage::new(config, gateway.clone()),
                 gateway: config.enable_grpc_gateway.then_some(gateway),
@@ -91,6 +97,11 @@ impl HttpService {
     /// Gives the status page its content, once the member runs.
     pub(crate) fn show(&self, reporter: Arc<Reporter>) {
         self.state.status.reporter.get_or_init(|| reporter);
+    }
+
+    /// Begins to answer the members that run etcd.
+    pub(crate) fn serve_etcd_peers(&self, app: App, lessor: Arc<Lessor>) {
+        self.state.etcd_paths.get_or_init(|| EtcdPaths::new(app, lessor));
     }
 
     /// Answers one request.
@@ -108,6 +119,12 @@ impl HttpService {
                 return wrong_host();
             }
             return state.status.answer(request).await;
+        }
+        if listener_kind == ListenerKind::Peer && EtcdPaths::serves(request.uri().path()) {
+            return match state.etcd_paths.get() {
+                Some(paths) => paths.answer(request).await,
+                None => error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting"),
+            };
         }
         let ListenerKind::Client { is_tls } = listener_kind else {
             return self.route(listener_kind, &request.map(drop)).await;
@@ -219,6 +236,7 @@ impl HttpState {
         if let Ok(value) = HeaderValue::from_str(&cluster) {
             response.headers_mut().insert(HeaderName::from_static("x-etcd-cluster-id"), value);
         }
+        response.headers_mut().insert(kelson_raft::FROM_KELSON, HeaderValue::from_static("1"));
         response
     }
 
@@ -337,46 +355,4 @@ fn compress(text: &[u8]) -> Vec<u8> {
     let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
     compressed.write_all(text).expect("writing to memory cannot fail");
     compressed.finish().expect("writing to memory cannot fail")
-}
-
-fn body(content: impl Into<Bytes>) -> tonic::body::Body {
-    tonic::body::Body::new(Full::new(content.into()))
-}
-
-fn with_type(content_type: &'static str, content: impl Into<Bytes>) -> HttpResponse {
-    let mut response = Response::new(body(content));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
-}
-
-/// An error response as Go's `http.Error` writes it: plain text with a newline, and a header that
-/// stops browsers from guessing the content type.
-fn error(status: StatusCode, text: &str) -> HttpResponse {
-    let mut response = with_type("text/plain; charset=utf-8", format!("{text}\n"));
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    response
-}
-
-fn redirect(to: &'static str) -> HttpResponse {
-    let mut response = Response::new(body(""));
-    *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-    response.headers_mut().insert(header::LOCATION, HeaderValue::from_static(to));
-    response
-}
-
-fn wrong_host() -> HttpResponse {
-    let text = "the Host header of the request is not in --host-whitelist";
-    error(StatusCode::MISDIRECTED_REQUEST, text)
-}
-
-fn not_found() -> HttpResponse {
-    error(StatusCode::NOT_FOUND, "404 page not found")
-}
-
-fn method_not_allowed() -> HttpResponse {
-    let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
-    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
-    response
 }

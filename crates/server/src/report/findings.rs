@@ -25,6 +25,7 @@ struct Findings(Vec<Finding>);
 pub(super) fn find(report: &Report) -> Vec<Finding> {
     let mut found = Findings::default();
     found.cluster(report);
+    found.mixed(report);
     found.flood(report);
     for member in &report.members {
         found.contact(report, member);
@@ -111,6 +112,31 @@ impl Findings {
         }
     }
 
+    fn mixed(&mut self, report: &Report) {
+        let program = |member: &Member| match &member.state {
+            _ if !member.etcd_version.is_empty() => format!("etcd {}", member.etcd_version),
+            Some(_) if member.awaits_etcd => "Kelson, etcd is expected".to_owned(),
+            Some(_) => "Kelson".to_owned(),
+            None => "no answer".to_owned(),
+        };
+        let mut members = report.members.iter();
+        let Some(next) =
+            members.find(|member| member.awaits_etcd || !member.etcd_version.is_empty())
+        else {
+            return;
+        };
+        let each =
+            report.members.iter().map(|member| format!("{}: {}", member.name, program(member)));
+        let fix = format!(
+            "To go on to Kelson, stop {} and start Kelson on its directory. To go back, stop a Kelson \
+             member, run `kelson export --in-place --data-dir DIR`, and start etcd. Take one member at a \
+             time, and only while all are healthy.",
+            next.name
+        );
+        let title = "The cluster is between etcd and Kelson".to_owned();
+        self.add("mixed", false, title, each.collect::<Vec<_>>().join("; ") + ".", &fix);
+    }
+
     fn contact(&mut self, report: &Report, member: &Member) {
         let Member { id, name, lag_entries, lag_seconds, .. } = member;
         if *lag_seconds >= LAG_SECONDS {
@@ -119,7 +145,7 @@ impl Findings {
             self.add("lagging-member", false, format!("{name} lags behind"), evidence, fix);
         }
         let Some(state) = &member.state else {
-            if member.error != OLDER_VERSION {
+            if member.error != OLDER_VERSION && member.etcd_version.is_empty() {
                 let evidence = format!("{} has asked it: {}.", report.served_by, member.error);
                 let fix =
                     format!("Start it. If it is gone for good, run `kelson member remove {id}`.");

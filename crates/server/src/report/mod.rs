@@ -163,6 +163,13 @@ impl Reporter {
         let id = format!("{:x}", row.id);
         let name = if row.name.is_empty() { id.clone() } else { shortened(row.name.as_bytes()) };
         let mut member = Member { id, name, is_learner: row.is_learner, ..Member::default() };
+        let app = &self.app;
+        member.is_followed = app.node.status().leader == Some(row.id);
+        if app.node.runs_etcd(row.id) && app.probes.active_since(row.id).is_some() {
+            member.etcd_version =
+                shortened(app.probes.version(row.id).unwrap_or_default().as_bytes());
+            return member;
+        }
         let asked = state::unix_ms();
         match tokio::time::timeout(ANSWER_TIME, self.ask(row.id, for_support)).await {
             Ok(Ok(state)) => {
@@ -170,8 +177,11 @@ impl Reporter {
                 member.clock_offset_ms =
                     state.unix_ms - state.unix_ms.max(asked).min(state::unix_ms());
                 member.state = Some(state);
+                member.awaits_etcd = app.reader.etcd_members().contains(&row.id);
             }
-            Ok(Err(status)) if status.code() == Code::Unimplemented => {
+            Ok(Err(status))
+                if status.code() == Code::Unimplemented && !app.node.runs_etcd(row.id) =>
+            {
                 member.error = findings::OLDER_VERSION.to_owned()
             }
             Ok(Err(status)) => member.error = shortened(status.message().as_bytes()),

@@ -49,6 +49,12 @@ pub struct Member {
     pub lag_seconds: usize,
     /// How far its clock is certainly ahead.
     pub clock_offset_ms: i64,
+    /// Its release, if it runs etcd. It has no state then.
+    pub etcd_version: String,
+    /// It runs Kelson, but `kelson hand-back` has announced an etcd.
+    pub awaits_etcd: bool,
+    /// Whether the member that has made the report follows it.
+    pub is_followed: bool,
     /// Why it has no state.
     pub error: String,
     pub state: Option<State>,

@@ -85,7 +85,10 @@ pub fn of_report(report: &Report) -> Vec<Table> {
 
 fn member(member: &Member) -> Vec<Cell> {
     let role = match &member.state {
-        None => "no answer",
+        None if member.etcd_version.is_empty() => "no answer",
+        None if member.is_followed => "leader",
+        None if member.is_learner => "learner",
+        None => "follower",
         Some(state) if state.is_leader => "leader",
         Some(state) if !state.has_leader => "no leader",
         Some(_) if member.is_learner => "learner",
@@ -103,6 +106,9 @@ fn member(member: &Member) -> Vec<Cell> {
             number(state.watchers as f64),
             text(&state.version),
         ]);
+    } else if !member.etcd_version.is_empty() {
+        row.extend(std::iter::repeat_with(|| text("")).take(7));
+        row.push(text(&format!("etcd {}", member.etcd_version)));
     }
     row
 }

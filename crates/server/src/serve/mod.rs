@@ -14,6 +14,7 @@ use kelson_raft::StartError;
 
 use crate::auth::authenticator::TokenProvider;
 use crate::background::corruption::Inconsistent;
+use crate::background::etcd_hashes::DiffersFromEtcd;
 use crate::config::{ByteSize, Config, InvalidValue, Url};
 use crate::metrics::peers::TrafficByUrl;
 use crate::net::dial::Dialer;
@@ -54,6 +55,9 @@ pub enum ServeError {
     /// This member's data differ from those of the other members.
     #[error(transparent)]
     Inconsistent(#[from] Inconsistent),
+    /// This member's keys differ from those of the members that run etcd.
+    #[error(transparent)]
+    DiffersFromEtcd(#[from] DiffersFromEtcd),
     /// The defragmentation at startup failed.
     #[error("defragmentation at the start failed: {0}")]
     Defragment(String),

@@ -17,7 +17,7 @@ use crate::activity::Activity;
 use crate::app::App;
 use crate::audit::Audit;
 use crate::auth::authenticator::{Authenticator, TokenProvider};
-use crate::background::{self, corruption, leadership};
+use crate::background::{self, corruption, etcd_hashes, leadership};
 use crate::backup;
 use crate::config::{Config, TlsSettings, Url};
 use crate::gateway::Gateway;
@@ -35,6 +35,12 @@ use crate::services;
 
 /// Pause between two attempts to publish this member's name and client URLs.
 const PUBLISH_RETRY: Duration = Duration::from_millis(500);
+
+/// After this time on the files of an etcd, the member tells that it has found no majority.
+const MAJORITY_WAIT: Duration = Duration::from_secs(3);
+
+/// Longest wait for the first comparison with etcd. With more data, the member serves before it knows.
+const FIRST_COMPARISON: Duration = Duration::from_secs(3);
 
 /// Time for responses to leave their sockets after the last request has ended.
 const FLUSH_TIME: Duration = Duration::from_millis(50);
@@ -256,6 +262,7 @@ impl Server {
         let reporter = Reporter::new(&app, config);
         tasks.spawn(Arc::clone(&reporter).run());
         self.http.show(Arc::clone(&reporter));
+        self.http.serve_etcd_peers(app.clone(), background.lessor());
         if let Some(schedule) = backup::Schedule::from_flags(config) {
             tasks.spawn(backup::run(app.clone(), schedule));
         }
@@ -277,10 +284,13 @@ impl Server {
     pub(super) async fn serve_member(&self, member: &RunningMember, config: &Config) -> ServeError {
         let app = &member.app;
         if app.node.waits_for_majority() {
-            let text = "this member serves clients when most members of the cluster run Kelson";
+            // If the other members run, this process starts again long before.
+            tokio::time::sleep(MAJORITY_WAIT).await;
+            let text = "this member serves clients when it finds a majority that runs Kelson, or etcd 3.5 \
+                        or later";
             tracing::warn!("{text}; until then, etcd can be started on its data again");
-            // The member reports that it is ready although it still waits for the others to change
-            // to Kelson. Otherwise, the service manager would stop it after the start timeout.
+            // The member reports that it is ready although it still waits for the others. Otherwise,
+            // the service manager would stop it after the start timeout.
             notify::log_failure(notify::notify("READY=1"));
             notify::log_failure(notify::notify(&format!("STATUS={text}")));
         }
@@ -293,11 +303,17 @@ impl Server {
         {
             return error.into();
         }
+        if let Ok(Err(difference)) =
+            tokio::time::timeout(FIRST_COMPARISON, etcd_hashes::compare(app)).await
+        {
+            return difference.into();
+        }
         // The tokens read from the log may have expired long ago.
         app.reader.forget_tokens();
         // As in etcd, publish first: the first response to a client can then name this member.
         publish(app, config).await;
         let (routes, direct) = services::for_clients(app, member.background.lessor());
+        let routes = routes.add_service(services::migration::server(app));
         let services = (routes.add_service(services::insight::server(&member.reporter)), direct);
         let slow = app.limits.warning_unary_request_duration;
         let metrics = Arc::clone(&self.metrics);
@@ -315,7 +331,7 @@ impl Server {
             }
         }
         notify::log_failure(notify::notify("READY=1"));
-        std::future::pending().await
+        etcd_hashes::until_different(app).await.into()
     }
 
     /// Shuts everything down in order. The leader hands over its role first, so that the cluster

@@ -115,10 +115,13 @@ impl Side for MemberQueryService {
         &self,
         request: Request<VersionRequest>,
     ) -> Result<Response<VersionReply>, Status> {
-        self.app.probes.record_call(self.app.node.check_peer(request.metadata())?, Instant::now());
+        let caller = self.app.node.check_peer(request.metadata())?;
+        self.app.probes.record_call(caller, Instant::now());
         Ok(Response::new(VersionReply {
             etcd_version: ETCD_VERSION.to_owned(),
             kelson_version: KELSON_VERSION.to_owned(),
+            speaks_etcd: true,
+            takes_caller_for_etcd: self.app.reader.etcd_members().contains(&caller),
         }))
     }
 }

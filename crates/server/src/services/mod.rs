@@ -22,6 +22,7 @@ mod lease;
 mod lock;
 mod maintenance;
 pub(crate) mod member_query;
+pub(crate) mod migration;
 pub mod peer_urls;
 mod range_stream;
 mod reads;

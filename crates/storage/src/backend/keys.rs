@@ -196,6 +196,9 @@ pub(crate) fn encode_meta(change: &MetaChange) -> MetaWrites {
             put(id_key(REMOVED, *id), &[]);
             writes.removes.extend([id_key(MEMBER, *id), id_key(UUID, *id)]);
         }
+        MetaChange::MemberUuid(id, uuid) if uuid.is_empty() => {
+            writes.removes.push(id_key(UUID, *id));
+        }
         MetaChange::MemberUuid(id, uuid) => put(id_key(UUID, *id), uuid),
         MetaChange::Membership(at, bytes) => {
             put(MEMBERSHIP.to_vec(), &[&encode_log_id(*at), bytes.as_ref()].concat());

@@ -131,7 +131,7 @@ struct MemberJson {
 }
 
 /// Reads a member from etcd's JSON.
-pub(super) fn parse_member(json: &[u8]) -> Option<Member> {
+pub fn parse_member(json: &[u8]) -> Option<Member> {
     let member: MemberJson = serde_json::from_slice(json).ok()?;
     Some(Member {
         id: member.id,
@@ -205,7 +205,7 @@ impl Database {
         }
     }
 
-    fn read(path: &Path, file: File) -> Result<Self, EtcdFileError> {
+    pub(super) fn read(path: &Path, file: File) -> Result<Self, EtcdFileError> {
         let bolt = Bolt::open(path, file)?;
         let buckets = bolt.buckets()?;
         Ok(Self { bolt, buckets })

@@ -152,7 +152,7 @@ fn write(
     [snap, wal, member_dir.to_owned()].iter().try_for_each(|dir| sync_dir(dir))
 }
 
-fn write_file(
+pub(super) fn write_file(
     path: &Path,
     chunks: impl Iterator<Item = std::io::Result<bytes::Bytes>>,
 ) -> Result<(), OpenError> {

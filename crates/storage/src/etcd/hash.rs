@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use kelson_api::Error;
 
+use super::marker;
 use super::snapshot::{Buckets, KEY_BUCKET, SnapshotFile, is_left_out_of_hash};
 use crate::backend::keys::revision_bytes;
 use crate::backend::persist::Persister;
@@ -41,9 +42,25 @@ impl Reader {
     /// `Compacted` below the compaction revision, `FutureRevision` above the newest; `Stopped` if
     /// this member is failing.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
+        self.hash_kv_with(revision, None)
+    }
+
+    /// As [`Reader::hash_kv`], with the row that only the members that run etcd have, see `marker`.
+    ///
+    /// # Errors
+    /// As [`Reader::hash_kv`].
+    pub fn hash_kv_as_etcd(&self, revision: i64) -> Result<HashKv, Error> {
+        let marker = marker::load(&self.state.storage.state_dir.path).map_err(|fatal| {
+            tracing::error!(%fatal, "hashing the key space failed");
+            Error::Stopped
+        })?;
+        self.hash_kv_with(revision, marker)
+    }
+
+    fn hash_kv_with(&self, revision: i64, marker: Option<i64>) -> Result<HashKv, Error> {
         loop {
             let persister = self.state.persister();
-            let hashed = self.hash_rows(persister.clone(), revision);
+            let hashed = self.hash_rows(persister.clone(), revision, marker);
             // While this lock is held, the state cannot be replaced. If it was replaced during the
             // hashing, the result mixes two states: hash again.
             let _index = self.state.index.read();
@@ -53,7 +70,12 @@ impl Reader {
         }
     }
 
-    fn hash_rows(&self, persister: Arc<Persister>, revision: i64) -> Result<HashKv, Error> {
+    fn hash_rows(
+        &self,
+        persister: Arc<Persister>,
+        revision: i64,
+        marker: Option<i64>,
+    ) -> Result<HashKv, Error> {
         let newest = self.revision();
         let revision = if revision == 0 { newest } else { revision };
         if revision > newest {
@@ -69,12 +91,13 @@ impl Reader {
             }
             std::thread::sleep(HAND_OVER_POLL);
         }
-        let rows = ViewRows::new(persister, revision);
+        let mut rows = ViewRows::new(persister, revision);
         let compacted = self.compacted();
         if revision < compacted {
             return Err(Error::Compacted);
         }
         let mut hashing = KeySpaceHash::begin(self, revision, compacted);
+        rows.marker = marker;
         rows.for_each(|rows| hashing.add(rows)).map_err(|fatal| {
             tracing::error!(%fatal, "hashing the key space failed");
             Error::Stopped
@@ -161,7 +184,8 @@ impl<'a> KeySpaceHash<'a> {
         let HashKv { hash, hash_revision, compact_revision } = &mut self.result;
         let index = self.reader.state.index.read();
         for row in rows {
-            let is_kept = || !self.has_keys || is_visible(&index, row, *hash_revision);
+            let is_kept =
+                || !self.has_keys || row.kv.is_empty() || is_visible(&index, row, *hash_revision);
             if is_hashed(row.key, row.tombstone, *compact_revision, is_kept) {
                 *hash = append_row(*hash, row.key, row.tombstone, &row.kv);
             }

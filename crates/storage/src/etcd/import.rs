@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use kelson_api::etcdserverpb::Member;
 
-use super::EtcdFileError;
 use super::database::{Database, DatabaseMetadata, FileRow};
+use super::{EtcdFileError, marker};
 use crate::backend::copy::DatabaseCopy;
 use crate::backend::dir::{DataDir, is_there, make_dir};
 use crate::backend::disk_space;
@@ -178,14 +178,39 @@ pub fn import(
     state_import.flush()?;
     state_import.copy.close().map_err(|error| failed(&dir, &error))?;
     generation::sync_tree(&dir).map_err(|error| failed(&dir, &error))?;
+    marker::save(&state_dir.path, state_import.bump_marker_revision)?;
     generation::make_current(&state_dir, &dir)?;
     progress(done);
     Ok(done)
 }
 
+/// Checks a row, and returns it as this store keeps it. `None` = the marker of `--bump-revision`.
+pub(super) fn pair_of(
+    database: &Database,
+    row: &FileRow<'_>,
+) -> Result<Option<Pair>, EtcdFileError> {
+    if row.kv.is_empty() && !row.tombstone {
+        return Ok(None);
+    }
+    let parsed = row::parse(row.kv).filter(|parsed| {
+        let has_own_revision = row.tombstone || parsed.mod_revision == row.key.main;
+        // A key changes at most once per revision.
+        let possible = 0..=row.key.main;
+        let is_possible =
+            possible.contains(&parsed.create_revision) && possible.contains(&parsed.version);
+        let fits_index = (0..=IndexEntry::SUB_MAX).contains(&row.key.sub);
+        has_own_revision && is_possible && fits_index && !parsed.key.is_empty()
+    });
+    if parsed.is_none() {
+        return Err(database.bad_row(row.key));
+    }
+    let kv = Bytes::copy_from_slice(row.kv);
+    Ok(Some(keys::encode_row(&Row { key: row.key, tombstone: row.tombstone, kv })))
+}
+
 /// Builds all tables. Adds the revision, the compaction and the counts of leases and users to
 /// `done`.
-fn tables(
+pub(super) fn tables(
     source: &Path,
     metadata: DatabaseMetadata,
     plan: &ImportPlan,
@@ -294,24 +319,10 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> StateImport<'_, F> {
         row: FileRow<'_>,
         progress: &mut dyn FnMut(Imported),
     ) -> Result<(), ImportError> {
-        if row.kv.is_empty() && !row.tombstone {
+        let Some((key, value)) = pair_of(database, &row)? else {
             self.bump_marker_revision = row.key.main;
             return Ok(());
-        }
-        let parsed = row::parse(row.kv).filter(|parsed| {
-            let has_own_revision = row.tombstone || parsed.mod_revision == row.key.main;
-            // A key changes at most once per revision.
-            let possible = 0..=row.key.main;
-            let is_possible =
-                possible.contains(&parsed.create_revision) && possible.contains(&parsed.version);
-            let fits_index = (0..=IndexEntry::SUB_MAX).contains(&row.key.sub);
-            has_own_revision && is_possible && fits_index && !parsed.key.is_empty()
-        });
-        if parsed.is_none() {
-            return Err(database.bad_row(row.key).into());
-        }
-        let kv = Bytes::copy_from_slice(row.kv);
-        let (key, value) = keys::encode_row(&Row { key: row.key, tombstone: row.tombstone, kv });
+        };
         self.tally.add(&key, &value);
         self.done.rows += 1;
         self.done.bytes += row.kv.len() as u64;

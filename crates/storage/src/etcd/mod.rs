@@ -3,22 +3,27 @@
 //! not trusted: invalid content leads to an error that names the file and the position, and memory
 //! use is bounded by the actual size of the file.
 //!
-//! - `snapshot` writes a database file, and `hash` computes the hashes that etcd has of one.
+//! - `snapshot` writes a database file, and `hash` computes the hashes that etcd has of one, with
+//!   the help of `marker`.
 //! - `bolt` reads pages and buckets, `database` the content that etcd stores in them. `compose`
 //!   writes a snapshot file from rows of several sources.
 //! - `wal` reads the log, whose records are in `record`; `requests` translates its entries into
-//!   commands.
+//!   commands, and back.
 //! - `import` creates a state of this store from a database, in the directory that `target`
 //!   prepares. `takeover` does this beside the files of an etcd, and later replaces them.
-//! - `export` creates a data directory for etcd.
+//! - `export` creates a data directory for a new cluster of etcd. `hand_back` gives a member of a
+//!   running cluster to etcd, with the state as `raft_snapshot` describes it.
 
 mod bolt;
 mod compose;
 mod database;
 mod export;
 mod fuzz;
+mod hand_back;
 pub(crate) mod hash;
 mod import;
+mod marker;
+mod raft_snapshot;
 mod record;
 mod requests;
 pub(crate) mod snapshot;
@@ -32,11 +37,15 @@ use std::path::{Path, PathBuf};
 pub use compose::SnapshotWriter;
 pub use database::{
     Compactions, Database, DatabaseMetadata, DatabaseStatus, DigestCheck, check_digest,
+    parse_member,
 };
 pub use export::{EtcdVersion, NewClusterSpec, export};
 pub(crate) use fuzz::restore as fuzz_restore;
+pub use hand_back::{HandedBack, finish_hand_back, prepare_hand_back};
 pub use import::{ImportError, ImportPlan, Imported, import};
-pub use requests::{ConfChange, ConfChangeKind, EtcdPayload, TranslateError};
+pub use raft_snapshot::ScratchFile;
+pub use record::{CONF_CHANGE, ConfState, RaftEntry, RaftSnapshot, SnapshotMetadata};
+pub use requests::{ConfChange, ConfChangeKind, EtcdPayload, RequestTranslator, TranslateError};
 pub use takeover::Takeover;
 pub use target::{ImportTarget, is_etcd_dir};
 pub use wal::{EtcdEntry, EtcdLog, read_wal};
@@ -144,6 +153,6 @@ pub(crate) fn fuzz_wal(data: &[u8], dir: &Path) {
         if std::fs::write(&file, bytes).is_err() {
             return;
         }
-        let _ = wal::read(dir, 0, requests::RequestTranslator::with_cheap_hashes());
+        let _ = wal::read(dir, 0, RequestTranslator::with_cheap_hashes());
     }
 }

@@ -1,4 +1,4 @@
-//! The records of etcd's write-ahead log.
+//! The records of etcd's write-ahead log. Entries and snapshots travel between members in the same form.
 
 use kelson_api::Message;
 
@@ -8,7 +8,9 @@ pub(super) const STATE: i64 = 3;
 pub(super) const CRC: i64 = 4;
 pub(super) const SNAPSHOT: i64 = 5;
 
-pub(super) const CONF_CHANGE: i32 = 1;
+pub(super) const NORMAL: i32 = 0;
+/// The kind of an entry that changes the members.
+pub const CONF_CHANGE: i32 = 1;
 
 #[derive(Clone, PartialEq, kelson_api::Message)]
 pub(super) struct EtcdRecord {
@@ -35,16 +37,21 @@ impl EtcdRecord {
     }
 }
 
+/// An entry of etcd's log.
 #[derive(Clone, PartialEq, kelson_api::Message)]
-pub(super) struct RaftEntry {
+pub struct RaftEntry {
+    /// A request, or [`CONF_CHANGE`].
     #[prost(int32, tag = "1")]
-    pub(super) kind: i32,
+    pub kind: i32,
+    /// Its term.
     #[prost(uint64, tag = "2")]
-    pub(super) term: u64,
+    pub term: u64,
+    /// Its index.
     #[prost(uint64, tag = "3")]
-    pub(super) index: u64,
+    pub index: u64,
+    /// Empty in the first entry of a term.
     #[prost(bytes = "vec", tag = "4")]
-    pub(super) data: Vec<u8>,
+    pub data: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, kelson_api::Message)]
@@ -71,6 +78,44 @@ pub(super) struct SnapshotMark {
     pub(super) index: u64,
     #[prost(uint64, tag = "2")]
     pub(super) term: u64,
+    #[prost(message, optional, tag = "3")]
+    pub(super) conf_state: Option<ConfState>,
+}
+
+/// The members that Raft counts.
+#[derive(Clone, PartialEq, kelson_api::Message)]
+pub struct ConfState {
+    /// Their ids.
+    #[prost(uint64, repeated, packed = "false", tag = "1")]
+    pub voters: Vec<u64>,
+    /// Their ids.
+    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    pub learners: Vec<u64>,
+}
+
+/// The position of a snapshot in the log.
+#[derive(Clone, PartialEq, kelson_api::Message)]
+pub struct SnapshotMetadata {
+    /// The members there.
+    #[prost(message, required, tag = "1")]
+    pub conf_state: ConfState,
+    /// Of the last entry that it includes.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+    /// Of that entry.
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+}
+
+/// The description of a snapshot. The keys are in a database that comes with it.
+#[derive(Clone, PartialEq, kelson_api::Message)]
+pub struct RaftSnapshot {
+    /// etcd's old store, as JSON.
+    #[prost(bytes = "vec", tag = "1")]
+    pub data: Vec<u8>,
+    /// Its position.
+    #[prost(message, required, tag = "2")]
+    pub metadata: SnapshotMetadata,
 }
 
 #[derive(Clone, PartialEq, kelson_api::Message)]

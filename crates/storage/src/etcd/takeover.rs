@@ -1,6 +1,6 @@
 //! The data directory of an etcd that Kelson takes over. The new member is built beside etcd's
-//! files, which stay where they are, so that etcd can still be started on them. Only when most
-//! members of the cluster run Kelson, `put_in_place` moves etcd's files aside.
+//! files, which stay where they are, so that etcd can still be started on them. Only when the
+//! member is about to vote or to take entries, `put_in_place` moves etcd's files aside.
 //!
 //! If `member` is a mount point or a link, everything happens inside it, because its owner wants the
 //! data on that disk.
@@ -9,6 +9,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use super::hand_back::finish_hand_back;
 use super::target::{ImportTarget, PART_DIR, is_etcd_dir};
 use crate::backend::dir::{DataDir, has_etcd_log, is_there, names, replace_file, sync_dir};
 use crate::backend::exchange::{exchange, is_fixed};
@@ -41,6 +42,7 @@ impl Takeover {
     /// # Errors
     /// The directory cannot be read, or the interrupted move cannot be completed.
     pub fn find(data_dir: &Path) -> Result<Option<Self>, OpenError> {
+        finish_hand_back(data_dir)?;
         let member = data_dir.join("member");
         let takeover = Self { data_dir: data_dir.to_owned(), is_fixed: is_fixed(&member)? };
         let part = takeover.part_dir();
@@ -128,7 +130,7 @@ impl Takeover {
         Ok(text)
     }
 
-    /// Records that most members of the cluster run Kelson, so that the next start puts the new
+    /// Records that the member is needed in its cluster, so that the next start puts the new
     /// member in place.
     ///
     /// # Errors

@@ -56,6 +56,8 @@ pub struct EtcdEntry {
     pub id: LogId,
     /// The effect of the entry.
     pub payload: EtcdPayload,
+    /// The entry as etcd has it; `None` if it has a password in plain text.
+    pub original: Option<RaftEntry>,
 }
 
 /// Reads the log in a directory, with all entries after `position`.
@@ -296,12 +298,14 @@ impl EtcdLogReader {
                           up, and stop it in order";
             return Err(damaged(reason));
         }
-        let payload = self.translator.translate(self.log.cluster_id, entry);
+        let passwords = self.translator.passwords();
+        let payload = self.translator.translate(self.log.cluster_id, &entry);
         let payload = payload.map_err(|source| {
             let (path, index) = (path.to_owned(), id.index);
             EtcdFileError::Entry { path, offset, index, source }
         })?;
-        self.log.entries.push(EtcdEntry { id, payload });
+        let original = (self.translator.passwords() == passwords).then_some(entry);
+        self.log.entries.push(EtcdEntry { id, payload, original });
         Ok(())
     }
 
@@ -396,7 +400,9 @@ mod tests {
         let found = read_records([entry(1, 1), entry(1, 2)]).expect("it is sound");
         assert_eq!((found.entries.len(), found.last.index), (2, 2));
         let state = |term, commit| (STATE, HardState { term, vote: 0, commit }.encode_to_vec());
-        let mark = |index, term| (SNAPSHOT, SnapshotMark { index, term }.encode_to_vec());
+        let mark = |index, term| {
+            (SNAPSHOT, SnapshotMark { index, term, conf_state: None }.encode_to_vec())
+        };
         for (record, what) in [
             (entry(1, u64::MAX), "an entry"),
             (entry(u64::MAX, 1), "an entry"),

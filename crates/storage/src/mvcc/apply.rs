@@ -247,6 +247,8 @@ fn publish_member(writer: &mut CommandWriter<'_>, publish: &MemberPublish) -> Re
         let uuid = bytes::Bytes::copy_from_slice(&publish.storage_uuid);
         cluster.uuids.insert(publish.id, uuid.clone());
         writer.delta.meta.push(MetaChange::MemberUuid(publish.id, uuid));
+    } else if cluster.uuids.remove(&publish.id).is_some() {
+        writer.delta.meta.push(MetaChange::MemberUuid(publish.id, bytes::Bytes::new()));
     }
     Reply::Published
 }

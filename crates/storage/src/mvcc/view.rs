@@ -26,6 +26,8 @@ pub(crate) struct StateView {
 pub(crate) struct ViewRows {
     persister: Arc<Persister>,
     revision: i64,
+    /// The revision of an empty row that is added to the others, for members that run etcd.
+    pub(crate) marker: Option<i64>,
     _hold: Arc<RemovalHold>,
 }
 
@@ -46,7 +48,8 @@ impl StateView {
     fn take(persister: Arc<Persister>) -> Result<Self, Fatal> {
         let hold = Arc::new(persister.hold_removals());
         let (tables, revision) = persister.tables()?;
-        Ok(Self { tables, revision, rows: ViewRows { persister, revision, _hold: hold } })
+        let rows = ViewRows { persister, revision, marker: None, _hold: hold };
+        Ok(Self { tables, revision, rows })
     }
 }
 
@@ -55,7 +58,7 @@ impl ViewRows {
     /// of them.
     pub(crate) fn new(persister: Arc<Persister>, revision: i64) -> Self {
         let hold = Arc::new(persister.hold_removals());
-        Self { persister, revision, _hold: hold }
+        Self { persister, revision, marker: None, _hold: hold }
     }
 
     /// The next rows from a revision key on; empty = no more.
@@ -63,6 +66,14 @@ impl ViewRows {
         let mut rows = self.persister.scan(from, SCAN_ROWS, SCAN_BYTES)?;
         let within = rows.partition_point(|row| row.key.main <= self.revision);
         rows.truncate(within);
+        let marker = self.marker.filter(|main| *main <= self.revision);
+        if let Some(key) = marker.map(|main| RevisionKey { main, sub: 0 })
+            && from <= key
+            && rows.last().is_none_or(|last| key < last.key)
+        {
+            let place = rows.partition_point(|row| row.key < key);
+            rows.insert(place, Row { key, tombstone: false, kv: bytes::Bytes::new() });
+        }
         Ok(rows)
     }
 

@@ -19,7 +19,7 @@ use crate::backend::keys::{self, SCHEMA_VERSION, Tables, Tally};
 use crate::backend::persist::{PersistProgress, PersisterStart};
 use crate::backend::recover;
 use crate::base::failpoint;
-use crate::base::types::LogId;
+use crate::base::types::{HashChain, LogId};
 use crate::mvcc::load::{LoadedState, Loader, RowRun};
 use crate::mvcc::reader::Reader;
 use crate::mvcc::row;
@@ -324,16 +324,28 @@ impl StateReceiver {
     ///
     /// # Errors
     /// As [`StateReceiver::finish`].
-    pub fn finish_paced(
-        mut self,
-        mut read: impl FnMut(u64),
-    ) -> Result<ReceivedState, TransferError> {
-        failpoint::hit("raftBeforeSaveSnap");
+    pub fn finish_paced(mut self, read: impl FnMut(u64)) -> Result<ReceivedState, TransferError> {
         let stage = std::mem::replace(&mut self.stage, ReceiveStage::Failed);
         let ReceiveStage::Complete(progress) = stage else { return Err(TransferError::Incomplete) };
         let Head { applied, chain, revision, .. } = progress.head;
+        self.seal((applied, chain, progress.tally), revision, read)
+    }
+
+    /// Adds a pair that the caller has checked, instead of a chunk.
+    pub(crate) fn put(&mut self, pair: Pair) -> Result<(), TransferError> {
+        self.draft.put(pair)
+    }
+
+    /// Ends the pairs with a checkpoint, makes them durable and reads them back.
+    pub(crate) fn seal(
+        mut self,
+        (applied, chain, tally): (LogId, HashChain, Tally),
+        revision: i64,
+        mut read: impl FnMut(u64),
+    ) -> Result<ReceivedState, TransferError> {
+        failpoint::hit("raftBeforeSaveSnap");
         self.draft.put(keys::encode_installed(applied))?;
-        for pair in keys::encode_checkpoint(applied, chain, progress.tally) {
+        for pair in keys::encode_checkpoint(applied, chain, tally) {
             self.draft.put(pair)?;
         }
         self.draft.sync()?;
@@ -346,7 +358,7 @@ impl StateReceiver {
             })?;
         self.draft.finished = Some(backend);
         let loaded = loader.finish(tables);
-        if (loaded.applied(), loaded.chain(), loaded.tally()) != (applied, chain, progress.tally) {
+        if (loaded.applied(), loaded.chain(), loaded.tally()) != (applied, chain, tally) {
             return Err(EngineError { doing: "read back", cause: "it differs".to_owned() }.into());
         }
         if loaded.revision() != revision {

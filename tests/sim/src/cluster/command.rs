@@ -1,4 +1,4 @@
-//! The commands `turmoil`, `walk` and `links`. Each seed runs in its own process, so that a process
+//! The commands `turmoil`, `walk`, `links` and `mixed`. Each seed runs in its own process, so that a process
 //! that aborts or hangs counts as a violation like any other. The commands print the violations
 //! with the line that reproduces them, and can shrink a failing schedule.
 
@@ -51,11 +51,13 @@ enum Kind {
     Turmoil,
     Walk,
     Links,
+    Mixed,
 }
 
 fn wish(mut args: Args, kind: Kind) -> Result<Wish, String> {
     let (is_walk, is_links) = (kind == Kind::Walk, kind == Kind::Links);
-    let members = if is_walk { None } else { args.number("members")? };
+    let is_mixed = kind == Kind::Mixed;
+    let members = if is_walk || is_mixed { None } else { args.number("members")? };
     let members = members.unwrap_or(3) as usize;
     if !(matches!(members, 3 | 5) || is_links && members == 4) {
         let also = if is_links { ", 4" } else { "" };
@@ -94,14 +96,14 @@ fn wish(mut args: Args, kind: Kind) -> Result<Wish, String> {
         None
     };
     let seconds = if kind == Kind::Turmoil { args.number("seconds")? } else { None };
-    let seconds = seconds.unwrap_or(20);
+    let seconds = seconds.unwrap_or(if is_mixed { 8 } else { 20 });
     if !(4..=3_600).contains(&seconds) {
         return Err(format!("--seconds {seconds}: it is 4 to 3600"));
     }
     let keep =
         args.take("keep")?.map_or_else(|| std::env::temp_dir().join("kelson-sim"), Into::into);
     let wish = Wish {
-        run: Run { seed: seeds.start, members, seconds, walk, links, without, flaw },
+        run: Run { seed: seeds.start, members, seconds, walk, links, is_mixed, without, flaw },
         seeds,
         workers: args.number("workers")?.unwrap_or(2).clamp(1, 64) as usize,
         keep,
@@ -179,6 +181,14 @@ pub fn links(args: Args) -> Result<ExitCode, String> {
     run_seeds(&wish(args, Kind::Links)?)
 }
 
+/// Runs clusters in which some members follow the rules of etcd.
+///
+/// # Errors
+/// As [`turmoil`].
+pub fn mixed(args: Args) -> Result<ExitCode, String> {
+    run_seeds(&wish(args, Kind::Mixed)?)
+}
+
 fn run_seeds(wish: &Wish) -> Result<ExitCode, String> {
     let program = std::env::current_exe().map_err(|error| format!("find myself: {error}"))?;
     let begun = Instant::now();
@@ -253,6 +263,7 @@ fn again(run: &Run) -> String {
         None if let Some(Slow { round_trip, sync }) = run.links => format!(
             "kelson-sim links --seed {seed} --members {members} --round-trip {round_trip} --sync {sync}"
         ),
+        None if run.is_mixed => format!("kelson-sim mixed --seed {seed}"),
         None => format!("kelson-sim turmoil --seed {seed} --members {members} --seconds {seconds}"),
         Some(path) if path.is_empty() => format!("kelson-sim walk --seed {seed}"),
         Some(path) => format!("kelson-sim walk --seed {seed} --path {}", names(path)),
@@ -346,6 +357,7 @@ fn in_a_process(
             Some(path) => format!("walk,{}", names(path)),
             None => match run.links {
                 Some(Slow { round_trip, sync }) => format!("links,{round_trip},{sync}"),
+                None if run.is_mixed => "mixed".to_owned(),
                 None => "-".to_owned(),
             },
         })
@@ -422,6 +434,7 @@ pub fn cluster(words: &[String]) -> Result<ExitCode, String> {
         seconds: number(seconds)?,
         walk: walked.strip_prefix("walk,").map(path).transpose()?,
         links: walked.strip_prefix("links,").map(slow).transpose()?,
+        is_mixed: walked == "mixed",
         without: numbers(without)?,
         flaw: Flaw::from_name(flaw),
     };
@@ -513,6 +526,7 @@ mod tests {
             seconds: 4,
             walk: None,
             links: None,
+            is_mixed: false,
             without: Vec::new(),
             flaw: None,
         };

@@ -350,7 +350,7 @@ impl Driver {
         stands.len() == 1 && leaders == 1
     }
 
-    fn finish_everywhere(&mut self) -> bool {
+    pub(super) fn finish_everywhere(&mut self) -> bool {
         for slot in &self.world.slots {
             if let Some(running) = &slot.lock().running {
                 // Fails if the member has just stopped; the loop below notices that.
@@ -397,7 +397,7 @@ impl Driver {
         }
     }
 
-    fn positions(&self) -> String {
+    pub(super) fn positions(&self) -> String {
         let mut text = String::new();
         for (member, slot) in self.world.slots.iter().enumerate() {
             let slot = slot.lock();

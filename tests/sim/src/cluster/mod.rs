@@ -1,6 +1,6 @@
 //! Simulated clusters: several whole members in one process, with a network, disks and a clock that
-//! follow a seed. There are three kinds of runs: random faults in a cluster of fixed size, walks
-//! that change the cluster step by step (`walk`), and all ways in which the members of a small
+//! follow a seed. There are four kinds of runs: random faults in a cluster of fixed size, walks
+//! that change the cluster step by step (`walk`), clusters with members of etcd (`mixed`), and all ways in which the members of a small
 //! cluster can reach each other (`links`).
 //!
 //! - `schedule`: draws the faults
@@ -21,6 +21,7 @@ mod faults;
 mod history;
 mod links;
 mod machine;
+mod mixed;
 mod net;
 mod panics;
 pub mod schedule;
@@ -91,6 +92,8 @@ pub struct Run {
     /// If present, the seed is the number of a shape of links, and only `members` matters besides
     /// it.
     pub links: Option<Slow>,
+    /// Some members follow the rules of etcd.
+    pub is_mixed: bool,
     /// Numbers of the schedule's steps to leave out.
     pub without: Vec<usize>,
     /// The flaw to plant.
@@ -100,7 +103,7 @@ pub struct Run {
 impl Run {
     /// Describes the steps of the run, one line for each step that can be left out.
     pub fn steps(&self) -> Vec<String> {
-        if self.links.is_some() {
+        if self.links.is_some() || self.is_mixed {
             return Vec::new();
         }
         match &self.walk {
@@ -146,6 +149,7 @@ pub fn simulate(run: &Run, home: &Path) -> Result<Report, String> {
     std::thread::scope(|scope| {
         let running = scope.spawn(|| match &run.walk {
             Some(path) => walk::simulate(run.clone(), path, home),
+            None if run.is_mixed => mixed::simulate(run.clone(), home),
             None if run.links.is_some() => links::simulate(run.clone(), home),
             None => driver::simulate(run.clone(), &run.faults(), home),
         });

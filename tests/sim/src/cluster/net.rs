@@ -6,11 +6,16 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use kelson_raft::{PeerConnector, PeerIo};
+use http::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto::Builder;
+use kelson_raft::{Node, PeerConnector, PeerIo};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
+use tower::ServiceExt;
 use turmoil::net::{TcpListener, TcpStream};
 
 /// The port on which members listen.
@@ -37,6 +42,38 @@ pub(super) async fn serve(routes: Routes, port: u16) -> turmoil::Result {
     });
     Server::builder().add_routes(routes).serve_with_incoming(incoming).await?;
     Ok(())
+}
+
+/// Serves the members that run Kelson and those that run etcd on one port.
+pub(super) async fn serve_with_etcd(node: Node) -> turmoil::Result {
+    let routes = node.peer_routes().prepare();
+    serve_http(move |request| {
+        let (node, routes) = (node.clone(), routes.clone());
+        async move {
+            if request.uri().path().starts_with("/raft") {
+                return node.answer_etcd(request).await;
+            }
+            routes.oneshot(request).await.unwrap_or_else(|never| match never {})
+        }
+    })
+    .await
+}
+
+/// Serves HTTP/1 and HTTP/2.
+pub(super) async fn serve_http<F: Future<Output = Response<Body>> + Send + 'static>(
+    answer: impl Fn(Request<Body>) -> F + Clone + Send + 'static,
+) -> turmoil::Result {
+    let listener = TcpListener::bind(("0.0.0.0", PORT)).await?;
+    loop {
+        let (stream, answer) = (TokioIo::new(listener.accept().await?.0), answer.clone());
+        let service = hyper::service::service_fn(move |request: Request<_>| {
+            let response = answer(request.map(Body::new));
+            async { Ok::<_, io::Error>(response.await) }
+        });
+        tokio::spawn(async {
+            Builder::new(TokioExecutor::new()).serve_connection(stream, service).await
+        });
+    }
 }
 
 struct Io(TcpStream);

@@ -133,6 +133,9 @@ pub(super) async fn live(world: Arc<World>, member: usize) -> turmoil::Result {
         let moved = net::serve(node.peer_routes(), net::MOVED_PORT);
         tokio::task::spawn_local(async { moved.await.map_err(|error| error.to_string()) });
     }
+    if world.run.is_mixed {
+        net::serve_with_etcd(node.clone()).await?;
+    }
     net::serve(node.peer_routes(), net::PORT).await?;
     std::future::pending().await
 }
@@ -190,7 +193,9 @@ fn config(world: &World, member: usize, slot: &Slot) -> NodeConfig {
         election_timeout: Duration::from_millis(500),
         sole_voter_wait: Duration::from_millis(500),
         max_request_bytes: 16 << 10,
-        snapshot_catchup_entries: 40,
+        // The members that follow the rules of etcd have no keys, so they send and take no snapshots.
+        snapshot_catchup_entries: if world.run.is_mixed { u64::MAX } else { 40 },
+        max_learners: if world.run.is_mixed { world.slots.len() } else { 1 },
         log_segment_bytes: 64 << 10,
         connect: net::connector(),
         force_new_cluster: slot.is_forced,

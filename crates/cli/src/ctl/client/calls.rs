@@ -79,3 +79,9 @@ impl Call for kelson_api::peer::ReportRequest {
     const PATH: &'static str = "/kelson.peer.Insight/Report";
     const IS_REPEATABLE: bool = true;
 }
+
+impl Call for kelson_api::peer::HandBackRequest {
+    type Response = kelson_api::peer::HandBackReply;
+    const PATH: &'static str = "/kelson.peer.Migration/HandBack";
+    const IS_REPEATABLE: bool = true;
+}

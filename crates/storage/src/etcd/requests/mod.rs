@@ -1,7 +1,10 @@
 //! Translates the entries of etcd's log into commands: the requests of the v3 API, the requests of
 //! the v2 API that still matter, and membership changes. When etcd checks the permissions of a
 //! request as it applies it, the command gets the user of that request, so that it succeeds or
-//! fails in the same way here.
+//! fails in the same way here. `encode` goes the other way.
+
+mod encode;
+mod messages;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,25 +12,23 @@ use bytes::Bytes;
 use kelson_api::Message;
 use kelson_api::command::command::Op;
 use kelson_api::command::{AuthInfo, Batch, ClusterVersionSet, Command, Login, MemberPublish};
-use kelson_api::etcdserverpb::{
-    AlarmRequest, AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
-    AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
-    AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
-    AuthUserRevokeRoleRequest, CompactionRequest, DeleteRangeRequest, LeaseCheckpointRequest,
-    LeaseGrantRequest, LeaseRevokeRequest, Member, PutRequest, TxnRequest,
-};
+use kelson_api::etcdserverpb::Member;
+use kelson_api::etcdserverpb::request_op::Request;
 use sha2::{Digest, Sha256};
 
+use self::messages::{
+    Attributes, Authenticate, EtcdRequest, KelsonNote, RequestHeader, RequestV2, VersionSet,
+};
 use super::database::parse_member;
-use super::record::{CONF_CHANGE, ConfChangeRecord, RaftEntry};
-
-const NORMAL: i32 = 0;
+use super::record::{CONF_CHANGE, ConfChangeRecord, NORMAL, RaftEntry};
 
 /// Cost of the bcrypt hashes created here; etcd's default.
 const PASSWORD_COST: u32 = 10;
 /// Maximum number of passwords that are hashed here; each takes about 50 ms. Only etcd 3.4 logs
 /// passwords in plain text.
 const PASSWORDS_MAX: usize = 256;
+/// Shortest time of a lease with etcd's default election timeout. Unit: seconds.
+const LEASE_TTL_MIN: i64 = 2;
 
 /// Why an entry cannot be translated.
 #[derive(Debug, thiserror::Error)]
@@ -124,163 +125,66 @@ struct ConfChangeContext {
     is_promote: bool,
 }
 
-/// A request of the v2 API. etcd 3.4 and 3.5 use it to publish member attributes and the cluster
-/// version.
-#[derive(Clone, PartialEq, kelson_api::Message)]
-struct RequestV2 {
-    #[prost(string, tag = "2")]
-    method: String,
-    #[prost(string, tag = "3")]
-    path: String,
-    #[prost(string, tag = "4")]
-    value: String,
-}
-
-#[derive(Clone, PartialEq, kelson_api::Message)]
-struct VersionSet {
-    #[prost(string, tag = "1")]
-    version: String,
-}
-
-#[derive(Clone, PartialEq, kelson_api::Message)]
-struct Attributes {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(string, repeated, tag = "2")]
-    client_urls: Vec<String>,
-}
-
-#[derive(Clone, PartialEq, kelson_api::Message)]
-struct AttributesSet {
-    #[prost(uint64, tag = "1")]
-    member_id: u64,
-    #[prost(message, optional, tag = "2")]
-    attributes: Option<Attributes>,
-}
-
-/// A login. etcd has checked the password before proposing this.
-#[derive(Clone, PartialEq, kelson_api::Message)]
-struct Authenticate {
-    #[prost(string, tag = "1")]
-    name: String,
-    /// The first part of the token; empty if etcd used signed tokens or none.
-    #[prost(string, tag = "3")]
-    simple_token: String,
-}
-
-/// The user of the request. Empty if the client was not authenticated or authentication was off.
-#[derive(Clone, PartialEq, kelson_api::Message)]
-struct RequestHeader {
-    #[prost(string, tag = "2")]
-    user: String,
-    #[prost(uint64, tag = "3")]
-    auth_revision: u64,
-}
-
-/// etcd's `InternalRaftRequest`, a union of all requests. Read-only requests are not decoded; only
-/// their presence matters.
-#[derive(Clone, PartialEq, kelson_api::Message)]
-struct EtcdRequest {
-    #[prost(message, optional, tag = "2")]
-    v2: Option<RequestV2>,
-    #[prost(bytes = "vec", optional, tag = "3")]
-    range: Option<Vec<u8>>,
-    #[prost(message, optional, tag = "4")]
-    put: Option<PutRequest>,
-    #[prost(message, optional, tag = "5")]
-    delete_range: Option<DeleteRangeRequest>,
-    #[prost(message, optional, tag = "6")]
-    txn: Option<TxnRequest>,
-    #[prost(message, optional, tag = "7")]
-    compaction: Option<CompactionRequest>,
-    #[prost(message, optional, tag = "8")]
-    lease_grant: Option<LeaseGrantRequest>,
-    #[prost(message, optional, tag = "9")]
-    lease_revoke: Option<LeaseRevokeRequest>,
-    #[prost(message, optional, tag = "10")]
-    alarm: Option<AlarmRequest>,
-    #[prost(message, optional, tag = "11")]
-    lease_checkpoint: Option<LeaseCheckpointRequest>,
-    #[prost(message, optional, tag = "100")]
-    header: Option<RequestHeader>,
-    #[prost(message, optional, tag = "1000")]
-    auth_enable: Option<AuthEnableRequest>,
-    #[prost(message, optional, tag = "1011")]
-    auth_disable: Option<AuthDisableRequest>,
-    #[prost(message, optional, tag = "1012")]
-    authenticate: Option<Authenticate>,
-    #[prost(bytes = "vec", optional, tag = "1013")]
-    auth_status: Option<Vec<u8>>,
-    #[prost(message, optional, tag = "1100")]
-    user_add: Option<AuthUserAddRequest>,
-    #[prost(message, optional, tag = "1101")]
-    user_delete: Option<AuthUserDeleteRequest>,
-    #[prost(bytes = "vec", optional, tag = "1102")]
-    user_get: Option<Vec<u8>>,
-    #[prost(message, optional, tag = "1103")]
-    user_change_password: Option<AuthUserChangePasswordRequest>,
-    #[prost(message, optional, tag = "1104")]
-    user_grant_role: Option<AuthUserGrantRoleRequest>,
-    #[prost(message, optional, tag = "1105")]
-    user_revoke_role: Option<AuthUserRevokeRoleRequest>,
-    #[prost(bytes = "vec", optional, tag = "1106")]
-    user_list: Option<Vec<u8>>,
-    #[prost(bytes = "vec", optional, tag = "1107")]
-    role_list: Option<Vec<u8>>,
-    #[prost(message, optional, tag = "1200")]
-    role_add: Option<AuthRoleAddRequest>,
-    #[prost(message, optional, tag = "1201")]
-    role_delete: Option<AuthRoleDeleteRequest>,
-    #[prost(bytes = "vec", optional, tag = "1202")]
-    role_get: Option<Vec<u8>>,
-    #[prost(message, optional, tag = "1203")]
-    role_grant_permission: Option<AuthRoleGrantPermissionRequest>,
-    #[prost(message, optional, tag = "1204")]
-    role_revoke_permission: Option<AuthRoleRevokePermissionRequest>,
-    #[prost(message, optional, tag = "1300")]
-    version_set: Option<VersionSet>,
-    #[prost(message, optional, tag = "1301")]
-    attributes_set: Option<AttributesSet>,
-    #[prost(bytes = "vec", optional, tag = "1302")]
-    downgrade_set: Option<Vec<u8>>,
-    #[prost(bytes = "vec", optional, tag = "9900")]
-    downgrade_test: Option<Vec<u8>>,
-}
-
 /// Translates the entries of one log.
-pub(super) struct RequestTranslator {
+pub struct RequestTranslator {
     /// bcrypt cost of the hashes created here.
     cost: u32,
     /// Number of passwords hashed so far.
     passwords: usize,
+    /// etcd raises a shorter time of a lease to this when it applies the grant. Unit: seconds.
+    lease_ttl_min: i64,
 }
 
 impl Default for RequestTranslator {
     fn default() -> Self {
-        Self { cost: PASSWORD_COST, passwords: 0 }
+        Self { cost: PASSWORD_COST, passwords: 0, lease_ttl_min: LEASE_TTL_MIN }
     }
 }
 
 impl RequestTranslator {
+    /// For a cluster with this election timeout.
+    #[must_use]
+    pub fn new(election_timeout: std::time::Duration) -> Self {
+        let lease_ttl_min = (election_timeout * 3 / 2).as_secs_f64().ceil() as i64;
+        Self { lease_ttl_min, ..Self::default() }
+    }
+
+    /// Number of passwords that were found in plain text.
+    pub(super) fn passwords(&self) -> usize {
+        self.passwords
+    }
+
+    /// Whether an entry starts or ends a downgrade of etcd.
+    #[must_use]
+    pub fn is_downgrade(entry: &RaftEntry) -> bool {
+        let request = EtcdRequest::decode(entry.data.as_slice());
+        entry.kind == NORMAL && request.is_ok_and(|request| request.downgrade_set.is_some())
+    }
+
     /// For tests: creates hashes quickly, which makes them useless for protection.
     pub(super) fn with_cheap_hashes() -> Self {
         Self { cost: 4, ..Self::default() }
     }
 
-    /// The effect of an entry. The error says why it cannot be translated.
-    pub(super) fn translate(
+    /// The effect of an entry.
+    ///
+    /// # Errors
+    /// Why it cannot be translated.
+    pub fn translate(
         &mut self,
         cluster_id: u64,
-        entry: RaftEntry,
+        entry: &RaftEntry,
     ) -> Result<EtcdPayload, TranslateError> {
         match entry.kind {
             NORMAL if entry.data.is_empty() => Ok(EtcdPayload::Blank),
             NORMAL => match EtcdRequest::decode(entry.data.as_slice()) {
                 Ok(request) => self.command(request, &Salt { cluster_id, index: entry.index }),
                 // etcd 3.4 and 3.5 log v2 requests without the union.
-                Err(_) => match RequestV2::decode(entry.data.as_slice()) {
-                    Ok(request) => v2_command(request),
-                    Err(source) => Err(TranslateError::Request(source)),
+                Err(source) => match RequestV2::decode(entry.data.as_slice()) {
+                    // Without a method it is a request of the union, such as a transaction that
+                    // is nested too deeply. To skip it would lose its writes.
+                    Ok(request) if !request.method.is_empty() => v2_command(request),
+                    _ => Err(TranslateError::Request(source)),
                 },
             },
             CONF_CHANGE => members(&entry.data).map(EtcdPayload::Members),
@@ -293,14 +197,26 @@ impl RequestTranslator {
         mut request: EtcdRequest,
         salt: &Salt,
     ) -> Result<EtcdPayload, TranslateError> {
-        let RequestHeader { user, auth_revision } = request.header.take().unwrap_or_default();
+        let RequestHeader { user, auth_revision, .. } = request.header.take().unwrap_or_default();
         let auth_info = AuthInfo { user, auth_revision };
+        let note = request.note.take();
+        if let (Some(grant), None) = (&mut request.lease_grant, &note) {
+            grant.ttl = grant.ttl.max(self.lease_ttl_min);
+        }
+        let note = note.unwrap_or_default();
         let op = match request {
             EtcdRequest { put: Some(request), .. } => Op::Put(request),
             EtcdRequest { delete_range: Some(request), .. } => Op::DeleteRange(request),
+            EtcdRequest { txn: Some(mut outer), .. } if note.is_wrapped => {
+                match outer.success.pop().and_then(|op| op.request) {
+                    Some(Request::RequestTxn(inner)) => Op::Txn(inner),
+                    _ => return Err(TranslateError::RequestKind),
+                }
+            }
             EtcdRequest { txn: Some(request), .. } => Op::Txn(request),
             EtcdRequest { lease_revoke: Some(request), .. } => {
-                return Ok(command(Op::LeaseRevoke(request), Some(auth_info_of_revoke(auth_info))));
+                let auth_info = auth_info_of_revoke(auth_info);
+                return Ok(note.command(Op::LeaseRevoke(request), Some(auth_info)));
             }
             EtcdRequest { auth_enable: Some(request), .. } => Op::AuthEnable(request),
             EtcdRequest { auth_disable: Some(request), .. } => Op::AuthDisable(request),
@@ -328,9 +244,9 @@ impl RequestTranslator {
             EtcdRequest { role_revoke_permission: Some(request), .. } => {
                 Op::RoleRevokePermission(request)
             }
-            other => return unchecked_request(other),
+            other => return unchecked_request(other, &note),
         };
-        Ok(command(op, Some(auth_info)))
+        Ok(note.command(op, Some(auth_info)))
     }
 
     /// Replaces a password by its hash. etcd 3.4 hashes it when the request is applied, with a
@@ -378,9 +294,16 @@ impl Salt {
     }
 }
 
+impl KelsonNote {
+    fn command(&self, op: Op, auth_info: Option<AuthInfo>) -> EtcdPayload {
+        let (request_id, origin) = (self.request_id, self.origin);
+        let command = Command { request_id, origin, auth_info, op: Some(op) };
+        EtcdPayload::Commands(Batch { commands: vec![command] }.encode_to_vec().into())
+    }
+}
+
 fn command(op: Op, auth_info: Option<AuthInfo>) -> EtcdPayload {
-    let command = Command { auth_info, op: Some(op), ..Command::default() };
-    EtcdPayload::Commands(Batch { commands: vec![command] }.encode_to_vec().into())
+    KelsonNote::default().command(op, auth_info)
 }
 
 /// In etcd a user who may write all keys of a lease may revoke it, and anyone may revoke a lease
@@ -393,7 +316,10 @@ fn auth_info_of_revoke(auth_info: AuthInfo) -> AuthInfo {
 
 /// Requests that etcd applies without a permission check, because they were checked earlier or come
 /// from a member.
-fn unchecked_request(request: EtcdRequest) -> Result<EtcdPayload, TranslateError> {
+fn unchecked_request(
+    request: EtcdRequest,
+    note: &KelsonNote,
+) -> Result<EtcdPayload, TranslateError> {
     let op = match request {
         EtcdRequest { compaction: Some(request), .. } => Op::Compaction(request),
         EtcdRequest { lease_grant: Some(request), .. } => Op::LeaseGrant(request),
@@ -407,14 +333,15 @@ fn unchecked_request(request: EtcdRequest) -> Result<EtcdPayload, TranslateError
         }
         EtcdRequest { version_set: Some(VersionSet { version }), .. } => version_set(version),
         EtcdRequest { attributes_set: Some(set), .. } => {
-            let attributes = set.attributes.unwrap_or_default();
-            publish(set.member_id, attributes.name, attributes.client_urls)
+            let Attributes { name, client_urls } = set.attributes.unwrap_or_default();
+            let (id, storage_uuid) = (set.member_id, note.storage_uuid.clone());
+            Op::MemberPublish(MemberPublish { id, name, client_urls, storage_uuid })
         }
         EtcdRequest { v2: Some(v2), .. } => return v2_command(v2),
         other if has_no_effect(&other) => return Ok(EtcdPayload::Blank),
         _ => return Err(TranslateError::RequestKind),
     };
-    Ok(command(op, None))
+    Ok(note.command(op, None))
 }
 
 fn has_no_effect(request: &EtcdRequest) -> bool {

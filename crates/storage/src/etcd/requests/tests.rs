@@ -1,7 +1,7 @@
 //! Tests of the translation of etcd's requests into commands.
 
 use kelson_api::authpb::UserAddOptions;
-use kelson_api::etcdserverpb::CompactionRequest;
+use kelson_api::etcdserverpb::*;
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn payload(
     request: &EtcdRequest,
 ) -> Result<EtcdPayload, TranslateError> {
     let (kind, data) = (NORMAL, request.encode_to_vec());
-    translator.translate(7, RaftEntry { kind, term: 3, index, data })
+    translator.translate(7, &RaftEntry { kind, term: 3, index, data })
 }
 
 fn read(request: &EtcdRequest) -> Command {
@@ -27,7 +27,7 @@ fn command_in(read: Result<EtcdPayload, TranslateError>) -> Command {
 }
 
 fn of(user: &str, auth_revision: u64) -> Option<RequestHeader> {
-    Some(RequestHeader { user: user.to_owned(), auth_revision })
+    Some(RequestHeader { id: 0, user: user.to_owned(), auth_revision })
 }
 
 fn auth_info(user: &str, auth_revision: u64) -> Option<AuthInfo> {
@@ -103,7 +103,10 @@ fn commands_that_etcd_does_not_check_have_no_user() {
             version_set: Some(VersionSet { version: "3.7.0".into() }),
             ..EtcdRequest::default()
         },
-        EtcdRequest { attributes_set: Some(AttributesSet::default()), ..EtcdRequest::default() },
+        EtcdRequest {
+            attributes_set: Some(messages::AttributesSet::default()),
+            ..EtcdRequest::default()
+        },
     ] {
         request.header = of("ann", 9);
         assert_eq!(read(&request).auth_info, None, "{request:?}");

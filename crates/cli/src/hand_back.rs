@@ -1,0 +1,60 @@
+//! `kelson hand-back`: tells a cluster of Kelson members that one of them is going to run etcd.
+
+use std::process::ExitCode;
+
+use clap::{Arg, ArgMatches, Command};
+use kelson_api::peer::HandBackRequest;
+use tonic::Code;
+
+use crate::ctl::Failure;
+use crate::ctl::args::{connection_flags, text};
+use crate::ctl::client::CallError;
+use crate::ctl::settings::Settings;
+use crate::process_1::end_on_signals;
+use crate::tools::out;
+
+const ABOUT: &str = "\
+Prepares a running cluster for its first member that goes back to etcd.
+
+From then on, the cluster accepts etcd members and writes its log so that they can read it. To undo \
+this, restart the member with Kelson.";
+
+pub(crate) fn run(arguments: &[String]) -> ExitCode {
+    let version = text("etcd-version", "VERSION", "the release that will start");
+    let command = Command::new("kelson hand-back")
+        .about(ABOUT)
+        .after_help("Example:\n  $ kelson hand-back m1 --etcd-version 3.6")
+        .args_override_self(true)
+        .arg(Arg::new("member").value_name("MEMBER").required(true).help("its name or its id"))
+        .arg(version.value_parser(["3.5", "3.6", "3.7"]).default_value("3.7"))
+        .args(connection_flags());
+    let matches = command.get_matches_from(arguments);
+    let runtime = end_on_signals().and_then(|()| tokio::runtime::Runtime::new());
+    let done =
+        runtime.map_err(Failure::error).and_then(|runtime| runtime.block_on(hand_back(&matches)));
+    done.inspect_err(Failure::report).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+async fn hand_back(matches: &ArgMatches) -> Result<(), Failure> {
+    let value = |name| matches.get_one::<String>(name).cloned().unwrap_or_default();
+    let settings = Settings::read(matches).await?;
+    let client = settings.client(None).await?;
+    let (member, version) = (value("member"), value("etcd-version"));
+    let request = HandBackRequest { member, etcd_version: version.clone() };
+    let name = match client.until(settings.deadline()).call(request).await {
+        Ok(reply) => kelson_server::text::shown(reply.name.as_bytes()),
+        Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
+            return Err(Failure::error(
+                "an etcd or an older Kelson has answered: name another endpoint",
+            ));
+        }
+        Err(error) => return Err(Failure::error(error)),
+    };
+    out(&format!(
+        "The cluster accepts etcd {version} now. For {name}, and then for one member after the other:\n  \
+         1. stop Kelson\n  \
+         2. kelson export --in-place --etcd-version {version} --data-dir DIR\n  \
+         3. start etcd, and wait until `etcdctl endpoint health` succeeds\n"
+    ));
+    Ok(())
+}

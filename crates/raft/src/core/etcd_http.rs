@@ -1,0 +1,85 @@
+//! HTTP/1.1 calls to the peer port of an etcd.
+
+use std::io;
+
+use bytes::Bytes;
+use http::{HeaderMap, Method, Request, Response, StatusCode, header};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper_util::rt::TokioIo;
+use tokio::task::JoinSet;
+use tonic::body::Body;
+
+use crate::core::connect::PeerIo;
+
+/// Header with the id of the cluster, in hexadecimal.
+pub(crate) const CLUSTER_ID: &str = "x-etcd-cluster-id";
+/// Header by which Kelson members recognize each other on etcd's paths.
+pub const FROM_KELSON: &str = "x-kelson";
+
+/// Largest answer that is read whole. The keys of a lease can be many.
+const ANSWER_BYTES_MAX: usize = 256 << 20;
+
+/// One connection. Dropping it closes the connection.
+pub(crate) struct Connection {
+    requests: SendRequest<Body>,
+    _task: JoinSet<()>,
+}
+
+/// A whole response.
+pub(crate) struct Answer {
+    pub(crate) status: StatusCode,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Bytes,
+}
+
+impl Answer {
+    /// The beginning of the body, for errors.
+    pub(crate) fn text(&self) -> String {
+        String::from_utf8_lossy(&self.body[..self.body.len().min(300)]).trim().to_owned()
+    }
+}
+
+impl Connection {
+    pub(crate) async fn open(stream: Box<dyn PeerIo>) -> io::Result<Self> {
+        let (requests, running) =
+            handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        let mut task = JoinSet::new();
+        // An error reaches the request that it concerns.
+        task.spawn(async move { drop(running.await) });
+        Ok(Self { requests, _task: task })
+    }
+
+    /// Whether the connection can take another request.
+    pub(crate) async fn is_usable(&mut self) -> bool {
+        self.requests.ready().await.is_ok()
+    }
+
+    pub(crate) async fn send(&mut self, request: Request<Body>) -> io::Result<Response<Incoming>> {
+        self.requests.send_request(request).await.map_err(io::Error::other)
+    }
+
+    pub(crate) async fn call(&mut self, request: Request<Body>) -> io::Result<Answer> {
+        let (head, body) = self.send(request).await?.into_parts();
+        let body =
+            Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(io::Error::other)?;
+        Ok(Answer { status: head.status, headers: head.headers, body: body.to_bytes() })
+    }
+}
+
+/// A request for one of etcd's paths, which consist of ASCII.
+pub(crate) fn request(method: Method, path: &str, body: Body) -> Request<Body> {
+    let request = Request::builder().method(method).uri(path);
+    let request = request.header(header::HOST, "etcd").header(FROM_KELSON, "1");
+    request.body(body).expect("the path and the headers are valid")
+}
+
+pub(crate) fn whole(bytes: impl Into<Bytes>) -> Body {
+    Body::new(Full::new(bytes.into()))
+}
+
+/// The id in a header.
+pub(crate) fn id_in(headers: &HeaderMap, name: &str) -> Option<u64> {
+    u64::from_str_radix(headers.get(name)?.to_str().ok()?, 16).ok()
+}

@@ -1,0 +1,143 @@
+//! The paths of the peer port that members of etcd call: Raft, leases, hashes and the promotion of a
+//! learner. Status codes and texts are those that etcd looks for.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::{Method, Request, StatusCode};
+use http_body_util::{BodyExt, Limited};
+use kelson_api::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+};
+use kelson_api::{Error, Message};
+use serde_json::{Value, json};
+use tokio::sync::Semaphore;
+use tonic::body::Body;
+
+use super::response::{error, method_not_allowed, with_type};
+use crate::app::App;
+use crate::lease::Lessor;
+use crate::net::listen::HttpResponse;
+
+/// Largest body of a request outside of Raft. They have one or two numbers.
+const REQUEST_BYTES_MAX: usize = 4096;
+
+/// etcd's question about the time of a lease.
+#[derive(Clone, PartialEq, kelson_api::Message)]
+struct LeaseQuestion {
+    #[prost(message, required, tag = "1")]
+    request: LeaseTimeToLiveRequest,
+}
+
+#[derive(Clone, PartialEq, kelson_api::Message)]
+struct LeaseAnswer {
+    #[prost(message, required, tag = "1")]
+    response: LeaseTimeToLiveResponse,
+}
+
+/// Answers the members that run etcd.
+pub(super) struct EtcdPaths {
+    app: App,
+    lessor: Arc<Lessor>,
+    /// A hash reads all data, so there is one at a time.
+    hashing: Arc<Semaphore>,
+}
+
+type Refusal = (StatusCode, String);
+
+fn invalid(error: impl ToString) -> Refusal {
+    (StatusCode::BAD_REQUEST, error.to_string())
+}
+
+fn lease_not_found() -> Refusal {
+    (StatusCode::NOT_FOUND, "lease not found".to_owned())
+}
+
+impl EtcdPaths {
+    pub(super) fn new(app: App, lessor: Arc<Lessor>) -> Self {
+        Self { app, lessor, hashing: Arc::new(Semaphore::new(1)) }
+    }
+
+    /// Whether a path is one of these.
+    pub(super) fn serves(path: &str) -> bool {
+        let others = ["/leases", "/leases/internal", "/members/hashkv", "/downgrade/enabled"];
+        is_raft(path) || others.contains(&path) || path.starts_with("/members/promote/")
+    }
+
+    pub(super) async fn answer(&self, request: Request<Body>) -> HttpResponse {
+        if is_raft(request.uri().path()) {
+            return self.app.node.answer_etcd(request).await;
+        }
+        if !self.app.reader.is_mixed() {
+            return error(StatusCode::PRECONDITION_FAILED, "no member of this cluster runs etcd");
+        }
+        let (head, body) = request.into_parts();
+        let body = match Limited::new(body, REQUEST_BYTES_MAX).collect().await {
+            Ok(body) => body.to_bytes(),
+            Err(reason) => return error(StatusCode::BAD_REQUEST, &reason.to_string()),
+        };
+        let cluster = format!("{:x}", self.app.node.status().cluster_id);
+        if head.headers.get("x-etcd-cluster-id").is_some_and(|named| *named != *cluster) {
+            return error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
+        }
+        let answer = match (head.method, head.uri.path()) {
+            (Method::POST, "/leases") => self.renew(body).await,
+            (Method::POST, "/leases/internal") => self.time_to_live(body).await,
+            (Method::GET, "/members/hashkv") => self.hash(&body).await,
+            (Method::GET, "/downgrade/enabled") => Ok(with_type("text/plain", "false")),
+            (Method::POST, path) if path.starts_with("/members/promote/") => self.promote().await,
+            _ => Ok(method_not_allowed()),
+        };
+        answer.unwrap_or_else(|(status, text)| error(status, &text))
+    }
+
+    async fn renew(&self, body: Bytes) -> Result<HttpResponse, Refusal> {
+        let id = LeaseKeepAliveRequest::decode(body).map_err(invalid)?.id;
+        match self.lessor.renew_leading(id).await.map_err(invalid)? {
+            0 => Err(lease_not_found()),
+            ttl => Ok(protobuf(&LeaseKeepAliveResponse { header: None, id, ttl })),
+        }
+    }
+
+    async fn time_to_live(&self, body: Bytes) -> Result<HttpResponse, Refusal> {
+        let LeaseTimeToLiveRequest { id, keys } =
+            LeaseQuestion::decode(body).map_err(invalid)?.request;
+        let mut response = self.lessor.time_to_live_leading(id, keys).await.map_err(invalid)?;
+        if response.ttl < 0 {
+            return Err(lease_not_found());
+        }
+        // etcd fills it in, and does not check that there is one.
+        response.header = Some(Default::default());
+        Ok(protobuf(&LeaseAnswer { response }))
+    }
+
+    async fn hash(&self, body: &[u8]) -> Result<HttpResponse, Refusal> {
+        let question: Value = serde_json::from_slice(body).map_err(invalid)?;
+        let (reader, revision) =
+            (self.app.reader.clone(), question["revision"].as_i64().unwrap_or(0));
+        let turn = self.hashing.clone().acquire_owned().await;
+        let hashed = tokio::task::spawn_blocking(move || (reader.hash_kv_as_etcd(revision), turn));
+        let hashed = hashed.await.map_err(invalid)?.0.map_err(invalid)?;
+        let answer = json!({
+            "header": { "revision": self.app.reader.revision() },
+            "hash": hashed.hash,
+            "compact_revision": hashed.compact_revision,
+            "hash_revision": hashed.hash_revision,
+        });
+        Ok(with_type("application/json", answer.to_string()))
+    }
+
+    /// Only an etcd changes the members. After this answer, the caller asks the next leader.
+    async fn promote(&self) -> Result<HttpResponse, Refusal> {
+        let reason = self.app.node.move_leader_to_etcd().await.err().unwrap_or(Error::NotLeader);
+        Err((StatusCode::SERVICE_UNAVAILABLE, reason.to_string()))
+    }
+}
+
+fn is_raft(path: &str) -> bool {
+    path == "/raft" || path.starts_with("/raft/")
+}
+
+fn protobuf(message: &impl Message) -> HttpResponse {
+    with_type("application/protobuf", message.encode_to_vec())
+}

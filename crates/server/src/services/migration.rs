@@ -1,0 +1,95 @@
+//! The service for `kelson hand-back`, which begins the way back to etcd.
+
+use kelson_api::command::command::Op;
+use kelson_api::command::{ClusterVersionSet, MemberPublish};
+use kelson_api::etcdserverpb::Member;
+use kelson_api::peer::migration_server::{Migration, MigrationServer};
+use kelson_api::peer::side_client::SideClient;
+use kelson_api::peer::{HandBackReply, HandBackRequest, VersionRequest};
+use tonic::{Request, Response, Status};
+
+use super::admission::Admission;
+use crate::app::App;
+use crate::background::version::Version;
+
+/// The releases of etcd that can share a cluster with Kelson.
+const RELEASES: [&str; 3] = ["3.5", "3.6", "3.7"];
+
+pub(crate) struct MigrationService(App);
+
+pub(crate) fn server(app: &App) -> MigrationServer<MigrationService> {
+    MigrationServer::new(MigrationService(app.clone()))
+}
+
+#[tonic::async_trait]
+impl Migration for MigrationService {
+    async fn hand_back(
+        &self,
+        request: Request<HandBackRequest>,
+    ) -> Result<Response<HandBackReply>, Status> {
+        let Self(app) = self;
+        let (caller, request) = Admission::new(app).admit(request)?;
+        caller.require_admin().await?;
+        let HandBackRequest { member, etcd_version } = request;
+        if !RELEASES.contains(&etcd_version.as_str()) {
+            return Err(Status::invalid_argument(format!(
+                "the version must be one of {}",
+                RELEASES.join(", ")
+            )));
+        }
+        app.node.read_barrier().await?;
+        let members = app.reader.members();
+        let row =
+            members.iter().find(|row| row.name == member || format!("{:x}", row.id) == member);
+        let row = row.filter(|row| !row.client_ur_ls.is_empty()).cloned();
+        let row = row.ok_or_else(|| {
+            Status::not_found(format!("no member that has run is called {member:?}"))
+        })?;
+        check_members(app, &members, row.id).await?;
+        let cluster = app.reader.cluster_version();
+        let is_lower = Version::parse(&etcd_version) < cluster.as_deref().and_then(Version::parse);
+        if is_lower && members.iter().any(|other| app.node.runs_etcd(other.id)) {
+            let text = format!("etcd of version {} runs here already", cluster.unwrap_or_default());
+            return Err(Status::failed_precondition(text));
+        }
+        let (id, name, client_urls) = (row.id, row.name.clone(), row.client_ur_ls);
+        let publish = MemberPublish { id, name, client_urls, storage_uuid: Default::default() };
+        app.node.propose(Op::MemberPublish(publish)).await?.result?;
+        // Second, because a leader raises the version as long as it expects no etcd.
+        if is_lower {
+            let set = ClusterVersionSet { version: format!("{etcd_version}.0") };
+            app.node.propose(Op::ClusterVersionSet(set)).await?.result?;
+        }
+        tracing::info!(
+            "member-id" = format!("{id:x}"),
+            etcd_version,
+            "the cluster expects an etcd"
+        );
+        Ok(Response::new(HandBackReply { name: row.name }))
+    }
+}
+
+/// All members except the chosen one have to run, and to be able to talk to etcd.
+async fn check_members(app: &App, members: &[Member], chosen: u64) -> Result<(), Status> {
+    let (own, voters) = (app.node.status().member_id, app.node.voters());
+    for member in members {
+        let refuse =
+            |text| Err(Status::failed_precondition(format!("member {:x} {text}", member.id)));
+        if !member.is_learner && !voters.contains(&member.id) {
+            return refuse("is still catching up: wait until it is healthy");
+        }
+        if member.id == own || app.node.runs_etcd(member.id) {
+            continue;
+        }
+        let mut client = SideClient::new(app.node.peer_channel(member.id));
+        match tokio::time::timeout(app.limits.election_timeout, client.version(VersionRequest {}))
+            .await
+        {
+            Ok(Ok(answer)) if answer.get_ref().speaks_etcd => {}
+            Ok(Ok(_)) => return refuse("runs a Kelson that cannot talk to etcd: upgrade it first"),
+            _ if member.id == chosen => {}
+            _ => return refuse("does not answer: start it, or remove it"),
+        }
+    }
+    Ok(())
+}

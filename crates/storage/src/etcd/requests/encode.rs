@@ -1,0 +1,134 @@
+//! Turns a command into a request for etcd's log. etcd panics on a request that it does not know,
+//! again at each start. So only the kinds listed here are written, all of which etcd 3.5 to 3.7 apply,
+//! and each is translated back before it may enter a log.
+
+use bytes::Bytes;
+use kelson_api::command::command::Op;
+use kelson_api::command::{AuthInfo, Batch, Command};
+use kelson_api::etcdserverpb::request_op::Request;
+use kelson_api::etcdserverpb::{Member, RequestOp, TxnRequest};
+use kelson_api::{Error, Message};
+
+use super::messages::{
+    Attributes, AttributesSet, Authenticate, EtcdRequest, KelsonNote, RequestHeader, VersionSet,
+};
+use super::{ConfChange, ConfChangeKind, EtcdPayload, RequestTranslator};
+use crate::etcd::record::{CONF_CHANGE, ConfChangeRecord, NORMAL, RaftEntry};
+use crate::etcd::snapshot::member_json;
+use crate::mvcc::auth::check::{check_command, check_keys};
+use crate::mvcc::reader::Reader;
+
+impl Reader {
+    /// The entry of etcd's log for a command, without term and index.
+    ///
+    /// # Errors
+    /// The client lacks a permission. etcd checks some permissions only before it proposes a request,
+    /// so they must be checked here. `NotCapable`: etcd has no such request.
+    pub fn etcd_entry(&self, command: &Command) -> Result<RaftEntry, Error> {
+        let op = command.op.as_ref().ok_or(Error::NotCapable)?;
+        let auth_info = match &command.auth_info {
+            Some(client) => {
+                check_command(&self.state, client, op)?;
+                check_keys(&self.state, client, op)?;
+                client.clone()
+            }
+            // etcd makes its own requests in the name of root.
+            None => AuthInfo { user: "root".to_owned(), auth_revision: self.auth_revision() },
+        };
+        encode(command, op, auth_info)
+    }
+}
+
+pub(super) fn encode(command: &Command, op: &Op, auth_info: AuthInfo) -> Result<RaftEntry, Error> {
+    let (request_id, origin) = (command.request_id, command.origin);
+    let mut note = KelsonNote { request_id, origin, ..KelsonNote::default() };
+    let mut request = request_of(op.clone(), &mut note)?;
+    let AuthInfo { user, auth_revision } = auth_info;
+    request.header = Some(RequestHeader { id: request_id, user, auth_revision });
+    request.note = Some(note);
+    let entry = RaftEntry { kind: NORMAL, data: request.encode_to_vec(), ..RaftEntry::default() };
+    let is_same = |batch: Bytes| {
+        Batch::decode(batch).is_ok_and(|batch| match &batch.commands[..] {
+            [back] => back.op.as_ref() == Some(op) && back.request_id == request_id,
+            _ => false,
+        })
+    };
+    match RequestTranslator::default().translate(0, &entry) {
+        Ok(EtcdPayload::Commands(batch)) if is_same(batch.clone()) => Ok(entry),
+        _ => Err(Error::NotCapable),
+    }
+}
+
+fn request_of(op: Op, note: &mut KelsonNote) -> Result<EtcdRequest, Error> {
+    let mut request = EtcdRequest::default();
+    match op {
+        Op::Put(put) => request.put = Some(put),
+        Op::DeleteRange(delete) => request.delete_range = Some(delete),
+        Op::Txn(txn) if reads_at_a_revision(&txn) => {
+            note.is_wrapped = true;
+            let success = vec![RequestOp { request: Some(Request::RequestTxn(txn)) }];
+            request.txn = Some(TxnRequest { success, ..TxnRequest::default() });
+        }
+        Op::Txn(txn) => request.txn = Some(txn),
+        Op::Compaction(compaction) => request.compaction = Some(compaction),
+        Op::LeaseGrant(grant) => request.lease_grant = Some(grant),
+        Op::LeaseRevoke(revoke) => request.lease_revoke = Some(revoke),
+        Op::LeaseCheckpoint(checkpoint) => request.lease_checkpoint = Some(checkpoint),
+        Op::Alarm(alarm) => request.alarm = Some(alarm),
+        Op::MemberPublish(publish) => {
+            note.storage_uuid = publish.storage_uuid;
+            let attributes = Attributes { name: publish.name, client_urls: publish.client_urls };
+            let set = AttributesSet { member_id: publish.id, attributes: Some(attributes) };
+            request.attributes_set = Some(set);
+        }
+        Op::ClusterVersionSet(set) => {
+            request.version_set = Some(VersionSet { version: set.version });
+        }
+        Op::AuthEnable(enable) => request.auth_enable = Some(enable),
+        Op::AuthDisable(disable) => request.auth_disable = Some(disable),
+        Op::Login(login) => {
+            let login = Authenticate { name: login.user, simple_token: login.token };
+            request.authenticate = Some(login);
+        }
+        Op::UserAdd(add) => request.user_add = Some(add),
+        Op::UserDelete(delete) => request.user_delete = Some(delete),
+        Op::UserChangePassword(change) => request.user_change_password = Some(change),
+        Op::UserGrantRole(grant) => request.user_grant_role = Some(grant),
+        Op::UserRevokeRole(revoke) => request.user_revoke_role = Some(revoke),
+        Op::RoleAdd(add) => request.role_add = Some(add),
+        Op::RoleDelete(delete) => request.role_delete = Some(delete),
+        Op::RoleGrantPermission(grant) => request.role_grant_permission = Some(grant),
+        Op::RoleRevokePermission(revoke) => request.role_revoke_permission = Some(revoke),
+        Op::MembersChange(_) => return Err(Error::NotCapable),
+    }
+    Ok(request)
+}
+
+/// Such a read can fail, and with it the whole transaction. etcd 3.5 and 3.6 skip the reads of a
+/// transaction on every member but the one that the client has asked, so they would apply the writes
+/// that Kelson refuses. They skip no reads of a nested transaction.
+fn reads_at_a_revision(txn: &TxnRequest) -> bool {
+    let mut requests = txn.success.iter().chain(&txn.failure).flat_map(|op| &op.request);
+    requests.any(|request| matches!(request, Request::RequestRange(range) if range.revision != 0))
+}
+
+impl ConfChange {
+    /// The entry of etcd's log for this change, without term and index.
+    #[must_use]
+    pub fn entry(&self) -> RaftEntry {
+        let unnamed = Member { id: self.member_id, ..Member::default() };
+        let mut context = member_json(self.member.as_ref().unwrap_or(&unnamed));
+        if self.is_promote {
+            context.pop();
+            context.extend_from_slice(b",\"isPromote\":true}");
+        }
+        let kind = match self.kind {
+            ConfChangeKind::AddVoter => 0,
+            ConfChangeKind::Remove => 1,
+            ConfChangeKind::Update => 2,
+            ConfChangeKind::AddLearner => 3,
+        };
+        let data = ConfChangeRecord { kind, member_id: self.member_id, context }.encode_to_vec();
+        RaftEntry { kind: CONF_CHANGE, data, ..RaftEntry::default() }
+    }
+}

@@ -1,0 +1,185 @@
+//! Clusters in which some members run real etcd and the others Kelson. `jepsen swap` and
+//! `jepsen run --etcd-members` add faults.
+
+mod commands;
+mod guards;
+mod members;
+mod swap;
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use kelson_api::etcdserverpb as pb;
+use kelson_tests::cluster::{Cluster, PATIENCE};
+use kelson_tests::server::{etcd_binary, kelson_binary};
+use kelson_tests::tools::{Said, hash_kv_for, peer, run, try_etcdctl};
+use kelson_tests::users::{CHEAP, ROOT};
+use serde_json::Value;
+
+/// A cluster, and the release of etcd that its members come from and go back to.
+struct Mixed {
+    cluster: Cluster,
+    release: &'static str,
+    /// The members that have not been removed.
+    members: Vec<usize>,
+    /// Flags for each command: root's password, once the cluster has users.
+    user: Vec<&'static str>,
+}
+
+fn etcd(release: &str) -> PathBuf {
+    if release == "3.7" { etcd_binary() } else { peer(&format!("etcd-{release}")) }
+}
+
+/// Repeats a step until it succeeds.
+fn retry<T>(mut step: impl FnMut() -> Result<T, String>) -> T {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match step() {
+            Ok(done) => return done,
+            Err(error) => assert!(Instant::now() < deadline, "{error}"),
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+impl Mixed {
+    /// A cluster in which all members run etcd.
+    fn start(release: &'static str, size: usize, flags: &[&str]) -> Mixed {
+        let scheme = if flags.contains(&"--peer-auto-tls") { "https" } else { "http" };
+        let flags: Vec<String> = flags.iter().chain([&CHEAP]).map(|&flag| flag.into()).collect();
+        let mixed = Mixed::of(Cluster::start(&etcd(release), size, scheme, &flags), release, size);
+        // etcd begins with 3.0, and refuses some requests until it has raised the version.
+        let wanted = format!("\"etcdcluster\":\"{release}.");
+        for member in 0..size {
+            let port = mixed.cluster.client_port(member);
+            retry(|| match kelson_tests::server::http_get(port, "/version") {
+                Some((_, text)) if text.contains(&wanted) => Ok(()),
+                other => Err(format!("{other:?}")),
+            });
+        }
+        mixed
+    }
+
+    fn of(cluster: Cluster, release: &'static str, size: usize) -> Mixed {
+        Mixed { cluster, release, members: (0..size).collect(), user: Vec::new() }
+    }
+
+    fn enable_users(&mut self, member: usize) {
+        kelson_tests::users::make(&self.cluster.endpoint(member));
+        kelson_tests::users::enable(&self.cluster.endpoint(member));
+        self.user = vec![ROOT];
+    }
+
+    fn try_ctl(&self, member: usize, words: &[&str]) -> Said {
+        try_etcdctl(&self.cluster.endpoint(member), &[&self.user, words].concat())
+    }
+
+    /// Runs etcdctl until it succeeds. The leader may change at any time.
+    fn ctl(&self, member: usize, words: &[&str]) -> String {
+        retry(|| match self.try_ctl(member, words) {
+            said if said.code == Some(0) => Ok(said.out),
+            said => Err(format!("{words:?}: {said:?}\n{}", self.cluster.log_tail(member))),
+        })
+    }
+
+    fn json(&self, member: usize, words: &[&str]) -> Value {
+        serde_json::from_str(&self.ctl(member, &[words, &["-w", "json"]].concat())).expect("JSON")
+    }
+
+    /// Runs a command of Kelson against a member.
+    fn kelson(&self, member: usize, words: &[&str]) -> Said {
+        let endpoint = format!("--endpoints={}", self.cluster.endpoint(member));
+        run(&kelson_binary(), [words, &self.user, &[&endpoint, "--command-timeout=1m"]].concat())
+    }
+
+    /// The id of a member, as etcdctl takes it.
+    fn id(&self, member: usize) -> String {
+        let status = self.json(member, &["endpoint", "status"]);
+        format!("{:x}", status[0]["Status"]["header"]["member_id"].as_u64().expect("an id"))
+    }
+
+    fn leads(&self, member: usize) -> bool {
+        let status = &self.json(member, &["endpoint", "status"])[0]["Status"];
+        status["leader"] == status["header"]["member_id"]
+    }
+
+    /// Moves leadership to a member.
+    fn lead(&self, member: usize) {
+        let id = self.id(member);
+        retry(|| {
+            let leader = self.members.iter().find(|other| self.leads(**other));
+            match *leader.ok_or("no leader")? {
+                leader if leader == member => Ok(()),
+                leader => {
+                    let said = self.try_ctl(leader, &["move-leader", &id, "--command-timeout=5s"]);
+                    Err(format!("{said:?}\n{}", self.cluster.log_tail(member)))
+                }
+            }
+        });
+    }
+
+    fn swap_in(&mut self, member: usize) {
+        self.cluster.stop(member);
+        self.start_kelson(member);
+    }
+
+    fn start_kelson(&mut self, member: usize) {
+        self.cluster.become_of(&kelson_binary());
+        self.cluster.spawn(member);
+        self.wait_healthy(member);
+    }
+
+    fn swap_out(&mut self, member: usize) {
+        self.cluster.stop(member);
+        self.start_etcd(member);
+    }
+
+    /// Converts the files of a stopped member, whichever program has run last, and starts etcd.
+    fn start_etcd(&mut self, member: usize) {
+        let dir = self.cluster.data_dir(member).display().to_string();
+        let words = ["export", "--in-place", "--etcd-version", self.release, "--data-dir", &dir];
+        run(&kelson_binary(), words).ok();
+        self.cluster.become_of(&etcd(self.release));
+        self.cluster.spawn(member);
+        self.wait_healthy(member);
+    }
+
+    /// Waits for what the tools that replace members wait for.
+    fn wait_healthy(&mut self, member: usize) {
+        self.cluster.wait_ready(member);
+        self.ctl(member, &["endpoint", "health"]);
+    }
+
+    /// Checks that all members have the same keys, history, leases and members.
+    fn assert_same(&self) {
+        // The write brings a revision that is not compacted.
+        let put = self.json(self.members[0], &["put", "same", "x"]);
+        let revision = put["header"]["revision"].as_i64().expect("a revision");
+        let state = |member: usize| {
+            // The read brings the member up to date.
+            self.ctl(member, &["get", "same"]);
+            let lines = |words: &[&str]| {
+                let mut lines: Vec<String> =
+                    self.ctl(member, words).lines().map(Into::into).collect();
+                lines.sort();
+                lines
+            };
+            let hash = hash_kv_for(&self.cluster.endpoint(member), revision, &self.user);
+            (hash, lines(&["lease", "list"]), lines(&["member", "list"]))
+        };
+        let first = state(self.members[0]);
+        for member in &self.members[1..] {
+            assert_eq!(state(*member), first, "member {member}");
+        }
+    }
+
+    fn log(&self, member: usize) -> String {
+        std::fs::read_to_string(self.cluster.log_path(member)).expect("a log")
+    }
+}
+
+fn put_op(key: &str, value: &str) -> pb::RequestOp {
+    let (key, value) = (key.to_owned().into(), value.to_owned().into());
+    let put = pb::PutRequest { key, value, ..Default::default() };
+    pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+}

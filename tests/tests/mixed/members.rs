@@ -1,0 +1,114 @@
+//! Members join and leave a cluster of both kinds.
+
+use std::path::Path;
+
+use kelson_tests::server::kelson_binary;
+
+use crate::{Mixed, etcd, retry};
+
+/// Without this, a cluster refuses each change for five seconds after a member has started.
+const AT_ONCE: &str = "--strict-reconfig-check=false";
+
+/// Adds a learner through a member, starts and promotes it.
+fn join(mixed: &mut Mixed, through: usize, program: &Path) -> usize {
+    let new = mixed.cluster.reserve();
+    let url = mixed.cluster.peer_url(new);
+    let row = |mixed: &Mixed| {
+        let list = mixed.ctl(through, &["member", "list"]);
+        list.lines().find(|line| line.contains(&url)).map(str::to_owned)
+    };
+    // A request without an answer may have had its effect.
+    let listed = retry(|| {
+        let said =
+            mixed.try_ctl(through, &["member", "add", "new", "--learner", "--peer-urls", &url]);
+        row(mixed).ok_or_else(|| format!("{said:?}"))
+    });
+    let id = listed.split(',').next().expect("an id");
+    // A new etcd asks any member for the list.
+    mixed.members.iter().for_each(|member| drop(mixed.ctl(*member, &["get", "x"])));
+    mixed.cluster.become_of(program);
+    mixed.cluster.join(new, &mixed.members);
+    retry(|| {
+        let said = mixed.try_ctl(through, &["member", "promote", id]);
+        let voter = row(mixed).filter(|row| row.ends_with("false"));
+        voter.ok_or_else(|| format!("{said:?}\n{}", mixed.cluster.log_tail(new)))
+    });
+    mixed.wait_healthy(new);
+    mixed.members.push(new);
+    new
+}
+
+fn remove(mixed: &mut Mixed, through: usize, old: usize) {
+    let id = mixed.id(old);
+    retry(|| {
+        let said = mixed.try_ctl(through, &["member", "remove", &id]);
+        let is_listed = mixed.ctl(through, &["member", "list"]).contains(&id);
+        if is_listed { Err(format!("{said:?}")) } else { Ok(()) }
+    });
+    mixed.cluster.wait_end(old);
+    mixed.members.retain(|member| *member != old);
+}
+
+#[test]
+fn new_members_replace_those_of_etcd() {
+    let mut mixed = Mixed::start("3.6", 3, &[AT_ONCE]);
+    mixed.ctl(0, &["put", "before", "x"]);
+    let mut through = 1;
+    for old in 0..3 {
+        let new = join(&mut mixed, through, &kelson_binary());
+        mixed.lead(new);
+        mixed.assert_same();
+        remove(&mut mixed, new, old);
+        through = new;
+    }
+    let new = join(&mut mixed, through, &kelson_binary());
+    assert_eq!(mixed.ctl(new, &["get", "before"]), "before\nx\n");
+    mixed.assert_same();
+}
+
+#[test]
+fn an_etcd_joins_and_kelson_leaves_while_kelson_leads() {
+    let mut mixed = Mixed::start("3.7", 3, &[AT_ONCE]);
+    mixed.swap_in(0);
+    mixed.swap_in(1);
+    mixed.lead(0);
+    mixed.ctl(0, &["put", "before", "x"]);
+    let new = join(&mut mixed, 2, &etcd("3.7"));
+    mixed.lead(0);
+    remove(&mut mixed, new, 1);
+    assert_eq!(mixed.ctl(new, &["get", "before"]), "before\nx\n");
+    mixed.assert_same();
+}
+
+#[test]
+fn the_last_etcd_is_removed_after_its_death() {
+    let mut mixed = Mixed::start("3.5", 3, &[AT_ONCE]);
+    mixed.swap_in(0);
+    mixed.swap_in(1);
+    let id = mixed.id(2);
+    mixed.cluster.kill(2);
+    mixed.members.pop();
+    retry(|| {
+        let said = mixed.try_ctl(0, &["member", "remove", &id]);
+        if mixed.ctl(0, &["member", "list"]).contains(&id) {
+            Err(format!("{said:?}"))
+        } else {
+            Ok(())
+        }
+    });
+    join(&mut mixed, 1, &kelson_binary());
+    mixed.assert_same();
+}
+
+/// etcd adds a member only while it counts its connections to the others as healthy.
+#[test]
+fn etcd_takes_swapped_members_for_connected() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    mixed.swap_in(0);
+    mixed.swap_in(1);
+    let new = mixed.cluster.reserve();
+    mixed.ctl(
+        2,
+        &["member", "add", "new", "--learner", "--peer-urls", &mixed.cluster.peer_url(new)],
+    );
+}
