@@ -78,6 +78,7 @@ const VARIANTS: &[(&str, u8, &str)] = &[
     ("old-rights-accepted", 28, "the permissions of an old auth revision are accepted"),
     ("token-outlives-password", 28, "tokens stay valid after a change of the password"),
     ("auth-off-at-start", 28, "authentication is off after a start"),
+    ("etcd-rule-ignored", 29, "a member campaigns with voters that etcd does not count yet"),
 ];
 
 static CHOSEN: OnceLock<Result<Option<&'static str>, String>> = OnceLock::new();

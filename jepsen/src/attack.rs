@@ -59,7 +59,7 @@ pub(crate) async fn carry_out(run: &Run, schedule: &Schedule) -> io::Result<Extr
 
 /// Executes one attack. Returns how many seconds the recovery took, or none if the run cannot
 /// continue.
-async fn attack(run: &Run, number: usize, entry: &Entry) -> io::Result<Option<f64>> {
+pub(crate) async fn attack(run: &Run, number: usize, entry: &Entry) -> io::Result<Option<f64>> {
     let name = entry.faults.join(" and ");
     if !moves(run).await {
         run.gap(format!("before {name}: no operation was answered for {MOVES:?}"));

@@ -3,7 +3,7 @@
 
 mod disks;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::unix::process::ExitStatusExt;
@@ -64,6 +64,8 @@ impl Target {
 pub(crate) struct Setup {
     pub(crate) target: Target,
     pub(crate) bin: PathBuf,
+    /// The program of the members that run etcd beside Kelson.
+    pub(crate) etcd_bin: PathBuf,
     /// Flags in addition to those for the member's name, addresses and cluster.
     pub(crate) extra: Vec<String>,
     /// The run directory; it has a folder for each member.
@@ -79,6 +81,8 @@ pub(crate) struct Cluster {
     setup: Setup,
     fabric: Fabric,
     members: BTreeMap<usize, Member>,
+    /// The members that run etcd although the target is Kelson.
+    pub(crate) etcds: BTreeSet<usize>,
     launcher: Launcher,
 }
 
@@ -153,7 +157,8 @@ impl Cluster {
         if !setup.bin.exists() {
             return Err(io::Error::other(format!("no program at {}", setup.bin.display())));
         }
-        Ok(Self { setup, fabric, members: BTreeMap::new(), launcher: Launcher::new()? })
+        let (members, etcds) = (BTreeMap::new(), BTreeSet::new());
+        Ok(Self { setup, fabric, members, etcds, launcher: Launcher::new()? })
     }
 
     /// Starts a member. `peers` are all members listed in its `--initial-cluster`, itself included.
@@ -216,7 +221,9 @@ impl Cluster {
         if state.excused {
             writeln!(log, "{EXCUSED}")?;
         }
-        let mut command = Command::new(&self.setup.bin);
+        let is_etcd = self.etcds.contains(&member);
+        let mut command =
+            Command::new(if is_etcd { &self.setup.etcd_bin } else { &self.setup.bin });
         command.args(&state.flags).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         if let (Some(shim), Some(page)) = (&self.setup.shim, &state.page) {
             command.env("LD_PRELOAD", shim).env("KELSON_FAULT_PAGE", page.path());
@@ -440,6 +447,7 @@ mod tests {
         assert!(writer.arg(&bin).arg(script).status().expect("a shell").success());
         let setup = Setup {
             target: Target::Kelson,
+            etcd_bin: bin.clone(),
             bin,
             extra: Vec::new(),
             dir: dir.to_owned(),

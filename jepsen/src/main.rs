@@ -22,6 +22,7 @@ mod run;
 mod scenario;
 mod schedule;
 mod selftest;
+mod swap;
 mod sys;
 mod timeline;
 mod watcher;
@@ -36,6 +37,7 @@ const USAGE: &str = "\
 usage: jepsen COMMAND [--target kelson|etcd] [--bin PATH] [--members N] [--seed N] [--store DIR]
                       [--into DIR] [--flag=--name=value]... [--keep-data]
                       [--tls]  (clients and members use TLS, with certificates that the run makes)
+                      [--etcd-members N] [--etcd-bin PATH]  (so many members run etcd beside Kelson)
                       [--sabotage-local-reads]  (send linearizable reads as serializable ones, which
                                                  the run must report)
   run [--workload mixed] [--class CLASS]... [--fault FAULT]... [--calm] [--seconds 30] [--rate 300]
@@ -58,6 +60,8 @@ usage: jepsen COMMAND [--target kelson|etcd] [--bin PATH] [--members N] [--seed 
   smoke [--seconds 10] [--rate 300]        partitions, loss, delay and a pause, one after another
   replace [--rounds 3] [--mib 2048] [--rate 200]
                                            replace members under load; catch up a large database
+  swap [--rounds 20] [--workload kube] [--rate 300]
+                                           swap etcd for Kelson and back, one member at a time
   storm [--seconds 120] [--rate 300] [--only FAULT]...
                                            random faults, up to two at a time
   wiped [--existing]                       restart a follower with an empty disk
@@ -81,6 +85,7 @@ fn main() -> ExitCode {
         "distance" => commands::distance::run(args),
         "smoke" => commands::smoke::run(args),
         "replace" => commands::replace::run(args),
+        "swap" => commands::swap::run(args),
         "storm" => commands::storm::run(args),
         "wiped" => commands::wiped::run(args),
         "both" => commands::both::run(args),

@@ -62,6 +62,7 @@ pub(crate) fn describe(plan: &Plan, dir: &Path) -> io::Result<()> {
         "program_bytes": bytes,
         "program_built": built,
         "members": plan.members,
+        "etcd_members": plan.etcd_members,
         "flags": plan.extra,
         "tls": plan.tls,
         "disk": plan.disk.map(kelson_image::Kind::name),

@@ -27,7 +27,7 @@ use crate::history::{Call, Clock, Final, History, Outcome, Recorder, SPARSE};
 use crate::monitor::Monitor;
 use crate::watcher::Watchers;
 use crate::workload::{self, Load, Shape};
-use crate::{report, sys};
+use crate::{report, swap, sys};
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
@@ -38,6 +38,9 @@ pub(crate) struct Plan {
     pub(crate) bin: PathBuf,
     /// Number of members at the start.
     pub(crate) members: usize,
+    /// How many of them run etcd beside Kelson, and with which program.
+    pub(crate) etcd_members: usize,
+    pub(crate) etcd_bin: PathBuf,
     /// Number of places in the network for members that join later.
     pub(crate) spare: usize,
     /// Additional flags for the members.
@@ -73,6 +76,13 @@ impl Plan {
         if !(1..=7).contains(&members) {
             return Err("--members is 1 to 7".into());
         }
+        let etcd_members = args.number("etcd-members", 0)? as usize;
+        if etcd_members >= members || (etcd_members > 0 && target == Target::Etcd) {
+            return Err(
+                "--etcd-members needs the target kelson, and leaves one member to it".into()
+            );
+        }
+        let etcd_bin = args.text("etcd-bin", &Target::Etcd.default_bin().display().to_string())?;
         let time = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
         let time = time.map_or(1, |since| since.as_millis() as u64);
         let store = std::env::temp_dir().join("kelson-jepsen").display().to_string();
@@ -82,6 +92,8 @@ impl Plan {
             target,
             bin: PathBuf::from(args.text("bin", &default)?),
             members,
+            etcd_members,
+            etcd_bin: PathBuf::from(etcd_bin),
             spare: 0,
             extra: args.many("flag"),
             seed: args.number("seed", time)?,
@@ -214,6 +226,7 @@ impl Run {
         let setup = Setup {
             target: plan.target,
             bin: plan.bin.clone(),
+            etcd_bin: plan.etcd_bin.clone(),
             extra,
             dir: dir.clone(),
             disk: plan.disk,
@@ -221,6 +234,10 @@ impl Run {
         };
         let mut cluster = Cluster::new(setup, fabric.clone())?;
         let members: Vec<usize> = (1..=plan.members).collect();
+        if plan.etcd_members > 0 {
+            // Only etcd founds a cluster that both kinds can share.
+            cluster.etcds.extend(&members);
+        }
         for member in &members {
             cluster.start(*member, &members, false)?;
         }
@@ -265,6 +282,12 @@ impl Run {
             run.cluster.lock().stop(true)?;
             let logs = run.dir.display();
             return Err(io::Error::other(format!("the members never served; logs in {logs}")));
+        }
+        if run.plan.etcd_members > 0 {
+            for member in &members[run.plan.etcd_members..] {
+                swap::to_kelson(&run, *member).await?;
+                swap::until_healthy(&run, *member).await?;
+            }
         }
         Ok(run)
     }

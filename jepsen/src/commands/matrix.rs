@@ -28,12 +28,12 @@ struct Cell {
 
 pub(crate) fn run(mut args: Args) -> Result<bool, String> {
     let (workloads, classes) = (args.many("workload"), args.many("class"));
-    // The scenarios run only if no rows or columns were selected.
-    let whole = workloads.is_empty() && classes.is_empty();
     let seconds = args.number("seconds", 30)?.to_string();
     let (rate, disk) = (args.text("rate", "300")?, args.text("disk", "auto")?);
     let plan = Plan::from_args("matrix", &mut args)?;
     args.done()?;
+    // The scenarios run only if no rows or columns were selected. They need members of one kind.
+    let whole = workloads.is_empty() && classes.is_empty() && plan.etcd_members == 0;
     let workloads = chosen(&workloads, Workload::ALL.to_vec(), Workload::named)?;
     let classes = chosen(&classes, Class::ALL.to_vec(), Class::named)?;
     let dir = plan
@@ -152,6 +152,10 @@ fn arguments(plan: &Plan, words: &[String], place: &Path) -> Vec<String> {
     option("--target", plan.target.name().to_owned());
     option("--members", plan.members.to_string());
     option("--bin", plan.bin.display().to_string());
+    if plan.etcd_members > 0 {
+        option("--etcd-members", plan.etcd_members.to_string());
+        option("--etcd-bin", plan.etcd_bin.display().to_string());
+    }
     for flag in &plan.extra {
         option("--flag", flag.clone());
     }

@@ -15,4 +15,5 @@ pub(crate) mod shrink;
 pub(crate) mod smoke;
 pub(crate) mod soak;
 pub(crate) mod storm;
+pub(crate) mod swap;
 pub(crate) mod wiped;

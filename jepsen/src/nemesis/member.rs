@@ -111,11 +111,23 @@ pub(crate) async fn add_and_start(
         Ok(id) => id,
         Err(status) => return Ok(Err(format!("member add: {status}"))),
     };
+    if joins_as_etcd(run, &members, new) {
+        run.cluster.lock().etcds.insert(new);
+    }
     members.push(new);
     run.cluster.lock().start(new, &members, true)?;
     run.monitor.added(new, id);
     run.monitor.watch(new);
     Ok(Ok(id))
+}
+
+/// In a cluster of both kinds, a replacement keeps their numbers, and further members alternate. Once
+/// the last etcd has left, no other one can join.
+fn joins_as_etcd(run: &Run, members: &[usize], new: usize) -> bool {
+    let cluster = run.cluster.lock();
+    let etcds = members.iter().filter(|member| cluster.etcds.contains(member)).count();
+    let alternates = members.len() >= run.plan.members && etcds < members.len() - 1;
+    etcds > 0 && (etcds < run.plan.etcd_members || (alternates && new.is_multiple_of(2)))
 }
 
 /// Lets clients use a member and starts its watcher.

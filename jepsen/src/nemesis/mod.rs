@@ -198,6 +198,21 @@ impl FaultTargets {
         Self { leader, members, others, follower, draw: rng.draw() }
     }
 
+    /// Leaves out the members that run etcd beside Kelson, if any others are left.
+    fn without_etcds(mut self, run: &Run, rng: &mut Rng) -> Self {
+        let etcds = run.cluster.lock().etcds.clone();
+        if etcds.is_empty() || self.members.iter().all(|member| etcds.contains(member)) {
+            return self;
+        }
+        self.members.retain(|member| !etcds.contains(member));
+        self.others.retain(|member| !etcds.contains(member));
+        self.follower = if self.others.is_empty() { self.leader } else { *rng.pick(&self.others) };
+        if etcds.contains(&self.leader) {
+            self.leader = self.follower;
+        }
+        self
+    }
+
     /// The smallest majority that includes the leader.
     fn majority(&self) -> Vec<usize> {
         let mut chosen = vec![self.leader];
@@ -249,7 +264,11 @@ impl Fault {
         leader: usize,
         rng: &mut Rng,
     ) -> io::Result<InstalledFault> {
-        let targets = FaultTargets::new(run, leader, rng);
+        let mut targets = FaultTargets::new(run, leader, rng);
+        let is_for_kelson = matches!(self, Self::WipedMember | Self::StaleCopy | Self::FullDisk);
+        if is_for_kelson || self.needs_page() || self.class() == Class::Corruption {
+            targets = targets.without_etcds(run, rng);
+        }
         match self.class() {
             Class::Network => Ok(network::install(self, run, &targets)),
             Class::Process => process::install(self, run, &targets),

@@ -183,6 +183,9 @@ impl Scenario {
 
     /// Returns why the scenario is impossible with this plan, or none if it is possible.
     pub(crate) fn impossible(self, plan: &Plan) -> Option<String> {
+        if plan.etcd_members > 0 {
+            return Some("it needs members of one kind".into());
+        }
         if plan.target == Target::Etcd {
             // `long-pause` uses the library only to make the timing certain, so it also runs
             // without it.

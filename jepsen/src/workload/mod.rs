@@ -275,7 +275,7 @@ impl Load {
             members: RwLock::new(members),
             seed: plan.seed,
             sabotage: plan.local_reads,
-            previous_may_be_gone: plan.target == Target::Etcd,
+            previous_may_be_gone: plan.target == Target::Etcd || plan.etcd_members > 0,
             processes: AtomicU64::new(1),
             board: Mutex::default(),
             stop: AtomicBool::new(false),

@@ -206,6 +206,7 @@ fn broken_variants_are_found() {
         ("older-copy-accepted", "walk --seeds 1..2 --path older-copy", "log reversion"),
         ("half-change-refused", "walk --seeds 61..62 --path remove-leader", "told as refused"),
         ("lease-by-name", "walk --seeds 1..2", "taken for the former"),
+        ("etcd-rule-ignored", "mixed --seeds 8..9", "two leaders have committed entry"),
     ] {
         let words: Vec<&str> = words.split(' ').collect();
         let (command, words) = words.split_first().expect("a command");
