@@ -32,7 +32,10 @@ const FREE_READS: u64 = 2;
 const FREE_BYTES_MIN: u64 = 512 << 20;
 const TICKS_PER_MINUTE: u64 = 60;
 /// What all clients beyond that get together, per processor. Unit: bytes per second.
-const SLOW_RATE: f64 = (32 << 20) as f64;
+const SLOW_RATE: f64 = (8 << 20) as f64;
+/// All clients are slowed down while they ask for this many times that size at once, as in the first
+/// moment of a loop. Three kube-apiservers that start together ask for less.
+const CROWD_FACTOR: u64 = 2;
 
 /// What all clients share.
 pub struct Budget {
@@ -48,6 +51,8 @@ pub struct Budget {
     /// Bytes in the send queues of all connections.
     pub(crate) queued: AtomicUsize,
     free_bytes: AtomicU64,
+    /// Expected size of the large responses that wait for memory or have it.
+    demand: AtomicU64,
     /// Without writes there is nobody to make way for.
     is_written: AtomicBool,
     slow_rate: f64,
@@ -75,6 +80,7 @@ impl Budget {
             streams: AtomicUsize::new(0),
             queued: AtomicUsize::new(0),
             free_bytes: AtomicU64::new(FREE_BYTES_MIN),
+            demand: AtomicU64::new(0),
             is_written: AtomicBool::new(false),
             slow_rate: SLOW_RATE * processors as f64,
             slow_turn: Mutex::new(Instant::now()),
@@ -114,7 +120,16 @@ pub struct Share {
 }
 
 /// Memory for one response, until it is dropped.
-pub(crate) struct Reservation([OwnedSemaphorePermit; 2]);
+pub(crate) struct Reservation([OwnedSemaphorePermit; 2], Option<Demand>);
+
+/// The part of one response in the demand of all, until it is dropped.
+struct Demand(Arc<Budget>, u64);
+
+impl Drop for Demand {
+    fn drop(&mut self) {
+        self.0.demand.fetch_sub(self.1, Relaxed);
+    }
+}
 
 /// The place of one stream, until it is dropped.
 pub(crate) struct StreamPlace(Arc<Share>);
@@ -146,10 +161,10 @@ impl Share {
         let _waiting = Arc::clone(&self.budget.waiting);
         let take = |from| Arc::<Semaphore>::clone(from).acquire_many_owned(self.permits(bytes));
         let both = async {
-            Some(Reservation([
-                take(self.own_memory()).await.ok()?,
-                take(&self.budget.memory).await.ok()?,
-            ]))
+            self.budget.demand.fetch_add(bytes as u64, Relaxed);
+            let demand = Demand(Arc::clone(&self.budget), bytes as u64);
+            let own = take(self.own_memory()).await.ok()?;
+            Some(Reservation([own, take(&self.budget.memory).await.ok()?], Some(demand)))
         };
         tokio::time::timeout(WAIT_MAX, both)
             .await
@@ -169,10 +184,11 @@ impl Share {
         let take = |from| Arc::<Semaphore>::clone(from).try_acquire_many_owned(missing).ok();
         let own = held.as_ref().map_or(self.own_memory(), |held| held.0[0].semaphore());
         let mut both = [take(own)?, take(&self.budget.memory)?];
-        for (new, old) in both.iter_mut().zip(held.into_iter().flat_map(|held| held.0)) {
+        let Some(Reservation(old, demand)) = held else { return Some(Reservation(both, None)) };
+        for (new, old) in both.iter_mut().zip(old) {
             new.merge(old);
         }
-        Some(Reservation(both))
+        Some(Reservation(both, demand))
     }
 
     pub(crate) fn open_stream(self: &Arc<Self>) -> Result<StreamPlace, Status> {
@@ -198,9 +214,16 @@ impl Share {
         self.debt.fetch_add(bytes as u64, Relaxed);
     }
 
+    /// Whether the client's large responses have to make way for writes.
+    pub(crate) fn is_slowed(&self) -> bool {
+        let Budget { demand, free_bytes, is_written, .. } = &*self.budget;
+        let is_crowded = demand.load(Relaxed) > CROWD_FACTOR * free_bytes.load(Relaxed);
+        is_written.load(Relaxed) && (is_crowded || self.is_greedy())
+    }
+
     /// When the next `bytes` of a large response may leave; `None` = now.
     pub(crate) fn turn(&self, bytes: usize) -> Option<Instant> {
-        if !self.is_greedy() || !self.budget.is_written.load(Relaxed) {
+        if !self.is_slowed() {
             return None;
         }
         let mut next = self.budget.slow_turn.lock();
@@ -253,6 +276,20 @@ mod tests {
         let _held = one.try_extend(None, usize::MAX).expect("one half");
         assert!(other.try_extend(None, LARGE).is_none());
         assert!(modest.try_extend(None, usize::MAX).is_some());
+    }
+
+    #[tokio::test]
+    async fn a_crowd_is_slowed_before_it_has_read_anything() {
+        let [one, other, third] = shares();
+        one.budget.tick(1 << 30, true);
+        let _first = one.reserve(2 << 30).await.expect("its share");
+        let _second = other.reserve(2 << 30).await.expect("the other half");
+        assert!(!one.is_slowed());
+        let mut waiting = Box::pin(third.reserve(1 << 30));
+        assert!(futures::poll!(&mut waiting).is_pending());
+        assert!(one.is_slowed() && !one.is_greedy());
+        drop(waiting);
+        assert!(!one.is_slowed());
     }
 
     #[test]

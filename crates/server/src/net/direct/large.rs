@@ -15,6 +15,8 @@ use super::{DirectReply, MESSAGE_HEADER};
 use crate::activity::budget::Share;
 
 const PIECE_BYTES: usize = 64 << 10;
+/// A write waits for at most one piece, in this process and in a client on the same machine.
+const SLOW_PIECE_BYTES: usize = 16 << 10;
 /// Field number of `RangeResponse::kvs`.
 const KVS: u32 = 2;
 
@@ -54,17 +56,18 @@ impl LargeReply {
         if let Some(pause) = &mut self.pause {
             ready!(pause.as_mut().poll(context));
         }
+        let bytes = if share.is_slowed() { SLOW_PIECE_BYTES } else { PIECE_BYTES };
         if self.encoded.is_empty() {
-            self.encoded = self.encode_more().into();
+            self.encoded = self.encode_more(bytes).into();
         }
-        let piece = self.encoded.split_to(self.encoded.len().min(2 * PIECE_BYTES));
+        let piece = self.encoded.split_to(self.encoded.len().min(2 * bytes));
         self.pause = share.turn(piece.len()).map(|turn| Box::pin(sleep_until(turn)));
         Poll::Ready((!piece.is_empty()).then_some(piece))
     }
 
-    fn encode_more(&mut self) -> Vec<u8> {
+    fn encode_more(&mut self, bytes: usize) -> Vec<u8> {
         let (mut count, mut len) = (0, 0);
-        while let Some(kv) = self.kvs.as_slice().get(count).filter(|_| len < PIECE_BYTES) {
+        while let Some(kv) = self.kvs.as_slice().get(count).filter(|_| len < bytes) {
             (count, len) = (count + 1, len + message::encoded_len(KVS, kv));
         }
         if count == 0 {
