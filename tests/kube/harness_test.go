@@ -1,6 +1,7 @@
 package kube
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"fmt"
@@ -49,6 +50,8 @@ type member struct {
 	port     int
 	peerPort int
 	flags    []string
+	// program takes the place of the server under test, if it is set.
+	program string
 	// variables are added to its environment.
 	variables []string
 	process   *process
@@ -191,7 +194,7 @@ func (w *world) startMember(m *member) (err error) {
 			"--client-cert-auth=true",
 		)
 	}
-	args = slices.Concat(m.variables, []string{w.storeBinary}, args, m.flags)
+	args = slices.Concat(m.variables, []string{cmp.Or(m.program, w.storeBinary)}, args, m.flags)
 	m.process, err = launch(filepath.Join(w.dir, m.name+".log"), "env", args...)
 	return err
 }

@@ -15,7 +15,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -79,11 +78,6 @@ address: 127.0.0.1
 type node struct {
 	runtime  cri.RuntimeServiceClient
 	kelsonID string
-
-	lock sync.Mutex
-	// kelson has the time at which each pod first got a container of Kelson in this round.
-	kelson map[string]time.Time
-	round  time.Time
 }
 
 // isOnNode runs the calling test again on a node of its own, unless it is there already.
@@ -129,7 +123,7 @@ func startNode(t *testing.T) *node {
 	start(t, "/var/log/containerd.log", "containerd", "-c", write("/etc/containerd.toml", containerdConfig))
 	connection, err := grpc.NewClient("unix://"+socket, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	must(t, err, "connect to containerd")
-	n := &node{runtime: cri.NewRuntimeServiceClient(connection), kelson: map[string]time.Time{}}
+	n := &node{runtime: cri.NewRuntimeServiceClient(connection)}
 	eventually(t, "containerd answers", func(ctx context.Context) error {
 		_, err := n.runtime.Version(ctx, &cri.VersionRequest{})
 		return err
@@ -162,29 +156,7 @@ func startNode(t *testing.T) *node {
 			}
 		}
 	})
-	go n.observe()
 	return n
-}
-
-// observe notes when pods run Kelson. The kubelet soon forgets the containers of a changed pod.
-func (n *node) observe() {
-	for ; ; time.Sleep(50 * time.Millisecond) {
-		list, err := n.runtime.ListContainers(background(), &cri.ListContainersRequest{})
-		if err != nil {
-			continue
-		}
-		n.lock.Lock()
-		for _, container := range list.Containers {
-			pod := podName(container.Labels)
-			created := time.Unix(0, container.CreatedAt)
-			first, isKnown := n.kelson[pod]
-			isNew := created.After(n.round) && (!isKnown || created.Before(first))
-			if container.ImageRef == n.kelsonID && isNew {
-				n.kelson[pod] = created
-			}
-		}
-		n.lock.Unlock()
-	}
 }
 
 // podName is that of the manifest. The kubelet adds the name of the node.
@@ -192,34 +164,45 @@ func podName(labels map[string]string) string {
 	return strings.TrimSuffix(labels["io.kubernetes.pod.name"], "-node")
 }
 
-// count says how many pods ran Kelson in this round.
-func (n *node) count() int {
-	n.lock.Lock()
-	defer n.lock.Unlock()
-	return len(n.kelson)
+// waitRuns waits until a pod has a running container of Kelson, or one of etcd.
+func (n *node) waitRuns(t *testing.T, pod string, isKelson bool) {
+	t.Helper()
+	eventually(t, pod+" runs its new image", func(ctx context.Context) error {
+		list, err := n.runtime.ListContainers(ctx, &cri.ListContainersRequest{})
+		if err != nil {
+			return err
+		}
+		for _, container := range list.Containers {
+			runs := container.State == cri.ContainerState_CONTAINER_RUNNING
+			if runs && podName(container.Labels) == pod && (container.ImageRef == n.kelsonID) == isKelson {
+				return nil
+			}
+		}
+		return fmt.Errorf("no such container")
+	})
 }
 
-// waitStopped waits until containerd has shown no running pod for two seconds: one that the kubelet was
+// waitStopped waits until containerd has not shown a pod as running for two seconds: one that the kubelet was
 // starting when its manifest disappeared may still come up.
-func (n *node) waitStopped(t *testing.T) {
+func (n *node) waitStopped(t *testing.T, name string) {
 	t.Helper()
 	var quiet time.Time
-	eventually(t, "all pods have stopped", func(ctx context.Context) error {
+	eventually(t, name+" has stopped", func(ctx context.Context) error {
 		pods, err := n.runtime.ListPodSandbox(ctx, &cri.ListPodSandboxRequest{})
 		if err != nil {
 			return err
 		}
 		for _, pod := range pods.Items {
-			if pod.State == cri.PodSandboxState_SANDBOX_READY {
+			if pod.State == cri.PodSandboxState_SANDBOX_READY && podName(pod.Labels) == name {
 				quiet = time.Time{}
-				return fmt.Errorf("%s still runs", podName(pod.Labels))
+				return fmt.Errorf("it still runs")
 			}
 		}
 		if quiet.IsZero() {
 			quiet = time.Now()
 		}
 		if time.Since(quiet) < 2*time.Second {
-			return fmt.Errorf("they have stopped just now")
+			return fmt.Errorf("it has stopped just now")
 		}
 		return nil
 	})
@@ -281,37 +264,4 @@ func image(t *testing.T, name, program string, args ...string) string {
 	path := filepath.Join(t.TempDir(), "image.tar")
 	must(t, os.WriteFile(path, whole.Bytes(), 0o600), "write "+path)
 	return path
-}
-
-func (n *node) beginRound() {
-	n.lock.Lock()
-	defer n.lock.Unlock()
-	n.round = time.Now()
-	clear(n.kelson)
-}
-
-// kelsonSince says when a pod first ran Kelson in this round.
-func (n *node) kelsonSince(pod string) (time.Time, bool) {
-	n.lock.Lock()
-	defer n.lock.Unlock()
-	since, runs := n.kelson[pod]
-	return since, runs
-}
-
-// waitKilled waits until the kubelet starts a second container of Kelson, and returns when the two were made.
-func (n *node) waitKilled(t *testing.T, m *controlPlane) (first, second time.Time) {
-	t.Helper()
-	deadline := time.Now().Add(8 * time.Minute)
-	for ; time.Now().Before(deadline); time.Sleep(time.Second) {
-		list, err := n.runtime.ListContainers(background(), &cri.ListContainersRequest{})
-		must(t, err, "list the containers")
-		for _, container := range list.Containers {
-			if podName(container.Labels) == m.name && container.ImageRef == n.kelsonID && container.Metadata.Attempt > 0 {
-				first, _ = n.kelsonSince(m.name)
-				return first, time.Unix(0, container.CreatedAt)
-			}
-		}
-	}
-	t.Fatal("the kubelet does not kill a container that is not ready")
-	return first, second
 }

@@ -37,7 +37,7 @@ func TestKubeRollingRestart(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(background())
 	defer cancel()
-	writers := write(ctx, t, w)
+	writers := write(ctx, w, t.Errorf)
 	controllers := control(ctx, t, w)
 	rolling := roll(ctx, w)
 	runSteps(t, w, []step{
@@ -67,6 +67,13 @@ func TestKubeRollingRestart(t *testing.T) {
 	cancel()
 	controllers.Wait()
 	acknowledged := writers()
+	checkWritten(t, w, f, acknowledged)
+	t.Logf("%d restarts, %d creates beside the steps", restarts, len(acknowledged))
+}
+
+// checkWritten checks that the apiserver and an informer have each object that was acknowledged.
+func checkWritten(t *testing.T, w *world, f *follower, acknowledged map[string]string) {
+	t.Helper()
 	f.waitEqual(t, w, rollingNamespace)
 	list, err := w.clients.CoreV1().ConfigMaps(rollingNamespace).List(background(), metav1.ListOptions{})
 	must(t, err, "list what the writers made")
@@ -79,7 +86,6 @@ func TestKubeRollingRestart(t *testing.T) {
 			t.Fatalf("%s was acknowledged at %s and is now at %q", name, version, present[name])
 		}
 	}
-	t.Logf("%d restarts, %d creates beside the steps", restarts, len(acknowledged))
 }
 
 // roller restarts members until it is told to finish.
@@ -129,6 +135,11 @@ func restart(ctx context.Context, w *world, m *member) error {
 	if err := m.process.end(); err != nil {
 		return fmt.Errorf("%s: %w", m.name, err)
 	}
+	return startAgain(ctx, w, m)
+}
+
+// startAgain does the same for a member that has ended.
+func startAgain(ctx context.Context, w *world, m *member) error {
 	if err := w.startMember(m); err != nil {
 		return fmt.Errorf("%s: %w", m.name, err)
 	}
@@ -148,9 +159,9 @@ func restart(ctx context.Context, w *world, m *member) error {
 	}
 }
 
-// write creates objects until the context ends; a call that fails is a failure of the test. The
-// function that it returns waits for the writers and gives the version of each object.
-func write(ctx context.Context, t *testing.T, w *world) func() map[string]string {
+// write creates objects until the context ends, and reports each call that fails. The function that
+// it returns waits for the writers and gives the version of each object.
+func write(ctx context.Context, w *world, report func(string, ...any)) func() map[string]string {
 	api := w.clients.CoreV1().ConfigMaps(rollingNamespace)
 	acknowledged := map[string]string{}
 	var lock sync.Mutex
@@ -162,8 +173,9 @@ func write(ctx context.Context, t *testing.T, w *world) func() map[string]string
 				// Not under ctx: the last call is to end, not to be canceled.
 				created, err := api.Create(background(), configMap(name, i), metav1.CreateOptions{})
 				if err != nil {
-					t.Errorf("create %s: %v", name, err)
-					return
+					report("create %s: %v", name, err)
+					time.Sleep(time.Second)
+					continue
 				}
 				lock.Lock()
 				acknowledged[name] = created.ResourceVersion

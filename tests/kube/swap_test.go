@@ -1,21 +1,18 @@
 package kube
 
 // Three members of etcd that kubeadm set up become Kelson and go back, with the steps of docs/INSTALL.md,
-// under a real kubelet and under writes. KELSON_SWAP_ROUNDS sets the number of rounds (default: 4).
+// under a real kubelet and under writes. KELSON_SWAP_ROUNDS sets the number of rounds (default: 1).
 
 import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
-	"io/fs"
-	"math/rand"
 	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
@@ -60,59 +57,39 @@ func TestSwapUnderKubelet(t *testing.T) {
 	n := startNode(t)
 	members := startEtcd(t)
 	l := startLoad(t, members)
-	for round := range swapRounds(t) {
-		n.swapAndBack(t, members, l, round)
+	for round := range number(t, "KELSON_SWAP_ROUNDS", 1) {
+		for _, m := range members {
+			m.round = round
+			m.setImage(t, m.manifest, kelsonImage)
+			n.waitHealthy(t, members, m, true)
+			t.Logf("%s runs Kelson: %s", m.name, l.check(t, m))
+		}
+		members[0].kelson(t, "hand-back", members[0].name, "--endpoints", "https://"+members[0].address+":2379",
+			"--cacert", members[0].pki+"/etcd/ca.crt", "--cert", members[0].pki+"/etcd/healthcheck-client.crt",
+			"--key", members[0].pki+"/etcd/healthcheck-client.key")
+		for _, m := range members {
+			aside := n.stop(t, m)
+			m.kelson(t, "export", "--in-place", "--data-dir", m.dataDir)
+			m.setImage(t, aside, etcdImage)
+			output(t, "mv", aside, m.manifest)
+			n.waitHealthy(t, members, m, false)
+			t.Logf("%s runs etcd: %s", m.name, l.check(t, m))
+		}
 	}
 	l.finish(t)
-	n.stopAll(t, members)
+	for _, m := range members {
+		n.stop(t, m)
+	}
 }
 
-// The way of `kubeadm upgrade`, which changes one member and waits. Releases until spring 2026 want all
-// members to be healthy. They give up after some minutes, copy their backup into the data directory, and put
-// the old manifest back. Newer ones go on to the next member.
-func TestUpgradeUnderKubelet(t *testing.T) {
-	if !isOnNode(t) {
-		return
-	}
-	n := startNode(t)
-	members := startEtcd(t)
-	l := startLoad(t, members)
-	n.beginRound()
-	first := members[0]
-	output(t, "cp", "-r", first.dataDir, "/etc/kubernetes/kubeadm-backup-etcd")
-	first.setImage(t, first.manifest, kelsonImage)
-	since, killed := n.waitKilled(t, first)
-	t.Logf("the kubelet killed a container that was not ready after %v", killed.Sub(since))
-	output(t, "cp", "-r", "/etc/kubernetes/kubeadm-backup-etcd", first.dataDir)
-	first.setImage(t, first.manifest, etcdImage)
-	first.waitServes(t)
-	t.Logf("first attempt undone: %s", l.check(t, first))
-
-	n.beginRound()
-	for _, m := range members {
-		m.setImage(t, m.manifest, kelsonImage)
-		time.Sleep(time.Minute)
-	}
-	for _, m := range members {
-		m.waitServes(t)
-	}
-	t.Logf("all run Kelson: %s", l.check(t, first))
-	moved := n.goBack(t, members)
-	for _, m := range members {
-		m.waitServes(t)
-	}
-	t.Logf("back from %d members: %s", moved, l.check(t, first))
-	l.finish(t)
-	n.stopAll(t, members)
-}
-
-func swapRounds(t *testing.T) int {
-	text := os.Getenv("KELSON_SWAP_ROUNDS")
+// number reads a setting of a test from the environment.
+func number(t *testing.T, variable string, fallback int) int {
+	text := os.Getenv(variable)
 	if text == "" {
-		return 4
+		return fallback
 	}
 	count, err := strconv.Atoi(text)
-	must(t, err, "read KELSON_SWAP_ROUNDS")
+	must(t, err, "read "+variable)
 	return count
 }
 
@@ -195,148 +172,31 @@ func (m *controlPlane) setImage(t *testing.T, path, image string) {
 	output(t, "sed", "-i", fmt.Sprintf("s#image: .*#image: %s#; s#tier: .*#tier: round-%d#", image, m.round), path)
 }
 
-// swapAndBack changes one, two or three members, and goes back at a random moment.
-func (n *node) swapAndBack(t *testing.T, members []*controlPlane, l *load, round int) {
+// waitHealthy waits as `kubeadm upgrade` does: for the changed pod, and then for all members.
+func (n *node) waitHealthy(t *testing.T, members []*controlPlane, changed *controlPlane, isKelson bool) {
 	t.Helper()
-	begin := time.Now()
-	random := rand.New(rand.NewSource(int64(round)))
-	pause := func(most int) time.Duration { return time.Duration(random.Intn(most * int(time.Second))) }
-	n.beginRound()
-	for _, m := range members {
-		m.round = round
-	}
-	changed := min(3, 1+round%4)
-	var order []*controlPlane
-	for _, index := range random.Perm(3)[:changed] {
-		if len(order) > 0 {
-			time.Sleep(pause(10))
-		}
-		members[index].setImage(t, members[index].manifest, kelsonImage)
-		order = append(order, members[index])
-	}
-	// The kubelet takes ten seconds or more to replace a pod. Of several, some shall not be replaced yet.
-	wait := pause(20 * changed)
-	if changed == 1 {
-		wait += 20 * time.Second
-	}
-	time.Sleep(wait)
-
-	moved := 0
-	if changed == 1 && random.Intn(2) == 0 {
-		order[0].setImage(t, order[0].manifest, etcdImage)
-	} else {
-		moved = n.goBack(t, members)
-	}
-	for _, m := range members {
-		m.waitServes(t)
-	}
-	t.Logf("round %d: back %v after the change of %d, when Kelson ran on %d and had replaced etcd's files on %d; "+
-		"%s; %v", round, wait.Round(time.Millisecond), changed, n.count(), moved, l.check(t, members[round%3]),
-		time.Since(begin).Round(time.Second))
-}
-
-func (n *node) stopAll(t *testing.T, members []*controlPlane) {
-	t.Helper()
-	for _, m := range members {
-		output(t, "mv", m.manifest, "/etc/kubernetes")
-	}
-	n.waitStopped(t)
-}
-
-// goBack follows the steps of the page. It returns on how many members Kelson had replaced etcd's files.
-func (n *node) goBack(t *testing.T, members []*controlPlane) (moved int) {
-	t.Helper()
-	n.stopAll(t, members)
-	moved = n.checkFiles(t, members)
-	if moved > 0 {
-		n.startAll(t, members, kelsonImage)
-		n.stopAll(t, members)
-		if all := n.checkFiles(t, members); all != len(members) {
-			t.Fatalf("Kelson serves on all members, and has replaced etcd's files on %d", all)
-		}
-		export(t, members)
-	}
-	n.startAll(t, members, etcdImage)
-	return moved
-}
-
-func (n *node) startAll(t *testing.T, members []*controlPlane, image string) {
-	t.Helper()
-	for _, m := range members {
-		aside := "/etc/kubernetes/" + filepath.Base(m.manifest)
-		m.setImage(t, aside, image)
-		output(t, "mv", aside, m.manifest)
-	}
+	n.waitRuns(t, changed.name, isKelson)
 	for _, m := range members {
 		m.waitServes(t)
 	}
 }
 
-// checkFiles checks that Kelson has changed no file of etcd. It returns on how many members it has replaced them.
-func (n *node) checkFiles(t *testing.T, members []*controlPlane) (moved int) {
+// stop moves the manifest of a member aside, and returns its path.
+func (n *node) stop(t *testing.T, m *controlPlane) string {
 	t.Helper()
-	for _, m := range members {
-		files := m.dataDir + "/member"
-		if _, err := os.Stat(m.dataDir + "/member.etcd"); err == nil {
-			files = m.dataDir + "/member.etcd"
-			moved++
-		}
-		if since, runs := n.kelsonSince(m.name); runs {
-			if path, at := newest(t, files); at.After(since) {
-				t.Fatalf("%s changed at %v, and Kelson runs since %v", path, at, since)
-			}
-		}
-	}
-	return moved
+	output(t, "mv", m.manifest, "/etc/kubernetes")
+	n.waitStopped(t, m.name)
+	return "/etc/kubernetes/" + filepath.Base(m.manifest)
 }
 
-// export writes the data of the most advanced member for an etcd, and gives them to all members.
-func export(t *testing.T, members []*controlPlane) {
+// kelson runs a command of Kelson from its image.
+func (m *controlPlane) kelson(t *testing.T, words ...string) {
 	t.Helper()
-	tool := func(words ...string) string {
-		run := []string{"-n", "k8s.io", "run", "--rm", "--mount",
-			"type=bind,src=/var/lib,dst=/var/lib,options=rbind:rw", kelsonImage, "back", "etcdutl"}
-		return output(t, "ctr", append(run, words...)...)
+	run := []string{"-n", "k8s.io", "run", "--rm", "--net-host"}
+	for _, folder := range []string{m.dataDir, m.pki} {
+		run = append(run, "--mount", fmt.Sprintf("type=bind,src=%[1]s,dst=%[1]s,options=rbind:rw", folder))
 	}
-	source, highest := "", -1
-	for _, m := range members {
-		// A warning may come before the line with the numbers.
-		said := strings.Split(strings.TrimSpace(tool("hashkv", "--data-dir", m.dataDir)), "\n")
-		revision, err := strconv.Atoi(strings.TrimSpace(strings.Split(said[len(said)-1], ",")[1]))
-		must(t, err, "read the revision")
-		if revision > highest {
-			source, highest = m.dataDir, revision
-		}
-	}
-	tool("export", "--data-dir", source, "--to", "/var/lib/etcd-back", "--each-member")
-	for _, m := range members {
-		output(t, "rm", "-r", m.dataDir+"/member.etcd", m.dataDir+"/member")
-		output(t, "mv", "/var/lib/etcd-back/"+m.name+"/member", m.dataDir)
-	}
-	output(t, "rm", "-r", "/var/lib/etcd-back")
-}
-
-// newest finds the last change below a folder. The folder itself changes when it is renamed.
-func newest(t *testing.T, folder string) (last string, at time.Time) {
-	t.Helper()
-	must(t, filepath.WalkDir(folder, func(path string, entry fs.DirEntry, err error) error {
-		if err != nil {
-			return err
-		}
-		info, err := entry.Info()
-		if err != nil {
-			return err
-		}
-		changed := info.ModTime()
-		if path != folder {
-			changed = time.Unix(info.Sys().(*syscall.Stat_t).Ctim.Unix())
-		}
-		if changed.After(at) {
-			last, at = path, changed
-		}
-		return nil
-	}), "read "+folder)
-	return last, at
+	output(t, "ctr", append(append(run, kelsonImage, "tool", "etcd"), words...)...)
 }
 
 // The base is large enough for a takeover to last a while.

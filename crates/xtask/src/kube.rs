@@ -24,6 +24,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     }
     let server = server_binary(bin)?;
     let apiserver = apiserver()?;
+    peers::ensure()?;
     println!("kube-apiserver on {}", server.display());
     let status = Command::new("nice")
         .args(["go", "test", "-p", "2", "-trimpath", "-buildvcs=false", "-count=1", "-v"])
