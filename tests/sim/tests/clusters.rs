@@ -169,7 +169,7 @@ fn the_same_seed_twice_gives_the_same_trace() {
 fn planted_errors_are_found() {
     for (flaw, seeds, rule) in [
         ("no-sync", "3..4", "does not start"),
-        ("early-ack", "2..3", "members differ"),
+        ("early-ack", "3..4", "members differ"),
         ("local-reads", "2..3", "a read was stale"),
         ("panic", "1..2", "panicked at"),
     ] {
