@@ -2,6 +2,7 @@
 //! each row that comes or goes, so the figures are exact without a scan. Nothing here is stored.
 
 use std::collections::HashMap;
+use std::hash::BuildHasher;
 use std::ops::AddAssign;
 use std::sync::Arc;
 
@@ -20,8 +21,6 @@ const LISTED_KEY_MAX: usize = 4096;
 
 /// Where Kubernetes and OpenShift keep their objects.
 const KUBERNETES_ROOTS: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
-
-type ByKey<T> = HashMap<Arc<[u8]>, T, RandomState>;
 
 /// The kind and the group of a key, which are two of its prefixes. For Kubernetes they end after the
 /// resource and after the namespace, otherwise after the first and the second folder.
@@ -72,13 +71,13 @@ impl AddAssign for Figures {
 /// The figures of a store. A key counts in exactly one place as long as it has a revision.
 #[derive(Clone, Debug, Default)]
 pub struct Usage {
-    groups: ByKey<Figures>,
+    groups: ByPrefix,
     /// By kind, the keys whose group found no room.
-    ungrouped: ByKey<Figures>,
+    ungrouped: ByPrefix,
     /// The keys whose kind found no room either.
     others: Figures,
     total: Figures,
-    largest: ByKey<u32>,
+    largest: HashMap<Arc<[u8]>, u32, RandomState>,
     /// No key in `largest` is smaller.
     largest_min: u32,
 }
@@ -116,14 +115,14 @@ impl Usage {
         let (kind, group) = kind_and_group(key);
         // A wider place that is in use may have earlier revisions of this key, so no narrower one is
         // opened beside it.
-        if add_to(&mut self.groups, group, change) || add_to(&mut self.ungrouped, kind, change) {
+        if self.groups.add_to(group, change) || self.ungrouped.add_to(kind, change) {
             return;
         }
         let is_new = self.others.revisions == 0;
         if is_new && self.groups.len() < GROUPS_MAX {
-            self.groups.insert(group.into(), change);
+            self.groups.insert(group, change);
         } else if is_new && self.ungrouped.len() < KINDS_MAX {
-            self.ungrouped.insert(kind.into(), change);
+            self.ungrouped.insert(kind, change);
         } else {
             self.others += change;
         }
@@ -148,9 +147,9 @@ impl Usage {
 
     /// Prefixes with their figures, which add up to the total. A prefix may come twice.
     pub fn groups(&self) -> impl Iterator<Item = (&[u8], Figures)> {
-        let named = self.groups.iter().chain(&self.ungrouped);
+        let named = self.groups.iter().chain(self.ungrouped.iter());
         let others = (self.others.revisions > 0).then_some((&[][..], self.others));
-        named.map(|(prefix, figures)| (&prefix[..], *figures)).chain(others)
+        named.chain(others)
     }
 
     /// The figures of each kind, the largest history first.
@@ -175,14 +174,45 @@ impl Usage {
     }
 }
 
-/// Returns false if the table does not have the prefix.
-fn add_to(table: &mut ByKey<Figures>, prefix: &[u8], change: Figures) -> bool {
-    let Some(figures) = table.get_mut(prefix) else { return false };
-    *figures += change;
-    if figures.revisions == 0 {
-        table.remove(prefix);
+/// Figures by prefix. A write finds them by 128 random bits that stand for the prefix, because comparing
+/// the prefix itself would wait for memory once more.
+#[derive(Clone, Debug, Default)]
+struct ByPrefix {
+    hashers: [foldhash::quality::RandomState; 2],
+    figures: HashMap<[u64; 2], Figures, RandomState>,
+    prefixes: HashMap<[u64; 2], Arc<[u8]>, RandomState>,
+}
+
+impl ByPrefix {
+    fn digest(&self, prefix: &[u8]) -> [u64; 2] {
+        self.hashers.each_ref().map(|hasher| hasher.hash_one(prefix))
     }
-    true
+
+    fn len(&self) -> usize {
+        self.figures.len()
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (&[u8], Figures)> {
+        self.figures.iter().map(|(digest, figures)| (&self.prefixes[digest][..], *figures))
+    }
+
+    fn insert(&mut self, prefix: &[u8], figures: Figures) {
+        let digest = self.digest(prefix);
+        self.figures.insert(digest, figures);
+        self.prefixes.insert(digest, prefix.into());
+    }
+
+    /// Returns false if the table does not have the prefix.
+    fn add_to(&mut self, prefix: &[u8], change: Figures) -> bool {
+        let digest = self.digest(prefix);
+        let Some(figures) = self.figures.get_mut(&digest) else { return false };
+        *figures += change;
+        if figures.revisions == 0 {
+            self.figures.remove(&digest);
+            self.prefixes.remove(&digest);
+        }
+        true
+    }
 }
 
 #[cfg(test)]
