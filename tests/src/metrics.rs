@@ -23,9 +23,22 @@ pub fn metrics(server: &Server) -> BTreeMap<String, f64> {
 ///
 /// If it does not run.
 pub fn memory(server: &Server) -> u64 {
+    bytes_in_status(server, "VmRSS:")
+}
+
+/// The most memory that a member's process has had, in bytes.
+///
+/// # Panics
+///
+/// If it does not run.
+pub fn highest_memory(server: &Server) -> u64 {
+    bytes_in_status(server, "VmHWM:")
+}
+
+fn bytes_in_status(server: &Server, field: &str) -> u64 {
     let pid = server.pid().expect("it runs");
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("its memory");
+    let line = status.lines().find_map(|line| line.strip_prefix(field)).expect("its memory");
     let kib = line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number");
     kib * 1024
 }

@@ -135,8 +135,13 @@ impl Server {
     /// Starts the process again and waits until it serves requests. `Err` holds the end of its log
     /// if it exited or took longer than 30 s.
     pub fn try_spawn(&mut self) -> Result<(), String> {
+        self.try_spawn_within(Duration::from_secs(30))
+    }
+
+    /// Like [`Server::try_spawn`], with another time limit.
+    pub fn try_spawn_within(&mut self, limit: Duration) -> Result<(), String> {
         self.spawn_process();
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + limit;
         while Instant::now() < deadline {
             if http_ok(self.client_port, HEALTH) {
                 return Ok(());
@@ -149,7 +154,7 @@ impl Server {
             std::thread::sleep(Duration::from_millis(10));
         }
         self.kill();
-        Err(format!("hangs: neither serves nor ends within 30 s\n{}", self.log_tail()))
+        Err(format!("hangs: neither serves nor ends within {limit:?}\n{}", self.log_tail()))
     }
 
     fn spawn_process(&mut self) {

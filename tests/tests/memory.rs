@@ -2,7 +2,7 @@
 //! as if everything fitted.
 //!
 //! With `KELSON_MEMORY_GIB=20`, the second test writes so many GiB through a member with a limit of a
-//! tenth of that, and prints its memory and speed.
+//! tenth of that, which it must keep, and prints its memory and speed.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kelson_api::etcdserverpb as pb;
 use kelson_api::mvccpb::KeyValue;
-use kelson_tests::metrics::{memory, metrics};
+use kelson_tests::metrics::{highest_memory, memory, metrics};
 use kelson_tests::runtime;
 use kelson_tests::server::{Server, kelson_binary};
 use kelson_tests::watch::all_from;
@@ -42,7 +42,9 @@ fn key(writer: u32, number: u32) -> Bytes {
 
 /// A value that does not compress well.
 fn value(random: &mut fastrand::Rng, bytes: usize) -> Bytes {
-    std::iter::repeat_with(|| random.u8(..)).take(bytes).collect()
+    let mut value = vec![0; bytes];
+    random.fill(&mut value);
+    value.into()
 }
 
 /// What one writer knows about its keys. Nobody else changes them.
@@ -270,14 +272,16 @@ fn a_member_serves_ten_times_its_memory() {
         let rate = f64::from(step) / start.elapsed().as_secs_f64();
         println!("{first:9}: {rate:.0} puts per second, {} MiB", memory(&server) >> 20);
     }
+    let mut highest = 0;
     for kind in ["kill", "stop"] {
+        highest = highest.max(highest_memory(&server));
         if kind == "kill" {
             server.kill()
         } else {
             drop(server.stop())
         }
         let start = Instant::now();
-        while server.try_spawn().is_err() {}
+        server.try_spawn_within(Duration::from_secs(1800)).expect("it starts");
         println!("start after {kind}: {:?}, {} MiB", start.elapsed(), memory(&server) >> 20);
     }
     let start = Instant::now();
@@ -287,6 +291,9 @@ fn a_member_serves_ten_times_its_memory() {
     }));
     let rate = f64::from(20_000.min(keys)) / start.elapsed().as_secs_f64();
     println!("{rate:.0} random reads per second, {} MiB", memory(&server) >> 20);
+    let highest = highest.max(highest_memory(&server)) >> 20;
+    println!("at most {highest} MiB");
+    assert!(highest <= mib / 10);
 }
 
 /// Makes a call for each number, with 64 at a time.

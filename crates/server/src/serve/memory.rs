@@ -12,8 +12,8 @@ use crate::config::limits::DEFAULT_QUOTA_BYTES;
 /// The part of the available memory that is used without the flag, in quarters. The rest is for other
 /// programs and for the files that the kernel keeps in memory.
 const QUARTERS: u64 = 3;
-/// The part of the limit for keys and values, in quarters.
-const KEYS_QUARTERS: u64 = 3;
+/// What queues, caches and the allocator take beside keys and values while writes arrive at full speed.
+const WORKING_BYTES: u64 = 1 << 30;
 /// The part of the disk for the database, in fifths: a defragmentation needs the same again, and the
 /// log needs some room.
 const QUOTA_FIFTHS: u64 = 2;
@@ -63,7 +63,8 @@ fn quota(volume: u64, memory_limit: u64) -> i64 {
 
 /// Divides the limit among the parts of the store.
 pub(super) fn divide(limit: u64, storage: &mut Options) {
-    storage.keys_bytes = i64::try_from(limit / 4 * KEYS_QUARTERS).unwrap_or(i64::MAX);
+    let working = WORKING_BYTES.clamp(limit / 4, limit / 2);
+    storage.keys_bytes = i64::try_from(limit - working).unwrap_or(i64::MAX);
     storage.written_bytes = (limit / 16).max(storage.sled_cache_bytes);
     let recent = usize::try_from(limit / 16).unwrap_or(usize::MAX);
     storage.recent_bytes = storage.recent_bytes.min(recent);
