@@ -50,6 +50,8 @@ type member struct {
 	port     int
 	peerPort int
 	flags    []string
+	// relay is the address at which its peers reach it, if that is not its own.
+	relay string
 	// program takes the place of the server under test, if it is set.
 	program string
 	// variables are added to its environment.
@@ -160,7 +162,11 @@ func binary(t *testing.T, variable, fallback string) string {
 }
 
 func (m *member) url() string     { return fmt.Sprintf("%s://127.0.0.1:%d", m.scheme, m.port) }
-func (m *member) peerURL() string { return fmt.Sprintf("http://127.0.0.1:%d", m.peerPort) }
+func (m *member) peerURL() string { return "http://" + cmp.Or(m.relay, m.peerAddress()) }
+
+func (m *member) peerAddress() string { return fmt.Sprintf("127.0.0.1:%d", m.peerPort) }
+
+func (w *world) dataDir(m *member) string { return filepath.Join(w.dir, m.name) }
 
 func (w *world) storeURLs() []string {
 	var urls []string
@@ -178,10 +184,10 @@ func (w *world) startMember(m *member) (err error) {
 	}
 	args := []string{
 		"--name=" + m.name,
-		"--data-dir=" + filepath.Join(w.dir, m.name),
+		"--data-dir=" + w.dataDir(m),
 		"--listen-client-urls=" + m.url(),
 		"--advertise-client-urls=" + m.url(),
-		"--listen-peer-urls=" + m.peerURL(),
+		"--listen-peer-urls=http://" + m.peerAddress(),
 		"--initial-advertise-peer-urls=" + m.peerURL(),
 		"--initial-cluster=" + strings.Join(cluster, ","),
 		"--watch-progress-notify-interval=5s",

@@ -37,7 +37,7 @@ func TestKubeRollingRestart(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(background())
 	defer cancel()
-	writers := write(ctx, w, t.Errorf)
+	writers := write(ctx, t, w)
 	controllers := control(ctx, t, w)
 	rolling := roll(ctx, w)
 	runSteps(t, w, []step{
@@ -135,14 +135,13 @@ func restart(ctx context.Context, w *world, m *member) error {
 	if err := m.process.end(); err != nil {
 		return fmt.Errorf("%s: %w", m.name, err)
 	}
-	return startAgain(ctx, w, m)
-}
-
-// startAgain does the same for a member that has ended.
-func startAgain(ctx context.Context, w *world, m *member) error {
 	if err := w.startMember(m); err != nil {
 		return fmt.Errorf("%s: %w", m.name, err)
 	}
+	return waitBack(ctx, m)
+}
+
+func waitBack(ctx context.Context, m *member) error {
 	deadline := time.Now().Add(patience)
 	for {
 		attempt, cancel := context.WithTimeout(ctx, 5*time.Second)
@@ -161,7 +160,7 @@ func startAgain(ctx context.Context, w *world, m *member) error {
 
 // write creates objects until the context ends, and reports each call that fails. The function that
 // it returns waits for the writers and gives the version of each object.
-func write(ctx context.Context, w *world, report func(string, ...any)) func() map[string]string {
+func write(ctx context.Context, t *testing.T, w *world) func() map[string]string {
 	api := w.clients.CoreV1().ConfigMaps(rollingNamespace)
 	acknowledged := map[string]string{}
 	var lock sync.Mutex
@@ -173,7 +172,7 @@ func write(ctx context.Context, w *world, report func(string, ...any)) func() ma
 				// Not under ctx: the last call is to end, not to be canceled.
 				created, err := api.Create(background(), configMap(name, i), metav1.CreateOptions{})
 				if err != nil {
-					report("create %s: %v", name, err)
+					t.Errorf("create %s: %v", name, err)
 					time.Sleep(time.Second)
 					continue
 				}

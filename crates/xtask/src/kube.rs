@@ -10,10 +10,12 @@ use crate::peers::{self, Program};
 use crate::root;
 
 const MODULE_DIR: &str = "tests/kube";
+/// The tests of CI. The others take as many rounds as their callers like.
+const EVERYDAY: &str = "^TestKube";
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let mut bin = None;
-    let mut pattern = "^TestKube".to_string();
+    let mut pattern = EVERYDAY.to_string();
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
         match (arg.as_str(), rest.next()) {
@@ -28,7 +30,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     println!("kube-apiserver on {}", server.display());
     let status = Command::new("nice")
         .args(["go", "test", "-p", "2", "-trimpath", "-buildvcs=false", "-count=1", "-v"])
-        .args(["-timeout", "20m", "-run", &pattern, "."])
+        .args(["-timeout", if pattern == EVERYDAY { "20m" } else { "2h" }, "-run", &pattern, "."])
         .current_dir(root().join(MODULE_DIR))
         .env("KELSON_BIN", &server)
         .env("KUBE_APISERVER_BIN", &apiserver)
