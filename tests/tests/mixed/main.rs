@@ -1,6 +1,7 @@
 //! Clusters in which some members run real etcd and the others Kelson. `jepsen swap` and
 //! `jepsen run --etcd-members` add faults.
 
+mod backups;
 mod commands;
 mod guards;
 mod members;

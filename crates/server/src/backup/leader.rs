@@ -1,4 +1,5 @@
-//! What the leader knows about its cluster, and how it reports that backups fail.
+//! Which member makes the backups, what it knows about its cluster, and how it reports that they fail.
+//! The other modules call it the leader.
 
 use std::fs;
 use std::io;
@@ -14,9 +15,37 @@ pub(super) const RETRY_MIN: Duration = Duration::from_secs(5);
 /// Longest such pause.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
-/// Whether this member stops or no longer leads.
+/// How often a follower looks whether it has to stand in for the leader.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// Whether this member makes the backups. An etcd makes none, so while one leads, the Kelson voter with
+/// the lowest id stands in. A voter that is not known to run etcd counts as Kelson, so that two members
+/// do not stand in at once.
+pub(crate) fn is_on_duty(app: &App) -> bool {
+    let status = app.node.status();
+    let stands_in = || {
+        let voters = app.reader.members().into_iter().filter(|member| !member.is_learner);
+        let kelsons = voters.map(|member| member.id).filter(|id| !app.node.runs_etcd(*id));
+        kelsons.min() == Some(status.member_id)
+    };
+    status.is_leader || (status.leader.is_some_and(|id| app.node.runs_etcd(id)) && stands_in())
+}
+
+/// Waits until this member makes the backups. Returns false if it stops instead.
+pub(super) async fn until_on_duty(app: &App) -> bool {
+    let mut status = app.node.watch_status();
+    while !is_on_duty(app) {
+        let leads = tokio::time::timeout(LOOK, status.wait_for(|status| status.is_leader)).await;
+        if matches!(leads, Ok(Err(_))) {
+            return false;
+        }
+    }
+    !*app.stopping.borrow()
+}
+
+/// Whether this member stops or no longer makes the backups.
 pub(super) fn must_end(app: &App) -> bool {
-    *app.stopping.borrow() || !app.node.status().is_leader
+    *app.stopping.borrow() || !is_on_duty(app)
 }
 
 /// Whether a folder is on the disk of the member's data.

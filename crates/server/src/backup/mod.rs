@@ -7,7 +7,7 @@
 //!   are encrypted (`encryption`).
 //! - `folder`: which files belong to a backup.
 //! - `save` writes a backup, `trial` reads it back, both through `streams`.
-//! - `leader`: what the leader knows about its cluster and its failures.
+//! - `leader`: which member makes the backups, and what it knows about its cluster and its failures.
 //! - `changes` saves what changes between two backups, and finds any moment in it.
 //! - `schedule` decides when a backup is due, and `retention` which old ones go.
 //!
@@ -35,6 +35,7 @@ use std::io;
 pub use bucket::{Bucket, BucketSettings};
 pub use error::BackupError;
 pub use folder::{Folder, Found};
+pub(crate) use leader::is_on_duty;
 pub use place::Place;
 pub use record::Record;
 pub use schedule::Schedule;

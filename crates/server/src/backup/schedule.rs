@@ -14,7 +14,9 @@ use super::changes::{self, Chain};
 use super::error::BackupError;
 use super::files::{self, PART};
 use super::folder::{Folder, Found};
-use super::leader::{Failures, RETRY_MIN, check_disk, cluster, must_end, shares_disk};
+use super::leader::{
+    Failures, RETRY_MIN, check_disk, cluster, must_end, shares_disk, until_on_duty,
+};
 use super::record::{Cluster, Record};
 use super::retention::{Keep, superseded};
 use super::save::save;
@@ -89,13 +91,8 @@ async fn make_backups(app: App, schedule: Schedule, mut chains: watch::Receiver<
     let metrics = app.metrics.backups();
     let longest = schedule.interval.longest(UtcTime::now().seconds());
     metrics.interval.set(i64::try_from(longest.as_secs()).unwrap_or(i64::MAX));
-    let mut status = app.node.watch_status();
     let mut failures = Failures::new("the scheduled backup failed", "scheduled backups work again");
-    // The sender lives as long as the member.
-    while status.wait_for(|status| status.is_leader).await.is_ok() {
-        if *app.stopping.borrow() {
-            return;
-        }
+    while until_on_duty(&app).await {
         // The backup has to say which changes follow it.
         let known = chains.wait_for(|chain| *chain != Chain::Unknown).await;
         let chain = known.ok().and_then(|chain| chain.name());

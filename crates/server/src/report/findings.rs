@@ -262,7 +262,8 @@ impl Findings {
                 fix,
             );
         }
-        let Some(backups) = state.backups.as_ref().filter(|_| state.is_leader) else { return };
+        let backups = state.backups.as_ref().filter(|backups| state.is_leader || backups.on_duty);
+        let Some(backups) = backups else { return };
         let evidence = match backups.age_seconds {
             Some(age) if age > 3 * backups.interval_seconds => {
                 format!("The newest verified one is {} old.", duration(age as f64 * 1e3))
@@ -411,8 +412,14 @@ mod tests {
         assert_eq!(codes(|_, leader| leader.round_trips_ms.clear()), "lonely-member");
         assert_eq!(codes(|_, leader| leader.version.push('2')), "versions");
         assert_eq!(codes(|_, leader| leader.database_bytes = 80), "quota");
-        let backups =
-            |age| Some(Backups { interval_seconds: 10, age_seconds: Some(age), failures: 1 });
+        let backups = |age| {
+            Some(Backups {
+                interval_seconds: 10,
+                age_seconds: Some(age),
+                failures: 1,
+                on_duty: false,
+            })
+        };
         assert_eq!(codes(|_, leader| leader.backups = backups(30)), "");
         assert_eq!(codes(|_, leader| leader.backups = backups(31)), "old-backup");
     }

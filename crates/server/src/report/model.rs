@@ -127,6 +127,8 @@ pub struct Backups {
     /// Of the newest verified one.
     pub age_seconds: Option<i64>,
     pub failures: u64,
+    /// Whether this member makes them.
+    pub on_duty: bool,
 }
 
 /// What the clients of a member do.

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use super::super::error::BackupError;
 use super::super::folder::Folder;
-use super::super::leader::{Failures, must_end};
+use super::super::leader::{Failures, must_end, until_on_duty};
 use super::super::utc::UtcTime;
 use super::marks::Marks;
 use super::ship::Shipper;
@@ -49,18 +49,13 @@ pub(in crate::backup) async fn run<F>(
 {
     // An alert has to see that nothing was ever saved.
     app.metrics.backup_changes();
-    let mut status = app.node.watch_status();
     let failures = Failures::new(
         "saving the changes since the last backup failed",
         "the changes since the last backup are saved again",
     );
     let tick = (lag / 4).min(TICK_MAX);
     let mut task = Task { app, folder, lag, tick, chain, failures, marks: Marks::default() };
-    // The sender lives as long as the member.
-    while status.wait_for(|status| status.is_leader).await.is_ok() {
-        if *task.app.stopping.borrow() {
-            return;
-        }
+    while until_on_duty(&task.app).await {
         match task.lead().await {
             Err(error) if !must_end(&task.app) => {
                 let pause = task.failed(&error);
