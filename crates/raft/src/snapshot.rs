@@ -157,12 +157,13 @@ async fn stream_state(
     }
     let begun = Instant::now();
     let reader = transfers.reader.clone();
-    let opened = blocking(transfers.is_simulated, move || reader.transfer()).await;
-    let transfer = opened
+    let open = move || reader.etcd_marker().and_then(|marker| Ok((marker, reader.transfer()?)));
+    let (etcd_marker, transfer) = blocking(transfers.is_simulated, open)
+        .await
         .map_err(|error| Status::internal(error.to_string()))?
         .map_err(|fatal| Status::internal(fatal.to_string()))?;
     let applied = transfer.applied();
-    let header = header(&transfer, vote)?;
+    let header = header(&transfer, vote, etcd_marker)?;
     tracing::info!(index = applied.index, "sending database snapshot");
 
     let (parts, stream) = mpsc::channel(CHUNKS_AHEAD);
@@ -177,7 +178,11 @@ async fn stream_state(
     wire::decode_vote(reply.vote.as_ref())
 }
 
-pub(crate) fn header(transfer: &StateSender, vote: &Vote) -> Result<SnapshotPart, Status> {
+pub(crate) fn header(
+    transfer: &StateSender,
+    vote: &Vote,
+    etcd_marker: i64,
+) -> Result<SnapshotPart, Status> {
     let Some((membership_log_id, membership)) = transfer.membership() else {
         return Err(Status::internal("the state to be sent has no membership"));
     };
@@ -187,6 +192,7 @@ pub(crate) fn header(transfer: &StateSender, vote: &Vote) -> Result<SnapshotPart
         membership,
         membership_log_id: Some(wire::encode_log_id(membership_log_id)),
         size_hint: 0,
+        etcd_marker,
     };
     Ok(SnapshotPart { part: Some(Part::Header(header)) })
 }
@@ -248,6 +254,13 @@ pub(crate) async fn receive(
     let announced = (wire::decode_log_id(header.membership_log_id.as_ref()), header.membership);
     if received.membership() != Some(announced) {
         return Err(Status::data_loss("the snapshot has other members than it was said to have"));
+    }
+    if header.etcd_marker != 0 {
+        let (reader, marker) = (transfers.reader.clone(), header.etcd_marker);
+        blocking(transfers.is_simulated, move || reader.keep_etcd_marker(marker))
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?
+            .map_err(|error| Status::internal(error.to_string()))?;
     }
     tracing::info!(index = applied.index, took = ?begun.elapsed(), "received database snapshot");
     let own = install(raft, transfers, vote, received, (membership_log_id, membership)).await?;

@@ -247,6 +247,10 @@ pub struct SnapshotHeader {
     pub membership_log_id: ::core::option::Option<LogId>,
     #[prost(uint64, tag = "5")]
     pub size_hint: u64,
+    /// Revision of the row that only the members that run etcd have (crates/storage/src/etcd/marker.rs);
+    /// 0 = there is none.
+    #[prost(int64, tag = "6")]
+    pub etcd_marker: i64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotReply {

@@ -264,7 +264,7 @@ async fn a_newer_transfer_ends_the_one_before() {
     let (mut parts, stream) = futures::channel::mpsc::channel(2);
     let chunk = state.next_chunk().expect("readable").expect("not empty");
     for part in [
-        snapshot::header(&state, &vote).expect("a header"),
+        snapshot::header(&state, &vote, 0).expect("a header"),
         SnapshotPart { part: Some(snapshot_part::Part::Chunk(chunk)) },
     ] {
         parts.try_send(part).expect("there is room");

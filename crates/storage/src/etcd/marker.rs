@@ -9,9 +9,28 @@ use std::{fs, io};
 use crate::backend::dir::replace_file;
 use crate::base::error::OpenError;
 use crate::base::types::Fatal;
+use crate::mvcc::reader::Reader;
 
 /// Name of the file in the directory of the state.
 const FILE: &str = "etcd-marker";
+
+impl Reader {
+    /// The revision of the row, for a member that gets this one's state; 0 = there is none. Blocking.
+    ///
+    /// # Errors
+    /// Its file cannot be read.
+    pub fn etcd_marker(&self) -> Result<i64, Fatal> {
+        Ok(load(&self.state.storage.state_dir.path)?.unwrap_or(0))
+    }
+
+    /// Records the revision that came with another member's state. Blocking.
+    ///
+    /// # Errors
+    /// Its file cannot be written.
+    pub fn keep_etcd_marker(&self, revision: i64) -> Result<(), OpenError> {
+        save(&self.state.storage.state_dir.path, revision)
+    }
+}
 
 /// Records the revision of the row; 0 = there is none.
 pub(super) fn save(state_dir: &Path, revision: i64) -> Result<(), OpenError> {
