@@ -199,6 +199,10 @@ fn run(LoadedConfig { config, notices }: LoadedConfig) -> ExitCode {
                 serve::ExitReason::Removed => ExitCode::SUCCESS,
             }
         }
+        Ok(Err(error @ serve::ServeError::DiffersFromEtcd(_))) => {
+            tracing::error!(target: logging::FATAL, %error, "the member stops");
+            ExitCode::FAILURE
+        }
         Ok(Err(error)) => {
             tracing::error!(target: logging::FATAL, %error, "cannot start the member");
             ExitCode::FAILURE

@@ -45,6 +45,7 @@ fn a_member_with_other_keys_than_etcd_stops() {
     assert!(!mixed.cluster.wait_end(0).success());
     let log = mixed.log(0);
     assert!(log.contains("differ from those of etcd"), "{}", mixed.cluster.log_tail(0));
+    assert!(log.contains("\"the member stops\""), "{}", mixed.cluster.log_tail(0));
     assert_eq!(mixed.ctl(1, &["get", "key"]), "key\nthe right value\n");
 }
 
