@@ -3,6 +3,7 @@
 //! that the storage crate builds without tonic.
 
 mod error;
+pub mod nested;
 
 pub use error::{Code, Error};
 

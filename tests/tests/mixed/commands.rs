@@ -18,7 +18,7 @@ use pb::request_op::Request;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::Mixed;
+use crate::{Mixed, chosen_etcd, nested};
 
 /// The member that runs etcd. The others run Kelson.
 const ETCD: usize = 2;
@@ -46,6 +46,7 @@ fn applies_the_same(release: &'static str) {
         |name, default| std::env::var(name).map_or(default, |text| text.parse().expect(name));
     let mut random = Rng::with_seed(number("KELSON_MIXED_SEED", 1));
     let mut mixed = Mixed::start(release, 3, &[]);
+    let release = mixed.release;
     users::make(&mixed.cluster.endpoint(0));
     mixed.swap_in(0);
     mixed.swap_in(1);
@@ -59,21 +60,35 @@ fn applies_the_same(release: &'static str) {
             mixed.user = vec![users::ROOT];
         }
         mixed.lead(if rounds % 2 == 0 { ETCD } else { random.usize(..ETCD) });
+        let one_alarm = random.i32(1..3);
         let clients = (0..CLIENTS).map(|number| {
             let member = number % 3;
             let _entered = runtime.enter();
+            // The requests that docs/SWAP.md lists must not go to an etcd, but may go to Kelson.
+            let (to_etcd, to_old_etcd) =
+                (member == ETCD, member == ETCD && chosen_etcd().is_some());
+            let is_root = number < 3 || to_old_etcd;
             let client = Client {
                 random: random.fork(),
                 channel: mixed.cluster.channel(member),
                 token: None,
                 revision: 1,
-                // These releases apply such a transaction in one way on the member that the client has
-                // asked, and in another way on all others.
-                reads_the_past: member != ETCD || release == "3.7",
-                // etcd 3.5 checks no permissions during an alarm.
-                raises_alarms: !has_users || release != "3.5",
+                reads_the_past: !to_etcd || release == "3.7",
+                reverses_ranges: !to_etcd || !has_users || is_root,
+                levels_max: match (to_old_etcd, to_etcd) {
+                    (true, _) => 1,
+                    (_, true) => 128,
+                    // Kelson refuses more.
+                    _ => 32,
+                },
+                alarms: match release {
+                    "3.5" if has_users => Vec::new(),
+                    "3.5" if to_etcd => vec![0, one_alarm],
+                    "3.5" => vec![0, one_alarm, 3],
+                    _ => vec![0, 1, 1, 2, 3],
+                },
             };
-            let user = if number < 3 { ("root", "r00t") } else { ("ann", "ann's") };
+            let user = if is_root { ("root", "r00t") } else { ("ann", "ann's") };
             runtime.spawn(client.run(Some(user).filter(|_| has_users)))
         });
         let counts = runtime.block_on(futures::future::try_join_all(clients.collect::<Vec<_>>()));
@@ -109,7 +124,10 @@ struct Client {
     /// The newest revision that an answer has named.
     revision: i64,
     reads_the_past: bool,
-    raises_alarms: bool,
+    levels_max: usize,
+    reverses_ranges: bool,
+    /// The kinds that it raises: 1 is NOSPACE, 2 is CORRUPT, and the others do not exist.
+    alarms: Vec<i32>,
 }
 
 impl Client {
@@ -138,12 +156,18 @@ impl Client {
         let header = match self.random.u32(..100) {
             0..20 => kv.put(self.request(Self::put)).await?.into_inner().header,
             20..28 => kv.delete_range(self.request(Self::delete)).await?.into_inner().header,
-            28..76 => kv.txn(self.request(|client| client.txn(2))).await?.into_inner().header,
+            28 => kv.txn(self.request(Self::deep_txn)).await?.into_inner().header,
+            29..76 => {
+                kv.txn(self.request(|client| client.txn(client.levels_max.min(3) - 1)))
+                    .await?
+                    .into_inner()
+                    .header
+            }
             76..84 => {
                 // None expires, so that the lists can be compared.
                 let ttl = [100_000, 9_000_000_000, 9_000_000_001][self.random.usize(..3)];
-                let grant =
-                    self.request(|client| pb::LeaseGrantRequest { ttl, id: client.lease().max(1) });
+                let id = Some(self.lease()).filter(|id| *id != 0).unwrap_or(1);
+                let grant = self.request(|_| pb::LeaseGrantRequest { ttl, id });
                 leases.lease_grant(grant).await?.into_inner().header
             }
             84..88 => {
@@ -155,7 +179,7 @@ impl Client {
                 let compaction = self.request(|_| pb::CompactionRequest { revision, physical });
                 kv.compact(compaction).await?.into_inner().header
             }
-            90 if self.raises_alarms => return self.alarm().await,
+            90 if !self.alarms.is_empty() => return self.alarm().await,
             _ => return self.change_users().await,
         };
         self.revision = self.revision.max(header.map_or(0, |header| header.revision));
@@ -171,12 +195,13 @@ impl Client {
         request
     }
 
-    /// Raises NOSPACE for a moment, while the other clients write.
+    /// Raises an alarm for a moment, while the other clients write.
     async fn alarm(&mut self) -> Result<(), Status> {
+        let alarm = self.alarms[self.random.usize(..self.alarms.len())];
         let mut client = MaintenanceClient::new(self.channel.clone());
         for action in [1, 2] {
             client
-                .alarm(self.request(|_| pb::AlarmRequest { action, member_id: 7, alarm: 1 }))
+                .alarm(self.request(|_| pb::AlarmRequest { action, member_id: 7, alarm }))
                 .await?;
         }
         Ok(())
@@ -234,7 +259,9 @@ impl Client {
             1..4 => self.key(),
             _ => Bytes::new(),
         };
-        (self.key(), end)
+        let key = self.key();
+        let is_reversed = end.len() > 1 && end < key;
+        if is_reversed && !self.reverses_ranges { (end, key) } else { (key, end) }
     }
 
     fn value(&mut self) -> Bytes {
@@ -243,11 +270,14 @@ impl Client {
     }
 
     fn lease(&mut self) -> i64 {
-        self.random.i64(0..5)
+        self.random.i64(-1..5)
     }
 
     fn some_revision(&mut self) -> i64 {
-        self.revision + self.random.i64(-60..10)
+        match self.rarely() {
+            true => [i64::MIN, -1, 0, 1, i64::MAX][self.random.usize(..5)],
+            false => self.revision + self.random.i64(-60..10),
+        }
     }
 
     fn put(&mut self) -> pb::PutRequest {
@@ -268,10 +298,14 @@ impl Client {
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.rarely() }
     }
 
-    fn txn(&mut self, depth: u32) -> pb::TxnRequest {
+    fn txn(&mut self, depth: usize) -> pb::TxnRequest {
         let compare = (0..self.random.u8(..3)).map(|_| self.compare()).collect();
         let mut ops = || (0..self.random.u8(..4)).map(|_| self.op(depth)).collect();
         pb::TxnRequest { compare, success: ops(), failure: ops() }
+    }
+
+    fn deep_txn(&mut self) -> pb::TxnRequest {
+        nested(self.random.usize(1..=self.levels_max), self.op(0))
     }
 
     fn compare(&mut self) -> pb::Compare {
@@ -290,7 +324,7 @@ impl Client {
         pb::Compare { result: self.random.i32(0..5), target, key, range_end, target_union }
     }
 
-    fn op(&mut self, depth: u32) -> pb::RequestOp {
+    fn op(&mut self, depth: usize) -> pb::RequestOp {
         let request = match self.random.u8(..10) {
             0 if depth > 0 => Request::RequestTxn(self.txn(depth - 1)),
             0..6 => Request::RequestPut(self.put()),
@@ -303,6 +337,11 @@ impl Client {
                     key,
                     range_end,
                     revision,
+                    limit: self.random.i64(-1..3),
+                    sort_order: self.random.i32(0..3),
+                    sort_target: self.random.i32(0..5),
+                    count_only: self.rarely(),
+                    keys_only: self.rarely(),
                     ..Default::default()
                 })
             }

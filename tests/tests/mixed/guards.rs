@@ -1,13 +1,17 @@
 //! What a member tells about a cluster of both kinds, and what makes it stop there.
 
 use kelson_api::etcdserverpb as pb;
+use kelson_api::nested::LEVELS_MAX;
 use kelson_tests::cluster::Cluster;
 use kelson_tests::server::kelson_binary;
 use kelson_tests::tools::{peer, run};
+use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
+use pb::maintenance_client::MaintenanceClient;
 use pb::request_op::Request;
 
-use crate::{Mixed, etcd, put_op, retry};
+use crate::members::AT_ONCE;
+use crate::{Mixed, etcd, nested, put_op, retry};
 
 #[test]
 fn the_doctor_names_the_members_that_run_etcd() {
@@ -49,19 +53,27 @@ fn a_member_with_other_keys_than_etcd_stops() {
     assert_eq!(mixed.ctl(1, &["get", "key"]), "key\nthe right value\n");
 }
 
-/// etcd applies a transaction that is nested more deeply than Kelson decodes.
+/// Sends a put within many transactions to a member. The answer is too deep for this client.
+fn put_deeply(mixed: &Mixed, member: usize, levels: usize, value: &str) {
+    let txn = nested(levels, put_op("deep", value));
+    kelson_tests::run(async { KvClient::new(mixed.cluster.channel(member)).txn(txn).await }).ok();
+}
+
 #[test]
 fn an_entry_that_kelson_cannot_apply_stops_only_kelson() {
-    let mut mixed = Mixed::start("3.7", 3, &[]);
+    let mut mixed = Mixed::start("3.7", 3, &["--max-txn-ops=1000"]);
     mixed.swap_in(0);
-    mixed.lead(1);
-    let mut txn = pb::TxnRequest { success: vec![put_op("deep", "x")], ..Default::default() };
-    for _ in 0..60 {
-        let success = vec![pb::RequestOp { request: Some(Request::RequestTxn(txn)) }];
-        txn = pb::TxnRequest { success, ..Default::default() };
+    for (leader, levels) in [(0, 50), (0, LEVELS_MAX), (1, LEVELS_MAX - 1)] {
+        mixed.lead(leader);
+        put_deeply(&mixed, 1, levels, &levels.to_string());
+        assert_eq!(mixed.ctl(0, &["get", "deep"]), format!("deep\n{levels}\n"));
     }
-    // The answer is too deep for this client as well.
-    kelson_tests::run(async { KvClient::new(mixed.cluster.channel(1)).txn(txn).await }).ok();
+    // They are read again from the log.
+    mixed.cluster.kill(0);
+    mixed.start_kelson(0);
+    mixed.assert_same();
+
+    put_deeply(&mixed, 1, LEVELS_MAX + 1, "x");
     assert!(!mixed.cluster.wait_end(0).success());
     assert!(mixed.log(0).contains("kelson export --in-place"), "{}", mixed.cluster.log_tail(0));
     mixed.start_etcd(0);
@@ -87,19 +99,63 @@ fn a_cluster_that_was_restored_with_a_higher_revision_is_swapped() {
         ];
         let restore = ["snapshot", "restore", &file, "--bump-revision=1000", "--mark-compacted"];
         run(&peer("etcdutl"), restore.into_iter().chain(words.iter().map(String::as_str))).ok();
-        mixed.cluster.spawn(member);
+        mixed.cluster.spawn_with(member, &[AT_ONCE.to_owned()]);
     }
     (0..3).for_each(|member| mixed.wait_healthy(member));
     mixed.ctl(0, &["put", "key", "y"]);
-    mixed.cluster.stop(0);
-    mixed.cluster.become_of(&kelson_binary());
-    mixed.cluster.spawn_with(0, &["--log-level=debug".to_owned()]);
-    retry(|| {
-        let log = mixed.log(0);
-        let mut compared = log.lines().filter(|line| line.contains("compared the keys with etcd"));
-        let has_agreed = compared.any(|line| line.contains("\"members\":2"));
-        if has_agreed { Ok(()) } else { Err(mixed.cluster.log_tail(0)) }
-    });
+    let agrees = |mixed: &mut Mixed, member: usize| {
+        mixed.cluster.stop(member);
+        mixed.cluster.become_of(&kelson_binary());
+        mixed.cluster.spawn_with(member, &["--log-level=debug".to_owned(), AT_ONCE.to_owned()]);
+        retry(|| {
+            let log = mixed.log(member);
+            let mut compared = log.lines().filter(|line| line.contains("compared the keys with"));
+            let has_agreed = compared.any(|line| line.contains("\"members\":2"));
+            if has_agreed { Ok(()) } else { Err(mixed.cluster.log_tail(member)) }
+        });
+    };
+    agrees(&mut mixed, 0);
+    // A new member learns of the marker with Kelson's snapshot.
+    mixed.lead(0);
+    let added = ["member", "add", "new", "--learner", "--peer-urls"];
+    let new = mixed.cluster.reserve();
+    mixed.ctl(1, &[&added[..], &[&mixed.cluster.peer_url(new)]].concat());
+    mixed.lead(0);
+    mixed.cluster.join(new, &mixed.members);
+    mixed.cluster.wait_ready(new);
+    agrees(&mut mixed, new);
     mixed.swap_out(0);
     mixed.assert_same();
+}
+
+/// Asked directly, etcd 3.5 panics on the alarm, and each release refuses the deletion.
+#[test]
+fn kelson_gives_etcd_nothing_that_it_applies_differently() {
+    let mut mixed = Mixed::start("3.5", 3, &[]);
+    mixed.swap_in(0);
+    let alarm = pb::AlarmRequest { action: 1, member_id: 7, alarm: 3 };
+    let raised = async { MaintenanceClient::new(mixed.cluster.channel(0)).alarm(alarm).await };
+    let refusal = kelson_tests::run(raised).expect_err("there is no such alarm");
+    assert_eq!(refusal.message(), "etcdserver: not capable");
+
+    mixed.enable_users(0);
+    mixed.ctl(0, &["role", "add", "points"]);
+    for key in ["ann/m", "ann/n"] {
+        mixed.ctl(0, &["role", "grant-permission", "points", "readwrite", key]);
+    }
+    mixed.ctl(0, &["user", "grant-role", "ann", "points"]);
+    let (key, range_end) = ("ann/x".into(), "ann/c".into());
+    let reversed = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
+    let reversed = pb::RequestOp { request: Some(Request::RequestDeleteRange(reversed)) };
+    let txn =
+        pb::TxnRequest { success: vec![reversed, put_op("ann/a", "x")], ..Default::default() };
+    let written = kelson_tests::run(async {
+        let login = pb::AuthenticateRequest { name: "ann".into(), password: "ann's".into() };
+        let token = AuthClient::new(mixed.cluster.channel(0)).authenticate(login).await?;
+        let mut request = tonic::Request::new(txn);
+        request.metadata_mut().insert("token", token.into_inner().token.parse().expect("a token"));
+        KvClient::new(mixed.cluster.channel(0)).txn(request).await
+    });
+    written.expect("Ann may write there");
+    assert_eq!(mixed.ctl(1, &["get", "ann/a"]), "ann/a\nx\n");
 }

@@ -27,8 +27,22 @@ struct Mixed {
     user: Vec<&'static str>,
 }
 
+/// `cargo xtask releases` names a program that takes the place of each etcd.
+fn chosen_etcd() -> Option<PathBuf> {
+    std::env::var_os("KELSON_MIXED_ETCD").map(PathBuf::from)
+}
+
+/// The release that runs where a test asks for this one.
+fn actual(release: &'static str) -> &'static str {
+    let Some(chosen) = chosen_etcd() else { return release };
+    let version = run(&chosen, ["--version"]).ok();
+    let is_named = |release: &&str| version.contains(&format!("etcd Version: {release}."));
+    ["3.5", "3.6", "3.7"].into_iter().find(is_named).unwrap_or_else(|| panic!("{version}"))
+}
+
 fn etcd(release: &str) -> PathBuf {
-    if release == "3.7" { etcd_binary() } else { peer(&format!("etcd-{release}")) }
+    let pinned = || if release == "3.7" { etcd_binary() } else { peer(&format!("etcd-{release}")) };
+    chosen_etcd().unwrap_or_else(pinned)
 }
 
 /// Repeats a step until it succeeds.
@@ -46,6 +60,7 @@ fn retry<T>(mut step: impl FnMut() -> Result<T, String>) -> T {
 impl Mixed {
     /// A cluster in which all members run etcd.
     fn start(release: &'static str, size: usize, flags: &[&str]) -> Mixed {
+        let release = actual(release);
         let scheme = if flags.contains(&"--peer-auto-tls") { "https" } else { "http" };
         let flags: Vec<String> = flags.iter().chain([&CHEAP]).map(|&flag| flag.into()).collect();
         let mixed = Mixed::of(Cluster::start(&etcd(release), size, scheme, &flags), release, size);
@@ -177,6 +192,14 @@ impl Mixed {
     fn log(&self, member: usize) -> String {
         std::fs::read_to_string(self.cluster.log_path(member)).expect("a log")
     }
+}
+
+/// A transaction of so many levels, with `op` in the innermost one.
+fn nested(levels: usize, op: pb::RequestOp) -> pb::TxnRequest {
+    let around = |op| pb::TxnRequest { success: vec![op], ..Default::default() };
+    (1..levels).fold(around(op), |inner, _| {
+        around(pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(inner)) })
+    })
 }
 
 fn put_op(key: &str, value: &str) -> pb::RequestOp {

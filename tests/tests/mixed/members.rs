@@ -7,7 +7,7 @@ use kelson_tests::server::kelson_binary;
 use crate::{Mixed, etcd, retry};
 
 /// Without this, a cluster refuses each change for five seconds after a member has started.
-const AT_ONCE: &str = "--strict-reconfig-check=false";
+pub(crate) const AT_ONCE: &str = "--strict-reconfig-check=false";
 
 /// Adds a learner through a member, starts and promotes it.
 fn join(mixed: &mut Mixed, through: usize, program: &Path) -> usize {

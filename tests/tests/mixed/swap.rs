@@ -5,7 +5,7 @@ use kelson_tests::ledger::Ledger;
 use kelson_tests::server::kelson_binary;
 use kelson_tests::users;
 
-use crate::{Mixed, retry};
+use crate::{Mixed, actual, retry};
 
 /// Changes each member, under writes through all the others. Each one leads before the next changes.
 fn change_all(mixed: &mut Mixed, ledger: &mut Ledger, change: impl Fn(&mut Mixed, usize)) {
@@ -30,7 +30,7 @@ fn swaps_and_goes_back(release: &'static str, size: usize, flags: &[&str]) {
     let (mut mixed, mut ledger) = (Mixed::start(release, size, flags), Ledger::default());
     let members = mixed.ctl(0, &["member", "list"]);
     change_all(&mut mixed, &mut ledger, Mixed::swap_in);
-    mixed.kelson(1, &["hand-back", "m0", "--etcd-version", release]).ok();
+    mixed.kelson(1, &["hand-back", "m0", "--etcd-version", mixed.release]).ok();
     change_all(&mut mixed, &mut ledger, Mixed::swap_out);
     assert!(ledger.acknowledged() > 2 * size * size, "{}", ledger.acknowledged());
     assert_eq!(mixed.ctl(0, &["member", "list"]), members);
@@ -116,8 +116,11 @@ fn leases_are_renewed_and_expire_under_both_kinds() {
 
 #[test]
 fn each_kind_catches_up_from_a_snapshot_of_the_other() {
-    let mut mixed =
-        Mixed::start("3.7", 3, &["--snapshot-count=10", "--snapshot-catchup-entries=5"]);
+    let keep_few = match actual("3.7") {
+        "3.5" => "--experimental-snapshot-catchup-entries=5",
+        _ => "--snapshot-catchup-entries=5",
+    };
+    let mut mixed = Mixed::start("3.7", 3, &["--snapshot-count=10", keep_few]);
     mixed.swap_in(0);
     mixed.ctl(0, &["lease", "grant", "600"]);
     for (leader, away, received) in

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use kelson_api::Message;
 use kelson_api::command::command::Op;
 use kelson_api::command::{Batch, Command, MembersChange};
@@ -37,23 +36,10 @@ pub(crate) fn for_etcd(entry: &Entry) -> Option<RaftEntry> {
 }
 
 /// Adds the original to an encoded batch.
-///
-/// # Errors
-/// Kelson wraps a command in more messages than etcd's log, so its nesting may exceed the limit of the
-/// decoder.
-pub(crate) fn with_original(
-    batch: Bytes,
-    original: Option<RaftEntry>,
-) -> Result<Commands, TooDeep> {
-    Batch::decode(batch.clone()).map_err(|_| TooDeep)?;
+pub(crate) fn with_original(batch: &[u8], original: Option<RaftEntry>) -> Commands {
     let entry = original.map(|entry| RaftEntry { term: 0, index: 0, ..entry });
-    Ok(Commands([&batch[..], &Original { entry }.encode_to_vec()].concat().into()))
+    Commands([batch, &Original { entry }.encode_to_vec()].concat().into())
 }
-
-/// An entry cannot be applied.
-#[derive(Debug, thiserror::Error)]
-#[error("it has too many transactions within one another")]
-pub(crate) struct TooDeep;
 
 /// The members at one position of the log. etcd decides only when it applies a change whether the
 /// change is valid. Kelson needs to know that when the change enters the log, and follows the same rules.
@@ -81,10 +67,10 @@ impl MembersAt {
         &mut self,
         translated: EtcdPayload,
         original: Option<RaftEntry>,
-    ) -> Result<Payload, TooDeep> {
+    ) -> Payload {
         let change = match translated {
             EtcdPayload::Commands(batch) => {
-                return with_original(batch, original).map(Payload::Commands);
+                return Payload::Commands(with_original(&batch, original));
             }
             EtcdPayload::Members(change) => self.change(change),
             EtcdPayload::Blank => None,
@@ -92,13 +78,13 @@ impl MembersAt {
         let Some((membership, change)) = change else {
             // It changes nothing here, but the etcd that has proposed it waits for it.
             return match original.filter(|original| !original.data.is_empty()) {
-                None => Ok(Payload::Blank),
-                original => with_original(Bytes::new(), original).map(Payload::Commands),
+                None => Payload::Blank,
+                original => Payload::Commands(with_original(&[], original)),
             };
         };
         let command = Command { op: Some(Op::MembersChange(change)), ..Command::default() };
-        let batch = Batch { commands: vec![command] }.encode_to_vec().into();
-        Ok(Payload::Membership(membership, with_original(batch, original)?))
+        let batch = Batch { commands: vec![command] }.encode_to_vec();
+        Payload::Membership(membership, with_original(&batch, original))
     }
 
     /// Makes a change; `None` if etcd rejects it.
@@ -196,7 +182,6 @@ mod tests {
         for is_made in [true, false] {
             let original = RaftEntry { term: 3, index: 9, ..added.entry() };
             let payload = at.payload(EtcdPayload::Members(added.clone()), Some(original.clone()));
-            let payload = payload.expect("nothing is nested");
             assert_eq!(matches!(payload, Payload::Membership(..)), is_made);
             assert_eq!(for_etcd(&entry(payload)), Some(original));
         }

@@ -122,7 +122,7 @@ fn translate(local: &Local, previous: LogId, entries: Vec<RaftEntry>) -> Option<
         };
         let translated = translator.translate(local.identity.cluster_id, &entry);
         let translated = translated.unwrap_or_else(|error| stop(&error));
-        let payload = members.payload(translated, Some(entry)).unwrap_or_else(|error| stop(&error));
+        let payload = members.payload(translated, Some(entry));
         Some(Entry { log_id: raft_log_id(id)?, payload })
     };
     entries.into_iter().map(convert).collect()

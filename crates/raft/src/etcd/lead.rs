@@ -77,7 +77,6 @@ async fn change_members(link: &EtcdLink, entry: RaftEntry) -> Result<(), String>
     if local.peers.link_to_etcd(leader).is_none() {
         return Err("it changes the members, and another Kelson leads".to_owned());
     }
-    let batch =
-        with_original(Default::default(), Some(entry)).map_err(|error| error.to_string())?;
+    let batch = with_original(&[], Some(entry));
     local.forwarder.forward_batch(leader, batch.0).await.map_err(|error| error.to_string())
 }

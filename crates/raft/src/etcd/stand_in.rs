@@ -6,7 +6,8 @@ use std::sync::Arc;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use http::Method;
-use kelson_api::command::Batch;
+use kelson_api::Error;
+use kelson_api::nested::decode_batch;
 use kelson_api::peer::forward_reply::Outcome;
 use kelson_api::peer::peer_server::{Peer, PeerServer};
 use kelson_api::peer::side_server::SideServer;
@@ -17,7 +18,6 @@ use kelson_api::peer::{
     ReadIndexRequest, SnapshotPart, SnapshotReply, TransferLeaderReply, TransferLeaderRequest,
     VoteReply, VoteRequest,
 };
-use kelson_api::{Error, Message as _};
 use kelson_storage::etcd::RaftEntry;
 use openraft::async_runtime::watch::WatchReceiver;
 use tonic::service::Routes;
@@ -189,7 +189,7 @@ async fn forward(link: &EtcdLink, commands: Commands) -> Result<Outcome, Status>
     let local = &link.local;
     let (mut entries, mut ids) = (Vec::from_iter(original_in(&commands)), Vec::new());
     if entries.is_empty() {
-        let batch = Batch::decode(commands.0)
+        let batch = decode_batch(commands.0)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         for command in &batch.commands {
             match local.reader.etcd_entry(command) {

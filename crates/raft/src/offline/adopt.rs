@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use crate::core::codec;
 use crate::core::config::StartReport;
 use crate::core::error::{AdoptError, abort};
-use crate::core::etcd_entry::{MembersAt, TooDeep};
+use crate::core::etcd_entry::MembersAt;
 use crate::core::types::{Entry, Vote, raft_log_id};
 use crate::offline::seed;
 
@@ -314,13 +314,7 @@ fn refuse_uncommitted_changes(
 
 /// Converts an entry of etcd's log.
 fn convert_entry(entry: EtcdEntry, members: &mut MembersAt) -> Result<log::Entry, AdoptError> {
-    let index = entry.id.index;
-    let payload = members.payload(entry.payload, entry.original).map_err(|TooDeep| {
-        AdoptError::Refused(format!(
-            "entry {index} of etcd's log has too many transactions within one another: start etcd \
-             once and stop it in order, so that the entry is in its database"
-        ))
-    })?;
+    let payload = members.payload(entry.payload, entry.original);
     let log_id = raft_log_id(entry.id);
     let log_id = log_id.ok_or_else(|| AdoptError::Refused("the log has an entry 0".to_owned()))?;
     Ok(codec::encode_entry(&Entry { log_id, payload }))

@@ -3,8 +3,7 @@
 
 use std::path::Path;
 
-use kelson_api::Message;
-use kelson_api::command::Batch;
+use kelson_api::nested::decode_batch;
 use kelson_storage::log::{DumpedRecord, LogError, LogOptions, LogSummary, dump, verify};
 use kelson_storage::offline::{StateSummary, examine};
 use kelson_storage::{Addresses, DataDir, Identity, OpenError};
@@ -164,7 +163,7 @@ fn check_entries(wal_dir: &Path, report: &mut CheckReport) {
                 return;
             }
         };
-        if let Err(error) = Batch::decode(commands.0) {
+        if let Err(error) = decode_batch(commands.0) {
             bad = Some(format!("entry {index}: malformed commands: {error}"));
         }
     });

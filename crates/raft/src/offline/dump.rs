@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use kelson_api::Message;
-use kelson_api::command::{Batch, Command};
+use kelson_api::command::Command;
+use kelson_api::nested::decode_batch;
 use kelson_storage::LogId;
 use kelson_storage::log::{DumpedRecord, LogError, dump};
 
@@ -83,7 +83,7 @@ fn decode_record(dumped: DumpedRecord) -> Result<DecodedRecord, DumpError> {
             let id = storage_log_id(&entry.log_id);
             let commands = |bytes: bytes::Bytes| {
                 let malformed = |source| DecodeError::Malformed { what: "commands", source };
-                let batch = Batch::decode(bytes).map_err(malformed).map_err(failed);
+                let batch = decode_batch(bytes).map_err(malformed).map_err(failed);
                 batch.map(|batch| batch.commands)
             };
             match entry.payload {

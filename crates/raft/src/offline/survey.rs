@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use kelson_api::Message;
-use kelson_api::command::{Batch, command::Op};
+use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::Member;
+use kelson_api::nested::decode_batch;
 use kelson_storage::log::{DumpedRecord, dump};
 use kelson_storage::{Identity, LogId, OpenError};
 use tokio::net::TcpStream;
@@ -196,7 +196,7 @@ impl Change {
             Payload::Blank => None,
             Payload::Membership(membership, rows) => Some(Change::Membership(membership, rows)),
             Payload::Commands(commands) => {
-                let ops = Batch::decode(commands.0).ok()?.commands.into_iter();
+                let ops = decode_batch(commands.0).ok()?.commands.into_iter();
                 let published = ops.filter_map(|command| match command.op {
                     Some(Op::MemberPublish(publish)) => Some(Member {
                         id: publish.id,

@@ -28,5 +28,5 @@ pub(crate) fn translated(
         EtcdPayload::Blank => Default::default(),
         EtcdPayload::Members(_) => return None,
     };
-    with_original(batch, Some(original)).ok()
+    Some(with_original(&batch, Some(original)))
 }

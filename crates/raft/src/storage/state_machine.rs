@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
-use kelson_api::Message;
-use kelson_api::command::{Batch, MembersChange, command::Op};
+use kelson_api::command::{MembersChange, command::Op};
 use kelson_api::etcdserverpb::Member;
+use kelson_api::nested::decode_batch;
 use kelson_storage::{LogId, Reader, Store, failpoint};
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -83,7 +83,7 @@ impl StateMachine {
             }
             Payload::Commands(commands) => {
                 let start = std::time::Instant::now();
-                let batch = Batch::decode(commands.0).map_err(io::Error::other)?;
+                let batch = decode_batch(commands.0).map_err(io::Error::other)?;
                 let outcomes = store
                     .apply(id, &batch.commands)
                     .unwrap_or_else(|e| abort("apply a log entry", &e));
@@ -120,7 +120,7 @@ pub(crate) fn members_change(
     first: bool,
 ) -> io::Result<Option<MembersChange>> {
     if !change.0.is_empty() {
-        let batch = Batch::decode(change.0).map_err(io::Error::other)?;
+        let batch = decode_batch(change.0).map_err(io::Error::other)?;
         return match batch.commands.into_iter().next().and_then(|command| command.op) {
             Some(Op::MembersChange(change)) => Ok(Some(change)),
             _ => Err(io::Error::other("a membership entry carries something else than members")),
@@ -247,7 +247,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 /// An encoded batch, for the tests.
 #[cfg(test)]
 fn batch_bytes(commands: Vec<kelson_api::command::Command>) -> bytes::Bytes {
-    Batch { commands }.encode_to_vec().into()
+    kelson_api::Message::encode_to_vec(&kelson_api::command::Batch { commands }).into()
 }
 
 #[cfg(test)]

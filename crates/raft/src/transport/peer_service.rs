@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
-use kelson_api::command::Batch;
+use kelson_api::Error;
+use kelson_api::nested::decode_batch;
 use kelson_api::peer::forward_reply::Outcome;
 use kelson_api::peer::peer_server::{Peer, PeerServer};
 use kelson_api::peer::{
@@ -16,7 +17,6 @@ use kelson_api::peer::{
     ReadIndexReply, ReadIndexRequest, SnapshotPart, SnapshotReply, TransferLeaderReply,
     TransferLeaderRequest, VoteReply, VoteRequest,
 };
-use kelson_api::{Error, Message};
 use kelson_storage::log::Log;
 use kelson_storage::{Identity, Reader, failpoint};
 use openraft::errors::ClientWriteError;
@@ -212,7 +212,7 @@ impl Peer for PeerService {
         let batch = request.into_inner().batch;
         // Every member must be able to decode what enters the log, now and later.
         let malformed = |error| Status::invalid_argument(format!("a malformed batch: {error}"));
-        let commands = Batch::decode(batch.clone()).map_err(malformed)?.commands;
+        let commands = decode_batch(batch.clone()).map_err(malformed)?.commands;
         let forwarded_bytes = match self.proposer.admit_forwarded(batch.len()) {
             Ok(bytes) => bytes,
             Err(refusal) => {

@@ -5,14 +5,13 @@
 use bytes::Bytes;
 use kelson_api::command::command::Op;
 use kelson_api::command::{AuthInfo, Batch, Command};
-use kelson_api::etcdserverpb::request_op::Request;
-use kelson_api::etcdserverpb::{Member, RequestOp, TxnRequest};
+use kelson_api::etcdserverpb::{AlarmType, Member};
 use kelson_api::{Error, Message};
 
 use super::messages::{
     Attributes, AttributesSet, Authenticate, EtcdRequest, KelsonNote, RequestHeader, VersionSet,
 };
-use super::{ConfChange, ConfChangeKind, EtcdPayload, RequestTranslator};
+use super::{ConfChange, ConfChangeKind, EtcdPayload, RequestTranslator, portable};
 use crate::etcd::record::{CONF_CHANGE, ConfChangeRecord, NORMAL, RaftEntry};
 use crate::etcd::snapshot::member_json;
 use crate::mvcc::auth::check::{check_command, check_keys};
@@ -25,7 +24,11 @@ impl Reader {
     /// The client lacks a permission. etcd checks some permissions only before it proposes a request,
     /// so they must be checked here. `NotCapable`: etcd has no such request.
     pub fn etcd_entry(&self, command: &Command) -> Result<RaftEntry, Error> {
-        let op = command.op.as_ref().ok_or(Error::NotCapable)?;
+        let mut op = command.op.clone().ok_or(Error::NotCapable)?;
+        if let Op::Txn(txn) = &mut op {
+            portable::straighten(txn);
+        }
+        let op = &op;
         let auth_info = match &command.auth_info {
             Some(client) => {
                 check_command(&self.state, client, op)?;
@@ -64,16 +67,19 @@ fn request_of(op: Op, note: &mut KelsonNote) -> Result<EtcdRequest, Error> {
     match op {
         Op::Put(put) => request.put = Some(put),
         Op::DeleteRange(delete) => request.delete_range = Some(delete),
-        Op::Txn(txn) if reads_at_a_revision(&txn) => {
-            note.is_wrapped = true;
-            let success = vec![RequestOp { request: Some(Request::RequestTxn(txn)) }];
-            request.txn = Some(TxnRequest { success, ..TxnRequest::default() });
+        Op::Txn(txn) => {
+            note.is_wrapped = portable::needs_wrapping(&txn);
+            let txn = if note.is_wrapped { portable::wrap(txn) } else { txn };
+            request.txn = Some(txn.encode_to_vec().into());
         }
-        Op::Txn(txn) => request.txn = Some(txn),
         Op::Compaction(compaction) => request.compaction = Some(compaction),
         Op::LeaseGrant(grant) => request.lease_grant = Some(grant),
         Op::LeaseRevoke(revoke) => request.lease_revoke = Some(revoke),
         Op::LeaseCheckpoint(checkpoint) => request.lease_checkpoint = Some(checkpoint),
+        // etcd 3.5 panics on an alarm that it does not know.
+        Op::Alarm(alarm) if AlarmType::try_from(alarm.alarm).is_err() => {
+            return Err(Error::NotCapable);
+        }
         Op::Alarm(alarm) => request.alarm = Some(alarm),
         Op::MemberPublish(publish) => {
             note.storage_uuid = publish.storage_uuid;
@@ -102,14 +108,6 @@ fn request_of(op: Op, note: &mut KelsonNote) -> Result<EtcdRequest, Error> {
         Op::MembersChange(_) => return Err(Error::NotCapable),
     }
     Ok(request)
-}
-
-/// Such a read can fail, and with it the whole transaction. etcd 3.5 and 3.6 skip the reads of a
-/// transaction on every member but the one that the client has asked, so they would apply the writes
-/// that Kelson refuses. They skip no reads of a nested transaction.
-fn reads_at_a_revision(txn: &TxnRequest) -> bool {
-    let mut requests = txn.success.iter().chain(&txn.failure).flat_map(|op| &op.request);
-    requests.any(|request| matches!(request, Request::RequestRange(range) if range.revision != 0))
 }
 
 impl ConfChange {

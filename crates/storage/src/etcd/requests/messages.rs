@@ -6,7 +6,7 @@ use kelson_api::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
     AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
     AuthUserRevokeRoleRequest, CompactionRequest, DeleteRangeRequest, LeaseCheckpointRequest,
-    LeaseGrantRequest, LeaseRevokeRequest, PutRequest, TxnRequest,
+    LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
 };
 
 /// A request of the v2 API. etcd 3.4 and 3.5 use it to publish member attributes and the cluster
@@ -73,7 +73,7 @@ pub(super) struct KelsonNote {
     pub(super) origin: u64,
     #[prost(bytes = "bytes", tag = "3")]
     pub(super) storage_uuid: Bytes,
-    /// The transaction of the client is the only operation of the one in the request.
+    /// The transaction of the client is within the one in the request, see `portable`.
     #[prost(bool, tag = "4")]
     pub(super) is_wrapped: bool,
 }
@@ -90,8 +90,9 @@ pub(super) struct EtcdRequest {
     pub(super) put: Option<PutRequest>,
     #[prost(message, optional, tag = "5")]
     pub(super) delete_range: Option<DeleteRangeRequest>,
-    #[prost(message, optional, tag = "6")]
-    pub(super) txn: Option<TxnRequest>,
+    /// Encoded, because it may have more levels than prost decodes.
+    #[prost(bytes = "bytes", optional, tag = "6")]
+    pub(super) txn: Option<Bytes>,
     #[prost(message, optional, tag = "7")]
     pub(super) compaction: Option<CompactionRequest>,
     #[prost(message, optional, tag = "8")]

@@ -5,6 +5,7 @@
 
 mod encode;
 mod messages;
+mod portable;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,6 +15,7 @@ use kelson_api::command::command::Op;
 use kelson_api::command::{AuthInfo, Batch, ClusterVersionSet, Command, Login, MemberPublish};
 use kelson_api::etcdserverpb::Member;
 use kelson_api::etcdserverpb::request_op::Request;
+use kelson_api::nested::{LEVELS_MAX, decode_txn};
 use sha2::{Digest, Sha256};
 
 use self::messages::{
@@ -36,6 +38,9 @@ pub enum TranslateError {
     /// The request of the entry is malformed.
     #[error("its request does not decode")]
     Request(#[source] prost::DecodeError),
+    /// The transaction of the entry is too deep, or malformed.
+    #[error("its transaction has more than {LEVELS_MAX} levels, or does not decode")]
+    Txn(#[source] prost::DecodeError),
     /// A newer version of etcd wrote the request.
     #[error("its request is of a kind that this version does not know")]
     RequestKind,
@@ -181,8 +186,8 @@ impl RequestTranslator {
                 Ok(request) => self.command(request, &Salt { cluster_id, index: entry.index }),
                 // etcd 3.4 and 3.5 log v2 requests without the union.
                 Err(source) => match RequestV2::decode(entry.data.as_slice()) {
-                    // Without a method it is a request of the union, such as a transaction that
-                    // is nested too deeply. To skip it would lose its writes.
+                    // Without a method it is a request of the union. To skip it would lose its
+                    // writes.
                     Ok(request) if !request.method.is_empty() => v2_command(request),
                     _ => Err(TranslateError::Request(source)),
                 },
@@ -207,13 +212,20 @@ impl RequestTranslator {
         let op = match request {
             EtcdRequest { put: Some(request), .. } => Op::Put(request),
             EtcdRequest { delete_range: Some(request), .. } => Op::DeleteRange(request),
-            EtcdRequest { txn: Some(mut outer), .. } if note.is_wrapped => {
-                match outer.success.pop().and_then(|op| op.request) {
+            EtcdRequest { txn: Some(outer), .. } if note.is_wrapped => {
+                match decode_txn(outer)
+                    .map_err(TranslateError::Txn)?
+                    .success
+                    .pop()
+                    .and_then(|op| op.request)
+                {
                     Some(Request::RequestTxn(inner)) => Op::Txn(inner),
                     _ => return Err(TranslateError::RequestKind),
                 }
             }
-            EtcdRequest { txn: Some(request), .. } => Op::Txn(request),
+            EtcdRequest { txn: Some(txn), .. } => {
+                Op::Txn(decode_txn(txn).map_err(TranslateError::Txn)?)
+            }
             EtcdRequest { lease_revoke: Some(request), .. } => {
                 let auth_info = auth_info_of_revoke(auth_info);
                 return Ok(note.command(Op::LeaseRevoke(request), Some(auth_info)));

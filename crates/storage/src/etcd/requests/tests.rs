@@ -40,7 +40,7 @@ fn commands_that_etcd_checks_carry_their_user() {
     let requests = [
         EtcdRequest { put: Some(PutRequest::default()), ..EtcdRequest::default() },
         EtcdRequest { delete_range: Some(DeleteRangeRequest::default()), ..EtcdRequest::default() },
-        EtcdRequest { txn: Some(TxnRequest::default()), ..EtcdRequest::default() },
+        EtcdRequest { txn: Some(Default::default()), ..EtcdRequest::default() },
         EtcdRequest { lease_revoke: Some(LeaseRevokeRequest { id: 4 }), ..EtcdRequest::default() },
         EtcdRequest { auth_enable: Some(AuthEnableRequest {}), ..EtcdRequest::default() },
         EtcdRequest { auth_disable: Some(AuthDisableRequest {}), ..EtcdRequest::default() },

@@ -1,0 +1,143 @@
+//! Decodes transactions with more levels than prost does. prost stops at a hundred messages within one
+//! another, which is 49 levels. Clients of Kelson stay below that, but etcd accepts more, and a member
+//! beside it must apply whatever it logs.
+
+use bytes::Bytes;
+use prost::{DecodeError, Message};
+
+use crate::command::command::Op;
+use crate::command::{AuthInfo, Batch, Command};
+use crate::etcdserverpb::request_op::Request;
+use crate::etcdserverpb::{Compare, RequestOp, TxnRequest};
+
+/// Most levels, the outermost included. Each one takes stack wherever a transaction is walked. With the
+/// default of `--max-txn-ops`, etcd accepts 129.
+pub const LEVELS_MAX: usize = 200;
+
+// These messages have the fields of their namesakes, but leave the next level encoded.
+
+#[derive(Clone, PartialEq, Message)]
+struct ShallowBatch {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    commands: Vec<Bytes>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct ShallowCommand {
+    #[prost(uint64, tag = "1")]
+    request_id: u64,
+    #[prost(uint64, tag = "2")]
+    origin: u64,
+    #[prost(message, optional, tag = "3")]
+    auth_info: Option<AuthInfo>,
+    #[prost(bytes = "bytes", optional, tag = "12")]
+    txn: Option<Bytes>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct ShallowTxn {
+    #[prost(message, repeated, tag = "1")]
+    compare: Vec<Compare>,
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    success: Vec<Bytes>,
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    failure: Vec<Bytes>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct ShallowOp {
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    txn: Option<Bytes>,
+}
+
+/// Decodes the commands of a log entry.
+///
+/// # Errors
+/// The bytes are malformed, or a transaction has more than [`LEVELS_MAX`] levels.
+pub fn decode_batch(bytes: Bytes) -> Result<Batch, DecodeError> {
+    Batch::decode(bytes.clone()).or_else(|error| batch(bytes).ok_or(error))
+}
+
+/// Decodes a transaction.
+///
+/// # Errors
+/// As for [`decode_batch`].
+pub fn decode_txn(bytes: Bytes) -> Result<TxnRequest, DecodeError> {
+    TxnRequest::decode(bytes.clone()).or_else(|error| txn(bytes, LEVELS_MAX).ok_or(error))
+}
+
+fn batch(bytes: Bytes) -> Option<Batch> {
+    let command = |bytes: Bytes| {
+        let shallow = ShallowCommand::decode(bytes.clone()).ok()?;
+        let ShallowCommand { request_id, origin, auth_info, txn: inner } = shallow;
+        let Some(inner) = inner else { return Command::decode(bytes).ok() };
+        Some(Command { request_id, origin, auth_info, op: Some(Op::Txn(txn(inner, LEVELS_MAX)?)) })
+    };
+    let commands = ShallowBatch::decode(bytes).ok()?.commands;
+    Some(Batch { commands: commands.into_iter().map(command).collect::<Option<_>>()? })
+}
+
+fn txn(bytes: Bytes, levels: usize) -> Option<TxnRequest> {
+    let below = levels.checked_sub(1)?;
+    let ShallowTxn { compare, success, failure } = ShallowTxn::decode(bytes).ok()?;
+    Some(TxnRequest { compare, success: ops(success, below)?, failure: ops(failure, below)? })
+}
+
+fn ops(encoded: Vec<Bytes>, levels: usize) -> Option<Vec<RequestOp>> {
+    let mut ops = Vec::new();
+    for bytes in encoded {
+        ops.push(match ShallowOp::decode(bytes.clone()).ok()?.txn {
+            Some(inner) => RequestOp { request: Some(Request::RequestTxn(txn(inner, levels)?)) },
+            None => RequestOp::decode(bytes).ok()?,
+        });
+    }
+    Some(ops)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::etcdserverpb::PutRequest;
+
+    /// Each level has a comparison and a put. The next level is in each branch by turns.
+    fn deep(levels: usize) -> Batch {
+        let op = |request| RequestOp { request: Some(request) };
+        let put = |level| PutRequest { key: format!("{level}").into(), ..PutRequest::default() };
+        let mut txn = TxnRequest::default();
+        for level in 1..levels {
+            let compare = vec![Compare { key: put(level).key, ..Compare::default() }];
+            let mut branches = [vec![op(Request::RequestPut(put(level)))], Vec::new()];
+            branches[level % 2].push(op(Request::RequestTxn(txn)));
+            let [success, failure] = branches;
+            txn = TxnRequest { compare, success, failure };
+        }
+        let auth_info = Some(AuthInfo { user: "ann".into(), auth_revision: 3 });
+        let command =
+            |op| Command { request_id: 1, origin: 2, auth_info: auth_info.clone(), op: Some(op) };
+        Batch { commands: vec![command(Op::Put(put(0))), command(Op::Txn(txn))] }
+    }
+
+    #[test]
+    fn every_depth_up_to_the_limit_comes_back() {
+        for levels in [1, 48, 49, 50, 51, 52, 129, LEVELS_MAX] {
+            let batch = deep(levels);
+            assert_eq!(decode_batch(batch.encode_to_vec().into()).as_ref(), Ok(&batch), "{levels}");
+            let Some(Op::Txn(txn)) = &batch.commands[1].op else { panic!("a transaction") };
+            assert_eq!(decode_txn(txn.encode_to_vec().into()).as_ref(), Ok(txn), "{levels}");
+        }
+        assert!(decode_batch(deep(LEVELS_MAX + 1).encode_to_vec().into()).is_err());
+    }
+
+    #[test]
+    fn damaged_bytes_are_refused_or_decoded_to_something_else() {
+        let batch = deep(60);
+        let bytes = batch.encode_to_vec();
+        for at in (0..bytes.len()).step_by(7) {
+            let mut changed = bytes.clone();
+            changed[at] ^= 1 << (at % 8);
+            for damaged in [changed, bytes[..at].to_vec()] {
+                assert_ne!(decode_batch(damaged.into()).as_ref(), Ok(&batch), "{at}");
+            }
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Gives a transaction a form that all releases of etcd apply as Kelson does. They differ in what they
+//! check before they apply it:
+//!
+//! - 3.5 and 3.6 skip the reads on every member but the one that the client has asked. So they would apply
+//!   the writes of a transaction that a failing read makes Kelson refuse. They skip no nested reads.
+//! - Releases before 3.5.33, 3.6.14 and 3.7.1 let nested puts pass a NOSPACE alarm, and the oldest of them
+//!   check no permissions of nested operations.
+//! - Whether a user may name a range that ends before its start depends on the shape of etcd's tree of
+//!   permissions.
+
+use bytes::Bytes;
+use kelson_api::etcdserverpb::request_op::Request;
+use kelson_api::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+
+/// Lets each range that ends before its start end at its start. It has no keys either way.
+pub(super) fn straighten(txn: &mut TxnRequest) {
+    let straight = |key: &Bytes, end: &mut Bytes| {
+        if !matches!(&end[..], b"" | b"\0") && *end < *key {
+            end.clone_from(key);
+        }
+    };
+    txn.compare.iter_mut().for_each(|compare| straight(&compare.key, &mut compare.range_end));
+    for request in txn.success.iter_mut().chain(&mut txn.failure).flat_map(|op| &mut op.request) {
+        match request {
+            Request::RequestRange(range) => straight(&range.key, &mut range.range_end),
+            Request::RequestDeleteRange(delete) => straight(&delete.key, &mut delete.range_end),
+            Request::RequestTxn(inner) => straighten(inner),
+            Request::RequestPut(_) => {}
+        }
+    }
+}
+
+/// Whether a transaction has a read that can fail, or a nested one.
+pub(super) fn needs_wrapping(txn: &TxnRequest) -> bool {
+    requests(txn).any(|request| match request {
+        Request::RequestRange(range) => range.revision != 0,
+        other => matches!(other, Request::RequestTxn(_)),
+    })
+}
+
+/// Makes a transaction the only operation of another one. The branch of that one which never runs names one
+/// of its writes, a put if there is any. There each release sees the write, and refuses it during an alarm
+/// or after a change of permissions.
+pub(super) fn wrap(txn: TxnRequest) -> TxnRequest {
+    let put = find(&txn, |request| match request {
+        Request::RequestPut(put) => {
+            Some(Request::RequestPut(PutRequest { key: put.key.clone(), ..PutRequest::default() }))
+        }
+        _ => None,
+    });
+    let delete = |request: &Request| {
+        matches!(request, Request::RequestDeleteRange(_)).then(|| request.clone())
+    };
+    let write = put.or_else(|| find(&txn, delete));
+    let op = |request| RequestOp { request: Some(request) };
+    let (success, failure) = (vec![op(Request::RequestTxn(txn))], Vec::from_iter(write.map(op)));
+    TxnRequest { compare: Vec::new(), success, failure }
+}
+
+fn requests(txn: &TxnRequest) -> impl Iterator<Item = &Request> {
+    txn.success.iter().chain(&txn.failure).flat_map(|op| &op.request)
+}
+
+fn find(txn: &TxnRequest, wanted: fn(&Request) -> Option<Request>) -> Option<Request> {
+    requests(txn).find_map(|request| match request {
+        Request::RequestTxn(inner) => find(inner, wanted),
+        other => wanted(other),
+    })
+}
