@@ -14,6 +14,7 @@ mod kube;
 mod layers;
 mod peers;
 mod programs;
+mod releases;
 mod restore;
 mod sabotage;
 mod servers;
@@ -34,6 +35,7 @@ const USAGE: &str = "usage: cargo xtask COMMAND
   peers                                    build etcd, its tools and older releases, versitygw
   interop [--bin PATH] [--only NAME]       real client libraries and etcdctl
   kube [--bin PATH]                        a real kube-apiserver
+  releases [--bin PATH] [VERSION...]       mixed clusters with each recent release of etcd
   compare [--minutes N] [NAME...]          timings beside real etcd
   bench [NAME...]                          timings of single parts
   sabotage [--check]                       broken variants for `jepsen mutants`
@@ -57,6 +59,7 @@ fn main() -> ExitCode {
         Some("peers") => peers::run(rest),
         Some("interop") => interop::run(rest),
         Some("kube") => kube::run(rest),
+        Some("releases") => releases::run(rest),
         _ => Err(USAGE.to_string()),
     };
     match outcome {

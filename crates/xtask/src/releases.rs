@@ -1,0 +1,94 @@
+//! `cargo xtask releases [--bin PATH] [VERSION...]`: runs the tests of mixed clusters beside each release of
+//! etcd from the last two years that Go's module proxy lists, or beside the named ones.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use crate::interop::server_binary;
+use crate::peers::{self, capture};
+use crate::{cargo, root, run_command};
+
+const MODULE: &str = "go.etcd.io/etcd/server/v3";
+const AGE_MAX: Duration = Duration::from_secs(2 * 366 * 24 * 3600);
+
+/// The tests in which etcd takes what a Kelson leader sends. They run with any release, whatever their
+/// names say.
+const TESTS: [&str; 5] = [
+    "etcd_3_5_is_swapped_and_comes_back",
+    "etcd_3_5_applies_what_kelson_applies",
+    "leases_are_renewed_and_expire_under_both_kinds",
+    "each_kind_catches_up_from_a_snapshot_of_the_other",
+    "an_etcd_joins_and_kelson_leaves_while_kelson_leads",
+];
+
+pub(crate) fn run(args: &[String]) -> Result<(), String> {
+    let (bin, named) = match args {
+        [flag, path, rest @ ..] if flag == "--bin" => (Some(path.as_str()), rest),
+        _ => (None, args),
+    };
+    if let Some(stray) = named.iter().find(|version| !version.starts_with("v3.")) {
+        return Err(format!("usage: cargo xtask releases [--bin PATH] [v3.X.Y...], not {stray:?}"));
+    }
+    let server = server_binary(bin)?;
+    peers::ensure()?;
+    let dir = root().join("target/releases");
+    fs::create_dir_all(&dir).map_err(|e| format!("make {}: {e}", dir.display()))?;
+    let versions = if named.is_empty() { recent(&dir)? } else { named.to_vec() };
+    let mut failed = Vec::new();
+    for version in &versions {
+        println!("etcd {version}");
+        let outcome = build(&dir.join(version), version).and_then(|etcd| {
+            let mut test = cargo();
+            test.args(["test", "--quiet", "--package", "kelson-tests", "--test", "mixed", "--"]);
+            test.args(TESTS).env("KELSON_BIN", &server).env("KELSON_MIXED_ETCD", etcd);
+            run_command(test.current_dir(root()))
+        });
+        if let Err(error) = outcome {
+            eprintln!("{error}");
+            failed.push(version.as_str());
+        }
+    }
+    println!("{} of {} releases pass", versions.len() - failed.len(), versions.len());
+    if failed.is_empty() { Ok(()) } else { Err(format!("failed: {}", failed.join(" "))) }
+}
+
+fn go(dir: &Path, words: &[&str]) -> Result<String, String> {
+    capture(Command::new("nice").arg("go").args(words).current_dir(dir))
+}
+
+fn recent(dir: &Path) -> Result<Vec<String>, String> {
+    let listed = go(dir, &["list", "-m", "-versions", MODULE])?;
+    let mut versions = Vec::new();
+    for version in listed.split_whitespace().skip(1).filter(|version| !version.contains('-')) {
+        let time =
+            go(dir, &["list", "-m", "-f", "{{.Time.Unix}}", &format!("{MODULE}@{version}")])?;
+        let seconds =
+            time.trim().parse().map_err(|_| format!("{version} has the time {time:?}"))?;
+        if SystemTime::UNIX_EPOCH + Duration::from_secs(seconds) + AGE_MAX > SystemTime::now() {
+            versions.push(version.to_owned());
+        }
+    }
+    if versions.is_empty() { Err(format!("no recent release in {listed:?}")) } else { Ok(versions) }
+}
+
+/// Builds a release with the dependencies that it names, unless it is there.
+fn build(dir: &Path, version: &str) -> Result<PathBuf, String> {
+    let etcd = dir.join("etcd");
+    if !etcd.exists() {
+        fs::create_dir_all(dir).map_err(|e| format!("make {}: {e}", dir.display()))?;
+        let listed = format!("{MODULE}@{version}");
+        let path = go(dir, &["list", "-m", "-f", "{{.GoMod}}", &listed])?;
+        let own = fs::read_to_string(path.trim()).map_err(|e| format!("read {path}: {e}"))?;
+        // The replacements at its end name folders of etcd's repository.
+        let needs =
+            own.split("\nreplace").next().unwrap_or_default().replacen(MODULE, "release", 1);
+        fs::write(dir.join("go.mod"), format!("{needs}\nrequire {MODULE} {version}\n"))
+            .map_err(|e| format!("write in {}: {e}", dir.display()))?;
+        let flags = ["-mod=mod", "-buildvcs=false", "-trimpath", "-ldflags=-s -w", "-o=etcd"];
+        // Few packages are the same in two releases. They compile faster without inlining.
+        go(dir, &[&["build", "-gcflags=all=-l -dwarf=false"], &flags[..], &[MODULE]].concat())?;
+    }
+    Ok(etcd)
+}
