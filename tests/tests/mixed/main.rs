@@ -6,6 +6,7 @@ mod commands;
 mod guards;
 mod members;
 mod swap;
+mod tools;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
