@@ -43,7 +43,7 @@ pub(super) async fn until_on_duty(app: &App) -> bool {
     !*app.stopping.borrow()
 }
 
-/// Whether this member stops or no longer makes the backups.
+/// Whether this member stops, or is not on duty.
 pub(super) fn must_end(app: &App) -> bool {
     *app.stopping.borrow() || !is_on_duty(app)
 }
