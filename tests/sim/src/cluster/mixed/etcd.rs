@@ -81,6 +81,11 @@ impl Etcd {
         self.log.get((index as usize).wrapping_sub(1)).map_or(0, |entry| entry.term)
     }
 
+    /// Whether the log has a change of members that is not committed.
+    pub(super) fn has_open_change(&self) -> bool {
+        self.log[self.commit as usize..].iter().any(|entry| entry.kind == CONF_CHANGE)
+    }
+
     fn voters(&self) -> Vec<u64> {
         self.members.values().filter(|member| !member.is_learner).map(|member| member.id).collect()
     }

@@ -262,12 +262,15 @@ impl Mixed {
     }
 
     /// Whether one member leads, and all have applied an entry of its term and everything that was
-    /// committed a moment ago. Stops the members that were removed.
+    /// committed a moment ago, and no change is under way. Stops the members that were removed.
     fn is_whole(&mut self) -> bool {
         let members = self.members();
         let mut stands = Vec::new();
         for etcd in &self.etcds {
             let etcd = etcd.lock();
+            if members.contains_key(&etcd.id) && etcd.has_open_change() {
+                return false;
+            }
             let stand = (
                 etcd.role == Role::Leader,
                 etcd.term,
