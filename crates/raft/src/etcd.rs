@@ -9,8 +9,8 @@
 //! - `message` reads the two formats of etcd's streams.
 //! - `snapshot` sends and receives the whole state.
 //!
-//! A cluster is *mixed* while `Reader::etcd_members` names a member. Otherwise only an etcd that leads is
-//! heard: it has won an election, so this member has yet to learn of it.
+//! A cluster is *mixed* while the state or the log shows an etcd (`Progress::is_mixed`). Otherwise only an
+//! etcd that leads is heard: it has won an election, so this member has yet to learn of it.
 
 mod changes;
 mod follow;

@@ -132,7 +132,6 @@ impl Node {
             membership_changer: inner.membership_changer.clone(),
             transfers: inner.transfers.clone(),
             vote_requests: inner.campaign.vote_requests.clone(),
-            rule: inner.campaign.rule.clone(),
         };
         Routes::new(service.server())
     }

@@ -87,9 +87,13 @@ fn five_members_break_no_rule() {
 
 #[test]
 fn clusters_with_etcd_members_break_no_rule() {
-    let output = simulate("mixed", &["--seeds", "7..11"]);
-    let text = said(&output);
-    assert!(output.status.success() && text.contains("violations 0"), "{text}");
+    // 46: a leader has restarted with a state that knows no etcd. 2793: an etcd removes itself, and only
+    // Kelson members have its whole log.
+    for seeds in ["7..9", "46..47", "2793..2794"] {
+        let output = simulate("mixed", &["--seeds", seeds]);
+        let text = said(&output);
+        assert!(output.status.success() && text.contains("violations 0"), "{text}");
+    }
 }
 
 /// A few walks; `kelson-sim walk --seeds 1..2001` covers all transitions.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use kelson_storage::LogId;
+use kelson_storage::{LogId, Reader};
 use parking_lot::Mutex;
 
 use crate::core::ids::{MemberId, Term};
@@ -35,6 +35,8 @@ pub(crate) struct Progress {
     /// The voters in the newest membership in the log, with the index of its entry. `None` if they
     /// must be learned from openraft.
     voters: Mutex<Option<(u64, Voters)>>,
+    /// After this index, the log has no change of members that an etcd has made.
+    last_etcd_change: AtomicU64,
     started: Instant,
     /// The highest term and the end of the log at startup.
     at_start: LogId,
@@ -111,6 +113,7 @@ impl Progress {
             voted_term: AtomicU64::new(voted_term),
             sole_voter: AtomicBool::new(false),
             voters: Mutex::new(None),
+            last_etcd_change: AtomicU64::new(0),
             started: Instant::now(),
             at_start: LogId { term: voted_term, index: last.index },
             leader_contact_ms: AtomicU64::new(0),
@@ -187,6 +190,23 @@ impl Progress {
     /// The term in which this member leads, as far as it knows; 0 = none.
     pub(crate) fn leading_term(&self) -> u64 {
         self.leading_term.load(Ordering::SeqCst)
+    }
+
+    /// Records that the log has a change of members by an etcd at this index.
+    pub(crate) fn note_etcd_change(&self, index: u64) {
+        self.last_etcd_change.fetch_max(index, Ordering::AcqRel);
+    }
+
+    /// Whether the log may have a change of members by an etcd that is not applied.
+    pub(crate) fn awaits_etcd_change(&self) -> bool {
+        self.last_etcd_change.load(Ordering::Acquire) > self.applied()
+    }
+
+    /// Whether members may run etcd. The state alone cannot tell: after a restart, it may be older than
+    /// the entry that has added this member.
+    pub(crate) fn is_mixed(&self, reader: &Reader) -> bool {
+        // In this order, so that a change that is applied meanwhile is not missed.
+        self.awaits_etcd_change() || reader.is_mixed()
     }
 
     /// Records a membership and the index of its entry (0 = none), before any other member can see

@@ -199,10 +199,8 @@ pub(super) async fn vote(link: &EtcdLink, message: Message) {
 /// The leader wants this member to take over. It has checked that this member has its whole log.
 pub(super) async fn take_over(link: &EtcdLink, message: Message) {
     let local = &link.local;
-    if !local.rule.forbids_campaign().await {
-        let leader = Vote::new_committed(message.term, link.id);
-        let request = TransferLeaderRequest::new(leader, local.identity.member_id, None);
-        // After a refusal, the leader stays.
-        drop(local.raft.handle_transfer_leader(request).await);
-    }
+    let leader = Vote::new_committed(message.term, link.id);
+    let request = TransferLeaderRequest::new(leader, local.identity.member_id, None);
+    // After a refusal, the leader stays.
+    drop(local.raft.handle_transfer_leader(request).await);
 }

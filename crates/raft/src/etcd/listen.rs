@@ -1,6 +1,6 @@
 //! Finds the members that run etcd, receives their messages, and answers etcd's paths below `/raft`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
+use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::Semaphore;
@@ -71,16 +72,24 @@ impl EtcdPeers {
 
     /// Whether the log does not say that this member runs Kelson, in a cluster where that matters.
     fn may_run_etcd(&self, id: u64) -> bool {
-        let reader = &self.local.reader;
-        reader.is_mixed()
+        let Local { reader, progress, .. } = &*self.local;
+        progress.is_mixed(reader)
             && reader.storage_uuid(id).is_none()
-            && reader.members().iter().any(|member| member.id == id)
+            && self.others().contains(&id)
+    }
+
+    /// The other members by the state, and by the log, whose votes an election needs.
+    fn others(&self) -> BTreeSet<u64> {
+        let mut ids: BTreeSet<_> = self.local.reader.members().iter().map(|row| row.id).collect();
+        let metrics = self.local.raft.server_metrics();
+        ids.extend(metrics.borrow_watched().membership_config.nodes().map(|(id, _)| *id));
+        ids.remove(&self.local.identity.member_id);
+        ids
     }
 
     async fn run(self: Arc<Self>) {
         loop {
-            let members = self.local.reader.members().into_iter().map(|member| member.id);
-            for id in members.filter(|id| *id != self.local.identity.member_id) {
+            for id in self.others() {
                 if self.may_run_etcd(id) {
                     self.link(id);
                 }

@@ -12,7 +12,6 @@ use tokio::sync::watch;
 
 use crate::core::etcd_http::CLUSTER_ID;
 use crate::core::progress::Progress;
-use crate::membership::etcd_rule::EtcdRule;
 use crate::membership::transfer::LeadershipTransfer;
 use crate::peers::Peers;
 use crate::requests::forward::Forwarder;
@@ -47,7 +46,6 @@ pub(crate) struct Local {
     pub(crate) forwarder: Forwarder,
     pub(crate) leadership_check: Arc<LeadershipCheck>,
     pub(crate) leadership_transfer: LeadershipTransfer,
-    pub(crate) rule: EtcdRule,
     pub(crate) transfers: Transfers,
     pub(crate) election_timeout: Duration,
     pub(crate) request_timeout: Duration,
@@ -76,7 +74,7 @@ impl Local {
 
     /// Whether this member takes part in elections and replication with this etcd.
     pub(super) fn trusts(&self, id: u64) -> bool {
-        self.reader.is_mixed() || self.followed.load(Ordering::Relaxed) == id
+        self.progress.is_mixed(&self.reader) || self.followed.load(Ordering::Relaxed) == id
     }
 
     pub(super) fn translator(&self) -> RequestTranslator {

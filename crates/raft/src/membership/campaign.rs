@@ -17,7 +17,6 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 
 use crate::core::progress::Progress;
-use crate::membership::etcd_rule::EtcdRule;
 use crate::storage::state_machine::Raft;
 
 /// How many times per election timeout the state of a running election is checked.
@@ -137,7 +136,6 @@ pub(crate) struct Campaign {
     pub(crate) progress: Arc<Progress>,
     pub(crate) vote_requests: Arc<VoteRequests>,
     pub(crate) election_timeout: Duration,
-    pub(crate) rule: EtcdRule,
 }
 
 impl Campaign {
@@ -194,10 +192,6 @@ impl Campaign {
             }
             if state == ServerState::Leader {
                 due = Instant::now() + self.election_timeout / 4;
-                continue;
-            }
-            if self.rule.forbids_campaign().await {
-                due = self.next_attempt();
                 continue;
             }
             self.vote_requests.is_pre_vote_refused.store(false, Ordering::Release);

@@ -97,13 +97,24 @@ impl Inner {
         first_start: Option<FirstStart>,
         pending_takeover: Option<Arc<PendingTakeover>>,
     ) -> Result<Inner, StartError> {
-        let OpenedFiles { data_dir, log, vote, store, reader, identity, memberships, addresses } =
-            files;
+        let last_etcd_change = files.last_etcd_change;
+        let OpenedFiles {
+            data_dir,
+            log,
+            vote,
+            store,
+            reader,
+            identity,
+            memberships,
+            addresses,
+            ..
+        } = files;
         let member_id = identity.member_id;
         let storage_uuid = data_dir.storage_uuid();
         let voted_term = vote.leader_id.term;
         let progress =
             Progress::new(MemberId(member_id), Term(voted_term), store.applied(), log.last_id());
+        progress.note_etcd_change(last_etcd_change);
         let progress = Arc::new(progress);
         let peers = Peers::new(
             identity,
@@ -147,7 +158,15 @@ impl Inner {
             is_simulated,
         );
         let vote_requests = Arc::default();
+        let rule = EtcdRule {
+            own: member_id,
+            log: log.clone(),
+            reader: reader.clone(),
+            progress: progress.clone(),
+            consents: Arc::default(),
+        };
         let network = Network {
+            rule,
             peers: peers.clone(),
             log: log.clone(),
             progress: progress.clone(),
@@ -169,15 +188,7 @@ impl Inner {
                 return Err(StartError::consensus(error));
             }
         };
-        let rule = EtcdRule {
-            raft: raft.clone(),
-            log: log.clone(),
-            reader: reader.clone(),
-            peers: peers.clone(),
-            election_timeout: config.election_timeout,
-        };
         let campaign = Campaign {
-            rule: rule.clone(),
             raft: raft.clone(),
             progress: progress.clone(),
             vote_requests,
@@ -252,7 +263,6 @@ impl Inner {
             forwarder: forwarder.clone(),
             leadership_check: leadership_check.clone(),
             leadership_transfer: leadership_transfer.clone(),
-            rule,
             transfers: transfers.clone(),
             election_timeout: config.election_timeout,
             request_timeout: timeout,

@@ -11,7 +11,7 @@ use crate::core::error::StartError;
 use crate::core::types::{Membership, Peer, Vote};
 use crate::membership::force_new_cluster;
 use crate::requests::proposer::BYTES_IN_FLIGHT;
-use crate::storage::log_store::memberships;
+use crate::storage::log_store::{last_etcd_change, memberships};
 
 /// The opened files of a member.
 pub(crate) struct OpenedFiles {
@@ -23,6 +23,8 @@ pub(crate) struct OpenedFiles {
     pub(crate) identity: Identity,
     /// The memberships in the state and in the log after it, in order, with their log ids.
     pub(crate) memberships: Vec<(LogId, Membership)>,
+    /// The index of the last change of members by an etcd that is not applied; 0 = none.
+    pub(crate) last_etcd_change: u64,
     /// Where the members can be reached, if `kelson readdress` was used.
     pub(crate) addresses: Option<Addresses>,
 }
@@ -106,8 +108,21 @@ pub(crate) fn open_files(
         force_new_cluster::make_sole_member(&opened.log, &reader, identity, peer, addresses)?;
     }
     let memberships = memberships(&opened.log, &reader)?;
+    let unapplied = memberships.iter().find(|(id, _)| id.index > reader.applied().index);
+    let last_etcd_change =
+        unapplied.map_or(Ok(0), |(id, _)| last_etcd_change(&opened.log, id.index))?;
     let log = opened.log;
-    Ok(OpenedFiles { data_dir, log, vote, store, reader, identity, memberships, addresses })
+    Ok(OpenedFiles {
+        data_dir,
+        log,
+        vote,
+        store,
+        reader,
+        identity,
+        memberships,
+        last_etcd_change,
+        addresses,
+    })
 }
 
 /// Purges the log up to and including `upto`.

@@ -196,7 +196,7 @@ impl Proposer {
         let mut answer = self.waiters.add(request_id, deadline, leader_changes);
         let _waiter_guard = WaiterGuard { waiters: &self.waiters, request_id };
         self.waiters.mark_proposed(&mut vec![request_id], |id| *id);
-        let entry = match reader.is_mixed() {
+        let entry = match self.progress.is_mixed(reader) {
             true => entry_of(reader, &command).map_err(ProposeError::NotProposed)?,
             false => Commands(Batch { commands: vec![command] }.encode_to_vec().into()),
         };
@@ -326,7 +326,7 @@ impl Proposer {
                 let status = status.borrow();
                 (status.leader, status.is_leader)
             };
-            let is_mixed = reader.is_mixed();
+            let is_mixed = self.progress.is_mixed(&reader);
             let (batch, entries) =
                 if is_mixed { self.for_etcd(&reader, batch) } else { (batch, Vec::new()) };
             match leader {

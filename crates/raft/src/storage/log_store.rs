@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 use crate::core::codec;
 use crate::core::config::CompletionHook;
 use crate::core::error::StartError;
+use crate::core::etcd_entry::original_in;
 use crate::core::ids::LogIndex;
 use crate::core::progress::Progress;
 use crate::core::types::{
@@ -70,6 +71,13 @@ pub(crate) fn membership_entries(
         }
     }
     Ok(found)
+}
+
+/// The index of the last change of members by an etcd from index `from` on; 0 = none. Blocks while it reads.
+pub(crate) fn last_etcd_change(log: &Log, from: u64) -> Result<u64, StartError> {
+    let changes = membership_entries(log, from)?;
+    let last = changes.iter().rfind(|(_, _, change)| original_in(change).is_some());
+    Ok(last.map_or(0, |(id, _, _)| id.index))
 }
 
 /// Called before each vote and each entry is written. If the data still belongs to etcd, this does
@@ -264,8 +272,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut last = None;
         let mut bytes = 0;
         for entry in entries {
-            if let Payload::Membership(membership, _) = &entry.payload {
-                self.progress.set_membership(storage_log_id(&entry.log_id).index, membership);
+            if let Payload::Membership(membership, change) = &entry.payload {
+                let index = storage_log_id(&entry.log_id).index;
+                if original_in(change).is_some() {
+                    self.progress.note_etcd_change(index);
+                }
+                self.progress.set_membership(index, membership);
             }
             let entry: log::Entry = codec::encode_entry(&entry);
             bytes += entry.payload.len() as u64;

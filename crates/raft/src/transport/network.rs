@@ -2,6 +2,7 @@
 //! votes and leadership transfers as separate calls on a second connection, and snapshots on a
 //! third. Every wait here has a timeout, because openraft sets none on streams.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use crate::core::progress::Progress;
 use crate::core::types::{Peer, Snapshot, SnapshotHandle, TypeConfig, Vote, storage_log_id};
 use crate::core::wire;
 use crate::membership::campaign::VoteRequests;
+use crate::membership::etcd_rule::{Consent, EtcdRule};
 use crate::peers::link::Link;
 use crate::peers::{NamedDataDir, Peers};
 use crate::snapshot::{self, Transfers};
@@ -47,6 +49,7 @@ pub(crate) struct Network {
     pub(crate) transfers: Transfers,
     pub(crate) election_timeout: Duration,
     pub(crate) vote_requests: Arc<VoteRequests>,
+    pub(crate) rule: EtcdRule,
 }
 
 /// The kind of traffic that a client carries.
@@ -147,6 +150,8 @@ impl MemberClient {
         rest: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
     ) -> Result<AppendReplies, RPCError<TypeConfig>> {
         let vote = first.as_ref().map(|request| request.vote);
+        let former_voters =
+            self.network.rule.former_voters().map_err(|status| unreachable_error(&status))?;
         let unanswered = Arc::new(AtomicU64::new(0));
         let largest_bytes = Arc::new(AtomicU64::new(0));
         let requests = {
@@ -180,6 +185,9 @@ impl MemberClient {
             progress: self.network.progress.clone(),
             link: self.link.clone(),
             vote,
+            rule: self.network.rule.clone(),
+            target: self.target,
+            former_voters,
             reply_timeout: self.network.election_timeout * REPLY_ELECTION_TIMEOUTS,
             _stop_requests: stop_requests,
         })
@@ -236,6 +244,10 @@ struct AppendReplies {
     link: Arc<Link>,
     /// The vote of the sending leader; `None` = there is no request.
     vote: Option<Vote>,
+    rule: EtcdRule,
+    target: u64,
+    /// The voters of which most must have an entry of this term before openraft learns of one.
+    former_voters: Option<BTreeSet<u64>>,
     reply_timeout: Duration,
     /// Ends the request stream when dropped.
     _stop_requests: oneshot::Sender<()>,
@@ -285,6 +297,19 @@ impl AppendReplies {
             if let Ok(Some(matched)) = result {
                 self.link.note_matched(vote, matched.index + 1);
                 self.link.note_acknowledged((matched.index + 1).min(self.progress.committed()));
+            }
+        }
+        if let (Ok(Ok(Some(matched))), Some(former)) = (&result, &self.former_voters) {
+            let matched = storage_log_id(matched);
+            // An entry of an earlier term commits nothing.
+            if matched.term == vote.leader_id.term {
+                let consent = (matched.term, Consent::Entry, self.target);
+                let waiting =
+                    self.rule.wait_for_majority(former, consent, matched.index, self.reply_timeout);
+                if let Err(status) = waiting.await {
+                    return Some(Err(status));
+                }
+                self.former_voters = None;
             }
         }
         Some(result)
@@ -431,6 +456,10 @@ impl MemberClient {
         let reply = reply.map_err(|status| unreachable_error(&status))?;
         let mut response =
             wire::decode_vote_reply(&reply).map_err(|status| unreachable_error(&status))?;
+        if response.vote_granted {
+            let waiting = self.wait_for_former_voters(request.vote.leader_id.term, is_pre_vote);
+            waiting.await.map_err(|status| unreachable_error(&status))?;
+        }
         match (response.vote_granted, is_pre_vote) {
             (true, false) => self.note_vote(&request.vote, &response),
             (true, true) => response.vote_granted = !vote_requests.is_superseded(),
@@ -438,6 +467,14 @@ impl MemberClient {
             (false, false) => {}
         }
         Ok(response)
+    }
+
+    async fn wait_for_former_voters(&self, term: u64, is_pre_vote: bool) -> Result<(), Status> {
+        let Network { rule, election_timeout, .. } = &self.network;
+        let Some(former) = rule.former_voters()? else { return Ok(()) };
+        let consent = if is_pre_vote { Consent::PreVote } else { Consent::Vote };
+        // This member's own vote is on disk before it asks for others.
+        rule.wait_for_majority(&former, (term, consent, self.target), 0, *election_timeout).await
     }
 
     fn note_vote(&self, vote: &Vote, response: &VoteResponse<TypeConfig>) {

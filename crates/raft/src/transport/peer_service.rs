@@ -32,7 +32,6 @@ use crate::core::types::{CallbackResponder, Commands, RaftLogId, TypeConfig, sto
 use crate::core::wire;
 use crate::membership::campaign::VoteRequests;
 use crate::membership::changes::MembershipChanger;
-use crate::membership::etcd_rule::EtcdRule;
 use crate::peers::link::lost_log_text;
 use crate::peers::{MESSAGE_MAX, Peers};
 use crate::requests::for_etcd::entry_of;
@@ -59,7 +58,6 @@ pub(crate) struct PeerService {
     pub(crate) membership_changer: Arc<MembershipChanger>,
     pub(crate) transfers: Transfers,
     pub(crate) vote_requests: Arc<VoteRequests>,
-    pub(crate) rule: EtcdRule,
 }
 
 impl PeerService {
@@ -195,10 +193,6 @@ impl Peer for PeerService {
     ) -> Result<Response<TransferLeaderReply>, Status> {
         self.peers.check_sender(request.metadata())?;
         let request = wire::decode_transfer_request(request.get_ref())?;
-        if *request.to_node_id() == self.identity.member_id && self.rule.forbids_campaign().await {
-            let refusal = "a change of members is not applied yet".to_owned();
-            return Ok(self.peers.reply(TransferLeaderReply { refusal }));
-        }
         let result = self.raft.handle_transfer_leader(request).await.map_err(consensus_stopped)?;
         let refusal = result.err().map(|refusal| refusal.to_string()).unwrap_or_default();
         Ok(self.peers.reply(TransferLeaderReply { refusal }))
@@ -225,7 +219,7 @@ impl Peer for PeerService {
         };
         let mut entries = vec![Commands(batch)];
         // An entry that already has a form for etcd comes from one, and stays as it is.
-        if self.reader.is_mixed() && original_in(&entries[0]).is_none() {
+        if self.progress.is_mixed(&self.reader) && original_in(&entries[0]).is_none() {
             // The sender has checked its commands, so one fails only if permissions have changed since.
             entries = commands.iter().flat_map(|command| entry_of(&self.reader, command)).collect();
         }
