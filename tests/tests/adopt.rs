@@ -4,7 +4,7 @@
 //! untouched. `KELSON_BIN` selects another binary.
 
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
 use kelson_tests::cluster::{CALM, Cluster, PATIENCE};
@@ -13,7 +13,8 @@ use kelson_tests::tools::{copy_dir, etcdctl, files, hash_kv, hash_kv_for, peer, 
 use kelson_tests::users::{self, ROOT};
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
-use tonic::{Request, Status};
+use pb::watch_client::WatchClient;
+use tonic::{Code, Request, Status};
 
 /// Writes keys, a lease, a compaction and deletions, with the newest changes at the end.
 fn fill(endpoint: &str) {
@@ -363,6 +364,30 @@ fn a_request_whose_token_was_too_old_is_refused_here_too() {
     let refused = put(&cluster, &token, "ann/x").expect_err("the token is too old");
     assert_eq!(refused.message(), "etcdserver: revision of auth store is old");
     users::check(&endpoint);
+}
+
+/// etcd's client ends a watch for good when it receives the error `no leader`.
+#[test]
+fn a_member_that_waits_for_the_others_ends_no_watch() {
+    let mut cluster = Cluster::start(&etcd_binary(), 2, "http", &[]);
+    (0..2).for_each(|index| cluster.kill(index));
+    cluster.become_of(&kelson_binary());
+    cluster.spawn(0);
+    let deadline = Instant::now() + PATIENCE;
+    while !cluster.log_tail(0).contains("when it finds a majority") {
+        assert!(Instant::now() < deadline, "{}", cluster.log_tail(0));
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    let refusal = |requires_leader: &'static str| {
+        let mut request = Request::new(tokio_stream::pending::<pb::WatchRequest>());
+        request.metadata_mut().insert("hasleader", requires_leader.parse().expect("ASCII"));
+        call(async { WatchClient::new(cluster.channel(0)).watch(request).await.map(drop) })
+            .expect_err("the member does not serve")
+    };
+    let resumed = refusal("false");
+    assert_eq!(resumed.code(), Code::Unavailable);
+    assert_eq!(resumed.message(), "this member waits for the other members");
+    assert_eq!(refusal("true").message(), "etcdserver: no leader");
 }
 
 #[test]

@@ -173,8 +173,10 @@ impl Server {
                     return http.call(ListenerKind::Client { is_tls }, request).await;
                 }
                 if app.get().is_some_and(|app| app.node.waits_for_majority()) {
-                    // After this error, clients try another member.
-                    return Status::from(kelson_api::Error::NoLeader).into_http();
+                    let is_watch = request.uri().path() == "/etcdserverpb.Watch/Watch";
+                    let requires_leader =
+                        request.headers().get("hasleader").is_some_and(|value| value == "true");
+                    return send_on(is_watch, requires_leader).await.into_http();
                 }
                 let ready = grpc.wait_for(Option::is_some).await;
                 let service = ready.ok().and_then(|service| service.clone());
@@ -360,6 +362,18 @@ impl Server {
         while self.peer_tasks.join_next().await.is_some() {}
         tracing::info!("closed etcd server");
     }
+}
+
+/// The error after which a client tries another member, while this one waits for a majority. A client
+/// ends a watch for good at `NoLeader`, so a watch gets that only if it asks for it, and not at once.
+async fn send_on(is_watch: bool, requires_leader: bool) -> Status {
+    if is_watch && !requires_leader {
+        return Status::unavailable("this member waits for the other members");
+    }
+    if is_watch {
+        tokio::time::sleep(MAJORITY_WAIT).await;
+    }
+    kelson_api::Error::NoLeader.into()
 }
 
 /// Publishes this member's name and client URLs through Raft. Retries until it succeeds.
