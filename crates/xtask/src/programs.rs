@@ -12,7 +12,7 @@ use crate::{cargo, root};
 /// All packages but the benchmarks, which only clippy compiles. The selection is always the same:
 /// another one would change the features of the dependencies, and cargo would build most of them
 /// again.
-const PACKAGES: [&str; 3] = ["--workspace", "--exclude", "kelson-benches"];
+pub(crate) const PACKAGES: [&str; 3] = ["--workspace", "--exclude", "kelson-benches"];
 
 /// A program with tests, as cargo built it.
 pub(crate) struct Program {

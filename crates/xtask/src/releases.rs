@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::interop::server_binary;
 use crate::peers::{self, capture};
+use crate::programs::PACKAGES;
 use crate::{cargo, root, run_command};
 
 const MODULE: &str = "go.etcd.io/etcd/server/v3";
@@ -41,7 +42,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         println!("etcd {version}");
         let outcome = build(&dir.join(version), version).and_then(|etcd| {
             let mut test = cargo();
-            test.args(["test", "--quiet", "--package", "kelson-tests", "--test", "mixed", "--"]);
+            test.args(["test", "--quiet"]).args(PACKAGES).args(["--test", "mixed", "--"]);
             test.args(TESTS).env("KELSON_BIN", &server).env("KELSON_MIXED_ETCD", etcd);
             run_command(test.current_dir(root()))
         });
