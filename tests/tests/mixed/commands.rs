@@ -73,6 +73,8 @@ fn applies_the_same(release: &'static str) {
                 channel: mixed.cluster.channel(member),
                 token: None,
                 revision: 1,
+                reuses_deleted: !to_etcd,
+                has_deleted_rest: false,
                 reads_the_past: !to_etcd || release == "3.7",
                 reverses_ranges: !to_etcd || !has_users || is_root,
                 levels_max: match (to_old_etcd, to_etcd) {
@@ -123,6 +125,10 @@ struct Client {
     token: Option<String>,
     /// The newest revision that an answer has named.
     revision: i64,
+    /// Whether a put may keep the value or lease of a key that its transaction has deleted.
+    reuses_deleted: bool,
+    /// Whether the present command has a deletion without an end.
+    has_deleted_rest: bool,
     reads_the_past: bool,
     levels_max: usize,
     reverses_ranges: bool,
@@ -187,6 +193,7 @@ impl Client {
     }
 
     fn request<T>(&mut self, make: impl FnOnce(&mut Self) -> T) -> tonic::Request<T> {
+        self.has_deleted_rest = false;
         let mut request = tonic::Request::new(make(self));
         request.set_timeout(Duration::from_secs(10));
         if let Some(token) = &self.token {
@@ -281,7 +288,8 @@ impl Client {
     }
 
     fn put(&mut self) -> pb::PutRequest {
-        let (ignore_value, ignore_lease) = (self.rarely(), self.rarely());
+        let may_keep = self.reuses_deleted || !self.has_deleted_rest;
+        let (ignore_value, ignore_lease) = (self.rarely() && may_keep, self.rarely() && may_keep);
         let has_lease = !ignore_lease && self.random.u8(..4) == 0;
         pb::PutRequest {
             key: self.key(),
@@ -295,6 +303,7 @@ impl Client {
 
     fn delete(&mut self) -> pb::DeleteRangeRequest {
         let (key, range_end) = self.range();
+        self.has_deleted_rest |= range_end == "\0";
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.rarely() }
     }
 

@@ -128,6 +128,45 @@ fn a_cluster_that_was_restored_with_a_higher_revision_is_swapped() {
     mixed.assert_same();
 }
 
+/// Asked directly, each release panics on these transactions, and again at each start.
+#[test]
+fn kelson_refuses_to_put_a_deleted_key_with_its_former_value() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    mixed.swap_in(0);
+    mixed.ctl(0, &["put", "k", "x"]);
+    let op = |request| pb::RequestOp { request: Some(request) };
+    let delete = |key: &'static str| {
+        let (key, range_end) = (key.into(), "\0".into());
+        op(Request::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false }))
+    };
+    let keep = |ignore_value: bool| {
+        let (key, ignore_lease) = ("k".into(), !ignore_value);
+        op(Request::RequestPut(pb::PutRequest {
+            key,
+            ignore_value,
+            ignore_lease,
+            ..Default::default()
+        }))
+    };
+    let within = |one| op(Request::RequestTxn(nested(2, one)));
+    let send = |success, failure| {
+        let txn = pb::TxnRequest { compare: Vec::new(), success, failure };
+        kelson_tests::run(async { KvClient::new(mixed.cluster.channel(0)).txn(txn).await })
+    };
+    for ops in [
+        [delete("k"), keep(true)],
+        [delete("a"), within(keep(false))],
+        [within(delete("a")), keep(true)],
+    ] {
+        let refusal = send(ops.to_vec(), Vec::new()).expect_err("etcd would panic");
+        assert_eq!(refusal.message(), "etcdserver: duplicate key given in txn request");
+    }
+    send(vec![delete("l"), keep(true)], Vec::new()).expect("the key is not deleted");
+    send(vec![keep(true), delete("k")], Vec::new()).expect("the put comes first");
+    send(vec![delete("k")], vec![keep(true)]).expect("only one branch runs");
+    mixed.assert_same();
+}
+
 /// Asked directly, etcd 3.5 panics on the alarm, and each release refuses the deletion.
 #[test]
 fn kelson_gives_etcd_nothing_that_it_applies_differently() {

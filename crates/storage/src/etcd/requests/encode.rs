@@ -22,7 +22,8 @@ impl Reader {
     ///
     /// # Errors
     /// The client lacks a permission. etcd checks some permissions only before it proposes a request,
-    /// so they must be checked here. `NotCapable`: etcd has no such request.
+    /// so they must be checked here. `NotCapable`: etcd has no such request. `DuplicateKey`: etcd
+    /// would panic on the transaction.
     pub fn etcd_entry(&self, command: &Command) -> Result<RaftEntry, Error> {
         let mut op = command.op.clone().ok_or(Error::NotCapable)?;
         if let Op::Txn(txn) = &mut op {
@@ -67,6 +68,7 @@ fn request_of(op: Op, note: &mut KelsonNote) -> Result<EtcdRequest, Error> {
     match op {
         Op::Put(put) => request.put = Some(put),
         Op::DeleteRange(delete) => request.delete_range = Some(delete),
+        Op::Txn(txn) if portable::reuses_deleted_key(&txn) => return Err(Error::DuplicateKey),
         Op::Txn(txn) => {
             note.is_wrapped = portable::needs_wrapping(&txn);
             let txn = if note.is_wrapped { portable::wrap(txn) } else { txn };

@@ -30,6 +30,34 @@ pub(super) fn straighten(txn: &mut TxnRequest) {
     }
 }
 
+/// Whether a transaction may delete a key, and then put it with its former value or lease. All releases
+/// panic on that. Their search for overlaps finds it, unless the deletion has no end.
+pub(super) fn reuses_deleted_key(txn: &TxnRequest) -> bool {
+    reuses(txn, &mut None)
+}
+
+/// `deleted` is the lowest key from which on all keys may be deleted so far.
+fn reuses<'a>(txn: &'a TxnRequest, deleted: &mut Option<&'a Bytes>) -> bool {
+    let before = *deleted;
+    let lower = |one: Option<&'a Bytes>, other| one.into_iter().chain(other).min();
+    [&txn.success, &txn.failure].into_iter().any(|branch| {
+        let mut here = before;
+        let is_found = branch.iter().flat_map(|op| &op.request).any(|request| match request {
+            Request::RequestDeleteRange(delete) if delete.range_end[..] == *b"\0" => {
+                here = lower(here, Some(&delete.key));
+                false
+            }
+            Request::RequestPut(put) => {
+                (put.ignore_value || put.ignore_lease) && here.is_some_and(|from| *from <= put.key)
+            }
+            Request::RequestTxn(inner) => reuses(inner, &mut here),
+            _ => false,
+        });
+        *deleted = lower(*deleted, here);
+        is_found
+    })
+}
+
 /// Whether a transaction has a read that can fail, or a nested one.
 pub(super) fn needs_wrapping(txn: &TxnRequest) -> bool {
     requests(txn).any(|request| match request {
