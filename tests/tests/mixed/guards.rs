@@ -53,6 +53,29 @@ fn a_member_with_other_keys_than_etcd_stops() {
     assert_eq!(mixed.ctl(1, &["get", "key"]), "key\nthe right value\n");
 }
 
+/// Without any key, etcd's hash covers the rows that its compaction has not reached.
+#[test]
+fn a_slow_compaction_of_an_empty_store_stops_no_member() {
+    let slow = ["--compaction-batch-limit=1", "--compaction-sleep-interval=1h"];
+    let mut mixed = Mixed::start("3.7", 3, &slow);
+    mixed.cluster.stop(0);
+    mixed.cluster.become_of(&kelson_binary());
+    let fast = ["--compaction-batch-limit=1000", "--log-level=debug"];
+    mixed.cluster.spawn_with(0, &fast.map(String::from));
+    mixed.wait_healthy(0);
+    for value in ["1", "2", "3", "4", "5"] {
+        mixed.ctl(0, &["put", "key", value]);
+    }
+    mixed.ctl(0, &["compact", "--physical", "6"]);
+    mixed.ctl(0, &["del", "key"]);
+    retry(|| match mixed.log(0).contains("the hashes of an empty key space") {
+        true => Ok(()),
+        false => Err(mixed.cluster.log_tail(0)),
+    });
+    mixed.ctl(0, &["put", "key", "6"]);
+    mixed.assert_same();
+}
+
 /// Sends a put within many transactions to a member. The answer is too deep for this client.
 fn put_deeply(mixed: &Mixed, member: usize, levels: usize, value: &str) {
     let txn = nested(levels, put_op("deep", value));

@@ -3,6 +3,9 @@
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use kelson_api::etcdserverpb::RangeRequest;
+
 use super::corruption::peer_hash;
 use crate::app::App;
 
@@ -67,6 +70,10 @@ pub(crate) async fn compare(app: &App) -> Result<(), DiffersFromEtcd> {
         tracing::debug!(revision, members = same, "compared the keys with etcd");
         return Ok(());
     }
+    if ours.compact_revision > 0 && !has_keys(app, revision).await {
+        tracing::debug!(revision, "the hashes of an empty key space prove nothing");
+        return Ok(());
+    }
     let members = differing.join(", ");
     // A snapshot from etcd may have brought another state between the two hashes.
     let reader = app.reader.clone();
@@ -77,4 +84,14 @@ pub(crate) async fn compare(app: &App) -> Result<(), DiffersFromEtcd> {
         return Err(DiffersFromEtcd { revision, members, own: app.node.status().member_id });
     }
     Ok(())
+}
+
+/// Whether a key is known to exist at a revision. If none does, a hash also covers the compacted rows that
+/// its member has not removed yet.
+async fn has_keys(app: &App, revision: i64) -> bool {
+    let (key, range_end) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
+    let all = RangeRequest { key, range_end, revision, count_only: true, ..Default::default() };
+    let reader = app.reader.clone();
+    let counted = tokio::task::spawn_blocking(move || reader.range(&all)).await;
+    matches!(counted, Ok(Ok((found, _))) if found.count > 0)
 }
