@@ -166,9 +166,8 @@ impl Memory {
     }
 
     /// Removes and returns the oldest segments without live entries. The active segment always
-    /// stays.
-    pub(super) fn retire(&mut self) -> Vec<Segment> {
-        let purged = self.purged.index;
+    /// stays. `purged` is the mark on disk: the one here may belong to a purge that is only queued.
+    pub(super) fn retire(&mut self, purged: u64) -> Vec<Segment> {
         let mut retired = Vec::new();
         while self.segments.len() > 1
             && self.segments[0].last_index().is_none_or(|last| last <= purged)

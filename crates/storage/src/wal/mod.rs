@@ -349,7 +349,7 @@ impl Log {
         let mut memory =
             Memory::new(recovered.segments, (purged, last), has_vote, options.tail_bytes);
         // A crash may have happened after a purge and before its segments were removed.
-        spares.retire(memory.retire());
+        spares.retire(memory.retire(purged.index));
         let (durable, publisher) = DurableIndex::manual(last.index);
         let shared = Arc::new(LogShared {
             options,

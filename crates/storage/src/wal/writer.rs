@@ -239,7 +239,8 @@ impl LogWriter {
         // Published under the lock. A concurrent truncation lowers the index, and this must not
         // raise it again.
         self.shared.publisher.publish(memory.durable_index(self.last.index));
-        let retired = if self.purge_pending { memory.retire() } else { Vec::new() };
+        let retired =
+            if self.purge_pending { memory.retire(self.purged.index) } else { Vec::new() };
         drop(memory);
         self.purge_pending = false;
         self.location_changes.clear();
