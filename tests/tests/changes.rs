@@ -14,6 +14,7 @@ use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
 use pb::request_op::Request;
+use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 /// Writes before and after the death of the leader.
@@ -160,10 +161,14 @@ async fn backed_up(folder: &Path, later: &str, revision: i64) -> String {
 
 /// Waits until the changes up to a revision are saved. Returns the time of the last one.
 async fn saved(folder: &Path, revision: i64) -> String {
-    let end = format!(" to {revision}, cluster ");
-    let line = listed(folder, |line| line.contains(&end)).await;
-    let (_, rest) = line.split_once(" and ").expect("two times");
-    rest.split(',').next().expect("a time").to_owned()
+    let line = listed(folder, |line| end(line).is_some_and(|end| end.1 == revision)).await;
+    end(&line).expect("a range").0.to_owned()
+}
+
+/// The last time and the last revision, if a line of the list is a range of moments.
+fn end(line: &str) -> Option<(&str, i64)> {
+    let (time, rest) = line.split_once(" and ")?.1.split_once(',')?;
+    Some((time, rest.split_once(" to ")?.1.split_once(',')?.0.parse().ok()?))
 }
 
 /// Restores a moment, and returns the data directory.
@@ -259,6 +264,39 @@ async fn any_moment_can_be_restored_also_after_the_death_of_the_leader() {
     let late = format!("--to-revision={}", last + 1);
     let refused = backup("restore", folder.path(), &[&late]).failure(1);
     assert!(refused.contains(&format!("--to-revision {last}")), "{refused}");
+}
+
+/// Writes go on while the changes are saved, so that some come after the last look at the clock.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_listed_time_has_the_last_listed_revision() {
+    let (folder, target) = (tempfile::tempdir(), tempfile::tempdir());
+    let (folder, target) = (folder.expect("a directory"), target.expect("a directory"));
+    let mut flags = flags(folder.path());
+    flags[1] = "--backup-interval=1h".to_owned();
+    let mut server = Server::start(&kelson_binary(), &flags);
+    backed_up(folder.path(), "", 1).await;
+    let mut last = 1;
+    for round in 0..8 {
+        let mut writers = JoinSet::new();
+        for _ in 0..16 {
+            let channel = channel(&server);
+            writers.spawn(async move {
+                loop {
+                    put(&channel, "key", 0).await;
+                }
+            });
+        }
+        listed(folder.path(), |line| end(line).is_some_and(|end| end.1 > last + 100)).await;
+        server.kill();
+        writers.abort_all();
+        let line = listed(folder.path(), |line| end(line).is_some()).await;
+        let time;
+        (time, last) = end(&line).expect("a range");
+        let dir = format!("--data-dir={}", target.path().join(round.to_string()).display());
+        let said = backup("restore", folder.path(), &[&format!("--to-time={time}"), &dir]);
+        assert!(said.err.contains(&format!("restoring revision {last}:")), "{line}\n{said:?}");
+        server.spawn();
+    }
 }
 
 #[tokio::test]

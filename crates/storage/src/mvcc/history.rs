@@ -10,6 +10,12 @@ const SCAN_ROWS: usize = 1000;
 const SCAN_BYTES: usize = 1 << 20;
 
 impl Reader {
+    /// The newest revision that [`Self::rows_after`] has. This member has acknowledged no later one.
+    pub fn complete_revision(&self) -> i64 {
+        // A revision may be visible before the persister has it, and the other way round.
+        self.state.persister().newest_revision().min(self.revision())
+    }
+
     /// The rows of the revisions after `after`, and the last of these revisions. Revisions are
     /// complete; there are so many that the rows have about `bytes_max` bytes. While the caller
     /// holds a pin at `after` or before, no row is missing. Blocking.
@@ -18,8 +24,7 @@ impl Reader {
     /// The store was shut down.
     pub fn rows_after(&self, after: i64, bytes_max: usize) -> Result<(Vec<Row>, i64), Fatal> {
         let persister = self.state.persister();
-        // A revision may be visible before the persister has it, and the other way round.
-        let newest = persister.newest_revision().min(self.revision()).max(after);
+        let newest = self.complete_revision().max(after);
         let mut from = RevisionKey { main: after + 1, sub: 0 };
         let mut rows: Vec<Row> = Vec::new();
         let mut bytes = 0;

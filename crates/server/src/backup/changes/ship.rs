@@ -213,6 +213,8 @@ impl Shipper {
         }
         let leases = self.are_leases_old.then(|| reader.leases());
         let users = (self.users != Some(auth)).then(|| reader.auth_rows());
+        // The time comes first, so that the revision has all that was acknowledged before it.
+        let (time, acknowledged) = (UtcTime::now().seconds(), reader.complete_revision());
         let newest = reader.revision();
         let (rows, last) = reader.rows_after(self.saved, BLOCK_BYTES).map_err(state_error)?;
         let is_last = last >= newest || rows.is_empty();
@@ -220,13 +222,18 @@ impl Shipper {
         let (leases, users) = if is_last { (leases, users) } else { (None, None) };
         let compacted = if compacted <= last { compacted } else { self.compacted };
         let is_here = |mark: &&Mark| (self.saved..=last).contains(&mark.revision);
+        let mut marks: Vec<Mark> = marks.iter().filter(is_here).copied().collect();
+        // Revisions after the last mark would have no time until the next block, maybe for ever.
+        if last >= acknowledged && marks.last().is_none_or(|mark| mark.revision < last) {
+            marks.push(Mark { time, revision: last });
+        }
         let has_users = users.is_some();
         let block = Block {
             cluster_id: self.cluster.id.clone(),
             data_dir: self.cluster.data_dirs[0].clone(),
             after: self.saved,
             last,
-            marks: marks.iter().filter(is_here).copied().collect(),
+            marks,
             compacted,
             leases: leases.as_ref().map(|leases| lease_changes(self.leases.as_deref(), leases)),
             users: users.map(|rows| Users {
