@@ -37,22 +37,29 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let dir = root().join("target/releases");
     fs::create_dir_all(&dir).map_err(|e| format!("make {}: {e}", dir.display()))?;
     let versions = if named.is_empty() { recent(&dir)? } else { named.to_vec() };
-    let mut failed = Vec::new();
+    let (mut failed, mut unbuilt) = (Vec::new(), Vec::new());
     for version in &versions {
         println!("etcd {version}");
-        let outcome = build(&dir.join(version), version).and_then(|etcd| {
+        let outcome = build(&dir.join(version), version).map(|etcd| {
             let mut test = cargo();
             test.args(["test", "--quiet"]).args(PACKAGES).args(["--test", "mixed", "--"]);
             test.args(TESTS).env("KELSON_BIN", &server).env("KELSON_MIXED_ETCD", etcd);
             run_command(test.current_dir(root()))
         });
-        if let Err(error) = outcome {
-            eprintln!("{error}");
-            failed.push(version.as_str());
-        }
+        let (list, error) = match outcome {
+            Ok(Ok(())) => continue,
+            Ok(Err(error)) => (&mut failed, error),
+            Err(error) => (&mut unbuilt, error),
+        };
+        eprintln!("{error}");
+        list.push(version.as_str());
     }
-    println!("{} of {} releases pass", versions.len() - failed.len(), versions.len());
-    if failed.is_empty() { Ok(()) } else { Err(format!("failed: {}", failed.join(" "))) }
+    let tested = versions.len() - unbuilt.len();
+    println!("{} of {tested} tested releases pass", tested - failed.len());
+    let lists = [("failed", failed), ("not tested, because Go cannot build them", unbuilt)];
+    let lists = lists.iter().filter(|(_, list)| !list.is_empty());
+    let lines: Vec<_> = lists.map(|(what, list)| format!("{what}: {}", list.join(" "))).collect();
+    if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }
 }
 
 fn go(dir: &Path, words: &[&str]) -> Result<String, String> {
