@@ -142,6 +142,8 @@ func restart(ctx context.Context, w *world, m *member) error {
 }
 
 func waitBack(ctx context.Context, m *member) error {
+	// An etcd may take 7 s to stop. By then, gRPC pauses as long between its attempts to connect.
+	m.client.ActiveConnection().ResetConnectBackoff()
 	deadline := time.Now().Add(patience)
 	for {
 		attempt, cancel := context.WithTimeout(ctx, 5*time.Second)
