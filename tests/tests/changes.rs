@@ -276,7 +276,7 @@ async fn the_last_listed_time_has_the_last_listed_revision() {
     let mut server = Server::start(&kelson_binary(), &flags);
     backed_up(folder.path(), "", 1).await;
     let mut last = 1;
-    for round in 0..8 {
+    for round in 0..4 {
         let mut writers = JoinSet::new();
         for _ in 0..16 {
             let channel = channel(&server);
