@@ -4,8 +4,8 @@
 
 mod log_support;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 use kelson_storage::LogId;
@@ -220,6 +220,43 @@ fn check_every_kill(seed: u64, steps: usize) {
 fn what_a_start_finds_survives_a_power_cut() {
     check_every_kill(1, 12);
     check_every_kill(2, 90);
+}
+
+/// A callback that holds the writer. The test learns when the writer has reached it, and lets it go
+/// by dropping the sender.
+fn hold() -> (DoneCallback, mpsc::Receiver<()>, mpsc::Sender<()>) {
+    let ((arrive, arrived), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
+    let done: DoneCallback = Box::new(move |result| {
+        result.expect("the step is right");
+        arrive.send(()).expect("the test waits");
+        released.recv().expect_err("the test sends nothing");
+    });
+    (done, arrived, release)
+}
+
+/// The entries between the two purges need a new segment, so the purges are in different writes.
+#[test]
+fn a_purge_that_is_only_queued_removes_no_segment() {
+    let disk = SimDisk::new();
+    let log = new_log(&disk);
+    let written = entries(1, 1..=150, 300);
+    append(&log, written.clone());
+    let (voted, is_voted, after_vote) = hold();
+    log.save_vote(vote_bytes(1), voted);
+    is_voted.recv().expect("the vote is written");
+    let (purged, is_purged, after_purge) = hold();
+    log.purge(id(1, 1), purged);
+    log.append(entries(1, 151..=300, 300), Box::new(drop));
+    log.purge(id(1, 150), Box::new(drop));
+    drop(after_vote);
+    is_purged.recv().expect("the first purge is written");
+    log.wait_until_idle();
+    let killed = SimDisk::killed(&disk.calls());
+    drop(after_purge);
+
+    let opened = open(&killed).expect("no segment is missing");
+    assert_eq!(opened.purged, id(1, 1));
+    assert_eq!(all(&opened.log)[..149], written[1..]);
 }
 
 #[test]
