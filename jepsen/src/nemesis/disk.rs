@@ -12,6 +12,7 @@ use rustix::io::Errno;
 
 use super::member::exchange;
 use super::{Fault, FaultTargets, InstalledFault, admin, cancel_orders, order};
+use crate::client::Client;
 use crate::cluster::Target;
 use crate::page::{Count, Order};
 use crate::run::Run;
@@ -189,6 +190,19 @@ fn copy(run: &Run, member: usize) -> io::Result<InstalledFault> {
     Ok(InstalledFault::new(&[member]))
 }
 
+/// Moves leadership away from the member. The only Kelson member among etcds is chosen also if it leads.
+async fn make_follower(run: &Run, member: usize) {
+    if run.monitor.settled(Duration::from_secs(30)).await != Some(member) {
+        return;
+    }
+    let running = run.cluster.lock().running();
+    let others = running.into_iter().filter(|other| *other != member);
+    if let Some(next) = others.filter_map(|other| run.monitor.id(other)).min() {
+        let moved = Client::new(member, Duration::from_secs(10)).move_leader(next).await;
+        run.say(&format!("the lead leaves member {member}: {moved:?}"));
+    }
+}
+
 /// Replaces the data directory with the older copy, which the cluster must notice.
 async fn stale(run: &Run, installed: &mut InstalledFault) -> io::Result<()> {
     let member = installed.members[0];
@@ -196,6 +210,7 @@ async fn stale(run: &Run, installed: &mut InstalledFault) -> io::Result<()> {
     if run.serves(member, Duration::from_secs(30)).await.is_none() {
         run.finding(format!("member {member} does not serve 30 s after a restart"));
     }
+    make_follower(run, member).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let leader = run.monitor.settled(Duration::from_secs(30)).await;
     if leader == Some(member) {
