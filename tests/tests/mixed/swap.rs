@@ -64,6 +64,21 @@ fn a_cluster_that_kelson_has_founded_goes_to_etcd() {
     mixed.assert_same();
 }
 
+/// The member that stays is no majority, so it cannot learn of the etcd again from a leader.
+#[test]
+fn one_of_two_goes_back_although_the_other_is_killed_at_once() {
+    for asked in 0..2 {
+        let mut mixed = Mixed::of(Cluster::start(&kelson_binary(), 2, "http", &[]), "3.7", 2);
+        mixed.kelson(asked, &["hand-back", "m0"]).ok();
+        mixed.cluster.kill(1);
+        mixed.cluster.stop(0);
+        mixed.cluster.spawn(1);
+        mixed.start_etcd(0);
+        mixed.ctl(1, &["put", "a", "b"]);
+        mixed.assert_same();
+    }
+}
+
 #[test]
 fn users_work_on_both_kinds() {
     let mut mixed = Mixed::start("3.6", 3, &[]);

@@ -92,7 +92,8 @@ impl Side for MemberQueryService {
         };
         let hash = self.app.reader.chain_at(index).unwrap_or(0);
         let since = self.app.reader.chain_since();
-        Ok(Response::new(ChainReply { index, hash, applied_index, since }))
+        let durable_index = Some(self.app.reader.durable_applied().borrow().index);
+        Ok(Response::new(ChainReply { index, hash, applied_index, since, durable_index }))
     }
 
     async fn replace(

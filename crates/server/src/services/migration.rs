@@ -1,11 +1,13 @@
 //! The service for `kelson hand-back`, which begins the way back to etcd.
 
+use std::time::Duration;
+
 use kelson_api::command::command::Op;
 use kelson_api::command::{ClusterVersionSet, MemberPublish};
 use kelson_api::etcdserverpb::Member;
 use kelson_api::peer::migration_server::{Migration, MigrationServer};
 use kelson_api::peer::side_client::SideClient;
-use kelson_api::peer::{HandBackReply, HandBackRequest, VersionRequest};
+use kelson_api::peer::{ChainRequest, HandBackReply, HandBackRequest, VersionRequest};
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
@@ -14,6 +16,8 @@ use crate::background::version::Version;
 
 /// The releases of etcd that can share a cluster with Kelson.
 const RELEASES: [&str; 3] = ["3.5", "3.6", "3.7"];
+/// Pause between two looks at a member's checkpoint.
+const LOOK: Duration = Duration::from_millis(100);
 
 pub(crate) struct MigrationService(App);
 
@@ -60,12 +64,45 @@ impl Migration for MigrationService {
             let set = ClusterVersionSet { version: format!("{etcd_version}.0") };
             app.node.propose(Op::ClusterVersionSet(set)).await?.result?;
         }
+        wait_for_last_voter(app, id).await?;
         tracing::info!(
             "member-id" = format!("{id:x}"),
             etcd_version,
             "the cluster expects an etcd"
         );
         Ok(Response::new(HandBackReply { name: row.name }))
+    }
+}
+
+/// Waits until the other one of two voters has the announcement in a checkpoint. After a kill, it
+/// would otherwise ignore the etcd, without which it finds no leader that commits the announcement
+/// again. With more voters, those that stay are a majority.
+async fn wait_for_last_voter(app: &App, chosen: u64) -> Result<(), Status> {
+    let voters = app.node.voters();
+    let is_pair = voters.len() == 2 && voters.contains(&chosen);
+    let Some(other) = voters.into_iter().find(|id| is_pair && *id != chosen) else { return Ok(()) };
+    let announced = app.reader.applied().index;
+    while durable_index(app, other).await?.is_some_and(|durable| durable < announced) {
+        tokio::time::sleep(LOOK).await;
+    }
+    Ok(())
+}
+
+/// `None` if the member runs etcd or an older Kelson.
+async fn durable_index(app: &App, member: u64) -> Result<Option<u64>, Status> {
+    if member == app.node.status().member_id {
+        return Ok(Some(app.reader.durable_applied().borrow().index));
+    }
+    if app.node.runs_etcd(member) {
+        return Ok(None);
+    }
+    let mut client = SideClient::new(app.node.peer_channel(member));
+    let asked = client.chain(ChainRequest::default());
+    match tokio::time::timeout(app.limits.request_timeout, asked).await {
+        Ok(Ok(answer)) => Ok(answer.get_ref().durable_index),
+        _ => Err(Status::failed_precondition(format!(
+            "member {member:x} does not answer: start it, and run this command again"
+        ))),
     }
 }
 
