@@ -125,7 +125,7 @@ struct Client {
     token: Option<String>,
     /// The newest revision that an answer has named.
     revision: i64,
-    /// Whether a put may keep the value or lease of a key that its transaction has deleted.
+    /// Whether a put may follow a deletion without an end.
     reuses_deleted: bool,
     /// Whether the present command has a deletion without an end.
     has_deleted_rest: bool,
@@ -288,8 +288,7 @@ impl Client {
     }
 
     fn put(&mut self) -> pb::PutRequest {
-        let may_keep = self.reuses_deleted || !self.has_deleted_rest;
-        let (ignore_value, ignore_lease) = (self.rarely() && may_keep, self.rarely() && may_keep);
+        let (ignore_value, ignore_lease) = (self.rarely(), self.rarely());
         let has_lease = !ignore_lease && self.random.u8(..4) == 0;
         pb::PutRequest {
             key: self.key(),
@@ -336,7 +335,9 @@ impl Client {
     fn op(&mut self, depth: usize) -> pb::RequestOp {
         let request = match self.random.u8(..10) {
             0 if depth > 0 => Request::RequestTxn(self.txn(depth - 1)),
-            0..6 => Request::RequestPut(self.put()),
+            0..6 if self.reuses_deleted || !self.has_deleted_rest => {
+                Request::RequestPut(self.put())
+            }
             6 => Request::RequestDeleteRange(self.delete()),
             _ => {
                 let (key, range_end) = self.range();

@@ -151,9 +151,9 @@ fn a_cluster_that_was_restored_with_a_higher_revision_is_swapped() {
     mixed.assert_same();
 }
 
-/// Asked directly, each release panics on these transactions, and again at each start.
+/// Asked directly, each release panics on these transactions, or after a compaction to their revision.
 #[test]
-fn kelson_refuses_to_put_a_deleted_key_with_its_former_value() {
+fn kelson_refuses_to_put_a_deleted_key() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
     mixed.swap_in(0);
     mixed.ctl(0, &["put", "k", "x"]);
@@ -171,12 +171,14 @@ fn kelson_refuses_to_put_a_deleted_key_with_its_former_value() {
             ..Default::default()
         }))
     };
+    let put = op(Request::RequestPut(pb::PutRequest { key: "k".into(), ..Default::default() }));
     let within = |one| op(Request::RequestTxn(nested(2, one)));
     let send = |success, failure| {
         let txn = pb::TxnRequest { compare: Vec::new(), success, failure };
         kelson_tests::run(async { KvClient::new(mixed.cluster.channel(0)).txn(txn).await })
     };
     for ops in [
+        [delete("k"), put],
         [delete("k"), keep(true)],
         [delete("a"), within(keep(false))],
         [within(delete("a")), keep(true)],

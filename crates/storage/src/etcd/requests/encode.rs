@@ -23,7 +23,7 @@ impl Reader {
     /// # Errors
     /// The client lacks a permission. etcd checks some permissions only before it proposes a request,
     /// so they must be checked here. `NotCapable`: etcd has no such request. `DuplicateKey`: etcd
-    /// would panic on the transaction.
+    /// would not survive the transaction.
     pub fn etcd_entry(&self, command: &Command) -> Result<RaftEntry, Error> {
         let mut op = command.op.clone().ok_or(Error::NotCapable)?;
         if let Op::Txn(txn) = &mut op {

@@ -30,8 +30,9 @@ pub(super) fn straighten(txn: &mut TxnRequest) {
     }
 }
 
-/// Whether a transaction may delete a key, and then put it with its former value or lease. All releases
-/// panic on that. Their search for overlaps finds it, unless the deletion has no end.
+/// Whether a transaction may delete a key, and then put it. etcd's search for overlaps refuses that,
+/// unless the deletion has no end. etcd then panics if the put keeps the value or lease. Otherwise a
+/// compaction to this revision removes the new row, and etcd ends at the next read of the key.
 pub(super) fn reuses_deleted_key(txn: &TxnRequest) -> bool {
     reuses(txn, &mut None)
 }
@@ -47,9 +48,7 @@ fn reuses<'a>(txn: &'a TxnRequest, deleted: &mut Option<&'a Bytes>) -> bool {
                 here = lower(here, Some(&delete.key));
                 false
             }
-            Request::RequestPut(put) => {
-                (put.ignore_value || put.ignore_lease) && here.is_some_and(|from| *from <= put.key)
-            }
+            Request::RequestPut(put) => here.is_some_and(|from| *from <= put.key),
             Request::RequestTxn(inner) => reuses(inner, &mut here),
             _ => false,
         });
