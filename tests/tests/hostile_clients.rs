@@ -196,6 +196,36 @@ fn responses_that_nobody_accepts_are_dropped_with_their_connection() {
     }
 }
 
+/// The server stops reading while more than 64 MiB wait. It must read again when the socket has taken
+/// all that the windows allow, or it never sees them open.
+#[test]
+fn a_connection_with_a_long_backlog_goes_on_when_its_client_reads() {
+    const WINDOW: u32 = 16 << 20;
+    for (calls, len) in [(500, 200 << 10), (120, MIB as usize)] {
+        let server = server_with_value(len, &[]);
+        let before = memory(&server);
+        let mut client = RawClient::connect(&server, &[(setting::INITIAL_WINDOW_SIZE, WINDOW)]);
+        let mut frames = Vec::new();
+        put(&mut frames, kind::WINDOW_UPDATE, 0, 0, &WINDOW.to_be_bytes());
+        (0..calls).for_each(|call| put_call(&mut frames, 2 * call + 1, RANGE, &get("key")));
+        assert!(client.send(&frames));
+        eventually("the responses wait", || memory(&server) > before + 90 * MIB);
+        let (mut answered, mut received, mut returned) = (0, 0, 0);
+        while answered < calls {
+            let (header, payload) = client.read().expect("the connection goes on");
+            answered += u32::from(header.kind == kind::HEADERS && header.has(flag::END_STREAM));
+            received += if header.kind == kind::DATA { payload.len() } else { 0 };
+            if received - returned >= WINDOW as usize {
+                let mut update = Vec::new();
+                put(&mut update, kind::WINDOW_UPDATE, 0, 0, &WINDOW.to_be_bytes());
+                assert!(client.send(&update));
+                returned += WINDOW as usize;
+            }
+        }
+        assert!(received > calls as usize * len, "{received} bytes for {calls} calls");
+    }
+}
+
 #[test]
 fn a_client_that_falls_silent_is_given_up() {
     let flags = ["--grpc-keepalive-interval=1s", "--grpc-keepalive-timeout=1s"];

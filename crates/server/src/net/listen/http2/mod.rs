@@ -185,10 +185,13 @@ where
         matches!(self.end, Some(End::Told)).then_some(self.stream)
     }
 
+    /// Whether requests wait because the client reads nothing. The socket then wakes this task once it
+    /// takes bytes again.
+    fn is_backed_up(&self) -> bool {
+        self.is_blocked && self.connection.queued() > QUEUED_MAX
+    }
+
     fn poll_read(&mut self, context: &mut Context<'_>, now: Instant) -> Poll<()> {
-        if self.is_blocked && self.connection.queued() > QUEUED_MAX {
-            return Poll::Pending;
-        }
         let mut buffer = READ_BUFFER.take();
         buffer.resize(READ_BYTES, 0);
         let kept = self.rest.len();
@@ -472,7 +475,9 @@ where
             if !this.check_silence(context, now) {
                 this.end = Some(End::Gone);
             }
-            let has_read = this.end.is_none() && this.poll_read(context, now).is_ready();
+            let was_backed_up = this.is_backed_up();
+            let has_read =
+                this.end.is_none() && !was_backed_up && this.poll_read(context, now).is_ready();
             let has_run = this.end.is_none() && this.run_woken();
             let has_sent = this.connection.queued() > 0;
             let is_written = match this.poll_write(context) {
@@ -490,7 +495,9 @@ where
             if is_written && (this.end.is_some() || this.connection.is_finished()) {
                 return Poll::Ready(());
             }
-            if !has_read && !has_run && this.calls.sleep(context.waker()) {
+            // Only a read that has found nothing makes the socket report the next bytes.
+            let must_read = has_read || was_backed_up && !this.is_backed_up();
+            if !must_read && !has_run && this.calls.sleep(context.waker()) {
                 return Poll::Pending;
             }
         }
