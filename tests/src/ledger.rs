@@ -19,6 +19,9 @@ use tonic::transport::Channel;
 
 use crate::cluster::PATIENCE;
 
+/// Pause of a steady writer after each attempt.
+const STEADY_PAUSE: Duration = Duration::from_millis(150);
+
 /// Outcome of one attempted write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Fate {
@@ -26,6 +29,8 @@ enum Fate {
     Acked(i64),
     /// No answer arrived: the write may or may not have been applied.
     Unknown,
+    /// Acknowledged at this revision, but only members that are lost for good had to have it.
+    Forfeit(i64),
 }
 
 /// All attempts so far, by value. Every value is written only once.
@@ -58,9 +63,73 @@ impl Ledger {
         Load { stop, tasks }
     }
 
+    /// Starts a light writer that goes on after failures, until [`Ledger::finish`] is called. Most
+    /// of its values are small, some have 7 kB, and a few 1 MiB.
+    pub fn start_steady(&self, endpoint: &str, writer: usize) -> Load {
+        let stop = Arc::new(AtomicBool::new(false));
+        let (mut kv, counter, is_over) = (client(endpoint), self.counter.clone(), stop.clone());
+        let task = tokio::spawn(async move {
+            let mut attempts = Vec::new();
+            while !is_over.load(Ordering::Relaxed) {
+                let number = counter.fetch_add(1, Ordering::Relaxed);
+                let size = match number {
+                    _ if number % 1000 == 100 => 1 << 20,
+                    _ if number % 11 == 0 => 7000,
+                    _ => number % 200,
+                };
+                attempts.push(attempt(&mut kv, writer, number, size).await);
+                tokio::time::sleep(STEADY_PAUSE).await;
+            }
+            attempts
+        });
+        Load { stop, tasks: vec![task] }
+    }
+
+    /// Makes one write, and returns its revision if it is acknowledged.
+    pub async fn write_once(&mut self, endpoint: &str) -> Option<i64> {
+        let number = self.counter.fetch_add(1, Ordering::Relaxed);
+        let (key, value, fate) = attempt(&mut client(endpoint), 0, number, 1).await;
+        let revision = if let Fate::Acked(revision) = fate { Some(revision) } else { None };
+        self.highest = self.highest.max(revision.unwrap_or(0));
+        self.attempts.insert(value, (key, fate));
+        revision
+    }
+
+    /// The revision of each acknowledged write, by the number with which its value begins.
+    pub fn revisions(&self) -> HashMap<u64, i64> {
+        let acked = self.attempts.iter().filter_map(|(value, (_, fate))| match fate {
+            Fate::Acked(revision) => Some((value.split(':').next()?.parse().ok()?, *revision)),
+            _ => None,
+        });
+        acked.collect()
+    }
+
+    /// The store goes back to a revision: the writes that were acknowledged after it must be gone.
+    /// All writers must have finished.
+    pub fn go_back_to(&mut self, revision: i64) {
+        self.attempts.retain(|_, (_, fate)| match fate {
+            Fate::Acked(at) | Fate::Forfeit(at) => *at <= revision,
+            Fate::Unknown => true,
+        });
+        self.highest = revision;
+    }
+
+    /// The writes that were acknowledged after a revision may be gone, but not be at another
+    /// revision. All writers must have finished.
+    pub fn forfeit_after(&mut self, revision: i64) {
+        for (_, fate) in self.attempts.values_mut() {
+            if let Fate::Acked(at) = *fate
+                && at > revision
+            {
+                *fate = Fate::Forfeit(at);
+            }
+        }
+        self.highest = revision;
+    }
+
     /// Stops the writers and adds their attempts to the ledger.
     pub async fn finish(&mut self, load: Load) {
-        load.stop.store(true, Ordering::Relaxed);
+        load.halt();
         for task in load.tasks {
             for (key, value, fate) in task.await.expect("a writer does not panic") {
                 if let Fate::Acked(revision) = fate {
@@ -88,10 +157,10 @@ impl Ledger {
             last = kv.mod_revision;
             let value = std::str::from_utf8(&kv.value).map_err(|_| "a foreign value")?;
             let Some((key, _)) = self.attempts.get(value) else {
-                return Err(format!("phantom value {value:?} at {last}"));
+                return Err(format!("phantom value {value:.40} at {last}"));
             };
             if key.as_bytes() != kv.key || seen.insert(value, last).is_some() {
-                return Err(format!("value {value:?} under a wrong key or twice"));
+                return Err(format!("value {value:.40} under a wrong key or twice"));
             }
         }
         // `last` may be greater than `revision`: an unanswered write can still be committed once a
@@ -100,11 +169,11 @@ impl Ledger {
             return Err(format!("revision {revision} but history ends at {last}"));
         }
         for (value, (key, fate)) in &self.attempts {
-            if let Fate::Acked(acked) = fate
-                && seen.get(value.as_str()) != Some(acked)
+            let found = seen.get(value.as_str());
+            if let (Fate::Acked(acked), _) | (Fate::Forfeit(acked), Some(_)) = (fate, found)
+                && found != Some(acked)
             {
-                let found = seen.get(value.as_str());
-                return Err(format!("lost: {key}={value} acked at {acked}, found {found:?}"));
+                return Err(format!("lost: {key}={value:.40} acked at {acked}, found {found:?}"));
             }
         }
         self.highest = last.max(revision);
@@ -116,6 +185,13 @@ impl Ledger {
 pub struct Load {
     stop: Arc<AtomicBool>,
     tasks: Vec<tokio::task::JoinHandle<Vec<Attempt>>>,
+}
+
+impl Load {
+    /// Lets the writers begin no further write.
+    pub fn halt(&self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
 }
 
 /// Connects to a server, waits until it answers and returns its revision. `Err`: it did not answer
@@ -145,36 +221,40 @@ async fn write(
     counter: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
 ) -> Vec<Attempt> {
-    let channel = Channel::from_shared(endpoint).expect("a URL").connect_lazy();
-    let mut kv = KvClient::new(channel);
+    let mut kv = client(&endpoint);
     let mut attempts = Vec::new();
     loop {
         let number = counter.fetch_add(1, Ordering::Relaxed);
-        // Few keys, so that each gets many versions; varying sizes, so that records straddle pages.
-        let key = format!("w{writer}/{}", number % 7);
-        let value = format!("{number}:{}", "v".repeat((number % 900) as usize));
-        let put = pb::PutRequest {
-            key: key.clone().into(),
-            value: value.clone().into(),
-            ..Default::default()
-        };
-        let answer = tokio::time::timeout(Duration::from_secs(10), kv.put(put)).await;
-        match answer {
-            Ok(Ok(answer)) => {
-                let revision = answer.into_inner().header.map_or(0, |header| header.revision);
-                attempts.push((key, value, Fate::Acked(revision)));
-            }
-            _ => {
-                attempts.push((key, value, Fate::Unknown));
-                // The server is gone, so all further attempts would fail as well.
-                break;
-            }
-        }
-        if stop.load(Ordering::Relaxed) {
-            break;
+        // Varying sizes, so that records straddle pages.
+        let (key, value, fate) = attempt(&mut kv, writer, number, number % 900).await;
+        // If the server is gone, all further attempts would fail as well.
+        let is_last = fate == Fate::Unknown || stop.load(Ordering::Relaxed);
+        attempts.push((key, value, fate));
+        if is_last {
+            return attempts;
         }
     }
-    attempts
+}
+
+fn client(endpoint: &str) -> KvClient<Channel> {
+    KvClient::new(Channel::from_shared(endpoint.to_owned()).expect("a URL").connect_lazy())
+}
+
+/// Writes the value with this number and `size` further bytes.
+async fn attempt(kv: &mut KvClient<Channel>, writer: usize, number: u64, size: u64) -> Attempt {
+    // Few keys, so that each gets many versions.
+    let key = format!("w{writer}/{}", number % 7);
+    let value = format!("{number}:{}", "v".repeat(size as usize));
+    let put = pb::PutRequest {
+        key: key.clone().into(),
+        value: value.clone().into(),
+        ..Default::default()
+    };
+    let fate = match tokio::time::timeout(Duration::from_secs(10), kv.put(put)).await {
+        Ok(Ok(answer)) => Fate::Acked(answer.get_ref().header.as_ref().map_or(0, |it| it.revision)),
+        _ => Fate::Unknown,
+    };
+    (key, value, fate)
 }
 
 /// Returns every event from revision 2 up to `revision`, and maybe later ones.
