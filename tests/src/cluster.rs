@@ -208,6 +208,34 @@ impl Cluster {
         self.dir.path().join(format!("log{index}"))
     }
 
+    /// Sets the data directory and environment for a member's next start.
+    pub fn set_place(&mut self, index: usize, place: Place) {
+        self.members[index].place = place;
+    }
+
+    /// The directory with the data and logs of all members.
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Leaves that directory in place when the cluster is dropped.
+    pub fn keep_dir(&mut self) {
+        self.dir.disable_cleanup(true);
+    }
+
+    /// The process id of a member, until its end has been noticed.
+    pub fn pid(&self, index: usize) -> Option<u32> {
+        self.members[index].child.as_ref().map(Child::id)
+    }
+
+    /// The exit status of a member that has ended since the last look. Does not wait.
+    pub fn ended(&mut self, index: usize) -> Option<std::process::ExitStatus> {
+        let child = self.members[index].child.as_mut()?;
+        let status = child.try_wait().expect("wait for the member")?;
+        self.members[index].child = None;
+        Some(status)
+    }
+
     /// Starts a member's process, for the first time or again.
     pub fn spawn(&mut self, index: usize) {
         self.spawn_with(index, &[]);

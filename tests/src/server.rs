@@ -252,8 +252,13 @@ pub fn http_ok(port: u16, path: &str) -> bool {
 /// Sends a plain HTTP/1.1 GET to a loopback port. Returns status and body, or `None` without an
 /// answer.
 pub fn http_get(port: u16, path: &str) -> Option<(u16, String)> {
+    http_get_at(([127, 0, 0, 1], port).into(), path)
+}
+
+/// Like [`http_get`], for a member on another loopback address.
+pub fn http_get_at(address: std::net::SocketAddr, path: &str) -> Option<(u16, String)> {
     use std::io::{Read, Write};
-    let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).ok()?;
+    let mut stream = std::net::TcpStream::connect(address).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(20))).ok()?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n").ok()?;
     let mut answer = String::new();

@@ -12,6 +12,7 @@ mod guarantees;
 mod interop;
 mod kube;
 mod layers;
+mod operator;
 mod peers;
 mod programs;
 mod releases;
@@ -36,6 +37,9 @@ const USAGE: &str = "usage: cargo xtask COMMAND
   interop [--bin PATH] [--only NAME]       real client libraries and etcdctl
   kube [--bin PATH]                        a real kube-apiserver
   releases [--bin PATH] [VERSION...]       mixed clusters with each recent release of etcd
+  operator [--seed N] [--minutes N] [--members 3|5]
+                                           two tasks of an operator at a time, under faults
+  upgrade [--old PATH]                     from the earlier version and back, under load
   compare [--minutes N] [NAME...]          timings beside real etcd
   bench [NAME...]                          timings of single parts
   sabotage [--check]                       broken variants for `jepsen mutants`
@@ -60,6 +64,8 @@ fn main() -> ExitCode {
         Some("interop") => interop::run(rest),
         Some("kube") => kube::run(rest),
         Some("releases") => releases::run(rest),
+        Some("operator") => operator::tired(rest),
+        Some("upgrade") => operator::upgrade(rest),
         _ => Err(USAGE.to_string()),
     };
     match outcome {

@@ -1,0 +1,55 @@
+//! `cargo xtask operator` and `cargo xtask upgrade`: build what the long runs of the program `operator`
+//! in `tests/` need, and start them.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use crate::{cargo, peers, programs, root, run_command};
+
+/// The version from which a cluster must be able to upgrade, and to which it must be able to go back.
+const OLD_COMMIT: &str = "f9b9dbb";
+
+pub(crate) fn tired(args: &[String]) -> Result<(), String> {
+    run_command(operator()?.arg("tired").args(args))
+}
+
+pub(crate) fn upgrade(args: &[String]) -> Result<(), String> {
+    let old = match args {
+        [] => build_old()?,
+        [flag, path] if flag == "--old" => {
+            std::fs::canonicalize(path).map_err(|error| format!("--old {path}: {error}"))?
+        }
+        _ => return Err("usage: cargo xtask upgrade [--old PATH]".to_owned()),
+    };
+    run_command(operator()?.arg("upgrade").arg(old))
+}
+
+fn operator() -> Result<Command, String> {
+    peers::ensure()?;
+    // The libraries include the shim. With a test, the dependencies have their usual features.
+    let targets = ["--lib", "--bin=kelson", "--bin=operator", "--test=golden"];
+    let server = programs::build(&targets)?.server;
+    let mut command = Command::new(server.with_file_name("operator"));
+    command.env("KELSON_BIN", std::env::var_os("KELSON_BIN").unwrap_or(server.into()));
+    Ok(command)
+}
+
+/// Builds the old version from the history, unless that was done before.
+fn build_old() -> Result<PathBuf, String> {
+    let dir = root().join("target/old").join(OLD_COMMIT);
+    let program = dir.join("target/debug/kelson");
+    if program.exists() {
+        return Ok(program);
+    }
+    std::fs::create_dir_all(&dir).map_err(|error| format!("make {}: {error}", dir.display()))?;
+    let archive = dir.join("source.tar");
+    let mut git = Command::new("git");
+    git.current_dir(root()).args(["archive", OLD_COMMIT, "--output"]).arg(&archive);
+    run_command(&mut git).map_err(|error| {
+        format!("{error}: fetch the whole history, or name the program of {OLD_COMMIT} with --old")
+    })?;
+    run_command(Command::new("tar").current_dir(&dir).arg("-xf").arg(&archive))?;
+    let build = ["build", "--locked", "--package=kelson", "--target-dir=target"];
+    run_command(cargo().current_dir(&dir).args(build))?;
+    Ok(program)
+}

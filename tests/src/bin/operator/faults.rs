@@ -1,0 +1,173 @@
+//! Kills, splits and hung disks. Each fault ends by itself.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use rustix::process::Signal;
+
+use crate::checks::{a_majority_serves, nothing_is_lost};
+use crate::journal::{count, say};
+use crate::lock;
+use crate::site::{PATIENCE, Site};
+
+const FAULTS: &str = "faults that took effect";
+
+/// Word numbers in the page of `jepsen/shim`: whether syncs block, and how many have.
+const HOLD: u64 = 0;
+const SYNCS_HURT: u64 = 10;
+
+pub(crate) fn sleep(rng: &mut Rng, millis: std::ops::Range<u64>) {
+    std::thread::sleep(Duration::from_millis(rng.u64(millis)));
+}
+
+/// Plays the faults of a round. The three kinds overlap.
+pub(crate) fn play(site: &Site, rng: &mut Rng) {
+    let kinds: [fn(&Site, &mut Rng); 3] = [kill, split, hang];
+    let certain = rng.usize(..kinds.len());
+    std::thread::scope(|scope| {
+        for (kind, fault) in kinds.into_iter().enumerate() {
+            let mut rng = rng.fork();
+            let times = usize::from(kind == certain) + usize::from(rng.u8(..3) == 0);
+            scope.spawn(move || {
+                for _ in 0..times {
+                    wait_for_moment(site, &mut rng);
+                    if !site.is_broken() {
+                        fault(site, &mut rng);
+                    }
+                }
+            });
+        }
+    });
+}
+
+/// Waits for any moment, or for the one in which a command has just succeeded.
+fn wait_for_moment(site: &Site, rng: &mut Rng) {
+    if rng.bool() {
+        return sleep(rng, 0..2500);
+    }
+    let before = site.commands.load(Ordering::Relaxed);
+    let deadline = Instant::now() + Duration::from_secs(6);
+    while site.commands.load(Ordering::Relaxed) == before && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    sleep(rng, 0..300);
+}
+
+/// Kills all members, and lets only a bare majority of the voters return until it serves. Whatever the
+/// round has changed must have reached their disks.
+pub(crate) fn blackout(site: &Site, rng: &mut Rng) -> Option<()> {
+    let mut voters = site.voters();
+    let listed = lock(&site.roster).iter().filter(|row| !row.is_learner).count();
+    if voters.len() != listed {
+        return Some(());
+    }
+    let hands = site.all_hands();
+    let machines = site.wanted();
+    for &machine in &machines {
+        site.set(machine, |it| it.down_until = Some(Instant::now() + 2 * PATIENCE));
+        site.signal(machine, Signal::KILL);
+    }
+    machines.iter().for_each(|machine| _ = site.kill(*machine));
+    rng.shuffle(&mut voters);
+    voters.truncate(listed / 2 + 1);
+    say(format!("  fault: kill all, and only {voters:?} return"));
+    voters.iter().for_each(|machine| site.start(*machine));
+    drop(hands);
+    count(FAULTS, "kill of all, after which a bare majority returns", 1);
+    a_majority_serves(site)?;
+    machines.iter().for_each(|machine| site.set(*machine, |it| it.down_until = None));
+    nothing_is_lost(site)
+}
+
+/// One member, the leader, or some members. `most` limits their number.
+fn victims(site: &Site, rng: &mut Rng, most: usize) -> (Vec<usize>, &'static str) {
+    let mut machines = site.wanted();
+    rng.shuffle(&mut machines);
+    let (all, kind) = (machines.len(), rng.u8(..5));
+    if kind < 2
+        && let Some(leader) = machines.iter().find(|machine| site.leads(**machine))
+    {
+        return (vec![*leader], "the leader");
+    }
+    machines.truncate(if kind == 2 { 1 } else { rng.usize(1..=most.max(1)) });
+    let name = match machines.len() {
+        1 => "one member",
+        number if number == all => "all members",
+        _ => "several members",
+    };
+    (machines, name)
+}
+
+/// Kills those of the members on which the operator does not work. Returns whether any has run.
+pub(crate) fn kill_for(site: &Site, machines: &[usize], time: Duration) -> bool {
+    let hands: Vec<_> = machines.iter().filter_map(|at| Some((*at, site.try_hand(*at)?))).collect();
+    let mut killed = Vec::new();
+    for (machine, _) in &hands {
+        site.set(*machine, |it| it.down_until = Some(Instant::now() + time));
+        if site.signal(*machine, Signal::KILL) {
+            killed.push(*machine);
+        }
+    }
+    say(format!("  fault: kill {killed:?}"));
+    for machine in &killed {
+        site.kill(*machine);
+    }
+    !killed.is_empty()
+}
+
+fn kill(site: &Site, rng: &mut Rng) {
+    let (machines, name) = victims(site, rng, site.wanted().len());
+    let time = Duration::from_millis(rng.u64(200..4000));
+    if kill_for(site, &machines, time) {
+        count(FAULTS, format!("kill of {name}"), 1);
+    }
+    std::thread::sleep(time);
+}
+
+fn split(site: &Site, rng: &mut Rng) {
+    let (machines, name) = victims(site, rng, site.wanted().len() / 2);
+    say(format!("  fault: split {machines:?} from the others"));
+    site.links.split(BTreeSet::from_iter(machines));
+    sleep(rng, 1500..6000);
+    if site.links.join() {
+        count(FAULTS, format!("split around {name}"), 1);
+    }
+    say("  fault ends: split");
+}
+
+/// The preloaded library cannot hold the syncs of an etcd, so its whole process is paused.
+fn hang(site: &Site, rng: &mut Rng) {
+    let (machines, name) = victims(site, rng, site.wanted().len());
+    say(format!("  fault: the disks of {machines:?} hang"));
+    let open = |at: &usize| std::fs::File::options().read(true).write(true).open(site.page(*at));
+    let pages: Vec<_> = machines.iter().map(|at| open(at).expect("open the page")).collect();
+    let hold = |is_held: bool| {
+        let word = u64::from(is_held).to_ne_bytes();
+        pages.iter().for_each(|page| page.write_all_at(&word, HOLD * 8).expect("write the page"));
+    };
+    let hurt = || {
+        let mut word = [0; 8];
+        let counts = pages.iter().map(|page| {
+            page.read_exact_at(&mut word, SYNCS_HURT * 8).expect("read the page");
+            u64::from_ne_bytes(word)
+        });
+        counts.sum::<u64>()
+    };
+    let before = hurt();
+    hold(true);
+    let pause = |at: &&usize| site.is_etcd(**at) && site.signal(**at, Signal::STOP);
+    let paused: Vec<&usize> = machines.iter().filter(pause).collect();
+    sleep(rng, 1500..6000);
+    hold(false);
+    for machine in paused {
+        site.signal(*machine, Signal::CONT);
+        count(FAULTS, "pause of an etcd", 1);
+    }
+    if hurt() > before {
+        count(FAULTS, format!("hung disk of {name}"), 1);
+    }
+    say("  fault ends: disks");
+}

@@ -1,0 +1,291 @@
+//! What the operator does to one member, with the steps of docs/SWAP.md and docs/OPERATING.md.
+
+use std::sync::OnceLock;
+use std::time::Instant;
+
+use fastrand::Rng;
+
+use crate::checks::must;
+use crate::job::{Halt, Job, Outcome};
+use crate::lock;
+use crate::site::{PATIENCE, Program, Row, Site};
+
+/// Starts the first members of a cluster.
+pub(crate) fn found(site: &Site, program: Program) -> Option<()> {
+    let machines: Vec<usize> = (0..site.setup.size).map(|_| site.new_machine(program)).collect();
+    let hands = site.all_hands();
+    start_as_founders(site, &machines);
+    drop(hands);
+    must(site, "a new cluster starts", || {
+        let is_complete = site.list()?.iter().all(|row| row.has_name);
+        machines.iter().try_for_each(|machine| site.healthy(*machine))?;
+        if is_complete { Ok(()) } else { Err("a member has no name".to_owned()) }
+    })
+}
+
+/// The caller holds their hands.
+pub(crate) fn start_as_founders(site: &Site, machines: &[usize]) {
+    let row = |&machine: &usize| Row { machine, url: site.peer_url(machine), ..Row::default() };
+    *lock(&site.roster) = machines.iter().map(row).collect();
+    for &machine in machines {
+        site.set(machine, |it| {
+            (it.is_founder, it.is_joining) = (true, false);
+            (it.is_leaving, it.is_damaged) = (false, false);
+        });
+        site.start(machine);
+    }
+}
+
+/// Does something without faults, where it has to succeed.
+pub(crate) fn calmly<T>(
+    site: &Site,
+    name: &str,
+    rng: &mut Rng,
+    work: impl FnOnce(&mut Job) -> Outcome<T>,
+) -> Option<T> {
+    let deadline = OnceLock::from(Instant::now() + 2 * PATIENCE);
+    let outcome = work(&mut Job::new(site, name, rng.fork(), &deadline));
+    outcome.inspect_err(|halt| site.violate(format!("{name} fails without faults: {halt}"))).ok()
+}
+
+/// Stops a member, and starts a Kelson on its files.
+pub(crate) fn swap(job: &mut Job, machine: usize, program: Program) -> Outcome {
+    let site = job.site;
+    job.retry(|job| {
+        if site.state(machine).program != program {
+            job.on(machine, || {
+                site.stop(&[machine]);
+                site.set(machine, |it| it.program = program);
+                site.start(machine);
+                Ok(())
+            })?;
+        }
+        site.healthy(machine)?;
+        // After a refusal, the supervisor has put etcd back.
+        if site.state(machine).program == program { Ok(()) } else { Err("refused".to_owned()) }
+    })
+}
+
+/// Gives a member to etcd. The announcement may be left out while another member runs etcd.
+pub(crate) fn hand_back(job: &mut Job, machine: usize, mut announces: bool) -> Outcome {
+    let site = job.site;
+    let release = format!("--etcd-version={}", site.setup.release);
+    job.retry(|job| {
+        let starts = site.state(machine).starts;
+        if announces {
+            site.healthy(machine)?;
+            let endpoint = site.endpoint(job.any_voter(|at| !site.is_etcd(at)).unwrap_or(machine));
+            let name = format!("m{machine}");
+            let flags = [&release, "--command-timeout=90s", "--endpoints", &endpoint];
+            job.step(|| job.kelson(&[&["hand-back", &name], &flags[..]].concat()))?;
+        }
+        // That is the advice after each refusal.
+        announces = true;
+        job.on(machine, || {
+            if site.state(machine).starts != starts {
+                return Err("a start of Kelson has undone the announcement".to_owned());
+            }
+            site.stop(&[machine]);
+            let done = job.kelson(&["export", "--in-place", &release, &site.data_flag(machine)]);
+            if done.is_ok() {
+                site.set(machine, |it| it.program = Program::Etcd);
+            }
+            site.start(machine);
+            done
+        })
+    })?;
+    job.until_healthy(machine)
+}
+
+/// Adds a member on a new machine, and starts it.
+pub(crate) fn add(job: &mut Job, program: Program, is_learner: bool) -> Outcome<usize> {
+    let site = job.site;
+    let machine = site.new_machine(program);
+    let (name, url) = (format!("m{machine}"), site.peer_url(machine));
+    let learner = format!("--learner={is_learner}");
+    job.retry(|job| {
+        // A command without an answer may have had its effect.
+        let said = job.ctl(&["member", "add", &name, &learner, "--peer-urls", &url]);
+        site.row(machine)?.ok_or_else(|| said.err().unwrap_or_default())
+    })?;
+    job.retry(|job| {
+        job.on(machine, || {
+            site.set(machine, |it| it.is_joining = true);
+            site.start(machine);
+            Ok(())
+        })
+    })?;
+    job.retry(|_| match site.row(machine)? {
+        Some(row) if row.has_name => site.healthy(machine),
+        _ => Err(format!("m{machine} has not joined")),
+    })?;
+    Ok(machine)
+}
+
+pub(crate) fn promote(job: &mut Job, machine: usize) -> Outcome {
+    let site = job.site;
+    let listed = || site.row(machine)?.ok_or_else(|| format!("m{machine} is not listed"));
+    let known = lock(&site.roster).iter().find(|row| row.machine == machine).cloned();
+    let id = format!("{:x}", job.retry(|_| known.clone().map_or_else(listed, Ok))?.id);
+    job.retry(|job| {
+        let said = job.ctl(&["member", "promote", &id]);
+        match (listed()?.is_learner, said) {
+            (false, _) => Ok(()),
+            (true, Err(reason)) => Err(reason),
+            (true, Ok(_)) => Err(forgotten(job, "promotion", machine)),
+        }
+    })?;
+    job.until_healthy(machine)
+}
+
+fn forgotten(job: &Job, change: &str, machine: usize) -> String {
+    let text = format!("the list lacks the acknowledged {change} of m{machine}");
+    if !job.is_superseded() {
+        job.site.violate(&text);
+    }
+    text
+}
+
+/// Adds a learner and promotes it.
+pub(crate) fn grow(job: &mut Job, program: Program) -> Outcome<usize> {
+    let machine = add(job, program, true)?;
+    promote(job, machine).map(|()| machine)
+}
+
+/// Removes a member, and switches its machine off.
+pub(crate) fn remove(job: &mut Job, row: &Row) -> Outcome {
+    let (site, machine, id) = (job.site, row.machine, format!("{:x}", row.id));
+    job.retry(|job| {
+        // The member itself may be asked, too.
+        let asked = job.any_voter(|_| true)?;
+        let said = job.step(|| {
+            site.set(machine, |it| it.is_leaving = true);
+            job.ctl_at(asked, &["member", "remove", &id])
+        });
+        match (site.list()?.iter().any(|listed| listed.id == row.id), said) {
+            (false, _) => Ok(()),
+            (true, Err(reason)) => Err(reason),
+            (true, Ok(_)) => Err(forgotten(job, "removal", machine)),
+        }
+    })?;
+    job.retry(|job| {
+        job.on(machine, || {
+            lock(&site.removed).push(row.id);
+            site.retire(machine);
+            Ok(())
+        })
+    })
+}
+
+/// The machine of a voter dies. The operator removes the member and adds another one.
+pub(crate) fn replace(job: &mut Job, row: &Row) -> Outcome {
+    let site = job.site;
+    job.retry(|job| {
+        job.on(row.machine, || {
+            job.say(format!("m{} dies", row.machine));
+            site.retire(row.machine);
+            Ok(())
+        })
+    })?;
+    remove(job, row)?;
+    grow(job, Program::Kelson).map(drop)
+}
+
+/// Gives a member of a running cluster another peer URL.
+pub(crate) fn update(job: &mut Job, row: &Row) -> Outcome {
+    let (site, machine, id) = (job.site, row.machine, format!("{:x}", row.id));
+    let port = job.retry(|job| {
+        job.on(machine, || {
+            // The machine has both addresses until the cluster knows the new one.
+            let port = site.state(machine).ports.iter().max().expect("it has a port") + 1;
+            site.set(machine, |it| it.ports.insert(0, port));
+            site.open_ports(machine);
+            Ok(port)
+        })
+    })?;
+    let url = site.url_at(machine, port);
+    // `kelson readdress` may have given it a third one.
+    let is_current = || site.state(machine).ports.contains(&port);
+    job.retry(|job| {
+        let asked = job.any_voter(|_| true)?;
+        let words = ["member", "update", &id, "--peer-urls", &url];
+        let said =
+            job.step(|| if is_current() { job.ctl_at(asked, &words) } else { Ok("".into()) });
+        let is_listed = site.row(machine)?.is_some_and(|row| row.url == url);
+        if is_listed || !is_current() { Ok(()) } else { Err(said.err().unwrap_or_default()) }
+    })?;
+    let is_moved = job.retry(|job| {
+        job.on(machine, || {
+            if !is_current() {
+                return Ok(false);
+            }
+            site.stop(&[machine]);
+            site.set(machine, |it| it.ports = vec![port]);
+            site.start(machine);
+            Ok(true)
+        })
+    })?;
+    if is_moved { job.until_healthy(machine) } else { Err(Halt::Superseded) }
+}
+
+/// Defragments a running member a few times, or a stopped Kelson.
+pub(crate) fn defragment(job: &mut Job, machine: usize) -> Outcome {
+    let site = job.site;
+    if site.is_etcd(machine) || job.rng.bool() {
+        return (0..4).try_for_each(|_| {
+            job.retry(|job| job.step(|| job.ctl_at(machine, &["defrag"]))).map(drop)
+        });
+    }
+    job.retry(|job| {
+        site.healthy(machine)?;
+        job.on(machine, || {
+            site.stop(&[machine]);
+            let done = job.kelson(&["defrag", &site.data_flag(machine)]);
+            site.start(machine);
+            done
+        })
+    })?;
+    job.until_healthy(machine)
+}
+
+/// Damages the files of a Kelson member, which `--auto-heal` then replaces. Only a cluster without
+/// etcd promises to notice an emptied directory, hence `may_wipe`.
+pub(crate) fn heal(job: &mut Job, row: &Row, may_wipe: bool) -> Outcome {
+    let (site, machine) = (job.site, row.machine);
+    let (data, damage) = (site.data_dir(machine), job.rng.u8(..2 + u8::from(may_wipe)));
+    let member = data.join("member");
+    job.retry(|job| {
+        job.on(machine, || {
+            if !member.join("identity").exists() {
+                return Err("the takeover is not complete".to_owned());
+            }
+            site.kill(machine);
+            // Flags for a new cluster would describe another one than the present.
+            site.set(machine, |it| (it.is_damaged, it.is_founder) = (true, false));
+            let (what, done) = match damage {
+                0 => ("identity", std::fs::write(member.join("identity"), "?\n")),
+                1 => ("log", std::fs::remove_dir_all(member.join("wal"))),
+                _ => ("directory", std::fs::remove_dir_all(&member)),
+            };
+            done.expect("damage the files");
+            job.say(format!("m{machine} loses its {what}"));
+            for number in 1..=3 {
+                let _absent = std::fs::remove_dir_all(data.join(format!("before-heal-{number}")));
+            }
+            site.start(machine);
+            Ok(())
+        })
+    })?;
+    job.until_healthy(machine)?;
+    let id = job.retry(|_| site.status(machine))?.header.unwrap_or_default().member_id;
+    if id == row.id {
+        site.violate(format!("m{machine} has lost its files, and serves with its old id"));
+    }
+    job.retry(|job| {
+        job.on(machine, || {
+            lock(&site.removed).push(row.id);
+            site.set(machine, |it| it.is_damaged = false);
+            Ok(())
+        })
+    })
+}

@@ -1,0 +1,154 @@
+//! A cluster of the earlier version is upgraded one member at a time under load, and taken back.
+
+use std::path::Path;
+use std::time::Duration;
+
+use fastrand::Rng;
+
+use crate::checks::{a_majority_serves, must, nothing_is_lost};
+use crate::faults::kill_for;
+use crate::job::{Job, Outcome};
+use crate::journal::{count, say};
+use crate::members::{self, calmly};
+use crate::site::{Program, Setup, Site};
+
+/// A leader compares the hash chains of the members every five seconds.
+const COMPARISON: Duration = Duration::from_secs(7);
+
+const DONE: &str = "steps that took effect";
+
+/// Plays without an etcd, and then with one among the members. Returns the violations.
+pub(crate) fn run(old: &Path) -> Vec<String> {
+    let played = [0, 1].map(|etcds| {
+        say(format!("three members, of which {etcds} run etcd"));
+        let old = Some(old.to_owned());
+        let setup = Setup { release: "3.7", size: 3, has_short_log: true, is_strict: false, old };
+        Site::run(setup, |site| _ = play(site, etcds))
+    });
+    played.into_iter().filter_map(Result::err).collect()
+}
+
+fn play(site: &Site, etcds: usize) -> Option<()> {
+    let rng = &mut Rng::with_seed(1);
+    members::found(site, if etcds == 0 { Program::Old } else { Program::Etcd })?;
+    let changing = etcds..site.setup.size;
+    for machine in changing.clone() {
+        calmly(site, "prepare", rng, |job| members::swap(job, machine, Program::Old))?;
+    }
+    stage(site, rng)?;
+    for program in [Program::Kelson, Program::Old] {
+        for machine in changing.clone() {
+            calmly(site, "change", rng, |job| members::swap(job, machine, program))?;
+            count(DONE, format!("a member changes to {program:?}"), 1);
+            stage(site, rng)?;
+        }
+    }
+    // The log of a leader names a difference even if it cannot raise the alarm.
+    for machine in site.machines() {
+        let log = std::fs::read(site.log_path(machine)).expect("read a log");
+        if String::from_utf8_lossy(&log).contains("found different hash chains") {
+            site.violate(format!("m{machine} has found different hash chains"));
+        }
+    }
+    Some(())
+}
+
+/// Each program leads. While both versions run, each leader also meets all kinds of work.
+fn stage(site: &Site, rng: &mut Rng) -> Option<()> {
+    let program = |machine: usize| site.state(machine).program;
+    let machines = 0..site.setup.size;
+    say(format!("stage {:?}", machines.clone().map(program).collect::<Vec<_>>()));
+    let first = |wanted| machines.clone().find(|machine| program(*machine) == wanted);
+    let kinds = [Program::Old, Program::Kelson, Program::Etcd].map(first);
+    let has_both = kinds[0].is_some() && kinds[1].is_some();
+    for leader in kinds.into_iter().flatten() {
+        let own = program(leader);
+        if has_both {
+            for away in kinds.into_iter().flatten().filter(|machine| *machine != leader) {
+                calmly(site, "snapshot", rng, |job| send_snapshot(job, leader, away))?;
+                count(DONE, format!("a snapshot from {own:?} to {:?}", program(away)), 1);
+            }
+            let new = if own == Program::Kelson { Program::Old } else { Program::Kelson };
+            calmly(site, "members", rng, |job| come_and_go(job, leader, new))?;
+            count(DONE, format!("{new:?} is added, promoted and removed under {own:?}"), 1);
+            calmly(site, "lead", rng, |job| lead(job, leader))?;
+            must(site, "a kill", || {
+                let is_killed = kill_for(site, &[leader], Duration::from_secs(2));
+                if is_killed { Ok(()) } else { Err(format!("m{leader} does not run")) }
+            })?;
+            a_majority_serves(site)?;
+            count(DONE, format!("a leading {own:?} is killed"), 1);
+        }
+        calmly(site, "lead", rng, |job| {
+            job.retry(|job| {
+                take_lead(job, leader)?;
+                std::thread::sleep(COMPARISON);
+                if site.leads(leader) { Ok(()) } else { Err("another one leads".to_owned()) }
+            })
+        })?;
+        count(DONE, format!("{own:?} leads"), 1);
+        nothing_is_lost(site)?;
+    }
+    Some(())
+}
+
+fn lead(job: &mut Job, machine: usize) -> Outcome {
+    job.retry(|job| take_lead(job, machine))
+}
+
+fn take_lead(job: &Job, machine: usize) -> Result<(), String> {
+    let site = job.site;
+    site.healthy(machine)?;
+    let leader = site.wanted().into_iter().find(|at| site.leads(*at)).ok_or("no leader")?;
+    if leader != machine {
+        let id = site.status(machine)?.header.unwrap_or_default().member_id;
+        job.ctl_at(leader, &["move-leader", &format!("{id:x}")])?;
+    }
+    if site.leads(machine) { Ok(()) } else { Err(format!("m{machine} does not lead")) }
+}
+
+/// Keeps a member away until it needs a snapshot of the leader.
+fn send_snapshot(job: &mut Job, leader: usize, away: usize) -> Outcome {
+    let site = job.site;
+    let sent = || {
+        let log = site.log(leader);
+        ["sent database snapshot", "sent merged snapshot"].map(|it| log.matches(it).count())
+    };
+    job.retry(|job| {
+        site.healthy(away)?;
+        take_lead(job, leader)?;
+        let before = sent();
+        job.on(away, || {
+            site.stop(&[away]);
+            (0..70).for_each(|_| _ = site.takes_write(leader));
+            site.start(away);
+            Ok(())
+        })?;
+        let revision = site.revision(leader)?;
+        let has_all = || {
+            Ok(site.revision(away)?).and_then(|own| match own >= revision {
+                true => site.healthy(away),
+                false => Err(format!("m{away} is at {own}, not {revision}")),
+            })
+        };
+        must(site, "a member catches up", has_all).ok_or("it has not caught up")?;
+        let log = site.log(away);
+        let is_received = ["received database snapshot", "received and saved database snapshot"]
+            .iter()
+            .any(|line| log.contains(line));
+        if is_received && sent() != before { Ok(()) } else { Err("the log was enough".to_owned()) }
+    })
+}
+
+/// A member joins while `leader` leads, votes, and leaves again.
+fn come_and_go(job: &mut Job, leader: usize, program: Program) -> Outcome {
+    let site = job.site;
+    lead(job, leader)?;
+    let machine = members::add(job, program, true)?;
+    lead(job, leader)?;
+    members::promote(job, machine)?;
+    nothing_is_lost(site);
+    lead(job, leader)?;
+    let row = job.claim(|row| row.machine == machine)?;
+    members::remove(job, &row)
+}
