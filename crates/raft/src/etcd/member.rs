@@ -1,11 +1,11 @@
 //! This member, as the translation needs it.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
-use kelson_storage::etcd::RequestTranslator;
+use kelson_storage::etcd::{Release, RequestTranslator};
 use kelson_storage::log::Log;
 use kelson_storage::{Identity, Reader};
 use tokio::sync::watch;
@@ -105,10 +105,12 @@ impl Local {
     }
 }
 
-/// Whether the headers are those of an etcd whose protocol and requests are known here. etcd 3.4 lacks
-/// some of the requests.
+/// Whether the headers are those of an etcd whose protocol and requests are known here.
 pub(super) fn is_supported(headers: &HeaderMap) -> bool {
-    let version = headers.get(VERSION).and_then(|value| value.to_str().ok());
-    let minor = version.and_then(|text| text.strip_prefix("3.")?.split('.').next()?.parse().ok());
-    minor.is_some_and(|minor: u32| minor >= 5)
+    static WARNING: Once = Once::new();
+    let release = headers.get(VERSION).and_then(|value| Release::of(value.to_str().ok()?));
+    if let Some(reason) = release.and_then(Release::refusal) {
+        WARNING.call_once(|| tracing::warn!("a member is ignored for its release; {reason}"));
+    }
+    release.is_some_and(Release::is_peer)
 }

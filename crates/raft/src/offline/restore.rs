@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use kelson_api::etcdserverpb::Member;
 use kelson_storage::etcd::{
-    Database, DigestCheck, EtcdFileError, ImportError, ImportPlan, ImportTarget, Imported,
+    Database, DigestCheck, EtcdFileError, ImportError, ImportPlan, ImportTarget, Imported, Release,
     check_digest, import,
 };
 use kelson_storage::{Identity, LogId, OpenError};
@@ -130,6 +130,10 @@ pub fn restore_unpacked(
         }
     }
     let database = Database::open(&snapshot)?;
+    // A restore takes neither the log nor the members, in which older releases differ.
+    if database.release()? > Some(Release::NEWEST) {
+        database.check_release()?;
+    }
     let membership = seed::membership(&members)?;
     // One entry per member, as if each had been added by a log entry.
     let applied = LogId { term: FIRST_TERM, index: members.len() as u64 };

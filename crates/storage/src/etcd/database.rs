@@ -95,7 +95,7 @@ pub struct DatabaseMetadata {
     pub leases: Vec<LeaseRow>,
     /// Active alarms.
     pub alarms: Vec<AlarmMember>,
-    /// Members of the original cluster, by ascending id.
+    /// The table of members, by ascending id. etcd may have left it stale.
     pub members: Vec<Member>,
     /// Ids of removed members.
     pub removed: Vec<u64>,
@@ -226,7 +226,7 @@ impl Database {
     }
 
     /// Calls `each` for all pairs of a bucket in key order; does nothing if the bucket is missing.
-    fn pairs(
+    pub(super) fn pairs(
         &self,
         bucket: &str,
         each: impl FnMut(&[u8], &[u8]) -> Result<(), EtcdFileError>,
@@ -418,7 +418,6 @@ impl Database {
                 b"term" => applied.term = number()?,
                 b"scheduledCompactRev" => compactions.scheduled = revision()?,
                 b"finishedCompactRev" => compactions.finished = revision()?,
-                // This includes `confState`, which repeats the list of members.
                 _ => {}
             }
             Ok(())

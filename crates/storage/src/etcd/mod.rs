@@ -8,7 +8,8 @@
 //! - `bolt` reads pages and buckets, `database` the content that etcd stores in them. `compose`
 //!   writes a snapshot file from rows of several sources.
 //! - `wal` reads the log, whose records are in `record`; `requests` translates its entries into
-//!   commands, and back.
+//!   commands, and back. `v2_store` reads the members in a Raft snapshot.
+//! - `release` says which releases of etcd are known.
 //! - `import` creates a state of this store from a database, in the directory that `target`
 //!   prepares. `takeover` does this beside the files of an etcd, and later replaces them.
 //! - `export` creates a data directory for a new cluster of etcd. `hand_back` gives a member of a
@@ -25,6 +26,7 @@ mod import;
 mod marker;
 mod raft_snapshot;
 mod record;
+mod release;
 mod requests;
 pub(crate) mod snapshot;
 mod takeover;
@@ -45,6 +47,7 @@ pub use hand_back::{HandedBack, finish_hand_back, prepare_hand_back};
 pub use import::{ImportError, ImportPlan, Imported, import};
 pub use raft_snapshot::ScratchFile;
 pub use record::{CONF_CHANGE, ConfState, RaftEntry, RaftSnapshot, SnapshotMetadata};
+pub use release::Release;
 pub use requests::{ConfChange, ConfChangeKind, EtcdPayload, RequestTranslator, TranslateError};
 pub use takeover::Takeover;
 pub use target::{ImportTarget, is_etcd_dir};
@@ -107,6 +110,14 @@ pub enum EtcdFileError {
         /// The key, escaped.
         key: String,
         /// What does not fit.
+        reason: String,
+    },
+    /// A release of etcd that is not known has written the file.
+    #[error("{} comes from another release; {reason}", path.display())]
+    Release {
+        /// The file.
+        path: PathBuf,
+        /// The release, and the fix.
         reason: String,
     },
     /// The request cannot be answered from this file.
