@@ -12,7 +12,7 @@ use kelson_api::Message;
 
 use super::export::write_file;
 use super::record::{CRC, ENTRY, METADATA, SNAPSHOT, STATE, file_of};
-use super::record::{HardState, Metadata, RaftEntry, RaftSnapshot, SnapshotMark};
+use super::record::{HardState, Metadata, RaftEntry, RaftSnapshot, SnapFile, SnapshotMark};
 use super::snapshot::SnapshotFile;
 use crate::backend::dir::{Identity, has_etcd_log, is_there, make_dir, replace_file, sync_dir};
 use crate::backend::exchange::exchange;
@@ -38,15 +38,6 @@ pub struct HandedBack {
     pub database: SnapshotFile,
     /// The log after the state.
     pub entries: Vec<RaftEntry>,
-}
-
-/// A snapshot file of etcd.
-#[derive(Clone, PartialEq, kelson_api::Message)]
-struct SnapFile {
-    #[prost(uint32, required, tag = "1")]
-    crc: u32,
-    #[prost(bytes = "vec", tag = "2")]
-    data: Vec<u8>,
 }
 
 /// Writes etcd's files beside Kelson's, and decides that they take their place. The caller holds the

@@ -31,6 +31,7 @@ mod requests;
 pub(crate) mod snapshot;
 mod takeover;
 mod target;
+mod v2_store;
 mod wal;
 
 use std::io;
@@ -51,6 +52,7 @@ pub use release::Release;
 pub use requests::{ConfChange, ConfChangeKind, EtcdPayload, RequestTranslator, TranslateError};
 pub use takeover::Takeover;
 pub use target::{ImportTarget, is_etcd_dir};
+pub use v2_store::V2Cluster;
 pub use wal::{EtcdEntry, EtcdLog, read_wal};
 
 /// Why a file of etcd cannot be used. Nothing was changed.

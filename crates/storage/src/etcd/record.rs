@@ -118,6 +118,15 @@ pub struct RaftSnapshot {
     pub metadata: SnapshotMetadata,
 }
 
+/// A snapshot file of etcd.
+#[derive(Clone, PartialEq, kelson_api::Message)]
+pub(super) struct SnapFile {
+    #[prost(uint32, required, tag = "1")]
+    pub(super) crc: u32,
+    #[prost(bytes = "vec", tag = "2")]
+    pub(super) data: Vec<u8>,
+}
+
 #[derive(Clone, PartialEq, kelson_api::Message)]
 pub(super) struct ConfChangeRecord {
     #[prost(int32, tag = "2")]

@@ -15,6 +15,7 @@ use super::database::COUNT_MAX;
 use super::record::{CRC, ENTRY, METADATA, SNAPSHOT, STATE};
 use super::record::{EtcdRecord, HardState, Metadata, RaftEntry, SnapshotMark, file_of};
 use super::requests::{EtcdPayload, RequestTranslator, entries_of};
+use crate::backend::dir::Identity;
 use crate::base::types::LogId;
 
 /// Length of the frame header, which contains the length of the record.
@@ -47,6 +48,11 @@ pub struct EtcdLog {
     pub last: LogId,
     /// All entries after the position.
     pub entries: Vec<EtcdEntry>,
+    /// The Raft snapshots up to the position after which the log has all entries, oldest first.
+    pub snapshots: Vec<LogId>,
+    /// The entries up to the position that concern the members or the cluster version, as far back
+    /// as the log has no gap. They have no `original`.
+    pub applied_to_cluster: Vec<EtcdEntry>,
 }
 
 /// One entry.
@@ -82,6 +88,21 @@ pub(super) fn read(
         reader.file(&path, index == last)?;
     }
     reader.finish(dir)
+}
+
+/// The member whose log is in a directory. Reads only its beginning.
+pub(super) fn owner(dir: &Path) -> Result<Option<Identity>, EtcdFileError> {
+    let Some((_, path)) = files(dir)?.pop_first() else { return Ok(None) };
+    let mut file = File::open(&path).map_err(|error| EtcdFileError::io("open", &path, error))?;
+    let end = file.metadata().map_err(|error| EtcdFileError::io("read", &path, error))?.len();
+    let (mut reader, mut offset) = (EtcdLogReader::default(), 0);
+    while !reader.has_metadata {
+        let Some(framed) = reader.record(&path, &mut file, &mut offset, end, true)? else {
+            return Ok(None);
+        };
+        reader.take(&path, framed)?;
+    }
+    Ok(Some(Identity { cluster_id: reader.log.cluster_id, member_id: reader.log.member_id }))
 }
 
 /// Log files by number. Fails if a number is missing.
@@ -124,6 +145,8 @@ struct EtcdLogReader {
     position: u64,
     log: EtcdLog,
     has_metadata: bool,
+    /// The log has all entries after this index.
+    whole_after: u64,
     crc: u32,
     held_bytes: usize,
     translator: RequestTranslator,
@@ -257,7 +280,10 @@ impl EtcdLogReader {
         if at.index > self.log.last.index {
             self.log.last = at;
             self.truncate_entries(0);
+            self.log.applied_to_cluster.clear();
+            self.whole_after = at.index;
         }
+        self.log.snapshots.push(at);
     }
 
     fn truncate_entries(&mut self, keep: usize) {
@@ -276,11 +302,24 @@ impl EtcdLogReader {
         }
         // An entry replaces an earlier one with the same index, and all after that one.
         self.log.last = id;
+        if is_first || id.index <= self.whole_after {
+            self.whole_after = id.index - 1;
+        }
         if id.index == self.position {
             self.log.at_position = Some(id);
         }
+        let untranslated = |source| {
+            let (path, index) = (path.to_owned(), id.index);
+            EtcdFileError::Entry { path, offset, index, source }
+        };
         let Some(preceding) = id.index.checked_sub(self.position + 1) else {
             self.truncate_entries(0);
+            let applied = &mut self.log.applied_to_cluster;
+            applied.truncate(applied.partition_point(|earlier| earlier.id.index < id.index));
+            match self.translator.effect_on_cluster(&entry).map_err(untranslated)? {
+                EtcdPayload::Blank => {}
+                payload => applied.push(EtcdEntry { id, payload, original: None }),
+            }
             return Ok(());
         };
         let preceding = usize::try_from(preceding).unwrap_or(usize::MAX);
@@ -300,16 +339,13 @@ impl EtcdLogReader {
         }
         let passwords = self.translator.passwords();
         let payload = self.translator.translate(self.log.cluster_id, &entry);
-        let payload = payload.map_err(|source| {
-            let (path, index) = (path.to_owned(), id.index);
-            EtcdFileError::Entry { path, offset, index, source }
-        })?;
+        let payload = payload.map_err(untranslated)?;
         let original = (self.translator.passwords() == passwords).then_some(entry);
         self.log.entries.push(EtcdEntry { id, payload, original });
         Ok(())
     }
 
-    fn finish(self, dir: &Path) -> Result<EtcdLog, EtcdFileError> {
+    fn finish(mut self, dir: &Path) -> Result<EtcdLog, EtcdFileError> {
         let foreign = |reason: String| EtcdFileError::Foreign {
             path: dir.to_owned(),
             expected: "the log that belongs to the database",
@@ -332,6 +368,8 @@ impl EtcdLogReader {
                 self.log.last.index, self.position
             )));
         }
+        self.log.snapshots.retain(|at| (self.whole_after..=self.position).contains(&at.index));
+        self.log.snapshots.sort_unstable_by_key(|at| at.index);
         Ok(self.log)
     }
 }

@@ -78,6 +78,18 @@ pub(super) struct KelsonNote {
     pub(super) is_wrapped: bool,
 }
 
+/// The fields by which a request may concern the members or the cluster version. A v2 request without
+/// the union has its method in field 2.
+#[derive(Clone, PartialEq, kelson_api::Message)]
+pub(super) struct ClusterFields {
+    #[prost(bytes = "vec", optional, tag = "2")]
+    pub(super) v2: Option<Vec<u8>>,
+    #[prost(bytes = "vec", optional, tag = "1300")]
+    pub(super) version_set: Option<Vec<u8>>,
+    #[prost(bytes = "vec", optional, tag = "1301")]
+    pub(super) attributes_set: Option<Vec<u8>>,
+}
+
 /// etcd's `InternalRaftRequest`, a union of all requests. Read-only requests are not decoded; only
 /// their presence matters.
 #[derive(Clone, PartialEq, kelson_api::Message)]

@@ -19,7 +19,8 @@ use kelson_api::nested::{LEVELS_MAX, decode_txn};
 use sha2::{Digest, Sha256};
 
 use self::messages::{
-    Attributes, Authenticate, EtcdRequest, KelsonNote, RequestHeader, RequestV2, VersionSet,
+    Attributes, Authenticate, ClusterFields, EtcdRequest, KelsonNote, RequestHeader, RequestV2,
+    VersionSet,
 };
 use super::database::parse_member;
 use super::record::{CONF_CHANGE, ConfChangeRecord, NORMAL, RaftEntry};
@@ -195,6 +196,22 @@ impl RequestTranslator {
             CONF_CHANGE => members(&entry.data).map(EtcdPayload::Members),
             kind => Err(TranslateError::EntryKind(kind)),
         }
+    }
+
+    /// The effect of an entry on the members or the cluster version. Other requests are not decoded.
+    pub(super) fn effect_on_cluster(
+        &mut self,
+        entry: &RaftEntry,
+    ) -> Result<EtcdPayload, TranslateError> {
+        if entry.kind != NORMAL {
+            return self.translate(0, entry);
+        }
+        let fields = ClusterFields::decode(entry.data.as_slice()).unwrap_or_default();
+        if fields == ClusterFields::default() {
+            return Ok(EtcdPayload::Blank);
+        }
+        // Only the keys of clients in the old store can have values that do not decode.
+        Ok(self.translate(0, entry).unwrap_or(EtcdPayload::Blank))
     }
 
     fn command(
