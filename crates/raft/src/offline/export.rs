@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use kelson_api::etcdserverpb::Member;
 use kelson_storage::etcd::{
-    EtcdVersion, HandedBack, NewClusterSpec, RaftEntry, SnapshotMetadata, finish_hand_back,
-    is_etcd_dir, prepare_hand_back,
+    EtcdVersion, HandedBack, NewClusterSpec, RaftEntry, SnapshotMetadata, Takeover,
+    finish_hand_back, prepare_hand_back,
 };
 use kelson_storage::log::Log;
 use kelson_storage::offline::StoppedMember;
@@ -101,7 +101,7 @@ pub fn hand_back(data_dir: &Path, version: &str) -> Result<HandBack, ExportError
     if let Some(aside) = finish_hand_back(data_dir)? {
         return Ok(HandBack::Done(aside));
     }
-    if is_etcd_dir(data_dir) {
+    if Takeover::find(data_dir)?.is_some() {
         return Ok(HandBack::IsEtcd);
     }
     let mut config = NodeConfig::with_defaults(data_dir);

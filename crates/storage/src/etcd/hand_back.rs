@@ -14,6 +14,7 @@ use super::export::write_file;
 use super::record::{CRC, ENTRY, METADATA, SNAPSHOT, STATE, file_of};
 use super::record::{HardState, Metadata, RaftEntry, RaftSnapshot, SnapFile, SnapshotMark};
 use super::snapshot::SnapshotFile;
+use super::target::gather_kept;
 use crate::backend::dir::{Identity, has_etcd_log, is_there, make_dir, replace_file, sync_dir};
 use crate::backend::exchange::exchange;
 use crate::base::error::OpenError;
@@ -129,6 +130,7 @@ pub fn finish_hand_back(data_dir: &Path) -> Result<Option<PathBuf>, OpenError> {
     if is_there(&new_wal)? {
         rename(new_wal, aside.join("wal"))?;
     }
+    gather_kept(data_dir, &aside);
     fs::remove_dir_all(&part).map_err(|error| OpenError::io("remove", &part, error))?;
     sync_dir(&member)?;
     Ok(Some(aside))

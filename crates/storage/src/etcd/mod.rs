@@ -12,6 +12,7 @@
 //! - `release` says which releases of etcd are known.
 //! - `import` creates a state of this store from a database, in the directory that `target`
 //!   prepares. `takeover` does this beside the files of an etcd, and later replaces them.
+//!   `outside_log` keeps etcd from a log that is not in the data directory.
 //! - `export` creates a data directory for a new cluster of etcd. `hand_back` gives a member of a
 //!   running cluster to etcd, with the state as `raft_snapshot` describes it.
 
@@ -24,6 +25,7 @@ mod hand_back;
 pub(crate) mod hash;
 mod import;
 mod marker;
+mod outside_log;
 mod raft_snapshot;
 mod record;
 mod release;
@@ -46,6 +48,7 @@ pub use export::{EtcdVersion, NewClusterSpec, export};
 pub(crate) use fuzz::restore as fuzz_restore;
 pub use hand_back::{HandedBack, finish_hand_back, prepare_hand_back};
 pub use import::{ImportError, ImportPlan, Imported, import};
+pub use outside_log::OutsideLog;
 pub use raft_snapshot::ScratchFile;
 pub use record::{CONF_CHANGE, ConfState, RaftEntry, RaftSnapshot, SnapshotMetadata};
 pub use release::Release;

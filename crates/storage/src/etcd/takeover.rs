@@ -5,18 +5,22 @@
 //! If `member` is a mount point or a link, everything happens inside it, because its owner wants the
 //! data on that disk.
 
+use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::hand_back::finish_hand_back;
-use super::target::{ImportTarget, PART_DIR, is_etcd_dir};
+use super::outside_log::{OutsideLog, log_files, move_back};
+use super::target::{ImportTarget, OLD_MEMBER_DIR, PART_DIR, is_etcd_dir, kept, unused};
 use crate::backend::dir::{DataDir, has_etcd_log, is_there, names, replace_file, sync_dir};
 use crate::backend::exchange::{exchange, is_fixed};
 use crate::base::error::OpenError;
 
-/// New name of etcd's member directory.
-const OLD_MEMBER_DIR: &str = "member.etcd";
+/// First line of each list of etcd's files. It changes when Kelson makes another member of the same
+/// files, so that one that an earlier version has prepared is made anew.
+const RULES: &str = "rules 2\n";
 /// File in the part directory that lists the files of etcd that the new member is made from, after a
 /// line with the version of Kelson. It is written before the first row.
 const BEGUN_FILE: &str = "begun";
@@ -27,6 +31,8 @@ const SOURCE_FILE: &str = "source";
 const MAJORITY_FILE: &str = "majority";
 /// File in the part directory that names the directory to which etcd's files are being moved.
 const MOVING_FILE: &str = "moving";
+/// File in the part directory that names the directory to which a log outside `member` is being moved.
+const LOG_FILE: &str = "log-aside";
 
 /// A data directory with files of etcd in `member`.
 #[derive(Clone, Debug)]
@@ -53,7 +59,9 @@ impl Takeover {
             takeover.finish_renames()?;
             tracing::info!(path = %data_dir.display(), "finished taking over the data of etcd");
         }
-        Ok(is_etcd_dir(data_dir).then_some(takeover))
+        let is_etcds = is_etcd_dir(data_dir);
+        takeover.settle_log(is_etcds)?;
+        Ok(is_etcds.then_some(takeover))
     }
 
     /// The data directory of the new member until it is put in place.
@@ -114,20 +122,78 @@ impl Takeover {
     /// Each start of etcd writes to them. A change of their owner or mode, as some tools make before
     /// each start, does not count.
     fn source(&self, wal_dir: &Path) -> Result<String, OpenError> {
-        let mut paths = vec![self.data_dir.join("member/snap/db")];
-        let mut log_files = names(wal_dir)?;
-        log_files.sort_unstable();
-        paths.extend(log_files.iter().map(|name| wal_dir.join(name)));
-        let mut text = String::new();
-        for path in paths {
-            let file =
-                fs::metadata(&path).map_err(|error| OpenError::unread("read", &path, error))?;
-            let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            let (len, inode) = (file.len(), file.ino());
-            let (seconds, nanos) = (file.mtime(), file.mtime_nsec());
-            text += &format!("{name} {len} {inode} {seconds}.{nanos:09}\n");
+        let mut text = RULES.to_owned() + &describe(&self.data_dir.join("member/snap/db"))?;
+        for name in log_files(wal_dir)? {
+            text += &describe(&wal_dir.join(name))?;
         }
         Ok(text)
+    }
+
+    /// The directory with etcd's log. That of `--wal-dir` has none after `kelson export --in-place`,
+    /// until the operator moves it there.
+    ///
+    /// # Errors
+    /// A directory cannot be read, or both have a log.
+    pub fn log_dir(&self, outside: Option<&OutsideLog>) -> Result<PathBuf, OpenError> {
+        let own = self.data_dir.join("member/wal");
+        let Some(outside) = outside else { return Ok(own) };
+        if !has_etcd_log(&own)? {
+            return Ok(outside.dir().to_owned());
+        }
+        if outside.is_in_use()? && !own.canonicalize().is_ok_and(|own| own == outside.dir()) {
+            return Err(OpenError::Damaged {
+                path: own,
+                reason: format!("{} has a log of etcd as well", outside.dir().display()),
+                advice: "move the older of the two logs away",
+            });
+        }
+        Ok(own)
+    }
+
+    /// What proves that a directory without a member has had one: the files from before a takeover,
+    /// or a log of etcd.
+    ///
+    /// # Errors
+    /// A directory cannot be read.
+    pub fn remains(
+        data_dir: &Path,
+        outside: Option<&OutsideLog>,
+    ) -> Result<Option<PathBuf>, OpenError> {
+        if !names(&data_dir.join("member"))?.is_empty() {
+            return Ok(None);
+        }
+        match outside {
+            Some(outside) if outside.is_in_use()? => Ok(Some(outside.dir().to_owned())),
+            _ => Ok(kept(data_dir)?.into_iter().min()),
+        }
+    }
+
+    /// Moves etcd's log aside within its own directory. Call this right before `put_in_place`. If the
+    /// process ends in between, the next start moves the log back.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn close_log(&self, outside: &OutsideLog) -> Result<(), OpenError> {
+        if !outside.is_in_use()? {
+            return Ok(());
+        }
+        let aside = outside.next_aside()?;
+        replace_file(&self.part_dir().join(LOG_FILE), aside.as_os_str().as_bytes())?;
+        outside.move_to(&aside)
+    }
+
+    /// Ends an interrupted `close_log`: etcd gets its log back if the member is still etcd's.
+    fn settle_log(&self, is_etcds: bool) -> Result<(), OpenError> {
+        let path = self.part_dir().join(LOG_FILE);
+        if !is_there(&path)? {
+            return Ok(());
+        }
+        let aside = fs::read(&path).map_err(|error| OpenError::unread("read", &path, error))?;
+        if is_etcds {
+            move_back(Path::new(OsStr::from_bytes(&aside)))?;
+        }
+        fs::remove_file(&path).map_err(|error| OpenError::io("remove", &path, error))?;
+        sync_dir(&self.part_dir())
     }
 
     /// Records that the member is needed in its cluster, so that the next start puts the new
@@ -154,7 +220,7 @@ impl Takeover {
     /// A directory cannot be renamed. The next start goes on where this one stopped.
     pub fn put_in_place(&self) -> Result<PathBuf, OpenError> {
         if self.is_fixed {
-            let aside = unused(&self.data_dir.join("member"))?;
+            let aside = unused(&self.data_dir.join("member"), OLD_MEMBER_DIR)?;
             let name = aside.file_name().unwrap_or_default().as_encoded_bytes();
             replace_file(&self.part_dir().join(MOVING_FILE), name)?;
             return self.move_contents();
@@ -165,7 +231,7 @@ impl Takeover {
             sync_dir(&self.data_dir)?;
             sync_dir(&self.part_dir())?;
         } else {
-            rename(&member, &unused(&self.data_dir)?)?;
+            rename(&member, &unused(&self.data_dir, OLD_MEMBER_DIR)?)?;
             sync_dir(&self.data_dir)?;
         }
         self.finish_renames()
@@ -177,18 +243,30 @@ impl Takeover {
         if self.is_fixed || !is_there(&part.join("member"))? {
             return Ok(false);
         }
-        // The directories were exchanged, or etcd's was moved away and the new one is not yet
-        // renamed.
-        Ok(is_etcd_dir(&part)
-            || !is_there(&self.data_dir.join("member"))?
-                && is_there(&self.data_dir.join(OLD_MEMBER_DIR))?)
+        if is_etcd_dir(&part) {
+            // The directories were exchanged.
+            return Ok(true);
+        }
+        let aside = last_aside(&self.data_dir)?;
+        if is_there(&self.data_dir.join("member"))? || !is_there(&aside)? {
+            return Ok(false);
+        }
+        // etcd's directory was moved away, unless the operator has deleted it, and the one that is
+        // there comes from an earlier takeover.
+        let (source, database) = (part.join(SOURCE_FILE), aside.join("snap/db"));
+        if !is_there(&source)? {
+            return Ok(true);
+        }
+        let made_of = fs::read_to_string(&source);
+        let made_of = made_of.map_err(|error| OpenError::unread("read", &source, error))?;
+        Ok(is_there(&database)? && made_of.contains(&describe(&database)?))
     }
 
     /// Completes the exchange of `member` and the new member.
     fn finish_renames(&self) -> Result<PathBuf, OpenError> {
         let (member, part) = (self.data_dir.join("member"), self.part_dir());
         let aside = if is_etcd_dir(&part) {
-            let aside = unused(&self.data_dir)?;
+            let aside = unused(&self.data_dir, OLD_MEMBER_DIR)?;
             rename(&part.join("member"), &aside)?;
             aside
         } else {
@@ -199,8 +277,8 @@ impl Takeover {
                     path: part,
                     reason: "the import of etcd's data was interrupted before it was complete"
                         .to_owned(),
-                    advice: "rename `member.etcd` back to `member`, so that the next start repeats \
-                             the import",
+                    advice: "repeat the restore if it was one; otherwise rename `member.etcd` back \
+                             to `member`, so that the next start repeats the import",
                 });
             }
             rename(&part.join("member"), &member)?;
@@ -263,15 +341,12 @@ fn rename(from: &Path, to: &Path) -> Result<(), OpenError> {
     fs::rename(from, to).map_err(|error| OpenError::io("rename", from, error))
 }
 
-/// `member.etcd`, or `member.etcd.2` and so on if earlier takeovers have left that.
-fn unused(parent: &Path) -> Result<PathBuf, OpenError> {
-    let mut path = parent.join(OLD_MEMBER_DIR);
-    let mut number = 1;
-    while is_there(&path)? {
-        number += 1;
-        path = parent.join(format!("{OLD_MEMBER_DIR}.{number}"));
-    }
-    Ok(path)
+/// Size, inode and time of the last write of a file, after its name.
+fn describe(path: &Path) -> Result<String, OpenError> {
+    let file = fs::metadata(path).map_err(|error| OpenError::unread("read", path, error))?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let (len, inode, seconds, nanos) = (file.len(), file.ino(), file.mtime(), file.mtime_nsec());
+    Ok(format!("{name} {len} {inode} {seconds}.{nanos:09}\n"))
 }
 
 /// The directory that `unused` returned last.

@@ -13,6 +13,11 @@ use crate::base::error::OpenError;
 
 /// Name of the directory while the member is built.
 pub(super) const PART_DIR: &str = "import.part";
+/// Name of etcd's member directory after a takeover.
+pub(super) const OLD_MEMBER_DIR: &str = "member.etcd";
+/// How the names begin under which Kelson keeps former members beside `member`. Scripts that were
+/// written for etcd delete only `member`.
+const FORMER_MEMBERS: [&str; 3] = [OLD_MEMBER_DIR, "before-heal-", "before-rejoin-"];
 
 /// A data directory that is being filled. Dropping it before `finish` or `keep` removes what was
 /// built, also if the disk is full: the old member, which may have to start again, needs the space.
@@ -24,13 +29,14 @@ pub struct ImportTarget {
 }
 
 impl ImportTarget {
-    /// Prepares an empty or missing directory.
+    /// Prepares a directory that is missing, empty, or has only former members.
     ///
     /// # Errors
     /// The directory is not empty, or it is in use.
     pub fn empty(data_dir: &Path) -> Result<Self, OpenError> {
         refuse_used(data_dir)?;
-        if names(data_dir)?.iter().any(|name| name != PART_DIR) {
+        let is_former = |name: &str| FORMER_MEMBERS.iter().any(|former| name.starts_with(former));
+        if names(data_dir)?.iter().any(|name| name != PART_DIR && !is_former(name)) {
             return Err(OpenError::NotEmpty { path: data_dir.to_owned() });
         }
         make_dir(data_dir)?;
@@ -141,6 +147,39 @@ pub fn is_etcd_dir(data_dir: &Path) -> bool {
     matches!(is_there(&member.join("identity")), Ok(false))
         && (matches!(is_there(&member.join("snap")), Ok(true))
             || matches!(has_etcd_log(&member.join("wal")), Ok(true)))
+}
+
+/// `name` in `parent`, or `name.2` and so on if that is taken.
+pub(super) fn unused(parent: &Path, name: &str) -> Result<PathBuf, OpenError> {
+    let mut path = parent.join(name);
+    let mut number = 1;
+    while is_there(&path)? {
+        number += 1;
+        path = parent.join(format!("{name}.{number}"));
+    }
+    Ok(path)
+}
+
+/// The directories that takeovers have left beside `member`.
+pub(super) fn kept(data_dir: &Path) -> Result<Vec<PathBuf>, OpenError> {
+    let names = names(data_dir)?.into_iter().filter(|name| name.starts_with(OLD_MEMBER_DIR));
+    Ok(names.map(|name| data_dir.join(name)).collect())
+}
+
+/// Moves them into a folder within `member` when the member goes back to etcd, whose tools restore
+/// only into an empty directory. The member is whole without that, so a failure is only logged.
+pub(super) fn gather_kept(data_dir: &Path, folder: &Path) {
+    let gather = || {
+        for path in kept(data_dir)? {
+            let to = unused(folder, OLD_MEMBER_DIR)?;
+            fs::rename(&path, to).map_err(|error| OpenError::io("rename", &path, error))?;
+            [folder, data_dir].into_iter().try_for_each(sync_dir)?;
+        }
+        Ok::<_, OpenError>(())
+    };
+    if let Err(error) = gather() {
+        tracing::warn!(%error, "the files from before the takeover stay where they are");
+    }
 }
 
 /// Fails if a running member uses the directory.
