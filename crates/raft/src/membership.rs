@@ -2,6 +2,7 @@
 
 pub(crate) mod campaign;
 pub(crate) mod changes;
+pub(crate) mod confirm;
 pub(crate) mod disk_stall;
 pub(crate) mod etcd_rule;
 pub(crate) mod force_new_cluster;

@@ -8,5 +8,6 @@ pub(crate) mod open;
 pub(crate) mod readdress;
 pub(crate) mod recover;
 pub(crate) mod restore;
+pub(crate) mod roster;
 pub(crate) mod seed;
 pub(crate) mod survey;

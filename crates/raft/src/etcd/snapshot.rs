@@ -9,7 +9,7 @@ use futures::StreamExt;
 use http::{Method, StatusCode};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use kelson_storage::etcd::{ConfState, ImportPlan, ScratchFile, SnapshotMetadata};
+use kelson_storage::etcd::{RaftSnapshot, ScratchFile};
 use kelson_storage::{LogId, Reader, ReceivedState};
 use tonic::Status;
 use tonic::body::Body;
@@ -21,7 +21,7 @@ use crate::core::background::blocking;
 use crate::core::codec;
 use crate::core::types::{Membership, Vote, raft_log_id};
 use crate::offline::export::fits;
-use crate::offline::seed;
+use crate::offline::roster::Roster;
 use crate::peers::link::Direction;
 use crate::snapshot::{self, CHUNK_TIMEOUT, CountedTransfer};
 
@@ -108,8 +108,8 @@ pub(super) async fn receive(
     mut rest: Frames<Body>,
 ) -> Result<(), Status> {
     let local = &link.local;
-    let metadata = message.snapshot.ok_or_else(|| failed("the snapshot is missing"))?.metadata;
-    let (vote, index) = (Vote::new_committed(message.term, link.id), metadata.index);
+    let sent = message.snapshot.ok_or_else(|| failed("the snapshot is missing"))?;
+    let (vote, index) = (Vote::new_committed(message.term, link.id), sent.metadata.index);
     let counters = local.peers.link(link.id);
     let mut counted = CountedTransfer::begin(&counters, Direction::Incoming);
     let (mut incoming, slot) = local.transfers.incoming.begin(vote).await?;
@@ -131,7 +131,7 @@ pub(super) async fn receive(
     };
     let (reader, own) = (local.reader.clone(), local.identity.member_id);
     let converting =
-        blocking(local.is_simulated, move || (convert(&reader, file, &metadata, own), slot));
+        blocking(local.is_simulated, move || (convert(&reader, file, &sent, own), slot));
     let (converted, _slot) = converting.await.map_err(failed)?;
     let (received, membership) = converted?;
     tracing::info!(index, "received database snapshot");
@@ -149,30 +149,20 @@ pub(super) async fn receive(
 fn convert(
     reader: &Reader,
     file: ScratchFile,
-    metadata: &SnapshotMetadata,
+    sent: &RaftSnapshot,
     own: u64,
 ) -> Result<(ReceivedState, Membership), Status> {
     let database = file.into_database().map_err(failed)?;
-    let content = database.metadata().map_err(failed)?;
-    let members = content.members.iter().map(|member| (member.id, member.clone())).collect();
-    let membership = seed::membership(&members).map_err(failed)?;
-    if content.applied.index > metadata.index || !fits(metadata, &membership) {
+    let (content, metadata) = (database.metadata().map_err(failed)?, &sent.metadata);
+    if content.applied.index > metadata.index {
         return Err(failed(format!(
-            "the database of the leader has entry {} and {:x?}, but its snapshot names entry {} and \
-             {:x?}: move leadership to another etcd",
-            content.applied.index,
-            ConfState::of(&content.members),
-            metadata.index,
-            metadata.conf_state
+            "the database of the leader has entry {}, but its snapshot names entry {}: move \
+             leadership to another etcd",
+            content.applied.index, metadata.index
         )));
     }
-    let plan = ImportPlan {
-        applied: LogId { term: metadata.term, index: metadata.index },
-        membership: codec::encode_membership(&membership),
-        members: content.members,
-        removed: content.removed,
-        cluster_version: Some(content.cluster_version).filter(|version| !version.is_empty()),
-        raise: None,
-    };
+    let roster = Roster::of_snapshot(sent, &content).map_err(failed)?;
+    let (plan, membership) =
+        roster.plan(LogId { term: metadata.term, index: metadata.index }).map_err(failed)?;
     Ok((reader.receive_database(&database, &plan, own).map_err(failed)?, membership))
 }

@@ -13,7 +13,7 @@ use tonic::{Response, Status};
 use crate::core::config::{NodeConfig, sorted};
 use crate::core::connect::{PeerConnector, channel_to};
 use crate::core::error::StartError;
-use crate::core::etcd_http::{self, CLUSTER_ID, Connection, FROM_KELSON};
+use crate::core::etcd_http::{self, Answer, CLUSTER_ID, Connection, FROM_KELSON};
 use crate::core::types::Peer;
 
 /// Maximum time for one member to answer.
@@ -182,17 +182,22 @@ pub(crate) async fn describe(
 
 /// The same for a member that runs etcd; `None` if there is none.
 async fn describe_etcd(connect: &PeerConnector, url: &str) -> Option<DescribeReply> {
-    let mut connection = Connection::open(connect(url.to_owned()).await.ok()?).await.ok()?;
-    let request = etcd_http::request(http::Method::GET, "/members", Default::default());
-    let answer = connection.call(request).await.ok()?;
+    let answer = ask_etcd(connect, url, "/members").await?;
     let rows: Vec<serde_json::Value> = serde_json::from_slice(&answer.body).ok()?;
     let members = rows.iter().map(|row| parse_member(row.to_string().as_bytes()));
-    let description = DescribeReply {
+    Some(DescribeReply {
         cluster_id: etcd_http::id_in(&answer.headers, CLUSTER_ID)?,
         members: members.collect::<Option<_>>()?,
         ..DescribeReply::default()
-    };
-    (!answer.headers.contains_key(FROM_KELSON)).then_some(description)
+    })
+}
+
+/// Gets a path from the etcd at a peer URL; `None` if there is none.
+pub(super) async fn ask_etcd(connect: &PeerConnector, url: &str, path: &str) -> Option<Answer> {
+    let mut connection = Connection::open(connect(url.to_owned()).await.ok()?).await.ok()?;
+    let request = etcd_http::request(http::Method::GET, path, Default::default());
+    let answer = connection.call(request).await.ok()?;
+    (!answer.headers.contains_key(FROM_KELSON)).then_some(answer)
 }
 
 /// The innermost cause of a transport error, whose outer message says nothing useful.

@@ -1,10 +1,12 @@
 //! Restarts a member whose log says that it is the only voter. It could become leader at once, but
 //! its data directory may be an old copy (a restored volume or machine) while the cluster now has
 //! other voters. So it first listens for a while and asks the members it knows. If a member that it
-//! never added knows this data directory, the directory is an old copy. This cannot be detected
-//! while no other member is reachable.
+//! never added knows this data directory, or one of its learners is a voter for the others, the
+//! directory is an old copy. This cannot be detected while no other member is reachable.
 
 use std::time::Duration;
+
+use kelson_api::etcdserverpb::Member;
 
 use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
@@ -16,7 +18,7 @@ use crate::peers::Peers;
 const STEPS: u32 = 10;
 
 /// Makes the only voter leader, unless its data directory proves to be an old copy. In that case
-/// this returns early.
+/// this returns early. `rows` is the members table.
 ///
 /// # Errors
 /// Consensus has stopped.
@@ -24,9 +26,16 @@ pub(crate) async fn lead_unless_outdated(
     campaign: &Campaign,
     peers: &Peers,
     config: &NodeConfig,
+    mut rows: Vec<Member>,
 ) -> Result<(), StartError> {
+    let learners = campaign.raft.with_raft_state(|state| {
+        Vec::from_iter(state.membership_state.effective().membership().learner_ids())
+    });
+    // The table may be older than the log. And Raft counts a new voter only once it has caught up.
+    let learners = learners.await.map_err(StartError::consensus)?;
+    rows.retain(|row| row.is_learner && learners.contains(&row.id));
     let mut outdated = peers.outdated().subscribe();
-    let asking = ask_known_members(peers, config);
+    let asking = ask_known_members(peers, config, &rows);
     tokio::select! {
         // The sender lives as long as `peers`.
         _ = outdated.wait_for(|outdated| *outdated) => return Ok(()),
@@ -52,11 +61,19 @@ async fn listen(time: Duration, asking: impl Future<Output = ()>) {
 
 /// Asks all members named in the flags and the members table for their view of the cluster. A
 /// member that has left long ago does not answer, so each one has a time limit.
-async fn ask_known_members(peers: &Peers, config: &NodeConfig) {
+async fn ask_known_members(peers: &Peers, config: &NodeConfig, learners: &[Member]) {
     let urls = other_member_urls(config).into_iter().chain(peers.urls_of_others());
     let questions = urls.map(|url| async move {
         if let Ok(description) = describe(&config.connect, &url).await {
             peers.check_description(&description);
+            // Only a learner counts: a member that has left may belong to the cluster that was lost.
+            let is_learner = |id| learners.iter().any(|row| row.id == id);
+            if learners.iter().any(|row| row.peer_ur_ls.contains(&url))
+                && description.members.iter().any(|row| !row.is_learner && is_learner(row.id))
+            {
+                tracing::error!(url, "this member is the only voter by its files, but not there");
+                peers.outdated().send_replace(true);
+            }
         }
     });
     futures::future::join_all(questions).await;

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::{Inner, Node, close};
 use crate::core::config::NodeConfig;
-use crate::core::error::{StartError, abort};
+use crate::core::error::{AdoptError, StartError, abort};
 use crate::core::ids::{MemberId, Term};
 use crate::core::progress::Progress;
 use crate::core::types::Peer;
@@ -47,15 +47,20 @@ impl Node {
     ) -> Result<(Node, Reader), StartError> {
         let openraft_config = config.openraft_config()?;
         let is_simulated = config.simulated.is_some();
+        let found = {
+            let config = config.clone();
+            run_blocking(is_simulated, move || Ok(adopt::find(&config)?)).await?
+        };
+        if let Some(view) = found.as_ref().map(|files| &files.view)
+            && !config.force_new_cluster
+        {
+            view.confirm(&config.connect).await.map_err(AdoptError::Refused)?;
+        }
         let opened = {
             let config = config.clone();
             run_blocking(is_simulated, move || {
-                let pending = adopt::adopt(
-                    &config.data_dir,
-                    config.etcd_wal_dir.as_deref(),
-                    config.force_new_cluster,
-                    &config.start_report,
-                )?;
+                let pending =
+                    found.map(|files| adopt::adopt(files, &config)).transpose()?.flatten();
                 let path = pending.as_ref().map_or(config.data_dir, PendingTakeover::data_dir);
                 Ok((DataDir::open(&path)?, path, pending))
             })
@@ -69,8 +74,14 @@ impl Node {
         let first_identity = first_start.as_ref().map(|first_start| first_start.identity);
         let stored_member_id = data_dir.identity().map(|identity| identity.member_id);
         let files = {
-            let config = config.clone();
-            run_blocking(is_simulated, move || open_files(&config, data_dir, first_identity))
+            let (config, is_in_place) = (config.clone(), pending_takeover.is_none());
+            run_blocking(is_simulated, move || {
+                let files = open_files(&config, data_dir, first_identity)?;
+                if is_in_place {
+                    adopt::keep_etcd_out(&config, files.identity);
+                }
+                Ok(files)
+            })
         };
         let files = files.await.map_err(|error| error.for_member(stored_member_id))?;
         let reader = files.reader.clone();
@@ -352,10 +363,10 @@ impl Inner {
         let must_listen = is_sole_voter && is_initialized && !config.force_new_cluster;
         if must_listen && !config.sole_voter_wait.is_zero() {
             let (campaign, peers) = (self.campaign.clone(), self.peers.clone());
-            let config = config.clone();
+            let (config, rows) = (config.clone(), self.reader.members());
             tokio::spawn(async move {
                 if let Err(error) =
-                    sole_voter::lead_unless_outdated(&campaign, &peers, &config).await
+                    sole_voter::lead_unless_outdated(&campaign, &peers, &config, rows).await
                 {
                     tracing::warn!(%error, "the only voter cannot lead");
                 }

@@ -11,24 +11,24 @@
 //! an operator who goes back to etcd gets the old member, with everything that etcd acknowledged.
 //! Before the first vote or entry, the process starts again with etcd's files moved aside.
 
-use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use kelson_api::etcdserverpb::Member;
 use kelson_storage::etcd::{
-    Database, DatabaseMetadata, EtcdEntry, EtcdLog, EtcdPayload, ImportPlan, ImportTarget,
-    Imported, Takeover, import, read_wal,
+    ConfChangeKind, Database, DatabaseMetadata, EtcdEntry, EtcdLog, EtcdPayload, ImportPlan,
+    Imported, OutsideLog, Takeover, import, read_wal,
 };
 use kelson_storage::{DataDir, Identity, LogId, OpenError, log};
 use parking_lot::Mutex;
 
 use crate::core::codec;
-use crate::core::config::StartReport;
+use crate::core::config::NodeConfig;
 use crate::core::error::{AdoptError, abort};
 use crate::core::etcd_entry::MembersAt;
 use crate::core::types::{Entry, Vote, raft_log_id};
+use crate::membership::confirm::View;
+use crate::offline::roster::{self, Roster};
 use crate::offline::seed;
 
 /// Pause between two reports about the progress.
@@ -66,19 +66,50 @@ impl PendingTakeover {
     }
 }
 
-/// Takes over a data directory if it belongs to etcd. `wal_dir` is etcd's log directory, if it is
-/// not in `data_dir`. Returns the new member if it has to wait for the other members; with
-/// `at_once` it does not wait. Blocks for seconds per million keys.
+/// Reads the data directory of a starting member if it belongs to etcd, and changes nothing. Blocks.
+///
+/// # Errors
+/// See [`AdoptError`].
+pub(crate) fn find(config: &NodeConfig) -> Result<Option<EtcdFiles>, AdoptError> {
+    let wal_dir = config.etcd_wal_dir.as_deref();
+    let files = EtcdFiles::open(&config.data_dir, wal_dir)?;
+    if files.is_none()
+        && !config.initial_state_existing
+        && let Some(remains) = Takeover::remains(&config.data_dir, outside_log(config).as_ref())?
+    {
+        return Err(AdoptError::Refused(format!(
+            "{} has no member, but {} shows that it had one: restore a snapshot there, or join the \
+             cluster with --initial-cluster-state=existing; to found a new cluster with an empty \
+             store, delete {1}",
+            config.data_dir.display(),
+            remains.display()
+        )));
+    }
+    Ok(files)
+}
+
+fn outside_log(config: &NodeConfig) -> Option<OutsideLog> {
+    OutsideLog::at(&config.data_dir, config.etcd_wal_dir.as_deref()?)
+}
+
+/// Keeps an etcd with the same `--wal-dir` from starting in the place of a member of Kelson, however
+/// that member was made. Kelson does not need the directory, so a failure is only logged.
+pub(crate) fn keep_etcd_out(config: &NodeConfig, identity: Identity) {
+    if let Some(Err(error)) = outside_log(config).map(|outside| outside.close(identity)) {
+        tracing::warn!(%error, "nothing in --wal-dir keeps an etcd from starting by mistake");
+    }
+}
+
+/// Takes over the files of etcd. Returns the new member if it has to wait for the other members.
+/// Blocks for seconds per million keys.
 ///
 /// # Errors
 /// See [`AdoptError`].
 pub(crate) fn adopt(
-    data_dir: &Path,
-    wal_dir: Option<&Path>,
-    at_once: bool,
-    report: &StartReport,
+    mut files: EtcdFiles,
+    config: &NodeConfig,
 ) -> Result<Option<PendingTakeover>, AdoptError> {
-    let Some(files) = EtcdFiles::open(data_dir, wal_dir)? else { return Ok(None) };
+    let report = &config.start_report;
     let begun = Instant::now();
     let mut last_report = begun;
     let mut report_progress = |done: Imported| {
@@ -107,9 +138,12 @@ pub(crate) fn adopt(
             "took over the data of etcd"
         ),
     }
-    let EtcdFiles { takeover, database, .. } = files;
-    if !at_once && !takeover.is_allowed()? && database.metadata()?.members.len() > 1 {
+    let EtcdFiles { takeover, database, view, .. } = files;
+    if !config.force_new_cluster && !takeover.is_allowed()? && view.members.len() > 1 {
         return Ok(Some(PendingTakeover { takeover, _database: Mutex::new(database) }));
+    }
+    if let Some(outside) = outside_log(config) {
+        takeover.close_log(&outside)?;
     }
     drop(database);
     let kept = takeover.put_in_place()?;
@@ -138,7 +172,7 @@ pub fn import_etcd(
     wal_dir: Option<&Path>,
     progress: &mut dyn FnMut(Imported),
 ) -> Result<EtcdImport, AdoptError> {
-    let Some(files) = EtcdFiles::open(data_dir, wal_dir)? else {
+    let Some(mut files) = EtcdFiles::open(data_dir, wal_dir)? else {
         return match DataDir::open_existing(data_dir) {
             Ok(_) => Ok(EtcdImport::InPlace),
             Err(OpenError::NoMember { path }) => {
@@ -150,12 +184,18 @@ pub fn import_etcd(
     Ok(files.import(progress)?.map_or(EtcdImport::DoneBefore, EtcdImport::Done))
 }
 
-/// The files of an etcd that does not run. They are locked.
-struct EtcdFiles {
+/// The files of an etcd that does not run, and the member that they describe. They are locked.
+pub(crate) struct EtcdFiles {
     takeover: Takeover,
-    member_dir: PathBuf,
     wal_dir: PathBuf,
     database: Database,
+    plan: ImportPlan,
+    vote: Vote,
+    /// The last entry that etcd knew to be committed.
+    commit: LogId,
+    /// The log after the database.
+    entries: Vec<log::Entry>,
+    pub(crate) view: View,
 }
 
 impl EtcdFiles {
@@ -163,26 +203,57 @@ impl EtcdFiles {
     fn open(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<Self>, AdoptError> {
         let Some(takeover) = Takeover::find(data_dir)? else { return Ok(None) };
         let member_dir = data_dir.join("member");
-        let own = member_dir.join("wal");
-        let wal_dir = wal_dir.filter(|_| !own.exists()).unwrap_or(&own).to_owned();
         let database = open_database(&member_dir)?;
-        Ok(Some(Self { takeover, member_dir, wal_dir, database }))
+        database.check_release()?;
+        let outside = wal_dir.and_then(|wal_dir| OutsideLog::at(data_dir, wal_dir));
+        let wal_dir = takeover.log_dir(outside.as_ref())?;
+        let metadata = database.metadata()?;
+        let log = read_wal(&wal_dir, metadata.applied.index)?;
+        let applied = applied_log_id(database.path(), &metadata, &log)?;
+        let roster = Roster::of_files(&member_dir.join("snap"), &metadata, &log)?;
+        let (plan, _) = roster.plan(applied)?;
+        let identity = Identity { cluster_id: log.cluster_id, member_id: log.member_id };
+        // If the member has not voted in this term, record a vote for itself. This only prevents
+        // another vote.
+        let voted_for = if log.vote == 0 { log.member_id } else { log.vote };
+        let vote = Vote::new(log.term.max(log.last.term).max(applied.term), voted_for);
+        let committed = log.entries.iter().rfind(|entry| entry.id.index <= log.commit);
+        let commit = committed.map_or(applied, |entry| entry.id);
+        let mut members = roster.at;
+        let convert = |entry| convert_entry(entry, commit.index, &metadata, &mut members);
+        let entries = log.entries.into_iter().map(convert).collect::<Result<_, _>>()?;
+        let view = View { identity, members: members.members, removed: members.removed };
+        if !view.members.contains_key(&identity.member_id) {
+            return Err(AdoptError::Refused(format!(
+                "{} does not list the member {:x} that the log belongs to: the cluster has removed \
+                 it, or it never finished joining; delete that directory and add the member anew",
+                member_dir.display(),
+                identity.member_id
+            )));
+        }
+        Ok(Some(Self { takeover, wal_dir, database, plan, vote, commit, entries, view }))
     }
 
     /// Makes the new member beside etcd's files, or goes on with one that is not complete. Returns
     /// `None` if it is complete already.
-    fn import(&self, progress: &mut dyn FnMut(Imported)) -> Result<Option<Imported>, AdoptError> {
+    fn import(
+        &mut self,
+        progress: &mut dyn FnMut(Imported),
+    ) -> Result<Option<Imported>, AdoptError> {
         if self.takeover.is_complete(&self.wal_dir)? {
             return Ok(None);
         }
-        tracing::info!(path = %self.member_dir.display(), "found data of etcd; taking them over");
-        let source = EtcdData::read(self)?;
+        let path = self.database.path().display();
+        tracing::info!(%path, "found data of etcd; taking them over");
         let target = self.takeover.begin(&self.wal_dir)?;
-        let imported = match target.dir()?.identity() {
-            // Only the record that it is complete was missing.
-            Some(_) => None,
-            None => Some(source.write(&target, progress)?),
-        };
+        let mut imported = None;
+        // With an identity, only the record that it is complete was missing.
+        if target.dir()?.identity().is_none() {
+            imported = Some(import(&self.database, target.dir()?, self.plan.clone(), progress)?);
+            let (applied, entries) = (self.plan.applied, std::mem::take(&mut self.entries));
+            let _ = self.commit;
+            seed::write(&target, self.view.identity, &self.vote, applied, entries)?;
+        }
         self.takeover.complete(target)?;
         Ok(imported)
     }
@@ -199,70 +270,6 @@ fn open_database(member_dir: &Path) -> Result<Database, AdoptError> {
         )));
     }
     Ok(Database::open_locked(&path)?)
-}
-
-/// The contents of etcd's files, without the rows.
-struct EtcdData<'a> {
-    database: &'a Database,
-    metadata: DatabaseMetadata,
-    log: EtcdLog,
-    applied: LogId,
-    members: BTreeMap<u64, Member>,
-}
-
-impl<'a> EtcdData<'a> {
-    fn read(files: &'a EtcdFiles) -> Result<Self, AdoptError> {
-        let database = &files.database;
-        let path = database.path().to_owned();
-        let metadata = database.metadata()?;
-        let log = read_wal(&files.wal_dir, metadata.applied.index)?;
-        let applied = applied_log_id(&path, &metadata, &log)?;
-        let members: BTreeMap<u64, Member> =
-            metadata.members.iter().map(|member| (member.id, member.clone())).collect();
-        if !members.contains_key(&log.member_id) {
-            return Err(AdoptError::Refused(format!(
-                "{} does not list the member {:x} that the log belongs to: the cluster has removed \
-                 it, or it never finished joining; delete {} and add the member anew",
-                path.display(),
-                log.member_id,
-                files.member_dir.display()
-            )));
-        }
-        refuse_uncommitted_changes(&log, &members)?;
-        Ok(Self { database, metadata, log, applied, members })
-    }
-
-    fn write(
-        mut self,
-        target: &ImportTarget,
-        progress: &mut dyn FnMut(Imported),
-    ) -> Result<Imported, AdoptError> {
-        let membership = seed::membership(&self.members)?;
-        let version = std::mem::take(&mut self.metadata.cluster_version);
-        let plan = ImportPlan {
-            applied: self.applied,
-            membership: codec::encode_membership(&membership),
-            members: self.members.values().cloned().collect(),
-            removed: self.metadata.removed.clone(),
-            cluster_version: (!version.is_empty()).then_some(version),
-            raise: None,
-        };
-        let imported = import(self.database, target.dir()?, plan, progress)?;
-        let identity = Identity { cluster_id: self.log.cluster_id, member_id: self.log.member_id };
-        let voted_for = if self.log.vote == 0 { self.log.member_id } else { self.log.vote };
-        let term = self.log.term.max(self.log.last.term).max(self.applied.term);
-        // If the member has not voted in this term, record a vote for itself. This only prevents
-        // another vote.
-        let vote = Vote::new(term, voted_for);
-        let entries = std::mem::take(&mut self.log.entries);
-        // etcd's limit for learners is not in its files.
-        let (removed, max_learners) = (self.metadata.removed.into_iter().collect(), usize::MAX);
-        let mut members = MembersAt { members: self.members, removed, max_learners };
-        let entries = entries.into_iter().map(|entry| convert_entry(entry, &mut members));
-        let entries = entries.collect::<Result<Vec<_>, _>>()?;
-        seed::write(target, identity, &vote, self.applied, entries)?;
-        Ok(imported)
-    }
 }
 
 /// The id of the last entry that the database contains.
@@ -292,28 +299,31 @@ fn applied_log_id(
     }
 }
 
-/// Refuses a log with a membership change that may be uncommitted. etcd counts a new voter once the
-/// change is applied, Kelson once it is in the log. Both rules are safe, but not mixed in one
-/// cluster.
-fn refuse_uncommitted_changes(
-    log: &EtcdLog,
-    members: &BTreeMap<u64, Member>,
-) -> Result<(), AdoptError> {
-    let is_change = |entry: &&EtcdEntry| matches!(entry.payload, EtcdPayload::Members(_));
-    let uncommitted =
-        log.entries.iter().filter(is_change).find(|entry| entry.id.index > log.commit);
-    match uncommitted {
-        Some(entry) if members.len() > 1 => Err(AdoptError::Refused(format!(
-            "entry {} of the log changes the members and is not known to be committed: start etcd on \
-             all members, wait until the change is through, and stop them in order",
-            entry.id.index
-        ))),
-        _ => Ok(()),
+/// Converts the next entry of etcd's log.
+///
+/// Refuses a change of members whose outcome is open. etcd counts a new voter once the change is applied,
+/// Kelson once it is in the log. Both rules are safe, but not mixed in one cluster.
+fn convert_entry(
+    entry: EtcdEntry,
+    commit: u64,
+    database: &DatabaseMetadata,
+    members: &mut MembersAt,
+) -> Result<log::Entry, AdoptError> {
+    if let EtcdPayload::Members(change) = &entry.payload {
+        members.max_learners = roster::max_learners(database, change.member_id);
+        let learners = members.members.values().filter(|member| member.is_learner).count();
+        let depends_on_flag = change.kind == ConfChangeKind::AddLearner
+            && learners >= members.max_learners
+            && roster::may_have_more_learners(database);
+        if depends_on_flag || entry.id.index > commit && members.members.len() > 1 {
+            return Err(AdoptError::Refused(format!(
+                "entry {} of the log changes the members and is not known to be committed, or \
+                 accepted: start etcd on all members, wait until the change is through, and stop them \
+                 in order",
+                entry.id.index
+            )));
+        }
     }
-}
-
-/// Converts an entry of etcd's log.
-fn convert_entry(entry: EtcdEntry, members: &mut MembersAt) -> Result<log::Entry, AdoptError> {
     let payload = members.payload(entry.payload, entry.original);
     let log_id = raft_log_id(entry.id);
     let log_id = log_id.ok_or_else(|| AdoptError::Refused("the log has an entry 0".to_owned()))?;
