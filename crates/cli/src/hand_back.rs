@@ -28,7 +28,7 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
         .arg(Arg::new("member").value_name("MEMBER").required(true).help("its name or its id"))
         .arg(version.value_parser(["3.5", "3.6", "3.7"]).default_value("3.7"))
         .args(connection_flags())
-        // With two voters, the cluster waits for a checkpoint, which may take a minute.
+        // Members of an older Kelson save the announcement with a checkpoint, which may take a minute.
         .mut_arg("command-timeout", |arg| arg.default_value("2m"));
     let matches = command.get_matches_from(arguments);
     let runtime = end_on_signals().and_then(|()| tokio::runtime::Runtime::new());

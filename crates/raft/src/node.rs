@@ -371,6 +371,12 @@ impl Node {
         status
     }
 
+    /// The index up to which this member would apply its log after a kill, without a leader.
+    pub fn durable_commit(&self) -> u64 {
+        let checkpoint = self.inner.reader.durable_applied().borrow().index;
+        checkpoint.max(self.inner.progress.saved_commit())
+    }
+
     /// Counters since this member started.
     pub fn counters(&self) -> NodeCounters {
         let (proposals_pending, proposals_failed) = self.inner.proposer.pending_and_failed();

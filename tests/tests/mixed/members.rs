@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use kelson_tests::cluster::Cluster;
 use kelson_tests::server::kelson_binary;
 
 use crate::{Mixed, etcd, retry};
@@ -111,4 +112,33 @@ fn etcd_takes_swapped_members_for_connected() {
         2,
         &["member", "add", "new", "--learner", "--peer-urls", &mixed.cluster.peer_url(new)],
     );
+}
+
+/// A member that has forgotten the removal would wait for three of the former four voters.
+#[test]
+fn two_of_three_elect_after_a_kill_right_behind_a_removal() {
+    let mut mixed = Mixed::start("3.7", 4, &[AT_ONCE]);
+    mixed.swap_in(1);
+    mixed.swap_in(2);
+    mixed.lead(0);
+    let id = mixed.id(3);
+    mixed.ctl(0, &["member", "remove", &id]);
+    for member in [1, 2] {
+        assert!(!mixed.ctl(member, &["member", "list"]).contains(&id));
+    }
+    [1, 2, 0, 3].into_iter().for_each(|member| mixed.cluster.kill(member));
+    mixed.cluster.spawn(1);
+    mixed.cluster.spawn(2);
+    mixed.wait_healthy(1);
+}
+
+#[test]
+fn a_member_that_is_killed_right_behind_a_hand_back_accepts_the_etcd() {
+    let cluster = Cluster::start(&kelson_binary(), 3, "http", &[]);
+    let mut mixed = Mixed::of(cluster, "3.7", 3);
+    mixed.kelson(0, &["hand-back", "m0"]).ok();
+    (0..3).rev().for_each(|member| mixed.cluster.kill(member));
+    mixed.cluster.spawn(2);
+    mixed.start_etcd(0);
+    mixed.ctl(2, &["put", "a", "b"]);
 }

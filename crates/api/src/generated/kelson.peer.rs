@@ -319,7 +319,7 @@ pub struct ChainReply {
     /// Applied index where the chain began; chains that began elsewhere cannot be compared.
     #[prost(uint64, tag = "4")]
     pub since: u64,
-    /// Applied index that a restart finds in the state. Older members do not tell it.
+    /// Index up to which a restart applies the log without a leader. Older members do not tell it.
     #[prost(uint64, optional, tag = "5")]
     pub durable_index: ::core::option::Option<u64>,
 }

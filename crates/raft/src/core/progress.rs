@@ -19,6 +19,8 @@ pub(crate) struct Progress {
     member_id: u64,
     last_index: AtomicU64,
     committed: AtomicU64,
+    /// The next start applies the log up to here at least.
+    saved_commit: AtomicU64,
     applied: AtomicU64,
     /// Term of the last applied entry.
     applied_term: AtomicU64,
@@ -105,6 +107,7 @@ impl Progress {
             member_id,
             last_index: AtomicU64::new(last.index.max(applied.index)),
             committed: AtomicU64::new(applied.index),
+            saved_commit: AtomicU64::new(applied.index),
             applied: AtomicU64::new(applied.index),
             applied_term: AtomicU64::new(applied.term),
             leading_term: AtomicU64::new(0),
@@ -148,6 +151,14 @@ impl Progress {
 
     pub(crate) fn set_committed(&self, index: u64) {
         self.committed.fetch_max(index, Ordering::AcqRel);
+    }
+
+    pub(crate) fn saved_commit(&self) -> u64 {
+        self.saved_commit.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_saved_commit(&self, index: u64) {
+        self.saved_commit.fetch_max(index, Ordering::AcqRel);
     }
 
     pub(crate) fn set_applied(&self, id: LogId) {

@@ -14,7 +14,10 @@ use super::link::{EtcdLink, in_time};
 use super::message::{CAMPAIGN_TRANSFER, Kind, Message};
 use super::snapshot;
 use crate::core::etcd_entry::for_etcd;
-use crate::core::types::{RaftLogId, TypeConfig, Vote, raft_log_id, storage_log_id};
+use crate::core::types::{
+    Entry, Payload, RaftLogId, TypeConfig, Vote, raft_log_id, storage_log_id,
+};
+use crate::storage::log_store::membership_entries;
 
 /// The first time that entries wait for an answer, as a part of the election timeout. A stream that
 /// breaks loses its messages without a word. The time doubles until openraft gives up.
@@ -39,7 +42,11 @@ fn higher(link: &EtcdLink, term: u64) -> Outcome {
 }
 
 pub(super) async fn append(link: &Arc<EtcdLink>, request: Request) -> Result<Outcome, Status> {
-    let (term, commit) = (request.vote.leader_id.term, id(request.leader_commit).index);
+    let term = request.vote.leader_id.term;
+    // etcd relies on learning with a change of members that the one before it is committed. After a
+    // restart, the commit index in openraft's request may be older.
+    let commit = id(request.leader_commit).index.max(link.local.progress.applied());
+    let commit = commit.max(change_before(link, &request)?);
     let last = id(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id));
     // The etcd needs entries that it cannot read only if it lacks them, so the question begins after them.
     let mut entries: Vec<_> = request.entries.iter().rev().map_while(for_etcd).collect();
@@ -68,6 +75,16 @@ pub(super) async fn append(link: &Arc<EtcdLink>, request: Request) -> Result<Out
             }
         }
     }
+}
+
+/// The index of the change of members before the last one in a request, if it is not applied; else 0.
+fn change_before(link: &EtcdLink, request: &Request) -> Result<u64, Status> {
+    let is_change = |entry: &&Entry| matches!(entry.payload, Payload::Membership(..));
+    let Some(last) = request.entries.iter().rfind(is_change) else { return Ok(0) };
+    let changes = membership_entries(&link.local.log, link.local.progress.applied() + 1);
+    let changes = changes.map_err(|error| Status::internal(error.to_string()))?;
+    let mut indexes = changes.iter().map(|(id, ..)| id.index);
+    Ok(indexes.rfind(|index| *index < storage_log_id(&last.log_id).index).unwrap_or(0))
 }
 
 /// Sends entries until the etcd has answered.

@@ -159,15 +159,16 @@ impl Inner {
         });
         let log_store =
             LogStore::new(log.clone(), Some(vote), progress.clone(), completion_hook, before_write);
-        let state_machine = StateMachine::new(
-            store.clone(),
-            reader.clone(),
-            waiters.clone(),
-            progress.clone(),
-            peers.removed().clone(),
+        let state_machine = StateMachine {
+            store: store.clone(),
+            log_store: log_store.clone(),
+            reader: reader.clone(),
+            waiters: waiters.clone(),
+            progress: progress.clone(),
+            removed: peers.removed().clone(),
             member_id,
             is_simulated,
-        );
+        };
         let vote_requests = Arc::default();
         let rule = EtcdRule {
             own: member_id,

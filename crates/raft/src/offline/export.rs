@@ -137,6 +137,7 @@ fn promises(files: &OpenedFiles, version: &str) -> Result<HandedBack, ExportErro
     let (snapshot, membership, database) = reader.raft_snapshot().map_err(OpenError::from)?;
     let membership = codec::decode_membership(membership).map_err(StartError::from)?;
     if !fits(&snapshot.metadata, &membership)
+        || membership.get_node(&identity.member_id).is_none()
         || files
             .addresses
             .as_ref()
@@ -150,7 +151,7 @@ fn promises(files: &OpenedFiles, version: &str) -> Result<HandedBack, ExportErro
 }
 
 fn entries_after(log: &Log, index: u64) -> Result<Vec<RaftEntry>, ExportError> {
-    let (mut entries, end) = (Vec::new(), log.last_id().index + 1);
+    let (mut entries, mut changes, end) = (Vec::new(), 0, log.last_id().index + 1);
     loop {
         let from = index + 1 + entries.len() as u64;
         if from >= end {
@@ -160,10 +161,10 @@ fn entries_after(log: &Log, index: u64) -> Result<Vec<RaftEntry>, ExportError> {
             let index = entry.id.index;
             let entry = codec::decode_entry(entry).map_err(StartError::from)?;
             // etcd relies on knowing that all but the last change of members are committed.
-            let is_change = matches!(entry.payload, Payload::Membership(..));
+            changes += u32::from(matches!(entry.payload, Payload::Membership(..)));
             let refused =
                 || ExportError::Refused(format!("etcd cannot take entry {index}: {TRY_LATER}"));
-            entries.push(for_etcd(&entry).filter(|_| !is_change).ok_or_else(refused)?);
+            entries.push(for_etcd(&entry).filter(|_| changes <= 1).ok_or_else(refused)?);
         }
     }
 }

@@ -11,7 +11,8 @@ use crate::core::error::StartError;
 use crate::core::types::{Membership, Peer, Vote};
 use crate::membership::force_new_cluster;
 use crate::requests::proposer::BYTES_IN_FLIGHT;
-use crate::storage::log_store::{last_etcd_change, memberships};
+use crate::storage::log_store::{implied_commit, last_etcd_change, memberships};
+use crate::storage::state_machine::replay;
 
 /// The opened files of a member.
 pub(crate) struct OpenedFiles {
@@ -83,7 +84,7 @@ pub(crate) fn open_files(
         log_purged: opened.purged,
         ..config.storage.clone()
     };
-    let (store, reader) = kelson_storage::open(&options, opened.log.durable())?;
+    let (mut store, reader) = kelson_storage::open(&options, opened.log.durable())?;
     let applied = store.applied().index;
     let purged = opened.purged.index;
     let last = opened.last.index.max(purged);
@@ -107,6 +108,9 @@ pub(crate) fn open_files(
         let addresses = addresses.as_ref();
         force_new_cluster::make_sole_member(&opened.log, &reader, identity, peer, addresses)?;
     }
+    let saved = opened.committed_hint.map_or(0, |id| id.index);
+    let commit = implied_commit(&opened.log, saved.max(applied))?;
+    replay(&opened.log, &mut store, &reader, commit).map_err(StartError::consensus)?;
     let memberships = memberships(&opened.log, &reader)?;
     let unapplied = memberships.iter().find(|(id, _)| id.index > reader.applied().index);
     let last_etcd_change =

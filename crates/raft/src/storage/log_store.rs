@@ -27,7 +27,7 @@ use crate::core::types::{
 };
 
 /// Maximum bytes of entries read for one message to a peer or one step of applying.
-const READ_CHUNK_BYTES: usize = 1024 * 1024;
+pub(crate) const READ_CHUNK_BYTES: usize = 1024 * 1024;
 
 /// The memberships known before the log is applied, each with its log id: the one in the state,
 /// followed by those in later log entries. Blocks while it reads.
@@ -71,6 +71,15 @@ pub(crate) fn membership_entries(
         }
     }
     Ok(found)
+}
+
+/// The last index that is known or that the log proves to be committed: etcd proposes a change of
+/// members only when the one before it is committed. Blocks while it reads.
+pub(crate) fn implied_commit(log: &Log, known: u64) -> Result<u64, StartError> {
+    Ok(match &membership_entries(log, known + 1)?[..] {
+        [.., (before, ..), (_, _, last)] if original_in(last).is_some() => before.index,
+        _ => known,
+    })
 }
 
 /// The index of the last change of members by an etcd from index `from` on; 0 = none. Blocks while it reads.
@@ -126,6 +135,14 @@ impl LogStore {
             Ok(result) => result.map_err(io::Error::other),
             Err(_) => Err(io::Error::other("the log was shut down before the write was done")),
         }
+    }
+
+    /// Records on disk that an entry is committed, so that each later start applies it before it
+    /// hears another member.
+    pub(crate) async fn save_commit(&self, id: LogId) -> io::Result<()> {
+        self.run_durably(|done| self.log.save_committed(id, done)).await?;
+        self.progress.set_saved_commit(id.index);
+        Ok(())
     }
 
     /// The index up to which the log can be purged while keeping the last `bytes` of payload
@@ -251,8 +268,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         saved
     }
 
-    // The commit index is not persisted: after a restart the member learns it from the leader, or
-    // by becoming leader. It is recorded here because openraft reports it here first.
+    // Only `save_commit` persists a commit index: for other entries, a restarted member can wait for
+    // a leader. It is recorded here because openraft reports it here first.
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> io::Result<()> {
         if let Some(id) = committed {
             self.progress.set_committed(storage_log_id(&id).index);

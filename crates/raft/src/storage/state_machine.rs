@@ -1,17 +1,18 @@
 //! openraft's state machine, built on `kelson_storage::Store`. It decodes and applies the commands
 //! of each entry and passes each result to the waiting caller. Applying waits for the disk only if
-//! the store's write queue is full, and its result depends on no clock. If writing the state fails,
-//! the process aborts.
+//! the store's write queue is full or the entry concerns the members, and its result depends on no
+//! clock. If writing the state fails, the process aborts.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
-use kelson_api::command::{MembersChange, command::Op};
+use kelson_api::command::{Command, MembersChange, command::Op};
 use kelson_api::etcdserverpb::Member;
 use kelson_api::nested::decode_batch;
-use kelson_storage::{LogId, Reader, Store, failpoint};
+use kelson_storage::log::Log;
+use kelson_storage::{LogId, Outcome, Reader, Store, failpoint};
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use parking_lot::Mutex;
@@ -25,6 +26,7 @@ use crate::core::types::{
     Commands, Entry, Membership, Payload, RaftLogId, Snapshot, SnapshotHandle, SnapshotMeta,
     StoredMembership, TypeConfig, raft_log_id, storage_log_id,
 };
+use crate::storage::log_store::{LogStore, READ_CHUNK_BYTES};
 use crate::storage::waiters::Waiters;
 
 /// Pause before the next look whether the store's write queue has room.
@@ -38,28 +40,17 @@ pub(crate) type SharedStore = Arc<Mutex<Option<Store>>>;
 
 /// Applies log entries to the store.
 pub(crate) struct StateMachine {
-    store: SharedStore,
-    reader: Reader,
-    waiters: Arc<Waiters>,
-    progress: Arc<Progress>,
-    removed: watch::Sender<bool>,
-    member_id: u64,
-    is_simulated: bool,
+    pub(crate) store: SharedStore,
+    pub(crate) log_store: LogStore,
+    pub(crate) reader: Reader,
+    pub(crate) waiters: Arc<Waiters>,
+    pub(crate) progress: Arc<Progress>,
+    pub(crate) removed: watch::Sender<bool>,
+    pub(crate) member_id: u64,
+    pub(crate) is_simulated: bool,
 }
 
 impl StateMachine {
-    pub(crate) fn new(
-        store: SharedStore,
-        reader: Reader,
-        waiters: Arc<Waiters>,
-        progress: Arc<Progress>,
-        removed: watch::Sender<bool>,
-        member_id: u64,
-        is_simulated: bool,
-    ) -> StateMachine {
-        StateMachine { store, reader, waiters, progress, removed, member_id, is_simulated }
-    }
-
     fn state(&self) -> io::Result<(LogId, StoredMembership)> {
         let store = self.store.lock();
         let store = store.as_ref().ok_or_else(stopped)?;
@@ -73,43 +64,102 @@ impl StateMachine {
         Ok((store.applied(), membership))
     }
 
-    fn apply_entry(&mut self, entry: Entry) -> io::Result<()> {
+    async fn apply_entry(&mut self, entry: Entry) -> io::Result<()> {
         let id = storage_log_id(&entry.log_id);
+        let start = std::time::Instant::now();
+        let step = Step::of(entry.payload)?;
+        if step.concerns_cluster() {
+            self.log_store.save_commit(id).await?;
+        }
         let mut store = self.store.lock();
-        let store = store.as_mut().ok_or_else(stopped)?;
-        match entry.payload {
-            Payload::Blank => {
-                store.apply(id, &[]).unwrap_or_else(|e| abort("apply a blank entry", &e));
-            }
-            Payload::Commands(commands) => {
-                let start = std::time::Instant::now();
-                let batch = decode_batch(commands.0).map_err(io::Error::other)?;
-                let outcomes = store
-                    .apply(id, &batch.commands)
-                    .unwrap_or_else(|e| abort("apply a log entry", &e));
-                // Advance the applied index before answering, so that a caller with a result sees
-                // an index that covers it.
-                self.progress.set_applied(id);
-                let results = batch.commands.iter().zip(outcomes);
+        let outcomes = step.apply(id, store.as_mut().ok_or_else(stopped)?)?;
+        // Advance the applied index before answering, so that a caller with a result sees an index
+        // that covers it.
+        self.progress.set_applied(id);
+        match &step {
+            Step::Commands(commands) => {
+                let results = commands.iter().zip(outcomes);
                 let ours = results.filter(|(command, _)| command.origin == self.member_id);
                 let ours = ours.map(|(command, outcome)| (command.request_id, outcome));
                 self.waiters.complete(ours, start);
-                return Ok(());
             }
-            Payload::Membership(membership, change) => {
-                failpoint::hit("beforeApplyOneConfChange");
-                let change = members_change(&membership, change, store.membership().is_none())?;
-                store
-                    .apply_membership(id, codec::encode_membership(&membership), change.as_ref())
-                    .unwrap_or_else(|e| abort("apply a membership", &e));
-                if change.is_some_and(|change| change.remove.contains(&self.member_id)) {
-                    self.removed.send_replace(true);
-                }
-            }
+            Step::Membership(..) => self.note_removal(),
         }
-        self.progress.set_applied(id);
         Ok(())
     }
+
+    fn note_removal(&self) {
+        if self.reader.removed_members().contains(&self.member_id) {
+            self.removed.send_replace(true);
+        }
+    }
+}
+
+/// A decoded entry.
+enum Step {
+    Commands(Vec<Command>),
+    Membership(Membership, Commands),
+}
+
+impl Step {
+    fn of(payload: Payload) -> io::Result<Step> {
+        Ok(match payload {
+            Payload::Blank => Step::Commands(Vec::new()),
+            Payload::Commands(commands) => {
+                Step::Commands(decode_batch(commands.0).map_err(io::Error::other)?.commands)
+            }
+            Payload::Membership(membership, change) => Step::Membership(membership, change),
+        })
+    }
+
+    /// Whether it says who the members are, or what they run. A member that has forgotten such an
+    /// entry may be unable to elect the leader that would commit it again.
+    fn concerns_cluster(&self) -> bool {
+        let Step::Commands(commands) = self else { return true };
+        let mut ops = commands.iter().map(|command| &command.op);
+        ops.any(|op| matches!(op, Some(Op::MemberPublish(_) | Op::ClusterVersionSet(_))))
+    }
+
+    fn apply(&self, id: LogId, store: &mut Store) -> io::Result<Vec<Outcome>> {
+        match self {
+            Step::Commands(commands) => {
+                Ok(store.apply(id, commands).unwrap_or_else(|e| abort("apply a log entry", &e)))
+            }
+            Step::Membership(membership, rows) => {
+                failpoint::hit("beforeApplyOneConfChange");
+                let change =
+                    members_change(membership, rows.clone(), store.membership().is_none())?;
+                store
+                    .apply_membership(id, codec::encode_membership(membership), change.as_ref())
+                    .unwrap_or_else(|e| abort("apply a membership", &e));
+                Ok(Vec::new())
+            }
+        }
+    }
+}
+
+/// Applies the log up to `commit` before consensus starts. Blocks.
+pub(crate) fn replay(log: &Log, store: &mut Store, reader: &Reader, commit: u64) -> io::Result<()> {
+    while store.applied().index < commit {
+        let from = store.applied().index + 1;
+        let entries = log.read(from, commit + 1, READ_CHUNK_BYTES).map_err(io::Error::other)?;
+        if entries.is_empty() {
+            return Err(io::Error::other(format!("log entry {from} is missing")));
+        }
+        for entry in entries {
+            while reader.is_writer_behind() {
+                // A member with a full disk still has to start, because the others may need its vote.
+                if reader.disk_space().is_some_and(|space| space.is_short()) {
+                    return Ok(());
+                }
+                std::thread::sleep(ROOM_POLL);
+            }
+            let id = entry.id;
+            let entry = codec::decode_entry(entry).map_err(io::Error::other)?;
+            Step::of(entry.payload)?.apply(id, store)?;
+        }
+    }
+    Ok(())
 }
 
 /// The change of the members table that belongs to a membership entry. The bootstrap entry is
@@ -198,7 +248,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             while self.reader.is_writer_behind() {
                 tokio::time::sleep(ROOM_POLL).await;
             }
-            self.apply_entry(entry)?;
+            self.apply_entry(entry).await?;
             if let Some(responder) = responder {
                 responder.send(());
             }
@@ -232,9 +282,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         installing.await.unwrap_or_else(|e| abort("install a snapshot", &e))?;
         self.progress.forget_membership(0);
         self.progress.set_applied(applied);
-        if self.reader.removed_members().contains(&self.member_id) {
-            self.removed.send_replace(true);
-        }
+        self.note_removal();
         Ok(())
     }
 
@@ -246,15 +294,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
 /// An encoded batch, for the tests.
 #[cfg(test)]
-fn batch_bytes(commands: Vec<kelson_api::command::Command>) -> bytes::Bytes {
+fn batch_bytes(commands: Vec<Command>) -> bytes::Bytes {
     kelson_api::Message::encode_to_vec(&kelson_api::command::Batch { commands }).into()
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
-
-    use kelson_api::command::Command;
 
     use super::*;
     use crate::core::types::Peer;

@@ -92,7 +92,7 @@ impl Side for MemberQueryService {
         };
         let hash = self.app.reader.chain_at(index).unwrap_or(0);
         let since = self.app.reader.chain_since();
-        let durable_index = Some(self.app.reader.durable_applied().borrow().index);
+        let durable_index = Some(self.app.node.durable_commit());
         Ok(Response::new(ChainReply { index, hash, applied_index, since, durable_index }))
     }
 

@@ -16,8 +16,8 @@ use crate::background::version::Version;
 
 /// The releases of etcd that can share a cluster with Kelson.
 const RELEASES: [&str; 3] = ["3.5", "3.6", "3.7"];
-/// Pause between two looks at a member's checkpoint.
-const LOOK: Duration = Duration::from_millis(100);
+/// Pause between two looks at what a member has saved.
+const LOOK: Duration = Duration::from_millis(20);
 
 pub(crate) struct MigrationService(App);
 
@@ -58,13 +58,16 @@ impl Migration for MigrationService {
         }
         let (id, name, client_urls) = (row.id, row.name.clone(), row.client_ur_ls);
         let publish = MemberPublish { id, name, client_urls, storage_uuid: Default::default() };
-        app.node.propose(Op::MemberPublish(publish)).await?.result?;
+        app.node.propose(Op::MemberPublish(publish.clone())).await?.result?;
         // Second, because a leader raises the version as long as it expects no etcd.
         if is_lower {
             let set = ClusterVersionSet { version: format!("{etcd_version}.0") };
             app.node.propose(Op::ClusterVersionSet(set)).await?.result?;
         }
-        wait_for_last_voter(app, id).await?;
+        // Writes beside the announcement have no form for etcd yet. This entry comes after them.
+        let announced = app.reader.applied().index + 1;
+        app.node.propose(Op::MemberPublish(publish)).await?.result?;
+        wait_until_saved(app, &members, id, announced).await?;
         tracing::info!(
             "member-id" = format!("{id:x}"),
             etcd_version,
@@ -74,16 +77,23 @@ impl Migration for MigrationService {
     }
 }
 
-/// Waits until the other one of two voters has the announcement in a checkpoint. After a kill, it
-/// would otherwise ignore the etcd, without which it finds no leader that commits the announcement
-/// again. With more voters, those that stay are a majority.
-async fn wait_for_last_voter(app: &App, chosen: u64) -> Result<(), Status> {
-    let voters = app.node.voters();
-    let is_pair = voters.len() == 2 && voters.contains(&chosen);
-    let Some(other) = voters.into_iter().find(|id| is_pair && *id != chosen) else { return Ok(()) };
-    let announced = app.reader.applied().index;
-    while durable_index(app, other).await?.is_some_and(|durable| durable < announced) {
-        tokio::time::sleep(LOOK).await;
+/// Waits until all members know also after a kill that the log is committed up to `index`. One that
+/// has forgotten the announcement ignores the etcd, without which it may find no leader.
+async fn wait_until_saved(
+    app: &App,
+    members: &[Member],
+    chosen: u64,
+    index: u64,
+) -> Result<(), Status> {
+    for member in members {
+        loop {
+            match durable_index(app, member.id).await {
+                Ok(Some(durable)) if durable < index => tokio::time::sleep(LOOK).await,
+                // The chosen member may have stopped already.
+                Err(silent) if member.id != chosen => return Err(silent),
+                _ => break,
+            }
+        }
     }
     Ok(())
 }
@@ -91,7 +101,7 @@ async fn wait_for_last_voter(app: &App, chosen: u64) -> Result<(), Status> {
 /// `None` if the member runs etcd or an older Kelson.
 async fn durable_index(app: &App, member: u64) -> Result<Option<u64>, Status> {
     if member == app.node.status().member_id {
-        return Ok(Some(app.reader.durable_applied().borrow().index));
+        return Ok(Some(app.node.durable_commit()));
     }
     if app.node.runs_etcd(member) {
         return Ok(None);

@@ -464,6 +464,16 @@ impl Log {
         self.send(Operation::Purge { upto, done });
     }
 
+    /// Like [`Log::hint_committed`] for an entry that was appended before, but with a write of its own.
+    pub fn save_committed(&self, id: LogId, done: DoneCallback) {
+        let memory = self.0.shared.memory.lock();
+        if memory.closed {
+            drop(memory);
+            return done(Err(LogError::Closed));
+        }
+        self.send(Operation::Committed { id, done });
+    }
+
     /// Records an entry ID that is known to be committed. This causes no write of its own: a later
     /// append includes it, and the next start returns it as [`OpenedLog::committed_hint`].
     pub fn hint_committed(&self, id: LogId) {

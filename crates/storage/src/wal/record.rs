@@ -23,8 +23,7 @@ pub(super) enum RecordType {
     TruncateAfter = 3,
     /// All entries up to (term, index) are no longer needed.
     Purge = 4,
-    /// Entries up to (term, index) are known to be committed. This is a hint that never causes an
-    /// fdatasync of its own.
+    /// Entries up to (term, index) are known to be committed.
     Committed = 5,
     /// The segment ended properly, because the next one was begun or the log was shut down.
     Close = 6,

@@ -43,6 +43,7 @@ const _: () = assert!(SEGMENT_HEADER + 3 * RECORD_HEADER + VOTE_BYTES_MAX <= HEA
 pub(super) enum Operation {
     Append { entries: Vec<Entry>, number: u64, done: DoneCallback },
     Vote { vote: Bytes, done: DoneCallback },
+    Committed { id: LogId, done: DoneCallback },
     TruncateAfter { index: u64, last: LogId, number: u64, done: DoneCallback },
     Purge { upto: LogId, done: DoneCallback },
     Shutdown,
@@ -149,6 +150,12 @@ impl LogWriter {
             Operation::Vote { vote, done } => {
                 match self.stage_record(RecordType::Vote, LogId::default(), &vote) {
                     Ok(()) => self.staged_vote(vote, done),
+                    Err(error) => done(Err(error)),
+                }
+            }
+            Operation::Committed { id, done } => {
+                match self.stage_record(RecordType::Committed, id, &[]) {
+                    Ok(()) => self.callbacks.push(done),
                     Err(error) => done(Err(error)),
                 }
             }
@@ -351,6 +358,11 @@ impl LogWriter {
                 self.encode((RecordType::Vote, 0), LogId::default(), &vote);
                 self.staged_vote(vote, done);
             }
+            // Applying waits for it, and a later entry may free space.
+            Operation::Committed { id, done } if id <= self.last && self.fits(0, false) => {
+                self.encode((RecordType::Committed, 0), id, &[]);
+                self.callbacks.push(done);
+            }
             Operation::Purge { upto, done }
                 if upto.index <= self.last.index && self.fits(0, false) =>
             {
@@ -375,6 +387,7 @@ impl LogWriter {
             match operation {
                 Operation::Append { done, .. }
                 | Operation::Vote { done, .. }
+                | Operation::Committed { done, .. }
                 | Operation::TruncateAfter { done, .. }
                 | Operation::Purge { done, .. } => done(Err(LogError::Closed)),
                 Operation::Shutdown => {}
