@@ -10,6 +10,7 @@ pub(crate) mod etcd_entry;
 pub(crate) mod etcd_http;
 pub(crate) mod identity;
 pub(crate) mod ids;
+pub(crate) mod programs;
 pub(crate) mod progress;
 pub(crate) mod propose_error;
 pub(crate) mod runtime;

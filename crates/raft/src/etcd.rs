@@ -9,7 +9,7 @@
 //! - `message` reads the two formats of etcd's streams.
 //! - `snapshot` sends and receives the whole state.
 //!
-//! A cluster is *mixed* while the state or the log shows an etcd (`Progress::is_mixed`). Otherwise only an
+//! A cluster is *mixed* while the state or the log allows an etcd (`Programs`). Otherwise only an
 //! etcd that leads is heard: it has won an election, so this member has yet to learn of it.
 
 mod changes;

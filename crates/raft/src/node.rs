@@ -340,7 +340,7 @@ impl Node {
     /// Dropping the future leaves the outcome unknown.
     pub async fn propose_as_leader(&self, op: Op, term: Term) -> Result<Outcome, ProposeError> {
         let inner = &self.inner;
-        Ok(inner.proposer.propose_as_leader(&inner.raft, &inner.reader, op, term).await?.0)
+        Ok(inner.proposer.propose_as_leader(&inner.raft, inner.peers.programs(), op, term).await?.0)
     }
 
     /// Waits until this member has applied every write that any member acknowledged before the
@@ -444,7 +444,19 @@ impl Node {
         self.move_leader(etcd.ok_or(Error::BadLeaderTransferee)?).await
     }
 
-    /// Whether calls to this member go to an etcd.
+    /// Whether any member may run etcd, see [`Node::may_run_etcd`].
+    pub fn is_mixed(&self) -> bool {
+        self.inner.peers.programs().is_mixed()
+    }
+
+    /// Whether the log says that a member runs etcd or is about to, or leaves that open. The answer does
+    /// not depend on whether the member replies.
+    pub fn may_run_etcd(&self, member: u64) -> bool {
+        self.inner.peers.programs().may_run_etcd(member)
+    }
+
+    /// Whether an etcd is connected in this member's place now, so that calls go to it. For an etcd that
+    /// is down, ask [`Node::may_run_etcd`].
     pub fn runs_etcd(&self, member: u64) -> bool {
         self.inner.peers.link_to_etcd(member).is_some()
     }

@@ -29,6 +29,7 @@ use tonic::{Request, Response, Status};
 
 use crate::core::connect::{PeerConnector, PeerIo};
 use crate::core::error::{abort, outdated_text};
+use crate::core::programs::Programs;
 use crate::core::progress::Progress;
 use crate::peers::link::{Link, PeerCounters};
 use crate::peers::route::{Route, StandIn};
@@ -126,6 +127,7 @@ struct Inner {
     removed: watch::Sender<bool>,
     outdated: watch::Sender<bool>,
     progress: Arc<Progress>,
+    programs: Programs,
     /// Where the members are since all of them have moved. The log does not say it yet.
     addresses: Option<Addresses>,
 }
@@ -142,6 +144,7 @@ impl Peers {
     ) -> Peers {
         let removed = watch::Sender::new(reader.removed_members().contains(&identity.member_id));
         let inner = Inner {
+            programs: Programs { reader: reader.clone(), progress: progress.clone() },
             identity,
             storage_uuid,
             reader,
@@ -155,6 +158,11 @@ impl Peers {
             addresses,
         };
         Peers { inner: Arc::new(inner) }
+    }
+
+    /// Which members may run etcd.
+    pub(crate) fn programs(&self) -> &Programs {
+        &self.inner.programs
     }
 
     /// True once this member knows that it was removed from the cluster.
@@ -373,14 +381,18 @@ impl Peers {
     pub(crate) fn named_data_dir(&self, id: u64, metadata: &MetadataMap) -> NamedDataDir {
         let named = metadata.get(STORAGE).and_then(|value| value.to_str().ok());
         let uuid = named.and_then(|text| u128::from_str_radix(text, 16).ok());
-        NamedDataDir { reader: self.inner.reader.clone(), id, uuid: uuid.map(u128::to_be_bytes) }
+        NamedDataDir {
+            programs: self.inner.programs.clone(),
+            id,
+            uuid: uuid.map(u128::to_be_bytes),
+        }
     }
 }
 
 /// The data directory that a member named at the beginning of a call.
 #[derive(Clone)]
 pub(crate) struct NamedDataDir {
-    reader: Reader,
+    programs: Programs,
     id: u64,
     uuid: Option<[u8; 16]>,
 }
@@ -390,12 +402,12 @@ impl NamedDataDir {
     /// message: the log may bring the published id only after the stream was opened.
     pub(crate) fn check(&self) -> Result<(), Status> {
         let id = self.id;
-        let Some(known) = self.reader.storage_uuid(id) else { return Ok(()) };
+        let Some(known) = self.programs.reader.storage_uuid(id) else { return Ok(()) };
         if self.uuid.is_some_and(|uuid| uuid[..] == known[..]) {
             return Ok(());
         }
         // A member that goes to etcd and back gets a new directory with all its promises.
-        if self.reader.is_mixed() {
+        if self.programs.is_mixed() {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(

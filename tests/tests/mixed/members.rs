@@ -4,6 +4,7 @@ use std::path::Path;
 
 use kelson_tests::cluster::Cluster;
 use kelson_tests::server::kelson_binary;
+use kelson_tests::tools::{peer, run};
 
 use crate::{Mixed, etcd, retry};
 
@@ -141,4 +142,49 @@ fn a_member_that_is_killed_right_behind_a_hand_back_accepts_the_etcd() {
     mixed.cluster.spawn(2);
     mixed.start_etcd(0);
     mixed.ctl(2, &["put", "a", "b"]);
+}
+
+/// No member has published itself after a restore, so nothing but the restore tells that etcd may run.
+#[test]
+fn a_restored_cluster_has_both_kinds() {
+    let source = Mixed::start("3.7", 1, &[]);
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("backup.db").display().to_string();
+    source.ctl(0, &["put", "a", "b"]);
+    source.ctl(0, &["snapshot", "save", &file]);
+    let mut mixed = Mixed::of(Cluster::reserved(&kelson_binary(), 3), "3.7", 3);
+    let list = format!("--initial-cluster={}", mixed.cluster.initial_cluster());
+    for member in 0..3 {
+        let flags = [
+            format!("--name=m{member}"),
+            format!("--data-dir={}", mixed.cluster.data_dir(member).display()),
+            format!("--initial-advertise-peer-urls={}", mixed.cluster.peer_url(member)),
+        ];
+        let words = ["snapshot", "restore", &file, &list].into_iter();
+        let tool = if member < 2 { kelson_binary() } else { peer("etcdutl") };
+        run(&tool, words.chain(flags.iter().map(String::as_str))).ok();
+    }
+    (0..2).for_each(|member| mixed.cluster.spawn_finding(member, std::slice::from_ref(&list)));
+    mixed.wait_healthy(0);
+    mixed.ctl(0, &["put", "a", "before etcd starts"]);
+    mixed.cluster.become_of(&etcd("3.7"));
+    mixed.cluster.spawn_finding(2, &[list]);
+    mixed.wait_healthy(2);
+    mixed.assert_same();
+}
+
+#[test]
+fn a_member_that_etcd_has_added_may_start_as_etcd_after_the_last_swap() {
+    let mut mixed = Mixed::start("3.7", 1, &[]);
+    let new = mixed.cluster.reserve();
+    let url = mixed.cluster.peer_url(new);
+    mixed.ctl(0, &["member", "add", "new", "--learner", "--peer-urls", &url]);
+    mixed.swap_in(0);
+    mixed.ctl(0, &["put", "a", "b"]);
+    mixed.cluster.become_of(&etcd("3.7"));
+    mixed.cluster.join(new, &[0]);
+    retry(|| match mixed.try_ctl(new, &["get", "a", "--consistency=s"]) {
+        said if said.out == "a\nb\n" => Ok(()),
+        said => Err(format!("{said:?}\n{}", mixed.cluster.log_tail(new))),
+    });
 }

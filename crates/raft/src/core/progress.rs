@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use kelson_storage::{LogId, Reader};
+use kelson_storage::LogId;
 use parking_lot::Mutex;
 
 use crate::core::ids::{MemberId, Term};
@@ -211,13 +211,6 @@ impl Progress {
     /// Whether the log may have a change of members by an etcd that is not applied.
     pub(crate) fn awaits_etcd_change(&self) -> bool {
         self.last_etcd_change.load(Ordering::Acquire) > self.applied()
-    }
-
-    /// Whether members may run etcd. The state alone cannot tell: after a restart, it may be older than
-    /// the entry that has added this member.
-    pub(crate) fn is_mixed(&self, reader: &Reader) -> bool {
-        // In this order, so that a change that is applied meanwhile is not missed.
-        self.awaits_etcd_change() || reader.is_mixed()
     }
 
     /// Records a membership and the index of its entry (0 = none), before any other member can see

@@ -70,12 +70,9 @@ impl EtcdPeers {
         }
     }
 
-    /// Whether the log does not say that this member runs Kelson, in a cluster where that matters.
+    /// Whether this is another member, and may run etcd.
     fn may_run_etcd(&self, id: u64) -> bool {
-        let Local { reader, progress, .. } = &*self.local;
-        progress.is_mixed(reader)
-            && reader.storage_uuid(id).is_none()
-            && self.others().contains(&id)
+        self.local.peers.programs().may_run_etcd(id) && self.others().contains(&id)
     }
 
     /// The other members by the state, and by the log, whose votes an election needs.

@@ -74,7 +74,7 @@ impl Local {
 
     /// Whether this member takes part in elections and replication with this etcd.
     pub(super) fn trusts(&self, id: u64) -> bool {
-        self.progress.is_mixed(&self.reader) || self.followed.load(Ordering::Relaxed) == id
+        self.peers.programs().is_mixed() || self.followed.load(Ordering::Relaxed) == id
     }
 
     pub(super) fn translator(&self) -> RequestTranslator {

@@ -249,7 +249,7 @@ impl Inner {
             ReadBarriers::new(progress.clone(), leadership_check.clone(), status.clone(), timeout);
         tokio::spawn(proposer.clone().run(
             raft.clone(),
-            reader.clone(),
+            peers.programs().clone(),
             forwarder.clone(),
             reads.clone(),
         ));

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::core::ids::Term;
+use crate::core::programs::Programs;
 use crate::core::progress::Progress;
 use crate::core::propose_error::ProposeError;
 use crate::core::types::{CallbackResponder, Commands, CommittedLeaderId, TypeConfig};
@@ -183,7 +184,7 @@ impl Proposer {
     pub(crate) async fn propose_as_leader(
         &self,
         raft: &Raft,
-        reader: &Reader,
+        programs: &Programs,
         op: Op,
         Term(term): Term,
     ) -> ProposalResult {
@@ -196,8 +197,8 @@ impl Proposer {
         let mut answer = self.waiters.add(request_id, deadline, leader_changes);
         let _waiter_guard = WaiterGuard { waiters: &self.waiters, request_id };
         self.waiters.mark_proposed(&mut vec![request_id], |id| *id);
-        let entry = match self.progress.is_mixed(reader) {
-            true => entry_of(reader, &command).map_err(ProposeError::NotProposed)?,
+        let entry = match programs.is_mixed() {
+            true => entry_of(&programs.reader, &command).map_err(ProposeError::NotProposed)?,
             false => Commands(Batch { commands: vec![command] }.encode_to_vec().into()),
         };
         let (sender, write_result) = tokio::sync::oneshot::channel();
@@ -300,7 +301,7 @@ impl Proposer {
     pub(crate) async fn run(
         self: Arc<Self>,
         raft: Raft,
-        reader: Reader,
+        programs: Programs,
         forwarder: Forwarder,
         reads: Arc<ReadBarriers>,
     ) {
@@ -326,9 +327,9 @@ impl Proposer {
                 let status = status.borrow();
                 (status.leader, status.is_leader)
             };
-            let is_mixed = self.progress.is_mixed(&reader);
+            let is_mixed = programs.is_mixed();
             let (batch, entries) =
-                if is_mixed { self.for_etcd(&reader, batch) } else { (batch, Vec::new()) };
+                if is_mixed { self.for_etcd(&programs.reader, batch) } else { (batch, Vec::new()) };
             match leader {
                 _ if batch.is_empty() => {}
                 Some(leader) if !is_leader => {

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use crate::core::background::blocking;
 use crate::core::codec;
 use crate::core::error::abort;
+use crate::core::etcd_entry::original_in;
 use crate::core::progress::Progress;
 use crate::core::types::{
     Commands, Entry, Membership, Payload, RaftLogId, Snapshot, SnapshotHandle, SnapshotMeta,
@@ -129,8 +130,11 @@ impl Step {
                 failpoint::hit("beforeApplyOneConfChange");
                 let change =
                     members_change(membership, rows.clone(), store.membership().is_none())?;
-                store
-                    .apply_membership(id, codec::encode_membership(membership), change.as_ref())
+                let apply = match original_in(rows) {
+                    Some(_) => Store::apply_etcd_membership,
+                    None => Store::apply_membership,
+                };
+                apply(store, id, codec::encode_membership(membership), change.as_ref())
                     .unwrap_or_else(|e| abort("apply a membership", &e));
                 Ok(Vec::new())
             }

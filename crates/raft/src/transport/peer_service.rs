@@ -219,7 +219,7 @@ impl Peer for PeerService {
         };
         let mut entries = vec![Commands(batch)];
         // An entry that already has a form for etcd comes from one, and stays as it is.
-        if self.progress.is_mixed(&self.reader) && original_in(&entries[0]).is_none() {
+        if self.peers.programs().is_mixed() && original_in(&entries[0]).is_none() {
             // The sender has checked its commands, so one fails only if permissions have changed since.
             entries = commands.iter().flat_map(|command| entry_of(&self.reader, command)).collect();
         }

@@ -57,10 +57,6 @@ pub(super) async fn run(app: App) {
 }
 
 async fn raise(app: &App) {
-    // The version may have been lowered for an etcd that is about to start.
-    if app.reader.is_mixed() {
-        return;
-    }
     let own = app.node.status().member_id;
     let members = app.reader.members();
     let versions = members.iter().map(|member| match member.id {
@@ -68,6 +64,11 @@ async fn raise(app: &App) {
         id => app.probes.version(id).as_deref().and_then(Version::parse),
     });
     let stored = app.reader.cluster_version().as_deref().and_then(Version::parse);
+    // The version may have been lowered for an etcd that is about to start. A restored cluster has none,
+    // and a silent member of it may be an etcd of any release.
+    if app.node.is_mixed() && (stored.is_some() || versions.clone().any(|known| known.is_none())) {
+        return;
+    }
     let Some(Version { major, minor }) = decide(stored, versions) else { return };
     let version = format!("{major}.{minor}.0");
     let set = ClusterVersionSet { version: version.clone() };

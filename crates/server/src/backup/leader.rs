@@ -19,13 +19,12 @@ const RETRY_MAX: Duration = Duration::from_secs(600);
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Whether this member makes the backups. An etcd makes none, so while one leads, the Kelson voter with
-/// the lowest id stands in. A voter that is not known to run etcd counts as Kelson, so that two members
-/// do not stand in at once.
+/// the lowest id stands in.
 pub(crate) fn is_on_duty(app: &App) -> bool {
     let status = app.node.status();
     let stands_in = || {
         let voters = app.reader.members().into_iter().filter(|member| !member.is_learner);
-        let kelsons = voters.map(|member| member.id).filter(|id| !app.node.runs_etcd(*id));
+        let kelsons = voters.map(|member| member.id).filter(|id| !app.node.may_run_etcd(*id));
         kelsons.min() == Some(status.member_id)
     };
     status.is_leader || (status.leader.is_some_and(|id| app.node.runs_etcd(id)) && stands_in())

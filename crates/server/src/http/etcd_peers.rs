@@ -68,7 +68,7 @@ impl EtcdPaths {
         if is_raft(request.uri().path()) {
             return self.app.node.answer_etcd(request).await;
         }
-        if !self.app.reader.is_mixed() {
+        if !self.app.node.is_mixed() {
             return error(StatusCode::PRECONDITION_FAILED, "no member of this cluster runs etcd");
         }
         let (head, body) = request.into_parts();

@@ -122,7 +122,7 @@ impl Side for MemberQueryService {
             etcd_version: ETCD_VERSION.to_owned(),
             kelson_version: KELSON_VERSION.to_owned(),
             speaks_etcd: true,
-            takes_caller_for_etcd: self.app.reader.etcd_members().contains(&caller),
+            takes_caller_for_etcd: self.app.node.may_run_etcd(caller),
         }))
     }
 }

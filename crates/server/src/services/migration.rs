@@ -45,13 +45,14 @@ impl Migration for MigrationService {
         let members = app.reader.members();
         let row =
             members.iter().find(|row| row.name == member || format!("{:x}", row.id) == member);
-        let row = row.filter(|row| !row.client_ur_ls.is_empty()).cloned();
+        let has_run = |row: &&Member| !row.client_ur_ls.is_empty() || app.node.may_run_etcd(row.id);
+        let row = row.filter(has_run).cloned();
         let row = row.ok_or_else(|| {
             Status::not_found(format!("no member that has run is called {member:?}"))
         })?;
-        check_members(app, &members, row.id).await?;
         let cluster = app.reader.cluster_version();
         let is_lower = Version::parse(&etcd_version) < cluster.as_deref().and_then(Version::parse);
+        check_members(app, &members, row.id, is_lower).await?;
         if is_lower && members.iter().any(|other| app.node.runs_etcd(other.id)) {
             let text = format!("etcd of version {} runs here already", cluster.unwrap_or_default());
             return Err(Status::failed_precondition(text));
@@ -117,7 +118,12 @@ async fn durable_index(app: &App, member: u64) -> Result<Option<u64>, Status> {
 }
 
 /// All members except the chosen one have to run, and to be able to talk to etcd.
-async fn check_members(app: &App, members: &[Member], chosen: u64) -> Result<(), Status> {
+async fn check_members(
+    app: &App,
+    members: &[Member],
+    chosen: u64,
+    is_lower: bool,
+) -> Result<(), Status> {
     let (own, voters) = (app.node.status().member_id, app.node.voters());
     for member in members {
         let refuse =
@@ -134,7 +140,8 @@ async fn check_members(app: &App, members: &[Member], chosen: u64) -> Result<(),
         {
             Ok(Ok(answer)) if answer.get_ref().speaks_etcd => {}
             Ok(Ok(_)) => return refuse("runs a Kelson that cannot talk to etcd: upgrade it first"),
-            _ if member.id == chosen => {}
+            // It may be an etcd of the present version, which would not start with a lower one.
+            _ if member.id == chosen && !(is_lower && app.node.may_run_etcd(chosen)) => {}
             _ => return refuse("does not answer: start it, or remove it"),
         }
     }

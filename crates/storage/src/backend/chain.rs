@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 
 use super::keys;
-use crate::base::types::{Delta, HashChain, MetaChange};
+use crate::base::types::{Delta, ETCD_MARK, HashChain, MetaChange};
 
 /// Number of recent hashes that are kept, which takes 64 KiB.
 const HASHES_KEPT: usize = 4096;
@@ -80,6 +80,10 @@ impl HashChain {
 }
 
 fn add_meta(digest: &mut ContentHasher, change: &MetaChange) {
+    // Members of older versions do not write it, and must get the same hash.
+    if matches!(change, MetaChange::MemberUuid(ETCD_MARK, _)) {
+        return;
+    }
     let writes = keys::encode_meta(change);
     for (key, value) in &writes.puts {
         digest.add_word(PUT);

@@ -323,3 +323,13 @@ pub struct Stats {
     /// Old revisions and values beyond the memory limit that were read from disk.
     pub disk_reads: u64,
 }
+
+/// No member has this id. The table of data directories has the [`etcd_mark`] there, because older
+/// versions keep such a row and refuse unknown tables.
+pub(crate) const ETCD_MARK: u64 = 0;
+
+/// The row which says that an etcd may share the membership of this entry: it comes from etcd's files, a
+/// restore or a change in etcd's form.
+pub(crate) fn etcd_mark(membership: LogId) -> (u64, Bytes) {
+    (ETCD_MARK, Bytes::copy_from_slice(&membership.index.to_be_bytes()))
+}

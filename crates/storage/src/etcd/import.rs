@@ -245,6 +245,7 @@ pub(super) fn tables(
         members: plan.members.clone(),
         removed: plan.removed.clone(),
         membership: Some((plan.applied, plan.membership.clone())),
+        uuids: vec![crate::base::types::etcd_mark(plan.applied)],
         cluster_version: plan.cluster_version.clone(),
         scheduled_compaction: scheduled,
         finished_compaction: metadata.compactions.finished,

@@ -81,8 +81,8 @@ impl Reader {
         });
         written.and(read.map_err(unusable))?;
         let tables = tables(database.path(), metadata, plan, marker, &mut done);
-        let uuids = self.storage_uuid(own).map(|uuid| (own, uuid)).into_iter().collect();
-        let tables = Tables { uuids, ..tables.map_err(unusable)? };
+        let mut tables = tables.map_err(unusable)?;
+        tables.uuids.extend(self.storage_uuid(own).map(|uuid| (own, uuid)));
         keys::encode_tables(&tables).into_iter().try_for_each(|pair| receiver.put(pair))?;
         super::marker::save(&self.state.storage.state_dir.path, marker).map_err(unusable)?;
         let chain = HashChain::beginning(plan.applied.index);

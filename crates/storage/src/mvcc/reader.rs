@@ -336,17 +336,15 @@ impl Reader {
         self.state.cluster.read().uuids.get(&member).cloned()
     }
 
-    /// Ids of the members that run etcd or are about to: they have published themselves, but no data
-    /// directory.
+    /// Ids of the members that run etcd or may do so. They have published no data directory, but
+    /// themselves, or nothing in a cluster whose members were last set in a way that etcd shares.
     pub fn etcd_members(&self) -> Vec<u64> {
-        let cluster = self.state.cluster.read();
-        let published = cluster.members.values().filter(|member| !member.client_ur_ls.is_empty());
-        published.map(|member| member.id).filter(|id| !cluster.uuids.contains_key(id)).collect()
+        self.state.cluster.read().etcd_members().collect()
     }
 
     /// Whether there are [`Reader::etcd_members`]. Each new log entry must then have a form for etcd.
     pub fn is_mixed(&self) -> bool {
-        !self.etcd_members().is_empty()
+        self.state.cluster.read().etcd_members().next().is_some()
     }
 
     /// The last applied raft membership, and the log position of that change.

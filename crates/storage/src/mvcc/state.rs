@@ -23,7 +23,7 @@ use crate::backend::chain::HashChainHistory;
 use crate::backend::generation::StateDir;
 use crate::backend::persist::{PersistConfig, Persister};
 use crate::base::times::StateTimes;
-use crate::base::types::{Fatal, LogId};
+use crate::base::types::{Fatal, LogId, etcd_mark};
 use crate::wal::DurableIndex;
 
 /// Why a read or a command failed.
@@ -122,6 +122,15 @@ impl ClusterState {
 
     pub(crate) fn has_alarm(&self, kind: AlarmType) -> bool {
         self.alarms.range((kind as i32, 0)..=(kind as i32, u64::MAX)).next().is_some()
+    }
+
+    /// See [`Reader::etcd_members`](crate::Reader::etcd_members).
+    pub(crate) fn etcd_members(&self) -> impl Iterator<Item = u64> {
+        let mark = self.membership.as_ref().map(|(at, _)| etcd_mark(*at));
+        let is_open = mark.is_some_and(|(id, mark)| self.uuids.get(&id) == Some(&mark));
+        let members = self.members.values();
+        let members = members.filter(move |member| is_open || !member.client_ur_ls.is_empty());
+        members.map(|member| member.id).filter(|id| !self.uuids.contains_key(id))
     }
 
     /// All members by ascending id.

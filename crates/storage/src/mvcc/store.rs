@@ -26,7 +26,7 @@ use crate::backend::persist::Persister;
 use crate::base::failpoint;
 use crate::base::options::Options;
 use crate::base::times::StateTimes;
-use crate::base::types::{Delta, Fatal, HashChain, LogId, MetaChange, Outcome};
+use crate::base::types::{Delta, Fatal, HashChain, LogId, MetaChange, Outcome, etcd_mark};
 
 /// Memory of a delta without its rows. Unit: bytes.
 const DELTA_COST: usize = 128;
@@ -102,7 +102,39 @@ impl Store {
         membership: Bytes,
         change: Option<&MembersChange>,
     ) -> Result<(), Fatal> {
+        let delta = self.begin(id)?;
+        self.set_membership(delta, membership, change)
+    }
+
+    /// Like [`Store::apply_membership`], for an entry that etcd can apply, too. Each member that has not
+    /// published itself may then run etcd.
+    ///
+    /// # Errors
+    /// As [`Store::apply_membership`].
+    pub fn apply_etcd_membership(
+        &mut self,
+        id: LogId,
+        membership: Bytes,
+        change: Option<&MembersChange>,
+    ) -> Result<(), Fatal> {
         let mut delta = self.begin(id)?;
+        let (row, mark) = etcd_mark(id);
+        delta.meta.push(MetaChange::MemberUuid(row, mark.clone()));
+        let mut cluster = self.state.cluster.write();
+        // Together, so that no reader finds a mark that does not fit.
+        cluster.uuids.insert(row, mark);
+        cluster.membership = Some((id, membership.clone()));
+        drop(cluster);
+        self.set_membership(delta, membership, change)
+    }
+
+    fn set_membership(
+        &mut self,
+        mut delta: Delta,
+        membership: Bytes,
+        change: Option<&MembersChange>,
+    ) -> Result<(), Fatal> {
+        let id = delta.id;
         // Copied, because the bytes may be a slice of a whole log batch and would keep it in
         // memory.
         let membership = Bytes::copy_from_slice(&membership);
