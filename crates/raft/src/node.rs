@@ -438,9 +438,9 @@ impl Node {
     /// If this member leads, passes leadership to a voter that runs etcd.
     ///
     /// # Errors
-    /// `NotLeader`, `BadLeaderTransferee` (no such voter answers), `TimeoutLeaderTransfer`.
+    /// `NotLeader`, `BadLeaderTransferee` (no such voter is connected), `TimeoutLeaderTransfer`.
     pub async fn move_leader_to_etcd(&self) -> Result<(), Error> {
-        let etcd = self.inner.leadership_transfer.running_etcd().await;
+        let etcd = self.voters().into_iter().find(|voter| self.runs_etcd(*voter));
         self.move_leader(etcd.ok_or(Error::BadLeaderTransferee)?).await
     }
 

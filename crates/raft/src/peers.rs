@@ -8,6 +8,7 @@
 //! to such a member are therefore refused.
 
 pub(crate) mod link;
+pub(crate) mod moved;
 pub(crate) mod route;
 pub(crate) mod voter_log;
 
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
 use kelson_api::peer::DescribeReply;
-use kelson_storage::{Addresses, Identity, Reader};
+use kelson_storage::{Identity, Reader};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
@@ -32,6 +33,7 @@ use crate::core::error::{abort, outdated_text};
 use crate::core::programs::Programs;
 use crate::core::progress::Progress;
 use crate::peers::link::{Link, PeerCounters};
+use crate::peers::moved::Moved;
 use crate::peers::route::{Route, StandIn};
 
 /// Metadata keys of the calls between members. Ids are lower-case hex.
@@ -128,8 +130,7 @@ struct Inner {
     outdated: watch::Sender<bool>,
     progress: Arc<Progress>,
     programs: Programs,
-    /// Where the members are since all of them have moved. The log does not say it yet.
-    addresses: Option<Addresses>,
+    moved: Arc<Moved>,
 }
 
 impl Peers {
@@ -140,7 +141,7 @@ impl Peers {
         connect: PeerConnector,
         election_timeout: Duration,
         progress: Arc<Progress>,
-        addresses: Option<Addresses>,
+        moved: Arc<Moved>,
     ) -> Peers {
         let removed = watch::Sender::new(reader.removed_members().contains(&identity.member_id));
         let inner = Inner {
@@ -155,7 +156,7 @@ impl Peers {
             removed,
             outdated: watch::Sender::new(false),
             progress,
-            addresses,
+            moved,
         };
         Peers { inner: Arc::new(inner) }
     }
@@ -183,8 +184,8 @@ impl Peers {
     }
 
     /// The peer URLs that `kelson readdress` has set, until the log has newer ones.
-    pub(crate) fn addresses(&self) -> Option<&BTreeMap<u64, Vec<String>>> {
-        self.inner.addresses()
+    pub(crate) fn moved(&self) -> &Moved {
+        &self.inner.moved
     }
 
     /// Checks another member's description of the cluster for proof that this data directory is an
@@ -471,18 +472,12 @@ impl Inner {
             || self.reader.removed_members().contains(&id)
     }
 
-    fn addresses(&self) -> Option<&BTreeMap<u64, Vec<String>>> {
-        let addresses = self.addresses.as_ref()?;
-        let membership = self.reader.membership().map(|(id, _)| id);
-        addresses.count_after(membership).then_some(&addresses.peer_urls)
-    }
-
     fn urls(&self, id: u64) -> Vec<String> {
         let members = self.reader.members();
         let listed = members.into_iter().find(|member| member.id == id);
         let listed = listed.map(|member| member.peer_ur_ls);
         // At the listed address, another member may be now.
-        let moved = self.addresses().and_then(|addresses| addresses.get(&id)).cloned();
+        let moved = self.moved.peer_urls().and_then(|mut moved| moved.remove(&id));
         let mut urls = moved.or(listed).unwrap_or_default();
         // The members table may lag behind consensus after a change of URLs.
         for url in self.recorded_urls.lock().get(&id).into_iter().flatten() {

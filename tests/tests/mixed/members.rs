@@ -1,10 +1,11 @@
 //! Members join and leave a cluster of both kinds.
 
 use std::path::Path;
+use std::time::Duration;
 
 use kelson_tests::cluster::Cluster;
 use kelson_tests::server::kelson_binary;
-use kelson_tests::tools::{peer, run};
+use kelson_tests::tools::{peer, run, try_etcdctl};
 
 use crate::{Mixed, etcd, retry};
 
@@ -40,13 +41,16 @@ fn join(mixed: &mut Mixed, through: usize, program: &Path) -> usize {
     new
 }
 
-fn remove(mixed: &mut Mixed, through: usize, old: usize) {
-    let id = mixed.id(old);
+fn remove_by_id(mixed: &Mixed, through: usize, id: &str) {
     retry(|| {
-        let said = mixed.try_ctl(through, &["member", "remove", &id]);
-        let is_listed = mixed.ctl(through, &["member", "list"]).contains(&id);
+        let said = mixed.try_ctl(through, &["member", "remove", id]);
+        let is_listed = mixed.ctl(through, &["member", "list"]).contains(id);
         if is_listed { Err(format!("{said:?}")) } else { Ok(()) }
     });
+}
+
+fn remove(mixed: &mut Mixed, through: usize, old: usize) {
+    remove_by_id(mixed, through, &mixed.id(old));
     mixed.cluster.wait_end(old);
     mixed.members.retain(|member| *member != old);
 }
@@ -90,14 +94,7 @@ fn the_last_etcd_is_removed_after_its_death() {
     let id = mixed.id(2);
     mixed.cluster.kill(2);
     mixed.members.pop();
-    retry(|| {
-        let said = mixed.try_ctl(0, &["member", "remove", &id]);
-        if mixed.ctl(0, &["member", "list"]).contains(&id) {
-            Err(format!("{said:?}"))
-        } else {
-            Ok(())
-        }
-    });
+    remove_by_id(&mixed, 0, &id);
     join(&mut mixed, 1, &kelson_binary());
     mixed.assert_same();
 }
@@ -123,7 +120,7 @@ fn two_of_three_elect_after_a_kill_right_behind_a_removal() {
     mixed.swap_in(2);
     mixed.lead(0);
     let id = mixed.id(3);
-    mixed.ctl(0, &["member", "remove", &id]);
+    remove_by_id(&mixed, 0, &id);
     for member in [1, 2] {
         assert!(!mixed.ctl(member, &["member", "list"]).contains(&id));
     }
@@ -187,4 +184,83 @@ fn a_member_that_etcd_has_added_may_start_as_etcd_after_the_last_swap() {
         said if said.out == "a\nb\n" => Ok(()),
         said => Err(format!("{said:?}\n{}", mixed.cluster.log_tail(new))),
     });
+}
+
+/// etcd answers nothing while it defragments. A pause does the same, for as long as the test needs.
+#[test]
+fn a_dead_etcd_is_removed_while_the_other_is_silent() {
+    let mut mixed = Mixed::start("3.7", 3, &[AT_ONCE, "--election-timeout=3000"]);
+    mixed.swap_in(0);
+    mixed.lead(0);
+    let id = mixed.id(2);
+    mixed.cluster.kill(2);
+    mixed.members.pop();
+    let (cluster, id) = (&mixed.cluster, &id);
+    cluster.pause(1);
+    std::thread::scope(|scope| {
+        scope.spawn(|| try_etcdctl(&cluster.endpoint(0), &["member", "remove", id]));
+        std::thread::sleep(Duration::from_secs(2));
+        cluster.resume(1);
+    });
+    remove_by_id(&mixed, 0, id);
+    mixed.assert_same();
+}
+
+#[test]
+fn kelson_keeps_the_lead_through_changes_that_either_kind_asks_for() {
+    let mut mixed = Mixed::start("3.6", 3, &[AT_ONCE, "--election-timeout=3000"]);
+    mixed.swap_in(0);
+    mixed.lead(0);
+    let term =
+        |mixed: &Mixed| mixed.json(0, &["endpoint", "status"])[0]["Status"]["raftTerm"].clone();
+    let before = term(&mixed);
+    let first = join(&mut mixed, 1, &kelson_binary());
+    let second = join(&mut mixed, 0, &etcd("3.6"));
+    remove(&mut mixed, 0, 1);
+    remove(&mut mixed, second, first);
+    let (id, urls) =
+        (mixed.id(2), format!("--peer-urls={},http://127.0.0.1:1", mixed.cluster.peer_url(2)));
+    mixed.ctl(second, &["member", "update", &id, &urls]);
+    remove(&mut mixed, 0, 2);
+    mixed.assert_same();
+    assert_eq!(term(&mixed), before);
+    remove(&mut mixed, second, 0);
+    mixed.assert_same();
+}
+
+#[test]
+fn the_last_etcd_answers_the_request_for_its_own_removal() {
+    let mut mixed = Mixed::start("3.7", 3, &[AT_ONCE, "--election-timeout=3000"]);
+    mixed.swap_in(0);
+    mixed.swap_in(1);
+    mixed.lead(0);
+    assert!(mixed.try_ctl(2, &["member", "remove", &mixed.id(2)]).ok().contains("removed"));
+    mixed.cluster.wait_end(2);
+}
+
+#[test]
+fn members_of_both_kinds_exchange_their_addresses() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    mixed.swap_in(0);
+    mixed.swap_in(1);
+    (0..3).for_each(|member| mixed.cluster.kill(member));
+    mixed.cluster.exchange_addresses();
+    let new = mixed.cluster.initial_cluster();
+    for member in 0..2 {
+        let dir = mixed.cluster.data_dir(member).display().to_string();
+        run(&kelson_binary(), ["readdress", "--data-dir", &dir, &new]).ok();
+    }
+    // Without the second Kelson, each entry needs the etcd.
+    mixed.cluster.spawn(0);
+    mixed.start_etcd(2);
+    retry(|| {
+        let list = mixed.ctl(2, &["member", "list"]);
+        let row = |member| format!("m{member}, {}, ", mixed.cluster.peer_url(member));
+        (0..3).all(|member| list.contains(&row(member))).then_some(()).ok_or(list)
+    });
+    mixed.start_kelson(1);
+    mixed.assert_same();
+    mixed.swap_out(0);
+    mixed.swap_out(1);
+    mixed.assert_same();
 }

@@ -8,6 +8,7 @@ use kelson_api::Message;
 use kelson_api::command::command::Op;
 use kelson_api::command::{Batch, Command, MembersChange};
 use kelson_api::etcdserverpb::Member;
+use kelson_api::peer::change_members_request::Change;
 use kelson_storage::etcd::{ConfChange, ConfChangeKind, EtcdPayload, RaftEntry};
 
 use crate::core::types::{Commands, Entry, Membership, Payload, Peer, storage_log_id};
@@ -39,6 +40,28 @@ pub(crate) fn for_etcd(entry: &Entry) -> Option<RaftEntry> {
 pub(crate) fn with_original(batch: &[u8], original: Option<RaftEntry>) -> Commands {
     let entry = original.map(|entry| RaftEntry { term: 0, index: 0, ..entry });
     Commands([batch, &Original { entry }.encode_to_vec()].concat().into())
+}
+
+/// A change of members in etcd's form.
+pub(crate) fn conf_change(change: Change) -> ConfChange {
+    let member = |id, peer_ur_ls, is_learner| {
+        Some(Member { id, peer_ur_ls, is_learner, ..Member::default() })
+    };
+    let is_promote = matches!(change, Change::Promote(_));
+    let (kind, member_id, member) = match change {
+        Change::Add(add) if add.is_learner => {
+            (ConfChangeKind::AddLearner, add.id, member(add.id, add.peer_urls, true))
+        }
+        Change::Add(add) => {
+            (ConfChangeKind::AddVoter, add.id, member(add.id, add.peer_urls, false))
+        }
+        Change::Promote(id) => (ConfChangeKind::AddVoter, id, None),
+        Change::Update(update) => {
+            (ConfChangeKind::Update, update.id, member(update.id, update.peer_urls, false))
+        }
+        Change::Remove(id) => (ConfChangeKind::Remove, id, None),
+    };
+    ConfChange { kind, member_id, member, is_promote }
 }
 
 /// The members at one position of the log. etcd decides only when it applies a change whether the

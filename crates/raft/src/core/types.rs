@@ -71,12 +71,20 @@ pub(crate) enum SnapshotHandle {
 }
 
 /// openraft's record of a member: how to reach it, and its name for the bootstrap entry.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, Eq)]
 pub(crate) struct Peer {
     /// Name from `--initial-cluster`; empty for members that were added later.
     pub(crate) name: String,
     /// The URLs at which other members reach it.
     pub(crate) peer_urls: Vec<String>,
+}
+
+/// openraft refuses a change of one voter that also changes a record, and a change in etcd's form drops
+/// the names.
+impl PartialEq for Peer {
+    fn eq(&self, other: &Self) -> bool {
+        self.peer_urls == other.peer_urls
+    }
 }
 
 /// An encoded `kelson.command.Batch`. Memory, log and network use the same bytes.

@@ -9,12 +9,12 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use super::link::EtcdLink;
 use super::message::{Kind, Message};
-use crate::core::etcd_entry::MembersAt;
+use crate::core::etcd_entry::{MembersAt, conf_change};
 
 /// Returns once this member has applied the change, or has removed itself.
 pub(super) async fn change(link: &EtcdLink, change: Change) -> Result<(), Error> {
     let local = &link.local;
-    let change = for_etcd(change);
+    let change = conf_change(change);
     let id = change.member_id;
     let before = row(link, id);
     let members = local.reader.members().into_iter().map(|member| (member.id, member)).collect();
@@ -56,27 +56,6 @@ pub(super) async fn change(link: &EtcdLink, change: Change) -> Result<(), Error>
 
 fn row(link: &EtcdLink, id: u64) -> Option<Member> {
     link.local.reader.members().into_iter().find(|member| member.id == id)
-}
-
-fn for_etcd(change: Change) -> ConfChange {
-    let member = |id, peer_ur_ls, is_learner| {
-        Some(Member { id, peer_ur_ls, is_learner, ..Member::default() })
-    };
-    let is_promote = matches!(change, Change::Promote(_));
-    let (kind, member_id, member) = match change {
-        Change::Add(add) if add.is_learner => {
-            (ConfChangeKind::AddLearner, add.id, member(add.id, add.peer_urls, true))
-        }
-        Change::Add(add) => {
-            (ConfChangeKind::AddVoter, add.id, member(add.id, add.peer_urls, false))
-        }
-        Change::Promote(id) => (ConfChangeKind::AddVoter, id, None),
-        Change::Update(update) => {
-            (ConfChangeKind::Update, update.id, member(update.id, update.peer_urls, false))
-        }
-        Change::Remove(id) => (ConfChangeKind::Remove, id, None),
-    };
-    ConfChange { kind, member_id, member, is_promote }
 }
 
 /// Why etcd would reject a change. The server has made the finer checks before.

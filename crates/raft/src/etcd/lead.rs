@@ -66,17 +66,25 @@ async fn next_leader(local: &Local) -> Result<u64, Error> {
     known.ok().and_then(|status| status.leader).ok_or(Error::Stopped)
 }
 
-/// Only an etcd changes the members, so it gets leadership and its proposal back.
+/// Makes the change, or passes it on to an etcd that leads by now. Another Kelson would take it for a
+/// command.
 async fn change_members(link: &EtcdLink, entry: RaftEntry) -> Result<(), String> {
     let local = &link.local;
-    if local.progress.leading_term() != 0 {
-        let etcd = local.leadership_transfer.running_etcd().await.ok_or("no etcd can lead")?;
-        local.leadership_transfer.to(etcd).await.map_err(text)?;
+    loop {
+        match next_leader(local).await.map_err(text)? {
+            leader if leader == local.identity.member_id => {
+                match local.membership_changer.change_as_proposed(entry.clone()).await {
+                    Err(ProposeError::NotProposed(Error::NotLeader)) => {}
+                    made => return made.map(drop).map_err(|error| error.to_string()),
+                }
+            }
+            leader if local.peers.link_to_etcd(leader).is_some() => {
+                let passed =
+                    local.forwarder.forward_batch(leader, with_original(&[], Some(entry)).0);
+                return passed.await.map_err(|error| error.to_string());
+            }
+            _ => return Err("it changes the members, and another Kelson leads".to_owned()),
+        }
+        tokio::time::sleep(local.election_timeout / 50).await;
     }
-    let leader = next_leader(local).await.map_err(text)?;
-    if local.peers.link_to_etcd(leader).is_none() {
-        return Err("it changes the members, and another Kelson leads".to_owned());
-    }
-    let batch = with_original(&[], Some(entry));
-    local.forwarder.forward_batch(leader, batch.0).await.map_err(|error| error.to_string())
 }

@@ -92,7 +92,14 @@ impl EtcdPeers {
                 }
             }
             let links: Vec<_> = self.links.lock().values().cloned().collect();
-            links.iter().for_each(|link| self.update_route(link));
+            let removed = self.local.reader.removed_members();
+            for link in &links {
+                // It is refused when it opens the stream again, and then stops.
+                if removed.contains(&link.id) {
+                    link.detach();
+                }
+                self.update_route(link);
+            }
             tokio::time::sleep(self.local.election_timeout / 2).await;
         }
     }
@@ -231,7 +238,10 @@ impl EtcdPeers {
     }
 
     fn warn_once(&self, id: u64) {
-        if !self.local.reader.members().is_empty() && !self.has_warned.swap(true, Ordering::Relaxed)
+        let reader = &self.local.reader;
+        if !reader.members().is_empty()
+            && !reader.removed_members().contains(&id)
+            && !self.has_warned.swap(true, Ordering::Relaxed)
         {
             tracing::warn!(
                 "remote-peer-id" = format!("{id:x}"),

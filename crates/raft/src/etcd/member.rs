@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::core::etcd_http::CLUSTER_ID;
 use crate::core::progress::Progress;
-use crate::membership::transfer::LeadershipTransfer;
+use crate::membership::changes::MembershipChanger;
 use crate::peers::Peers;
 use crate::requests::forward::Forwarder;
 use crate::requests::proposer::Proposer;
@@ -45,7 +45,7 @@ pub(crate) struct Local {
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) forwarder: Forwarder,
     pub(crate) leadership_check: Arc<LeadershipCheck>,
-    pub(crate) leadership_transfer: LeadershipTransfer,
+    pub(crate) membership_changer: Arc<MembershipChanger>,
     pub(crate) transfers: Transfers,
     pub(crate) election_timeout: Duration,
     pub(crate) request_timeout: Duration,

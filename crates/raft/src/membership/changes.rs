@@ -4,6 +4,9 @@
 //! learner and becomes a voter automatically once it has caught up, because a voter with an empty
 //! log could stall commits. The server, not this module, enforces etcd's rules on when a change is
 //! safe.
+//!
+//! While a member may run etcd, a change is one entry in etcd's form instead (`etcd_changes`). Only a change
+//! that began before `kelson hand-back` ends in Kelson's form; no member can be exported until then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,6 +18,7 @@ use kelson_api::peer::change_members_request::Change;
 use kelson_api::peer::{AddMember, ChangeMembersRequest, UpdateMember};
 use kelson_api::{Error, Message};
 use kelson_storage::Reader;
+use kelson_storage::etcd::RaftEntry;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, PreconditionFailed, RaftError};
 use openraft::metrics::WaitError;
@@ -23,11 +27,15 @@ use openraft::{ChangeMembers, RaftState, ServerState};
 use tokio::sync::watch;
 
 use crate::core::config::NodeConfig;
+use crate::core::etcd_entry::conf_change;
 use crate::core::identity::added_member_id;
 use crate::core::propose_error::ProposeError;
-use crate::core::types::{Commands, Payload, Peer, RaftLogId, TypeConfig, storage_log_id};
-use crate::membership::transfer::LeadershipTransfer;
+use crate::core::types::{
+    Commands, Membership, Payload, Peer, RaftLogId, TypeConfig, storage_log_id,
+};
+use crate::membership::etcd_changes::EtcdChanges;
 use crate::peers::Peers;
+use crate::peers::moved::PeerUrls;
 use crate::requests::read_index::{ConsensusStopped, LeadershipCheck};
 use crate::storage::state_machine::Raft;
 use crate::storage::status::Status;
@@ -101,12 +109,12 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of log entries that a new member may still lack when it becomes a voter.
 const CAUGHT_UP_GAP: u64 = 1_000;
 
-/// A change of the members table and the matching change for openraft.
-struct PlannedChange {
-    /// The membership on which the change is based.
-    newest: Option<RaftLogId>,
-    table_change: MembersChange,
-    raft_change: ChangeMembers<u64, Peer>,
+/// How openraft changes its membership.
+enum RaftChange {
+    /// With two entries if the voters change.
+    Steps(ChangeMembers<u64, Peer>),
+    /// With one entry. The voters may differ in one member.
+    AtOnce(Membership),
 }
 
 /// How much of the leader's log a member has.
@@ -123,7 +131,7 @@ pub(crate) struct MembershipChanger {
     reader: Reader,
     peers: Peers,
     leadership_check: Arc<LeadershipCheck>,
-    leadership_transfer: LeadershipTransfer,
+    etcd_changes: EtcdChanges,
     timeout: Duration,
     max_learners: usize,
     /// Held during a change, so that only one is made at a time.
@@ -136,7 +144,7 @@ impl MembershipChanger {
         reader: Reader,
         peers: Peers,
         leadership_check: Arc<LeadershipCheck>,
-        leadership_transfer: LeadershipTransfer,
+        etcd_changes: EtcdChanges,
         config: &NodeConfig,
     ) -> Arc<MembershipChanger> {
         let (timeout, max_learners) = (config.request_timeout(), config.max_learners);
@@ -146,7 +154,7 @@ impl MembershipChanger {
             reader,
             peers,
             leadership_check,
-            leadership_transfer,
+            etcd_changes,
             timeout,
             max_learners,
             change_lock,
@@ -158,19 +166,39 @@ impl MembershipChanger {
     /// # Errors
     /// `NotProposed` with `NotLeader`: the next leader may make the change.
     pub(crate) async fn change(&self, request: ChangeMembersRequest) -> Result<u64, ProposeError> {
+        let change = request.change.ok_or(ProposeError::NotProposed(Error::MemberNotFound))?;
+        self.in_turn(|newest| async move {
+            let planned = self.plan(change.clone());
+            let (table_change, raft_change) = planned.map_err(ProposeError::NotProposed)?;
+            match self.peers.programs().is_mixed() {
+                true => self.write_for_etcd(newest, conf_change(change).entry()).await,
+                false => self.write(newest, raft_change, &table_change).await,
+            }
+        })
+        .await
+    }
+
+    /// Like [`MembershipChanger::change`], for the entry that an etcd proposes.
+    pub(crate) async fn change_as_proposed(&self, entry: RaftEntry) -> Result<u64, ProposeError> {
+        self.in_turn(|newest| self.write_for_etcd(newest, entry)).await
+    }
+
+    /// Runs a change when all earlier ones are finished and applied. It gets the id of the last one.
+    async fn in_turn<F: Future<Output = Result<u64, ProposeError>>>(
+        &self,
+        change: impl FnOnce(Option<RaftLogId>) -> F,
+    ) -> Result<u64, ProposeError> {
         let changing = async {
             let _change_guard = self.change_lock.lock().await;
-            let change = self.prepare(request).await.map_err(ProposeError::NotProposed)?;
-            self.write(change.newest, change.raft_change, &change.table_change).await
+            change(self.settle().await.map_err(ProposeError::NotProposed)?).await
         };
         let late = Err(ProposeError::Unknown(Error::Timeout));
         tokio::time::timeout(self.timeout, changing).await.unwrap_or(late)
     }
 
-    /// Checks and plans a change, after it has completed an unfinished one. The caller must hold
-    /// `change_lock`.
-    async fn prepare(&self, request: ChangeMembersRequest) -> Result<PlannedChange, Error> {
-        let change = request.change.ok_or(Error::MemberNotFound)?;
+    /// Completes an unfinished change, and returns the id of the newest membership. The caller must
+    /// hold `change_lock`.
+    async fn settle(&self) -> Result<Option<RaftLogId>, Error> {
         // The change is based on the members table, so first apply everything committed before.
         let index = self.leadership_check.read_index(&self.raft, None).await;
         let index = index.map_err(|ConsensusStopped| Error::Stopped)?.ok_or(Error::NotLeader)?;
@@ -181,34 +209,49 @@ impl MembershipChanger {
             WaitError::Timeout(..) => Error::NotLeader,
             WaitError::ShuttingDown => Error::Stopped,
         })?;
-        self.leave_to_etcd(&change).await?;
         self.finish_change().await.map_err(|error| match error {
             ProposeError::Unknown(Error::Stopped) => Error::Stopped,
             // Only the outcome of the unfinished change is unknown, so the caller may ask again.
             ProposeError::Unknown(_) => Error::NotLeader,
             ProposeError::NotProposed(reason) => reason,
         })?;
-        let newest = self.applied_membership_id().await?;
-        let (table_change, raft_change) = self.plan(change)?;
-        Ok(PlannedChange { newest, table_change, raft_change })
+        self.applied_membership_id().await
     }
 
-    /// While members run etcd, one of them makes the changes, because openraft's two entries have no
-    /// form for etcd. If none answers, this member may only remove them.
-    async fn leave_to_etcd(&self, change: &Change) -> Result<(), Error> {
-        let etcds = self.reader.etcd_members();
-        if etcds.is_empty() {
-            return Ok(());
-        }
-        if let Some(etcd) = self.leadership_transfer.running_etcd().await {
-            // The caller asks the next leader, which may be this one again.
-            self.leadership_transfer.to(etcd).await.ok();
-            return Err(Error::NotLeader);
-        }
-        match change {
-            Change::Remove(id) if etcds.contains(id) => Ok(()),
-            _ => Err(Error::UnhealthyCluster),
-        }
+    /// Writes a change as one entry that etcd can apply.
+    async fn write_for_etcd(
+        &self,
+        newest: Option<RaftLogId>,
+        entry: RaftEntry,
+    ) -> Result<u64, ProposeError> {
+        let etcd = &self.etcd_changes;
+        let (next, rows) = match etcd.translate(entry).map_err(ProposeError::NotProposed)? {
+            Payload::Membership(next, rows) => (next, rows),
+            // It changes nothing, but the etcd that has proposed it tells its client why.
+            Payload::Commands(rejected) => {
+                let written = self.raft.client_write(rejected).await;
+                let written = written.map_err(|_| ProposeError::NotProposed(Error::NotLeader))?;
+                return Ok(written.log_id.index + 1);
+            }
+            Payload::Blank => return Err(ProposeError::NotProposed(Error::NotCapable)),
+        };
+        etcd.prepare(&next).await.map_err(ProposeError::NotProposed)?;
+        let members = self.reader.members();
+        let leaving = members.iter().find(|row| next.get_node(&row.id).is_none());
+        let is_update = |row: &Member| {
+            next.get_node(&row.id).is_some_and(|peer| peer.peer_urls != row.peer_ur_ls)
+        };
+        // openraft takes new URLs only in this way.
+        let change = match members.iter().any(is_update) {
+            true => {
+                let nodes = next.nodes().map(|(id, peer)| (*id, peer.clone()));
+                RaftChange::Steps(ChangeMembers::SetNodes(nodes.collect()))
+            }
+            false => RaftChange::AtOnce(next),
+        };
+        let index = self.submit(newest, change, rows).await?;
+        leaving.inspect(|row| etcd.take_leave(row.id, index));
+        Ok(index)
     }
 
     /// Returns the change of the members table and the matching change for openraft.
@@ -308,21 +351,38 @@ impl MembershipChanger {
         raft_change: ChangeMembers<u64, Peer>,
         table_change: &MembersChange,
     ) -> Result<u64, ProposeError> {
+        let change =
+            Command { op: Some(Op::MembersChange(table_change.clone())), ..Command::default() };
+        let rows = Commands(Batch { commands: vec![change] }.encode_to_vec().into());
+        self.submit(newest, RaftChange::Steps(raft_change), rows).await
+    }
+
+    async fn submit(
+        &self,
+        newest: Option<RaftLogId>,
+        change: RaftChange,
+        rows: Commands,
+    ) -> Result<u64, ProposeError> {
         let lost_leadership = |is_refused| match is_refused {
             true => ProposeError::NotProposed(Error::NotLeader),
             false => ProposeError::Unknown(Error::TimeoutLeaderFailure),
         };
         let is_unchanged = Precondition::LastMembershipLogId { last_membership_log_id: newest };
-        let change =
-            Command { op: Some(Op::MembersChange(table_change.clone())), ..Command::default() };
-        let bytes = Batch { commands: vec![change] }.encode_to_vec();
-        let payload = || Payload::Commands(Commands(bytes.clone().into()));
         loop {
-            let request = ChangeMembershipRequest::new(raft_change.clone(), false)
-                .with_preconditions([is_unchanged.clone()])
-                .with_payload(Payload::Blank, payload());
-            match self.raft.change_membership_with_payload(request).await {
-                Ok(outcome) => return Ok(outcome.uniform.log_id.index + 1),
+            let (is_unchanged, payload) = ([is_unchanged.clone()], Payload::Commands(rows.clone()));
+            let written = match &change {
+                RaftChange::Steps(steps) => {
+                    let request = ChangeMembershipRequest::new(steps.clone(), false)
+                        .with_preconditions(is_unchanged)
+                        .with_payload(Payload::Blank, payload);
+                    self.raft.change_membership_with_payload(request).await.map(|it| it.uniform)
+                }
+                RaftChange::AtOnce(next) => {
+                    self.raft.append_membership(next.clone(), payload, is_unchanged).await
+                }
+            };
+            match written {
+                Ok(last) => return Ok(last.log_id.index + 1),
                 Err(RaftError::Fatal(_)) => return Err(ProposeError::Unknown(Error::Stopped)),
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
                     // openraft returns this error for either entry.
@@ -393,9 +453,14 @@ impl MembershipChanger {
         (!old.is_empty()).then(|| (old.iter().flatten().copied().collect(), new.clone()))
     }
 
+    /// The addresses of `kelson readdress`, if one entry can bring them into the log.
+    fn addresses(&self) -> Option<PeerUrls> {
+        self.peers.moved().peer_urls().filter(|_| !self.peers.programs().is_mixed())
+    }
+
     /// Whether the next change has to wait for [`MembershipChanger::finish_change`].
     fn is_unfinished(&self) -> bool {
-        self.unfinished_change().is_some() || self.peers.addresses().is_some()
+        self.unfinished_change().is_some() || self.addresses().is_some()
     }
 
     /// Writes the missing second entry of a voter change, with the matching change of the members
@@ -413,13 +478,13 @@ impl MembershipChanger {
             return Ok(());
         }
         let (old, new) = self.unfinished_change().unwrap_or_default();
-        let addresses = self.peers.addresses();
+        let addresses = self.addresses();
         let mut table_change =
             MembersChange { put: Vec::new(), remove: old.difference(&new).copied().collect() };
         let mut nodes = BTreeMap::new();
         for mut row in self.reader.members() {
             let is_promoted = new.contains(&row.id) && !old.contains(&row.id);
-            let moved = addresses.and_then(|addresses| addresses.get(&row.id));
+            let moved = addresses.as_ref().and_then(|addresses| addresses.get(&row.id));
             if table_change.remove.contains(&row.id) || !is_promoted && moved.is_none() {
                 continue;
             }

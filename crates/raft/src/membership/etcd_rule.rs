@@ -10,21 +10,25 @@
 //! which commits the change. Until then, openraft does not see the votes and acknowledgments. The member
 //! cannot simply leave the election to an etcd, because its log may be the longest.
 //!
-//! Kelson's own changes need no such rule, because no etcd gets them as entries: it acknowledges them only
-//! within a snapshot.
+//! A voter that the change removes is asked, too, as etcd would ask it. Changes in Kelson's form need no
+//! such rule, because no etcd gets them as entries. A leader needs none for its own change in etcd's form,
+//! see `etcd_changes`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kelson_storage::Reader;
 use kelson_storage::log::Log;
+use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
 use tonic::Status;
 
 use crate::core::codec;
 use crate::core::etcd_entry::original_in;
-use crate::core::progress::Progress;
+use crate::core::programs::Programs;
+use crate::core::types::{TypeConfig, Vote};
+use crate::membership::leaving::Leaving;
+use crate::peers::Peers;
 use crate::storage::log_store::membership_entries;
 
 /// Pause between two counts of the voters that agree.
@@ -42,32 +46,39 @@ pub(crate) enum Consent {
 /// The voters that have agreed, by term.
 type Consents = BTreeMap<(u64, Consent), BTreeSet<u64>>;
 
+/// The voters before a change that is not applied.
+pub(crate) struct FormerVoters {
+    ids: BTreeSet<u64>,
+    /// The one that the change removes, unless it is this member.
+    leaving: Option<Leaving>,
+}
+
 /// Counts the former voters that agree with this member. Clones share the counts.
 #[derive(Clone)]
 pub(crate) struct EtcdRule {
     pub(crate) own: u64,
     pub(crate) log: Log,
-    pub(crate) reader: Reader,
-    pub(crate) progress: Arc<Progress>,
+    pub(crate) peers: Peers,
     pub(crate) consents: Arc<Mutex<Consents>>,
 }
 
 impl EtcdRule {
-    /// The voters before the last change in the log, if that is etcd's and not applied. etcd proposes a
-    /// change only when the one before it is committed.
-    pub(crate) fn former_voters(&self) -> Result<Option<BTreeSet<u64>>, Status> {
-        if !self.progress.awaits_etcd_change() {
+    /// The voters before the last change in the log, if that has etcd's form, is not applied and is older
+    /// than `term`. A change is proposed only when the one before it is committed.
+    pub(crate) fn former_voters(&self, term: u64) -> Result<Option<FormerVoters>, Status> {
+        let Programs { reader, progress } = self.peers.programs();
+        if !progress.awaits_etcd_change() {
             return Ok(None);
         }
         let unread = |error: &dyn std::error::Error| Status::internal(error.to_string());
-        let applied = self.reader.applied().index;
+        let applied = reader.applied().index;
         // A member that has joined lately may restart without one.
-        let known = self.reader.membership();
+        let known = reader.membership();
         let from = applied.max(known.as_ref().map_or(0, |(at, _)| at.index)) + 1;
         let mut changes = membership_entries(&self.log, from).map_err(|error| unread(&error))?;
-        if changes.pop().is_none_or(|(_, _, last)| original_in(&last).is_none()) {
-            return Ok(None);
-        }
+        let last =
+            changes.pop().filter(|(id, _, rows)| id.term < term && original_in(rows).is_some());
+        let Some((_, next, _)) = last else { return Ok(None) };
         let former = match (changes.pop(), known) {
             (Some((_, membership, _)), _) => membership,
             (None, Some((_, known))) => {
@@ -75,36 +86,86 @@ impl EtcdRule {
             }
             (None, None) => return Ok(None),
         };
-        Ok(Some(former.voter_ids().collect()))
+        let ids: BTreeSet<u64> = former.voter_ids().collect();
+        let leaving = ids.iter().find(|id| **id != self.own && next.get_node(id).is_none());
+        let (peers, log) = (self.peers.clone(), self.log.clone());
+        let leaving = leaving.map(|&member| Leaving { member, peers, log });
+        Ok(Some(FormerVoters { ids, leaving }))
     }
 
-    /// Records the consent of a voter, and waits until most of `former` have given theirs. This member
-    /// counts once its log is durable up to `index`.
-    pub(crate) async fn wait_for_majority(
+    /// Records a vote for `request`, and waits until most of the former voters have given theirs.
+    pub(crate) async fn wait_for_votes(
         &self,
-        former: &BTreeSet<u64>,
-        (term, consent, voter): (u64, Consent, u64),
-        index: u64,
+        request: &VoteRequest<TypeConfig>,
+        is_pre_vote: bool,
+        voter: u64,
         patience: Duration,
     ) -> Result<(), Status> {
-        {
-            let mut consents = self.consents.lock();
-            // A pre-vote is for the next term.
-            consents.retain(|(other, _), _| other + 1 >= term);
-            consents.entry((term, consent)).or_default().insert(voter);
-        }
+        let term = request.vote.leader_id.term;
+        let Some(former) = self.former_voters(term)? else { return Ok(()) };
+        let about = (term, if is_pre_vote { Consent::PreVote } else { Consent::Vote });
+        self.note(about, voter);
+        let asking = former.leaving.as_ref().map(|leaving| leaving.ask_vote(request, is_pre_vote));
+        // This member's own vote is on disk before it asks for others.
+        self.wait_for_majority(&former, about, 0, asking, patience).await
+    }
+
+    /// Records that a voter has the entry of this leader's term at `index`, and waits until most of the
+    /// former voters have one.
+    pub(crate) async fn wait_for_entries(
+        &self,
+        former: &FormerVoters,
+        (vote, index): (Vote, u64),
+        voter: u64,
+        patience: Duration,
+    ) -> Result<(), Status> {
+        let about = (vote.leader_id.term, Consent::Entry);
+        self.note(about, voter);
+        let next = index.min(self.peers.programs().progress.applied() + 1);
+        let asking = former.leaving.as_ref().map(|leaving| leaving.send_entries(vote, next, index));
+        self.wait_for_majority(former, about, index, asking, patience).await
+    }
+
+    fn note(&self, (term, consent): (u64, Consent), voter: u64) {
+        let mut consents = self.consents.lock();
+        // A pre-vote is for the next term.
+        consents.retain(|(other, _), _| other + 1 >= term);
+        consents.entry((term, consent)).or_default().insert(voter);
+    }
+
+    /// This member counts once its log is durable up to `index`, and the leaving one if `asking` succeeds.
+    async fn wait_for_majority(
+        &self,
+        former: &FormerVoters,
+        about: (u64, Consent),
+        index: u64,
+        asking: Option<impl Future<Output = Result<(), Status>>>,
+        patience: Duration,
+    ) -> Result<(), Status> {
         let has_majority = || {
-            let mut agreed =
-                self.consents.lock().get(&(term, consent)).cloned().unwrap_or_default();
+            let mut agreed = self.consents.lock().get(&about).cloned().unwrap_or_default();
             agreed.extend((self.log.durable().index() >= index).then_some(self.own));
-            2 * agreed.intersection(former).count() > former.len()
+            2 * agreed.intersection(&former.ids).count() > former.ids.len()
         };
         let waiting = async {
             while !has_majority() {
                 tokio::time::sleep(LOOK).await;
             }
         };
-        let late = |_| Status::unavailable("too few voters from before the last change agree");
-        tokio::time::timeout(patience, waiting).await.map_err(late)
+        let asking = async {
+            if let (Some(asking), Some(leaving)) = (asking, &former.leaving)
+                && asking.await.is_ok()
+            {
+                self.note(about, leaving.member);
+            }
+            tokio::time::sleep(patience).await;
+        };
+        tokio::select! {
+            biased;
+            () = waiting => return Ok(()),
+            () = tokio::time::sleep(patience) => {}
+            () = asking => {}
+        }
+        Err(Status::unavailable("too few voters from before the last change agree"))
     }
 }

@@ -46,17 +46,4 @@ impl LeadershipTransfer {
             }
         }
     }
-
-    /// A voter that runs etcd and answers.
-    pub(crate) async fn running_etcd(&self) -> Option<u64> {
-        for id in self.raft.voter_ids() {
-            let link = self.peers.link_to_etcd(id);
-            if let Some(link) = link
-                && link.describe(self.election_timeout / 2).await.is_some()
-            {
-                return Some(id);
-            }
-        }
-        None
-    }
 }

@@ -21,13 +21,16 @@ use crate::etcd::{EtcdPeers, Local};
 use crate::membership::campaign::{Campaign, heartbeats};
 use crate::membership::changes::MembershipChanger;
 use crate::membership::disk_stall::DiskStallMonitor;
+use crate::membership::etcd_changes::EtcdChanges;
 use crate::membership::etcd_rule::EtcdRule;
 use crate::membership::join::{self, FirstStart};
+use crate::membership::readdress;
 use crate::membership::sole_voter;
 use crate::membership::transfer::LeadershipTransfer;
 use crate::offline::adopt::{self, PendingTakeover};
 use crate::offline::open::{OpenedFiles, open_files, run_blocking};
 use crate::peers::Peers;
+use crate::peers::moved::Moved;
 use crate::requests::forward::Forwarder;
 use crate::requests::proposer::{Proposer, ProposerLimits, first_request_id};
 use crate::requests::read_index::{self, LeadershipCheck};
@@ -127,6 +130,12 @@ impl Inner {
             Progress::new(MemberId(member_id), Term(voted_term), store.applied(), log.last_id());
         progress.note_etcd_change(last_etcd_change);
         let progress = Arc::new(progress);
+        let data_dir = Arc::new(data_dir);
+        let moved = Arc::new(Moved {
+            addresses: Mutex::new(addresses),
+            data_dir: Arc::downgrade(&data_dir),
+            reader: reader.clone(),
+        });
         let peers = Peers::new(
             identity,
             storage_uuid,
@@ -134,7 +143,7 @@ impl Inner {
             config.connect.clone(),
             config.election_timeout,
             progress.clone(),
-            addresses,
+            moved.clone(),
         );
         // Include members that have left since: the state learns of them only when the log is
         // applied.
@@ -166,6 +175,7 @@ impl Inner {
             waiters: waiters.clone(),
             progress: progress.clone(),
             removed: peers.removed().clone(),
+            moved,
             member_id,
             is_simulated,
         };
@@ -173,8 +183,7 @@ impl Inner {
         let rule = EtcdRule {
             own: member_id,
             log: log.clone(),
-            reader: reader.clone(),
-            progress: progress.clone(),
+            peers: peers.clone(),
             consents: Arc::default(),
         };
         let network = Network {
@@ -208,7 +217,6 @@ impl Inner {
         };
         tokio::spawn(heartbeats(raft.clone(), config.heartbeat_interval));
         let stopping = Arc::new(AtomicBool::new(false));
-        let data_dir = Arc::new(data_dir);
         let consensus_watch = tokio::spawn(abort_when_consensus_ends(
             raft.clone(),
             stopping.clone(),
@@ -261,6 +269,28 @@ impl Inner {
             status: status.clone(),
             election_timeout: config.election_timeout,
         };
+        let etcd_changes = EtcdChanges {
+            raft: raft.clone(),
+            log: log.clone(),
+            reader: reader.clone(),
+            peers: peers.clone(),
+            transfer: leadership_transfer.clone(),
+            max_learners: config.max_learners,
+        };
+        let membership_changer = MembershipChanger::new(
+            raft.clone(),
+            reader.clone(),
+            peers.clone(),
+            leadership_check.clone(),
+            etcd_changes,
+            config,
+        );
+        tokio::spawn(readdress::run(
+            peers.clone(),
+            membership_changer.clone(),
+            forwarder.clone(),
+            status.clone(),
+        ));
         let etcd_peers = EtcdPeers::start(Local {
             identity,
             peer_urls: config.advertise_peer_urls.clone(),
@@ -274,7 +304,7 @@ impl Inner {
             waiters,
             forwarder: forwarder.clone(),
             leadership_check: leadership_check.clone(),
-            leadership_transfer: leadership_transfer.clone(),
+            membership_changer: membership_changer.clone(),
             transfers: transfers.clone(),
             election_timeout: config.election_timeout,
             request_timeout: timeout,
@@ -284,14 +314,6 @@ impl Inner {
             next_context: AtomicU64::new(first_request_id()),
             is_closed: watch::Sender::new(false),
         });
-        let membership_changer = MembershipChanger::new(
-            raft.clone(),
-            reader.clone(),
-            peers.clone(),
-            leadership_check.clone(),
-            leadership_transfer.clone(),
-            config,
-        );
         tokio::spawn(membership_changer.clone().promote_new_voters(status.clone()));
         let disk_stall = DiskStallMonitor {
             raft: raft.clone(),

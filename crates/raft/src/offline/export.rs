@@ -11,7 +11,7 @@ use kelson_storage::etcd::{
 };
 use kelson_storage::log::Log;
 use kelson_storage::offline::StoppedMember;
-use kelson_storage::{DataDir, Identity, OpenError};
+use kelson_storage::{Addresses, DataDir, Identity, OpenError};
 
 use crate::core::codec;
 use crate::core::config::NodeConfig;
@@ -19,6 +19,7 @@ use crate::core::error::StartError;
 use crate::core::etcd_entry::for_etcd;
 use crate::core::types::{Membership, Payload};
 use crate::offline::open::{OpenedFiles, open_files};
+use crate::peers::moved::unwritten;
 
 /// The member and the cluster for which to write a directory.
 #[derive(Clone, Debug, Default)]
@@ -136,12 +137,13 @@ fn promises(files: &OpenedFiles, version: &str) -> Result<HandedBack, ExportErro
     }
     let (snapshot, membership, database) = reader.raft_snapshot().map_err(OpenError::from)?;
     let membership = codec::decode_membership(membership).map_err(StartError::from)?;
+    let is_moving = |moved: &Addresses| {
+        moved.count_after(reader.membership().map(|(id, _)| id))
+            && unwritten(&reader.members(), &moved.peer_urls).next().is_some()
+    };
     if !fits(&snapshot.metadata, &membership)
         || membership.get_node(&identity.member_id).is_none()
-        || files
-            .addresses
-            .as_ref()
-            .is_some_and(|moved| moved.count_after(reader.membership().map(|(id, _)| id)))
+        || files.addresses.as_ref().is_some_and(is_moving)
     {
         return Err(ExportError::Refused(format!("a change of members is under way: {TRY_LATER}")));
     }

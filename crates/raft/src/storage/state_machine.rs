@@ -27,6 +27,7 @@ use crate::core::types::{
     Commands, Entry, Membership, Payload, RaftLogId, Snapshot, SnapshotHandle, SnapshotMeta,
     StoredMembership, TypeConfig, raft_log_id, storage_log_id,
 };
+use crate::peers::moved::Moved;
 use crate::storage::log_store::{LogStore, READ_CHUNK_BYTES};
 use crate::storage::waiters::Waiters;
 
@@ -47,6 +48,7 @@ pub(crate) struct StateMachine {
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) removed: watch::Sender<bool>,
+    pub(crate) moved: Arc<Moved>,
     pub(crate) member_id: u64,
     pub(crate) is_simulated: bool,
 }
@@ -69,6 +71,14 @@ impl StateMachine {
         let id = storage_log_id(&entry.log_id);
         let start = std::time::Instant::now();
         let step = Step::of(entry.payload)?;
+        if let Step::Membership(membership, rows) = &step
+            && original_in(rows).is_some()
+            && let Some(change) = members_change(membership, rows.clone(), false)?
+        {
+            let moved = self.moved.clone();
+            let written = blocking(self.is_simulated, move || moved.outlive(id, &change)).await;
+            written.map_err(io::Error::other)?.map_err(io::Error::other)?;
+        }
         if step.concerns_cluster() {
             self.log_store.save_commit(id).await?;
         }

@@ -2,7 +2,6 @@
 //! votes and leadership transfers as separate calls on a second connection, and snapshots on a
 //! third. Every wait here has a timeout, because openraft sets none on streams.
 
-use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,7 +25,7 @@ use crate::core::progress::Progress;
 use crate::core::types::{Peer, Snapshot, SnapshotHandle, TypeConfig, Vote, storage_log_id};
 use crate::core::wire;
 use crate::membership::campaign::VoteRequests;
-use crate::membership::etcd_rule::{Consent, EtcdRule};
+use crate::membership::etcd_rule::{EtcdRule, FormerVoters};
 use crate::peers::link::Link;
 use crate::peers::{NamedDataDir, Peers};
 use crate::snapshot::{self, Transfers};
@@ -150,8 +149,9 @@ impl MemberClient {
         rest: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
     ) -> Result<AppendReplies, RPCError<TypeConfig>> {
         let vote = first.as_ref().map(|request| request.vote);
+        let term = vote.map_or(0, |vote| vote.leader_id.term);
         let former_voters =
-            self.network.rule.former_voters().map_err(|status| unreachable_error(&status))?;
+            self.network.rule.former_voters(term).map_err(|status| unreachable_error(&status))?;
         let unanswered = Arc::new(AtomicU64::new(0));
         let largest_bytes = Arc::new(AtomicU64::new(0));
         let requests = {
@@ -247,7 +247,7 @@ struct AppendReplies {
     rule: EtcdRule,
     target: u64,
     /// The voters of which most must have an entry of this term before openraft learns of one.
-    former_voters: Option<BTreeSet<u64>>,
+    former_voters: Option<FormerVoters>,
     reply_timeout: Duration,
     /// Ends the request stream when dropped.
     _stop_requests: oneshot::Sender<()>,
@@ -303,9 +303,12 @@ impl AppendReplies {
             let matched = storage_log_id(matched);
             // An entry of an earlier term commits nothing.
             if matched.term == vote.leader_id.term {
-                let consent = (matched.term, Consent::Entry, self.target);
-                let waiting =
-                    self.rule.wait_for_majority(former, consent, matched.index, self.reply_timeout);
+                let waiting = self.rule.wait_for_entries(
+                    former,
+                    (*vote, matched.index),
+                    self.target,
+                    self.reply_timeout,
+                );
                 if let Err(status) = waiting.await {
                     return Some(Err(status));
                 }
@@ -442,7 +445,7 @@ impl MemberClient {
         request: &VoteRequest<TypeConfig>,
         is_pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let Network { vote_requests, progress, election_timeout, .. } = &self.network;
+        let Network { vote_requests, progress, election_timeout, rule, .. } = &self.network;
         let _request_guard = vote_requests.begin(request.vote.leader_id.term, is_pre_vote);
         // The voter saves its vote before it answers, and its disk may be as slow as this one's.
         let disk_delay = if is_pre_vote {
@@ -457,7 +460,7 @@ impl MemberClient {
         let mut response =
             wire::decode_vote_reply(&reply).map_err(|status| unreachable_error(&status))?;
         if response.vote_granted {
-            let waiting = self.wait_for_former_voters(request.vote.leader_id.term, is_pre_vote);
+            let waiting = rule.wait_for_votes(request, is_pre_vote, self.target, *election_timeout);
             waiting.await.map_err(|status| unreachable_error(&status))?;
         }
         match (response.vote_granted, is_pre_vote) {
@@ -467,14 +470,6 @@ impl MemberClient {
             (false, false) => {}
         }
         Ok(response)
-    }
-
-    async fn wait_for_former_voters(&self, term: u64, is_pre_vote: bool) -> Result<(), Status> {
-        let Network { rule, election_timeout, .. } = &self.network;
-        let Some(former) = rule.former_voters()? else { return Ok(()) };
-        let consent = if is_pre_vote { Consent::PreVote } else { Consent::Vote };
-        // This member's own vote is on disk before it asks for others.
-        rule.wait_for_majority(&former, (term, consent, self.target), 0, *election_timeout).await
     }
 
     fn note_vote(&self, vote: &Vote, response: &VoteResponse<TypeConfig>) {

@@ -10,6 +10,7 @@ use kelson_api::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use kelson_api::{Error, Message};
+use kelson_raft::MemberChange;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tonic::body::Body;
@@ -22,6 +23,9 @@ use crate::net::listen::HttpResponse;
 /// Largest body of a request outside of Raft. They have one or two numbers.
 const REQUEST_BYTES_MAX: usize = 4096;
 
+/// The path of a promotion, before the id of the learner.
+const PROMOTE: &str = "/members/promote/";
+
 /// etcd's question about the time of a lease.
 #[derive(Clone, PartialEq, kelson_api::Message)]
 struct LeaseQuestion {
@@ -33,6 +37,38 @@ struct LeaseQuestion {
 struct LeaseAnswer {
     #[prost(message, required, tag = "1")]
     response: LeaseTimeToLiveResponse,
+}
+
+/// A member as the peer port's `/members` shows it; fields in etcd's order.
+#[derive(serde::Serialize)]
+struct MemberRow {
+    id: u64,
+    #[serde(rename = "peerURLs")]
+    peer_urls: Vec<String>,
+    #[serde(rename = "isLearner", skip_serializing_if = "std::ops::Not::not")]
+    is_learner: bool,
+    name: String,
+    #[serde(rename = "clientURLs")]
+    client_urls: Vec<String>,
+}
+
+impl From<kelson_api::etcdserverpb::Member> for MemberRow {
+    fn from(member: kelson_api::etcdserverpb::Member) -> Self {
+        Self {
+            id: member.id,
+            peer_urls: member.peer_ur_ls,
+            is_learner: member.is_learner,
+            name: member.name,
+            client_urls: member.client_ur_ls,
+        }
+    }
+}
+
+/// All members, as etcd lists them on its peer port.
+pub(super) fn member_list(app: &App) -> HttpResponse {
+    let members: Vec<_> = app.reader.members().into_iter().map(MemberRow::from).collect();
+    let text = serde_json::to_string(&members).expect("numbers and texts always serialize");
+    with_type("application/json", format!("{text}\n"))
 }
 
 /// Answers the members that run etcd.
@@ -61,7 +97,7 @@ impl EtcdPaths {
     /// Whether a path is one of these.
     pub(super) fn serves(path: &str) -> bool {
         let others = ["/leases", "/leases/internal", "/members/hashkv", "/downgrade/enabled"];
-        is_raft(path) || others.contains(&path) || path.starts_with("/members/promote/")
+        is_raft(path) || others.contains(&path) || path.starts_with(PROMOTE)
     }
 
     pub(super) async fn answer(&self, request: Request<Body>) -> HttpResponse {
@@ -85,7 +121,9 @@ impl EtcdPaths {
             (Method::POST, "/leases/internal") => self.time_to_live(body).await,
             (Method::GET, "/members/hashkv") => self.hash(&body).await,
             (Method::GET, "/downgrade/enabled") => Ok(with_type("text/plain", "false")),
-            (Method::POST, path) if path.starts_with("/members/promote/") => self.promote().await,
+            (Method::POST, path) if path.starts_with(PROMOTE) => {
+                self.promote(&path[PROMOTE.len()..]).await
+            }
             _ => Ok(method_not_allowed()),
         };
         answer.unwrap_or_else(|(status, text)| error(status, &text))
@@ -127,10 +165,27 @@ impl EtcdPaths {
         Ok(with_type("application/json", answer.to_string()))
     }
 
-    /// Only an etcd changes the members. After this answer, the caller asks the next leader.
-    async fn promote(&self) -> Result<HttpResponse, Refusal> {
-        let reason = self.app.node.move_leader_to_etcd().await.err().unwrap_or(Error::NotLeader);
-        Err((StatusCode::SERVICE_UNAVAILABLE, reason.to_string()))
+    /// The etcd that asks has checked the permission of its client.
+    async fn promote(&self, id: &str) -> Result<HttpResponse, Refusal> {
+        let change = MemberChange::Promote(id.parse().map_err(invalid)?);
+        let error = match self.app.node.change_members(change).await {
+            Ok(_) => return Ok(member_list(&self.app)),
+            Err(error) => Error::from(error),
+        };
+        let status = match error {
+            Error::MemberNotFound => StatusCode::NOT_FOUND,
+            Error::MemberNotLearner | Error::LearnerNotReady => StatusCode::PRECONDITION_FAILED,
+            _ => StatusCode::REQUEST_TIMEOUT,
+        };
+        Err((
+            status,
+            match error {
+                Error::MemberNotLearner => {
+                    "membership: can only promote a learner member".to_owned()
+                }
+                _ => error.to_string(),
+            },
+        ))
     }
 }
 

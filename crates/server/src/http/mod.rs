@@ -181,31 +181,6 @@ impl HttpService {
     }
 }
 
-/// A member as the peer port's `/members` shows it; fields in etcd's order.
-#[derive(serde::Serialize)]
-struct MemberRow {
-    id: u64,
-    #[serde(rename = "peerURLs")]
-    peer_urls: Vec<String>,
-    #[serde(rename = "isLearner", skip_serializing_if = "std::ops::Not::not")]
-    is_learner: bool,
-    name: String,
-    #[serde(rename = "clientURLs")]
-    client_urls: Vec<String>,
-}
-
-impl From<kelson_api::etcdserverpb::Member> for MemberRow {
-    fn from(member: kelson_api::etcdserverpb::Member) -> Self {
-        Self {
-            id: member.id,
-            peer_urls: member.peer_ur_ls,
-            is_learner: member.is_learner,
-            name: member.name,
-            client_urls: member.client_ur_ls,
-        }
-    }
-}
-
 impl HttpState {
     fn version(&self, method: &Method) -> HttpResponse {
         if method != Method::GET {
@@ -229,9 +204,7 @@ impl HttpState {
         let Some(app) = self.app.get() else {
             return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
         };
-        let members: Vec<_> = app.reader.members().into_iter().map(MemberRow::from).collect();
-        let text = serde_json::to_string(&members).expect("numbers and texts always serialize");
-        let mut response = with_type("application/json", format!("{text}\n"));
+        let mut response = etcd_peers::member_list(app);
         let cluster = format!("{:x}", app.node.status().cluster_id);
         if let Ok(value) = HeaderValue::from_str(&cluster) {
             response.headers_mut().insert(HeaderName::from_static("x-etcd-cluster-id"), value);

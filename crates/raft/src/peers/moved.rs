@@ -1,0 +1,71 @@
+//! The peer URLs that `kelson readdress` has set, until the log has them.
+//!
+//! Kelson alone writes all of them with one change of members. etcd's form has one change for each member,
+//! so the addresses outlive such a change while others are still missing.
+
+use std::collections::BTreeMap;
+use std::sync::Weak;
+
+use kelson_api::command::MembersChange;
+use kelson_api::etcdserverpb::Member;
+use kelson_storage::{Addresses, DataDir, LogId, OpenError, Reader};
+use parking_lot::Mutex;
+
+/// etcd refuses a URL that another member has. If members have exchanged theirs, one of them has this one
+/// for a moment.
+pub(crate) const PARKED: &str = "http://127.0.0.1:0";
+
+/// The peer URLs of each member.
+pub(crate) type PeerUrls = BTreeMap<u64, Vec<String>>;
+
+pub(crate) struct Moved {
+    pub(crate) addresses: Mutex<Option<Addresses>>,
+    /// Weak, because it holds the lock of the directory.
+    pub(crate) data_dir: Weak<DataDir>,
+    pub(crate) reader: Reader,
+}
+
+impl Moved {
+    /// The addresses, as long as they count.
+    pub(crate) fn peer_urls(&self) -> Option<PeerUrls> {
+        let addresses = self.addresses.lock().clone()?;
+        let membership = self.reader.membership().map(|(id, _)| id);
+        addresses.count_after(membership).then_some(addresses.peer_urls)
+    }
+
+    /// Lets the addresses count after the change in etcd's form that is applied next, unless it leaves
+    /// none to write. Blocks.
+    pub(crate) fn outlive(&self, id: LogId, change: &MembersChange) -> Result<(), OpenError> {
+        let (Some(mut peer_urls), Some(dir)) = (self.peer_urls(), self.data_dir.upgrade()) else {
+            return Ok(());
+        };
+        let mut rows = self.reader.members();
+        rows.retain(|row| !change.remove.contains(&row.id));
+        for row in &mut rows {
+            let Some(new) = change.put.iter().find(|new| new.id == row.id) else { continue };
+            if new.peer_ur_ls != row.peer_ur_ls && new.peer_ur_ls != [PARKED] {
+                // A later `member update` counts more.
+                peer_urls.insert(row.id, new.peer_ur_ls.clone());
+            }
+            row.peer_ur_ls.clone_from(&new.peer_ur_ls);
+        }
+        let is_newer = self.addresses.lock().as_ref().is_some_and(|known| known.since < id);
+        if is_newer && unwritten(&rows, &peer_urls).next().is_some() {
+            let addresses = Addresses { since: id, peer_urls };
+            addresses.write(&dir)?;
+            *self.addresses.lock() = Some(addresses);
+        }
+        Ok(())
+    }
+}
+
+/// The members whose rows have other URLs, each with the right ones.
+pub(crate) fn unwritten<'a>(
+    rows: &'a [Member],
+    peer_urls: &'a PeerUrls,
+) -> impl Iterator<Item = (u64, &'a [String])> {
+    rows.iter().filter_map(|row| {
+        let urls = peer_urls.get(&row.id).filter(|urls| **urls != row.peer_ur_ls)?;
+        Some((row.id, &urls[..]))
+    })
+}
