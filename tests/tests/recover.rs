@@ -12,6 +12,7 @@ use kelson_tests::server::{http_ok, kelson_binary};
 use kelson_tests::tools::{self, Said};
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
+use pb::maintenance_client::MaintenanceClient;
 
 /// Runs `kelson recover` on these members.
 fn recover(cluster: &Cluster, members: &[usize], flags: &[&str]) -> Said {
@@ -136,6 +137,51 @@ fn one_survivor_brings_back_the_cluster() {
 }
 
 /// The worst new address is one that belonged to another member.
+/// The former cluster has gone on, and is led by a member that the survivor has never heard of.
+#[test]
+fn the_survivor_takes_nothing_from_the_former_cluster() {
+    run(async {
+        let flags = ["--strict-reconfig-check=false".to_owned()];
+        let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &flags);
+        put(&cluster, 0, "shared").await;
+        cluster.stop(0);
+        put(&cluster, 1, "former").await;
+        let stranger = cluster.reserve();
+        let add = pb::MemberAddRequest {
+            peer_ur_ls: vec![cluster.peer_url(stranger)],
+            is_learner: false,
+        };
+        once_healthy(|| async {
+            ClusterClient::new(cluster.channel(1)).member_add(add.clone()).await
+        })
+        .await
+        .expect("a new member");
+        members(&cluster, 2).await;
+        cluster.join(stranger, &[0, 1, 2]);
+        cluster.wait_ready(stranger);
+        [1, 2, stranger].into_iter().for_each(|member| cluster.kill(member));
+        recover(&cluster, &[0], &["--survivor", "--yes"]).ok();
+
+        [1, 2, stranger].into_iter().for_each(|member| cluster.spawn(member));
+        put(&cluster, 1, "later").await;
+        let target_id = cluster.id(stranger).await;
+        let deadline = Instant::now() + PATIENCE;
+        while let leader = cluster.leader().await
+            && leader != stranger
+        {
+            assert!(Instant::now() < deadline, "leadership does not move");
+            let mut client = MaintenanceClient::new(cluster.channel(leader));
+            // The new member may have no vote yet.
+            drop(client.move_leader(pb::MoveLeaderRequest { target_id }).await);
+        }
+        cluster.spawn(0);
+        cluster.wait_ready(0);
+        put(&cluster, 0, "own").await;
+        assert_eq!(keys(&cluster, 0).await, ["own", "shared"]);
+        assert_eq!(members(&cluster, 0).await.len(), 1);
+    });
+}
+
 #[test]
 fn a_cluster_comes_back_at_new_addresses() {
     run(async {

@@ -8,6 +8,7 @@ pub(crate) mod connect;
 pub(crate) mod error;
 pub(crate) mod etcd_entry;
 pub(crate) mod etcd_http;
+pub(crate) mod history;
 pub(crate) mod identity;
 pub(crate) mod ids;
 pub(crate) mod programs;

@@ -30,6 +30,7 @@ use tonic::{Request, Response, Status};
 
 use crate::core::connect::{PeerConnector, PeerIo};
 use crate::core::error::{abort, outdated_text};
+use crate::core::history::history_of;
 use crate::core::programs::Programs;
 use crate::core::progress::Progress;
 use crate::peers::link::{Link, PeerCounters};
@@ -46,6 +47,8 @@ const STORAGE: &str = "kelson-storage";
 const KNOWN_STORAGE: &str = "kelson-known";
 /// Index of the sender's last log entry, in the reply that opens a stream of entries.
 const LAST_INDEX: &str = "kelson-last";
+/// The history that the sender's log belongs to. Older versions do not tell it.
+const HISTORY: &str = "kelson-history";
 /// In a refusal: the caller was removed from the cluster. In a request: the receiver was.
 const REMOVED: &str = "kelson-removed";
 
@@ -67,6 +70,7 @@ pub struct Credentials {
     values: [(&'static str, MetadataValue<Ascii>); 4],
     to: u64,
     reader: Reader,
+    progress: Arc<Progress>,
 }
 
 impl Credentials {
@@ -75,6 +79,7 @@ impl Credentials {
         storage_uuid: [u8; 16],
         to: u64,
         reader: Reader,
+        progress: Arc<Progress>,
     ) -> Credentials {
         Credentials {
             values: [
@@ -85,6 +90,7 @@ impl Credentials {
             ],
             to,
             reader,
+            progress,
         }
     }
 }
@@ -94,6 +100,7 @@ impl Interceptor for Credentials {
         for (name, value) in &self.values {
             request.metadata_mut().insert(*name, value.clone());
         }
+        request.metadata_mut().insert(HISTORY, ascii(&format!("{:x}", self.progress.history())));
         if let Some(known) = self.reader.storage_uuid(self.to) {
             request.metadata_mut().insert(KNOWN_STORAGE, ascii(&hex(&known)));
         }
@@ -193,7 +200,11 @@ impl Peers {
     pub(crate) fn check_description(&self, description: &DescribeReply) {
         let inner = &self.inner;
         let Identity { cluster_id, member_id } = inner.identity;
+        // Otherwise, this member has left that cluster and gone on alone.
+        let is_later =
+            inner.reader.removed_members().iter().all(|id| description.removed.contains(id));
         if description.cluster_id == cluster_id
+            && is_later
             && proves_outdated(description, member_id, &inner.storage_uuid, |id| {
                 inner.knows_member(id)
             })
@@ -281,12 +292,34 @@ impl Peers {
             refusal.metadata_mut().insert(REMOVED, ascii("1"));
             return Err(refusal);
         }
+        // A new member has no log yet, but it is known.
+        if let Ok(history) = id(HISTORY)
+            && !inner.knows_member(from)
+        {
+            self.check_history(from, history)?;
+        }
         self.check_data_dir(from, metadata)?;
         self.check_not_outdated(from, metadata)?;
         if metadata.contains_key(REMOVED) {
             inner.removed.send_replace(true);
         }
         Ok(from)
+    }
+
+    /// Refuses a leader or a candidate of an earlier history. It must not learn the term of this one, or
+    /// it could be elected in a higher one.
+    pub(crate) fn check_term(&self, from: u64, term: u64) -> Result<(), Status> {
+        self.check_history(from, history_of(term))
+    }
+
+    fn check_history(&self, from: u64, history: u64) -> Result<(), Status> {
+        if history >= self.inner.progress.history() {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "member {from:x} belongs to the cluster from before `kelson recover --survivor` or \
+             --force-new-cluster: stop it, and use `kelson recover --rejoin`"
+        )))
     }
 
     /// Checks whether this member's data directory is an old copy. The only voter of a cluster has
@@ -421,7 +454,8 @@ impl NamedDataDir {
 impl Inner {
     fn open_link(self: Arc<Self>, id: u64) -> Link {
         let reader = self.reader.clone();
-        let credentials = Credentials::new(self.identity, self.storage_uuid, id, reader);
+        let credentials =
+            Credentials::new(self.identity, self.storage_uuid, id, reader, self.progress.clone());
         let stand_in = StandIn::default();
         Link::new(id, stand_in.clone(), || {
             let route = Route { channel: self.clone().channel(id), stand_in: stand_in.clone() };

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use kelson_storage::LogId;
 use parking_lot::Mutex;
 
+use crate::core::history::history_of;
 use crate::core::ids::{MemberId, Term};
 use crate::core::types::{Membership, Vote};
 
@@ -39,6 +40,8 @@ pub(crate) struct Progress {
     voters: Mutex<Option<(u64, Voters)>>,
     /// After this index, the log has no change of members that an etcd has made.
     last_etcd_change: AtomicU64,
+    /// Term of the last entry of the log at startup.
+    last_term_at_start: u64,
     started: Instant,
     /// The highest term and the end of the log at startup.
     at_start: LogId,
@@ -117,6 +120,7 @@ impl Progress {
             sole_voter: AtomicBool::new(false),
             voters: Mutex::new(None),
             last_etcd_change: AtomicU64::new(0),
+            last_term_at_start: last.term,
             started: Instant::now(),
             at_start: LogId { term: voted_term, index: last.index },
             leader_contact_ms: AtomicU64::new(0),
@@ -143,6 +147,11 @@ impl Progress {
         // An applied entry of a later term follows everything that was committed before startup.
         let has_later = self.applied_term.load(Ordering::Acquire) > self.at_start.term;
         self.applied() < self.at_start.index && !has_later
+    }
+
+    /// The history that this member's log belongs to.
+    pub(crate) fn history(&self) -> u64 {
+        history_of(self.applied_term.load(Ordering::Acquire).max(self.last_term_at_start))
     }
 
     pub(crate) fn set_last_index(&self, index: u64) {

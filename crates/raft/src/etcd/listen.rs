@@ -193,6 +193,10 @@ impl EtcdPeers {
         if message.to != self.local.identity.member_id || (message.from != link.id && !is_relayed) {
             return;
         }
+        // Proposals and reads have no term, and only go to a member that their sender has followed.
+        if !is_relayed && self.local.peers.check_term(link.id, message.term).is_err() {
+            return;
+        }
         let (peers, link) = (self.clone(), link.clone());
         match message.kind() {
             Kind::Append => {
@@ -300,6 +304,8 @@ impl EtcdPeers {
                 if (message.from, message.to) != (link.id, self.local.identity.member_id) {
                     return Err(invalid("the snapshot is for another member".to_owned()));
                 }
+                let checked = self.local.peers.check_term(link.id, message.term);
+                checked.map_err(|refusal| invalid(refusal.message().to_owned()))?;
                 // A broken connection must not end the work between installation and answer.
                 let (done, is_done) = tokio::sync::oneshot::channel();
                 self.local.spawn(async move {

@@ -1,7 +1,8 @@
 //! `--force-new-cluster`: makes this member the only one of its cluster, for use when the other
 //! members are permanently lost. Before consensus starts, it appends one membership entry to the
 //! log. It removes nothing, so all acknowledged writes in this log survive; those that only the
-//! lost members had are lost.
+//! lost members had are lost. The entry begins a new history, and is applied before any other member
+//! is heard.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,10 +14,12 @@ use kelson_storage::{Addresses, Identity, LogId, Reader};
 
 use crate::core::codec;
 use crate::core::error::StartError;
-use crate::core::types::{Commands, Entry, Membership, Payload, Peer, raft_log_id};
-use crate::storage::log_store::memberships;
+use crate::core::history::next_history;
+use crate::core::types::{Commands, Entry, Membership, Payload, Peer, Vote, raft_log_id};
+use crate::storage::log_store::{memberships, run_durably};
 
-/// Appends the entry unless this member is already the only one. Blocks until the entry is durable.
+/// Appends the entry unless this member is already the only one, and raises `vote` to its term. Returns
+/// its index, or 0. Blocks until the entry is durable.
 ///
 /// # Errors
 /// The directory contains no member yet, or the log cannot be read or written.
@@ -26,7 +29,8 @@ pub(crate) fn make_sole_member(
     identity: Identity,
     peer: Peer,
     addresses: Option<&Addresses>,
-) -> Result<(), StartError> {
+    vote: &mut Vote,
+) -> Result<u64, StartError> {
     let own = identity.member_id;
     // Consensus uses the newest membership, committed or not.
     let Some((newest, membership)) = memberships(log, reader)?.pop() else {
@@ -36,7 +40,7 @@ pub(crate) fn make_sole_member(
     let rows = reader.members();
     let has_other_rows = rows.iter().any(|member| member.id != own);
     if others.is_empty() && !has_other_rows && membership.voter_ids().eq([own]) {
-        return Ok(());
+        return Ok(0);
     }
     let remove: BTreeSet<u64> = others
         .iter()
@@ -66,11 +70,14 @@ pub(crate) fn make_sole_member(
     let sole = Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, peer)]))
         .map_err(StartError::consensus)?;
     let last = log.last_id().max(log.purged()).max(reader.applied());
-    let next = LogId { term: last.term, index: last.index + 1 };
+    let next =
+        LogId { term: next_history(vote.leader_id.term.max(last.term)), index: last.index + 1 };
     let log_id = raft_log_id(next).expect("the index is above 0");
     let entry = codec::encode_entry(&Entry { log_id, payload: Payload::Membership(sole, change) });
-    let (sender, receiver) = std::sync::mpsc::channel();
-    // The receiver waits below.
-    log.append(vec![entry], Box::new(move |result| drop(sender.send(result))));
-    Ok(receiver.recv().unwrap_or(Err(kelson_storage::log::LogError::Closed))?)
+    *vote = Vote::new(next.term, own);
+    // The vote first, because no log may have an entry of a term above its vote.
+    run_durably(|done| log.save_vote(codec::encode_vote(vote), done))?;
+    run_durably(|done| log.append(vec![entry], done))?;
+    run_durably(|done| log.save_committed(next, done))?;
+    Ok(next.index)
 }

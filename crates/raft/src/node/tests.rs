@@ -270,8 +270,13 @@ async fn a_newer_transfer_ends_the_one_before() {
         parts.try_send(part).expect("there is room");
     }
     let endpoint = tonic::transport::Endpoint::from_shared(side_url).expect("a URL");
-    let credentials =
-        Credentials::new(node.inner.identity, node.inner.storage_uuid, id, copy.clone());
+    let credentials = Credentials::new(
+        node.inner.identity,
+        node.inner.storage_uuid,
+        id,
+        copy.clone(),
+        node.inner.progress.clone(),
+    );
     let mut client = PeerClient::with_interceptor(endpoint.connect_lazy(), credentials);
     let stalled = tokio::spawn(async move { client.snapshot(stream).await });
     let state_dir = dir.path().join("b/member/state");
@@ -380,7 +385,13 @@ async fn a_farewell_is_believed_of_members_only() {
 
     let own = node.inner.identity;
     let removal_notice = |from: Identity| {
-        let mut credentials = Credentials::new(from, node.inner.storage_uuid, id, reader.clone());
+        let mut credentials = Credentials::new(
+            from,
+            node.inner.storage_uuid,
+            id,
+            reader.clone(),
+            node.inner.progress.clone(),
+        );
         let named = credentials.call(tonic::Request::new(())).expect("never refuses");
         let mut metadata = Node::removal_notice(()).metadata().clone().into_headers();
         metadata.extend(named.metadata().clone().into_headers());

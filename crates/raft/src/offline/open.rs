@@ -9,9 +9,9 @@ use crate::core::codec;
 use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
 use crate::core::types::{Membership, Peer, Vote};
-use crate::membership::force_new_cluster;
+use crate::membership::force_new_cluster::make_sole_member;
 use crate::requests::proposer::BYTES_IN_FLIGHT;
-use crate::storage::log_store::{implied_commit, last_etcd_change, memberships};
+use crate::storage::log_store::{implied_commit, last_etcd_change, memberships, run_durably};
 use crate::storage::state_machine::replay;
 
 /// The opened files of a member.
@@ -68,7 +68,7 @@ pub(crate) fn open_files(
         Some(simulated) => Log::open_on(log_options, simulated.disk.clone())?,
         None => Log::open(log_options)?,
     };
-    let vote = match opened.vote {
+    let mut vote = match opened.vote {
         Some(bytes) => codec::decode_vote(bytes)?,
         // A member writes its first vote before its identity, see below.
         None if stored_identity.is_some() => return Err(StartError::NoLog),
@@ -96,19 +96,20 @@ pub(crate) fn open_files(
         if reader.installed() != store.applied() || !has_voted {
             return Err(StartError::LogLost { log: last, state: applied });
         }
-        purge_up_to(&opened.log, store.applied())?;
+        run_durably(|done| opened.log.purge(store.applied(), done))?;
     }
     if applied < purged {
         return Err(StartError::StateLost { log: purged, state: applied });
     }
     let addresses = Addresses::read(&data_dir)?;
+    let mut saved = opened.committed_hint.map_or(0, |id| id.index);
     if config.force_new_cluster {
         let peer =
             Peer { name: config.name.clone(), peer_urls: config.advertise_peer_urls.clone() };
         let addresses = addresses.as_ref();
-        force_new_cluster::make_sole_member(&opened.log, &reader, identity, peer, addresses)?;
+        let forced = make_sole_member(&opened.log, &reader, identity, peer, addresses, &mut vote)?;
+        saved = saved.max(forced);
     }
-    let saved = opened.committed_hint.map_or(0, |id| id.index);
     let commit = implied_commit(&opened.log, saved.max(applied))?;
     replay(&opened.log, &mut store, &reader, commit).map_err(StartError::consensus)?;
     let memberships = memberships(&opened.log, &reader)?;
@@ -129,20 +130,9 @@ pub(crate) fn open_files(
     })
 }
 
-/// Purges the log up to and including `upto`.
-fn purge_up_to(log: &Log, upto: LogId) -> Result<(), StartError> {
-    let (sender, receiver) = std::sync::mpsc::channel();
-    // The receiver waits below.
-    log.purge(upto, Box::new(move |result| drop(sender.send(result))));
-    Ok(receiver.recv().unwrap_or(Err(kelson_storage::log::LogError::Closed))?)
-}
-
 /// Writes the first record of a new log, a vote. A log without any vote has therefore lost data.
 fn save_first_vote(log: &Log, member_id: u64) -> Result<Vote, StartError> {
     let vote = Vote::new(0, member_id);
-    let (sender, receiver) = std::sync::mpsc::channel();
-    // The receiver waits below.
-    log.save_vote(codec::encode_vote(&vote), Box::new(move |result| drop(sender.send(result))));
-    receiver.recv().unwrap_or(Err(kelson_storage::log::LogError::Closed))?;
+    run_durably(|done| log.save_vote(codec::encode_vote(&vote), done))?;
     Ok(vote)
 }

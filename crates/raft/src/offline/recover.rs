@@ -11,7 +11,7 @@ use crate::core::config::NodeConfig;
 use crate::core::error::{SeedError, StartError};
 use crate::core::types::Vote;
 use crate::offline::open::{OpenedFiles, open_files};
-use crate::offline::seed::run_durably;
+use crate::storage::log_store::run_durably;
 
 /// Makes the member in `data_dir` the only one of its cluster, as a start with
 /// `--force-new-cluster` does. `name` and `peer_urls` are its own. If it is already alone, this

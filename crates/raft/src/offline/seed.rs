@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kelson_api::etcdserverpb::Member;
 use kelson_storage::etcd::ImportTarget;
-use kelson_storage::log::{self, Log, LogError, LogOptions};
+use kelson_storage::log::{self, Log, LogOptions};
 use kelson_storage::{Identity, LogId};
 
 use crate::core::codec;
 use crate::core::error::SeedError;
 use crate::core::types::{Membership, Peer, Vote};
+use crate::storage::log_store::run_durably;
 
 /// Bytes of entries passed to the log at a time.
 const BATCH_BYTES: usize = 4 << 20;
@@ -60,16 +61,10 @@ pub(crate) fn write(
     Ok(())
 }
 
-/// Starts a log operation and waits until it is durable.
-pub(crate) fn run_durably(start: impl FnOnce(log::DoneCallback)) -> Result<(), LogError> {
-    let (sender, receiver) = std::sync::mpsc::channel();
-    // The receiver waits below.
-    start(Box::new(move |result| drop(sender.send(result))));
-    receiver.recv().unwrap_or(Err(LogError::Closed))
-}
-
 #[cfg(test)]
 mod tests {
+    use kelson_storage::log::LogError;
+
     use super::*;
 
     #[test]

@@ -89,6 +89,14 @@ pub(crate) fn last_etcd_change(log: &Log, from: u64) -> Result<u64, StartError> 
     Ok(last.map_or(0, |(id, _, _)| id.index))
 }
 
+/// Starts a log operation and waits until it is durable. Blocks.
+pub(crate) fn run_durably(start: impl FnOnce(DoneCallback)) -> Result<(), LogError> {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    // The receiver waits below.
+    start(Box::new(move |result| drop(sender.send(result))));
+    receiver.recv().unwrap_or(Err(LogError::Closed))
+}
+
 /// Called before each vote and each entry is written. If the data still belongs to etcd, this does
 /// not return, but starts the process again.
 pub(crate) type BeforeWrite = Arc<dyn Fn() + Send + Sync>;

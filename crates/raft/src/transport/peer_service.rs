@@ -100,14 +100,18 @@ impl Peer for PeerService {
         let from = self.peers.check_sender(request.metadata())?;
         let data_dir = self.peers.named_data_dir(from, request.metadata());
         let requests = futures::stream::unfold(
-            (request.into_inner(), data_dir),
-            move |(mut requests, data_dir)| async move {
+            (request.into_inner(), data_dir, self.peers.clone()),
+            move |(mut requests, data_dir, peers)| async move {
                 let request = requests.message().await;
                 let request = data_dir.check().and(request);
                 let request = request
                     .and_then(|request| request.map(wire::decode_append_request).transpose());
+                let request = request.and_then(|request| {
+                    let mut terms = request.iter().map(|request| request.vote.leader_id.term);
+                    terms.try_for_each(|term| peers.check_term(from, term)).map(|()| request)
+                });
                 match request {
-                    Ok(Some(request)) => Some((request, (requests, data_dir))),
+                    Ok(Some(request)) => Some((request, (requests, data_dir, peers))),
                     Ok(None) => None,
                     Err(status) => {
                         tracing::debug!(
@@ -142,8 +146,9 @@ impl Peer for PeerService {
         &self,
         request: Request<AppendRequest>,
     ) -> Result<Response<AppendReply>, Status> {
-        self.peers.check_sender(request.metadata())?;
+        let from = self.peers.check_sender(request.metadata())?;
         let request = wire::decode_append_request(request.into_inner())?;
+        self.peers.check_term(from, request.vote.leader_id.term)?;
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let response = self.raft.append_entries(request).await.map_err(consensus_stopped)?;
@@ -166,6 +171,7 @@ impl Peer for PeerService {
         let from = self.peers.check_sender(request.metadata())?;
         let message = request.into_inner();
         let request = wire::decode_vote_request(&message)?;
+        self.peers.check_term(from, request.vote.leader_id.term)?;
         let response = if message.is_pre_vote {
             self.raft.pre_vote(request).await
         } else {
