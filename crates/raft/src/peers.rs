@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
+use kelson_api::command::MembersChange;
 use kelson_api::peer::DescribeReply;
 use kelson_storage::{Identity, Reader};
 use parking_lot::Mutex;
@@ -137,7 +138,7 @@ struct Inner {
     outdated: watch::Sender<bool>,
     progress: Arc<Progress>,
     programs: Programs,
-    moved: Arc<Moved>,
+    moved: Moved,
 }
 
 impl Peers {
@@ -148,7 +149,7 @@ impl Peers {
         connect: PeerConnector,
         election_timeout: Duration,
         progress: Arc<Progress>,
-        moved: Arc<Moved>,
+        moved: Moved,
     ) -> Peers {
         let removed = watch::Sender::new(reader.removed_members().contains(&identity.member_id));
         let inner = Inner {
@@ -217,6 +218,16 @@ impl Peers {
     pub(crate) fn record_urls(&self, id: u64, urls: &[String]) {
         if !urls.is_empty() {
             self.inner.recorded_urls.lock().insert(id, urls.to_vec());
+        }
+    }
+
+    /// Forgets the URLs that a change of members replaces. Call this before it is applied.
+    pub(crate) fn replace_urls(&self, change: &MembersChange) {
+        let rows = self.inner.reader.members();
+        for new in &change.put {
+            if rows.iter().any(|row| row.id == new.id && row.peer_ur_ls != new.peer_ur_ls) {
+                self.record_urls(new.id, &new.peer_ur_ls);
+            }
         }
     }
 
@@ -507,12 +518,12 @@ impl Inner {
     }
 
     fn urls(&self, id: u64) -> Vec<String> {
-        let members = self.reader.members();
-        let listed = members.into_iter().find(|member| member.id == id);
-        let listed = listed.map(|member| member.peer_ur_ls);
-        // At the listed address, another member may be now.
-        let moved = self.moved.peer_urls().and_then(|mut moved| moved.remove(&id));
-        let mut urls = moved.or(listed).unwrap_or_default();
+        // At any other address, another member may be now.
+        if let Some(moved) = self.moved.peer_urls().and_then(|mut moved| moved.remove(&id)) {
+            return moved;
+        }
+        let listed = self.reader.members().into_iter().find(|member| member.id == id);
+        let mut urls = listed.map(|member| member.peer_ur_ls).unwrap_or_default();
         // The members table may lag behind consensus after a change of URLs.
         for url in self.recorded_urls.lock().get(&id).into_iter().flatten() {
             if !urls.contains(url) {

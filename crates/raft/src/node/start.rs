@@ -131,11 +131,11 @@ impl Inner {
         progress.note_etcd_change(last_etcd_change);
         let progress = Arc::new(progress);
         let data_dir = Arc::new(data_dir);
-        let moved = Arc::new(Moved {
+        let moved = Moved {
             addresses: Mutex::new(addresses),
             data_dir: Arc::downgrade(&data_dir),
             reader: reader.clone(),
-        });
+        };
         let peers = Peers::new(
             identity,
             storage_uuid,
@@ -143,7 +143,7 @@ impl Inner {
             config.connect.clone(),
             config.election_timeout,
             progress.clone(),
-            moved.clone(),
+            moved,
         );
         // Include members that have left since: the state learns of them only when the log is
         // applied.
@@ -174,8 +174,7 @@ impl Inner {
             reader: reader.clone(),
             waiters: waiters.clone(),
             progress: progress.clone(),
-            removed: peers.removed().clone(),
-            moved,
+            peers: peers.clone(),
             member_id,
             is_simulated,
         };

@@ -16,7 +16,6 @@ use kelson_storage::{LogId, Outcome, Reader, Store, failpoint};
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
 use crate::core::background::blocking;
 use crate::core::codec;
@@ -27,7 +26,7 @@ use crate::core::types::{
     Commands, Entry, Membership, Payload, RaftLogId, Snapshot, SnapshotHandle, SnapshotMeta,
     StoredMembership, TypeConfig, raft_log_id, storage_log_id,
 };
-use crate::peers::moved::Moved;
+use crate::peers::Peers;
 use crate::storage::log_store::{LogStore, READ_CHUNK_BYTES};
 use crate::storage::waiters::Waiters;
 
@@ -47,8 +46,7 @@ pub(crate) struct StateMachine {
     pub(crate) reader: Reader,
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) progress: Arc<Progress>,
-    pub(crate) removed: watch::Sender<bool>,
-    pub(crate) moved: Arc<Moved>,
+    pub(crate) peers: Peers,
     pub(crate) member_id: u64,
     pub(crate) is_simulated: bool,
 }
@@ -72,12 +70,15 @@ impl StateMachine {
         let start = std::time::Instant::now();
         let step = Step::of(entry.payload)?;
         if let Step::Membership(membership, rows) = &step
-            && original_in(rows).is_some()
             && let Some(change) = members_change(membership, rows.clone(), false)?
         {
-            let moved = self.moved.clone();
-            let written = blocking(self.is_simulated, move || moved.outlive(id, &change)).await;
-            written.map_err(io::Error::other)?.map_err(io::Error::other)?;
+            self.peers.replace_urls(&change);
+            if original_in(rows).is_some() {
+                let peers = self.peers.clone();
+                let writing =
+                    blocking(self.is_simulated, move || peers.moved().outlive(id, &change));
+                writing.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
+            }
         }
         if step.concerns_cluster() {
             self.log_store.save_commit(id).await?;
@@ -101,7 +102,7 @@ impl StateMachine {
 
     fn note_removal(&self) {
         if self.reader.removed_members().contains(&self.member_id) {
-            self.removed.send_replace(true);
+            self.peers.removed().send_replace(true);
         }
     }
 }
