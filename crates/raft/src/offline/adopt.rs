@@ -251,8 +251,7 @@ impl EtcdFiles {
         if target.dir()?.identity().is_none() {
             imported = Some(import(&self.database, target.dir()?, self.plan.clone(), progress)?);
             let (applied, entries) = (self.plan.applied, std::mem::take(&mut self.entries));
-            let _ = self.commit;
-            seed::write(&target, self.view.identity, &self.vote, applied, entries)?;
+            seed::write(&target, self.view.identity, &self.vote, (applied, self.commit), entries)?;
         }
         self.takeover.complete(target)?;
         Ok(imported)

@@ -146,7 +146,7 @@ pub fn restore_unpacked(
     };
     let imported = import(&database, target.dir()?, plan, progress)?;
     let vote = Vote::new(FIRST_TERM, identity.member_id);
-    seed::write(&target, identity, &vote, applied, Vec::new())?;
+    seed::write(&target, identity, &vote, (applied, applied), Vec::new())?;
     target.finish()?;
     Ok((identity, imported))
 }

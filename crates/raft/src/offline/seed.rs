@@ -28,13 +28,13 @@ pub(crate) fn membership(members: &BTreeMap<u64, Member>) -> Result<Membership, 
         .map_err(|error| SeedError::Membership(error.into()))
 }
 
-/// Writes the log (the vote, the log id after which the log begins, and the entries), and then the
+/// Writes the log (the vote, the log id after which the log begins, the entries and the last committed one), and then the
 /// identity.
 pub(crate) fn write(
     target: &ImportTarget,
     identity: Identity,
     vote: &Vote,
-    applied: LogId,
+    (applied, commit): (LogId, LogId),
     entries: Vec<log::Entry>,
 ) -> Result<(), SeedError> {
     let dir = target.dir()?;
@@ -54,6 +54,9 @@ pub(crate) fn write(
     }
     if !batch.is_empty() {
         run_durably(|done| log.append(batch, done))?;
+    }
+    if commit > applied {
+        run_durably(|done| log.save_committed(commit, done))?;
     }
     log.shutdown();
     // The identity comes last: after a crash, it proves that the member is complete.
@@ -76,7 +79,7 @@ mod tests {
         // The log refuses this entry, because entry 2 is missing.
         let id = LogId { term: 1, index: 3 };
         let entry = log::Entry { id, kind: 0, payload: bytes::Bytes::new() };
-        let written = write(&target, identity, &Vote::new(1, 2), applied, vec![entry]);
+        let written = write(&target, identity, &Vote::new(1, 2), (applied, applied), vec![entry]);
         assert!(matches!(written, Err(SeedError::Log(LogError::OutOfOrder { .. }))), "{written:?}");
         assert_eq!(target.dir().expect("it is not finished").identity(), None);
     }
