@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use kelson_api::etcdserverpb as pb;
+use kelson_api::mvccpb::KeyValue;
 use kelson_tests::server::http_get_at;
 use pb::cluster_client::ClusterClient;
+use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -123,6 +125,16 @@ impl Site {
         let asked = within(HASH_TIME, client.hash_kv(pb::HashKvRequest { revision }));
         let answer = self.runtime.block_on(asked);
         answer.map(|it| it.hash).map_err(|error| format!("the hash of m{machine}: {error}"))
+    }
+
+    /// All keys of a member at a revision. A learner tells them too, but no hash.
+    pub(crate) fn keys(&self, machine: usize, revision: i64) -> Result<Vec<KeyValue>, String> {
+        let mut client = KvClient::new(self.channel(machine)).max_decoding_message_size(usize::MAX);
+        let (key, range_end) = ("\0".into(), "\0".into());
+        let all =
+            pb::RangeRequest { key, range_end, revision, serializable: true, ..Default::default() };
+        let answer = self.runtime.block_on(within(HASH_TIME, client.range(all)));
+        answer.map(|it| it.kvs).map_err(|error| format!("the keys of m{machine}: {error}"))
     }
 
     /// Succeeds if a voter is healthy, or a learner has a leader.

@@ -61,8 +61,11 @@ pub(crate) fn nothing_is_lost(site: &Site) -> Option<()> {
             own if own < revision => Err(format!("m{machine} is at {own}, not {revision}")),
             _ => Ok(()),
         })?;
-        // A learner tells no hash.
-        if !row.is_learner && must(site, "a hash", || site.hash(machine, revision))? != hash {
+        let is_same = must(site, "a comparison", || match row.is_learner {
+            true => Ok(site.keys(machine, revision)? == site.keys(voter, revision)?),
+            false => Ok(site.hash(machine, revision)? == hash),
+        })?;
+        if !is_same {
             site.violate(format!("m{machine} and m{voter} differ at revision {revision}"));
         }
         let errors = must(site, "a status", || site.status(machine))?.errors;
