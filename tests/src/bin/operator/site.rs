@@ -435,7 +435,7 @@ impl Site {
         }
         let member = self.data_dir(machine).join("member");
         let is_untouched = member.join("snap/db").exists() && !member.join("identity").exists();
-        let is_refused = code == 1 && is_untouched && end.contains("a change of members");
+        let is_refused = code == 1 && is_untouched && end.contains("changes the members");
         if state.program != Program::Etcd && is_refused {
             self.set(machine, |it| it.program = Program::Etcd);
             return Some("takeover refused");

@@ -51,7 +51,7 @@ const WEIGHTS: [(Action, usize); 13] = [
     (Replace, 2),
     (Defragment, 2),
     (Update, 2),
-    (Readdress, 5),
+    (Readdress, 3),
     (Restore, 2),
     (Recover, 2),
     (Heal, 3),
@@ -62,10 +62,10 @@ impl Action {
         let kelsons = site.voters().len() - site.etcd_voters();
         match self {
             Swap => site.has_etcd(),
-            HandBack | Recover => kelsons >= 1,
+            HandBack | Readdress | Recover => kelsons >= 1,
             // Another Kelson has to answer the damaged one.
             Heal => kelsons >= 2,
-            Export | Readdress => !site.has_etcd(),
+            Export => !site.has_etcd(),
             _ => true,
         }
     }

@@ -200,7 +200,7 @@ pub(crate) fn export(job: &mut Job) -> Outcome {
     until_all_healthy(job, &machines)
 }
 
-/// All machines go down, and come back with other addresses.
+/// All machines go down, and come back with other addresses. An etcd learns them from the log.
 pub(crate) fn readdress(job: &mut Job) -> Outcome {
     let site = job.site;
     let machines = twice(job, |job| {
@@ -208,13 +208,16 @@ pub(crate) fn readdress(job: &mut Job) -> Outcome {
             kill_for(site, &site.wanted(), OUTAGE);
         }
         let moved = alone(job, |job| {
+            if site.etcd_voters() == site.voters().len() {
+                return Err("no voter runs Kelson".to_owned());
+            }
             let machines = site.wanted();
             site.stop(&machines);
             let port = |at: usize| site.state(at).ports.iter().max().expect("it has a port") + 1;
             let urls = machines.iter().map(|&at| format!("m{at}={}", site.url_at(at, port(at))));
             let urls = urls.collect::<Vec<_>>().join(",");
             let tell = |flag: &str| {
-                machines.iter().try_for_each(|machine| {
+                machines.iter().filter(|machine| !site.is_etcd(**machine)).try_for_each(|machine| {
                     job.kelson(&["readdress", &site.data_flag(*machine), flag, &urls]).map(drop)
                 })
             };
