@@ -12,6 +12,7 @@ pub mod json;
 pub mod ledger;
 pub mod metrics;
 pub mod parse;
+pub mod pasts;
 pub mod pings;
 pub mod script;
 pub mod server;

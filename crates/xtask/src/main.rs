@@ -13,6 +13,7 @@ mod interop;
 mod kube;
 mod layers;
 mod operator;
+mod pasts;
 mod peers;
 mod programs;
 mod releases;
@@ -40,6 +41,7 @@ const USAGE: &str = "usage: cargo xtask COMMAND
   operator [--seed N] [--minutes N] [--members 3|5]
                                            two tasks of an operator at a time, under faults
   upgrade [--old PATH]                     from the earlier version and back, under load
+  pasts [--bin PATH] [RELEASE...]          swaps of etcd clusters that have a past
   compare [--minutes N] [NAME...]          timings beside real etcd
   bench [NAME...]                          timings of single parts
   sabotage [--check]                       broken variants for `jepsen mutants`
@@ -63,6 +65,7 @@ fn main() -> ExitCode {
         Some("peers") => peers::run(rest),
         Some("interop") => interop::run(rest),
         Some("kube") => kube::run(rest),
+        Some("pasts") => pasts::run(rest),
         Some("releases") => releases::run(rest),
         Some("operator") => operator::tired(rest),
         Some("upgrade") => operator::upgrade(rest),

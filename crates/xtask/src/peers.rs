@@ -39,12 +39,18 @@ const BENCHMARK: (&str, &str, &str, &str) = (
 
 /// Every older release has its own Go module. The older etcds create data directories, which Kelson
 /// has to be able to take over.
-const PROGRAMS: [(&str, &str, &str, &str); 10] = [
+const PROGRAMS: [(&str, &str, &str, &str); 11] = [
     ("etcd", "tests/peers", "go.etcd.io/etcd/server/v3", "go.etcd.io/etcd/server/v3"),
     ("etcdctl", "tests/peers", "go.etcd.io/etcd/etcdctl/v3", "go.etcd.io/etcd/etcdctl/v3"),
     ("etcdutl", "tests/peers", "go.etcd.io/etcd/etcdutl/v3", "go.etcd.io/etcd/etcdutl/v3"),
     ("etcd-3.4", "tests/peers/v3.4", "go.etcd.io/etcd", "go.etcd.io/etcd"),
     ("etcd-3.5", "tests/peers/v3.5", "go.etcd.io/etcd/server/v3", "go.etcd.io/etcd/server/v3"),
+    (
+        "etcd-3.5.16",
+        "tests/peers/v3.5.16",
+        "go.etcd.io/etcd/server/v3",
+        "go.etcd.io/etcd/server/v3",
+    ),
     ("etcd-3.6", "tests/peers/v3.6", "go.etcd.io/etcd/server/v3", "go.etcd.io/etcd/server/v3"),
     ("etcdctl-3.4", "tests/peers/etcdctl-3.4", "go.etcd.io/etcd/etcdctl", "go.etcd.io/etcd"),
     (

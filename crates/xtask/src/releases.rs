@@ -24,14 +24,25 @@ const TESTS: [&str; 5] = [
     "an_etcd_joins_and_kelson_leaves_while_kelson_leads",
 ];
 
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
+/// The value of `--bin`, and the named releases.
+pub(crate) fn arguments<'a>(
+    command: &str,
+    args: &'a [String],
+) -> Result<(Option<&'a str>, &'a [String]), String> {
     let (bin, named) = match args {
         [flag, path, rest @ ..] if flag == "--bin" => (Some(path.as_str()), rest),
         _ => (None, args),
     };
     if let Some(stray) = named.iter().find(|version| !version.starts_with("v3.")) {
-        return Err(format!("usage: cargo xtask releases [--bin PATH] [v3.X.Y...], not {stray:?}"));
+        return Err(format!(
+            "usage: cargo xtask {command} [--bin PATH] [v3.X.Y...], not {stray:?}"
+        ));
     }
+    Ok((bin, named))
+}
+
+pub(crate) fn run(args: &[String]) -> Result<(), String> {
+    let (bin, named) = arguments("releases", args)?;
     let server = server_binary(bin)?;
     peers::ensure()?;
     let dir = root().join("target/releases");
@@ -66,10 +77,17 @@ fn go(dir: &Path, words: &[&str]) -> Result<String, String> {
     capture(Command::new("nice").arg("go").args(words).current_dir(dir))
 }
 
-fn recent(dir: &Path) -> Result<Vec<String>, String> {
+/// All releases but the previews, oldest first.
+pub(crate) fn listed(dir: &Path) -> Result<Vec<String>, String> {
     let listed = go(dir, &["list", "-m", "-versions", MODULE])?;
+    let versions = listed.split_whitespace().skip(1).filter(|version| !version.contains('-'));
+    Ok(versions.map(str::to_owned).collect())
+}
+
+fn recent(dir: &Path) -> Result<Vec<String>, String> {
+    let listed = listed(dir)?;
     let mut versions = Vec::new();
-    for version in listed.split_whitespace().skip(1).filter(|version| !version.contains('-')) {
+    for version in &listed {
         let time =
             go(dir, &["list", "-m", "-f", "{{.Time.Unix}}", &format!("{MODULE}@{version}")])?;
         let seconds =
@@ -82,7 +100,7 @@ fn recent(dir: &Path) -> Result<Vec<String>, String> {
 }
 
 /// Builds a release with the dependencies that it names, unless it is there.
-fn build(dir: &Path, version: &str) -> Result<PathBuf, String> {
+pub(crate) fn build(dir: &Path, version: &str) -> Result<PathBuf, String> {
     let etcd = dir.join("etcd");
     if !etcd.exists() {
         fs::create_dir_all(dir).map_err(|e| format!("make {}: {e}", dir.display()))?;

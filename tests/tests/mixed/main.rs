@@ -5,6 +5,7 @@ mod backups;
 mod commands;
 mod guards;
 mod members;
+mod pasts;
 mod swap;
 mod tools;
 
