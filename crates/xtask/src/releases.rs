@@ -102,7 +102,10 @@ fn recent(dir: &Path) -> Result<Vec<String>, String> {
 /// Builds a release with the dependencies that it names, unless it is there.
 pub(crate) fn build(dir: &Path, version: &str) -> Result<PathBuf, String> {
     let etcd = dir.join("etcd");
-    if !etcd.exists() {
+    let wanted = format!("etcd Version: {}\n", version.trim_start_matches('v'));
+    let is_built =
+        || capture(Command::new(&etcd).arg("--version")).is_ok_and(|said| said.contains(&wanted));
+    if !is_built() {
         fs::create_dir_all(dir).map_err(|e| format!("make {}: {e}", dir.display()))?;
         let listed = format!("{MODULE}@{version}");
         let path = go(dir, &["list", "-m", "-f", "{{.GoMod}}", &listed])?;
@@ -110,11 +113,17 @@ pub(crate) fn build(dir: &Path, version: &str) -> Result<PathBuf, String> {
         // The replacements at its end name folders of etcd's repository.
         let needs =
             own.split("\nreplace").next().unwrap_or_default().replacen(MODULE, "release", 1);
-        fs::write(dir.join("go.mod"), format!("{needs}\nrequire {MODULE} {version}\n"))
+        // So a preview may name older versions of these modules than it was built with.
+        let siblings = needs.split_whitespace().filter(|word| word.starts_with("go.etcd.io/etcd/"));
+        let own = siblings.chain([MODULE]).map(|module| format!("require {module} {version}\n"));
+        fs::write(dir.join("go.mod"), format!("{needs}\n{}", String::from_iter(own)))
             .map_err(|e| format!("write in {}: {e}", dir.display()))?;
         let flags = ["-mod=mod", "-buildvcs=false", "-trimpath", "-ldflags=-s -w", "-o=etcd"];
         // Few packages are the same in two releases. They compile faster without inlining.
         go(dir, &[&["build", "-gcflags=all=-l -dwarf=false"], &flags[..], &[MODULE]].concat())?;
+        if !is_built() {
+            return Err(format!("{} does not say that it is {version}", etcd.display()));
+        }
     }
     Ok(etcd)
 }
