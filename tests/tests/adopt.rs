@@ -603,6 +603,8 @@ fn a_member_alone_is_exported_as_it_is() {
         }
     }
     assert!(is_behind, "each state was written before its member was killed");
+    // The member is healthy before it has published itself, but answers this only afterwards.
+    etcdctl(&cluster.endpoint(0), &["get", "late"]);
     cluster.stop(0);
     run(&kelson_binary(), ["export", "--data-dir", &from, "--to", &to]).ok();
     check_export(&from, &out);
