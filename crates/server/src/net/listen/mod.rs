@@ -2,6 +2,7 @@
 //! files, does TLS handshakes, and serves HTTP/1 and HTTP/2. Each listener is given a handler for
 //! its requests.
 
+mod bind;
 mod connection;
 mod http2;
 mod rules;
@@ -9,12 +10,12 @@ mod stream;
 
 use std::future::Future;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::{Request, Response};
-use tokio::net::{TcpListener, TcpSocket, UnixListener};
+use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::connection::Connection;
@@ -25,14 +26,6 @@ use crate::config::{Config, Url};
 use crate::net::shutdown::Shutdown;
 use crate::net::tls::ServerTls;
 
-/// How long binding is retried while the address is in use. Linux holds the listening sockets of a
-/// killed process for some milliseconds after it is reaped, and a supervisor may restart it faster
-/// than that.
-const ADDRESS_WAIT_MAX: Duration = Duration::from_secs(1);
-
-/// Pause between two attempts to bind.
-const ADDRESS_RETRY: Duration = Duration::from_millis(10);
-
 /// Open files that client connections cannot use. A database takes 81, and a second one is open
 /// while the first is rewritten or a snapshot is received. The log and other members need the rest.
 const RESERVED_FILES: u64 = 300;
@@ -41,9 +34,6 @@ const RESERVED_FILES: u64 = 300;
 /// leave fewer. More than one connection must be possible, because each client listener already
 /// reserves one for the next client.
 const FILES_PER_CONNECTION_MAX: u64 = 8;
-
-/// Length of the queue of connections to accept. The system limits it to `net.core.somaxconn`.
-const BACKLOG: u32 = 4096;
 
 /// Most concurrent TLS handshakes per listener. More have to wait, so that many new connections at
 /// once leave processor time to established ones.
@@ -116,7 +106,7 @@ impl Listener {
             let _was_absent = std::fs::remove_file(url.host());
             ListenSocket::Unix(UnixListener::bind(url.host())?)
         } else {
-            ListenSocket::Tcp(bind_tcp_patiently(url, config.socket_reuse_port)?)
+            ListenSocket::Tcp(bind::bind_tcp(url, config)?)
         };
         Ok(Self { socket, tls: acceptor(url, tls)?, takes_plain: !url.is_tls(), url: url.clone() })
     }
@@ -253,33 +243,6 @@ fn acceptor(url: &Url, tls: Option<&Arc<ServerTls>>) -> io::Result<Option<Arc<Se
     let text = || format!("{url} asks for TLS, but there is no certificate");
     let missing = || io::Error::new(io::ErrorKind::InvalidInput, text());
     tls.cloned().map(Some).ok_or_else(missing)
-}
-
-/// Binds a TCP address. As in Go, SO_REUSEADDR is always set, and if a name has several addresses,
-/// an IPv4 address is preferred.
-fn bind_tcp(url: &Url, reuse_port: bool) -> io::Result<TcpListener> {
-    let host = if url.host().is_empty() { "::" } else { url.host() };
-    let addresses: Vec<SocketAddr> = (host, url.port()).to_socket_addrs()?.collect();
-    let ipv4 = addresses.iter().find(|address| address.is_ipv4());
-    let address = *ipv4.or(addresses.first()).ok_or(io::ErrorKind::AddrNotAvailable)?;
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    socket.set_reuseaddr(true)?;
-    socket.set_reuseport(reuse_port)?;
-    socket.bind(address)?;
-    socket.listen(BACKLOG)
-}
-
-/// Like [`bind_tcp`], but retries for up to [`ADDRESS_WAIT_MAX`] while the address is in use.
-fn bind_tcp_patiently(url: &Url, reuse_port: bool) -> io::Result<TcpListener> {
-    let deadline = Instant::now() + ADDRESS_WAIT_MAX;
-    loop {
-        match bind_tcp(url, reuse_port) {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
-                std::thread::sleep(ADDRESS_RETRY);
-            }
-            result => return result,
-        }
-    }
 }
 
 #[cfg(test)]

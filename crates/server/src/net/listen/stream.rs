@@ -10,6 +10,8 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 
+use super::bind::canonical;
+
 /// First byte of a TLS handshake. No HTTP request begins with it.
 pub(super) const TLS_HANDSHAKE: u8 = 0x16;
 
@@ -48,16 +50,14 @@ impl AcceptedStream {
     /// The client's address; `None` for a Unix socket.
     pub(super) fn address(&self) -> Option<SocketAddr> {
         match self {
-            Self::Tcp(stream) => stream.peer_addr().ok(),
+            Self::Tcp(stream) => stream.peer_addr().ok().map(canonical),
             Self::Unix(_) => None,
         }
     }
 
     pub(super) fn peer_name(&self) -> String {
         match self {
-            Self::Tcp(stream) => {
-                stream.peer_addr().map_or_else(|_| String::new(), |address| address.to_string())
-            }
+            Self::Tcp(_) => self.address().map_or_else(String::new, |address| address.to_string()),
             Self::Unix(_) => "@".to_owned(),
         }
     }
