@@ -32,18 +32,83 @@ fn the_doctor_names_the_members_that_run_etcd() {
     });
 }
 
-#[test]
-fn a_member_with_other_keys_than_etcd_stops() {
-    let mut mixed = Mixed::start("3.7", 3, &[]);
-    mixed.ctl(0, &["put", "key", "the right value"]);
-    mixed.cluster.stop(0);
+/// A cluster of etcd in which one member is stopped, and has a changed byte in a value.
+fn with_damaged(member: usize, size: usize) -> Mixed {
+    let mut mixed = Mixed::start("3.7", size, &[]);
+    mixed.ctl(member, &["put", "key", "the right value"]);
+    mixed.cluster.stop(member);
     // etcd's database has no checksums.
-    let path = mixed.cluster.data_dir(0).join("member/snap/db");
+    let path = mixed.cluster.data_dir(member).join("member/snap/db");
     let mut bytes = std::fs::read(&path).expect("a database");
     while let Some(at) = bytes.windows(9).position(|bytes| bytes == b"the right") {
         bytes[at..at + 9].copy_from_slice(b"the wrong");
     }
     std::fs::write(&path, bytes).expect("write the database");
+    mixed
+}
+
+/// Waits until the doctor says this, and returns all that it says.
+fn doctor_says(mixed: &Mixed, member: usize, text: &str) -> String {
+    retry(|| {
+        let said = mixed.kelson(member, &["doctor", "-w", "json"]).out;
+        if said.contains(text) { Ok(said) } else { Err(said) }
+    })
+}
+
+/// With kubeadm's flag, a member also compares with the others when it starts.
+fn swap_in_as_kubeadm(mixed: &mut Mixed, member: usize) {
+    mixed.cluster.stop(member);
+    mixed.cluster.become_of(&kelson_binary());
+    mixed.cluster.spawn_with(member, &["--feature-gates=InitialCorruptCheck=true".to_owned()]);
+    mixed.wait_healthy(member);
+}
+
+/// Both sound members used to stop once the damaged one was the only etcd.
+#[test]
+fn a_damaged_etcd_is_named_and_stops_only_itself() {
+    let mut mixed = with_damaged(2, 3);
+    mixed.cluster.spawn(2);
+    mixed.wait_healthy(2);
+    let fix = format!("member remove {}", mixed.id(2));
+    for member in 0..2 {
+        swap_in_as_kubeadm(&mut mixed, member);
+        let said = doctor_says(&mixed, member, "The etcd on m2 has wrong keys");
+        assert!(said.contains(&fix) && !said.contains("To go on"), "{said}");
+        retry(|| if mixed.log(member).contains(&fix) { Ok(()) } else { Err(mixed.log(member)) });
+    }
+    // No etcd is left, and a supervisor starts the member again.
+    mixed.cluster.stop(2);
+    for _ in 0..2 {
+        mixed.cluster.spawn(2);
+        assert!(!mixed.cluster.wait_end(2).success());
+        assert!(mixed.cluster.log_tail(2).contains(&fix), "{}", mixed.cluster.log_tail(2));
+    }
+    mixed.ctl(0, &["put", "other", "x"]);
+    assert_eq!(mixed.ctl(1, &["get", "key"]), "key\nthe right value\n");
+}
+
+#[test]
+fn a_difference_without_a_majority_stops_no_member() {
+    let mut mixed = with_damaged(1, 3);
+    mixed.cluster.spawn(1);
+    mixed.wait_healthy(1);
+    mixed.cluster.stop(2);
+    for member in 0..2 {
+        swap_in_as_kubeadm(&mut mixed, member);
+        doctor_says(&mixed, member, "The keys of m0, m1 are not all the same");
+        mixed.ctl(member, &["put", "other", "x"]);
+    }
+    // The third voter decides. It may get a snapshot, which has to come from the sound member.
+    mixed.members.pop();
+    mixed.lead(0);
+    mixed.start_etcd(2);
+    assert!(!mixed.cluster.wait_end(1).success());
+    mixed.ctl(0, &["put", "other", "y"]);
+}
+
+#[test]
+fn a_member_with_other_keys_than_etcd_stops() {
+    let mut mixed = with_damaged(0, 3);
     mixed.cluster.become_of(&kelson_binary());
     mixed.cluster.spawn(0);
     assert!(!mixed.cluster.wait_end(0).success());

@@ -1,6 +1,6 @@
 //! Checks that all members have the same data, and raises the CORRUPT alarm for a member that
-//! differs. Every member chains a hash over the entries that it applies. The leader compares these
-//! chains all the time, because that is cheap; as etcd's flags say, members also compare hashes of
+//! differs from a majority. Every member chains a hash over the entries that it applies. The leader compares
+//! these chains all the time, because that is cheap; as etcd's flags say, members also compare hashes of
 //! the whole key space, which reveal later damage to the stored data. Nothing is repaired here.
 
 use std::collections::BTreeMap;
@@ -8,30 +8,29 @@ use std::time::Duration;
 
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::alarm_request::AlarmAction;
-use kelson_api::etcdserverpb::{AlarmRequest, AlarmType, HashKvRequest, HashKvResponse};
-use kelson_api::peer::ChainRequest;
+use kelson_api::etcdserverpb::{AlarmRequest, AlarmType, HashKvResponse};
 use kelson_api::peer::side_client::SideClient;
+use kelson_api::peer::{ChainReply, ChainRequest};
 use kelson_storage::HashKv;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::etcd_hashes::replacement;
+use super::key_hashes::{self, Poll, covers_only_keys, own_hash, peer_hash};
+use super::majority::Tally;
 use crate::app::App;
 
 /// Time between two comparisons of the hash chains.
 const CHAIN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Longest wait for another member to hash its key space.
-const HASH_TIMEOUT: Duration = Duration::from_secs(300);
-
 /// Longest wait until this member has applied what another one has applied.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often to ask a member that has not yet applied the revision, and the pause in between.
-const HASH_ATTEMPTS: usize = 3;
-const HASH_PAUSE: Duration = Duration::from_millis(500);
+/// At the start, another member may need this many times as long for its hash as this one.
+const SLOWER_MAX: u32 = 4;
 
-/// This member's data differs from that of the others, so it must not serve clients.
+/// This member's data differs from that of a majority, so it must not serve clients.
 #[derive(Debug, thiserror::Error)]
-#[error("found data inconsistency with peers ({0}); replace the data directory of the wrong one")]
+#[error("found data inconsistency with peers: {0}")]
 pub struct Inconsistent(String);
 
 /// Compares the hash chains of all members with the leader's, until the future is dropped.
@@ -42,25 +41,38 @@ pub(super) async fn compare_chains(app: App) {
         if !app.node.status().is_leader {
             continue;
         }
-        let mut comparisons = BTreeMap::new();
+        let (mut tally, mut differing) = (leaders_tally(&app), Vec::new());
         for member in others(&app) {
-            if let Some(comparison) = compare_chain(&app, member).await {
-                comparisons.insert(member, comparison);
+            match compare_chain(&app, member).await {
+                Some(Comparison::Same) => tally.add(member, None),
+                Some(Comparison::Differs) => differing.push(member),
+                None => {}
             }
         }
-        raise_corrupt_alarms(&app, &comparisons).await;
+        // Only hashes at one index show whether those that differ agree with each other.
+        let mut index = 0;
+        for member in differing {
+            if let Some(theirs) = chain_of(&app, member, index).await {
+                index = theirs.index;
+                tally.add(member, Some(theirs.hash));
+            }
+        }
+        raise_corrupt_alarms(&app, &tally).await;
     }
+}
+
+/// A member's hash chain at an index; 0 = the newest. `None` if it cannot be compared with this member's.
+async fn chain_of(app: &App, member: u64, index: u64) -> Option<ChainReply> {
+    let mut client = SideClient::new(app.node.peer_channel(member));
+    let asked = client.chain(ChainRequest { index });
+    let answer = tokio::time::timeout(app.limits.election_timeout, asked).await;
+    let theirs = answer.ok()?.ok()?.into_inner();
+    (theirs.hash != 0 && theirs.since == app.reader.chain_since()).then_some(theirs)
 }
 
 /// Compares a member's hash chain with this member's; `None` if that is not possible now.
 async fn compare_chain(app: &App, member: u64) -> Option<Comparison> {
-    let mut client = SideClient::new(app.node.peer_channel(member));
-    let asked = client.chain(ChainRequest { index: 0 });
-    let answer = tokio::time::timeout(app.limits.election_timeout, asked).await;
-    let theirs = answer.ok()?.ok()?.into_inner();
-    if theirs.hash == 0 || theirs.since != app.reader.chain_since() {
-        return None;
-    }
+    let theirs = chain_of(app, member, 0).await?;
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     while app.reader.applied().index < theirs.index {
         if Instant::now() >= deadline {
@@ -117,12 +129,15 @@ async fn compare_once(app: &App) -> bool {
     if members.is_empty() {
         return true;
     }
-    let Some(ours) = own_hash(app, 0).await else { return false };
+    let Some(ours) = own_hash(app, 0, false).await else { return false };
+    if !covers_only_keys(app, &ours).await {
+        return true;
+    }
     let mut answers = BTreeMap::new();
     // `etcd_hashes` compares with etcd.
     for member in members.into_iter().filter(|member| !app.node.runs_etcd(*member)) {
-        if let Some(answer) = peer_hash(app, member, ours.hash_revision).await {
-            answers.insert(member, answer);
+        if let Some(answer) = peer_hash(app, member, ours.hash_revision, false).await {
+            answers.insert(member, answer.into_inner());
         }
     }
     // The others may be ahead. After a read barrier this member has applied everything committed.
@@ -131,21 +146,23 @@ async fn compare_once(app: &App) -> bool {
     }
     let leader_data =
         LeaderData { ours, revision: app.reader.revision(), compacted: app.reader.compacted() };
-    let mut comparisons = BTreeMap::new();
+    let mut tally = leaders_tally(app);
     for (member, answer) in answers {
-        if let Some(comparison) = leader_data.compare(&answer) {
-            if comparison == Comparison::Differs {
+        match leader_data.compare(&answer) {
+            Some(Comparison::Same) => tally.add(member, None),
+            Some(Comparison::Differs) => {
                 report(member, &leader_data.ours, &answer);
+                tally.add(member, Some((answer.hash, answer.compact_revision)));
             }
-            comparisons.insert(member, comparison);
+            None => {}
         }
     }
     tracing::info!(
         revision = leader_data.ours.hash_revision,
-        members = comparisons.len(),
+        members = tally.groups().flatten().count() - 1,
         "finished peer corruption check"
     );
-    raise_corrupt_alarms(app, &comparisons).await;
+    raise_corrupt_alarms(app, &tally).await;
     true
 }
 
@@ -161,72 +178,43 @@ fn report(member: u64, ours: &HashKv, theirs: &HashKvResponse) {
     );
 }
 
-/// Compares this member's data with that of all members that answer, before it serves clients.
+/// Compares this member's data with that of the others, before it serves clients.
 ///
 /// # Errors
-/// Another member has a different hash at the same revision.
+/// A majority of the voters agrees on another hash at the same revision.
 pub(crate) async fn check_at_start(app: &App) -> Result<(), Inconsistent> {
-    let members = others(app);
+    let members = key_hashes::others(app);
     if members.is_empty() {
         return Ok(());
     }
-    let Some(ours) = own_hash(app, 0).await else { return Ok(()) };
-    let revision = ours.hash_revision;
+    let begun = Instant::now();
+    let Some(mut poll) = Poll::begin(app).await else { return Ok(()) };
+    let (own, revision) = (app.node.status().member_id, poll.ours.hash_revision);
     tracing::info!(revision, "starting initial corruption check");
-    let mut differing = Vec::new();
-    for member in members.into_iter().filter(|member| !app.node.runs_etcd(*member)) {
-        let Some(theirs) = peer_hash(app, member, revision).await else { continue };
-        if theirs.compact_revision == ours.compact_revision && theirs.hash != ours.hash {
-            report(member, &ours, &theirs);
-            differing.push(format!("{member:x}"));
-        }
-    }
-    if differing.is_empty() {
+    // A member that hangs must not keep this one from serving.
+    let patience = app.limits.request_timeout + begun.elapsed() * SLOWER_MAX;
+    let asked = poll.ask(&members, |tally| tally.right().is_some());
+    let _silence_is_no_verdict = tokio::time::timeout(patience, asked).await;
+    if !poll.tally.differs() || !poll.is_proof().await {
         tracing::info!("initial corruption checking passed; no corruption");
         return Ok(());
     }
-    Err(Inconsistent(format!("at revision {revision} with {}", differing.join(", "))))
-}
-
-/// The hash of this member's key space.
-async fn own_hash(app: &App, revision: i64) -> Option<HashKv> {
-    let reader = app.reader.clone();
-    let hashed = tokio::task::spawn_blocking(move || reader.hash_kv(revision)).await;
-    match hashed {
-        Ok(Ok(hashed)) => Some(hashed),
-        Ok(Err(error)) => {
-            tracing::warn!(%error, "cannot hash the key space for a comparison");
-            None
-        }
-        Err(error) => {
-            tracing::error!(%error, "hashing the key space ended unexpectedly");
-            None
-        }
+    let listed =
+        |ids: &[u64]| ids.iter().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(", ");
+    if let Some(right) = poll.tally.right().filter(|right| !right.contains(&own)) {
+        let fix = replacement(&format!("{own:x}"));
+        let right = listed(right);
+        return Err(Inconsistent(format!(
+            "at revision {revision}, {right} are a majority and agree. {fix}"
+        )));
     }
-}
-
-/// The hash of another member's key space at a revision; `None` if the member returns none.
-pub(super) async fn peer_hash(app: &App, member: u64, revision: i64) -> Option<HashKvResponse> {
-    for attempt in 0..HASH_ATTEMPTS {
-        if attempt > 0 {
-            tokio::time::sleep(HASH_PAUSE).await;
-        }
-        let mut client = SideClient::new(app.node.peer_channel(member));
-        let asked = client.hash_kv(HashKvRequest { revision });
-        match tokio::time::timeout(HASH_TIMEOUT, asked).await {
-            Ok(Ok(answer)) => return Some(answer.into_inner()),
-            // The member has not applied the revision yet, but may catch up.
-            Ok(Err(status)) if status.code() == tonic::Code::OutOfRange => {}
-            Ok(Err(status)) => {
-                let member = format!("{member:x}");
-                let error = status.message();
-                tracing::info!("remote-peer-id" = member, error, "no hash from another member");
-                return None;
-            }
-            Err(_) => return None,
-        }
-    }
-    None
+    let sides: Vec<String> = poll.tally.groups().map(listed).collect();
+    tracing::error!(
+        revision,
+        members = sides.join(" against "),
+        "found different hash values from remote peer; no majority is against this member, so it serves"
+    );
+    Ok(())
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -259,22 +247,26 @@ impl LeaderData {
     }
 }
 
-/// The members to blame: those that differ from the leader, or the leader itself if it differs from
-/// most of the members that could be compared.
-fn members_to_blame(own: u64, comparisons: &BTreeMap<u64, Comparison>) -> Vec<u64> {
-    let differing: Vec<u64> = comparisons
-        .iter()
-        .filter(|(_, comparison)| **comparison == Comparison::Differs)
-        .map(|(id, _)| *id)
-        .collect();
-    // The leader agrees with itself.
-    let same = 1 + comparisons.values().filter(|found| **found == Comparison::Same).count();
-    if differing.len() > same { vec![own] } else { differing }
+/// A tally with the leader's answer. A member that agrees with it counts as `None`, too.
+fn leaders_tally<H: Ord>(app: &App) -> Tally<Option<H>> {
+    let mut tally = Tally::new(app.node.voters());
+    tally.add(app.node.status().member_id, None);
+    tally
+}
+
+/// The members that differ from a majority. If all voters have answered and there is none, the alarm gets
+/// the id 0, as in etcd: the operator removes the member that an alarm names.
+fn members_to_blame<H: Ord>(tally: &Tally<H>) -> Vec<u64> {
+    if tally.differs() && tally.right().is_none() && tally.is_complete() {
+        vec![0]
+    } else {
+        tally.wrong()
+    }
 }
 
 /// Raises the CORRUPT alarm for the members to blame.
-async fn raise_corrupt_alarms(app: &App, comparisons: &BTreeMap<u64, Comparison>) {
-    for member_id in members_to_blame(app.node.status().member_id, comparisons) {
+async fn raise_corrupt_alarms<H: Ord>(app: &App, tally: &Tally<H>) {
+    for member_id in members_to_blame(tally) {
         let alarm = AlarmType::Corrupt as i32;
         let alarms = app.reader.alarms();
         if alarms.iter().any(|row| row.member_id == member_id && row.alarm == alarm) {
@@ -311,18 +303,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_minority_is_to_blame_and_the_leader_is_right_in_doubt() {
-        use Comparison::{Differs, Same};
-        let accused = |list: &[Comparison]| {
-            let comparisons = (2..).zip(list.iter().copied()).collect();
-            members_to_blame(1, &comparisons)
+    fn an_alarm_names_a_member_only_if_a_majority_is_against_it() {
+        let accused = |hashes: &str| {
+            let mut tally = Tally::new(vec![1, 2, 3]);
+            (1..).zip(hashes.chars()).for_each(|(id, hash)| tally.add(id, hash));
+            members_to_blame(&tally)
         };
-        assert_eq!(accused(&[]), Vec::<u64>::new());
-        assert_eq!(accused(&[Same, Same]), Vec::<u64>::new());
-        assert_eq!(accused(&[Same, Differs]), [3]);
-        assert_eq!(accused(&[Differs]), [2]);
-        assert_eq!(accused(&[Differs, Differs]), [1]);
-        assert_eq!(accused(&[Differs, Differs, Same, Same]), [2, 3]);
+        for none in ["a", "aaa", "ab"] {
+            assert_eq!(accused(none), [0_u64; 0], "{none}");
+        }
+        assert_eq!(accused("aab"), [3]);
+        assert_eq!(accused("abb"), [1]);
+        assert_eq!(accused("abc"), [0]);
     }
 
     #[test]

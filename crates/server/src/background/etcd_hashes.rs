@@ -1,12 +1,15 @@
-//! Compares this member's keys with those of the members that run etcd. The two programs apply the same
-//! log with different code. If they ever disagree, etcd is right, and this member stops.
+//! Compares the keys of the members while some run etcd, which applies the same log with other code and has
+//! no checksums. Keys that have come from a file of etcd are also compared until a majority has confirmed
+//! them, because the last etcd may have been the damaged one. A member stops if a majority has other keys.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use kelson_api::etcdserverpb::RangeRequest;
+use kelson_storage::etcd::Note;
+use parking_lot::Mutex;
 
-use super::corruption::peer_hash;
+use super::key_hashes::{Poll, others};
+use super::majority::Tally;
 use crate::app::App;
 
 /// Shortest pause between two comparisons.
@@ -16,12 +19,12 @@ const PAUSE_PART: u32 = 20;
 /// Longest such pause. An etcd that hangs must not end the comparisons with the others.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 
-/// This member has other keys than etcd.
+/// This member has other keys than a majority of the voters.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "at revision {revision}, the keys of this member differ from those of etcd on {members}. This member \
-     stops, so that no client sees them. Do not swap further members. Remove this one with `etcdctl member \
-     remove {own:x}`, and add it again with etcd and an empty directory"
+    "at revision {revision}, the keys of this member differ from those of {members}, which are a majority \
+     and agree. This member stops, so that no client sees them. Do not swap further members. {}",
+    replacement(&format!("{own:x}"))
 )]
 pub struct DiffersFromEtcd {
     revision: i64,
@@ -29,69 +32,157 @@ pub struct DiffersFromEtcd {
     own: u64,
 }
 
-/// Compares for as long as the keys are the same.
-pub(crate) async fn until_different(app: &App) -> DiffersFromEtcd {
+/// The fix for a member that has other keys than a majority. Its files are kept, because a damaged leader
+/// can win a majority with its snapshots.
+#[must_use]
+pub fn replacement(id: &str) -> String {
+    format!(
+        "Stop member {id}, remove it with `etcdctl member remove {id}`, move its data directory aside, and \
+         add it again with an empty one. Keep the old directory until you have compared the keys: a member \
+         that has caught up from a snapshot only repeats its leader."
+    )
+}
+
+/// The fix for members with different keys, of which none has a majority.
+pub const UNDECIDED: &str = "Remove no member and delete no data. Save a snapshot of each member, and compare \
+                             their keys to find the sound one. Copy the directory of a stopped member before \
+                             you start it, because the leader may replace its keys.";
+
+/// What is known against the keys of a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Doubt {
+    /// A majority of the voters has other keys.
+    Wrong,
+    /// Some member has other keys, and no majority says who is right.
+    Undecided,
+}
+
+/// The results of the comparisons so far. A member that does not answer keeps its result.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Results {
+    /// Of the last comparison with another member; 0 = there was none.
+    pub(crate) revision: i64,
+    pub(crate) doubts: BTreeMap<u64, Doubt>,
+}
+
+impl Results {
+    fn count(&mut self, tally: &Tally<u32>) {
+        if let Some(right) = tally.right() {
+            self.doubts.retain(|id, _| !right.contains(id));
+            return self.doubts.extend(tally.wrong().into_iter().map(|id| (id, Doubt::Wrong)));
+        }
+        let is_open = |id: &u64| self.doubts.get(id) != Some(&Doubt::Wrong);
+        let open: Vec<&[u64]> = tally.groups().filter(|ids| ids.iter().any(is_open)).collect();
+        if open.len() > 1 {
+            for id in open.concat() {
+                self.doubts.entry(id).or_insert(Doubt::Undecided);
+            }
+        }
+    }
+}
+
+/// Compares whenever there is a reason, until a majority has other keys.
+pub(crate) async fn until_different(app: &App, results: &Mutex<Results>) -> DiffersFromEtcd {
     let mut pause = PAUSE_MIN;
     loop {
         tokio::time::sleep(pause).await;
         let begun = Instant::now();
-        if let Err(difference) = compare(app).await {
+        if let Err(difference) = compare(app, results).await {
             return difference;
         }
         pause = (begun.elapsed() * PAUSE_PART).clamp(PAUSE_MIN, PAUSE_MAX);
     }
 }
 
-/// Compares once with each etcd that answers.
-pub(crate) async fn compare(app: &App) -> Result<(), DiffersFromEtcd> {
-    let mut etcds = app.reader.members();
-    etcds.retain(|member| app.node.runs_etcd(member.id));
-    if etcds.is_empty() {
+/// Compares once, if there is a reason.
+pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), DiffersFromEtcd> {
+    let (own, members) = (app.node.status().member_id, others(app));
+    let before = {
+        let doubts = &mut results.lock().doubts;
+        doubts.retain(|id, _| *id == own || members.contains(id));
+        // A dispute ends when the other side has left the cluster.
+        if members.is_empty() {
+            doubts.clear();
+        }
+        doubts.clone()
+    };
+    let (watched, rest): (Vec<u64>, Vec<u64>) =
+        members.iter().partition(|id| app.node.runs_etcd(**id) || before.contains_key(id));
+    let since = app.reader.chain_since() as i64;
+    let is_new = since != 0 && !is_confirmed(app, since).await;
+    if members.is_empty() || (watched.is_empty() && before.is_empty() && !is_new) {
         return Ok(());
     }
-    let reader = app.reader.clone();
-    let hashed = tokio::task::spawn_blocking(move || reader.hash_kv_as_etcd(0)).await;
-    // For the compacted revision itself, etcd has a hash of another kind.
-    let ours =
-        hashed.ok().and_then(Result::ok).filter(|ours| ours.hash_revision > ours.compact_revision);
-    let Some(ours) = ours else { return Ok(()) };
-    let revision = ours.hash_revision;
-    let asked = etcds.iter().map(|member| peer_hash(app, member.id, revision));
-    let answers = futures::future::join_all(asked).await;
-    let (mut same, mut differing) = (0, Vec::new());
-    for (member, theirs) in etcds.iter().zip(answers) {
-        match theirs.filter(|theirs| theirs.compact_revision == ours.compact_revision) {
-            Some(theirs) if theirs.hash == ours.hash => same += 1,
-            Some(_) => differing.push(format!("{:x}", member.id)),
-            None => {}
+    let Some(mut poll) = Poll::begin(app).await else { return Ok(()) };
+    // Each answer costs its member a hash, so the rest is asked only if it is needed for a majority.
+    let is_outvoted = |tally: &Tally<u32>| tally.wrong().contains(&own);
+    poll.ask(&watched, is_outvoted).await;
+    poll.ask(&rest, |tally| tally.right().is_some()).await;
+    if poll.tally.differs() && !poll.is_proof().await {
+        return Ok(());
+    }
+    let (tally, revision) = (&poll.tally, poll.ours.hash_revision);
+    if let Some(right) = tally.right() {
+        if !right.contains(&own) {
+            return Err(DiffersFromEtcd { revision, members: named(app, right), own });
+        }
+        if is_new {
+            confirm(app, since).await;
         }
     }
-    if differing.is_empty() {
-        tracing::debug!(revision, members = same, "compared the keys with etcd");
-        return Ok(());
+    let answers = tally.groups().flatten().count() - 1;
+    let doubts = {
+        let mut results = results.lock();
+        results.count(tally);
+        results.revision = if answers > 0 { revision } else { results.revision };
+        results.doubts.clone()
+    };
+    if !tally.differs() {
+        tracing::debug!(revision, members = answers, "compared the keys with the other members");
     }
-    if ours.compact_revision > 0 && !has_keys(app, revision).await {
-        tracing::debug!(revision, "the hashes of an empty key space prove nothing");
-        return Ok(());
+    let news = |kind: Doubt| {
+        let is_news = |id: &u64| doubts.get(id) == Some(&kind) && before.get(id) != Some(&kind);
+        doubts.keys().copied().filter(is_news).collect::<Vec<_>>()
+    };
+    for id in news(Doubt::Wrong) {
+        let (member, fix) = (named(app, &[id]), replacement(&format!("{id:x}")));
+        tracing::error!(revision, member, fix, "a member has other keys than the majority");
     }
-    let members = differing.join(", ");
-    // A snapshot from etcd may have brought another state between the two hashes.
-    let reader = app.reader.clone();
-    let again = tokio::task::spawn_blocking(move || reader.hash_kv_as_etcd(revision)).await;
-    if same > 0 {
-        tracing::error!(revision, members, "the members that run etcd have different keys");
-    } else if matches!(again, Ok(Ok(again)) if again == ours) {
-        return Err(DiffersFromEtcd { revision, members, own: app.node.status().member_id });
+    if !news(Doubt::Undecided).is_empty() {
+        let sides: Vec<String> = tally.groups().map(|ids| named(app, ids)).collect();
+        let (members, fix) = (sides.join(" against "), UNDECIDED);
+        tracing::error!(
+            revision,
+            members,
+            fix,
+            "members have different keys, and none has a majority"
+        );
     }
     Ok(())
 }
 
-/// Whether a key is known to exist at a revision. If none does, a hash also covers the compacted rows that
-/// its member has not removed yet.
-async fn has_keys(app: &App, revision: i64) -> bool {
-    let (key, range_end) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
-    let all = RangeRequest { key, range_end, revision, count_only: true, ..Default::default() };
+/// Such as `etcd on 8e9e (m1), Kelson on 91bc (m2)`.
+fn named(app: &App, ids: &[u64]) -> String {
+    let mut rows = app.reader.members();
+    rows.retain(|row| ids.contains(&row.id));
+    rows.sort_by_key(|row| !app.node.runs_etcd(row.id));
+    let each = rows.iter().map(|row| {
+        let program = if app.node.runs_etcd(row.id) { "etcd" } else { "Kelson" };
+        format!("{program} on {:x} ({})", row.id, crate::text::shortened(row.name.as_bytes()))
+    });
+    each.collect::<Vec<_>>().join(", ")
+}
+
+async fn is_confirmed(app: &App, since: i64) -> bool {
     let reader = app.reader.clone();
-    let counted = tokio::task::spawn_blocking(move || reader.range(&all)).await;
-    matches!(counted, Ok(Ok((found, _))) if found.count > 0)
+    let noted = tokio::task::spawn_blocking(move || reader.note(Note::Compared)).await;
+    matches!(noted, Ok(Ok(Some(index))) if index == since)
+}
+
+async fn confirm(app: &App, since: i64) {
+    let reader = app.reader.clone();
+    let noted = tokio::task::spawn_blocking(move || reader.keep_note(Note::Compared, since)).await;
+    if let Ok(Err(error)) = noted {
+        tracing::warn!(%error, "cannot record that the keys are confirmed; they are compared again");
+    }
 }

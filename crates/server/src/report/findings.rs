@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::keys;
 use super::model::{Finding, Load, Member, Report, State};
 use super::tables::{duration, size};
 
@@ -18,14 +19,14 @@ const LOOP_BYTES: u64 = 8 << 20;
 /// Writes to one group are a flood from this rate on, if they are most of all writes.
 const FLOOD_PER_SECOND: f64 = 50.0;
 
-#[derive(Default)]
 struct Findings(Vec<Finding>);
 
 /// The urgent findings come first.
 pub(super) fn find(report: &Report) -> Vec<Finding> {
-    let mut found = Findings::default();
+    let mut found = Findings(keys::differences(report));
+    let has_same_keys = found.0.is_empty();
     found.cluster(report);
-    found.mixed(report);
+    found.mixed(report, has_same_keys);
     found.flood(report);
     for member in &report.members {
         found.contact(report, member);
@@ -100,7 +101,7 @@ impl Findings {
                     "Free disk space, or delete keys and run `kelson compaction REVISION`."
                         .to_owned()
                 }
-                _ => format!("Run `kelson member remove {id}` and `kelson alarm disarm`."),
+                _ => keys::alarm_fix(report, id),
             };
             self.add(
                 "alarm",
@@ -112,7 +113,7 @@ impl Findings {
         }
     }
 
-    fn mixed(&mut self, report: &Report) {
+    fn mixed(&mut self, report: &Report, has_same_keys: bool) {
         let program = |member: &Member| match &member.state {
             _ if !member.etcd_version.is_empty() => format!("etcd {}", member.etcd_version),
             Some(_) if member.awaits_etcd => "Kelson, etcd is expected".to_owned(),
@@ -127,12 +128,22 @@ impl Findings {
         };
         let each =
             report.members.iter().map(|member| format!("{}: {}", member.name, program(member)));
-        let fix = format!(
-            "To go on to Kelson, stop {} and start Kelson on its directory. To go back, stop a Kelson \
-             member, run `kelson export --in-place --data-dir DIR`, and start etcd. Take one member at a \
-             time, and only while all are healthy.",
-            next.name
-        );
+        let fix = if !has_same_keys {
+            "Swap no member until all have the same keys.".to_owned()
+        } else if !next.awaits_etcd
+            && report.states().all(|(_, state)| state.compared_revision == Some(0))
+        {
+            "Wait before the next swap: the members have not compared their keys yet. They do so within \
+             seconds or, with much data, minutes. After a compaction, they need one more write."
+                .to_owned()
+        } else {
+            format!(
+                "To go on to Kelson, stop {} and start Kelson on its directory. To go back, stop a Kelson \
+                 member, run `kelson export --in-place --data-dir DIR`, and start etcd. Take one member at a \
+                 time, and only while all are healthy.",
+                next.name
+            )
+        };
         let title = "The cluster is between etcd and Kelson".to_owned();
         self.add("mixed", false, title, each.collect::<Vec<_>>().join("; ") + ".", &fix);
     }

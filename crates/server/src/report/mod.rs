@@ -6,6 +6,7 @@ mod compare;
 mod fill;
 mod findings;
 mod history;
+mod keys;
 mod load;
 pub mod model;
 mod state;
@@ -22,6 +23,7 @@ use tokio::sync::Mutex;
 use tonic::{Code, Status};
 
 use crate::app::App;
+use crate::background::etcd_hashes::{Doubt, Results};
 use crate::config::Config;
 use crate::logging::timestamp;
 use crate::text::shortened;
@@ -50,6 +52,8 @@ pub(crate) enum Viewer {
 /// Makes the reports of one member.
 pub struct Reporter {
     pub(crate) app: App,
+    /// What the comparisons of the keys have found.
+    pub(crate) comparisons: parking_lot::Mutex<Results>,
     config: Config,
     history: History,
     /// The members as they were last seen. The lock lets one report be made at a time.
@@ -60,6 +64,7 @@ impl Reporter {
     pub(crate) fn new(app: &App, config: &Config) -> Arc<Self> {
         Arc::new(Self {
             app: app.clone(),
+            comparisons: Default::default(),
             config: config.clone(),
             history: History::default(),
             seen: Mutex::default(),
@@ -86,8 +91,16 @@ impl Reporter {
 
     /// This member's part of a report.
     pub(crate) async fn state(self: &Arc<Self>, for_support: bool) -> Result<State, Status> {
-        self.blocking(move |Self { app, config, history, .. }| {
+        self.blocking(move |Self { app, config, history, comparisons, .. }| {
             let mut state = state::state(app, config, history);
+            let Results { revision, doubts } = comparisons.lock().clone();
+            state.compared_revision = Some(revision);
+            for (id, doubt) in doubts {
+                match doubt {
+                    Doubt::Wrong => state.wrong_keys.push(format!("{id:x}")),
+                    Doubt::Undecided => state.disputed_keys.push(format!("{id:x}")),
+                }
+            }
             if for_support {
                 state.files = state::support_files(app, config);
             }

@@ -90,6 +90,12 @@ pub struct State {
     /// Flags whose file is missing, closed to the member, or without a certificate.
     pub unreadable_certificates: Vec<String>,
     pub backups: Option<Backups>,
+    /// Where it has last compared its keys with those of others; 0 = not since its start.
+    pub compared_revision: Option<i64>,
+    /// Ids of the members that have other keys than a majority of the voters.
+    pub wrong_keys: Vec<String>,
+    /// Ids of members whose keys differ while no majority says who is right.
+    pub disputed_keys: Vec<String>,
     /// One per second, the newest first.
     pub history: Vec<Sample>,
     pub load: Load,

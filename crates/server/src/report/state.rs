@@ -63,7 +63,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
         }),
         history,
         load: load(app),
-        files: BTreeMap::new(),
+        ..State::default()
     }
 }
 

@@ -55,7 +55,7 @@ pub enum ServeError {
     /// This member's data differ from those of the other members.
     #[error(transparent)]
     Inconsistent(#[from] Inconsistent),
-    /// This member's keys differ from those of the members that run etcd.
+    /// This member's keys differ from those of a majority, beside etcd or after a swap.
     #[error(transparent)]
     DiffersFromEtcd(#[from] DiffersFromEtcd),
     /// The defragmentation at startup failed.

@@ -39,7 +39,7 @@ const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 /// After this time on the files of an etcd, the member tells that it has found no majority.
 const MAJORITY_WAIT: Duration = Duration::from_secs(3);
 
-/// Longest wait for the first comparison with etcd. With more data, the member serves before it knows.
+/// Longest wait for the first comparison of the keys. With more data, the member serves before it knows.
 const FIRST_COMPARISON: Duration = Duration::from_secs(3);
 
 /// Time for responses to leave their sockets after the last request has ended.
@@ -305,8 +305,9 @@ impl Server {
         {
             return error.into();
         }
+        let results = &member.reporter.comparisons;
         if let Ok(Err(difference)) =
-            tokio::time::timeout(FIRST_COMPARISON, etcd_hashes::compare(app)).await
+            tokio::time::timeout(FIRST_COMPARISON, etcd_hashes::compare(app, results)).await
         {
             return difference.into();
         }
@@ -333,7 +334,7 @@ impl Server {
             }
         }
         notify::log_failure(notify::notify("READY=1"));
-        etcd_hashes::until_different(app).await.into()
+        etcd_hashes::until_different(app, results).await.into()
     }
 
     /// Shuts everything down in order. The leader hands over its role first, so that the cluster

@@ -13,11 +13,13 @@ use kelson_api::peer::{
     ChainReply, ChainRequest, LeaseRenewReply, LeaseRenewRequest, ReplaceReply, ReplaceRequest,
     ReportReply, ReportRequest, VersionReply, VersionRequest,
 };
+use kelson_storage::Reader;
 use tonic::{Request, Response, Status};
 
 use super::blocking::BlockingPool;
 use super::cluster::ClusterService;
 use crate::app::App;
+use crate::background::key_hashes::AS_ETCD;
 use crate::lease::Lessor;
 use crate::report::Reporter;
 use crate::version::{ETCD_VERSION, KELSON_VERSION};
@@ -74,13 +76,19 @@ impl Side for MemberQueryService {
         self.app.node.check_peer(request.metadata())?;
         let reader = self.app.reader.clone();
         let revision = request.get_ref().revision;
-        let hashed = self.blocking.run(move || reader.hash_kv(revision)).await??;
-        Ok(Response::new(HashKvResponse {
+        let as_etcd = request.metadata().get(AS_ETCD).cloned();
+        let hash = if as_etcd.is_some() { Reader::hash_kv_as_etcd } else { Reader::hash_kv };
+        let hashed = self.blocking.run(move || hash(&reader, revision)).await??;
+        let mut response = Response::new(HashKvResponse {
             header: self.app.header(self.app.reader.revision()),
             hash: hashed.hash,
             compact_revision: hashed.compact_revision,
             hash_revision: hashed.hash_revision,
-        }))
+        });
+        if let Some(value) = as_etcd {
+            response.metadata_mut().insert(AS_ETCD, value);
+        }
+        Ok(response)
     }
 
     async fn chain(&self, request: Request<ChainRequest>) -> Result<Response<ChainReply>, Status> {

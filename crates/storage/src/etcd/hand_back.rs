@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use kelson_api::Message;
 
 use super::export::write_file;
+use super::notes::Note;
 use super::record::{CRC, ENTRY, METADATA, SNAPSHOT, STATE, file_of};
 use super::record::{HardState, Metadata, RaftEntry, RaftSnapshot, SnapFile, SnapshotMark};
 use super::snapshot::SnapshotFile;
@@ -118,7 +119,7 @@ pub fn finish_hand_back(data_dir: &Path) -> Result<Option<PathBuf>, OpenError> {
     };
     if is_there(&part.join("snap"))? {
         // An etcd that was started by mistake has left a `snap`.
-        ["snap", "state", "identity"].into_iter().try_for_each(set_aside)?;
+        ["snap", Note::Compared.file(), "state", "identity"].into_iter().try_for_each(set_aside)?;
         rename(part.join("snap"), member.join("snap"))?;
     }
     let (wal, new_wal) = (member.join("wal"), part.join("wal"));

@@ -15,6 +15,7 @@
 //!   `outside_log` keeps etcd from a log that is not in the data directory.
 //! - `export` creates a data directory for a new cluster of etcd. `hand_back` gives a member of a
 //!   running cluster to etcd, with the state as `raft_snapshot` describes it.
+//! - `notes` keeps what a member has to remember about these moves.
 
 mod bolt;
 mod compose;
@@ -25,6 +26,7 @@ mod hand_back;
 pub(crate) mod hash;
 mod import;
 mod marker;
+mod notes;
 mod outside_log;
 mod raft_snapshot;
 mod record;
@@ -48,6 +50,7 @@ pub use export::{EtcdVersion, NewClusterSpec, export};
 pub(crate) use fuzz::restore as fuzz_restore;
 pub use hand_back::{HandedBack, finish_hand_back, prepare_hand_back};
 pub use import::{ImportError, ImportPlan, Imported, import};
+pub use notes::Note;
 pub use outside_log::OutsideLog;
 pub use raft_snapshot::ScratchFile;
 pub use record::{CONF_CHANGE, ConfState, RaftEntry, RaftSnapshot, SnapshotMetadata};
