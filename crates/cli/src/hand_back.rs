@@ -11,6 +11,7 @@ use crate::ctl::args::{connection_flags, text};
 use crate::ctl::client::CallError;
 use crate::ctl::settings::Settings;
 use crate::process_1::end_on_signals;
+use crate::tools::args::{quota_flags, quota_rule};
 use crate::tools::out;
 
 const ABOUT: &str = "\
@@ -27,6 +28,7 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
         .args_override_self(true)
         .arg(Arg::new("member").value_name("MEMBER").required(true).help("its name or its id"))
         .arg(version.value_parser(["3.5", "3.6", "3.7"]).default_value("3.7"))
+        .args(quota_flags())
         .args(connection_flags())
         // Members of an older Kelson save the announcement with a checkpoint, which may take a minute.
         .mut_arg("command-timeout", |arg| arg.default_value("2m"));
@@ -42,9 +44,15 @@ async fn hand_back(matches: &ArgMatches) -> Result<(), Failure> {
     let settings = Settings::read(matches).await?;
     let client = settings.client(None).await?;
     let (member, version) = (value("member"), value("etcd-version"));
-    let request = HandBackRequest { member, etcd_version: version.clone() };
-    let name = match client.until(settings.deadline()).call(request).await {
-        Ok(reply) => kelson_server::text::shown(reply.name.as_bytes()),
+    let rule = quota_rule(matches);
+    let request = HandBackRequest {
+        member,
+        etcd_version: version.clone(),
+        quota_bytes: rule.flag,
+        ignores_quota: rule.is_ignored,
+    };
+    let reply = match client.until(settings.deadline()).call(request).await {
+        Ok(reply) => reply,
         Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
             return Err(Failure::error(
                 "an etcd or an older Kelson has answered: name another endpoint",
@@ -52,11 +60,20 @@ async fn hand_back(matches: &ArgMatches) -> Result<(), Failure> {
         }
         Err(error) => return Err(Failure::error(error)),
     };
+    let name = kelson_server::text::shown(reply.name.as_bytes());
+    let flag = rule.flag.map(|bytes| format!(" --quota-backend-bytes={bytes}")).unwrap_or_default();
+    let flags = flag + if rule.is_ignored { " --ignore-quota" } else { "" };
     out(&format!(
         "The cluster accepts etcd {version} now. For {name}, and then for one member after the other:\n  \
          1. stop Kelson\n  \
-         2. kelson export --in-place --etcd-version {version} --data-dir DIR\n  \
+         2. kelson export --in-place --etcd-version {version} --data-dir DIR{flags}\n  \
          3. start etcd, and wait until `etcdctl endpoint health` succeeds\n"
     ));
+    out(&match reply.quota.replace(char::is_control, " ") {
+        text if text.is_empty() => {
+            "This member does not tell the quota that etcd needs; the export does.\n".to_owned()
+        }
+        text => text + ".\n",
+    });
     Ok(())
 }

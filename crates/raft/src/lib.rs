@@ -49,7 +49,9 @@ pub use node::Node;
 pub use offline::adopt::{EtcdImport, import_etcd};
 pub use offline::check::{CheckReport, check};
 pub use offline::dump::{DecodedRecord, DumpError, decode_log};
-pub use offline::export::{Export, ExportError, HandBack, export, hand_back};
+pub use offline::export::{
+    Export, ExportError, HandBack, export, export_within, hand_back, hand_back_within,
+};
 pub use offline::readdress::readdress;
 pub use offline::recover::{make_survivor, replace_member};
 pub use offline::restore::{Restore, RestoreError, restore, restore_unpacked};

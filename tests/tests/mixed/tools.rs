@@ -1,9 +1,11 @@
 //! A swap meets the rules by which the tools of docs/INSTALL.md replace members and wait for them.
-//! tests/kube has kubeadm's.
+//! tests/kube has kubeadm's. Kelson's own tools say beforehand what a move needs.
 
+use kelson_tests::cluster::Cluster;
 use kelson_tests::server::kelson_binary;
+use kelson_tests::tools::run;
 
-use crate::{Mixed, retry};
+use crate::{Mixed, etcd, retry};
 
 #[test]
 fn each_tool_goes_on_after_each_step() {
@@ -75,4 +77,50 @@ fn talos_waits(mixed: &Mixed) {
         assert_eq!(row["clientURLs"][0], mixed.cluster.endpoint(member));
         assert_eq!(mixed.ctl(member, &["get", "key"]), "key\nx\n");
     }
+}
+
+/// Kelson's quota counts compressed files. etcd used to raise NOSPACE at its first write.
+#[test]
+fn the_way_back_names_the_quota_that_etcd_needs() {
+    let mut mixed = Mixed::of(Cluster::start(&kelson_binary(), 2, "http", &[]), "3.7", 2);
+    mixed.cluster.stop(0);
+    mixed.cluster.spawn_with(0, &["--quota-backend-bytes=3000000".to_owned()]);
+    mixed.wait_healthy(0);
+    for number in 0..32 {
+        mixed.ctl(1, &["put", &format!("key{number}"), &"x".repeat(100_000)]);
+    }
+    let advised = |said: &str| {
+        assert!(said.contains("the member's quota is 2.9 MiB"), "{said}");
+        let flag = said.split(' ').find(|word| word.starts_with("--quota-backend-bytes="));
+        flag.unwrap_or_else(|| panic!("{said}")).to_owned()
+    };
+    // The quota is that of the member that goes back, whichever is asked.
+    advised(&mixed.kelson(0, &["hand-back", "m0"]).failure(1));
+    let flag = advised(&mixed.kelson(1, &["hand-back", "m0"]).failure(1));
+    assert!(!mixed.kelson(1, &["doctor"]).out.contains("etcd is expected"));
+    let told = mixed.kelson(1, &["hand-back", "m0", &flag]).ok();
+    assert!(told.contains("etcd needs a quota above 3."), "{told}");
+
+    mixed.cluster.stop(0);
+    let (dir, to) = (mixed.cluster.data_dir(0), mixed.cluster.data_dir(0).with_extension("out"));
+    let (from, to_flag) =
+        (format!("--data-dir={}", dir.display()), format!("--to={}", to.display()));
+    let export = |words: &[&str]| run(&kelson_binary(), [&["export", &from], words].concat());
+    for form in [&[&to_flag[..]][..], &[&to_flag, "--each-member"], &["--in-place"]] {
+        advised(&export(form).failure(1));
+    }
+    assert!(!to.exists() && !dir.join("member/export.part").exists());
+    let forced = export(&[&to_flag, "--ignore-quota"]);
+    assert!(forced.err.contains("NOSPACE") && to.join("member/snap/db").exists(), "{forced:?}");
+
+    // The smallest quota that the export accepts is enough for etcd.
+    let file = to.join("member/snap/db").metadata().expect("a database").len();
+    let quotas = (0..16).map(|step| format!("--quota-backend-bytes={}", file + step * (64 << 10)));
+    let mut accepted = quotas.filter(|quota| export(&["--in-place", quota]).code == Some(0));
+    let least = accepted.next().expect("a quota near the size of the file is enough");
+    mixed.cluster.become_of(&etcd(mixed.release));
+    mixed.cluster.spawn_with(0, &[least]);
+    mixed.wait_healthy(0);
+    mixed.ctl(0, &["put", "small", "x"]);
+    assert_eq!(mixed.ctl(0, &["alarm", "list"]), "");
 }

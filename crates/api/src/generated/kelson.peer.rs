@@ -376,11 +376,20 @@ pub struct HandBackRequest {
     /// Such as "3.6".
     #[prost(string, tag = "2")]
     pub etcd_version: ::prost::alloc::string::String,
+    /// The --quota-backend-bytes that etcd will get; absent = that of the member.
+    #[prost(int64, optional, tag = "3")]
+    pub quota_bytes: ::core::option::Option<i64>,
+    /// Go on also if etcd would be over its quota.
+    #[prost(bool, tag = "4")]
+    pub ignores_quota: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HandBackReply {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// A sentence about the quota that etcd needs. Older members do not tell it.
+    #[prost(string, tag = "2")]
+    pub quota: ::prost::alloc::string::String,
 }
 /// Generated client implementations.
 #[cfg(feature = "rpc")]

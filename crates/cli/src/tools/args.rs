@@ -8,6 +8,7 @@ use clap::builder::PossibleValuesParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use kelson_server::config::FlagValue as _;
+use kelson_storage::etcd::QuotaRule;
 
 use super::{BAD_ARGUMENTS, CalledAs, command_first, print};
 
@@ -251,7 +252,27 @@ fn export() -> Command {
                 .conflicts_with_all(["name", "initial-cluster", "initial-advertise-peer-urls"])
                 .help("make a directory for each voter of the present cluster, TO/NAME"),
         );
-    membership(command)
+    membership(command.args(quota_flags()))
+}
+
+/// The flags of the commands that give data to etcd.
+pub(crate) fn quota_flags() -> [Arg; 2] {
+    [
+        Arg::new("quota-backend-bytes")
+            .long("quota-backend-bytes")
+            .value_name("BYTES")
+            .allow_negative_numbers(true)
+            .value_parser(|text: &str| i64::parse(text).map_err(|_| "expected a number of bytes"))
+            .help("the quota that etcd will get [default: that of the member]"),
+        switch("ignore-quota").help("go on even if etcd will be over its quota and refuse writes"),
+    ]
+}
+
+pub(crate) fn quota_rule(matches: &ArgMatches) -> QuotaRule {
+    QuotaRule {
+        flag: matches.get_one::<i64>("quota-backend-bytes").copied(),
+        is_ignored: matches.get_one::<bool>("ignore-quota").copied().unwrap_or_default(),
+    }
 }
 
 fn import() -> Command {

@@ -9,10 +9,11 @@ use clap::parser::ValueSource;
 use kelson_api::etcdserverpb::Member;
 use kelson_raft::{Export, HandBack, Restore, RestoreError};
 use kelson_server::config::{Config, FlagValue as _, Url, parse_members};
-use kelson_storage::etcd::{Database, DigestCheck, EtcdVersion, Imported, check_digest};
+use kelson_storage::etcd::{Database, DigestCheck, EtcdVersion, Imported, QuotaRule, check_digest};
 use kelson_storage::offline::StoppedMember;
 use serde_json::Value;
 
+use super::args::quota_rule;
 use super::print::{self, ResultColumn};
 use super::{ToolError, offline};
 
@@ -98,7 +99,11 @@ pub(crate) fn carry_out(
 pub(super) fn export(matches: &ArgMatches) -> Result<(), ToolError> {
     let text = |name: &str| matches.get_one::<String>(name).cloned().unwrap_or_default();
     if matches.get_one::<bool>("in-place").copied().unwrap_or_default() {
-        return export_in_place(Path::new(&text("data-dir")), &text("etcd-version"));
+        return export_in_place(
+            Path::new(&text("data-dir")),
+            &text("etcd-version"),
+            quota_rule(matches),
+        );
     }
     let stopped = offline::open(Path::new(&text("data-dir")))?;
     offline::check_complete(&stopped)?;
@@ -118,14 +123,16 @@ pub(super) fn export(matches: &ArgMatches) -> Result<(), ToolError> {
     export_member(&stopped, matches, member, to)
 }
 
-fn export_in_place(dir: &Path, version: &str) -> Result<(), ToolError> {
+fn export_in_place(dir: &Path, version: &str, quota: QuotaRule) -> Result<(), ToolError> {
     if version == "3.4" {
         return Err(ToolError::new(
             "etcd 3.4 cannot share a cluster with Kelson: export with --each-member",
         ));
     }
     super::refuse_root_for_others(dir, "member/identity").map_err(ToolError::new)?;
-    let text = match kelson_raft::hand_back(dir, version).map_err(ToolError::new)? {
+    let (done, need) =
+        kelson_raft::hand_back_within(dir, version, quota).map_err(ToolError::new)?;
+    let text = match done {
         HandBack::Done(aside) => {
             format!("Kelson's files are in {}, and are of no further use", aside.display())
         }
@@ -135,6 +142,9 @@ fn export_in_place(dir: &Path, version: &str) -> Result<(), ToolError> {
         "start etcd {version} on {} with its usual flags; {text}\n",
         dir.display()
     ));
+    if let Some(need) = need {
+        super::out(&format!("{need}\n"));
+    }
     Ok(())
 }
 
@@ -156,7 +166,8 @@ fn export_member(
         },
         target,
     };
-    let identity = kelson_raft::export(stopped, &request).map_err(ToolError::new)?;
+    let (identity, need) = kelson_raft::export_within(stopped, &request, quota_rule(matches))
+        .map_err(ToolError::new)?;
     let list: Vec<String> = request
         .initial_cluster
         .iter()
@@ -172,6 +183,7 @@ fn export_member(
         request.name,
         list.join(",")
     ));
+    say(&need.to_string());
     Ok(())
 }
 

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use kelson_api::etcdserverpb::Member;
 use kelson_storage::etcd::{
-    EtcdVersion, HandedBack, NewClusterSpec, RaftEntry, SnapshotMetadata, Takeover,
-    finish_hand_back, prepare_hand_back,
+    EtcdVersion, HandedBack, NewClusterSpec, Note, QuotaNeed, QuotaRule, RaftEntry,
+    SnapshotMetadata, Takeover, finish_hand_back, prepare_hand_back,
 };
 use kelson_storage::log::Log;
 use kelson_storage::offline::StoppedMember;
-use kelson_storage::{Addresses, DataDir, Identity, OpenError};
+use kelson_storage::{Addresses, DataDir, Identity, OpenError, Reader};
 
 use crate::core::codec;
 use crate::core::config::NodeConfig;
@@ -52,11 +52,23 @@ pub enum ExportError {
     Refused(String),
 }
 
-/// Writes the directory. Blocks.
+/// Writes the directory, whatever etcd's quota is. Blocks.
 ///
 /// # Errors
 /// See [`ExportError`].
 pub fn export(stopped: &StoppedMember, request: &Export) -> Result<Identity, ExportError> {
+    Ok(export_within(stopped, request, QuotaRule::IGNORE)?.0)
+}
+
+/// Writes the directory, if the rule accepts its size. Blocks.
+///
+/// # Errors
+/// See [`ExportError`].
+pub fn export_within(
+    stopped: &StoppedMember,
+    request: &Export,
+    quota: QuotaRule,
+) -> Result<(Identity, QuotaNeed), ExportError> {
     let config = NodeConfig {
         name: request.name.clone(),
         initial_cluster: request.initial_cluster.clone(),
@@ -71,8 +83,18 @@ pub fn export(stopped: &StoppedMember, request: &Export) -> Result<Identity, Exp
     });
     let new_cluster =
         NewClusterSpec { identity, members: members.collect(), version: request.version };
-    kelson_storage::etcd::export(&stopped.reader, &new_cluster, &request.target)?;
-    Ok(identity)
+    let check = |bytes| check_quota(&stopped.reader, quota, bytes);
+    let need =
+        kelson_storage::etcd::export_if(&stopped.reader, &new_cluster, &request.target, check)?;
+    Ok((identity, need))
+}
+
+fn check_quota(reader: &Reader, quota: QuotaRule, bytes: u64) -> Result<QuotaNeed, ExportError> {
+    let members_flag = match reader.note(Note::Quota) {
+        Err(_) if quota != QuotaRule::default() => None,
+        noted => noted?,
+    };
+    quota.check(members_flag, bytes).map_err(|over| ExportError::Refused(over.to_string()))
 }
 
 /// Memory for keys and values while a member is handed back. Unit: bytes.
@@ -94,26 +116,42 @@ pub enum HandBack {
 }
 
 /// Turns the directory of a stopped member into one for etcd `version`, such as `3.6`, with the same ids,
-/// vote and log. Blocks.
+/// vote and log, whatever etcd's quota is. Blocks.
 ///
 /// # Errors
 /// See [`ExportError`].
 pub fn hand_back(data_dir: &Path, version: &str) -> Result<HandBack, ExportError> {
+    Ok(hand_back_within(data_dir, version, QuotaRule::IGNORE)?.0)
+}
+
+/// As [`hand_back`], if the rule accepts the size of etcd's database. Also returns what etcd needs, if this
+/// call has written its files.
+///
+/// # Errors
+/// See [`ExportError`].
+pub fn hand_back_within(
+    data_dir: &Path,
+    version: &str,
+    quota: QuotaRule,
+) -> Result<(HandBack, Option<QuotaNeed>), ExportError> {
     if let Some(aside) = finish_hand_back(data_dir)? {
-        return Ok(HandBack::Done(aside));
+        return Ok((HandBack::Done(aside), None));
     }
     if Takeover::find(data_dir)?.is_some() {
-        return Ok(HandBack::IsEtcd);
+        return Ok((HandBack::IsEtcd, None));
     }
     let mut config = NodeConfig::with_defaults(data_dir);
     config.storage.keys_bytes = KEYS_BYTES;
     let files = open_files(&config, DataDir::open_existing(data_dir)?, None)?;
-    let prepared =
-        promises(&files, version).and_then(|member| Ok(prepare_hand_back(data_dir, member)?));
+    let prepared = promises(&files, version).and_then(|member| {
+        let need = check_quota(&files.reader, quota, member.database_bytes())?;
+        prepare_hand_back(data_dir, member)?;
+        Ok(need)
+    });
     files.log.shutdown();
     files.store.shutdown();
-    prepared?;
-    Ok(finish_hand_back(data_dir)?.map_or(HandBack::IsEtcd, HandBack::Done))
+    let need = prepared?;
+    Ok((finish_hand_back(data_dir)?.map_or(HandBack::IsEtcd, HandBack::Done), Some(need)))
 }
 
 /// Everything that etcd has to know.

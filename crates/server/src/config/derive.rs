@@ -21,6 +21,12 @@ pub fn parse_members(text: &str) -> Result<Vec<(String, Vec<String>)>, InvalidVa
 }
 
 impl Config {
+    /// The `--quota-backend-bytes` that an etcd with the same settings would get; 0 = none.
+    #[must_use]
+    pub fn quota_flag(&self) -> i64 {
+        if self.chooses_quota { 0 } else { self.quota_backend_bytes }
+    }
+
     /// Time between heartbeats.
     #[must_use]
     pub fn heartbeat(&self) -> Duration {

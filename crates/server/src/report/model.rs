@@ -81,6 +81,8 @@ pub struct State {
     pub is_disk_full: bool,
     pub database_bytes: i64,
     pub quota_bytes: i64,
+    /// Its `--quota-backend-bytes`; 0 = none is given.
+    pub quota_flag: Option<i64>,
     pub memory_bytes: u64,
     pub watch_streams: i64,
     pub watchers: i64,

@@ -46,6 +46,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
         is_disk_full: app.node.is_short_of_disk(),
         database_bytes: app.reader.sizes().total,
         quota_bytes: app.limits.quota_backend_bytes,
+        quota_flag: Some(config.quota_flag()),
         memory_bytes: memory_bytes(),
         watch_streams: app.metrics.mvcc_watch_stream.get(),
         watchers: app.metrics.mvcc_watcher.get(),

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use http::Request;
 use kelson_api::command::{MemberPublish, command::Op};
 use kelson_storage::Reader;
+use kelson_storage::etcd::Note;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -300,6 +301,7 @@ impl Server {
             // Only a member that was stopped never becomes ready.
             return std::future::pending().await;
         }
+        note_quota(app, config).await;
         if config.feature_gates.enabled("InitialCorruptCheck")
             && let Err(error) = corruption::check_at_start(app).await
         {
@@ -375,6 +377,15 @@ async fn send_on(is_watch: bool, requires_leader: bool) -> Status {
         tokio::time::sleep(MAJORITY_WAIT).await;
     }
     kelson_api::Error::NoLeader.into()
+}
+
+/// Keeps the quota for `kelson export`, which does not see the flags.
+async fn note_quota(app: &App, config: &Config) {
+    let (reader, flag) = (app.reader.clone(), config.quota_flag());
+    let noted = tokio::task::spawn_blocking(move || reader.keep_note(Note::Quota, flag)).await;
+    if let Ok(Err(error)) = noted {
+        tracing::warn!(%error, "cannot record the quota; give `kelson export` --quota-backend-bytes");
+    }
 }
 
 /// Publishes this member's name and client URLs through Raft. Retries until it succeeds.

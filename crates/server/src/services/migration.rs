@@ -8,6 +8,7 @@ use kelson_api::etcdserverpb::Member;
 use kelson_api::peer::migration_server::{Migration, MigrationServer};
 use kelson_api::peer::side_client::SideClient;
 use kelson_api::peer::{ChainRequest, HandBackReply, HandBackRequest, VersionRequest};
+use kelson_storage::etcd::QuotaRule;
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
@@ -34,7 +35,7 @@ impl Migration for MigrationService {
         let Self(app) = self;
         let (caller, request) = Admission::new(app).admit(request)?;
         caller.require_admin().await?;
-        let HandBackRequest { member, etcd_version } = request;
+        let HandBackRequest { member, etcd_version, quota_bytes, ignores_quota } = request;
         if !RELEASES.contains(&etcd_version.as_str()) {
             return Err(Status::invalid_argument(format!(
                 "the version must be one of {}",
@@ -50,6 +51,8 @@ impl Migration for MigrationService {
         let row = row.ok_or_else(|| {
             Status::not_found(format!("no member that has run is called {member:?}"))
         })?;
+        let rule = QuotaRule { flag: quota_bytes, is_ignored: ignores_quota };
+        let quota = super::etcd_quota::check(app, row.id, rule).await?.to_string();
         let cluster = app.reader.cluster_version();
         let is_lower = Version::parse(&etcd_version) < cluster.as_deref().and_then(Version::parse);
         check_members(app, &members, row.id, is_lower).await?;
@@ -74,7 +77,7 @@ impl Migration for MigrationService {
             etcd_version,
             "the cluster expects an etcd"
         );
-        Ok(Response::new(HandBackReply { name: row.name }))
+        Ok(Response::new(HandBackReply { name: row.name, quota }))
     }
 }
 

@@ -4,6 +4,7 @@
 
 pub mod admission;
 pub mod error_texts;
+mod etcd_quota;
 mod hashing;
 pub mod watch;
 

@@ -97,12 +97,27 @@ pub fn export(
     new_cluster: &NewClusterSpec,
     target: &Path,
 ) -> Result<(), OpenError> {
+    export_if(reader, new_cluster, target, |_| Ok(()))
+}
+
+/// As [`export`], if `check` accepts the size of the database in bytes. Returns its result.
+///
+/// # Errors
+/// As [`export`], or that of `check`, before anything is written.
+pub fn export_if<T, E: From<OpenError>>(
+    reader: &Reader,
+    new_cluster: &NewClusterSpec,
+    target: &Path,
+    check: impl FnOnce(u64) -> Result<T, E>,
+) -> Result<T, E> {
     let is_free = fs::read_dir(target).is_ok_and(|mut entries| {
         entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == PART_DIR))
     });
     if target.exists() && !is_free {
-        return Err(OpenError::NotEmpty { path: target.to_owned() });
+        return Err(OpenError::NotEmpty { path: target.to_owned() }.into());
     }
+    let database = reader.exported(new_cluster).map_err(OpenError::from)?;
+    let checked = check(database.total_bytes)?;
     make_dir(target)?;
     let part = target.join(PART_DIR);
     // Held until the end, so that no other export takes this part for a leftover.
@@ -110,7 +125,7 @@ pub fn export(
     if is_there(&part)? {
         fs::remove_dir_all(&part).map_err(|error| OpenError::io("remove", &part, error))?;
     }
-    let written = write(reader, new_cluster, &part).and_then(|()| {
+    let written = write(database, new_cluster, &part).and_then(|()| {
         let member = target.join("member");
         fs::rename(&part, &member).map_err(|error| OpenError::io("rename", &part, error))?;
         sync_dir(target)
@@ -121,7 +136,8 @@ pub fn export(
     {
         tracing::warn!(path = %part.display(), %error, "cannot remove a part");
     }
-    written
+    written?;
+    Ok(checked)
 }
 
 /// Locks the target. Refuses it if another export is filling it.
@@ -137,7 +153,7 @@ fn lock(target: &Path, part: &Path) -> Result<File, OpenError> {
 }
 
 fn write(
-    reader: &Reader,
+    database: SnapshotFile,
     new_cluster: &NewClusterSpec,
     member_dir: &Path,
 ) -> Result<(), OpenError> {
@@ -145,8 +161,7 @@ fn write(
     for dir in [member_dir, &snap, &wal] {
         make_dir(dir)?;
     }
-    let chunks = reader.exported(new_cluster)?.chunks;
-    write_file(&snap.join("db"), chunks)?;
+    write_file(&snap.join("db"), database.chunks)?;
     let log = std::iter::once(Ok(log(new_cluster).into()));
     write_file(&wal.join("0000000000000000-0000000000000000.wal"), log)?;
     [snap, wal, member_dir.to_owned()].iter().try_for_each(|dir| sync_dir(dir))

@@ -42,6 +42,15 @@ pub struct HandedBack {
     pub entries: Vec<RaftEntry>,
 }
 
+impl HandedBack {
+    /// The size of etcd's database when it has applied the entries. A page may stay half empty.
+    #[must_use]
+    pub fn database_bytes(&self) -> u64 {
+        let entries: usize = self.entries.iter().map(Message::encoded_len).sum();
+        self.database.total_bytes + 2 * entries as u64
+    }
+}
+
 /// Writes etcd's files beside Kelson's, and decides that they take their place. The caller holds the
 /// lock of the directory, and calls [`finish_hand_back`] when it has closed all files. Blocking.
 ///
@@ -119,7 +128,9 @@ pub fn finish_hand_back(data_dir: &Path) -> Result<Option<PathBuf>, OpenError> {
     };
     if is_there(&part.join("snap"))? {
         // An etcd that was started by mistake has left a `snap`.
-        ["snap", Note::Compared.file(), "state", "identity"].into_iter().try_for_each(set_aside)?;
+        ["snap", Note::Compared.file(), Note::Quota.file(), "state", "identity"]
+            .into_iter()
+            .try_for_each(set_aside)?;
         rename(part.join("snap"), member.join("snap"))?;
     }
     let (wal, new_wal) = (member.join("wal"), part.join("wal"));

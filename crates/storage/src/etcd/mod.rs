@@ -15,7 +15,8 @@
 //!   `outside_log` keeps etcd from a log that is not in the data directory.
 //! - `export` creates a data directory for a new cluster of etcd. `hand_back` gives a member of a
 //!   running cluster to etcd, with the state as `raft_snapshot` describes it.
-//! - `notes` keeps what a member has to remember about these moves.
+//! - `notes` keeps what a member has to remember about these moves, and `quota` says whether etcd
+//!   has room for the data.
 
 mod bolt;
 mod compose;
@@ -28,6 +29,7 @@ mod import;
 mod marker;
 mod notes;
 mod outside_log;
+mod quota;
 mod raft_snapshot;
 mod record;
 mod release;
@@ -46,12 +48,13 @@ pub use database::{
     Compactions, Database, DatabaseMetadata, DatabaseStatus, DigestCheck, check_digest,
     parse_member,
 };
-pub use export::{EtcdVersion, NewClusterSpec, export};
+pub use export::{EtcdVersion, NewClusterSpec, export, export_if};
 pub(crate) use fuzz::restore as fuzz_restore;
 pub use hand_back::{HandedBack, finish_hand_back, prepare_hand_back};
 pub use import::{ImportError, ImportPlan, Imported, import};
 pub use notes::Note;
 pub use outside_log::OutsideLog;
+pub use quota::{OverQuota, QuotaNeed, QuotaRule};
 pub use raft_snapshot::ScratchFile;
 pub use record::{CONF_CHANGE, ConfState, RaftEntry, RaftSnapshot, SnapshotMetadata};
 pub use release::Release;

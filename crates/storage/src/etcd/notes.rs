@@ -13,12 +13,15 @@ use crate::mvcc::reader::Reader;
 pub enum Note {
     /// A majority has confirmed the keys of the state whose hash chain begins at this index.
     Compared,
+    /// The `--quota-backend-bytes` of the last start; 0 = none was given.
+    Quota,
 }
 
 impl Note {
     pub(super) fn file(self) -> &'static str {
         match self {
             Self::Compared => "compared",
+            Self::Quota => "quota",
         }
     }
 }

@@ -1,0 +1,37 @@
+//! The quota that etcd needs when it takes the place of a running member.
+
+use kelson_api::peer::ReportRequest;
+use kelson_api::peer::side_client::SideClient;
+use kelson_storage::etcd::{Note, QuotaNeed, QuotaRule};
+use tonic::Status;
+
+use crate::app::App;
+use crate::config::limits::DEFAULT_QUOTA_BYTES;
+use crate::report::model::State;
+
+/// Measures the database that etcd would get from this member. The others have the same data.
+///
+/// # Errors
+/// The rule refuses its size, or this member is stopping.
+pub(super) async fn check(app: &App, member: u64, rule: QuotaRule) -> Result<QuotaNeed, Status> {
+    let members_flag = flag_of(app, member).await;
+    let reader = app.reader.clone();
+    let measured =
+        tokio::task::spawn_blocking(move || reader.snapshot().map(|file| file.total_bytes));
+    let bytes = measured.await.ok().and_then(Result::ok).ok_or(kelson_api::Error::Stopped)?;
+    rule.check(members_flag, bytes).map_err(|over| Status::failed_precondition(over.to_string()))
+}
+
+/// The `--quota-backend-bytes` of a member, if it tells.
+async fn flag_of(app: &App, member: u64) -> Option<i64> {
+    if member == app.node.status().member_id {
+        let reader = app.reader.clone();
+        return tokio::task::spawn_blocking(move || reader.note(Note::Quota)).await.ok()?.ok()?;
+    }
+    let mut client = SideClient::new(app.node.peer_channel(member));
+    let asked = client.state(ReportRequest::default());
+    let reply = tokio::time::timeout(app.limits.request_timeout, asked).await.ok()?.ok()?;
+    let state: State = serde_json::from_slice(&reply.get_ref().json).ok()?;
+    // An older member tells only the quota in effect, which is below the default only with the flag.
+    state.quota_flag.or(Some(state.quota_bytes).filter(|bytes| *bytes < DEFAULT_QUOTA_BYTES))
+}
