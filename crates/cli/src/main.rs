@@ -10,6 +10,7 @@
 //! - `backup`: `kelson backup`, for the backups that a cluster makes by itself.
 //! - `recover`: `kelson recover` and `readdress`, for a cluster that lost its quorum or its addresses.
 //! - `insight`: `kelson top`, `doctor`, `diagnose`, `inspect` and `history`.
+//! - `preflight`: `kelson preflight`, which says whether a running etcd can be swapped.
 //! - `hand_back`: `kelson hand-back`, which begins the way back to etcd.
 //! - `log`: `kelson log`, which shows the raft log of a member.
 //! - `mirror`: `kelson mirror`, which copies a running cluster to another one.
@@ -24,6 +25,7 @@ mod insight;
 mod lab;
 mod log;
 mod mirror;
+mod preflight;
 mod process_1;
 mod recover;
 mod tools;
@@ -62,6 +64,7 @@ fn main() -> ExitCode {
         Some("lab") => return lab::run(&arguments[1..]),
         Some("log") => return log::run(&arguments[1..]),
         Some("mirror") => return mirror::run(&arguments[1..]),
+        Some("preflight") => return preflight::run(&arguments),
         Some("readdress") => return recover::run_readdress(&arguments[1..]),
         Some("recover") => return recover::run(&arguments[1..]),
         _ => {}
@@ -88,6 +91,7 @@ fn main() -> ExitCode {
                         A cluster that has lost its quorum, or whose members all have moved:\n\n  \
                         kelson recover --help\n  kelson readdress --help\n\n\
                         Backups that a cluster has made by itself:\n\n  kelson backup --help\n\n\
+                        Whether a running etcd can be swapped:\n\n  kelson preflight --help\n\n\
                         Back to etcd, one member at a time:\n\n  kelson hand-back --help\n\n\
                         Follow another cluster until clients are moved over:\n\n  kelson mirror --help\n";
             print(&format!("{}\n{more}", config::help_text()))

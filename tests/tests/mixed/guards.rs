@@ -33,7 +33,7 @@ fn the_doctor_names_the_members_that_run_etcd() {
 }
 
 /// A cluster of etcd in which one member is stopped, and has a changed byte in a value.
-fn with_damaged(member: usize, size: usize) -> Mixed {
+pub(crate) fn with_damaged(member: usize, size: usize) -> Mixed {
     let mut mixed = Mixed::start("3.7", size, &[]);
     mixed.ctl(member, &["put", "key", "the right value"]);
     mixed.cluster.stop(member);

@@ -6,6 +6,7 @@ mod commands;
 mod guards;
 mod members;
 mod pasts;
+mod preflight;
 mod swap;
 mod tools;
 

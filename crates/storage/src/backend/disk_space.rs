@@ -28,7 +28,8 @@ pub struct DiskSpace {
 
 impl DiskSpace {
     /// Returns `None` if the file system does not report its size.
-    pub(crate) fn of(dir: &Path) -> Option<DiskSpace> {
+    #[must_use]
+    pub fn of(dir: &Path) -> Option<DiskSpace> {
         let stat = rustix::fs::statvfs(dir).ok()?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
         let free_bytes = bytes(stat.f_bavail);

@@ -28,6 +28,9 @@ use super::greeting::{CLOSED, Greeted};
 /// Longest wait for one connection. Source: the shortest connect timeout of gRPC for Go.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// A page is cut off here. The metrics of etcd have less than 1 MiB.
+const PAGE_BYTES_MAX: u64 = 64 << 20;
+
 /// Shortest time between two pings. Servers end connections that ping more often.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
@@ -230,13 +233,8 @@ impl Connector {
     /// # Errors
     /// The endpoint cannot be reached, or does not answer with text.
     pub(crate) async fn page(&self, address: &Address, path: &str) -> io::Result<String> {
-        let mut stream = self.open(address, Protocol::Http1).await?;
-        // With HTTP 1.0, the page comes as a whole and ends with the connection.
-        let request = format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", address.authority());
-        stream.write_all(request.as_bytes()).await?;
-        let mut page = String::new();
-        stream.read_to_string(&mut page).await?;
-        Ok(page)
+        ask_for_page(self.open(address, Protocol::Http1).await?, address.authority(), path, "")
+            .await
     }
 
     /// Opens a connection for HTTP/2, without a client on it.
@@ -305,6 +303,35 @@ impl Connector {
         *tls = Some(Arc::clone(&made));
         Ok(made)
     }
+}
+
+/// Sends a GET request with this body, and returns the whole response.
+///
+/// # Errors
+/// The connection fails, or the response is no text.
+pub(crate) async fn ask_for_page(
+    mut stream: Box<dyn PeerIo>,
+    host: &str,
+    path: &str,
+    body: &str,
+) -> io::Result<String> {
+    // With HTTP 1.0, the page comes as a whole and ends with the connection.
+    let length = body.len();
+    let request =
+        format!("GET {path} HTTP/1.0\r\nHost: {host}\r\nContent-Length: {length}\r\n\r\n{body}");
+    stream.write_all(request.as_bytes()).await?;
+    let (mut page, mut stream) = (Vec::new(), stream.take(PAGE_BYTES_MAX));
+    while !has_announced_length(&page) && stream.read_buf(&mut page).await? > 0 {}
+    String::from_utf8(page).map_err(io::Error::other)
+}
+
+/// Whether a response is complete before its connection ends. etcd's peer port may wait 5 s with that.
+fn has_announced_length(page: &[u8]) -> bool {
+    let Some(end) = page.windows(4).position(|bytes| bytes == b"\r\n\r\n") else { return false };
+    let head = String::from_utf8_lossy(&page[..end]).to_ascii_lowercase();
+    let length =
+        head.lines().find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
+    length.is_some_and(|length: usize| page.len() - (end + 4) >= length)
 }
 
 fn client_tls(options: &TlsOptions) -> Result<ClientTls, TlsError> {

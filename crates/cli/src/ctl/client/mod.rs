@@ -25,7 +25,9 @@ use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
 pub(crate) use calls::Call;
-pub(crate) use connect::{Address, AuthToken, AuthenticatedChannel, Connector, TlsOptions};
+pub(crate) use connect::{
+    Address, AuthToken, AuthenticatedChannel, Connector, TlsOptions, ask_for_page,
+};
 pub(crate) use error::{CallError, raw_status_text};
 pub(crate) use session::{Session, keep_alive};
 pub(crate) use watch::{Watch, WatchEnd};

@@ -1,0 +1,41 @@
+//! The result of each check. It is printed at once, because a check may take minutes.
+
+use std::fmt::Display;
+
+use crate::tools::out;
+
+/// What the checks have found so far.
+#[derive(Default)]
+pub(super) struct Answers {
+    noes: usize,
+}
+
+/// Proves that a check has said no. As an error, it ends the checks.
+pub(super) struct Stop(());
+
+impl Answers {
+    pub(super) fn yes(&self, subject: &str, text: impl Display) {
+        line("yes", subject, text);
+    }
+
+    /// Something to know, which does not prevent the swap.
+    pub(super) fn note(&self, subject: &str, text: impl Display) {
+        line("note", subject, text);
+    }
+
+    pub(super) fn no(&mut self, subject: &str, text: impl Display, fix: impl Display) -> Stop {
+        self.noes += 1;
+        line("NO", subject, text);
+        line("", "", format!("Fix: {fix}"));
+        Stop(())
+    }
+
+    pub(super) fn is_all_yes(&self) -> bool {
+        self.noes == 0
+    }
+}
+
+fn line(answer: &str, subject: &str, text: impl Display) {
+    let text = text.to_string().replace(char::is_control, " ");
+    out(&format!("{answer:<5} {subject:<13} {text}\n"));
+}

@@ -1,0 +1,96 @@
+//! `kelson preflight`: says beside a running etcd whether Kelson can take its place. It only reads: files,
+//! and pages of the members that need no login.
+//!
+//! `settings` finds etcd's settings, and `local` checks what they name on this machine. `cluster` asks the
+//! members, through `pages`, and `keys` compares their hashes. `outlook` says what the swap costs. Each adds
+//! to the `answers`.
+
+mod answers;
+mod cluster;
+mod keys;
+mod local;
+mod outlook;
+mod pages;
+mod settings;
+
+use std::process::ExitCode;
+
+use clap::{Arg, ArgMatches, Command, value_parser};
+
+use crate::process_1::end_on_signals;
+use crate::tools::out;
+use answers::{Answers, Stop};
+
+const ABOUT: &str = "\
+Says whether Kelson can take the place of the etcd that runs on this machine. It changes nothing.
+
+Give it etcd's settings as etcd gets them: flags, ETCD_* variables or --config-file. It uses the \
+certificates that they name, and needs no password. The exit code is 0 only if the swap will work.";
+
+const EXAMPLES: &str = "\
+Examples:
+  $ kelson preflight --pid $(pidof etcd)
+  $ kelson preflight --config-file /etc/etcd/etcd.yml
+  $ kelson preflight --name m1 --data-dir /var/lib/etcd --listen-peer-urls ...";
+
+pub(crate) fn run(arguments: &[String]) -> ExitCode {
+    let option =
+        |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
+    let command = Command::new("kelson preflight")
+        .bin_name("kelson preflight")
+        .about(ABOUT)
+        .after_help(EXAMPLES)
+        .arg(
+            option("pid", "PID")
+                .value_parser(value_parser!(i32).range(1..))
+                .conflicts_with("flags")
+                .help("take the command line and the variables of this process"),
+        )
+        .arg(option("cert", "FILE").requires("key").help(
+            "a client certificate, if etcd accepts none of its own; stands before etcd's flags",
+        ))
+        .arg(option("key", "FILE").requires("cert").help("the key of --cert"))
+        .arg(
+            Arg::new("flags")
+                .value_name("FLAGS OF ETCD")
+                .num_args(1..)
+                .allow_hyphen_values(true)
+                .trailing_var_arg(true)
+                .help("etcd's command line, with or without the name of the program"),
+        );
+    let matches = command.get_matches_from(arguments);
+    let runtime = match end_on_signals().and_then(|()| tokio::runtime::Runtime::new()) {
+        Ok(runtime) => runtime,
+        Err(error) => {
+            eprintln!("Error: {error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    let mut answers = Answers::default();
+    let is_complete = runtime.block_on(check(&matches, &mut answers)).is_ok();
+    if answers.is_all_yes() {
+        out(
+            "\nThe swap will work. Save a snapshot, stop etcd, and start Kelson with the same settings.\n",
+        );
+        return ExitCode::SUCCESS;
+    }
+    let rest = if is_complete { "" } else { " The other checks need that." };
+    out(&format!("\nDo not swap yet: mend each NO, and run this command again.{rest}\n"));
+    ExitCode::FAILURE
+}
+
+async fn check(matches: &ArgMatches, answers: &mut Answers) -> Result<(), Stop> {
+    // Before `settings` changes to the working directory of etcd.
+    let file = |name| std::path::absolute(matches.get_one::<String>(name)?).ok();
+    let given = file("cert").zip(file("key"));
+    let given = given.map(|(cert, key)| (cert.display().to_string(), key.display().to_string()));
+    let config = settings::read(matches, answers)?;
+    let place = local::files(&config, answers)?;
+    let dialer = local::certificates(&config, answers)?;
+    local::listen_addresses(&config, answers);
+    let cluster = cluster::check(&config, &dialer, answers).await?;
+    let metrics = cluster::health(&config, given, answers).await?;
+    keys::check(&cluster, &dialer, &metrics, answers).await;
+    outlook::check(&config, &place, &cluster, &metrics, answers);
+    Ok(())
+}

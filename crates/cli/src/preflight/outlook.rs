@@ -1,0 +1,107 @@
+//! What the swap and the way back need: room on disk, time, and etcd's quota.
+
+use std::path::Path;
+
+use kelson_server::config::Config;
+use kelson_server::text::human;
+use kelson_storage::etcd::QuotaRule;
+use kelson_storage::{DiskSpace, volume_bytes};
+
+use super::answers::Answers;
+use super::cluster::Cluster;
+use super::pages::Metrics;
+
+/// What a takeover was measured to need; docs/SWAP.md has the conditions.
+const BYTES_PER_SECOND: u64 = 50_000_000;
+const ROWS_PER_SECOND: u64 = 40_000;
+const START_SECONDS: u64 = 3;
+/// Room for the first segments of the log, which are smaller on a small volume.
+const LOG_BYTES: u64 = 256 << 20;
+const LOG_PART_MAX: u64 = 8;
+
+pub(super) fn check(
+    config: &Config,
+    place: &Path,
+    cluster: &Cluster,
+    metrics: &Metrics,
+    answers: &mut Answers,
+) {
+    let Some(bytes) = metrics.get("etcd_mvcc_db_total_size_in_use_in_bytes") else {
+        let fix = "Give the same --listen-client-urls and --listen-metrics-urls as etcd has.";
+        answers.no("disk", "the metrics do not have the size of etcd's database", fix);
+        return;
+    };
+    disk(place, bytes, answers);
+    let number = |name: &str| metrics.get(&format!("etcd_debugging_mvcc_{name}")).unwrap_or(0);
+    // Most revisions have one row.
+    let rows = number("keys_total")
+        .max(number("current_revision").saturating_sub(number("compact_revision")));
+    let seconds = START_SECONDS + bytes / BYTES_PER_SECOND + rows / ROWS_PER_SECOND;
+    let text = format!("the member is away for about {seconds} s, to take over {}", human(bytes));
+    if cluster.members.iter().filter(|member| !member.is_learner).count() < 3 {
+        answers.note(
+            "time",
+            format!(
+                "{text}. With fewer than three voters, the cluster does not serve while one is away"
+            ),
+        );
+    } else {
+        answers.yes("time", text);
+    }
+    way_back(config, cluster, bytes, answers);
+}
+
+fn disk(place: &Path, bytes: u64, answers: &mut Answers) {
+    let shown = place.display();
+    let Some(DiskSpace { free_bytes, wanted_bytes, .. }) = DiskSpace::of(place) else {
+        let fix = "Move the data directory to a local file system.";
+        answers.no("disk", format!("the file system of {shown} does not tell its free space"), fix);
+        return;
+    };
+    // Values may not compress at all. etcd's files stay.
+    let copy = bytes + bytes / 3;
+    let needed = copy + LOG_BYTES.min(volume_bytes(place) / LOG_PART_MAX) + wanted_bytes;
+    let text = format!(
+        "Kelson needs up to {} in {shown}, and {} are free",
+        human(needed),
+        human(free_bytes)
+    );
+    if free_bytes < needed {
+        let fix = format!(
+            "Free {} there, enlarge the disk, or compact and defragment etcd.",
+            human(needed - free_bytes)
+        );
+        answers.no("disk", text, fix);
+        return;
+    }
+    answers.yes("disk", text);
+    if free_bytes < needed + bytes {
+        answers.note(
+            "way back",
+            "the export needs room for one more copy: delete member.etcd before it",
+        );
+    }
+}
+
+fn way_back(config: &Config, cluster: &Cluster, bytes: u64, answers: &Answers) {
+    let (release, dir) = (cluster.release, &config.data_dir);
+    answers.yes(
+        "way back",
+        format!("kelson export --in-place --etcd-version {release} --data-dir {dir}"),
+    );
+    if let Ok(need) = QuotaRule::IGNORE.check(Some(config.quota_flag()), bytes) {
+        answers.note(
+            "way back",
+            format!(
+                "{need}. Kelson's quota counts compressed files, and so lets the data grow further"
+            ),
+        );
+    }
+    if !config.wal_dir.is_empty() {
+        let text = format!(
+            "Kelson keeps its log in {dir}, not in --wal-dir. After the export, move the files of {dir}/member/wal to {}",
+            config.wal_dir
+        );
+        answers.note("way back", text);
+    }
+}
