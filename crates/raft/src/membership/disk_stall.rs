@@ -1,5 +1,8 @@
 //! Transfers leadership away from a leader whose disk has stalled. The cluster can commit without
 //! that disk, but the leader's own clients wait for its log, and it cannot vote.
+//!
+//! The same goes for a leader that cannot commit an open change of etcd's (`etcd_rule`). etcd would step
+//! down, and a member that knows the change to be committed can then lead without the former voters.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,6 +18,9 @@ use crate::storage::status::Status;
 
 /// How many election timeouts written entries may wait for the disk.
 const STALL_ELECTION_TIMEOUTS: u32 = 2;
+
+/// The same for the commit of an open change.
+const CHANGE_ELECTION_TIMEOUTS: u32 = 4;
 
 /// The last durable index and when it was reached, while later entries wait for the disk.
 #[derive(Clone, Copy, Debug)]
@@ -57,7 +63,7 @@ impl DiskStallMonitor {
     /// Runs until consensus stops.
     pub(crate) async fn run(self) {
         let durable = self.log.durable();
-        let mut waiting = None;
+        let (mut waiting, mut unapplied) = (None, None);
         loop {
             tokio::time::sleep(self.election_timeout / 4).await;
             if self.status.has_changed().is_err() {
@@ -65,22 +71,29 @@ impl DiskStallMonitor {
             }
             let (durable, last) = (durable.index(), self.progress.last_index());
             let stall = stall_duration(&mut waiting, durable, last, Instant::now());
-            if stall < self.election_timeout * STALL_ELECTION_TIMEOUTS
-                || !self.status.borrow().is_leader
-            {
-                continue;
-            }
+            let is_leader = self.status.borrow().is_leader;
+            let needed = if is_leader && self.progress.awaits_etcd_change() { last } else { 0 };
+            let open =
+                stall_duration(&mut unapplied, self.progress.applied(), needed, Instant::now());
+            let (stall, reason) =
+                if is_leader && stall >= self.election_timeout * STALL_ELECTION_TIMEOUTS {
+                    (stall, "the disk does not answer")
+                } else if open >= self.election_timeout * CHANGE_ELECTION_TIMEOUTS {
+                    (open, "a change of members is not committed")
+                } else {
+                    continue;
+                };
             let Some(target) = self.choose_successor().await else { continue };
             tracing::warn!(
                 stalled = ?stall,
                 target = format!("{target:x}"),
-                "the disk does not answer: handing leadership on"
+                "{reason}: handing leadership on"
             );
             if self.raft.trigger().transfer_leader(target).await.is_err() {
                 return;
             }
             // Try again only after another stall of this length.
-            waiting = None;
+            (waiting, unapplied) = (None, None);
         }
     }
 
