@@ -79,6 +79,10 @@ const VARIANTS: &[(&str, u8, &str)] = &[
     ("token-outlives-password", 28, "tokens stay valid after a change of the password"),
     ("auth-off-at-start", 28, "authentication is off after a start"),
     ("etcd-rule-ignored", 29, "a member campaigns with voters that etcd does not count yet"),
+    ("commit-untold", 29, "after a restart, a leader sends etcd two changes and an older commit index"),
+    ("removal-for-kelson", 30, "while no etcd answers, a removal is written in a form that etcd cannot take"),
+    ("change-forgotten", 30, "a kill makes a member forget that a change of members is committed"),
+    ("leaving-unasked", 30, "a candidate does not ask the voter that an open change removes"),
 ];
 
 static CHOSEN: OnceLock<Result<Option<&'static str>, String>> = OnceLock::new();

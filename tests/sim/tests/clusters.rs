@@ -87,13 +87,10 @@ fn five_members_break_no_rule() {
 
 #[test]
 fn clusters_with_etcd_members_break_no_rule() {
-    // 46: a leader has restarted with a state that knows no etcd. 2793: an etcd removes itself, and only
-    // Kelson members have its whole log.
-    for seeds in ["7..9", "46..47", "2793..2794"] {
-        let output = simulate("mixed", &["--seeds", seeds]);
-        let text = said(&output);
-        assert!(output.status.success() && text.contains("violations 0"), "{text}");
-    }
+    // One seed for each kind of round.
+    let output = simulate("mixed", &["--seeds", "1..7"]);
+    let text = said(&output);
+    assert!(output.status.success() && text.contains("violations 0"), "{text}");
 }
 
 /// A few walks; `kelson-sim walk --seeds 1..2001` covers all transitions.
@@ -210,7 +207,11 @@ fn broken_variants_are_found() {
         ("older-copy-accepted", "walk --seeds 1..2 --path older-copy", "log reversion"),
         ("half-change-refused", "walk --seeds 61..62 --path remove-leader", "told as refused"),
         ("lease-by-name", "walk --seeds 1..2", "taken for the former"),
-        ("etcd-rule-ignored", "mixed --seeds 8..9", "two leaders have committed entry"),
+        ("etcd-rule-ignored", "mixed --seeds 36..37", "two leaders have committed entry"),
+        ("commit-untold", "mixed --seeds 1..2", "two leaders have committed entry"),
+        ("removal-for-kelson", "mixed --seeds 3..4", "a change of members is not made"),
+        ("change-forgotten", "mixed --seeds 4..5", "a majority elects after a removal"),
+        ("leaving-unasked", "mixed --seeds 5..6", "the others elect during a removal"),
     ] {
         let words: Vec<&str> = words.split(' ').collect();
         let (command, words) = words.split_first().expect("a command");

@@ -40,7 +40,7 @@ const THIN: Test = Test::Jepsen(&["storm", "--only", "thin-follower", "--seconds
 const DELAY: Test = Test::Jepsen(&["smoke", "--only", "delay-50-ms", "--seconds", "8"]);
 
 /// All variants, in the order of the claims.
-pub(crate) const MUTANTS: [Mutant; 62] = [
+pub(crate) const MUTANTS: [Mutant; 66] = [
     of("local-reads", ALONE),
     of("late-readers", THIN),
     // With real processes this would need a busy machine and luck.
@@ -154,5 +154,9 @@ pub(crate) const MUTANTS: [Mutant; 62] = [
     ),
     of("token-outlives-password", Test::Script("auth/tokens")),
     of("auth-off-at-start", Test::Cargo("auth_tokens", "users_survive_a_crash_and_an_orderly_end")),
-    of("etcd-rule-ignored", Test::Sim(&["mixed", "--seeds", "8..9"])),
+    of("etcd-rule-ignored", Test::Sim(&["mixed", "--seeds", "36..37"])),
+    of("commit-untold", Test::Sim(&["mixed", "--seeds", "1..2"])),
+    of("removal-for-kelson", Test::Sim(&["mixed", "--seeds", "3..4"])),
+    of("change-forgotten", Test::Sim(&["mixed", "--seeds", "4..5"])),
+    of("leaving-unasked", Test::Sim(&["mixed", "--seeds", "5..6"])),
 ];

@@ -8,7 +8,7 @@ use kelson_api::etcdserverpb::Member;
 use kelson_raft::etcd_message::{CAMPAIGN_TRANSFER, Kind, Message};
 use kelson_random::Rng;
 use kelson_storage::etcd::{
-    CONF_CHANGE, ConfChangeKind, EtcdPayload, RaftEntry, RequestTranslator,
+    CONF_CHANGE, ConfChange, ConfChangeKind, EtcdPayload, RaftEntry, RequestTranslator,
 };
 
 /// Ticks per election timeout. A leader sends a heartbeat at each tick.
@@ -21,6 +21,14 @@ pub(super) enum Role {
     PreCandidate,
     Candidate,
     Leader,
+}
+
+/// The entry for a change of the member on a host.
+pub(super) fn change(kind: ConfChangeKind, id: u64, host: &str, is_promote: bool) -> RaftEntry {
+    let (peer_ur_ls, is_learner) =
+        (vec![format!("http://{host}:2380")], kind == ConfChangeKind::AddLearner);
+    let member = Some(Member { id, peer_ur_ls, is_learner, ..Member::default() });
+    ConfChange { kind, member_id: id, member, is_promote }.entry()
 }
 
 /// A read that waits for a quorum.
@@ -52,6 +60,10 @@ pub(super) struct Etcd {
     pending_change: u64,
     reads: Vec<Read>,
     pub(super) outbox: Vec<Message>,
+    /// Once the log has an entry of a term above this one, no message arrives.
+    pub(super) deaf_above: Option<u64>,
+    /// While etcd defragments, its Raft goes on, but it answers no other call.
+    pub(super) is_defragmenting: bool,
 }
 
 impl Etcd {
@@ -84,6 +96,17 @@ impl Etcd {
     /// Whether the log has a change of members that is not committed.
     pub(super) fn has_open_change(&self) -> bool {
         self.log[self.commit as usize..].iter().any(|entry| entry.kind == CONF_CHANGE)
+    }
+
+    pub(super) fn is_deaf(&self) -> bool {
+        self.deaf_above.is_some_and(|term| self.term_at(self.last()) > term)
+    }
+
+    /// Tells a member to take the lead, if it has the whole log.
+    pub(super) fn hand_over(&mut self, to: u64) {
+        if self.role == Role::Leader && self.progress_of(to).1 == self.last() {
+            self.send(to, Message::new(Kind::TimeoutNow, self.term));
+        }
     }
 
     fn voters(&self) -> Vec<u64> {
@@ -243,6 +266,9 @@ impl Etcd {
     }
 
     pub(super) fn step(&mut self, message: Message) {
+        if self.is_deaf() {
+            return;
+        }
         let (kind, from) = (message.kind(), message.from);
         let is_from_leader = matches!(kind, Kind::Append | Kind::Heartbeat);
         if message.term > self.term {

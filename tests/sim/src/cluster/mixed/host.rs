@@ -13,17 +13,19 @@ use hyper_util::rt::TokioIo;
 use kelson_api::Message as _;
 use kelson_raft::etcd_message::Message;
 use kelson_random::Rng;
+use kelson_storage::etcd::ConfChangeKind;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tonic::body::Body;
 use turmoil::net::TcpStream;
 
-use super::etcd::Etcd;
+use super::etcd::{Etcd, change};
 use crate::cluster::net;
 
 pub(super) const CLUSTER_ID: u64 = 0xc1;
 /// A tenth of the election timeout of the Kelson members. Unit: milliseconds.
 const TICK: u64 = 50;
+const PROMOTE: &str = "/members/promote/";
 const POST_TIMEOUT: Duration = Duration::from_millis(300);
 /// Messages that may wait for one member.
 const WAITING_MAX: usize = 64;
@@ -99,6 +101,9 @@ async fn post_all(own: u64, host: String, mut waiting: mpsc::Receiver<Message>) 
 async fn answer(etcd: Shared, request: Request<Body>) -> Response<Body> {
     let path = request.uri().path().to_owned();
     let body = request.into_body().collect().await.map(|body| body.to_bytes());
+    while path == "/version" && etcd.lock().is_defragmenting {
+        tokio::time::sleep(Duration::from_millis(TICK)).await;
+    }
     let mut etcd = etcd.lock();
     let (status, text) = match (path.as_str(), body) {
         ("/raft", Ok(body)) => {
@@ -112,6 +117,11 @@ async fn answer(etcd: Shared, request: Request<Body>) -> Response<Body> {
                 .values()
                 .map(|row| format!(r#"{{"id":{},"peerURLs":{:?}}}"#, row.id, row.peer_ur_ls));
             (StatusCode::OK, format!("[{}]", rows.collect::<Vec<_>>().join(",")))
+        }
+        (path, _) if path.starts_with(PROMOTE) => {
+            let id = path[PROMOTE.len()..].parse().expect("members name an id");
+            etcd.propose(change(ConfChangeKind::AddVoter, id, "", true));
+            (StatusCode::OK, String::new())
         }
         _ => (StatusCode::NOT_FOUND, String::new()),
     };
