@@ -36,6 +36,8 @@ pub(crate) struct Job<'a> {
     pub(crate) site: &'a Site,
     pub(crate) rng: Rng,
     pub(crate) era: u32,
+    /// It has put a new cluster in the place of the former one.
+    pub(crate) has_replaced: bool,
     name: String,
     /// When the operator gives up. It is not known while the faults last.
     deadline: &'a OnceLock<Instant>,
@@ -56,7 +58,15 @@ impl<'a> Job<'a> {
         deadline: &'a OnceLock<Instant>,
     ) -> Job<'a> {
         let era = site.era.load(Ordering::SeqCst);
-        Job { site, rng, era, name: name.to_owned(), deadline, claims: Vec::new() }
+        Job {
+            site,
+            rng,
+            era,
+            has_replaced: false,
+            name: name.to_owned(),
+            deadline,
+            claims: Vec::new(),
+        }
     }
 
     pub(crate) fn say(&self, text: impl AsRef<str>) {

@@ -76,7 +76,7 @@ pub(crate) fn hand_back(job: &mut Job, machine: usize, mut announces: bool) -> O
             site.healthy(machine)?;
             let endpoint = site.endpoint(job.any_voter(|at| !site.is_etcd(at)).unwrap_or(machine));
             let name = format!("m{machine}");
-            let flags = [&release, "--command-timeout=90s", "--endpoints", &endpoint];
+            let flags = [&release, "--command-timeout=20s", "--endpoints", &endpoint];
             job.step(|| job.kelson(&[&["hand-back", &name], &flags[..]].concat()))?;
         }
         // That is the advice after each refusal.

@@ -275,15 +275,22 @@ fn act(
     let mut outcome = action.play(&mut job, other);
     // The operator begins again on the new cluster, once that can spare a voter if it must.
     while matches!(outcome, Err(Halt::Superseded)) && !site.is_broken() {
+        // Two such actions would otherwise replace each other's clusters for ever.
+        if job.has_replaced {
+            outcome = Ok(());
+            break;
+        }
         drop(job);
         job = Job::new(site, &name, rng.fork(), deadline);
         job.say("begins again");
         let is_ready = job.retry(|_| {
-            site.list()?;
-            let is_whole = other_is_over.load(Ordering::SeqCst) && site.voters().len() >= 3;
-            if is_whole || !action.costs_a_voter() { Ok(()) } else { Err("too few voters".into()) }
+            let has_to_wait = action.costs_a_voter() && !other_is_over.load(Ordering::SeqCst);
+            if has_to_wait { Err("the other action goes on".to_owned()) } else { site.list() }
         });
-        outcome = is_ready.and_then(|()| action.play(&mut job, other));
+        outcome = is_ready.and_then(|_| match action.costs_a_voter() && site.voters().len() < 3 {
+            true => Err(Halt::Refused("too few voters".to_owned())),
+            false => action.play(&mut job, other),
+        });
     }
     if let Err(halt) = outcome {
         job.say(format!("gives up: {halt}"));

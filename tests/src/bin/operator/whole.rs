@@ -29,7 +29,9 @@ fn alone<T>(job: &mut Job, work: impl FnOnce(&Job) -> Result<T, String>) -> Resu
     let is_late = job.is_superseded() || site.is_broken();
     let before = site.era.load(Ordering::SeqCst);
     let done = if is_late { Err("too late".to_owned()) } else { work(job) };
-    job.era += site.era.load(Ordering::SeqCst) - before;
+    if site.era.load(Ordering::SeqCst) != before {
+        (job.era, job.has_replaced) = (before + 1, true);
+    }
     site.wanted().into_iter().filter(|at| !site.runs(*at)).for_each(|at| site.start(at));
     done
 }
@@ -255,8 +257,9 @@ pub(crate) fn recover(job: &mut Job) -> Outcome {
     })?;
     job.until_healthy(survivor)?;
     for machine in others.into_iter().take(site.setup.size - 1) {
-        let mut is_wiped =
-            job.rng.bool() || site.is_etcd(machine) || site.state(machine).is_damaged;
+        // The command refuses the files of an etcd, which stay until a takeover is complete.
+        let is_etcds = site.data_dir(machine).join("member/snap").exists();
+        let mut is_wiped = job.rng.bool() || is_etcds || site.state(machine).is_damaged;
         job.retry(|job| {
             let endpoint = site.endpoint(job.any_voter(|_| true)?);
             job.on(machine, || {
