@@ -573,6 +573,19 @@ fn there_and_back_again() {
     (0..3).for_each(|index| etcd.spawn(index));
     (0..3).for_each(|index| etcd.wait_ready(index));
     assert_eq!(etcdctl(&etcd.endpoint(2), &["get", "etcds0"]), "etcds0\nx\n");
+    // The log has none of the exported keys, so a new member needs the database.
+    let new = etcd.reserve();
+    let add = pb::MemberAddRequest { peer_ur_ls: vec![etcd.peer_url(new)], is_learner: false };
+    let ask = || async {
+        pb::cluster_client::ClusterClient::new(etcd.channel(0)).member_add(add.clone()).await
+    };
+    kelson_tests::run(async {
+        drop(kelson_tests::cluster::once_healthy(ask).await.expect("a new member"))
+    });
+    (0..3).for_each(|index| drop(etcdctl(&etcd.endpoint(index), &["get", "new"])));
+    etcd.join(new, &[0, 1, 2]);
+    etcd.wait_ready(new);
+    assert_eq!(etcdctl(&etcd.endpoint(new), &["get", "new"]), "new\nours\n");
 }
 
 #[test]

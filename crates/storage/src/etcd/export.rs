@@ -1,22 +1,20 @@
 //! Exports the state as a data directory with which etcd can start. The database is a snapshot file
-//! that lists the members of the new cluster. The log is that of a new cluster: it has one entry
-//! per member, and the database already includes these entries. The directory is built under a
+//! that lists the members of the new cluster. The log is empty, and begins after a Raft snapshot with
+//! one entry per member, as after a restore. The directory is built under a
 //! temporary name and renamed when it is complete.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::fs::{self, File};
+use std::path::Path;
 
-use kelson_api::Message;
 use kelson_api::etcdserverpb::Member;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use super::record::{CONF_CHANGE, CRC, ENTRY, METADATA, SNAPSHOT, STATE};
-use super::record::{ConfChangeRecord, HardState, Metadata, RaftEntry, SnapshotMark, file_of};
-use super::snapshot::{Buckets, SnapshotFile, member_json};
+use super::hand_back::{HandedBack, write_member};
+use super::raft_snapshot::describe;
+use super::snapshot::{Buckets, SnapshotFile};
 use crate::backend::dir::{Identity, is_there, make_dir, sync_dir};
+use crate::backend::keys::Tables;
 use crate::base::error::OpenError;
 use crate::base::types::{Fatal, LogId};
 use crate::mvcc::reader::Reader;
@@ -152,55 +150,21 @@ fn lock(target: &Path, part: &Path) -> Result<File, OpenError> {
     }
 }
 
+/// The snapshot makes a leader send its database to a new member. With only a log, it would send that,
+/// and the new member would lack all keys.
 fn write(
     database: SnapshotFile,
     new_cluster: &NewClusterSpec,
     member_dir: &Path,
 ) -> Result<(), OpenError> {
-    let (snap, wal) = (member_dir.join("snap"), member_dir.join("wal"));
-    for dir in [member_dir, &snap, &wal] {
-        make_dir(dir)?;
-    }
-    write_file(&snap.join("db"), database.chunks)?;
-    let log = std::iter::once(Ok(log(new_cluster).into()));
-    write_file(&wal.join("0000000000000000-0000000000000000.wal"), log)?;
-    [snap, wal, member_dir.to_owned()].iter().try_for_each(|dir| sync_dir(dir))
-}
-
-pub(super) fn write_file(
-    path: &Path,
-    chunks: impl Iterator<Item = std::io::Result<bytes::Bytes>>,
-) -> Result<(), OpenError> {
-    let failed = |error| OpenError::io("write", path, error);
-    let mut options = OpenOptions::new();
-    let file = options.write(true).create_new(true).mode(0o600).open(PathBuf::from(path));
-    let mut file = file.map_err(failed)?;
-    for chunk in chunks {
-        file.write_all(&chunk.map_err(failed)?).map_err(failed)?;
-    }
-    file.sync_all().map_err(failed)
-}
-
-/// The log of a new cluster.
-fn log(new_cluster: &NewClusterSpec) -> Vec<u8> {
-    let Identity { cluster_id, member_id } = new_cluster.identity;
-    let applied = new_cluster.applied();
-    let metadata = Metadata { member_id, cluster_id }.encode_to_vec();
-    let mut records = vec![
-        (CRC, Vec::new()),
-        (METADATA, metadata),
-        (SNAPSHOT, SnapshotMark::default().encode_to_vec()),
-    ];
-    for (member, index) in new_cluster.members.iter().zip(1..) {
-        let change =
-            ConfChangeRecord { kind: 0, member_id: member.id, context: member_json(member) };
-        let data = change.encode_to_vec();
-        let entry = RaftEntry { kind: CONF_CHANGE, term: applied.term, index, data };
-        records.push((ENTRY, entry.encode_to_vec()));
-    }
-    let state = HardState { term: applied.term, vote: member_id, commit: applied.index };
-    records.push((STATE, state.encode_to_vec()));
-    file_of(records)
+    let (applied, members) = (new_cluster.applied(), new_cluster.members.clone());
+    // Without a cluster version, because etcd 3.4 would refuse that of 3.5.
+    let snapshot = describe(&Tables { applied, members, ..Tables::default() });
+    let (identity, term) = (new_cluster.identity, applied.term);
+    let vote = identity.member_id;
+    let member = HandedBack { identity, term, vote, snapshot, database, entries: Vec::new() };
+    write_member(member_dir, member)?;
+    sync_dir(member_dir)
 }
 
 #[cfg(test)]

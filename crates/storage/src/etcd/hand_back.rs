@@ -5,12 +5,13 @@
 //! is written there. The logs change places last, so that etcd cannot start on a mixture. A start of
 //! Kelson, or another export, completes a move that was interrupted.
 
-use std::fs;
+use std::fs::{self, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use kelson_api::Message;
 
-use super::export::write_file;
 use super::notes::Note;
 use super::record::{CRC, ENTRY, METADATA, SNAPSHOT, STATE, file_of};
 use super::record::{HardState, Metadata, RaftEntry, RaftSnapshot, SnapFile, SnapshotMark};
@@ -63,7 +64,7 @@ pub fn prepare_hand_back(data_dir: &Path, member: HandedBack) -> Result<(), Open
     if is_there(&part)? {
         remove()?;
     }
-    if let Err(error) = write(&part, member) {
+    if let Err(error) = write_member(&part, member) {
         // On a full disk, the member needs the space.
         remove().ok();
         return Err(error);
@@ -78,7 +79,8 @@ pub fn prepare_hand_back(data_dir: &Path, member: HandedBack) -> Result<(), Open
     replace_file(&part.join(MOVING_FILE), name.as_bytes())
 }
 
-fn write(part: &Path, member: HandedBack) -> Result<(), OpenError> {
+/// Writes etcd's folders `snap` and `wal` in `part`.
+pub(super) fn write_member(part: &Path, member: HandedBack) -> Result<(), OpenError> {
     let HandedBack { identity, term, vote, snapshot, database, entries } = member;
     let (snap, wal) = (part.join("snap"), part.join("wal"));
     [part, &snap, &wal].into_iter().try_for_each(make_dir)?;
@@ -101,6 +103,20 @@ fn write(part: &Path, member: HandedBack) -> Result<(), OpenError> {
     let log = file_of(head.into_iter().chain(entries).chain([state]));
     write_file(&wal.join("0000000000000000-0000000000000000.wal"), whole(log))?;
     [&snap, &wal].into_iter().try_for_each(|dir| sync_dir(dir))
+}
+
+fn write_file(
+    path: &Path,
+    chunks: impl Iterator<Item = std::io::Result<bytes::Bytes>>,
+) -> Result<(), OpenError> {
+    let failed = |error| OpenError::io("write", path, error);
+    let mut options = OpenOptions::new();
+    let file = options.write(true).create_new(true).mode(0o600).open(PathBuf::from(path));
+    let mut file = file.map_err(failed)?;
+    for chunk in chunks {
+        file.write_all(&chunk.map_err(failed)?).map_err(failed)?;
+    }
+    file.sync_all().map_err(failed)
 }
 
 /// Puts prepared files of etcd in place, if there are any. Each step is skipped if an earlier attempt

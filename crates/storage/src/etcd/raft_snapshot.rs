@@ -37,9 +37,7 @@ impl Reader {
             // It came with etcd 3.6.
             meta.remove(b"storageVersion".as_slice());
         }
-        let (index, term) = (tables.applied.index, tables.applied.term);
-        let metadata = SnapshotMetadata { conf_state: ConfState::of(&tables.members), index, term };
-        let snapshot = RaftSnapshot { data: v2_store(tables), metadata };
+        let snapshot = describe(tables);
         let membership = tables.membership.clone().unwrap_or_default().1;
         Ok((snapshot, membership, SnapshotFile::new(view, &buckets)?))
     }
@@ -133,6 +131,13 @@ impl ConfState {
         };
         Self { voters: ids(false), learners: ids(true) }
     }
+}
+
+/// The log position and the members of a state.
+pub(super) fn describe(tables: &Tables) -> RaftSnapshot {
+    let (index, term) = (tables.applied.index, tables.applied.term);
+    let metadata = SnapshotMetadata { conf_state: ConfState::of(&tables.members), index, term };
+    RaftSnapshot { data: v2_store(tables), metadata }
 }
 
 /// The JSON of etcd's old store, from which etcd 3.5 and 3.6 read the members and the cluster version.
