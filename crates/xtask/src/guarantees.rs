@@ -145,9 +145,9 @@ pub(crate) fn variants(source: &str) -> BTreeMap<String, u32> {
 fn exists(test: &str) -> Result<bool, String> {
     let defines = |text: &str, name: &str| text.contains(&format!("fn {name}("));
     if let Some((file, name)) = test.split_once("::") {
-        let file = read(&format!("tests/tests/{file}.rs"))
-            .or_else(|_| read(&format!("tests/tests/{file}/main.rs")));
-        return Ok(file.is_ok_and(|text| defines(&text, name)));
+        let mut texts = sources(&root().join("tests/tests").join(file));
+        texts.extend(read(&format!("tests/tests/{file}.rs")));
+        return Ok(texts.iter().any(|text| defines(text, name)));
     }
     if let Some(path) = test.strip_prefix("script ") {
         return Ok(root().join("tests/scripts").join(path).is_file());
