@@ -6,6 +6,7 @@ use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use futures::{Stream, StreamExt};
@@ -194,6 +195,19 @@ impl MemberClient {
     }
 }
 
+/// Ends the requests with this member's leadership. openraft would read on in the log of the next leader,
+/// and panics if that is shorter.
+fn while_leading<S: Stream + Unpin>(
+    progress: Arc<Progress>,
+    mut input: S,
+) -> impl Stream<Item = S::Item> + Unpin {
+    let term = progress.leading_term();
+    futures::stream::poll_fn(move |context| match term == 0 || progress.leading_term() == term {
+        true => input.poll_next_unpin(context),
+        false => Poll::Ready(None),
+    })
+}
+
 /// Waits for the first request; returns it and the stream of the rest. openraft pauses after a
 /// failure only when it is asked for a request, but a call to a member that is down fails before it
 /// asks.
@@ -350,6 +364,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                 }
                 return Ok(Box::pin(futures::stream::iter(results)) as BoxStream<'s, AppendResult>);
             }
+            let input = while_leading(self.network.progress.clone(), input);
             let (first, rest) = wait_for_first(input).await;
             if let Some(answer) =
                 first.as_ref().and_then(|request| self.reply_known_from_vote(request))
