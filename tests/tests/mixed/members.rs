@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use kelson_tests::cluster::Cluster;
-use kelson_tests::server::kelson_binary;
+use kelson_tests::server::{http_get, kelson_binary};
 use kelson_tests::tools::{peer, run, try_etcdctl};
 
 use crate::{Mixed, etcd, retry};
@@ -263,4 +263,21 @@ fn members_of_both_kinds_exchange_their_addresses() {
     mixed.swap_out(0);
     mixed.swap_out(1);
     mixed.assert_same();
+}
+
+/// etcd's files do not say that the dead member runs Kelson.
+#[test]
+fn the_member_that_is_swapped_last_learns_that_no_etcd_is_left() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    mixed.swap_in(0);
+    mixed.swap_in(1);
+    mixed.cluster.kill(0);
+    mixed.ctl(2, &["put", "a", "b"]);
+    mixed.swap_in(2);
+    // Only a mixed cluster answers etcd's questions.
+    let port = mixed.cluster.peer_url(2).rsplit(':').next().and_then(|port| port.parse().ok());
+    retry(|| match http_get(port.expect("a port"), "/downgrade/enabled") {
+        Some((412, _)) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
 }

@@ -115,18 +115,26 @@ async fn ask(app: App, member: u64) -> u64 {
     member
 }
 
-/// Repeats that this member runs Kelson. A member whose state has come from an etcd does not know it.
+/// Repeats that this member runs Kelson, and says it for those that cannot because they are down. A member
+/// whose state has come from an etcd knows neither, and would let itself be exported into a cluster that
+/// expects no etcd.
 async fn publish_again(app: &App) {
-    let id = app.node.status().member_id;
-    // After the barrier, this member knows if it is being handed back.
-    if app.reader.storage_uuid(id).is_none() || app.node.read_barrier().await.is_err() {
-        return;
-    }
-    let row = app.reader.members().into_iter().find(|row| row.id == id);
-    if let (Some(row), Some(storage_uuid)) = (row, app.reader.storage_uuid(id)) {
-        let publish =
-            MemberPublish { id, name: row.name, client_urls: row.client_ur_ls, storage_uuid };
-        // After a failure, the next answer leads here again.
-        drop(app.node.propose(Op::MemberPublish(publish)).await);
+    let own = app.node.status().member_id;
+    for id in app.reader.members().iter().map(|row| row.id) {
+        let is_due = id == own || app.probes.active_since(id).is_none() && !app.node.runs_etcd(id);
+        // After the barrier, this member knows if that one is being handed back.
+        if !is_due
+            || app.reader.storage_uuid(id).is_none()
+            || app.node.read_barrier().await.is_err()
+        {
+            continue;
+        }
+        let row = app.reader.members().into_iter().find(|row| row.id == id);
+        if let (Some(row), Some(storage_uuid)) = (row, app.reader.storage_uuid(id)) {
+            let publish =
+                MemberPublish { id, name: row.name, client_urls: row.client_ur_ls, storage_uuid };
+            // After a failure, the next answer leads here again.
+            drop(app.node.propose(Op::MemberPublish(publish)).await);
+        }
     }
 }
