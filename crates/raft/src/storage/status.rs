@@ -111,7 +111,8 @@ impl Status {
         let configs = membership.get_joint_config();
         self.awaits_vote =
             configs.is_empty() || configs.iter().any(|voters| !voters.contains(&self.member_id));
-        self.term = metrics.vote.leader_id.term;
+        // Until its first round, openraft reports term 0.
+        self.term = self.term.max(metrics.vote.leader_id.term);
     }
 }
 
