@@ -136,7 +136,6 @@ fn one_survivor_brings_back_the_cluster() {
     });
 }
 
-/// The worst new address is one that belonged to another member.
 /// The former cluster has gone on, and is led by a member that the survivor has never heard of.
 #[test]
 fn the_survivor_takes_nothing_from_the_former_cluster() {
@@ -182,6 +181,39 @@ fn the_survivor_takes_nothing_from_the_former_cluster() {
     });
 }
 
+/// The survivor's files are from before the others joined, so it has nobody to remove.
+#[test]
+fn a_copy_of_the_founder_goes_on_beside_the_former_cluster() {
+    run(async {
+        let flags = ["--strict-reconfig-check=false".to_owned()];
+        let mut cluster = Cluster::start(&kelson_binary(), 1, "http", &flags);
+        put(&cluster, 0, "shared").await;
+        cluster.stop(0);
+        let (dir, copy) = (cluster.data_dir(0), cluster.dir().join("copy"));
+        tools::run(Path::new("cp"), [Path::new("-a"), &dir, &copy]).ok();
+        cluster.spawn(0);
+        cluster.wait_ready(0);
+        let other = cluster.reserve();
+        let add =
+            pb::MemberAddRequest { peer_ur_ls: vec![cluster.peer_url(other)], is_learner: false };
+        ClusterClient::new(cluster.channel(0)).member_add(add).await.expect("a new member");
+        cluster.join(other, &[0]);
+        cluster.wait_ready(other);
+        put(&cluster, other, "former").await;
+        cluster.kill(0);
+        std::fs::remove_dir_all(&dir).expect("removed");
+        std::fs::rename(&copy, &dir).expect("renamed");
+        recover(&cluster, &[0], &["--survivor", "--yes"]).ok();
+
+        // With these flags, the survivor also asks the other member.
+        cluster.spawn_with(0, &[format!("--initial-cluster={}", cluster.initial_cluster())]);
+        cluster.wait_ready(0);
+        put(&cluster, 0, "own").await;
+        assert_eq!(keys(&cluster, 0).await, ["own", "shared"]);
+    });
+}
+
+/// The worst new address is one that belonged to another member.
 #[test]
 fn a_cluster_comes_back_at_new_addresses() {
     run(async {

@@ -202,8 +202,8 @@ impl Peers {
         let inner = &self.inner;
         let Identity { cluster_id, member_id } = inner.identity;
         // Otherwise, this member has left that cluster and gone on alone.
-        let is_later =
-            inner.reader.removed_members().iter().all(|id| description.removed.contains(id));
+        let is_later = description.history >= inner.progress.history()
+            && inner.reader.removed_members().iter().all(|id| description.removed.contains(id));
         if description.cluster_id == cluster_id
             && is_later
             && proves_outdated(description, member_id, &inner.storage_uuid, |id| {

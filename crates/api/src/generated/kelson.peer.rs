@@ -280,6 +280,9 @@ pub struct DescribeReply {
     /// Its disk is almost full, so another member should lead.
     #[prost(bool, tag = "8")]
     pub short_of_disk: bool,
+    /// How many times a member has gone on alone on the way to this member's log.
+    #[prost(uint64, tag = "9")]
+    pub history: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KnownIdentity {

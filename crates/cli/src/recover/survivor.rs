@@ -13,7 +13,16 @@ use crate::tools::progress::report_io;
 pub(super) fn survivor(flags: Flags<'_>, look: &Look) -> Result<(), Failure> {
     let found = choose(look)?;
     let dir = &found.dir;
+    let go_on_alone = || {
+        let own = found.survey.own().cloned().unwrap_or_default();
+        let made = report_io(|| make_survivor(Path::new(dir), &own.name, &own.peer_ur_ls));
+        made.map(drop).map_err(Failure::error)
+    };
     if found.survey.is_alone() {
+        // These files may be a copy from before others joined, which must stay out.
+        if !flags.is_on("dry-run") {
+            go_on_alone()?;
+        }
         eprintln!(
             "{} is already the only member of its cluster. {}",
             found.name(),
@@ -36,9 +45,7 @@ pub(super) fn survivor(flags: Flags<'_>, look: &Look) -> Result<(), Failure> {
     if !flags.is_on("yes") {
         confirm()?;
     }
-    let own = found.survey.own().cloned().unwrap_or_default();
-    let made = report_io(|| make_survivor(Path::new(dir), &own.name, &own.peer_ur_ls));
-    made.map_err(Failure::error)?;
+    go_on_alone()?;
     eprintln!("Done. {}", next_steps(found));
     Ok(())
 }

@@ -18,8 +18,8 @@ use crate::core::history::next_history;
 use crate::core::types::{Commands, Entry, Membership, Payload, Peer, Vote, raft_log_id};
 use crate::storage::log_store::{memberships, run_durably};
 
-/// Appends the entry unless this member is already the only one, and raises `vote` to its term. Returns
-/// its index, or 0. Blocks until the entry is durable.
+/// Appends the entry, and raises `vote` to its term. A member that is alone needs it too, because its files
+/// may be an old copy. Returns the index. Blocks until the entry is durable.
 ///
 /// # Errors
 /// The directory contains no member yet, or the log cannot be read or written.
@@ -38,10 +38,6 @@ pub(crate) fn make_sole_member(
     };
     let others: Vec<u64> = membership.nodes().map(|(id, _)| *id).filter(|id| *id != own).collect();
     let rows = reader.members();
-    let has_other_rows = rows.iter().any(|member| member.id != own);
-    if others.is_empty() && !has_other_rows && membership.voter_ids().eq([own]) {
-        return Ok(0);
-    }
     let remove: BTreeSet<u64> = others
         .iter()
         .copied()

@@ -14,8 +14,8 @@ use crate::offline::open::{OpenedFiles, open_files};
 use crate::storage::log_store::run_durably;
 
 /// Makes the member in `data_dir` the only one of its cluster, as a start with
-/// `--force-new-cluster` does. `name` and `peer_urls` are its own. If it is already alone, this
-/// changes nothing. Blocks about as long as a start.
+/// `--force-new-cluster` does. `name` and `peer_urls` are its own. Blocks about as long as a
+/// start.
 ///
 /// # Errors
 /// As for a start of this member.

@@ -349,6 +349,7 @@ impl Peer for PeerService {
             cluster_version: self.reader.cluster_version().unwrap_or_default(),
             is_behind: self.progress.is_behind(),
             short_of_disk: self.proposer.is_short_of_disk(&self.reader),
+            history: self.progress.history(),
             members,
         }))
     }
