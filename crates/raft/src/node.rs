@@ -44,6 +44,7 @@ use crate::snapshot::purge::Retention;
 use crate::storage::state_machine::{Raft, SharedStore};
 use crate::storage::status::{NodeCounters, Status};
 use crate::storage::waiters::ProposalTimes;
+use crate::transport::heartbeats::Heartbeats;
 use crate::transport::peer_service::PeerService;
 
 /// Pause between two attempts of a starting member to pass a read barrier.
@@ -68,6 +69,7 @@ struct Inner {
     forwarder: Forwarder,
     membership_changer: Arc<MembershipChanger>,
     campaign: Campaign,
+    heartbeats: Heartbeats,
     leadership_transfer: LeadershipTransfer,
     etcd_peers: Arc<EtcdPeers>,
     transfers: Transfers,
@@ -131,7 +133,8 @@ impl Node {
             leadership_check: inner.leadership_check.clone(),
             membership_changer: inner.membership_changer.clone(),
             transfers: inner.transfers.clone(),
-            vote_requests: inner.campaign.vote_requests.clone(),
+            campaign: inner.campaign.clone(),
+            heartbeats: inner.heartbeats.clone(),
         };
         Routes::new(service.server())
     }

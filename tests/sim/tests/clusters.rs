@@ -133,7 +133,10 @@ fn wherever_one_member_reaches_a_majority_somebody_writes() {
         &["--members", "3"][..],
         &["--members", "3", "--round-trip", "200"],
         &["--members", "3", "--sync", "500"],
+        &["--members", "3", "--sync", "700"],
         &["--members", "5", "--seeds", "90..100"],
+        &["--members", "5", "--seeds", "15..19", "--sync", "700"],
+        &["--members", "5", "--seeds", "109..111", "--sync", "700"],
     ] {
         let output = simulate("links", words);
         let text = said(&output);

@@ -153,16 +153,14 @@ impl NodeConfig {
         let election_timeout = self.election_timeout.as_millis() as u64;
         let config = Config {
             cluster_name: self.initial_cluster_token.clone(),
-            // The timeout of a heartbeat call. `heartbeats` sets how often one is sent.
+            // The timeout of a heartbeat call. `heartbeats` decides when one is sent.
             heartbeat_interval: election_timeout * 9 / 20,
             // The timeout of a vote request. `campaign` decides when to ask for votes.
             election_timeout_min: election_timeout - 1,
             // For this time after a heartbeat, a member votes for no other candidate.
             election_timeout_max: election_timeout,
             enable_elect: false,
-            // A leader without a quorum stops its heartbeats for this time, so that the members it
-            // still reaches can elect another one. openraft accepts no smaller value.
-            quorum_loss_probe_interval: Some(2 * election_timeout),
+            enable_heartbeat: false,
             enable_pre_vote: Some(true),
             // A restarted leader must be elected again: its state may lag behind what it had
             // committed.

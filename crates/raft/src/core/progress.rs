@@ -283,6 +283,10 @@ impl Progress {
         }
     }
 
+    pub(crate) fn is_saving_vote(&self) -> bool {
+        self.vote_save.lock().since.is_some()
+    }
+
     /// How long the disks hold up an election, judged by the disk of this member; at most `max`.
     pub(crate) fn disk_delay(&self, max: Duration) -> Duration {
         let vote_save = self.vote_save.lock();

@@ -1,4 +1,4 @@
-//! Decides when this member starts an election, and how often a leader sends heartbeats. Followers
+//! Decides when this member starts an election. Followers
 //! campaign after one election timeout without a leader, at staggered times: two simultaneous
 //! candidates on a slow network would both lose. On a network with a high latency, these times are
 //! still too close together, so a voter also gives way to one whose turn comes earlier. A candidate
@@ -213,6 +213,12 @@ impl Campaign {
         }
     }
 
+    /// Whether the candidate that has this member's vote may have won, and only waits for the disks. A
+    /// rival that got a pre-vote now would depose it.
+    pub(crate) fn awaits_disks(&self) -> bool {
+        self.progress.awaits_leader() && self.progress.last_contact().elapsed() < self.disk_delay()
+    }
+
     /// How long the disks hold up an election.
     fn disk_delay(&self) -> Duration {
         self.progress.disk_delay(self.election_timeout * DISK_ELECTION_TIMEOUTS)
@@ -242,20 +248,6 @@ impl Campaign {
                 return;
             }
             was_decided = is_decided;
-        }
-    }
-}
-
-/// Makes a leader send heartbeats every `--heartbeat-interval`. openraft uses its own interval also
-/// as the timeout of a heartbeat, so that one must be longer than the longest round trip.
-pub(crate) async fn heartbeats(raft: Raft, every: Duration) {
-    let mut tick = tokio::time::interval(every);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        tick.tick().await;
-        // This does nothing on a member that does not lead.
-        if raft.trigger().heartbeat().await.is_err() {
-            return;
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::core::ids::{MemberId, Term};
 use crate::core::progress::Progress;
 use crate::core::types::Peer;
 use crate::etcd::{EtcdPeers, Local};
-use crate::membership::campaign::{Campaign, heartbeats};
+use crate::membership::campaign::Campaign;
 use crate::membership::changes::MembershipChanger;
 use crate::membership::disk_stall::DiskStallMonitor;
 use crate::membership::etcd_changes::EtcdChanges;
@@ -41,6 +41,7 @@ use crate::storage::log_store::{BeforeWrite, LogStore};
 use crate::storage::state_machine::{Raft, SharedStore, StateMachine};
 use crate::storage::status::{self, Status, StatusTiming};
 use crate::storage::waiters::Waiters;
+use crate::transport::heartbeats::Heartbeats;
 use crate::transport::network::Network;
 
 impl Node {
@@ -214,7 +215,14 @@ impl Inner {
             vote_requests,
             election_timeout: config.election_timeout,
         };
-        tokio::spawn(heartbeats(raft.clone(), config.heartbeat_interval));
+        let heartbeats = Heartbeats {
+            raft: raft.clone(),
+            log: log.clone(),
+            progress: progress.clone(),
+            election_timeout: config.election_timeout,
+            unanswered_since: Arc::default(),
+        };
+        tokio::spawn(heartbeats.clone().send(config.heartbeat_interval));
         let stopping = Arc::new(AtomicBool::new(false));
         let consensus_watch = tokio::spawn(abort_when_consensus_ends(
             raft.clone(),
@@ -347,6 +355,7 @@ impl Inner {
             stopping,
             consensus_watch: Mutex::new(Some(consensus_watch)),
             campaign,
+            heartbeats,
             leadership_transfer,
             etcd_peers,
             election_timeout: config.election_timeout,

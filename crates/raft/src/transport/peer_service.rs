@@ -30,7 +30,7 @@ use crate::core::ids::{LogIndex, MemberId};
 use crate::core::progress::Progress;
 use crate::core::types::{CallbackResponder, Commands, RaftLogId, TypeConfig, storage_log_id};
 use crate::core::wire;
-use crate::membership::campaign::VoteRequests;
+use crate::membership::campaign::Campaign;
 use crate::membership::changes::MembershipChanger;
 use crate::peers::link::lost_log_text;
 use crate::peers::{MESSAGE_MAX, Peers};
@@ -40,6 +40,7 @@ use crate::requests::proposer::Proposer;
 use crate::requests::read_index::LeadershipCheck;
 use crate::snapshot::{self, Transfers};
 use crate::storage::state_machine::Raft;
+use crate::transport::heartbeats::Heartbeats;
 
 /// Pause between two looks at a log that waits for disk space.
 const WRITTEN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -57,7 +58,8 @@ pub(crate) struct PeerService {
     pub(crate) leadership_check: Arc<LeadershipCheck>,
     pub(crate) membership_changer: Arc<MembershipChanger>,
     pub(crate) transfers: Transfers,
-    pub(crate) vote_requests: Arc<VoteRequests>,
+    pub(crate) campaign: Campaign,
+    pub(crate) heartbeats: Heartbeats,
 }
 
 impl PeerService {
@@ -151,7 +153,7 @@ impl Peer for PeerService {
         self.peers.check_term(from, request.vote.leader_id.term)?;
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-        let response = self.raft.append_entries(request).await.map_err(consensus_stopped)?;
+        let response = self.heartbeats.answer(request).await.map_err(consensus_stopped)?;
         if let (AppendEntriesResponse::Conflict, Some(previous)) = (&response, previous) {
             // This heartbeat names an entry that this member had acknowledged to the same leader. A
             // member that has lost such an entry must not vote anymore. etcd also stops a member
@@ -178,12 +180,13 @@ impl Peer for PeerService {
             self.raft.vote(request).await
         };
         let mut response = response.map_err(consensus_stopped)?;
+        response.vote_granted &= !(message.is_pre_vote && self.campaign.awaits_disks());
         // Only voters are noted, so that strangers cannot make the list grow.
         if response.vote_granted
             && message.is_pre_vote
             && self.raft.voter_ids().any(|id| id == from)
         {
-            self.vote_requests.note_granted_pre_vote(from);
+            self.campaign.vote_requests.note_granted_pre_vote(from);
         }
         // The candidate counts these entries as replicated, see `voter_log`.
         let is_written = |last: &RaftLogId| is_written(&self.log, storage_log_id(last).index);

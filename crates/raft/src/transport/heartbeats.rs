@@ -1,0 +1,106 @@
+//! Decides when a leader sends heartbeats, and answers them. In openraft both depend on the disks: a follower
+//! answers only when all earlier entries and votes are synced, and the time that a new leader spends on saving
+//! votes counts as time without a quorum. Syncs that take longer than an election timeout would then cost each
+//! leader its quorum.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kelson_storage::LogId;
+use kelson_storage::log::Log;
+use openraft::Instant as _;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::RaftError;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use parking_lot::Mutex;
+
+use crate::core::progress::Progress;
+use crate::core::types::{RaftLogId, TypeConfig, storage_log_id};
+use crate::storage::state_machine::Raft;
+
+/// A leader without a quorum is silent for this many election timeouts, so that the members it still reaches
+/// can elect another one. Then it tries for as long, and so on.
+const SILENT_ELECTION_TIMEOUTS: u32 = 2;
+
+/// For how many election timeouts a member answers in openraft's place. A disk that makes no progress for
+/// longer makes the member silent.
+const SLOW_ELECTION_TIMEOUTS: u32 = 5;
+
+/// The heartbeats of one member. Clones share it.
+#[derive(Clone)]
+pub(crate) struct Heartbeats {
+    pub(crate) raft: Raft,
+    pub(crate) log: Log,
+    pub(crate) progress: Arc<Progress>,
+    pub(crate) election_timeout: Duration,
+    /// The arrival of the first heartbeat since openraft's last answer.
+    pub(crate) unanswered_since: Arc<Mutex<Option<Instant>>>,
+}
+
+impl Heartbeats {
+    /// Sends heartbeats while this member leads, until consensus stops. openraft's own interval is also the
+    /// timeout of a heartbeat, so it must be longer than the longest round trip.
+    pub(crate) async fn send(self, every: Duration) {
+        let mut tick = tokio::time::interval(every);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut elected = Instant::now();
+        loop {
+            tick.tick().await;
+            let progress = &self.progress;
+            if progress.leading_term() == 0 || progress.is_saving_vote() || progress.is_sole_voter()
+            {
+                elected = Instant::now();
+            }
+            let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked;
+            let without_quorum =
+                elected.elapsed().min(acked.map_or(Duration::MAX, |at| at.elapsed()));
+            if is_silent(without_quorum, self.election_timeout) {
+                continue;
+            }
+            // This does nothing on a member that does not lead.
+            if self.raft.trigger().heartbeat().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    pub(crate) async fn answer(
+        &self,
+        heartbeat: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RaftError<TypeConfig>> {
+        let (term, previous) = (heartbeat.vote.leader_id.term, heartbeat.prev_log_id);
+        let is_empty = heartbeat.entries.is_empty();
+        let since = *self.unanswered_since.lock().get_or_insert_with(Instant::now);
+        let (raft, unanswered_since) = (self.raft.clone(), self.unanswered_since.clone());
+        let mut answer = Box::pin(async move {
+            let answer = raft.append_entries(heartbeat).await;
+            *unanswered_since.lock() = None;
+            answer
+        });
+        if let Ok(answer) = tokio::time::timeout(self.election_timeout / 20, &mut answer).await {
+            return answer;
+        }
+        let is_slow = since.elapsed() < self.election_timeout * SLOW_ELECTION_TIMEOUTS;
+        if !(is_slow && is_empty && self.has_promised(term, previous)) {
+            return answer.await;
+        }
+        // openraft still has to learn of the leader and of its commit index.
+        tokio::spawn(answer);
+        Ok(AppendEntriesResponse::Success)
+    }
+
+    /// Whether an answer promises nothing new: this member is in the leader's term, and has the entry that
+    /// the heartbeat names on disk.
+    fn has_promised(&self, term: u64, previous: Option<RaftLogId>) -> bool {
+        let is_written = |id: LogId| {
+            self.log.id_at(id.index) == Some(id) && id.index <= self.log.durable().index()
+        };
+        term == self.progress.voted_term() && previous.iter().map(storage_log_id).all(is_written)
+    }
+}
+
+fn is_silent(without_quorum: Duration, election_timeout: Duration) -> bool {
+    let period = election_timeout * SILENT_ELECTION_TIMEOUTS;
+    let late = without_quorum.checked_sub(election_timeout);
+    late.is_some_and(|late| (late.as_nanos() / period.as_nanos()).is_multiple_of(2))
+}
