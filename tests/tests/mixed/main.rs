@@ -153,11 +153,15 @@ impl Mixed {
         self.start_etcd(member);
     }
 
-    /// Converts the files of a stopped member, whichever program has run last, and starts etcd.
-    fn start_etcd(&mut self, member: usize) {
+    /// Converts the files of a stopped member for etcd, whichever program has run last.
+    fn export(&self, member: usize) {
         let dir = self.cluster.data_dir(member).display().to_string();
         let words = ["export", "--in-place", "--etcd-version", self.release, "--data-dir", &dir];
         run(&kelson_binary(), words).ok();
+    }
+
+    fn start_etcd(&mut self, member: usize) {
+        self.export(member);
         self.cluster.become_of(&etcd(self.release));
         self.cluster.spawn(member);
         self.wait_healthy(member);

@@ -79,6 +79,26 @@ fn one_of_two_goes_back_although_the_other_is_killed_at_once() {
     }
 }
 
+/// The cluster is no longer mixed when the second member returns, so it checks the data directory.
+#[test]
+fn an_exported_member_returns_after_the_way_back_was_given_up() {
+    for has_etcd_run in [false, true] {
+        let mut mixed = Mixed::of(Cluster::start(&kelson_binary(), 3, "http", &[]), "3.7", 3);
+        mixed.kelson(2, &["hand-back", "m0"]).ok();
+        mixed.swap_out(0);
+        mixed.lead(2);
+        if has_etcd_run {
+            mixed.swap_out(1);
+        }
+        mixed.cluster.stop(1);
+        mixed.export(1);
+        mixed.swap_in(0);
+        mixed.start_kelson(1);
+        mixed.cluster.kill(0);
+        mixed.ctl(1, &["put", "two", "of three"]);
+    }
+}
+
 #[test]
 fn users_work_on_both_kinds() {
     let mut mixed = Mixed::start("3.6", 3, &[]);

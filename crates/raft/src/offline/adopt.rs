@@ -191,6 +191,8 @@ pub(crate) struct EtcdFiles {
     database: Database,
     plan: ImportPlan,
     vote: Vote,
+    /// If Kelson has exported these files, the other members may still expect this uuid.
+    storage_uuid: Option<[u8; 16]>,
     /// The last entry that etcd knew to be committed.
     commit: LogId,
     /// The log after the database.
@@ -226,12 +228,23 @@ impl EtcdFiles {
         if !view.members.contains_key(&identity.member_id) {
             return Err(AdoptError::Refused(format!(
                 "{} does not list the member {:x} that the log belongs to: the cluster has removed \
-                 it, or it never finished joining; delete that directory and add the member anew",
+                 it, or it never finished joining; delete that directory and add the member again",
                 member_dir.display(),
                 identity.member_id
             )));
         }
-        Ok(Some(Self { takeover, wal_dir, database, plan, vote, commit, entries, view }))
+        let storage_uuid = log.storage_uuid;
+        Ok(Some(Self {
+            takeover,
+            wal_dir,
+            database,
+            plan,
+            vote,
+            storage_uuid,
+            commit,
+            entries,
+            view,
+        }))
     }
 
     /// Makes the new member beside etcd's files, or goes on with one that is not complete. Returns
@@ -245,10 +258,11 @@ impl EtcdFiles {
         }
         let path = self.database.path().display();
         tracing::info!(%path, "found data of etcd; taking them over");
-        let target = self.takeover.begin(&self.wal_dir)?;
+        let mut target = self.takeover.begin(&self.wal_dir)?;
         let mut imported = None;
         // With an identity, only the record that it is complete was missing.
         if target.dir()?.identity().is_none() {
+            self.storage_uuid.into_iter().try_for_each(|uuid| target.set_storage_uuid(uuid))?;
             imported = Some(import(&self.database, target.dir()?, self.plan.clone(), progress)?);
             let (applied, entries) = (self.plan.applied, std::mem::take(&mut self.entries));
             seed::write(&target, self.view.identity, &self.vote, (applied, self.commit), entries)?;

@@ -77,9 +77,16 @@ impl DataDir {
         Ok(Self { member_dir, _lock: lock, storage_uuid, identity })
     }
 
-    /// Random UUID of this data directory. It is created with the directory and never changes.
+    /// Random UUID of this data directory. It stays the same as long as the member keeps its promises.
     pub fn storage_uuid(&self) -> [u8; 16] {
         self.storage_uuid
+    }
+
+    /// Replaces the UUID of a directory that has no log yet.
+    pub(crate) fn set_storage_uuid(&mut self, storage_uuid: [u8; 16]) -> Result<(), OpenError> {
+        write_identity(&self.member_dir, storage_uuid, self.identity())?;
+        self.storage_uuid = storage_uuid;
+        Ok(())
     }
 
     /// Directory of the Raft log.
@@ -128,6 +135,13 @@ impl DataDir {
         *held = Some(identity);
         Ok(())
     }
+}
+
+/// The UUID of a directory whose lock the caller holds.
+pub(crate) fn storage_uuid_in(member_dir: &Path) -> Result<[u8; 16], OpenError> {
+    let path = identity_path(member_dir);
+    let text = fs::read_to_string(&path).map_err(|e| OpenError::unread("read", &path, e))?;
+    Ok(parse(&path, &text)?.0)
 }
 
 fn identity_path(member_dir: &Path) -> PathBuf {

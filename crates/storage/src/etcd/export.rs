@@ -163,7 +163,7 @@ fn write(
     let (identity, term) = (new_cluster.identity, applied.term);
     let vote = identity.member_id;
     let member = HandedBack { identity, term, vote, snapshot, database, entries: Vec::new() };
-    write_member(member_dir, member)?;
+    write_member(member_dir, member, &[])?;
     sync_dir(member_dir)
 }
 

@@ -17,7 +17,8 @@ use super::record::{CRC, ENTRY, METADATA, SNAPSHOT, STATE, file_of};
 use super::record::{HardState, Metadata, RaftEntry, RaftSnapshot, SnapFile, SnapshotMark};
 use super::snapshot::SnapshotFile;
 use super::target::gather_kept;
-use crate::backend::dir::{Identity, has_etcd_log, is_there, make_dir, replace_file, sync_dir};
+use crate::backend::dir::{Identity, has_etcd_log, is_there, make_dir, replace_file};
+use crate::backend::dir::{storage_uuid_in, sync_dir};
 use crate::backend::exchange::exchange;
 use crate::base::error::OpenError;
 
@@ -59,12 +60,13 @@ impl HandedBack {
 /// A file cannot be written. The member is unchanged.
 pub fn prepare_hand_back(data_dir: &Path, member: HandedBack) -> Result<(), OpenError> {
     let member_dir = data_dir.join("member");
+    let storage_uuid = storage_uuid_in(&member_dir)?;
     let part = member_dir.join(PART_DIR);
     let remove = || fs::remove_dir_all(&part).map_err(|e| OpenError::io("remove", &part, e));
     if is_there(&part)? {
         remove()?;
     }
-    if let Err(error) = write_member(&part, member) {
+    if let Err(error) = write_member(&part, member, &storage_uuid) {
         // On a full disk, the member needs the space.
         remove().ok();
         return Err(error);
@@ -79,8 +81,12 @@ pub fn prepare_hand_back(data_dir: &Path, member: HandedBack) -> Result<(), Open
     replace_file(&part.join(MOVING_FILE), name.as_bytes())
 }
 
-/// Writes etcd's folders `snap` and `wal` in `part`.
-pub(super) fn write_member(part: &Path, member: HandedBack) -> Result<(), OpenError> {
+/// Writes etcd's folders `snap` and `wal` in `part`. `storage_uuid` is empty for a new member.
+pub(super) fn write_member(
+    part: &Path,
+    member: HandedBack,
+    storage_uuid: &[u8],
+) -> Result<(), OpenError> {
     let HandedBack { identity, term, vote, snapshot, database, entries } = member;
     let (snap, wal) = (part.join("snap"), part.join("wal"));
     [part, &snap, &wal].into_iter().try_for_each(make_dir)?;
@@ -94,7 +100,10 @@ pub(super) fn write_member(part: &Path, member: HandedBack) -> Result<(), OpenEr
     let mark = SnapshotMark { index: at.index, term: at.term, conf_state: Some(at.conf_state) };
     let head = [
         (CRC, Vec::new()),
-        (METADATA, Metadata { member_id, cluster_id }.encode_to_vec()),
+        (
+            METADATA,
+            Metadata { member_id, cluster_id, storage_uuid: storage_uuid.to_vec() }.encode_to_vec(),
+        ),
         (SNAPSHOT, SnapshotMark::default().encode_to_vec()),
         (SNAPSHOT, mark.encode_to_vec()),
     ];

@@ -70,6 +70,10 @@ pub(super) struct Metadata {
     pub(super) member_id: u64,
     #[prost(uint64, tag = "2")]
     pub(super) cluster_id: u64,
+    /// Kelson's own field: the uuid of the directory that this log was exported from. etcd ignores it,
+    /// and copies the record into each new file of the log.
+    #[prost(bytes = "vec", tag = "1000")]
+    pub(super) storage_uuid: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, kelson_api::Message)]

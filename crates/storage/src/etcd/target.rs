@@ -69,6 +69,15 @@ impl ImportTarget {
         Ok(Some(Self { part_dir: part_dir.to_owned(), built: Some(built) }))
     }
 
+    /// Gives the new member the UUID under which the others know it. Call this before its log is
+    /// written.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn set_storage_uuid(&mut self, storage_uuid: [u8; 16]) -> Result<(), OpenError> {
+        self.built.iter_mut().try_for_each(|dir| dir.set_storage_uuid(storage_uuid))
+    }
+
     /// The directory to be filled. It is open, and has no identity unless it is complete.
     ///
     /// # Errors

@@ -36,6 +36,8 @@ pub struct EtcdLog {
     pub member_id: u64,
     /// Id of its cluster.
     pub cluster_id: u64,
+    /// The uuid of Kelson's data directory, if the log comes from `kelson export --in-place`.
+    pub storage_uuid: Option<[u8; 16]>,
     /// Current raft term.
     pub term: u64,
     /// The member that got this member's vote in that term; 0 = none.
@@ -244,6 +246,7 @@ impl EtcdLogReader {
                 }
                 self.has_metadata = true;
                 (self.log.member_id, self.log.cluster_id) = found;
+                self.log.storage_uuid = metadata.storage_uuid.try_into().ok();
             }
             STATE => {
                 let state = HardState::decode(record.data.as_slice());
@@ -398,7 +401,7 @@ pub(super) fn with_valid_checksums(mut data: &[u8]) -> Vec<u8> {
 /// For the fuzz target: makes a log whose entries contain arbitrary bytes. The first byte of each
 /// entry is its length.
 pub(super) fn with_valid_entries(data: &[u8]) -> Vec<u8> {
-    let metadata = Metadata { member_id: 1, cluster_id: 2 }.encode_to_vec();
+    let metadata = Metadata { member_id: 1, cluster_id: 2, ..Metadata::default() }.encode_to_vec();
     let entries = entries_of(data).into_iter().map(|entry| (ENTRY, entry.encode_to_vec()));
     file_of(std::iter::once((METADATA, metadata)).chain(entries))
 }
@@ -412,7 +415,7 @@ mod tests {
     }
 
     fn metadata() -> (i64, Vec<u8>) {
-        (METADATA, Metadata { member_id: 1, cluster_id: 2 }.encode_to_vec())
+        (METADATA, Metadata { member_id: 1, cluster_id: 2, ..Metadata::default() }.encode_to_vec())
     }
 
     /// Reads a log that consists of these files, and returns the error as text.
@@ -431,6 +434,14 @@ mod tests {
     fn read_records(records: impl IntoIterator<Item = (i64, Vec<u8>)>) -> Result<EtcdLog, String> {
         let records = std::iter::once(metadata()).chain(records);
         read_files(&[("0000000000000000-0000000000000000.wal", file_of(records))])
+    }
+
+    #[test]
+    fn an_exported_log_names_its_data_directory_in_these_bytes() {
+        let exported = (METADATA, b"\x08\x01\x10\x02\xc2\x3e\x100123456789abcdef".to_vec());
+        let log = read_files(&[("0000000000000000-0000000000000000.wal", file_of([exported]))]);
+        assert_eq!(log.expect("reads").storage_uuid, Some(*b"0123456789abcdef"));
+        assert_eq!(read_records([]).expect("reads").storage_uuid, None);
     }
 
     #[test]
