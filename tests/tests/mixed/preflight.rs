@@ -1,5 +1,7 @@
 //! `kelson preflight` beside real etcds.
 
+use std::io::Write;
+use std::net::TcpStream;
 use std::path::Path;
 
 use kelson_test_util::free_port;
@@ -10,7 +12,7 @@ use kelson_tests::users::CHEAP;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
 use crate::guards::with_damaged;
-use crate::{Mixed, etcd, retry};
+use crate::{Mixed, actual, etcd, retry};
 
 fn preflight(words: &[&str]) -> Said {
     run(&kelson_binary(), [&["preflight"], words].concat())
@@ -168,6 +170,20 @@ fn preflight_takes_no_silence_for_a_yes_and_names_the_damaged_member() {
     }
     mixed.cluster.stop(1);
     says_no(&beside(&mixed.cluster, 0), "no hash has a majority", "delete no data");
+}
+
+#[test]
+fn preflight_says_no_to_keys_of_the_v2_api() {
+    let mixed = Mixed::start("3.5", 1, if actual("3.5") == "3.5" { &["--enable-v2"] } else { &[] });
+    says_yes(|| beside(&mixed.cluster, 0));
+    if mixed.release == "3.5" {
+        let mut stream =
+            TcpStream::connect(("127.0.0.1", mixed.cluster.client_port(0))).expect("runs");
+        stream.write_all(b"PUT /v2/keys/old?value=1 HTTP/1.0\r\n\r\n").expect("sent");
+        let answer = std::io::read_to_string(stream).expect("an answer");
+        assert!(answer.contains("201 Created"), "{answer}");
+        says_no(&beside(&mixed.cluster, 0), "v2 API", "--enable-v2");
+    }
 }
 
 #[test]

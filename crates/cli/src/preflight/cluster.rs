@@ -213,14 +213,14 @@ fn peer_release(who: &str, version: &str, answers: &mut Answers) -> Result<Relea
     Err(answers.no("release", text, fix + "."))
 }
 
-/// Checks that this etcd has a leader and no alarm, and returns its metrics. `given` is a client
+/// Checks that this etcd has a leader, no alarm and no v2 keys, and returns its metrics. `given` is a client
 /// certificate and its key.
 pub(super) async fn health(
     config: &Config,
     given: Option<(String, String)>,
     answers: &mut Answers,
 ) -> Result<Metrics, Stop> {
-    let (health, metrics) = client_pages(config, given).await.map_err(|error| {
+    let (health, v2_keys, metrics) = client_pages(config, given).await.map_err(|error| {
         let fix = "Give the same --listen-client-urls as etcd has. If it demands a client certificate and accepts \
                    none of its own, put --cert and --key before etcd's flags.";
         answers.no("health", format!("this etcd does not answer at {error}"), fix)
@@ -231,6 +231,15 @@ pub(super) async fn health(
         let fix = "Start all members. If `etcdctl alarm list` shows an alarm, end its cause and disarm it.";
         answers.no("health", format!("this etcd is not healthy: {}", health.beginning()), fix);
     }
+    // With users, the v2 API does not say whether it has keys.
+    if v2_keys.has_status("401") || v2_keys.is_ok() && v2_keys.body.contains("\"nodes\"") {
+        let fix = "Move their clients to the v3 API, and restart etcd without --enable-v2.";
+        answers.no(
+            "keys",
+            "this etcd serves keys through the v2 API, which Kelson does not have",
+            fix,
+        );
+    }
     Ok(metrics)
 }
 
@@ -238,7 +247,7 @@ pub(super) async fn health(
 async fn client_pages(
     config: &Config,
     given: Option<(String, String)>,
-) -> Result<(Page, Metrics), String> {
+) -> Result<(Page, Page, Metrics), String> {
     let sides =
         [tls_of(config, &config.client_tls, "client"), tls_of(config, &config.peer_tls, "peer")];
     let own = sides.into_iter().flat_map(|side| {
@@ -264,7 +273,8 @@ async fn client_pages(
                     return Err(format!("it answers {}", metrics.beginning()));
                 }
                 let health = Page::of(ANSWER_TIME, connector.page(&address, "/health")).await?;
-                Ok((health, Metrics(metrics.body)))
+                let v2_keys = Page::of(ANSWER_TIME, connector.page(&address, "/v2/keys")).await?;
+                Ok((health, v2_keys, Metrics(metrics.body)))
             };
             match read.await {
                 Ok(pages) => return Ok(pages),

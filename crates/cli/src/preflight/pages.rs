@@ -46,7 +46,11 @@ impl Page {
     }
 
     pub(super) fn is_ok(&self) -> bool {
-        self.head.split(' ').nth(1) == Some("200")
+        self.has_status("200")
+    }
+
+    pub(super) fn has_status(&self, code: &str) -> bool {
+        self.head.split(' ').nth(1) == Some(code)
     }
 
     /// `name` is in lower case.
