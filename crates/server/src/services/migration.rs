@@ -1,6 +1,6 @@
 //! The service for `kelson hand-back`, which begins the way back to etcd.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kelson_api::command::command::Op;
 use kelson_api::command::{ClusterVersionSet, MemberPublish};
@@ -90,9 +90,19 @@ async fn wait_until_saved(
     index: u64,
 ) -> Result<(), Status> {
     for member in members {
+        let deadline = Instant::now() + app.limits.request_timeout;
         loop {
             match durable_index(app, member.id).await {
-                Ok(Some(durable)) if durable < index => tokio::time::sleep(LOOK).await,
+                Ok(Some(durable)) if durable < index && Instant::now() < deadline => {
+                    tokio::time::sleep(LOOK).await;
+                }
+                Ok(Some(durable)) if durable < index => {
+                    return Err(Status::failed_precondition(format!(
+                        "member {:x} has not saved the announcement: check its disk, and run this \
+                         command again",
+                        member.id
+                    )));
+                }
                 // The chosen member may have stopped already.
                 Err(silent) if member.id != chosen => return Err(silent),
                 _ => break,
