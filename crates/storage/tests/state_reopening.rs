@@ -61,3 +61,20 @@ fn answers_do_not_depend_on_reopening() {
     restless.reopen();
     assert_eq!(restless.reader.hash_kv(0).expect("readable"), right);
 }
+
+#[test]
+fn notes_have_these_files() {
+    use kelson_storage::etcd::Note;
+    let dir = tempfile::tempdir().expect("a directory");
+    let member = dir.path().join("member");
+    std::fs::create_dir(&member).expect("creates");
+    std::fs::write(member.join("compared"), "17\n").expect("writes");
+    let (durable, _log) = kelson_storage::log::DurableIndex::manual(u64::MAX);
+    let options = kelson_storage::Options::new(dir.path());
+    let (store, reader) = kelson_storage::open(&options, durable).expect("opens");
+    assert_eq!(reader.note(Note::Compared).expect("reads"), Some(17));
+    assert_eq!(reader.note(Note::Quota).expect("reads"), None);
+    reader.keep_note(Note::Quota, 8 << 30).expect("writes");
+    assert_eq!(std::fs::read_to_string(member.join("quota")).expect("reads"), "8589934592\n");
+    store.shutdown();
+}

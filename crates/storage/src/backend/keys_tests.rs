@@ -182,6 +182,16 @@ fn the_origin_of_a_state_has_these_bytes() {
 }
 
 #[test]
+fn the_mark_of_a_membership_that_etcd_shares_has_these_bytes() {
+    let (row, mark) = crate::base::types::etcd_mark(LogId { term: 3, index: 9 });
+    let (key, value) = encode_meta(&MetaChange::MemberUuid(row, mark.clone())).puts.remove(0);
+    assert_eq!([hex(&key), hex(&value[..8])], ["750000000000000000", "0000000000000009"]);
+    let mut tables = Tables::default();
+    tables.add_pair(&key, &value).expect("decodes");
+    assert_eq!(tables.uuids, [(0, mark)]);
+}
+
+#[test]
 fn tables_read_back_what_changes_wrote() {
     let mut tables = Tables::default();
     for (change, ..) in changes() {

@@ -19,7 +19,7 @@ use crate::backend::exchange::{exchange, is_fixed};
 use crate::base::error::OpenError;
 
 /// First line of each list of etcd's files. It changes when Kelson makes another member of the same
-/// files, so that one that an earlier version has prepared is made anew.
+/// files, so that one that an earlier version has prepared is made again.
 const RULES: &str = "rules 2\n";
 /// File in the part directory that lists the files of etcd that the new member is made from, after a
 /// line with the version of Kelson. It is written before the first row.
@@ -452,6 +452,27 @@ mod tests {
             check_in_place(temp.path(), &aside);
             assert!(!part.exists());
         }
+    }
+
+    /// The files of a takeover that has ended while it moved the log in `--wal-dir`.
+    #[test]
+    fn a_log_that_was_being_moved_aside_returns() {
+        const LOG: &str = "0000000000000001-0000000000000009.wal";
+        let temp = tempfile::tempdir().expect("a directory");
+        let (data_dir, wal_dir) = (temp.path().join("data"), temp.path().join("wal"));
+        etcd_dir(&data_dir);
+        let aside = wal_dir.join("wal.etcd");
+        for (path, text) in [
+            (data_dir.join("import.part/log-aside"), aside.to_str().expect("it is text")),
+            (wal_dir.join("taken-over-by-kelson.wal"), "This member runs Kelson"),
+            (aside.join(LOG), "etcd's"),
+        ] {
+            fs::create_dir_all(path.parent().expect("in a folder")).expect("creates");
+            fs::write(path, text).expect("writes");
+        }
+        let takeover = Takeover::find(&data_dir).expect("reads").expect("is etcd's");
+        assert_eq!(log_files(&wal_dir).expect("reads"), [LOG]);
+        assert!(takeover.source(&wal_dir).expect("reads").starts_with("rules 2\n"));
     }
 
     #[test]
