@@ -18,7 +18,7 @@ const HASH_TIME: Duration = Duration::from_secs(300);
 /// A member that needs longer for a revision of the others could not take over from the swapped one.
 const CATCH_UP_TIME: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(250);
-/// How often the hashes are taken anew, because a compaction has come between them.
+/// How often the hashes are taken again, because a compaction has come between them.
 const ROUNDS: usize = 3;
 
 /// Go leaves out what is 0.

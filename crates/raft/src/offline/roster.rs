@@ -64,7 +64,7 @@ impl Roster {
             None => {
                 return Err(AdoptError::Refused(format!(
                     "{} has no sound .snap file that the log goes on from, so it is not known who \
-                     votes: put the file back, or remove this member and add it anew",
+                     votes: put the file back, or remove this member and add it again",
                     snap_dir.display()
                 )));
             }
@@ -97,7 +97,7 @@ impl Roster {
             let Some(row) = listed.members.iter().find(|row| row.id == id) else {
                 return Err(AdoptError::Refused(format!(
                     "etcd's Raft counts the member {id:x}, but its list of members lacks it: remove \
-                     the member that has this list, and add it anew"
+                     the member that has this list, and add it again"
                 )));
             };
             members.insert(id, Member { is_learner, ..row.clone() });
