@@ -1,6 +1,5 @@
 //! Tests of a build with failpoints through gofail's HTTP protocol: list, enable, count, disable,
 //! invalid requests, and a process that exits at a failpoint.
-#![cfg(feature = "failpoints")]
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -11,6 +10,8 @@ use kelson_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson_api::etcdserverpb::{DefragmentRequest, PutRequest, RangeRequest};
 use kelson_test_util::free_port;
 
+#[allow(dead_code, reason = "the other tests use the rest")]
+#[path = "cli/process/mod.rs"]
 mod process;
 
 use process::{PATIENCE, Server};

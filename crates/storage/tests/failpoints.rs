@@ -1,5 +1,4 @@
 //! Tests which terms a failpoint accepts and how often it acts. Needs the feature `failpoints`.
-#![cfg(feature = "failpoints")]
 
 use std::time::Duration;
 

@@ -145,8 +145,11 @@ pub(crate) fn variants(source: &str) -> BTreeMap<String, u32> {
 fn exists(test: &str) -> Result<bool, String> {
     let defines = |text: &str, name: &str| text.contains(&format!("fn {name}("));
     if let Some((file, name)) = test.split_once("::") {
-        let mut texts = sources(&root().join("tests/tests").join(file));
-        texts.extend(read(&format!("tests/tests/{file}.rs")));
+        let mut texts = Vec::new();
+        for program in ["tests/tests/members", "tests/tests/etcd"] {
+            texts.extend(sources(&root().join(program).join(file)));
+            texts.extend(read(&format!("{program}/{file}.rs")));
+        }
         return Ok(texts.iter().any(|text| defines(text, name)));
     }
     if let Some(path) = test.strip_prefix("script ") {

@@ -56,8 +56,6 @@ pub(crate) fn run(mut args: Args) -> Result<bool, String> {
     let only = args.many("only");
     args.done()?;
     if !rustix::process::geteuid().is_root() {
-        // Without root, tests that cut power pass without testing anything, so variants would go
-        // unnoticed.
         return Err(
             "mutants needs root: some tests make networks, or cut the power of a disk".into()
         );
@@ -237,17 +235,17 @@ impl Runner {
                 command
             }
             Test::Cargo(file, name) => {
-                let mut command = Command::new(program(format!("test/{file}"))?);
-                command.args(["--exact", "--include-ignored", name]);
+                let mut command = Command::new(program("test/members".into())?);
+                command.args([format!("{file}::{name}"), "--exact".into()]);
                 command
             }
             Test::Storage(file, name) => {
-                let file = match *file {
-                    "" => "storage/own/kelson_storage".to_owned(),
-                    file => format!("storage/test/{file}"),
+                let (file, name) = match *file {
+                    "" => ("storage/own/kelson_storage", (*name).to_owned()),
+                    file => ("storage/test/storage", format!("{file}::{name}")),
                 };
-                let mut command = Command::new(program(file)?);
-                command.args(["--exact", name]);
+                let mut command = Command::new(program(file.into())?);
+                command.args(["--exact", &name]);
                 // The directory in which cargo runs these tests.
                 command.current_dir(copy().0.join("crates/storage"));
                 command

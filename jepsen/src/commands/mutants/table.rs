@@ -7,9 +7,9 @@
 pub(crate) enum Test {
     /// Golden scripts whose path contains this text.
     Script(&'static str),
-    /// An integration test: file and name.
+    /// A test in tests/tests/members: module and name.
     Cargo(&'static str, &'static str),
-    /// A test of the storage crate with the variants: file and name. An empty file
+    /// A test of the storage crate with the variants: module and name. An empty module
     /// means the crate's unit tests.
     Storage(&'static str, &'static str),
     /// A `jepsen` command.

@@ -1,0 +1,154 @@
+//! Runs `kelson bench` against members that the tests start.
+
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+use kelson_test_util::free_port;
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::process;
+use crate::process::{PATIENCE, Server};
+
+fn bench(endpoint: &str, line: &str) -> Command {
+    let mut command = process::command();
+    command.arg("bench").args(line.split_whitespace()).arg(format!("--endpoints={endpoint}"));
+    command.env_remove("ETCDCTL_ENDPOINTS").stdin(Stdio::null());
+    command
+}
+
+fn text(output: &Output) -> String {
+    [&output.stdout[..], &output.stderr[..]].map(String::from_utf8_lossy).concat()
+}
+
+/// Runs a command that must succeed, and returns its result.
+fn result(endpoint: &str, line: &str) -> serde_json::Value {
+    let output = bench(endpoint, line).arg("-wjson").output().expect("the binary runs");
+    assert!(output.status.success(), "{line}: {}", text(&output));
+    let result: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    assert_eq!(result["errors"], serde_json::json!({}), "{line}");
+    result
+}
+
+fn count(result: &serde_json::Value, kind: &str) -> u64 {
+    result["kinds"][kind]["count"].as_u64().unwrap_or(0)
+}
+
+#[test]
+fn every_command_gets_all_responses() {
+    let server = Server::start(&[]);
+    let endpoint = format!("127.0.0.1:{}", server.client);
+    for (line, kind, calls) in [
+        (
+            "put --total=300 --sequential-keys --key-space-size=200 --clients=20 --conns=3",
+            "put",
+            300,
+        ),
+        ("range --key-space-size=200 --total=300 --clients=20 --threads=2 --conns=2", "range", 300),
+        ("range --total=10 --consistency=s a", "range", 10),
+        ("txn-put --total=20 --txn-ops=5 --key-space-size=50", "txn", 20),
+        (
+            "watch --streams=3 --watch-per-stream=4 --watched-key-total=2 --key-space-size=2 \
+             --sequential-keys --put-total=10",
+            "event",
+            60,
+        ),
+        ("watch-latency --streams=2 --watchers-per-stream=3 --put-total=5", "event", 30),
+        ("lease-keepalive --total=50 --clients=5", "keepalive", 50),
+        ("lease-keepalive --total=50 --clients=5 --open-stream", "keepalive", 50),
+        ("kube --total=100 --objects=20 --clients=4 --watchers=2 --list-rate=50", "update", 100),
+        // Larger than a frame and than the first windows of a connection.
+        ("put --total=20 --val-size=300000 --clients=4", "put", 20),
+    ] {
+        let result = result(&endpoint, line);
+        assert_eq!(count(&result, kind), calls, "{line}: {result}");
+        let missing = if line.ends_with(" a") { calls } else { 0 };
+        assert_eq!(result["missing"], missing, "{line}");
+        assert_eq!(result["conflicts"], 0, "{line}");
+    }
+    let mixed = result(&endpoint, "txn-mixed --total=100 --rw-ratio=1");
+    assert_eq!(count(&mixed, "read") + count(&mixed, "write"), 100);
+    assert!(count(&mixed, "read") > 10 && count(&mixed, "write") > 10, "{mixed}");
+    assert!(count(&result(&endpoint, "watch-get --watchers=50 --events=4"), "range") > 0);
+}
+
+#[test]
+fn a_plot_has_a_line_for_each_result() {
+    let server = Server::start(&[]);
+    let endpoint = format!("127.0.0.1:{}", server.client);
+    let folder = tempfile::tempdir().expect("a directory");
+    let file = folder.path().join("results");
+    let pids = format!("--pids={}", server.child.id());
+    let results = ["a", "b"].map(|label| {
+        format!("{}\n", result(&endpoint, &format!("put --total=50 --label={label} {pids}")))
+    });
+    std::fs::write(&file, results.concat()).expect("written");
+    let plot = |flags: &[&str], file: &Path| {
+        let mut command = process::command();
+        let output = command.args(["bench", "plot"]).args(flags).arg(file).output();
+        text(&output.expect("the binary runs"))
+    };
+    for flags in [&[][..], &["--x=per_second", "--y=server_cpu_us"]] {
+        assert_eq!(plot(flags, &file).matches("<polyline").count(), 2, "{flags:?}");
+    }
+    assert!(plot(&[], folder.path()).contains("Error"), "a folder is no file");
+}
+
+#[test]
+fn tls_and_users_work() {
+    let port = free_port();
+    let address = format!("https://127.0.0.1:{port}");
+    let urls = [
+        "--auto-tls".to_owned(),
+        format!("--listen-client-urls={address}"),
+        format!("--advertise-client-urls={address}"),
+    ];
+    let _server = Server::start(&urls.each_ref().map(String::as_str));
+    let ctl = |words: &str| {
+        let mut command = process::command();
+        command.arg("ctl").args(words.split_whitespace()).arg("--insecure-skip-tls-verify");
+        let output = command.arg(format!("--endpoints={address}")).output();
+        assert!(output.expect("the binary runs").status.success(), "{words}");
+    };
+    ctl("user add root:secret");
+    ctl("auth enable");
+    let line = "put --total=50 --clients=5 --insecure-skip-tls-verify";
+    assert_eq!(count(&result(&address, &format!("{line} --user=root:secret")), "put"), 50);
+    let refused = bench(&address, line).output().expect("the binary runs");
+    assert_eq!(refused.status.code(), Some(1));
+    assert!(text(&refused).contains("[50]\tetcdserver: user name is empty"), "{}", text(&refused));
+}
+
+fn has_puts(server: &Server) -> bool {
+    let page = process::get(server.metrics, "/metrics").expect("a response").body;
+    let count = page.lines().find_map(|line| line.strip_prefix("etcd_mvcc_put_total "));
+    count.and_then(|count| count.parse::<f64>().ok()).is_some_and(|count| count > 50.0)
+}
+
+/// After Ctrl-C, the command prints what it has.
+#[test]
+fn an_interrupted_run_has_a_result() {
+    let server = Server::start(&[]);
+    let endpoint = format!("127.0.0.1:{}", server.client);
+    let mut command = bench(&endpoint, "put --duration=10m --rate=1000 --clients=10");
+    let command = command.stdout(Stdio::piped()).stderr(Stdio::null());
+    let running = command.spawn().expect("the binary runs");
+    let deadline = Instant::now() + PATIENCE;
+    while !has_puts(&server) {
+        assert!(Instant::now() < deadline, "no put has come");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    kill_process(Pid::from_child(&running), Signal::INT).expect("the process runs");
+    let output = running.wait_with_output().expect("it ends");
+    assert!(output.status.success());
+    let text = text(&output);
+    assert!(text.contains("Requests/sec:") && text.contains("Interrupted after"), "{text}");
+    assert!(!text.contains("Error distribution"), "{text}");
+}
+
+#[test]
+fn a_cluster_that_is_not_there_is_told() {
+    let output = bench(&format!("127.0.0.1:{}", free_port()), "put").output().expect("runs");
+    assert_eq!(output.status.code(), Some(1));
+    assert!(text(&output).contains("refused"), "{}", text(&output));
+}

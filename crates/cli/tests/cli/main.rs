@@ -1,0 +1,12 @@
+//! The tests that run the program `kelson` and read what it prints.
+
+mod bench;
+mod config_exit_codes;
+mod ctl;
+mod gateway;
+mod http_endpoints;
+mod import;
+mod log;
+mod offline_tools;
+mod process;
+mod startup_lines;

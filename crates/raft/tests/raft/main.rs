@@ -1,0 +1,7 @@
+//! The tests of the raft crate that use only its public items.
+
+mod cluster;
+mod member;
+mod moments;
+mod partitions;
+mod support;

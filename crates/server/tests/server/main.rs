@@ -1,0 +1,14 @@
+//! The tests of the server crate that use only its public items.
+
+mod auth_certificates;
+mod config_files;
+mod config_flags;
+mod fuzz_short;
+mod services;
+mod tls_handshakes;
+mod tls_kinds;
+mod watch_grpc;
+mod watch_random;
+mod watch_store;
+mod watch_streams;
+mod watch_support;

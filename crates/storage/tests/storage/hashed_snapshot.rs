@@ -1,0 +1,92 @@
+//! A snapshot file and the hash that is computed with it belong together, whatever happens to the
+//! store meanwhile. Backups are verified with this hash.
+
+use std::io;
+use std::path::Path;
+
+use kelson_api::command::command::Op;
+use kelson_api::etcdserverpb::CompactionRequest;
+use kelson_storage::etcd::Database;
+use kelson_storage::{HashKv, SnapshotFile};
+
+use crate::support::{Fixture, delete_op, put_op};
+
+/// Writes the file and hashes it as a reader of the file does.
+fn hash_of(file: SnapshotFile, path: &Path) -> HashKv {
+    let mut bytes = Vec::new();
+    file.chunks.for_each(|chunk| bytes.extend_from_slice(&chunk.expect("readable")));
+    std::fs::write(path, bytes).expect("writes");
+    Database::open(path).expect("a database").hash_kv(file.revision).expect("a hash")
+}
+
+#[test]
+fn the_hash_of_a_snapshot_is_that_of_its_file() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("file");
+    let mut state = Fixture::new();
+    let check = |state: &Fixture| {
+        let (file, hash) = state.reader.hashed_snapshot(|_| Ok(())).expect("readable");
+        assert_eq!(file.revision, hash.hash_revision);
+        assert_eq!(hash_of(file, &path), hash);
+        assert_eq!(state.reader.hash_kv(0).expect("a hash"), hash);
+    };
+    check(&state);
+    for round in 0..3000 {
+        state.ok(put_op(&format!("key{}", round % 1000), &format!("{round}")));
+    }
+    state.ok(delete_op("key1", "key2"));
+    check(&state);
+    let compact = |revision| Op::Compaction(CompactionRequest { revision, physical: false });
+    let newest = state.reader.revision();
+    // The rows may still be there, or not.
+    state.ok(compact(newest - 500));
+    check(&state);
+    state.wait_for_compaction();
+    check(&state);
+    state.ok(compact(newest));
+    state.wait_for_compaction();
+    check(&state);
+}
+
+/// The store changes after the hash was begun: neither the hash nor the file has the changes.
+#[test]
+fn a_compaction_and_writes_meanwhile_change_neither_file_nor_hash() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("file");
+    let mut state = Fixture::new();
+    for round in 0..3000 {
+        state.ok(put_op(&format!("key{}", round % 1000), &format!("{round}")));
+    }
+    let before = state.reader.hash_kv(0).expect("a hash");
+    let reader = state.reader.clone();
+    let mut is_first = true;
+    let (file, hash) = reader
+        .hashed_snapshot(|_| {
+            if std::mem::take(&mut is_first) {
+                state.ok(put_op("key5", "later"));
+                let revision = before.hash_revision + 1;
+                state.ok(Op::Compaction(CompactionRequest { revision, physical: false }));
+            }
+            Ok(())
+        })
+        .expect("readable");
+    assert_eq!(hash, before);
+    assert_eq!(hash_of(file, &path), hash);
+    state.wait_for_compaction();
+}
+
+#[test]
+fn a_snapshot_and_a_hash_can_be_stopped() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("file");
+    let mut state = Fixture::new();
+    state.ok(put_op("a", "b"));
+    let stop = |_| Err(io::Error::other("enough"));
+    let stopped = state.reader.hashed_snapshot(stop).map(|(_, hash)| hash);
+    assert_eq!(stopped.expect_err("stopped").to_string(), "enough");
+    let (file, _) = state.reader.hashed_snapshot(|_| Ok(())).expect("readable");
+    hash_of(file, &path);
+    let database = Database::open(&path).expect("a database");
+    let stopped = database.hash_kv_in_steps(0, &mut { stop }).expect_err("stopped");
+    assert!(stopped.to_string().contains("enough"), "{stopped}");
+}

@@ -1,0 +1,89 @@
+//! Which reads need the disk when there are more values than memory.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+use kelson_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kelson_api::etcdserverpb::{Compare, PutRequest, RangeRequest, TxnRequest};
+
+use crate::support::{Fixture, compact_op, delete_op, get, put, put_op};
+
+const KEYS: usize = 400;
+const LIMIT: i64 = 100 << 10;
+
+fn key(number: usize) -> String {
+    format!("{number:04}")
+}
+
+fn value(number: usize) -> String {
+    format!("{number:04}").repeat(256)
+}
+
+#[test]
+fn only_what_needs_an_old_value_reads_the_disk() {
+    let mut fixture = Fixture::with(|options| {
+        options.keys_bytes = LIMIT;
+        options.checkpoint_bytes = 1;
+        options.synchronous = true;
+    });
+    for number in 0..KEYS {
+        fixture.ok(put_op(&key(number), &value(number)));
+    }
+    for _ in 0..2 {
+        let memory = fixture.reader.keys_memory();
+        assert!((LIMIT / 3..=LIMIT).contains(&memory), "{memory} bytes");
+        let mut reads = fixture.disk_reads();
+        let mut reads_since = |fixture: &Fixture| {
+            let before = std::mem::replace(&mut reads, fixture.disk_reads());
+            reads - before
+        };
+        // Neither the newest values nor anything but a value.
+        let all = get("0", "1");
+        let keys_only = RangeRequest { keys_only: true, ..all.clone() };
+        assert_eq!(fixture.range(keys_only).count, KEYS as i64);
+        assert_eq!(fixture.range(get(&key(KEYS - 1), "")).kvs[0].value, value(KEYS - 1));
+        let compare = Compare {
+            result: CompareResult::Equal as i32,
+            target: CompareTarget::Version as i32,
+            key: key(0).into(),
+            target_union: Some(TargetUnion::Version(1)),
+            ..Compare::default()
+        };
+        assert!(fixture.txn(TxnRequest { compare: vec![compare], ..Default::default() }).succeeded);
+        assert_eq!(reads_since(&fixture), 0);
+        // An old value once, and then it is in the cache.
+        assert!(!fixture.reader.is_quick(&get(&key(0), "")));
+        for _ in 0..2 {
+            assert_eq!(fixture.range(get(&key(0), "")).kvs[0].value, value(0));
+        }
+        assert_eq!(reads_since(&fixture), 1);
+        let found = fixture.range(all).kvs;
+        assert!(found.iter().enumerate().all(|(number, kv)| kv.value == value(number)));
+        assert!(reads_since(&fixture) as usize > KEYS / 2);
+        fixture.reopen();
+    }
+    let mut reads = fixture.disk_reads();
+    // A change needs the old value only if somebody asks for it.
+    fixture.ok(put_op(&key(1), "new"));
+    fixture.ok(delete_op(&key(KEYS), ""));
+    assert_eq!(fixture.disk_reads(), reads);
+    for (number, request) in [
+        (2, PutRequest { prev_kv: true, ..put(&key(2), "new") }),
+        (3, PutRequest { ignore_value: true, ..put(&key(3), "") }),
+    ] {
+        let revision = fixture.ok(kelson_api::command::command::Op::Put(request));
+        reads += 1;
+        assert_eq!(fixture.disk_reads(), reads);
+        let before = fixture.reader.kv_before(key(number).as_bytes(), revision).unwrap();
+        assert_eq!(before.value, value(number));
+        assert_eq!(fixture.disk_reads(), reads, "the feed or the cache has it");
+    }
+    assert_eq!(fixture.range(get(&key(3), "")).kvs[0].value, value(3));
+    // The next walk over the keys begins where there are none any more.
+    let revision = fixture.ok(delete_op("0", "1"));
+    fixture.ok(compact_op(revision));
+    fixture.wait_for_compaction();
+    for number in 0..KEYS / 2 {
+        fixture.ok(put_op(&key(number), &value(number)));
+    }
+    assert!(fixture.reader.keys_memory() <= LIMIT);
+}

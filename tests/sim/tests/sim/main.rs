@@ -1,0 +1,5 @@
+//! The tests of the simulations.
+
+mod clusters;
+mod crash_points;
+mod failed_calls;

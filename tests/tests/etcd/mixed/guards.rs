@@ -1,0 +1,290 @@
+//! What a member tells about a cluster of both kinds, and what makes it stop there.
+
+use kelson_api::etcdserverpb as pb;
+use kelson_api::nested::LEVELS_MAX;
+use kelson_tests::cluster::Cluster;
+use kelson_tests::server::kelson_binary;
+use kelson_tests::tools::{peer, run};
+use pb::auth_client::AuthClient;
+use pb::kv_client::KvClient;
+use pb::maintenance_client::MaintenanceClient;
+use pb::request_op::Request;
+
+use super::members::AT_ONCE;
+use super::{Mixed, etcd, nested, put_op, retry};
+
+#[test]
+fn the_doctor_names_the_members_that_run_etcd() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    for (member, programs) in
+        ["m0: Kelson; m1: etcd 3.7", "m1: Kelson; m2: etcd 3.7"].iter().enumerate()
+    {
+        mixed.swap_in(member);
+        retry(|| match mixed.kelson(member, &["doctor"]).out {
+            said if said.contains(programs) => Ok(()),
+            said => Err(said),
+        });
+    }
+    mixed.swap_in(2);
+    retry(|| match mixed.kelson(0, &["doctor"]).out {
+        said if said.contains("etcd") => Err(said),
+        _ => Ok(()),
+    });
+}
+
+/// A cluster of etcd in which one member is stopped, and has a changed byte in a value.
+pub(crate) fn with_damaged(member: usize, size: usize) -> Mixed {
+    let mut mixed = Mixed::start("3.7", size, &[]);
+    mixed.ctl(member, &["put", "key", "the right value"]);
+    mixed.cluster.stop(member);
+    // etcd's database has no checksums.
+    let path = mixed.cluster.data_dir(member).join("member/snap/db");
+    let mut bytes = std::fs::read(&path).expect("a database");
+    while let Some(at) = bytes.windows(9).position(|bytes| bytes == b"the right") {
+        bytes[at..at + 9].copy_from_slice(b"the wrong");
+    }
+    std::fs::write(&path, bytes).expect("write the database");
+    mixed
+}
+
+/// Waits until the doctor says this, and returns all that it says.
+fn doctor_says(mixed: &Mixed, member: usize, text: &str) -> String {
+    retry(|| {
+        let said = mixed.kelson(member, &["doctor", "-w", "json"]).out;
+        if said.contains(text) { Ok(said) } else { Err(said) }
+    })
+}
+
+/// With kubeadm's flag, a member also compares with the others when it starts.
+fn swap_in_as_kubeadm(mixed: &mut Mixed, member: usize) {
+    mixed.cluster.stop(member);
+    mixed.cluster.become_of(&kelson_binary());
+    mixed.cluster.spawn_with(member, &["--feature-gates=InitialCorruptCheck=true".to_owned()]);
+    mixed.wait_healthy(member);
+}
+
+/// Both sound members used to stop once the damaged one was the only etcd.
+#[test]
+fn a_damaged_etcd_is_named_and_stops_only_itself() {
+    let mut mixed = with_damaged(2, 3);
+    mixed.cluster.spawn(2);
+    mixed.wait_healthy(2);
+    let fix = format!("member remove {}", mixed.id(2));
+    for member in 0..2 {
+        swap_in_as_kubeadm(&mut mixed, member);
+        let said = doctor_says(&mixed, member, "The etcd on m2 has wrong keys");
+        assert!(said.contains(&fix) && !said.contains("To go on"), "{said}");
+        retry(|| if mixed.log(member).contains(&fix) { Ok(()) } else { Err(mixed.log(member)) });
+    }
+    // No etcd is left, and a supervisor starts the member again.
+    mixed.cluster.stop(2);
+    for _ in 0..2 {
+        mixed.cluster.spawn(2);
+        assert!(!mixed.cluster.wait_end(2).success());
+        assert!(mixed.cluster.log_tail(2).contains(&fix), "{}", mixed.cluster.log_tail(2));
+    }
+    mixed.ctl(0, &["put", "other", "x"]);
+    assert_eq!(mixed.ctl(1, &["get", "key"]), "key\nthe right value\n");
+}
+
+#[test]
+fn a_difference_without_a_majority_stops_no_member() {
+    let mut mixed = with_damaged(1, 3);
+    mixed.cluster.spawn(1);
+    mixed.wait_healthy(1);
+    mixed.cluster.stop(2);
+    for member in 0..2 {
+        swap_in_as_kubeadm(&mut mixed, member);
+        doctor_says(&mixed, member, "The keys of m0, m1 are not all the same");
+        mixed.ctl(member, &["put", "other", "x"]);
+    }
+    // The third voter decides. It may get a snapshot, which has to come from the sound member.
+    mixed.members.pop();
+    mixed.lead(0);
+    mixed.start_etcd(2);
+    assert!(!mixed.cluster.wait_end(1).success());
+    mixed.ctl(0, &["put", "other", "y"]);
+}
+
+#[test]
+fn a_member_with_other_keys_than_etcd_stops() {
+    let mut mixed = with_damaged(0, 3);
+    mixed.cluster.become_of(&kelson_binary());
+    mixed.cluster.spawn(0);
+    assert!(!mixed.cluster.wait_end(0).success());
+    let log = mixed.log(0);
+    assert!(log.contains("differ from those of etcd"), "{}", mixed.cluster.log_tail(0));
+    assert!(log.contains("\"the member stops\""), "{}", mixed.cluster.log_tail(0));
+    assert_eq!(mixed.ctl(1, &["get", "key"]), "key\nthe right value\n");
+}
+
+/// Without any key, etcd's hash covers the rows that its compaction has not reached.
+#[test]
+fn a_slow_compaction_of_an_empty_store_stops_no_member() {
+    let slow = ["--compaction-batch-limit=1", "--compaction-sleep-interval=1h"];
+    let mut mixed = Mixed::start("3.7", 3, &slow);
+    mixed.cluster.stop(0);
+    mixed.cluster.become_of(&kelson_binary());
+    let fast = ["--compaction-batch-limit=1000", "--log-level=debug"];
+    mixed.cluster.spawn_with(0, &fast.map(String::from));
+    mixed.wait_healthy(0);
+    for value in ["1", "2", "3", "4", "5"] {
+        mixed.ctl(0, &["put", "key", value]);
+    }
+    mixed.ctl(0, &["compact", "--physical", "6"]);
+    mixed.ctl(0, &["del", "key"]);
+    retry(|| match mixed.log(0).contains("the hashes of an empty key space") {
+        true => Ok(()),
+        false => Err(mixed.cluster.log_tail(0)),
+    });
+    mixed.ctl(0, &["put", "key", "6"]);
+    mixed.assert_same();
+}
+
+/// Sends a put within many transactions to a member. The answer is too deep for this client.
+fn put_deeply(mixed: &Mixed, member: usize, levels: usize, value: &str) {
+    let txn = nested(levels, put_op("deep", value));
+    kelson_tests::run(async { KvClient::new(mixed.cluster.channel(member)).txn(txn).await }).ok();
+}
+
+#[test]
+fn an_entry_that_kelson_cannot_apply_stops_only_kelson() {
+    let mut mixed = Mixed::start("3.7", 3, &["--max-txn-ops=1000"]);
+    mixed.swap_in(0);
+    for (leader, levels) in [(0, 50), (0, LEVELS_MAX), (1, LEVELS_MAX - 1)] {
+        mixed.lead(leader);
+        put_deeply(&mixed, 1, levels, &levels.to_string());
+        assert_eq!(mixed.ctl(0, &["get", "deep"]), format!("deep\n{levels}\n"));
+    }
+    // They are read again from the log.
+    mixed.cluster.kill(0);
+    mixed.start_kelson(0);
+    mixed.assert_same();
+
+    put_deeply(&mixed, 1, LEVELS_MAX + 1, "x");
+    assert!(!mixed.cluster.wait_end(0).success());
+    assert!(mixed.log(0).contains("kelson export --in-place"), "{}", mixed.cluster.log_tail(0));
+    mixed.start_etcd(0);
+    assert_eq!(mixed.ctl(0, &["get", "deep"]), "deep\nx\n");
+    mixed.assert_same();
+}
+
+/// etcd's restore writes a marker among the keys, which is part of its hash.
+#[test]
+fn a_cluster_that_was_restored_with_a_higher_revision_is_swapped() {
+    let source = Mixed::start("3.7", 1, &[]);
+    source.ctl(0, &["put", "key", "x"]);
+    let file = source.cluster.data_dir(0).with_extension("db").display().to_string();
+    source.ctl(0, &["snapshot", "save", &file]);
+    let mut mixed = Mixed::of(Cluster::reserved(&etcd("3.7"), 3), "3.7", 3);
+    let list = mixed.cluster.initial_cluster();
+    for member in 0..3 {
+        let words = [
+            format!("--name=m{member}"),
+            format!("--data-dir={}", mixed.cluster.data_dir(member).display()),
+            format!("--initial-cluster={list}"),
+            format!("--initial-advertise-peer-urls={}", mixed.cluster.peer_url(member)),
+        ];
+        let restore = ["snapshot", "restore", &file, "--bump-revision=1000", "--mark-compacted"];
+        run(&peer("etcdutl"), restore.into_iter().chain(words.iter().map(String::as_str))).ok();
+        mixed.cluster.spawn_with(member, &[AT_ONCE.to_owned()]);
+    }
+    (0..3).for_each(|member| mixed.wait_healthy(member));
+    mixed.ctl(0, &["put", "key", "y"]);
+    let agrees = |mixed: &mut Mixed, member: usize| {
+        mixed.cluster.stop(member);
+        mixed.cluster.become_of(&kelson_binary());
+        mixed.cluster.spawn_with(member, &["--log-level=debug".to_owned(), AT_ONCE.to_owned()]);
+        retry(|| {
+            let log = mixed.log(member);
+            let mut compared = log.lines().filter(|line| line.contains("compared the keys with"));
+            let has_agreed = compared.any(|line| line.contains("\"members\":2"));
+            if has_agreed { Ok(()) } else { Err(mixed.cluster.log_tail(member)) }
+        });
+    };
+    agrees(&mut mixed, 0);
+    // A new member learns of the marker with Kelson's snapshot.
+    mixed.lead(0);
+    let added = ["member", "add", "new", "--learner", "--peer-urls"];
+    let new = mixed.cluster.reserve();
+    mixed.ctl(1, &[&added[..], &[&mixed.cluster.peer_url(new)]].concat());
+    mixed.lead(0);
+    mixed.cluster.join(new, &mixed.members);
+    mixed.cluster.wait_ready(new);
+    agrees(&mut mixed, new);
+    mixed.swap_out(0);
+    mixed.assert_same();
+}
+
+/// Asked directly, each release panics on these transactions, or after a compaction to their revision.
+#[test]
+fn kelson_refuses_to_put_a_deleted_key() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    mixed.swap_in(0);
+    mixed.ctl(0, &["put", "k", "x"]);
+    let op = |request| pb::RequestOp { request: Some(request) };
+    let delete = |key: &'static str| {
+        let (key, range_end) = (key.into(), "\0".into());
+        op(Request::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false }))
+    };
+    let keep = |ignore_value: bool| {
+        let (key, ignore_lease) = ("k".into(), !ignore_value);
+        op(Request::RequestPut(pb::PutRequest {
+            key,
+            ignore_value,
+            ignore_lease,
+            ..Default::default()
+        }))
+    };
+    let put = op(Request::RequestPut(pb::PutRequest { key: "k".into(), ..Default::default() }));
+    let within = |one| op(Request::RequestTxn(nested(2, one)));
+    let send = |success, failure| {
+        let txn = pb::TxnRequest { compare: Vec::new(), success, failure };
+        kelson_tests::run(async { KvClient::new(mixed.cluster.channel(0)).txn(txn).await })
+    };
+    for ops in [
+        [delete("k"), put],
+        [delete("k"), keep(true)],
+        [delete("a"), within(keep(false))],
+        [within(delete("a")), keep(true)],
+    ] {
+        let refusal = send(ops.to_vec(), Vec::new()).expect_err("etcd would panic");
+        assert_eq!(refusal.message(), "etcdserver: duplicate key given in txn request");
+    }
+    send(vec![delete("l"), keep(true)], Vec::new()).expect("the key is not deleted");
+    send(vec![keep(true), delete("k")], Vec::new()).expect("the put comes first");
+    send(vec![delete("k")], vec![keep(true)]).expect("only one branch runs");
+    mixed.assert_same();
+}
+
+/// Asked directly, etcd 3.5 panics on the alarm, and each release refuses the deletion.
+#[test]
+fn kelson_gives_etcd_nothing_that_it_applies_differently() {
+    let mut mixed = Mixed::start("3.5", 3, &[]);
+    mixed.swap_in(0);
+    let alarm = pb::AlarmRequest { action: 1, member_id: 7, alarm: 3 };
+    let raised = async { MaintenanceClient::new(mixed.cluster.channel(0)).alarm(alarm).await };
+    let refusal = kelson_tests::run(raised).expect_err("there is no such alarm");
+    assert_eq!(refusal.message(), "etcdserver: not capable");
+
+    mixed.enable_users(0);
+    mixed.ctl(0, &["role", "add", "points"]);
+    for key in ["ann/m", "ann/n"] {
+        mixed.ctl(0, &["role", "grant-permission", "points", "readwrite", key]);
+    }
+    mixed.ctl(0, &["user", "grant-role", "ann", "points"]);
+    let (key, range_end) = ("ann/x".into(), "ann/c".into());
+    let reversed = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
+    let reversed = pb::RequestOp { request: Some(Request::RequestDeleteRange(reversed)) };
+    let txn =
+        pb::TxnRequest { success: vec![reversed, put_op("ann/a", "x")], ..Default::default() };
+    let written = kelson_tests::run(async {
+        let login = pb::AuthenticateRequest { name: "ann".into(), password: "ann's".into() };
+        let token = AuthClient::new(mixed.cluster.channel(0)).authenticate(login).await?;
+        let mut request = tonic::Request::new(txn);
+        request.metadata_mut().insert("token", token.into_inner().token.parse().expect("a token"));
+        KvClient::new(mixed.cluster.channel(0)).txn(request).await
+    });
+    written.expect("Ann may write there");
+    assert_eq!(mixed.ctl(1, &["get", "ann/a"]), "ann/a\nx\n");
+}

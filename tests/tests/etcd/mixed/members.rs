@@ -1,0 +1,283 @@
+//! Members join and leave a cluster of both kinds.
+
+use std::path::Path;
+use std::time::Duration;
+
+use kelson_tests::cluster::Cluster;
+use kelson_tests::server::{http_get, kelson_binary};
+use kelson_tests::tools::{peer, run, try_etcdctl};
+
+use super::{Mixed, etcd, retry};
+
+/// Without this, a cluster refuses each change for five seconds after a member has started.
+pub(crate) const AT_ONCE: &str = "--strict-reconfig-check=false";
+
+/// Adds a learner through a member, starts and promotes it.
+fn join(mixed: &mut Mixed, through: usize, program: &Path) -> usize {
+    let new = mixed.cluster.reserve();
+    let url = mixed.cluster.peer_url(new);
+    let row = |mixed: &Mixed| {
+        let list = mixed.ctl(through, &["member", "list"]);
+        list.lines().find(|line| line.contains(&url)).map(str::to_owned)
+    };
+    // A request without an answer may have had its effect.
+    let listed = retry(|| {
+        let said =
+            mixed.try_ctl(through, &["member", "add", "new", "--learner", "--peer-urls", &url]);
+        row(mixed).ok_or_else(|| format!("{said:?}"))
+    });
+    let id = listed.split(',').next().expect("an id");
+    // A new etcd asks any member for the list.
+    mixed.members.iter().for_each(|member| drop(mixed.ctl(*member, &["get", "x"])));
+    mixed.cluster.become_of(program);
+    mixed.cluster.join(new, &mixed.members);
+    retry(|| {
+        let said = mixed.try_ctl(through, &["member", "promote", id]);
+        let voter = row(mixed).filter(|row| row.ends_with("false"));
+        voter.ok_or_else(|| format!("{said:?}\n{}", mixed.cluster.log_tail(new)))
+    });
+    mixed.wait_healthy(new);
+    mixed.members.push(new);
+    new
+}
+
+fn remove_by_id(mixed: &Mixed, through: usize, id: &str) {
+    retry(|| {
+        let said = mixed.try_ctl(through, &["member", "remove", id]);
+        let is_listed = mixed.ctl(through, &["member", "list"]).contains(id);
+        if is_listed { Err(format!("{said:?}")) } else { Ok(()) }
+    });
+}
+
+fn remove(mixed: &mut Mixed, through: usize, old: usize) {
+    remove_by_id(mixed, through, &mixed.id(old));
+    mixed.cluster.wait_end(old);
+    mixed.members.retain(|member| *member != old);
+}
+
+#[test]
+fn new_members_replace_those_of_etcd() {
+    let mut mixed = Mixed::start("3.6", 3, &[AT_ONCE]);
+    mixed.ctl(0, &["put", "before", "x"]);
+    let mut through = 1;
+    for old in 0..3 {
+        let new = join(&mut mixed, through, &kelson_binary());
+        mixed.lead(new);
+        mixed.assert_same();
+        remove(&mut mixed, new, old);
+        through = new;
+    }
+    let new = join(&mut mixed, through, &kelson_binary());
+    assert_eq!(mixed.ctl(new, &["get", "before"]), "before\nx\n");
+    mixed.assert_same();
+}
+
+#[test]
+fn an_etcd_joins_and_kelson_leaves_while_kelson_leads() {
+    let mut mixed = Mixed::start("3.7", 3, &[AT_ONCE]);
+    mixed.swap_in(0);
+    mixed.swap_in(1);
+    mixed.lead(0);
+    mixed.ctl(0, &["put", "before", "x"]);
+    let new = join(&mut mixed, 2, &etcd("3.7"));
+    mixed.lead(0);
+    remove(&mut mixed, new, 1);
+    assert_eq!(mixed.ctl(new, &["get", "before"]), "before\nx\n");
+    mixed.assert_same();
+}
+
+#[test]
+fn the_last_etcd_is_removed_after_its_death() {
+    let mut mixed = Mixed::start("3.5", 3, &[AT_ONCE]);
+    mixed.swap_in(0);
+    mixed.swap_in(1);
+    let id = mixed.id(2);
+    mixed.cluster.kill(2);
+    mixed.members.pop();
+    remove_by_id(&mixed, 0, &id);
+    join(&mut mixed, 1, &kelson_binary());
+    mixed.assert_same();
+}
+
+/// etcd adds a member only while it counts its connections to the others as healthy.
+#[test]
+fn etcd_takes_swapped_members_for_connected() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    mixed.swap_in(0);
+    mixed.swap_in(1);
+    let new = mixed.cluster.reserve();
+    mixed.ctl(
+        2,
+        &["member", "add", "new", "--learner", "--peer-urls", &mixed.cluster.peer_url(new)],
+    );
+}
+
+/// A member that has forgotten the removal would wait for three of the former four voters.
+#[test]
+fn two_of_three_elect_after_a_kill_right_behind_a_removal() {
+    let mut mixed = Mixed::start("3.7", 4, &[AT_ONCE]);
+    mixed.swap_in(1);
+    mixed.swap_in(2);
+    mixed.lead(0);
+    let id = mixed.id(3);
+    remove_by_id(&mixed, 0, &id);
+    for member in [1, 2] {
+        assert!(!mixed.ctl(member, &["member", "list"]).contains(&id));
+    }
+    [1, 2, 0, 3].into_iter().for_each(|member| mixed.cluster.kill(member));
+    mixed.cluster.spawn(1);
+    mixed.cluster.spawn(2);
+    mixed.wait_healthy(1);
+}
+
+#[test]
+fn a_member_that_is_killed_right_behind_a_hand_back_accepts_the_etcd() {
+    let cluster = Cluster::start(&kelson_binary(), 3, "http", &[]);
+    let mut mixed = Mixed::of(cluster, "3.7", 3);
+    mixed.kelson(0, &["hand-back", "m0"]).ok();
+    (0..3).rev().for_each(|member| mixed.cluster.kill(member));
+    mixed.cluster.spawn(2);
+    mixed.start_etcd(0);
+    mixed.ctl(2, &["put", "a", "b"]);
+}
+
+/// No member has published itself after a restore, so nothing but the restore tells that etcd may run.
+#[test]
+fn a_restored_cluster_has_both_kinds() {
+    let source = Mixed::start("3.7", 1, &[]);
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("backup.db").display().to_string();
+    source.ctl(0, &["put", "a", "b"]);
+    source.ctl(0, &["snapshot", "save", &file]);
+    let mut mixed = Mixed::of(Cluster::reserved(&kelson_binary(), 3), "3.7", 3);
+    let list = format!("--initial-cluster={}", mixed.cluster.initial_cluster());
+    for member in 0..3 {
+        let flags = [
+            format!("--name=m{member}"),
+            format!("--data-dir={}", mixed.cluster.data_dir(member).display()),
+            format!("--initial-advertise-peer-urls={}", mixed.cluster.peer_url(member)),
+        ];
+        let words = ["snapshot", "restore", &file, &list].into_iter();
+        let tool = if member < 2 { kelson_binary() } else { peer("etcdutl") };
+        run(&tool, words.chain(flags.iter().map(String::as_str))).ok();
+    }
+    (0..2).for_each(|member| mixed.cluster.spawn_finding(member, std::slice::from_ref(&list)));
+    mixed.wait_healthy(0);
+    mixed.ctl(0, &["put", "a", "before etcd starts"]);
+    mixed.cluster.become_of(&etcd("3.7"));
+    mixed.cluster.spawn_finding(2, &[list]);
+    mixed.wait_healthy(2);
+    mixed.assert_same();
+}
+
+#[test]
+fn a_member_that_etcd_has_added_may_start_as_etcd_after_the_last_swap() {
+    let mut mixed = Mixed::start("3.7", 1, &[]);
+    let new = mixed.cluster.reserve();
+    let url = mixed.cluster.peer_url(new);
+    mixed.ctl(0, &["member", "add", "new", "--learner", "--peer-urls", &url]);
+    mixed.swap_in(0);
+    mixed.ctl(0, &["put", "a", "b"]);
+    mixed.cluster.become_of(&etcd("3.7"));
+    mixed.cluster.join(new, &[0]);
+    retry(|| match mixed.try_ctl(new, &["get", "a", "--consistency=s"]) {
+        said if said.out == "a\nb\n" => Ok(()),
+        said => Err(format!("{said:?}\n{}", mixed.cluster.log_tail(new))),
+    });
+}
+
+/// etcd answers nothing while it defragments. A pause does the same, for as long as the test needs.
+#[test]
+fn a_dead_etcd_is_removed_while_the_other_is_silent() {
+    let mut mixed = Mixed::start("3.7", 3, &[AT_ONCE, "--election-timeout=3000"]);
+    mixed.swap_in(0);
+    mixed.lead(0);
+    let id = mixed.id(2);
+    mixed.cluster.kill(2);
+    mixed.members.pop();
+    let (cluster, id) = (&mixed.cluster, &id);
+    cluster.pause(1);
+    std::thread::scope(|scope| {
+        scope.spawn(|| try_etcdctl(&cluster.endpoint(0), &["member", "remove", id]));
+        std::thread::sleep(Duration::from_secs(2));
+        cluster.resume(1);
+    });
+    remove_by_id(&mixed, 0, id);
+    mixed.assert_same();
+}
+
+#[test]
+fn kelson_keeps_the_lead_through_changes_that_either_kind_asks_for() {
+    let mut mixed = Mixed::start("3.6", 3, &[AT_ONCE, "--election-timeout=3000"]);
+    mixed.swap_in(0);
+    mixed.lead(0);
+    let term =
+        |mixed: &Mixed| mixed.json(0, &["endpoint", "status"])[0]["Status"]["raftTerm"].clone();
+    let before = term(&mixed);
+    let first = join(&mut mixed, 1, &kelson_binary());
+    let second = join(&mut mixed, 0, &etcd("3.6"));
+    remove(&mut mixed, 0, 1);
+    remove(&mut mixed, second, first);
+    let (id, urls) =
+        (mixed.id(2), format!("--peer-urls={},http://127.0.0.1:1", mixed.cluster.peer_url(2)));
+    mixed.ctl(second, &["member", "update", &id, &urls]);
+    remove(&mut mixed, 0, 2);
+    mixed.assert_same();
+    assert_eq!(term(&mixed), before);
+    remove(&mut mixed, second, 0);
+    mixed.assert_same();
+}
+
+#[test]
+fn the_last_etcd_answers_the_request_for_its_own_removal() {
+    let mut mixed = Mixed::start("3.7", 3, &[AT_ONCE, "--election-timeout=3000"]);
+    mixed.swap_in(0);
+    mixed.swap_in(1);
+    mixed.lead(0);
+    assert!(mixed.try_ctl(2, &["member", "remove", &mixed.id(2)]).ok().contains("removed"));
+    mixed.cluster.wait_end(2);
+}
+
+#[test]
+fn members_of_both_kinds_exchange_their_addresses() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    mixed.swap_in(0);
+    mixed.swap_in(1);
+    (0..3).for_each(|member| mixed.cluster.kill(member));
+    mixed.cluster.exchange_addresses();
+    let new = mixed.cluster.initial_cluster();
+    for member in 0..2 {
+        let dir = mixed.cluster.data_dir(member).display().to_string();
+        run(&kelson_binary(), ["readdress", "--data-dir", &dir, &new]).ok();
+    }
+    // Without the second Kelson, each entry needs the etcd.
+    mixed.cluster.spawn(0);
+    mixed.start_etcd(2);
+    retry(|| {
+        let list = mixed.ctl(2, &["member", "list"]);
+        let row = |member| format!("m{member}, {}, ", mixed.cluster.peer_url(member));
+        (0..3).all(|member| list.contains(&row(member))).then_some(()).ok_or(list)
+    });
+    mixed.start_kelson(1);
+    mixed.assert_same();
+    mixed.swap_out(0);
+    mixed.swap_out(1);
+    mixed.assert_same();
+}
+
+/// etcd's files do not say that the dead member runs Kelson.
+#[test]
+fn the_member_that_is_swapped_last_learns_that_no_etcd_is_left() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    mixed.swap_in(0);
+    mixed.swap_in(1);
+    mixed.cluster.kill(0);
+    mixed.ctl(2, &["put", "a", "b"]);
+    mixed.swap_in(2);
+    // Only a mixed cluster answers etcd's questions.
+    let port = mixed.cluster.peer_url(2).rsplit(':').next().and_then(|port| port.parse().ok());
+    retry(|| match http_get(port.expect("a port"), "/downgrade/enabled") {
+        Some((412, _)) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+}

@@ -1,0 +1,126 @@
+//! A swap meets the rules by which the tools of docs/INSTALL.md replace members and wait for them.
+//! tests/kube has kubeadm's. Kelson's own tools say beforehand what a move needs.
+
+use kelson_tests::cluster::Cluster;
+use kelson_tests::server::kelson_binary;
+use kelson_tests::tools::run;
+
+use super::{Mixed, etcd, retry};
+
+#[test]
+fn each_tool_goes_on_after_each_step() {
+    let mut mixed = Mixed::start("3.6", 5, &[]);
+    mixed.ctl(0, &["put", "key", "x"]);
+    mixed.cluster.become_of(&kelson_binary());
+    // kubespray restarts as many members at once as the quorum can spare.
+    for members in [&[0, 1][..], &[2, 3], &[4]] {
+        members.iter().for_each(|member| mixed.cluster.stop(*member));
+        bitnami_looks_for_a_peer(&mut mixed, members[0]);
+        members.iter().for_each(|member| mixed.cluster.spawn(*member));
+        kubespray_waits(&mut mixed, members);
+        etcd_operator_waits(&mixed);
+        talos_waits(&mixed);
+    }
+    mixed.assert_same();
+}
+
+/// The start script runs the member until it logs one of five lines, and stops it. After the other four it
+/// deletes the data.
+fn bitnami_looks_for_a_peer(mixed: &mut Mixed, member: usize) {
+    let before = mixed.log(member).len();
+    mixed.cluster.spawn(member);
+    let log = |mixed: &Mixed| mixed.log(member).split_off(before);
+    retry(|| match log(mixed) {
+        log if log.contains("established TCP streaming connection with remote peer") => Ok(()),
+        log => Err(log),
+    });
+    mixed.cluster.stop(member);
+    let log = log(mixed);
+    for line in ["permanently removed", "ID mismatch", "\"level\":\"fatal\""] {
+        assert!(!log.contains(line), "{log}");
+    }
+}
+
+/// By then, `etcdctl` is Kelson's client.
+fn kubespray_waits(mixed: &mut Mixed, members: &[usize]) {
+    members.iter().for_each(|member| mixed.cluster.wait_for(*member, "/health"));
+    for check in ["status", "health"] {
+        retry(|| match mixed.kelson(0, &["endpoint", "--cluster", check]) {
+            said if said.code == Some(0) => Ok(()),
+            said => Err(format!("{said:?}")),
+        });
+    }
+}
+
+/// Each member answers a serializable read and has no errors in its status, and one says that it leads.
+fn etcd_operator_waits(mixed: &Mixed) {
+    for &member in &mixed.members {
+        mixed.ctl(member, &["get", "health", "--consistency=s"]);
+    }
+    retry(|| {
+        let all = mixed.json(0, &["endpoint", "status", "--cluster"]);
+        let statuses = || all.as_array().into_iter().flatten().map(|row| &row["Status"]);
+        let leaders = statuses().filter(|it| it["leader"] == it["header"]["member_id"]).count();
+        let well =
+            statuses().filter(|it| it["errors"].is_null() && it["isLearner"] != true).count();
+        if (leaders, well) == (1, mixed.members.len()) { Ok(()) } else { Err(all.to_string()) }
+    });
+}
+
+/// Before the next node goes down, each member has a name, and answers a linearizable read at the URL in
+/// the list.
+fn talos_waits(mixed: &Mixed) {
+    let list = mixed.json(0, &["member", "list"]);
+    for &member in &mixed.members {
+        let mut rows = list["members"].as_array().into_iter().flatten();
+        let row = rows.find(|row| row["name"] == format!("m{member}")).expect("a name");
+        assert_eq!(row["clientURLs"][0], mixed.cluster.endpoint(member));
+        assert_eq!(mixed.ctl(member, &["get", "key"]), "key\nx\n");
+    }
+}
+
+/// Kelson's quota counts compressed files. etcd used to raise NOSPACE at its first write.
+#[test]
+fn the_way_back_names_the_quota_that_etcd_needs() {
+    let mut mixed = Mixed::of(Cluster::start(&kelson_binary(), 2, "http", &[]), "3.7", 2);
+    mixed.cluster.stop(0);
+    mixed.cluster.spawn_with(0, &["--quota-backend-bytes=3000000".to_owned()]);
+    mixed.wait_healthy(0);
+    for number in 0..32 {
+        mixed.ctl(1, &["put", &format!("key{number}"), &"x".repeat(100_000)]);
+    }
+    let advised = |said: &str| {
+        assert!(said.contains("the member's quota is 2.9 MiB"), "{said}");
+        let flag = said.split(' ').find(|word| word.starts_with("--quota-backend-bytes="));
+        flag.unwrap_or_else(|| panic!("{said}")).to_owned()
+    };
+    // The quota is that of the member that goes back, whichever is asked.
+    advised(&mixed.kelson(0, &["hand-back", "m0"]).failure(1));
+    let flag = advised(&mixed.kelson(1, &["hand-back", "m0"]).failure(1));
+    assert!(!mixed.kelson(1, &["doctor"]).out.contains("etcd is expected"));
+    let told = mixed.kelson(1, &["hand-back", "m0", &flag]).ok();
+    assert!(told.contains("etcd needs a quota above 3."), "{told}");
+
+    mixed.cluster.stop(0);
+    let (dir, to) = (mixed.cluster.data_dir(0), mixed.cluster.data_dir(0).with_extension("out"));
+    let (from, to_flag) =
+        (format!("--data-dir={}", dir.display()), format!("--to={}", to.display()));
+    let export = |words: &[&str]| run(&kelson_binary(), [&["export", &from], words].concat());
+    for form in [&[&to_flag[..]][..], &[&to_flag, "--each-member"], &["--in-place"]] {
+        advised(&export(form).failure(1));
+    }
+    assert!(!to.exists() && !dir.join("member/export.part").exists());
+    let forced = export(&[&to_flag, "--ignore-quota"]);
+    assert!(forced.err.contains("NOSPACE") && to.join("member/snap/db").exists(), "{forced:?}");
+
+    // The smallest quota that the export accepts is enough for etcd.
+    let file = to.join("member/snap/db").metadata().expect("a database").len();
+    let quotas = (0..16).map(|step| format!("--quota-backend-bytes={}", file + step * (64 << 10)));
+    let mut accepted = quotas.filter(|quota| export(&["--in-place", quota]).code == Some(0));
+    let least = accepted.next().expect("a quota near the size of the file is enough");
+    mixed.cluster.become_of(&etcd(mixed.release));
+    mixed.cluster.spawn_with(0, &[least]);
+    mixed.wait_healthy(0);
+    mixed.ctl(0, &["put", "small", "x"]);
+    assert_eq!(mixed.ctl(0, &["alarm", "list"]), "");
+}

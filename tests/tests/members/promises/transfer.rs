@@ -1,0 +1,62 @@
+//! Lets a paused member fall so far behind that it needs a snapshot, and reads in its log whether
+//! it has received one.
+
+use std::time::{Duration, Instant};
+
+use kelson_api::etcdserverpb as pb;
+use kelson_tests::cluster::{Cluster, PATIENCE};
+use kelson_tests::server::kelson_binary;
+use kelson_tests::watch::Written;
+use pb::maintenance_client::MaintenanceClient;
+
+use super::requests::put;
+
+/// Keeps so little log that a member that was away for some seconds needs a snapshot.
+pub(crate) const LITTLE_LOG: [&str; 2] = ["--snapshot-count=100", "--snapshot-catchup-entries=50"];
+
+/// Writes through other members until both have purged the log entries that the paused member
+/// `away` needs next, so that it must receive a snapshot. Entries already sent to `away` wait in
+/// network and stream buffers of about 10 MB, so it must miss more than those hold.
+pub(crate) async fn outrun(cluster: &Cluster, away: usize, written: &mut Written) {
+    let others: Vec<usize> = (0..3).filter(|other| *other != away).collect();
+    let mut client = MaintenanceClient::new(cluster.channel(others[0]));
+    let before = client.status(pb::StatusRequest {}).await.expect("a status").into_inner();
+    let buffered = 80;
+    let deadline = Instant::now() + PATIENCE;
+    for number in 0.. {
+        let value = format!("{number}.{}", "v".repeat(250_000));
+        let key = format!("key/{}", number % 40);
+        let revision = put(cluster, others[0], &key, &value).await;
+        written.insert(revision, vec![(key, Some(value))]);
+        let gone = |member| purged(cluster, member) > before.raft_applied_index + buffered;
+        if number % 40 == 39 && others.iter().all(|other| gone(*other)) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "the log is never cut");
+        if number > 160 {
+            // Enough is written. Give the members time to write checkpoints and purge their logs.
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+/// Returns the index of the last log entry that a member has purged.
+fn purged(cluster: &Cluster, member: usize) -> u64 {
+    let mut log = std::process::Command::new(kelson_binary());
+    log.args(["log", "--json"]).arg(cluster.data_dir(member));
+    let output = log.output().expect("kelson log").stdout;
+    let output = String::from_utf8_lossy(&output);
+    let purges = output.lines().filter(|line| line.contains("\"kind\":\"purged\""));
+    let index =
+        |line: &str| serde_json::from_str::<serde_json::Value>(line).ok()?["index"].as_u64();
+    purges.filter_map(index).max().unwrap_or(0)
+}
+
+pub(crate) fn received(cluster: &Cluster, member: usize) -> usize {
+    logged(cluster, member, "installed a received state")
+}
+
+pub(crate) fn logged(cluster: &Cluster, member: usize, text: &str) -> usize {
+    let log = std::fs::read_to_string(cluster.log_path(member)).expect("a log");
+    log.lines().filter(|line| line.contains(text)).count()
+}
