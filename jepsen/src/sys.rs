@@ -149,10 +149,7 @@ mod tests {
     /// image after a power cut.
     #[test]
     fn mounts_of_ones_own_hold_no_image_of_others() {
-        if !rustix::process::geteuid().is_root() {
-            assert!(std::env::var_os("CI").is_none(), "mounting needs root in CI");
-            return;
-        }
+        assert!(rustix::process::geteuid().is_root(), "this test mounts a disk: run it as root");
         let dir = tempfile::tempdir().expect("a directory");
         let mut image = Image::create(dir.path(), Kind::Ext4, 16).expect("an image");
         let ((tell, told), (end, ended)) = (channel(), channel::<()>());

@@ -87,7 +87,7 @@ func newWorld(t *testing.T, members int, transport transport, setups ...func(*wo
 	ports := freePorts(t, 2+2*members)
 	w := &world{
 		pki: newPKI(t, dir), transport: transport, dir: dir, apiPort: ports[0], secondPort: ports[1],
-		storeBinary:  binary(t, "KELSON_BIN", "../../target/release/kelson"),
+		storeBinary:  binary(t, "KELSON_BIN", ""),
 		apiserverBin: binary(t, "KUBE_APISERVER_BIN", ""),
 	}
 	for i := range members {

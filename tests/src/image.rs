@@ -17,6 +17,7 @@ pub struct Image {
 impl Image {
     /// Creates and mounts an image of `megabytes` MB.
     pub fn new(kind: Kind, megabytes: u64) -> Image {
+        assert!(rustix::process::geteuid().is_root(), "this test mounts a disk: run it as root");
         let dir = tempfile::Builder::new().prefix("kelson-image-").tempdir().expect("temp dir");
         let image = kelson_image::Image::create(dir.path(), kind, megabytes);
         Image { image: image.expect("make and mount an image"), _dir: dir }
@@ -43,17 +44,6 @@ impl Image {
     }
 }
 
-/// Returns whether this process can mount images, and prints that the test is left out if not. That
-/// requires root, and in CI the process must be root.
-pub fn available() -> bool {
-    let root = rustix::process::geteuid().is_root();
-    assert!(root || std::env::var_os("CI").is_none(), "tests that mount disks need root in CI");
-    if !root {
-        println!("left out: only root can mount a disk");
-    }
-    root
-}
-
 /// Number of power cuts in a test: `KELSON_POWER_ROUNDS`, or `usual` if that is not set.
 pub fn rounds(usual: u64) -> u64 {
     std::env::var("KELSON_POWER_ROUNDS")
@@ -63,9 +53,6 @@ pub fn rounds(usual: u64) -> u64 {
 /// Runs a power-loss test, which must find no violation. `test` receives the server flags to use
 /// and returns the number of acknowledged writes, or the first violation.
 pub fn nothing_is_lost(kind: Kind, test: impl FnOnce(&[String]) -> Result<usize, String>) {
-    if !available() {
-        return;
-    }
     // Frequent checkpoints make it likely that a power cut interrupts one.
     let acknowledged = test(&["--backend-batch-interval=50ms".to_owned()]).expect("no violation");
     println!("{kind:?}: {acknowledged} acknowledged writes, all there");
@@ -74,11 +61,8 @@ pub fn nothing_is_lost(kind: Kind, test: impl FnOnce(&[String]) -> Result<usize,
 
 /// Like [`nothing_is_lost`], but without fsync: the test must report a violation. This proves that
 /// the power cuts take unsynced data. Often the violation is that the member refuses to start. A
-/// test in `tests/bad_disk.rs` therefore proves separately that the ledger finds lost writes.
+/// test in `bad_disk` therefore proves separately that the ledger finds lost writes.
 pub fn losses_are_found(test: impl FnOnce(&[String]) -> Result<usize, String>) {
-    if !available() {
-        return;
-    }
     let verdict = test(&["--unsafe-no-fsync".to_owned()]);
     let violation = verdict.expect_err("losing unsynced writes went unnoticed");
     println!("found as it should be: {violation}");

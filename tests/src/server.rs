@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use kelson_test_util::free_port;
@@ -26,24 +27,31 @@ pub struct Server {
     child: Option<Child>,
 }
 
-/// The binary under test: `KELSON_BIN`, or the release build of this checkout.
+/// The binary under test: `KELSON_BIN`, or a debug build of the present source.
 pub fn kelson_binary() -> PathBuf {
-    std::env::var_os("KELSON_BIN")
-        .map_or_else(|| root().join("target/release/kelson"), PathBuf::from)
+    static BUILT: OnceLock<PathBuf> = OnceLock::new();
+    let built = || BUILT.get_or_init(|| build("kelson", "kelson")).clone();
+    std::env::var_os("KELSON_BIN").map_or_else(built, PathBuf::from)
 }
 
-/// The preloaded library that delays system calls of a member or makes them fail. Prefers the copy
-/// next to the binary under test to the one of the release build.
-///
-/// # Panics
-///
-/// If the library was not built.
+/// The preloaded library that delays system calls of a member or makes them fail: the copy beside
+/// `KELSON_BIN`, or a debug build of the present source.
 pub fn shim() -> PathBuf {
-    let beside = kelson_binary().with_file_name("libkelson_shim.so");
-    let release = root().join("target/release/libkelson_shim.so");
-    let hint = "build it with `cargo build --release -p kelson-shim`";
-    let found = [beside, release].into_iter().find(|path| path.exists());
-    found.unwrap_or_else(|| panic!("libkelson_shim.so is missing; {hint}"))
+    const FILE: &str = "libkelson_shim.so";
+    static BUILT: OnceLock<PathBuf> = OnceLock::new();
+    let beside = std::env::var_os("KELSON_BIN").map(|bin| Path::new(&bin).with_file_name(FILE));
+    let built = || BUILT.get_or_init(|| build("kelson-shim", FILE)).clone();
+    beside.filter(|path| path.exists()).unwrap_or_else(built)
+}
+
+/// Builds a package, so that no test takes the program of an earlier source.
+fn build(package: &str, file: &str) -> PathBuf {
+    let target = std::env::var_os("CARGO_TARGET_DIR").map_or(root().join("target"), PathBuf::from);
+    let mut cargo = Command::new("cargo");
+    cargo.args(["build", "--package", package, "--target-dir"]).arg(&target).current_dir(root());
+    let status = cargo.status().expect("cargo runs");
+    assert!(status.success(), "{cargo:?} ended with {status}");
+    root().join(target).join("debug").join(file)
 }
 
 /// The real etcd that `cargo xtask peers` builds.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
 use kelson_tests::cluster::{Cluster, PATIENCE, once_healthy};
-use kelson_tests::image::{self, Image, Kind};
+use kelson_tests::image::{Image, Kind};
 use kelson_tests::server::{Server, http_get, http_ok, kelson_binary};
 use kelson_tests::tools::{Said, run};
 use pb::kv_client::KvClient;
@@ -267,9 +267,6 @@ async fn a_damaged_backup_is_refused_and_an_older_one_can_be_chosen() {
 
 #[tokio::test]
 async fn a_full_folder_stops_nothing_and_is_used_again_when_it_has_room() {
-    if !image::available() {
-        return;
-    }
     let image = Image::new(Kind::Ext4, 64);
     let filler = image.mount_point().join("filler");
     // Root may also use the blocks that are reserved, so only an error shows that the disk is full.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
 use kelson_tests::cluster::PATIENCE;
-use kelson_tests::image::{self, Image, Kind};
+use kelson_tests::image::{Image, Kind};
 use kelson_tests::ledger::Ledger;
 use kelson_tests::runtime;
 use kelson_tests::server::{Server, kelson_binary};
@@ -170,9 +170,6 @@ fn the_ledger_finds_lost_writes() {
 
 #[test]
 fn a_full_disk_refuses_writes_and_loses_nothing() {
-    if !image::available() {
-        return;
-    }
     let runtime = runtime();
     let mut image = Image::new(Kind::Ext4, 400);
     let mut server = Server::start_on(&kelson_binary(), &[], image.mount_point().join("data"));

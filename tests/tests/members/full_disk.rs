@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
 use kelson_tests::cluster::{Cluster, PATIENCE, Place, once_healthy};
-use kelson_tests::image::{self, Image, Kind};
+use kelson_tests::image::{Image, Kind};
 use kelson_tests::server::kelson_binary;
 use kelson_tests::watch::Watcher;
 use kelson_tests::{run, tools};
@@ -104,9 +104,6 @@ async fn has(cluster: &Cluster, member: usize, key: &str) -> Result<(), String> 
 
 #[test]
 fn one_full_disk_stops_nobody_else() {
-    if !image::available() {
-        return;
-    }
     let mut image = Image::new(Kind::Ext4, 700);
     let places = vec![place(&image), Place::default(), Place::default()];
     let mut cluster = Cluster::start_at(&kelson_binary(), places, &[]);
@@ -191,9 +188,6 @@ async fn all_but_writes_go_on(cluster: &Cluster, member: usize, compacted: i64) 
 /// Fills the disks of one member, of a majority and of all, and frees them again, under a load.
 #[test]
 fn a_cluster_is_itself_again_once_full_disks_have_room() {
-    if !image::available() {
-        return;
-    }
     let mut images: Vec<Image> = (0..3).map(|_| Image::new(Kind::Ext4, 700)).collect();
     let places = images.iter().map(place).collect();
     let mut cluster = Cluster::start_at(&kelson_binary(), places, &[]);
@@ -271,9 +265,6 @@ fn a_cluster_is_itself_again_once_full_disks_have_room() {
 /// a leader had counted them as replicated, it would now conclude that the member has lost data.
 #[test]
 fn a_member_that_was_killed_with_a_full_disk_catches_up() {
-    if !image::available() {
-        return;
-    }
     let mut image = Image::new(Kind::Ext4, 700);
     let places = vec![place(&image), Place::default(), Place::default()];
     let mut cluster = Cluster::start_at(&kelson_binary(), places, &[]);
@@ -312,9 +303,6 @@ fn a_member_that_was_killed_with_a_full_disk_catches_up() {
 
 #[test]
 fn a_lone_member_takes_writes_again_once_there_is_room() {
-    if !image::available() {
-        return;
-    }
     let mut image = Image::new(Kind::Ext4, 700);
     let cluster = Cluster::start_at(&kelson_binary(), vec![place(&image)], &[]);
     run(async {
@@ -336,9 +324,6 @@ fn a_lone_member_takes_writes_again_once_there_is_room() {
 
 #[test]
 fn small_volumes_are_used() {
-    if !image::available() {
-        return;
-    }
     for (megabytes, values) in [(64, 10), (128, 30), (300, 80)] {
         let mut image = Image::new(Kind::Ext4, megabytes);
         let cluster = Cluster::start_at(&kelson_binary(), vec![place(&image)], &[]);
@@ -357,9 +342,6 @@ fn small_volumes_are_used() {
 
 #[test]
 fn a_defragmentation_without_room_fails() {
-    if !image::available() {
-        return;
-    }
     // Too small for the 256 MiB that must stay free.
     let mut image = Image::new(Kind::Ext4, 200);
     let mut cluster = Cluster::start_at(&kelson_binary(), vec![place(&image)], &[]);

@@ -254,10 +254,9 @@ fn data_beyond_the_memory_limit_stay_complete() {
 }
 
 #[test]
+#[ignore = "a measurement, whose size KELSON_MEMORY_GIB sets"]
 fn a_member_serves_ten_times_its_memory() {
-    let Ok(size) = std::env::var("KELSON_MEMORY_GIB") else {
-        return println!("skipped: KELSON_MEMORY_GIB is not set");
-    };
+    let size = std::env::var("KELSON_MEMORY_GIB").expect("set KELSON_MEMORY_GIB");
     let size: f64 = size.parse().expect("KELSON_MEMORY_GIB is a number");
     let runtime = runtime();
     let mib = (size * 1024.0) as u64;

@@ -265,20 +265,17 @@ fn a_lock_excludes_others_until_a_signal() {
     assert_eq!(ask(&endpoint, &["get", "job/", "--prefix"]), "");
 }
 
-/// Starts a command as the first process of a container. `None` if this machine does not allow it.
-fn in_container(command: &Command) -> Option<Background> {
+/// Starts a command as the first process of a container.
+fn in_container(command: &Command) -> Background {
     let container = || {
         let mut unshare = Command::new("unshare");
         unshare.args(["--user", "--map-root-user", "--pid", "--fork", "--kill-child"]);
         unshare
     };
-    if !container().arg("true").output().is_ok_and(|output| output.status.success()) {
-        assert!(std::env::var_os("CI").is_none(), "`unshare --pid` fails");
-        println!("skipped: `unshare --pid` fails");
-        return None;
-    }
+    let is_allowed = container().arg("true").output().is_ok_and(|output| output.status.success());
+    assert!(is_allowed, "this test needs `unshare --user --pid`");
     let program = command.get_program();
-    Some(Background::start(container().arg(program).args(command.get_args())))
+    Background::start(container().arg(program).args(command.get_args()))
 }
 
 /// Waits until a process ends. Calls `step` again and again until then.
@@ -303,7 +300,7 @@ fn a_signal_ends_the_client_in_a_container() {
     ask(&endpoint, &["put", "key", "value"]);
     // The watch sends the signal to itself when it sees the key.
     let watch = client(&endpoint, &["watch", "key", "--rev=1", "--", "sh", "-c", "kill 1"]);
-    let Some(mut watch) = in_container(&watch) else { return };
+    let mut watch = in_container(&watch);
     assert_eq!(wait_for_end(&mut watch, |_| ()), Some(2));
 }
 
@@ -316,7 +313,7 @@ fn a_signal_ends_a_file_command_in_a_container() {
     assert!(made.success());
     let mut command = Command::new(env!("CARGO_BIN_EXE_kelson"));
     command.args(["snapshot", "status"]).arg(&pipe);
-    let Some(mut status) = in_container(&command) else { return };
+    let mut status = in_container(&command);
     let ended = wait_for_end(&mut status, |unshare| {
         let children = std::fs::read_to_string(format!("/proc/{unshare}/task/{unshare}/children"));
         for child in children.unwrap_or_default().split_whitespace() {

@@ -89,9 +89,7 @@ fn the_connection_to_another_member_is_logged_in_etcds_words() {
 /// Manifests listen on `0.0.0.0` also where the pods have only addresses of IPv6.
 #[test]
 fn a_listener_on_any_address_serves_both_families() {
-    if std::net::TcpListener::bind("[::1]:0").is_err() {
-        return eprintln!("skipped: this machine has no IPv6");
-    }
+    std::net::TcpListener::bind("[::1]:0").expect("this test needs IPv6 on loopback");
     let [client, http, peer, shared] = std::array::from_fn(|_| free_port());
     let server = process::Server::start(&[
         "--auto-tls",

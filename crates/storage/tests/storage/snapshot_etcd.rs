@@ -27,14 +27,11 @@ use sha2::{Digest, Sha256};
 use crate::support::{Fixture, bytes, delete_op, put_op};
 
 /// Directory of etcd's programs.
-fn peers() -> Option<PathBuf> {
+fn peers() -> PathBuf {
     let bin = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers/bin");
     let has_all = ["etcd", "etcdctl", "etcdutl"].iter().all(|name| bin.join(name).exists());
-    assert!(has_all || std::env::var_os("CI").is_none(), "run `cargo xtask peers` first");
-    if !has_all {
-        eprintln!("skipped: run `cargo xtask peers` first");
-    }
-    has_all.then_some(bin)
+    assert!(has_all, "run `cargo xtask peers` first");
+    bin
 }
 
 /// Writes a complete snapshot file, including its digest.
@@ -164,7 +161,7 @@ fn rich_state() -> Fixture {
 
 #[test]
 fn etcdutl_accepts_and_restores_a_snapshot_and_etcd_serves_it() {
-    let Some(bin) = peers() else { return };
+    let bin = peers();
     let state = rich_state();
     let temp = tempfile::tempdir().unwrap();
     let file = temp.path().join("snapshot.db");
@@ -191,7 +188,7 @@ const HASH: &str =
 
 #[test]
 fn etcd_knows_the_users_of_a_snapshot() {
-    let Some(bin) = peers() else { return };
+    let bin = peers();
     let mut state = rich_state();
     for name in ["root", "ann"] {
         let (name, hashed_password) = (name.to_owned(), HASH.to_owned());
@@ -228,7 +225,7 @@ fn etcd_knows_the_users_of_a_snapshot() {
 
 #[test]
 fn hash_kv_equals_etcds_for_the_same_history() {
-    let Some(bin) = peers() else { return };
+    let bin = peers();
     let temp = tempfile::tempdir().unwrap();
     let etcd = Etcd::start(&bin, &temp.path().join("etcd"));
     let mut state = Fixture::new();
@@ -280,7 +277,7 @@ fn hash_kv_equals_etcds_for_the_same_history() {
 
 #[test]
 fn an_empty_state_makes_a_valid_snapshot() {
-    let Some(bin) = peers() else { return };
+    let bin = peers();
     let state = Fixture::new();
     let temp = tempfile::tempdir().unwrap();
     let file = temp.path().join("snapshot.db");
