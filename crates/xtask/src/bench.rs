@@ -7,7 +7,8 @@ use std::time::SystemTime;
 
 use serde_json::Value;
 
-use crate::{cargo, root, run_command};
+use crate::programs::{cargo, run_command};
+use crate::root;
 
 /// The result of one benchmark.
 struct Measured {

@@ -75,11 +75,12 @@ struct Answer {
     stderr: String,
 }
 
-/// Runs one script (named without extension) with all releases of etcdctl in parallel. Returns the
+/// Runs one script (named without extension) with these releases of etcdctl in parallel. Returns the
 /// outcome for each of them.
 pub(crate) fn compare_all(
     script: &str,
     transport: Transport,
+    etcdctls: &[&'static str],
     server: &Path,
     peers: &Path,
     scratch: &Path,
@@ -91,7 +92,7 @@ pub(crate) fn compare_all(
             let compare = move || compare(script, transport, etcdctl, [server, peers, &dir]);
             (etcdctl, scope.spawn(compare))
         };
-        let runs: Vec<_> = ETCDCTLS.into_iter().map(start).collect();
+        let runs: Vec<_> = etcdctls.iter().copied().map(start).collect();
         let join = |(etcdctl, run): (_, std::thread::ScopedJoinHandle<'_, _>)| {
             (etcdctl, run.join().unwrap_or_else(|_| lost()))
         };

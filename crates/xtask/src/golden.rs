@@ -3,17 +3,16 @@
 
 use std::process::Command;
 
-use crate::{peers, programs, run_command};
+use crate::programs::run_command;
+use crate::{peers, programs};
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let bless = args.iter().any(|arg| arg == "--bless");
     let against_etcd = bless || args.iter().any(|arg| arg == "--against-etcd");
     let filters = args.iter().filter(|arg| !arg.starts_with("--"));
-    // The test is built but not run here. It makes cargo use the same dependencies as `cargo xtask
-    // test`, which saves a second build.
-    let built = programs::build(&["--bin=kelson", "--bin=golden", "--test=golden"])?;
-    let mut command = Command::new(built.server.with_file_name("golden"));
-    command.arg(if against_etcd { peers::ensure()?.join("etcd") } else { built.server });
+    let server = programs::build(&["--bin=golden"])?;
+    let mut command = Command::new(server.with_file_name("golden"));
+    command.arg(if against_etcd { peers::ensure_newest()?.join("etcd") } else { server });
     command.args(args.iter().filter(|arg| ["--bless", "--tls"].contains(&arg.as_str())));
     command.args(filters);
     run_command(&mut command)?;

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use kelson_test_util::free_port;
 
-use crate::{etcdctl, peers, restore, root};
+use crate::{etcdctl, peers, programs, restore, root};
 
 /// Longest wait until a server is ready.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -38,23 +38,38 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
             _ => return Err(USAGE.to_string()),
         }
     }
-    let server_bin = server_binary(bin)?;
-    let peers = peers::ensure()?;
+    test(&programs::server(bin)?, only, Extent::All)
+}
+
+/// How much is tested.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Extent {
+    /// Each client over TLS, and the newest etcdctl.
+    Once,
+    /// Also without TLS, with older releases of etcdctl, and with Kelson's own client.
+    All,
+}
+
+/// Tests the clients whose name contains `only`.
+pub(crate) fn test(server: &Path, only: &str, extent: Extent) -> Result<(), String> {
+    let (peers, transports, etcdctls) = match extent {
+        Extent::Once => (peers::ensure_newest()?, &[Transport::Tls][..], &["etcdctl"][..]),
+        Extent::All => (peers::ensure()?, &Transport::ALL[..], &peers::ETCDCTLS[..]),
+    };
     let scratch = tempfile::tempdir().map_err(|e| format!("make a scratch directory: {e}"))?;
     let tally = Tally::default();
-    let trial =
-        Trial { server: &server_bin, peers: &peers, scratch: scratch.path(), tally: &tally };
-    trial.run_clients(only);
+    let trial = Trial { server, peers: &peers, scratch: scratch.path(), tally: &tally };
+    trial.run_clients(only, transports);
     if "etcdctl".contains(only) {
         for (script, transport) in SCRIPTS {
             let outcomes =
-                etcdctl::compare_all(script, transport, &server_bin, &peers, scratch.path());
+                etcdctl::compare_all(script, transport, etcdctls, server, &peers, scratch.path());
             for (etcdctl, outcome) in outcomes {
                 tally.count(&format!("{etcdctl} {script}.txt"), transport, outcome);
             }
         }
     }
-    if "kelson ctl".contains(only) {
+    if extent == Extent::All && "kelson ctl".contains(only) {
         trial.compare_own_client();
     }
     let (passed, failed) = (tally.passed.into_inner(), tally.failed.into_inner());
@@ -95,10 +110,11 @@ struct Trial<'a> {
 }
 
 impl Trial<'_> {
-    /// Runs each client with TLS and without, on a server of its own.
-    fn run_clients(&self, only: &str) {
+    /// Runs each client with each transport, on a server of its own.
+    fn run_clients(&self, only: &str, transports: &[Transport]) {
         let chosen = CLIENTS.into_iter().filter(|(name, _)| name.contains(only));
-        let runs = chosen.flat_map(|client| Transport::ALL.map(|transport| (client, transport)));
+        let runs =
+            chosen.flat_map(|client| transports.iter().map(move |transport| (client, *transport)));
         let runs = Mutex::new(runs);
         let next = || runs.lock().unwrap_or_else(PoisonError::into_inner).next();
         std::thread::scope(|scope| {
@@ -375,15 +391,6 @@ fn run_client(mut command: Command, server: &Server) -> Result<(), String> {
     // Each client enables authentication as its last test, and disables it again.
     command.env("AUTH", "1");
     peers::capture(&mut command).map(|_| ())
-}
-
-/// Path of the server under test: `--bin`, KELSON_BIN, or the release build.
-pub(crate) fn server_binary(flag: Option<&str>) -> Result<PathBuf, String> {
-    let path = flag
-        .map(PathBuf::from)
-        .or_else(|| std::env::var_os("KELSON_BIN").map(PathBuf::from))
-        .unwrap_or_else(|| root().join("target/release/kelson"));
-    path.canonicalize().map_err(|e| format!("the server under test, {}: {e}", path.display()))
 }
 
 /// A server on loopback. It is killed when this is dropped.

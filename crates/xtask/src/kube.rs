@@ -5,12 +5,11 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::interop::server_binary;
 use crate::peers::{self, Program};
-use crate::root;
+use crate::{programs, root};
 
 const MODULE_DIR: &str = "tests/kube";
-/// The tests of CI. The others take as many rounds as their callers like.
+/// The tests with a fixed length. The others take as many rounds as their callers like.
 const EVERYDAY: &str = "^TestKube";
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
@@ -24,15 +23,25 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
             _ => return Err("usage: cargo xtask kube [--bin PATH] [--run PATTERN]".to_string()),
         }
     }
-    let server = server_binary(bin)?;
+    test(&programs::server(bin)?, &pattern)
+}
+
+/// Runs the tests whose names match the pattern.
+pub(crate) fn test(server: &Path, pattern: &str) -> Result<(), String> {
     let apiserver = apiserver()?;
-    peers::ensure()?;
+    peers::ensure_newest()?;
     println!("kube-apiserver on {}", server.display());
     let status = Command::new("nice")
         .args(["go", "test", "-p", "2", "-trimpath", "-buildvcs=false", "-count=1", "-v"])
-        .args(["-timeout", if pattern == EVERYDAY { "20m" } else { "2h" }, "-run", &pattern, "."])
+        .args([
+            "-timeout",
+            if pattern.starts_with(EVERYDAY) { "20m" } else { "2h" },
+            "-run",
+            pattern,
+            ".",
+        ])
         .current_dir(root().join(MODULE_DIR))
-        .env("KELSON_BIN", &server)
+        .env("KELSON_BIN", server)
         .env("KUBE_APISERVER_BIN", &apiserver)
         .status()
         .map_err(|e| format!("start go test: {e}"))?;

@@ -2,7 +2,6 @@
 //! the whole CI run. None of it is part of the `kelson` binary.
 
 mod bench;
-mod ci;
 mod codegen;
 mod compare;
 mod dist;
@@ -21,13 +20,14 @@ mod restore;
 mod sabotage;
 mod servers;
 mod soak;
-mod test;
+mod tiers;
 
 use std::process::ExitCode;
 
 const USAGE: &str = "usage: cargo xtask COMMAND
-  test [GROUP...]                          everyday tests, which need only Rust and a C compiler
-  ci [GROUP...]                            all other tests
+  test [STEP|CRATE|TEST...]                the tests before a commit; need only Rust and a C compiler
+  ci [STEP...]                             what CI adds: kube-apiserver, etcd, clients, faults
+  night [STEP...]                          all other tests; goes on where it was stopped
   codegen [--check]                        Rust code from proto/
   golden [--against-etcd|--bless] [--tls] [NAME]
                                            golden scripts
@@ -52,8 +52,9 @@ fn main() -> ExitCode {
     let rest = args.get(1..).unwrap_or_default();
     let outcome = match args.first().map(String::as_str) {
         Some("codegen") => codegen::run(rest),
-        Some("ci") => ci::run(rest),
-        Some("test") => test::run(rest),
+        Some("ci") => tiers::ci::run(rest),
+        Some("test") => tiers::gate::run(rest),
+        Some("night") => tiers::night::run(rest),
         Some("compare") => compare::run(rest),
         Some("bench") => bench::run(rest),
         Some("dist") => dist::run(rest),
@@ -84,23 +85,4 @@ fn main() -> ExitCode {
 pub(crate) fn root() -> std::path::PathBuf {
     let crate_dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
     crate_dir.ancestors().nth(2).expect("crates/xtask lies two levels below the root").to_path_buf()
-}
-
-/// Cargo without the variables that it sets for this program. If they were passed on, build scripts
-/// of other packages would run again, now and at the next manual build.
-pub(crate) fn cargo() -> std::process::Command {
-    let mut command = std::process::Command::new("cargo");
-    for (name, _) in std::env::vars_os() {
-        let text = name.to_string_lossy();
-        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
-            command.env_remove(&name);
-        }
-    }
-    command
-}
-
-/// Runs a command and waits for it. A non-zero exit status is an error that names the command.
-pub(crate) fn run_command(command: &mut std::process::Command) -> Result<(), String> {
-    let status = command.status().map_err(|e| format!("run {command:?}: {e}"))?;
-    if status.success() { Ok(()) } else { Err(format!("{command:?} ended with {status}")) }
 }

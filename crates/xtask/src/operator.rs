@@ -4,7 +4,8 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::{cargo, peers, programs, root, run_command};
+use crate::programs::{cargo, run_command};
+use crate::{peers, programs, root};
 
 /// The version from which a cluster must be able to upgrade, and to which it must be able to go back.
 const OLD_COMMIT: &str = "f9b9dbb";
@@ -26,11 +27,10 @@ pub(crate) fn upgrade(args: &[String]) -> Result<(), String> {
 
 fn operator() -> Result<Command, String> {
     peers::ensure()?;
-    // The libraries include the shim. With a test, the dependencies have their usual features.
-    let targets = ["--lib", "--bin=kelson", "--bin=operator", "--test=golden"];
-    let server = programs::build(&targets)?.server;
-    let mut command = Command::new(server.with_file_name("operator"));
-    command.env("KELSON_BIN", std::env::var_os("KELSON_BIN").unwrap_or(server.into()));
+    // The libraries include the shim.
+    let built = programs::build(&["--lib", "--bin=operator"])?;
+    let mut command = Command::new(built.with_file_name("operator"));
+    command.env("KELSON_BIN", programs::server(None)?);
     Ok(command)
 }
 

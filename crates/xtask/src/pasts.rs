@@ -5,19 +5,19 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::interop::server_binary;
 use crate::peers::{self, capture};
+use crate::programs::run_command;
 use crate::releases::{self, build, listed};
-use crate::{programs, root, run_command};
+use crate::{programs, root};
 
 /// Debian 12 has this release, which Go's module proxy does not.
 const DEBIANS: &str = "v3.4.23";
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let (bin, named) = releases::arguments("pasts", args)?;
-    let built = programs::build(&["--bin=kelson", "--bin=pasts", "--test=golden"])?;
-    let mut command = Command::new(built.server.with_file_name("pasts"));
-    command.env("KELSON_BIN", if bin.is_some() { server_binary(bin)? } else { built.server });
+    let built = programs::build(&["--bin=pasts"])?;
+    let mut command = Command::new(built.with_file_name("pasts"));
+    command.env("KELSON_BIN", programs::server(bin)?);
     peers::ensure()?;
     let dir = root().join("target/releases");
     fs::create_dir_all(&dir).map_err(|e| format!("make {}: {e}", dir.display()))?;

@@ -88,6 +88,11 @@ pub(crate) fn ensure() -> Result<PathBuf, String> {
     ensure_these(&PROGRAMS)
 }
 
+/// Builds only the newest etcd, etcdctl and etcdutl.
+pub(crate) fn ensure_newest() -> Result<PathBuf, String> {
+    ensure_these(&PROGRAMS[..3])
+}
+
 /// Like [`ensure`], but also builds the load generator.
 fn ensure_all() -> Result<PathBuf, String> {
     ensure_these(&PROGRAMS)?;

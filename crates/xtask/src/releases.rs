@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use crate::interop::server_binary;
 use crate::peers::{self, capture};
-use crate::programs::PACKAGES;
-use crate::{cargo, root, run_command};
+use crate::programs::{self, PACKAGES, cargo, run_command};
+use crate::root;
 
 const MODULE: &str = "go.etcd.io/etcd/server/v3";
 const AGE_MAX: Duration = Duration::from_secs(2 * 366 * 24 * 3600);
@@ -43,7 +42,7 @@ pub(crate) fn arguments<'a>(
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let (bin, named) = arguments("releases", args)?;
-    let server = server_binary(bin)?;
+    let server = programs::server(bin)?;
     peers::ensure()?;
     let dir = root().join("target/releases");
     fs::create_dir_all(&dir).map_err(|e| format!("make {}: {e}", dir.display()))?;
@@ -53,7 +52,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         println!("etcd {version}");
         let outcome = build(&dir.join(version), version).map(|etcd| {
             let mut test = cargo();
-            test.args(["test", "--quiet"]).args(PACKAGES).args(["--test", "mixed", "--"]);
+            test.args(["test", "--quiet"]).args(PACKAGES).args(["--test", "etcd", "--"]);
             test.args(TESTS).env("KELSON_BIN", &server).env("KELSON_MIXED_ETCD", etcd);
             run_command(test.current_dir(root()))
         });

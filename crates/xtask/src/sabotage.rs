@@ -10,7 +10,8 @@ use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use crate::guarantees::{MUTANTS, VARIANTS, variants};
-use crate::{cargo, root, run_command};
+use crate::programs::{cargo, run_command};
+use crate::root;
 
 const PATCHES: &str = "jepsen/mutants";
 /// The patch that is no variant: it connects the programs with [`VARIANTS`], which selects one.

@@ -98,6 +98,13 @@ fn parse(args: &[String]) -> Result<Request, String> {
     Ok(request)
 }
 
+/// Builds the program of the packages for this machine.
+pub(crate) fn static_program() -> Result<PathBuf, String> {
+    let target = Target::choose(None)?;
+    let revision = git(&["rev-parse", "--short=7", "HEAD"])?;
+    program::build(&target, &crates::linked(&target.triple)?, &revision)
+}
+
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let request = parse(args)?;
     let target = Target::choose(request.target.as_deref())?;

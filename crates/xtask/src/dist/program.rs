@@ -5,7 +5,8 @@ use std::process::Command;
 
 use super::crates::{Crates, source_directories};
 use crate::peers::capture;
-use crate::{root, run_command};
+use crate::programs::{cargo, run_command};
+use crate::root;
 
 /// The platform for which the program is built.
 pub(super) struct Target {
@@ -73,17 +74,10 @@ pub(super) fn build(target: &Target, crates: &Crates, revision: &str) -> Result<
     for directory in sources {
         flags.push(format!("--remap-path-prefix={}=", directory.display()));
     }
-    let mut cargo = Command::new("cargo");
+    let mut cargo = cargo();
     cargo.args(["build", "--release", "--package", "kelson", "--target", &target.triple]);
     cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     cargo.env("CARGO_PROFILE_RELEASE_DEBUG", "false").env("KELSON_GIT_SHA", revision);
-    for (name, _) in std::env::vars_os() {
-        // Cargo sets these for this program. Passed on, they would start build scripts again.
-        let text = name.to_string_lossy();
-        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
-            cargo.env_remove(&name);
-        }
-    }
     run_command(cargo.current_dir(root()))?;
     let folder =
         std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), Into::into);

@@ -1,0 +1,54 @@
+//! `cargo xtask ci [STEP...]`: what `.ci/run` adds to the gate. It needs root, Go and the languages of
+//! the clients. A client that cannot be installed is a failure only if `CI` is set.
+
+use std::path::Path;
+use std::process::Command;
+
+use super::nextest;
+use super::steps::{self, Step};
+use crate::interop::{self, Extent};
+use crate::programs::{self, run_command};
+use crate::{kube, peers, root};
+
+/// Exit code of `jepsen` if it found no violation but a planned fault did not take effect.
+const NOT_COVERED: i32 = 2;
+
+pub(crate) fn run(args: &[String]) -> Result<(), String> {
+    let tests = |profile| run_command(&mut nextest::command(profile, &programs::build_all()?)?);
+    // The steps that need programs of others come late, because those are built meanwhile.
+    let all: [Step; 5] = [
+        ("members", &|| tests("ci")),
+        ("faults", &|| smoke_run(&programs::build_all()?, &[])),
+        ("swap", &|| peers::ensure_newest().and_then(|_| tests("swap"))),
+        ("clients", &|| interop::test(&programs::build_all()?, "", Extent::Once)),
+        ("kube", &|| kube::test(&programs::build_all()?, "^TestKube$")),
+    ];
+    let chosen = steps::chosen(&all, args)?;
+    if args.is_empty() {
+        // The first steps leave processor time unused. The later ones wait for these programs, and
+        // report what cannot be built.
+        std::thread::spawn(|| {
+            let _reported_later = peers::ensure_newest();
+            interop::prepare();
+            let _reported_later = kube::apiserver();
+        });
+    }
+    steps::run(&chosen, |_, _| true)
+}
+
+/// Injects faults into a cluster of three members for a minute. `jepsen` lies beside the server.
+pub(super) fn smoke_run(server: &Path, flags: &[&str]) -> Result<(), String> {
+    let mut smoke = Command::new(server.with_file_name("jepsen"));
+    smoke.args(["run", "--smoke", "--bin"]).arg(server).args(flags);
+    smoke.arg("--store").arg(root().join("target/jepsen/ci"));
+    // On a busy machine a planned fault may not take effect. That is neither a pass nor a
+    // violation, so the run is repeated, with faults at other times.
+    for _ in 0..3 {
+        match smoke.status().map_err(|error| format!("run {smoke:?}: {error}"))?.code() {
+            Some(0) => return Ok(()),
+            Some(NOT_COVERED) => println!("not all faults were in force, once more"),
+            _ => return Err(format!("{smoke:?} found a violation or could not run")),
+        }
+    }
+    Err(format!("{smoke:?} could not put all faults in force, three times"))
+}

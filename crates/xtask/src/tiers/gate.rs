@@ -1,0 +1,66 @@
+//! `cargo xtask test [WORD...]`: the tests before each commit. They need only Rust and a C compiler,
+//! and build what they test. A word selects a step, the tests of a crate, or those whose name contains it.
+
+use std::process::Command;
+
+use super::nextest;
+use super::steps::{self, Step};
+use crate::programs::{self, cargo, run_command};
+use crate::{codegen, guarantees, layers, sabotage};
+
+pub(crate) fn run(args: &[String]) -> Result<(), String> {
+    let check = ["--check".to_owned()];
+    let checks: [Step; 7] = [
+        ("fmt", &format),
+        ("codegen", &|| codegen::run(&check)),
+        ("guarantees", &|| guarantees::run(&check)),
+        ("layers", &|| layers::run(&[])),
+        ("variants", &sabotage::check),
+        ("clippy", &lints),
+        ("build", &|| programs::build_all().map(drop)),
+    ];
+    let is_step = |word: &String| word == "tests" || checks.iter().any(|(name, _)| name == word);
+    let (mut names, patterns): (Vec<_>, Vec<_>) = args.iter().cloned().partition(is_step);
+    if !patterns.is_empty() {
+        names.push("tests".to_owned());
+    }
+    let tests: Step = ("tests", &|| tests(&patterns));
+    let chosen = steps::chosen(&[&checks[..], &[tests]].concat(), &names)?;
+    steps::run(&chosen, |_, has_passed| has_passed)
+}
+
+fn tests(patterns: &[String]) -> Result<(), String> {
+    let mut command = nextest::command("gate", &programs::build_all()?)?;
+    for pattern in patterns {
+        // nextest refuses a filter for a package that does not exist.
+        let is_crate = crate::root().join("crates").join(pattern).is_dir() || pattern == "sim";
+        command.arg("--filterset").arg(match pattern.as_str() {
+            "cli" => "package(=kelson)".to_owned(),
+            _ if is_crate => format!("package(~{pattern})"),
+            _ => format!("test(~{pattern})"),
+        });
+    }
+    run_command(&mut command)
+}
+
+fn format() -> Result<(), String> {
+    require("fmt", "rustfmt")?;
+    run_command(cargo().args(["fmt", "--all", "--check"]))
+        .map_err(|_| "the code has another format: run `cargo fmt --all`".to_owned())
+}
+
+/// Runs clippy with the lints of the workspace, and treats warnings as errors.
+fn lints() -> Result<(), String> {
+    require("clippy", "clippy")?;
+    run_command(cargo().args(["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]))
+}
+
+/// Installs a component of Rust if cargo does not have its command.
+fn require(command: &str, component: &str) -> Result<(), String> {
+    let found = cargo().args([command, "--version"]).output();
+    if found.is_ok_and(|output| output.status.success()) {
+        return Ok(());
+    }
+    run_command(Command::new("rustup").args(["component", "add", component]))
+        .map_err(|error| format!("`cargo {command}` is missing: install {component} ({error})"))
+}

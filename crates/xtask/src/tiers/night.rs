@@ -1,0 +1,154 @@
+//! `cargo xtask night [STEP...]`: all tests that are too slow for CI, on the static program of the
+//! packages. A step that has passed is not repeated until the source changes or all steps have passed.
+//!
+//! A static program loads no library, so the steps that preload the shim take the debug build.
+
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use sha2::{Digest, Sha256};
+
+use super::steps::{self, Step};
+use super::{ci, nextest};
+use crate::interop::{self, Extent};
+use crate::peers::{self, capture};
+use crate::programs::{self, cargo, run_command};
+use crate::{dist, kube, operator, pasts, root, sabotage};
+
+/// The modules of tests/tests/members that preload the shim.
+const WITH_SHIM: &str = "test(/^(clock|cluster_disk|moments)::/) & package(kelson-tests)";
+
+/// The long forms of tests that also have short ones.
+const LONG: [(&str, &str); 4] = [
+    ("CI", "1"),
+    ("KELSON_DRILLS", "all"),
+    ("KELSON_FUZZ_SECONDS", "60"),
+    ("KELSON_MIXED_SECONDS", "300"),
+];
+
+pub(crate) fn run(args: &[String]) -> Result<(), String> {
+    let shipped = dist::static_program;
+    let real = |binary: &str| {
+        let filter = format!("binary_id(kelson-tests::{binary}) - ({WITH_SHIM})");
+        tests(&shipped()?, &filter)
+    };
+    let all: [Step; 16] = [
+        ("packages", &|| dist::run(&[])),
+        ("crates", &|| tests(&programs::build_all()?, "not (package(kelson-tests) & kind(test))")),
+        ("members", &|| real("members")),
+        ("shim", &|| tests(&programs::build_all()?, WITH_SHIM)),
+        ("etcd", &|| real("etcd")),
+        ("faults", &faults),
+        ("clients", &|| interop::test(&shipped()?, "", Extent::All)),
+        ("kube", &|| kube::test(&shipped()?, "^TestKube")),
+        ("kube-swap", &|| kube::test(&shipped()?, "TestSwapUnderAPIServer")),
+        ("pasts", &|| pasts::run(&words(&["--bin", &shipped()?.to_string_lossy()]))),
+        ("upgrade", &|| operator::upgrade(&[])),
+        ("operator", &|| {
+            let tired =
+                |members| operator::tired(&words(&["--minutes", "45", "--members", members]));
+            ["3", "5"].into_iter().try_for_each(tired)
+        }),
+        ("simulation", &simulation),
+        ("variants", &variants),
+        ("fuzzers", &fuzzers),
+        ("failpoints", &|| failpoints(&shipped()?)),
+    ];
+    let mut chosen = steps::chosen(&all, args)?;
+    let record = record_path()?;
+    if args.is_empty() {
+        let passed = fs::read_to_string(&record).unwrap_or_default();
+        chosen.retain(|(name, _)| passed.lines().all(|line| line != *name));
+        passed.lines().for_each(|name| println!("{name} has passed before on this source"));
+    }
+    steps::run(&chosen, |name, has_passed| {
+        let file = fs::OpenOptions::new().create(true).append(true).open(&record);
+        if has_passed && let Err(error) = file.and_then(|mut file| writeln!(file, "{name}")) {
+            println!("{}: {error}; the next run repeats {name}", record.display());
+        }
+        true
+    })?;
+    if args.is_empty() {
+        fs::remove_file(&record).map_err(|error| format!("{}: {error}", record.display()))?;
+    }
+    Ok(())
+}
+
+/// The file that lists the steps that have passed on this commit with these changes.
+fn record_path() -> Result<PathBuf, String> {
+    let mut source = Sha256::new();
+    for words in [&["rev-parse", "HEAD"][..], &["status", "--short"], &["diff", "HEAD"]] {
+        source.update(capture(Command::new("git").args(words).current_dir(root()))?);
+    }
+    let dir = root().join("target/night");
+    fs::create_dir_all(&dir).map_err(|error| format!("make {}: {error}", dir.display()))?;
+    Ok(dir.join(kelson_test_util::hex(&source.finalize()[..8])))
+}
+
+fn words(texts: &[&str]) -> Vec<String> {
+    texts.iter().map(|text| (*text).to_owned()).collect()
+}
+
+fn tests(server: &Path, filter: &str) -> Result<(), String> {
+    peers::ensure()?;
+    run_command(nextest::command("night", server)?.args(["--filterset", filter]).envs(LONG))
+}
+
+/// Checks that the harness detects planted errors, and runs it with TLS. CI runs it without.
+fn faults() -> Result<(), String> {
+    let server = programs::build_all()?;
+    run_command(Command::new(server.with_file_name("jepsen")).arg("selftest"))?;
+    ci::smoke_run(&server, &["--tls"])
+}
+
+fn simulation() -> Result<(), String> {
+    let runs = [
+        "turmoil --seeds 1..501",
+        "walk --seeds 1..2001",
+        "mixed --seeds 1..2001",
+        "links --members 5",
+        "links --members 5 --sync 700",
+    ];
+    runs.into_iter().try_for_each(|words| {
+        let run = ["run", "--release", "--package=kelson-sim", "--"];
+        run_command(cargo().args(run).args(words.split(' ')))
+    })
+}
+
+fn variants() -> Result<(), String> {
+    sabotage::run(&[])?;
+    let server = programs::build_all()?;
+    run_command(Command::new(server.with_file_name("jepsen")).arg("mutants"))?;
+    let ignored = ["--run-ignored=only", "broken_variants_are_found"];
+    run_command(nextest::command("night", &server)?.args(ignored))
+}
+
+/// Runs each target for five minutes.
+fn fuzzers() -> Result<(), String> {
+    let fuzz = |words: &[&str]| {
+        let mut command = cargo();
+        command.args(["+nightly", "fuzz"]).args(words).current_dir(root().join("tests"));
+        // A failed restore leaks its unfinished state, because the process normally ends then.
+        command.env("ASAN_OPTIONS", "detect_leaks=0");
+        command
+    };
+    if capture(&mut fuzz(&["--version"])).is_err() {
+        run_command(cargo().args(["install", "--locked", "cargo-fuzz"]))?;
+    }
+    let limits = ["-max_total_time=300", "-rss_limit_mb=2048", "-timeout=20", "-max_len=65536"];
+    let run = |target| run_command(fuzz(&["run", target, "--"]).args(limits));
+    capture(&mut fuzz(&["list"]))?.lines().try_for_each(run)
+}
+
+/// Tests the failpoints that etcd's robustness suite uses, and checks that the packages have none.
+fn failpoints(shipped: &Path) -> Result<(), String> {
+    let bytes = fs::read(shipped).map_err(|error| format!("{}: {error}", shipped.display()))?;
+    let name = b"GOFAIL_HTTP";
+    if bytes.windows(name.len()).any(|window| window == name) {
+        return Err(format!("{} was built with failpoints", shipped.display()));
+    }
+    let features = "--features=kelson/failpoints,kelson-storage/failpoints";
+    run_command(nextest::command("night", shipped)?.args([features, "--test=failpoints"]))
+}

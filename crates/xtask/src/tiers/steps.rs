@@ -1,0 +1,66 @@
+//! Runs the steps of a tier, and prints the result and the seconds of each.
+
+use std::time::Instant;
+
+/// A name, and what it does.
+pub(super) type Step<'a> = (&'static str, &'a dyn Fn() -> Result<(), String>);
+
+/// The steps that `names` select; without names, all.
+pub(super) fn chosen<'a>(steps: &[Step<'a>], names: &[String]) -> Result<Vec<Step<'a>>, String> {
+    let known: Vec<&str> = steps.iter().map(|(name, _)| *name).collect();
+    if let Some(stray) = names.iter().find(|name| !known.contains(&name.as_str())) {
+        return Err(format!("there is no step {stray:?}, only {}", known.join(", ")));
+    }
+    let is_chosen = |(name, _): &&Step| names.is_empty() || names.iter().any(|it| it == name);
+    Ok(steps.iter().filter(is_chosen).copied().collect())
+}
+
+/// Runs the steps in order. After each one, `goes_on` gets its name and whether it has passed.
+pub(super) fn run(
+    steps: &[Step],
+    mut goes_on: impl FnMut(&str, bool) -> bool,
+) -> Result<(), String> {
+    let (mut table, mut failed) = (String::new(), Vec::new());
+    for (name, step) in steps {
+        println!("== {name}");
+        let start = Instant::now();
+        let has_passed = step().inspect_err(|error| println!("{name}: {error}")).is_ok();
+        let result = if has_passed { "ok" } else { "FAILED" };
+        table += &format!("{result:6} {name:12} {:5} s\n", start.elapsed().as_secs());
+        if !has_passed {
+            failed.push(*name);
+        }
+        if !goes_on(name, has_passed) {
+            break;
+        }
+    }
+    print!("\n{table}");
+    if failed.is_empty() { Ok(()) } else { Err(format!("failed: {}", failed.join(", "))) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STEPS: [Step; 3] =
+        [("one", &|| Ok(())), ("two", &|| Err("broken".to_owned())), ("three", &|| Ok(()))];
+
+    #[test]
+    fn a_failed_step_fails_the_tier_whether_it_goes_on_or_not() {
+        for (stops, wanted) in [(true, "one two"), (false, "one two three")] {
+            let mut ran = Vec::new();
+            let outcome = run(&STEPS, |name, has_passed| {
+                ran.push(name.to_owned());
+                has_passed || !stops
+            });
+            assert_eq!((outcome, ran.join(" ")), (Err("failed: two".to_owned()), wanted.into()));
+        }
+    }
+
+    #[test]
+    fn an_unknown_name_is_refused() {
+        let names = |name: &str| chosen(&STEPS, &[name.to_owned()]).map(|steps| steps[0].0);
+        assert_eq!(names("three"), Ok("three"));
+        assert_eq!(names("four"), Err("there is no step \"four\", only one, two, three".into()));
+    }
+}
