@@ -72,7 +72,7 @@ fn one_by_one(stage: &mut Stage) -> Outcome {
     Outcome::Swapped
 }
 
-/// The steps of docs/OPERATING.md for etcd 3.4, which shares no cluster with Kelson.
+/// The steps of docs/SWAP.md for etcd 3.4, which shares no cluster with Kelson.
 fn all_together(stage: &mut Stage) -> Outcome {
     let members = stage.members.clone();
     let listed = stage.member_list(members[0]);

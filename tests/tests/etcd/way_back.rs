@@ -160,7 +160,7 @@ fn revision(data_dir: &str) -> u64 {
     second.unwrap_or_else(|| panic!("no revision in {text:?}")).parse().expect("a number")
 }
 
-/// Goes back as docs/OPERATING.md says once a member has moved etcd's files aside: exports the newest
+/// Goes back as docs/SWAP.md says once a member has moved etcd's files aside: exports the newest
 /// state for every member, and starts etcd on it.
 fn export_all(cluster: &mut Cluster) {
     (0..3).for_each(|index| cluster.stop(index));

@@ -201,7 +201,7 @@ fn peer_release(who: &str, version: &str, answers: &mut Answers) -> Result<Relea
         Some(release) => release.refusal().unwrap_or_else(|| {
             format!(
                 "upgrade the cluster to etcd {oldest} first. Or move all members at once, with a pause for the \
-                 clients: see \"Moving from etcd and back\" in OPERATING.md"
+                 clients: see \"With a pause\" in SWAP.md"
             )
         }),
         None => format!("run a release of etcd from {oldest} to {newest}"),
