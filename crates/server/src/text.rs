@@ -1,5 +1,5 @@
-//! Shows keys and other bytes of clients as text that can neither steer a terminal nor pass for
-//! another key, and sizes as people read them.
+//! Formats keys, other bytes of clients, and sizes for people. Control characters are escaped, so that a
+//! key can neither steer a terminal nor look like another key.
 
 /// Printable UTF-8 stays as it is. A backslash is doubled, and other bytes are written as a shell's
 /// `$'...'` reads them: `\n`, `\x1b`.

@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::root;
 
 const CLAIMS: &str = "jepsen/claims.md";
+const VIOLATIONS: &str = "jepsen/violations.md";
 const LEDGER: &str = "jepsen/ledger.jsonl";
 pub(crate) const VARIANTS: &str = "jepsen/mutants/sabotage.rs";
 pub(crate) const MUTANTS: &str = "jepsen/src/commands/mutants/table.rs";
@@ -43,7 +44,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         return Err(format!("{TRANSITIONS}:\n  {}", unproven.join("\n  ")));
     }
     let ledger = ledger(&read(LEDGER).unwrap_or_default())?;
-    let document = document(&claims, &ledger);
+    let document = document(&claims, &ledger) + "\n" + &read(VIOLATIONS)?;
     let path = root().join(DOCUMENT);
     if is_check {
         let is_current = std::fs::read_to_string(&path).is_ok_and(|found| found == document);
@@ -236,7 +237,7 @@ fn ledger(text: &str) -> Result<Ledger, String> {
 fn document(claims: &[Claim], ledger: &Ledger) -> String {
     let mut out = String::from(
         "# Guarantees\n\n\
-         `cargo xtask guarantees` generates this page from jepsen/claims.md and jepsen/ledger.jsonl.\n\n\
+         `cargo xtask guarantees` generates this page from claims.md, ledger.jsonl and violations.md in jepsen/.\n\n\
          ## Promises\n\n\
          Each promise has tests. Broken variants of Kelson, which each break one promise on purpose, prove\n\
          that these tests notice it (`jepsen mutants`).\n\n\

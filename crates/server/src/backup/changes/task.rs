@@ -14,7 +14,7 @@ use crate::app::App;
 
 /// Longest pause between two looks at the newest revision. A moment can be chosen as exactly as this.
 const TICK_MAX: Duration = Duration::from_secs(1);
-/// While nothing changes, this is saved so often.
+/// While nothing changes, the leader saves a mark at this interval, which proves that no change is missing.
 const QUIET: Duration = Duration::from_secs(60);
 
 /// The chain of changes that follows the next backup.
