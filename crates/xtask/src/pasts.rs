@@ -1,5 +1,5 @@
 //! `cargo xtask pasts [--bin PATH] [RELEASE...]`: swaps clusters of etcd that have a past, and prints a
-//! table with a row for each release. `tests/src/pasts.rs` has the steps.
+//! table with a row for each release. `tests/src/pasts/mod.rs` has the steps.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -16,7 +16,7 @@ use tower::ServiceExt;
 
 use crate::metrics::Metrics;
 
-/// Header with the id of the calling member, in lower-case hexadecimal (crates/raft/src/peers.rs).
+/// Header with the id of the calling member, in lower-case hexadecimal (crates/raft/src/peers/mod.rs).
 const SENDER: &str = "kelson-from";
 
 /// The gRPC services for other members.
