@@ -32,7 +32,7 @@ mod tools;
 
 use std::process::ExitCode;
 
-use kelson_server::config::{self, ConfigError, Invocation, LoadedConfig, Notice};
+use kelson_config::{ConfigError, Invocation, LoadedConfig, Notice};
 use kelson_server::{logging, serve, version};
 
 #[global_allocator]
@@ -74,7 +74,7 @@ fn main() -> ExitCode {
     }
     disable_huge_pages();
     let environment = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
-    match config::load(&arguments, environment) {
+    match kelson_config::load(&arguments, environment) {
         Ok(Invocation::Help) => {
             let more = "Requests to a running cluster:\n\n  kelson put greeting hello\n  \
                         kelson ctl --help\n\n\
@@ -94,7 +94,7 @@ fn main() -> ExitCode {
                         Whether a running etcd can be swapped:\n\n  kelson preflight --help\n\n\
                         Back to etcd, one member at a time:\n\n  kelson hand-back --help\n\n\
                         Follow another cluster until clients are moved over:\n\n  kelson mirror --help\n";
-            print(&format!("{}\n{more}", config::help_text()))
+            print(&format!("{}\n{more}", kelson_config::help_text()))
         }
         Ok(Invocation::Version) => print(&version::version_text()),
         Ok(Invocation::Run(loaded)) => run(*loaded),
@@ -144,7 +144,7 @@ fn print(text: &str) -> ExitCode {
 
 fn refuse(failure: &ConfigError) -> ExitCode {
     match failure {
-        ConfigError::Usage(text) => eprintln!("{text}\n{}", config::usage_hint(text)),
+        ConfigError::Usage(text) => eprintln!("{text}\n{}", kelson_config::usage_hint(text)),
         ConfigError::Invalid(notice) => {
             logging::start_default();
             log_notice(notice);

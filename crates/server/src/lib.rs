@@ -8,7 +8,6 @@
 //! - `version`: the versions of etcd and of Kelson that this program reports.
 //! - `text`: shows the bytes of clients as text.
 //! - `metrics`: the metrics that code updates as events happen.
-//! - `config`: the settings, from flags, environment or a file, and the limits of requests.
 //! - `logging`: where the log goes, and its format.
 //! - `activity`: who calls and what that costs, and the limits that keep clients from hurting others.
 //! - `audit`: the file that says who has changed what.
@@ -28,6 +27,7 @@
 //! - `failpoints`: the HTTP endpoint that arms failpoints, in builds that have them.
 //! - `fuzz`: the bodies of the fuzz targets.
 //! - `serve`: starts all this, and stops it in order.
+//! - `former_paths`: what has moved to other crates, under its old name.
 
 pub mod activity;
 pub mod app;
@@ -35,9 +35,9 @@ pub mod audit;
 mod auth;
 pub mod background;
 pub mod backup;
-pub mod config;
 #[cfg(feature = "failpoints")]
 pub mod failpoints;
+mod former_paths;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod gateway;
@@ -56,5 +56,5 @@ pub mod version;
 pub mod watch;
 
 pub use auth::authenticator;
-pub use config::limits;
+pub use former_paths::*;
 pub use net::{dial, direct, discovery, dns, grpc_layer, listen, shutdown, tls};

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use clap::ArgMatches;
 use kelson_api::etcdserverpb::Member;
+use kelson_config::Url;
 use kelson_raft::{Restore, RestoreError};
 use kelson_server::backup::changes::{Moment, Moments, Range};
 use kelson_server::backup::{self, BackupError, Folder, Found, Record, UtcTime};
-use kelson_server::config::Url;
 use kelson_server::serve::quoted;
 use kelson_storage::etcd::Database;
 

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command, value_parser};
-use kelson_server::config::{FlagValue as _, parse_duration};
+use kelson_config::{FlagValue as _, parse_duration};
 
 use super::go;
 

@@ -6,7 +6,7 @@ use kelson_api::Error;
 use kelson_api::etcdserverpb::{
     AlarmRequest, AlarmType, HashKvRequest, MemberListRequest, RangeRequest, StatusRequest,
 };
-use kelson_server::config::show_duration;
+use kelson_config::show_duration;
 use tokio::time::Instant;
 
 use super::args::{command, group, number, switch};

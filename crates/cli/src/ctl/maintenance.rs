@@ -7,7 +7,7 @@ use kelson_api::etcdserverpb::{
     AlarmRequest, AlarmResponse, CompactionRequest, DefragmentRequest, DowngradeRequest,
     MoveLeaderRequest, StatusRequest,
 };
-use kelson_server::config::show_duration;
+use kelson_config::show_duration;
 use tokio::time::Instant;
 
 use super::args::{command, group, switch, text};

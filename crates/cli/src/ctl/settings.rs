@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use kelson_server::config::FlagValue;
+use kelson_config::FlagValue;
 use kelson_server::dns::Resolver;
 use kelson_server::tls::TlsError;
 use tokio::time::Instant;

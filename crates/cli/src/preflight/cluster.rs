@@ -1,7 +1,7 @@
 //! Asks each member at its peer URL for its release and its list of members, and this one for its health.
 
 use futures::future::join_all;
-use kelson_server::config::{Config, TlsSettings};
+use kelson_config::{Config, TlsSettings};
 use kelson_server::dial::Dialer;
 use kelson_server::text::shortened;
 use kelson_storage::etcd::Release;

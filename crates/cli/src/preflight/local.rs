@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use kelson_server::config::{Config, TlsSettings};
+use kelson_config::{Config, TlsSettings};
 use kelson_server::dial::Dialer;
 use kelson_server::tls::{ServerTls, TlsError};
 use kelson_storage::check_movable;

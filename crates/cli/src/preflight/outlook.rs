@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use kelson_server::config::Config;
+use kelson_config::Config;
 use kelson_server::text::human;
 use kelson_storage::etcd::QuotaRule;
 use kelson_storage::{DiskSpace, volume_bytes};

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use kelson_server::config::Url;
+use kelson_config::Url;
 use kelson_server::dial::Dialer;
 use kelson_server::text::shortened;
 use serde::de::DeserializeOwned;

@@ -4,8 +4,8 @@ use std::io;
 use std::path::Path;
 
 use clap::ArgMatches;
+use kelson_config::{Config, ConfigError, Invocation, Notice};
 use kelson_server::authenticator::TokenProvider;
-use kelson_server::config::{self, Config, ConfigError, Invocation, Notice};
 
 use super::answers::{Answers, Stop};
 
@@ -39,13 +39,13 @@ pub(super) fn read(matches: &ArgMatches, answers: &mut Answers) -> Result<Config
         words.remove(0);
     }
     let fix = "Correct or remove this setting before the swap. `kelson --help` lists all that Kelson takes.";
-    let loaded = match config::load(&words, environment) {
+    let loaded = match kelson_config::load(&words, environment) {
         Ok(Invocation::Run(loaded)) => *loaded,
         Ok(Invocation::Help | Invocation::Version) => {
             return Err(answers.no(SUBJECT, "with --help or --version, no member starts", fix));
         }
         Err(ConfigError::Usage(text)) => {
-            let hint = config::usage_hint(&text);
+            let hint = kelson_config::usage_hint(&text);
             return Err(answers.no(SUBJECT, format!("{text}. {hint}"), fix));
         }
         Err(ConfigError::Invalid(notice)) => return Err(answers.no(SUBJECT, shown(&notice), fix)),

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use futures::future::join_all;
 use kelson_api::etcdserverpb::Member;
+use kelson_config::{Config, TlsSettings};
 use kelson_raft::{PeerAnswer, Survey, ask_member, survey};
-use kelson_server::config::{Config, TlsSettings};
 use kelson_server::dial::Dialer;
 use kelson_storage::OpenError;
 use serde_json::{Value, json};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use kelson_api::etcdserverpb::Member;
-use kelson_server::config::parse_members;
+use kelson_config::parse_members;
 
 use super::args::Flags;
 use super::look::{name, read, unreadable};

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::builder::PossibleValuesParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-use kelson_server::config::FlagValue as _;
+use kelson_config::FlagValue as _;
 use kelson_storage::etcd::QuotaRule;
 
 use super::{BAD_ARGUMENTS, CalledAs, command_first, print};

@@ -13,9 +13,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kelson_config::Config;
 use parking_lot::Mutex;
 
-use crate::config::Config;
 use budget::Budget;
 use call::Call;
 use client::{Client, ClientName, Remote};

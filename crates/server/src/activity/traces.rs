@@ -10,11 +10,11 @@ use kelson_api::otlp::trace_service_client::TraceServiceClient;
 use kelson_api::otlp::{
     Attribute, ExportRequest, Resource, ResourceSpans, ScopeSpans, Span, SpanStatus, Value,
 };
+use kelson_config::Config;
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
 
 use super::call::{Call, TraceParent};
-use crate::config::Config;
 use crate::metrics::grpc::CODES;
 use crate::text::shortened;
 

@@ -9,16 +9,15 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use kelson_api::etcdserverpb::ResponseHeader;
+use kelson_config::limits::Limits;
 use kelson_raft::Node;
 use kelson_storage::Reader;
 use tokio::sync::watch;
 
 use crate::activity::Activity;
 use crate::auth::authenticator::Authenticator;
-use crate::config::limits::Limits;
 use crate::metrics::Metrics;
 use crate::metrics::peers::TrafficByUrl;
-
 pub use header::header;
 pub use probes::Probes;
 

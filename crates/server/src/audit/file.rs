@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use kelson_config::Config;
 use parking_lot::Mutex;
 
-use crate::config::Config;
 use crate::logging::timestamp;
 
 const WRITE_EVERY: Duration = Duration::from_millis(100);
@@ -124,7 +124,7 @@ impl AuditFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ByteSize;
+    use kelson_config::ByteSize;
 
     #[test]
     fn files_rotate_and_a_gap_is_told() {

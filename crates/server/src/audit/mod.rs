@@ -11,11 +11,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use kelson_api::command::command::Op;
+use kelson_config::Config;
 use kelson_raft::{MemberChange, ProposeError};
 use kelson_storage::{Outcome, Reply};
 
 use crate::activity::call::Call;
-use crate::config::Config;
 use crate::logging::timestamp;
 use crate::text::shown;
 use change::{Change, changes};

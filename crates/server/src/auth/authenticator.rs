@@ -8,13 +8,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use kelson_api::Error;
 use kelson_api::command::{AuthInfo, Login, command::Op};
 use kelson_api::etcdserverpb::TxnRequest;
+use kelson_config::{Config, InvalidValue};
 use kelson_raft::{MemberChange, Node, ProposeError};
 use kelson_storage::{Outcome, Reader, Reply};
 
 use crate::activity::call::Call;
 use crate::audit::Audit;
 use crate::auth::jwt::Jwt;
-use crate::config::{Config, InvalidValue};
 
 /// How often expired tokens are removed. Source: etcd.
 const EXPIRE_EVERY: Duration = Duration::from_secs(1);

@@ -8,11 +8,10 @@ use std::time::Duration;
 use kelson_api::Error;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::CompactionRequest;
+use kelson_config::limits::AutoCompaction;
 use kelson_raft::Node;
 use kelson_storage::Reader;
 use tokio::time::Instant;
-
-use crate::config::limits::AutoCompaction;
 
 /// Longest time between two compactions of the periodic mode.
 const PERIODIC_INTERVAL_MAX: Duration = Duration::from_secs(3600);

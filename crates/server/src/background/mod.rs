@@ -17,11 +17,11 @@ pub mod version;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kelson_config::Config;
 use tokio::task::JoinSet;
 
 use crate::activity::TICK;
 use crate::app::App;
-use crate::config::Config;
 use crate::lease::Lessor;
 
 /// The running tasks. Dropping it stops them.

@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kelson_config::{Config, Interval};
 use kelson_raft::Pace;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -23,7 +24,6 @@ use super::save::save;
 use super::trial::verify;
 use super::utc::UtcTime;
 use crate::app::App;
-use crate::config::{Config, Interval};
 
 /// By how much the clocks of the members may differ without a warning.
 const CLOCKS_DIFFER: Duration = Duration::from_secs(60);

@@ -14,12 +14,12 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::header::{self, HeaderName, HeaderValue};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
+use kelson_config::{Config, FeatureGates};
 use serde_json::json;
 
 use self::etcd_peers::EtcdPaths;
 use self::response::{body, error, method_not_allowed, not_found, redirect, with_type, wrong_host};
 use crate::app::App;
-use crate::config::{Config, FeatureGates};
 use crate::gateway::Gateway;
 use crate::lease::Lessor;
 use crate::metrics::Metrics;

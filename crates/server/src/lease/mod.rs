@@ -403,9 +403,9 @@ mod tests {
 
     use super::*;
     use crate::auth::authenticator::Authenticator;
-    use crate::config::limits::Limits;
     use crate::metrics::Metrics;
     use crate::metrics::peers::TrafficByUrl;
+    use kelson_config::limits::Limits;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_renewal_does_not_wait_for_ever_for_a_checkpoint() {

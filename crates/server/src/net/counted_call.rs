@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kelson_config::show_duration;
 use prometheus::IntCounter;
 use tonic::Code;
 
 use crate::activity::Activity;
 use crate::activity::call::Call;
 use crate::activity::window::Sum;
-use crate::config::show_duration;
 use crate::metrics::Metrics;
 use crate::metrics::grpc::{CANCELED, CODES, MethodMetrics};
 use crate::net::shutdown::{RequestGuard, Shutdown};

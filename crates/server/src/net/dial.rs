@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use kelson_config::{Config, TlsSettings, Url};
 use kelson_raft::{PeerConnector, PeerIo};
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
@@ -16,7 +17,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
-use crate::config::{Config, TlsSettings, Url};
 use crate::metrics::peers::{Traffic, TrafficByUrl};
 use crate::net::tls::{ClientTls, TlsError};
 

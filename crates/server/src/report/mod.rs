@@ -19,18 +19,17 @@ use kelson_api::command::AuthInfo;
 use kelson_api::etcdserverpb;
 use kelson_api::peer::ReportRequest;
 use kelson_api::peer::side_client::SideClient;
+use kelson_config::Config;
 use tokio::sync::Mutex;
 use tonic::{Code, Status};
 
 use crate::app::App;
 use crate::background::etcd_hashes::{Doubt, Results};
-use crate::config::Config;
 use crate::logging::timestamp;
 use crate::text::shortened;
+pub use fill::fill;
 use history::History;
 use model::{Member, Report, State};
-
-pub use fill::fill;
 
 /// Longest wait for the state of a member.
 const ANSWER_TIME: Duration = Duration::from_secs(2);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use kelson_config::{Config, FLAGS};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
@@ -11,7 +12,6 @@ use super::history::{History, memory_bytes};
 use super::load::{load, ms};
 use super::model::{Backups, Certificate, Sample, State};
 use crate::app::App;
-use crate::config::{Config, FLAGS};
 use crate::version::KELSON_VERSION;
 use crate::{logging, scrape};
 

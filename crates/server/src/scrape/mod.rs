@@ -7,15 +7,14 @@ mod usage;
 
 use std::fs;
 
+use kelson_config::FeatureGates;
+use kelson_storage::{DurationHistogram, StoreTimes};
 use procfs::process::Process;
 use prometheus::proto::{
     Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType,
 };
 
-use kelson_storage::{DurationHistogram, StoreTimes};
-
 use crate::app::App;
-use crate::config::FeatureGates;
 use crate::metrics::Metrics;
 use crate::version::{ETCD_VERSION, KELSON_VERSION};
 

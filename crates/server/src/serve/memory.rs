@@ -4,10 +4,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use kelson_config::limits::DEFAULT_QUOTA_BYTES;
 use kelson_storage::{Options, volume_bytes};
 use procfs::{Current, Meminfo};
-
-use crate::config::limits::DEFAULT_QUOTA_BYTES;
 
 /// The part of the available memory that is used without the flag, in quarters. The rest is for other
 /// programs and for the files that the kernel keeps in memory.

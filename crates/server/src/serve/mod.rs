@@ -10,21 +10,20 @@ mod server;
 
 use std::path::Path;
 
+use kelson_config::{ByteSize, Config, InvalidValue, Url};
 use kelson_raft::StartError;
 
 use crate::auth::authenticator::TokenProvider;
 use crate::background::corruption::Inconsistent;
 use crate::background::etcd_hashes::DiffersFromEtcd;
-use crate::config::{ByteSize, Config, InvalidValue, Url};
 use crate::metrics::peers::TrafficByUrl;
 use crate::net::dial::Dialer;
 use crate::net::discovery::DiscoveryError;
 use crate::net::shutdown::{Signals, StopSignal};
 use crate::net::tls::{TlsError, ensure_self_signed};
 use crate::version::{ETCD_VERSION, KELSON_VERSION};
-use server::Server;
-
 pub use replace::quoted;
+use server::Server;
 
 /// Why the process could not start serving.
 #[derive(Debug, thiserror::Error)]

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kelson_config::{Config, Url};
 use kelson_raft::NodeConfig;
 
 use super::{ServeError, memory, notify, texts};
-use crate::config::{Config, Url};
 use crate::net::dial::Dialer;
 use crate::net::discovery::{self, DiscoveryError};
 use crate::net::dns::Resolver;

@@ -4,9 +4,8 @@
 
 use std::borrow::Cow;
 
+use kelson_config::Config;
 use kelson_raft::StartError;
-
-use crate::config::Config;
 
 /// The commands to replace this member, for a shell in which `ENDPOINTS` holds client URLs of the
 /// remaining members. `None` if a replacement would not help, or if this is the only member. Also

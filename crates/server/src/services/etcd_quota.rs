@@ -2,11 +2,11 @@
 
 use kelson_api::peer::ReportRequest;
 use kelson_api::peer::side_client::SideClient;
+use kelson_config::limits::DEFAULT_QUOTA_BYTES;
 use kelson_storage::etcd::{Note, QuotaNeed, QuotaRule};
 use tonic::Status;
 
 use crate::app::App;
-use crate::config::limits::DEFAULT_QUOTA_BYTES;
 use crate::report::model::State;
 
 /// Measures the database that etcd would get from this member. The others have the same data.

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use kelson_config::{Config, TlsSettings};
 use kelson_raft::PeerIo;
-use kelson_server::config::{Config, TlsSettings};
 use kelson_server::tls::{ClientTls, TlsError};
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;

@@ -13,9 +13,9 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kelson_api::Error;
 use kelson_api::command::AuthInfo;
+use kelson_config::{InvalidValue, parse_duration};
 use serde_json::{Value, json};
 
-use crate::config::{InvalidValue, parse_duration};
 use keys::{Algorithm, Signer, Verifier};
 
 /// Lifetime of a token if the flag sets none. Source: etcd.

@@ -5,11 +5,11 @@ use std::sync::{Arc, OnceLock};
 
 use http::header::{self, HeaderValue};
 use http::{Method, Request, StatusCode, Uri};
+use kelson_config::Config;
 use tonic::body::Body;
 
 use super::{ListenerKind, error, method_not_allowed, not_found, redirect, with_type};
 use crate::auth::authenticator::Credentials;
-use crate::config::Config;
 use crate::gateway::Gateway;
 use crate::net::listen::{ClientCommonName, HttpResponse, OverTls};
 use crate::report::{Reporter, Viewer, tables};

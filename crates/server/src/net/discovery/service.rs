@@ -13,13 +13,13 @@ use kelson_api::etcdserverpb::watch_client::WatchClient;
 use kelson_api::etcdserverpb::watch_request::RequestUnion;
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
 use kelson_api::mvccpb::KeyValue;
+use kelson_config::{Config, TlsSettings};
 use kelson_raft::bootstrap_member_id;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Request, Status};
 
 use super::{DiscoveryError, InitialMembers};
-use crate::config::{Config, TlsSettings};
 use crate::net::dial::Dialer;
 
 /// Prefix of all discovery keys.
@@ -329,7 +329,7 @@ fn end_of_prefix(prefix: &str) -> Vec<u8> {
 }
 
 fn parse(text: &str) -> Result<InitialMembers, DiscoveryError> {
-    crate::config::parse_members(text).map_err(|error| {
+    kelson_config::parse_members(text).map_err(|error| {
         DiscoveryError(format!("discovery: the registrations make no cluster: {error}"))
     })
 }

@@ -5,8 +5,9 @@
 
 use std::net::SocketAddr;
 
+use kelson_config::{Config, Scheme, Url};
+
 use super::{DiscoveryError, InitialMembers};
-use crate::config::{Config, Scheme, Url};
 use crate::net::dns::{Resolver, SrvRecord};
 
 /// Finds the members as the flags say.
@@ -118,8 +119,8 @@ mod tests {
 
     fn config(arguments: &[&str]) -> Config {
         let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
-        match crate::config::load(&arguments, []).expect("settings") {
-            crate::config::Invocation::Run(loaded) => loaded.config,
+        match kelson_config::load(&arguments, []).expect("settings") {
+            kelson_config::Invocation::Run(loaded) => loaded.config,
             other => panic!("expected settings, got {other:?}"),
         }
     }

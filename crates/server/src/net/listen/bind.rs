@@ -4,10 +4,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
+use kelson_config::{Config, Url};
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket};
-
-use crate::config::{Config, Url};
 
 /// How long binding is retried while the address is in use. Linux holds the listening sockets of a
 /// killed process for some milliseconds after it is reaped, and a supervisor may restart it faster

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, Response};
+use kelson_config::{Config, Url};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -22,7 +23,6 @@ use self::connection::Connection;
 pub use self::http2::GrpcSource;
 pub use self::rules::ConnectionRules;
 use self::stream::AcceptedStream;
-use crate::config::{Config, Url};
 use crate::net::shutdown::Shutdown;
 use crate::net::tls::ServerTls;
 

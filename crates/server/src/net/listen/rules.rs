@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use hyper_util::server::conn::auto;
+use kelson_config::Config;
 use kelson_http2::Limits;
 
 use super::http2::FREQUENT_FIELDS;
-use crate::config::Config;
 
 /// HTTP/2 flow control windows for received data. A stream can hold several requests of the default
 /// size limit, and a connection the windows of two streams.

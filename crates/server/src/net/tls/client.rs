@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use kelson_config::{Config, TlsSettings};
 use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
@@ -16,7 +17,6 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use super::chain::{CertificateUsage, verify_handshake};
 use super::verify::{NameRules, Roots, read_roots, system_authorities};
 use super::{LoadedTls, TlsError, TlsParameters, read_pair, stamps};
-use crate::config::{Config, TlsSettings};
 
 /// TLS settings of outgoing connections. They always match the current files.
 #[derive(Debug)]

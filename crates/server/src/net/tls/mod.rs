@@ -15,6 +15,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use kelson_config::cipher_suites::{SUITES, WEAK_SUITES};
+use kelson_config::{Config, TlsSettings};
 use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::default_provider;
@@ -31,9 +33,6 @@ pub use client::ClientTls;
 pub(crate) use san::check_address;
 pub use self_signed::ensure_self_signed;
 pub(crate) use verify::common_name;
-
-use crate::config::cipher_suites::{SUITES, WEAK_SUITES};
-use crate::config::{Config, TlsSettings};
 
 /// Why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]

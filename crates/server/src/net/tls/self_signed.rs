@@ -7,10 +7,10 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::SystemTime;
 
+use kelson_config::{TlsSettings, Url};
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair};
 
 use super::TlsError;
-use crate::config::{TlsSettings, Url};
 
 /// Length of a year for the certificate's expiry. Leap days do not matter here.
 const YEAR_SECONDS: u64 = 365 * 24 * 3600;

@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
 
+use kelson_config::TlsSettings;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::client::verify_server_name;
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
@@ -22,7 +23,6 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 use super::chain::{CertificateUsage, ChainRules, verify_handshake};
 use super::{TlsError, read_certificates, read_file};
-use crate::config::TlsSettings;
 
 /// Error for a certificate without an allowed name.
 const NOT_ALLOWED: &str = "client certificate authentication failed";

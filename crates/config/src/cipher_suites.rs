@@ -6,7 +6,7 @@ use rustls::crypto::aws_lc_rs::cipher_suite;
 use super::invalid::InvalidValue;
 
 /// TLS 1.2 cipher suites that can be enabled, by IANA name: those that Go considers secure.
-pub(crate) const SUITES: [(&str, SupportedCipherSuite); 8] = [
+pub const SUITES: [(&str, SupportedCipherSuite); 8] = [
     (
         "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
         cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
@@ -37,7 +37,7 @@ pub(crate) const SUITES: [(&str, SupportedCipherSuite); 8] = [
 
 /// Cipher suites that etcd accepts but this server never offers, because they have no forward
 /// secrecy or use CBC mode. They are skipped in a list that also names others.
-pub(crate) const WEAK_SUITES: [&str; 12] = [
+pub const WEAK_SUITES: [&str; 12] = [
     "TLS_RSA_WITH_AES_128_CBC_SHA",
     "TLS_RSA_WITH_AES_256_CBC_SHA",
     "TLS_RSA_WITH_AES_128_CBC_SHA256",

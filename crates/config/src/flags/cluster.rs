@@ -1,7 +1,7 @@
 //! The flags for the formation of the cluster, automatic compaction and checks of its health.
 
 use super::{Effect, Flag, kind_of};
-use crate::config::value::FlagValue;
+use crate::value::FlagValue;
 
 pub(super) fn cluster_flags() -> Vec<Flag> {
     use Effect::{Full, Later, None as Never};

@@ -1,7 +1,7 @@
 //! The flags of logs, metrics and tracing.
 
 use super::{Effect, Flag, kind_of};
-use crate::config::value::FlagValue;
+use crate::value::FlagValue;
 
 pub(super) fn observability_flags() -> Vec<Flag> {
     use Effect::{Full, Later, None as Never};

@@ -1,7 +1,7 @@
 //! The flags for TLS, CORS and authentication.
 
 use super::{Effect, Flag, kind_of};
-use crate::config::value::FlagValue;
+use crate::value::FlagValue;
 
 const NO_PEER_CLIENT: Effect =
     Effect::None("no connection is made with it: requests over HTTP are served in the process");

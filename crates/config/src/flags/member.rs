@@ -1,7 +1,7 @@
 //! The flags of the member itself: its data, timing, addresses and limits.
 
 use super::{Effect, Flag, kind_of};
-use crate::config::value::FlagValue;
+use crate::value::FlagValue;
 
 const NO_BBOLT: Effect = Effect::None("the store is not bbolt and writes in its own checkpoints");
 

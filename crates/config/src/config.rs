@@ -1,39 +1,11 @@
-//! Configuration of one member. [`Config`] has one field and one default for every etcd flag.
-//! `source` and `file` read it from the command line, the environment or a file, `check` validates
-//! it before a data file or socket is touched, and `derive` converts it for the other modules.
-//! Nothing here logs: messages for the log are returned as [`Notice`]s.
-
-mod check;
-pub(crate) mod cipher_suites;
-mod default_host;
-mod derive;
-mod encoding;
-mod file;
-mod flags;
-mod gates;
-mod interval;
-mod invalid;
-pub mod limits;
-mod nearest;
-mod settings;
-mod size;
-mod source;
-mod url;
-mod value;
-mod yaml;
+//! The settings of one member, with their defaults.
 
 use std::time::Duration;
 
-pub use derive::parse_members;
-pub use flags::{Effect, FLAGS, Flag, OLD_NAMES, OldName, help_text};
-pub use gates::FeatureGates;
-pub use interval::Interval;
-pub use invalid::InvalidValue;
-pub use settings::{ConfigError, Notice};
-pub use size::ByteSize;
-pub use source::{Invocation, LoadedConfig, load, usage_hint};
-pub use url::{Scheme, Url};
-pub use value::{FlagValue, ValueKind, parse_duration, show_duration};
+use crate::gates::FeatureGates;
+use crate::interval::Interval;
+use crate::size::ByteSize;
+use crate::url::Url;
 
 /// TLS settings of one side: clients or peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

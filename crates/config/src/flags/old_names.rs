@@ -1,6 +1,6 @@
 //! Flag names from older versions of etcd and from other tools.
 
-use crate::config::value::ValueKind;
+use crate::value::ValueKind;
 
 /// What an old or obsolete flag name means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,0 +1,56 @@
+//! Configuration of one member. [`Config`] has one field and one default for every etcd flag. Nothing
+//! here logs: messages for the log are returned as [`Notice`]s.
+//!
+//! Each module uses only those above it in this list:
+//!
+//! - `invalid`: the error for a value that cannot be used.
+//! - `nearest`: finds the name that a misspelled one stands for.
+//! - `encoding`: turns the bytes of a file into text.
+//! - `default_host`: the address of this machine that etcd would advertise.
+//! - `url`: listen and advertise URLs.
+//! - `value`: reads and shows the values of flags, as Go does.
+//! - `size`: sizes with units.
+//! - `interval`: intervals and cron lines.
+//! - `gates`: feature gates.
+//! - `cipher_suites`: the cipher suites by their names in Go.
+//! - `yaml`: YAML 1.1.
+//! - `limits`: the limits of requests.
+//! - `config`: all settings and their defaults.
+//! - `flags`: the table of flags.
+//! - `settings`: sets one value by its name.
+//! - `derive`: converts settings for the other crates.
+//! - `check`: validates the settings before a data file or socket is touched.
+//! - `file`: reads `--config-file`.
+//! - `source`: reads the command line and the environment.
+
+mod check;
+pub mod cipher_suites;
+mod config;
+mod default_host;
+mod derive;
+mod encoding;
+mod file;
+mod flags;
+mod gates;
+mod interval;
+mod invalid;
+pub mod limits;
+mod nearest;
+mod settings;
+mod size;
+mod source;
+mod url;
+mod value;
+mod yaml;
+
+pub use config::{Config, TlsSettings};
+pub use derive::parse_members;
+pub use flags::{Effect, FLAGS, Flag, OLD_NAMES, OldName, help_text};
+pub use gates::FeatureGates;
+pub use interval::Interval;
+pub use invalid::InvalidValue;
+pub use settings::{ConfigError, Notice};
+pub use size::ByteSize;
+pub use source::{Invocation, LoadedConfig, load, usage_hint};
+pub use url::{Scheme, Url};
+pub use value::{FlagValue, ValueKind, parse_duration, show_duration};

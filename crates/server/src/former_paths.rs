@@ -1,0 +1,4 @@
+//! Items that have moved to other crates, for programs that use them under their old paths.
+
+pub use kelson_config as config;
+pub use kelson_config::limits;
