@@ -2,3 +2,4 @@
 
 pub use kelson_config as config;
 pub use kelson_config::limits;
+pub use kelson_net::{dns, tls};

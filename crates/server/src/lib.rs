@@ -11,7 +11,7 @@
 //! - `logging`: where the log goes, and its format.
 //! - `activity`: who calls and what that costs, and the limits that keep clients from hurting others.
 //! - `audit`: the file that says who has changed what.
-//! - `net`: everything between a socket and a service: listeners, TLS, connections to others.
+//! - `net`: everything between a socket and a service: listeners, connections to others.
 //! - `auth`: who makes a request: tokens and client certificates.
 //! - `app`: what every service and background task receives, above all the member itself.
 //! - `watch`: the way of events from the store to the streams of clients.
@@ -57,4 +57,4 @@ pub mod watch;
 
 pub use auth::authenticator;
 pub use former_paths::*;
-pub use net::{dial, direct, discovery, dns, grpc_layer, listen, shutdown, tls};
+pub use net::{dial, direct, discovery, grpc_layer, listen, shutdown};

@@ -7,8 +7,8 @@ use std::time::Duration;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use kelson_config::FlagValue;
-use kelson_server::dns::Resolver;
-use kelson_server::tls::TlsError;
+use kelson_net::dns::Resolver;
+use kelson_net::tls::TlsError;
 use tokio::time::Instant;
 
 use super::client::{Client, ClientOptions, Connector, Login, TlsOptions};

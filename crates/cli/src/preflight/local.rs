@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use kelson_config::{Config, TlsSettings};
+use kelson_net::tls::{ServerTls, TlsError};
 use kelson_server::dial::Dialer;
-use kelson_server::tls::{ServerTls, TlsError};
 use kelson_storage::check_movable;
 use kelson_storage::etcd::{OutsideLog, is_etcd_dir};
 use rustix::fs::{Access, FlockOperation, access, flock};

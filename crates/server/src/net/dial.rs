@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use kelson_config::{Config, TlsSettings, Url};
+use kelson_net::tls::{ClientTls, TlsError};
 use kelson_raft::{PeerConnector, PeerIo};
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
@@ -18,7 +19,6 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
 use crate::metrics::peers::{Traffic, TrafficByUrl};
-use crate::net::tls::{ClientTls, TlsError};
 
 /// Longest wait for a connection to one address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,5 +1,5 @@
 //! Everything between a socket and a service. `listen` accepts connections and `dial` opens them,
-//! both with the rules of `tls`. `grpc_layer` and `peer_layer` count the calls of clients and of
+//! both with the TLS of `kelson_net`. `grpc_layer` and `peer_layer` count the calls of clients and of
 //! other members; `direct` is the short way of the most frequent calls. `discovery` finds the members of a new cluster, and `shutdown` ends requests and
 //! connections in order.
 
@@ -7,9 +7,7 @@ mod counted_call;
 pub mod dial;
 pub mod direct;
 pub mod discovery;
-pub mod dns;
 pub mod grpc_layer;
 pub mod listen;
 pub(crate) mod peer_layer;
 pub mod shutdown;
-pub mod tls;

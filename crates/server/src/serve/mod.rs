@@ -11,6 +11,7 @@ mod server;
 use std::path::Path;
 
 use kelson_config::{ByteSize, Config, InvalidValue, Url};
+use kelson_net::tls::{TlsError, ensure_self_signed};
 use kelson_raft::StartError;
 
 use crate::auth::authenticator::TokenProvider;
@@ -20,7 +21,6 @@ use crate::metrics::peers::TrafficByUrl;
 use crate::net::dial::Dialer;
 use crate::net::discovery::DiscoveryError;
 use crate::net::shutdown::{Signals, StopSignal};
-use crate::net::tls::{TlsError, ensure_self_signed};
 use crate::version::{ETCD_VERSION, KELSON_VERSION};
 pub use replace::quoted;
 use server::Server;

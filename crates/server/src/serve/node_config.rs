@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kelson_config::{Config, Url};
+use kelson_net::dns::Resolver;
 use kelson_raft::NodeConfig;
 
 use super::{ServeError, memory, notify, texts};
 use crate::net::dial::Dialer;
 use crate::net::discovery::{self, DiscoveryError};
-use crate::net::dns::Resolver;
 use crate::net::shutdown::signal_guard;
 
 /// Number of heartbeats within which a leader on the same machine contacts a member that starts.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use http::Request;
 use kelson_api::command::{MemberPublish, command::Op};
 use kelson_config::{Config, TlsSettings, Url};
+use kelson_net::tls::ServerTls;
 use kelson_storage::Reader;
 use kelson_storage::etcd::Note;
 use tokio::sync::watch;
@@ -30,7 +31,6 @@ use crate::net::grpc_layer::GrpcService;
 use crate::net::listen::{ConnectionLimit, ConnectionRules, Listener, OverTls};
 use crate::net::peer_layer::PeerGrpcService;
 use crate::net::shutdown::Shutdown;
-use crate::net::tls::ServerTls;
 use crate::report::Reporter;
 use crate::services;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use kelson_config::{Config, TlsSettings};
+use kelson_net::tls::{ClientTls, TlsError};
 use kelson_raft::PeerIo;
-use kelson_server::tls::{ClientTls, TlsError};
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

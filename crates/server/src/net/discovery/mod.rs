@@ -4,12 +4,5 @@
 //! discovery.
 
 pub mod service;
-pub mod srv;
 
-/// Why discovery failed.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct DiscoveryError(pub String);
-
-/// Name and peer URLs of each initial member.
-pub type InitialMembers = Vec<(String, Vec<String>)>;
+pub use kelson_net::srv::{self, DiscoveryError, InitialMembers};

@@ -12,6 +12,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use kelson_http2::frame::PREFACE;
+use kelson_net::tls::ServerTls;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::unconstrained;
@@ -25,7 +26,6 @@ use super::stream::{AcceptedStream, TLS_HANDSHAKE};
 use super::{ClientCommonName, HttpResponse};
 use crate::activity::client::Remote;
 use crate::net::shutdown::Shutdown;
-use crate::net::tls::ServerTls;
 
 /// Longest TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -113,7 +113,7 @@ where
         let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         match (shown, address) {
             (Some(certificate), Some(address)) if self.rules.checks_addresses => {
-                crate::net::tls::check_address(certificate, address.ip()).await
+                kelson_net::tls::check_address(certificate, address.ip()).await
             }
             _ => Ok(()),
         }
@@ -224,5 +224,5 @@ async fn first_bytes<S: AsyncRead + Unpin>(stream: &mut S) -> std::io::Result<(V
 /// Returns the common name of the client's certificate, which the handshake has verified.
 fn client_name(stream: &TlsStream<AcceptedStream>) -> Option<ClientCommonName> {
     let shown = stream.get_ref().1.peer_certificates()?.first()?;
-    crate::net::tls::common_name(shown).map(|name| ClientCommonName(name.into()))
+    kelson_net::tls::common_name(shown).map(|name| ClientCommonName(name.into()))
 }

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use http::{Request, Response};
 use kelson_config::{Config, Url};
+use kelson_net::tls::ServerTls;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -24,7 +25,6 @@ pub use self::http2::GrpcSource;
 pub use self::rules::ConnectionRules;
 use self::stream::AcceptedStream;
 use crate::net::shutdown::Shutdown;
-use crate::net::tls::ServerTls;
 
 /// Open files that client connections cannot use. A database takes 81, and a second one is open
 /// while the first is rewritten or a snapshot is received. The log and other members need the rest.

@@ -240,7 +240,7 @@ impl ClientCertVerifier for ClientVerifier {
 }
 
 /// Returns the subject's common name. If there are several, it is the last one, as in Go.
-pub(crate) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
+pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let name = parsed.subject().iter_common_name().last()?;
     name.as_str().ok().map(str::to_owned)

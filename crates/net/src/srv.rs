@@ -7,8 +7,15 @@ use std::net::SocketAddr;
 
 use kelson_config::{Config, Scheme, Url};
 
-use super::{DiscoveryError, InitialMembers};
-use crate::net::dns::{Resolver, SrvRecord};
+use crate::dns::{Resolver, SrvRecord};
+
+/// Why discovery failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct DiscoveryError(pub String);
+
+/// Name and peer URLs of each initial member.
+pub type InitialMembers = Vec<(String, Vec<String>)>;
 
 /// Finds the members as the flags say.
 ///
@@ -115,7 +122,7 @@ async fn addresses(host: &str, port: u16) -> Vec<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::dns::tests::serve;
+    use crate::dns::tests::serve;
 
     fn config(arguments: &[&str]) -> Config {
         let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();

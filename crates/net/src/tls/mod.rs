@@ -30,9 +30,9 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 pub use client::ClientTls;
-pub(crate) use san::check_address;
+pub use san::check_address;
 pub use self_signed::ensure_self_signed;
-pub(crate) use verify::common_name;
+pub use verify::common_name;
 
 /// Why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]

@@ -9,7 +9,7 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::net::dns::Resolver;
+use crate::dns::Resolver;
 
 /// Longest time to resolve all names of a certificate.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,10 +22,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Cancel safety
 /// Safe.
-pub(crate) async fn check_address(
-    certificate: &CertificateDer<'_>,
-    from: IpAddr,
-) -> Result<(), String> {
+pub async fn check_address(certificate: &CertificateDer<'_>, from: IpAddr) -> Result<(), String> {
     let names = names_of(certificate)?;
     let from = from.to_canonical();
     if names.addresses.is_empty() && names.hosts.is_empty() {
