@@ -4,11 +4,11 @@ use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command};
 use kelson_api::peer::HandBackRequest;
+use kelson_client::CallError;
 use tonic::Code;
 
 use crate::ctl::Failure;
 use crate::ctl::args::{connection_flags, text};
-use crate::ctl::client::CallError;
 use crate::ctl::settings::Settings;
 use crate::process_1::end_on_signals;
 use crate::tools::args::{quota_flags, quota_rule};

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request};
-use kelson_raft::PeerIo;
+use kelson_client::{Address, Connector, Socket};
 use tokio::io::ReadBuf;
 use tokio::sync::watch;
 use tokio::time::Sleep;
@@ -18,7 +18,6 @@ use tokio::time::Sleep;
 use super::http2::{Event, Headers, Http2};
 use super::run::{Run, Tally};
 use super::work::{Answer, Caller, WATCH, decode};
-use crate::ctl::client::{Address, Connector};
 
 /// Most bytes that are read at a time.
 const BUFFER_LEN: usize = 256 << 10;
@@ -169,7 +168,7 @@ impl<'a> Connection<'a> {
     }
 
     /// Opens a connection with its watchers.
-    async fn connect(&mut self, endpoint: usize) -> Result<Box<dyn PeerIo>, String> {
+    async fn connect(&mut self, endpoint: usize) -> Result<Box<dyn Socket>, String> {
         let (address, headers) = &self.endpoints.list[endpoint % self.endpoints.list.len()];
         let opened = self.endpoints.connector.open_http2(address).await;
         let mut io = opened.map_err(|error| error.to_string())?;
@@ -240,7 +239,7 @@ impl<'a> Connection<'a> {
     /// Writes and reads as long as there is something, and until `is_over`.
     fn turn(
         &mut self,
-        io: &mut dyn PeerIo,
+        io: &mut dyn Socket,
         context: &mut Context<'_>,
         is_over: fn(&Self) -> bool,
     ) -> Poll<Result<(), String>> {
@@ -273,7 +272,7 @@ impl<'a> Connection<'a> {
         Poll::Ready(Ok(()))
     }
 
-    fn write(&mut self, io: &mut dyn PeerIo, context: &mut Context<'_>) -> Result<(), String> {
+    fn write(&mut self, io: &mut dyn Socket, context: &mut Context<'_>) -> Result<(), String> {
         while self.written < self.output.len() {
             let rest = &self.output[self.written..];
             match Pin::new(&mut *io).poll_write(context, rest).map_err(text)? {

@@ -21,11 +21,11 @@ mod work;
 use std::io::Write;
 use std::process::ExitCode;
 
+use kelson_client::Address;
 use kelson_server::version::ETCD_CLUSTER_VERSION;
 use serde_json::{Map, Value};
 
 use crate::ctl::Failure;
-use crate::ctl::client::Address;
 use crate::ctl::settings::Settings;
 use crate::ctl::signals::StopSignals;
 use args::Flags;

@@ -9,12 +9,12 @@ use kelson_api::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, MemberListRequest, PutRequest, RangeRequest,
     StatusRequest, WatchCreateRequest,
 };
+use kelson_client::Client;
 
 use super::args::Flags;
 use super::engine::{Engine, Outcome};
 use super::run::{Group, Plan, Watches};
 use super::work::{Keys, Known, Random, Values, Work, unknown};
-use crate::ctl::client::Client;
 
 /// How long leases last. Source: etcd's `benchmark`.
 const LEASE_SECONDS: i64 = 100;

@@ -11,9 +11,9 @@ use kelson_api::etcdserverpb::{
     Compare, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RequestOp,
     TxnRequest, request_op,
 };
+use kelson_client::Call;
 
 use super::http2::Http2;
-use crate::ctl::client::Call;
 
 /// Paths of the streams, which are no simple calls.
 pub(super) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";

@@ -6,9 +6,9 @@ use kelson_api::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest,
     AuthUserGrantRoleRequest,
 };
+use kelson_client::{CallError, Client};
 
 use super::args::{command, group};
-use super::client::{CallError, Client};
 use super::print::{Answer, Done};
 use super::{BAD_ARGUMENTS, Failure, Invocation};
 

@@ -12,10 +12,10 @@ use futures::future::join_all;
 use kelson_api::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
+use kelson_client::Client;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::args::{command, group, switch, text};
-use super::client::Client;
 use super::keys::prefix_end;
 use super::settings::Settings;
 use super::signals::StopSignals;

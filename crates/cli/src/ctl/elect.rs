@@ -4,9 +4,9 @@ use bytes::Bytes;
 use clap::Command;
 use kelson_api::etcdserverpb::{RangeResponse, WatchCreateRequest};
 use kelson_api::mvccpb::event::EventType;
+use kelson_client::{CallError, Client, Session, Watch, WatchEnd};
 
 use super::args::{command, switch};
-use super::client::{CallError, Client, Session, Watch, WatchEnd};
 use super::keys::prefix_end;
 use super::print::{Answer, Printer};
 use super::queue::{self, oldest};

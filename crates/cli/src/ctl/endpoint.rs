@@ -6,11 +6,11 @@ use kelson_api::Error;
 use kelson_api::etcdserverpb::{
     AlarmRequest, AlarmType, HashKvRequest, MemberListRequest, RangeRequest, StatusRequest,
 };
+use kelson_client::{Call, CallError, Client};
 use kelson_config::show_duration;
 use tokio::time::Instant;
 
 use super::args::{command, group, number, switch};
-use super::client::{Call, CallError, Client};
 use super::print::{Answer, EndpointHealth};
 use super::settings::Settings;
 use super::{Failure, Invocation};

@@ -5,8 +5,8 @@ use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
 use clap::ArgMatches;
+use kelson_client::{CallError, Client};
 
-use super::client::{CallError, Client};
 use super::print::Printer;
 use super::settings::Settings;
 use super::{BAD_ARGUMENTS, Failure};

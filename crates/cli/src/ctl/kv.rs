@@ -8,9 +8,9 @@ use clap::Command;
 use kelson_api::etcdserverpb::kv_client::KvClient;
 use kelson_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kelson_api::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse};
+use kelson_client::{CallError, Client};
 
 use super::args::{command, number, switch, text};
-use super::client::{CallError, Client};
 use super::print::{Answer, Format};
 use super::{BAD_ARGUMENTS, BAD_FEATURE, Failure, Invocation, go, keys};
 

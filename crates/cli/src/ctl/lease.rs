@@ -7,9 +7,9 @@ use kelson_api::Error;
 use kelson_api::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
+use kelson_client::{CallError, Client, keep_alive};
 
 use super::args::{command, group, switch};
-use super::client::{CallError, Client, keep_alive};
 use super::print::{Answer, Done, Format, Printer};
 use super::{BAD_ARGUMENTS, BAD_CONNECTION, Failure, Invocation, go};
 

@@ -8,9 +8,9 @@ use std::process::Command as Process;
 use bytes::Bytes;
 use clap::Command;
 use kelson_api::etcdserverpb::RangeResponse;
+use kelson_client::Session;
 
 use super::args::{command, number};
-use super::client::Session;
 use super::print::Answer;
 use super::queue::{self, Place};
 use super::signals::StopSignals;

@@ -11,10 +11,10 @@ use kelson_api::etcdserverpb::{
     WatchResponse,
 };
 use kelson_api::mvccpb::event::EventType;
+use kelson_client::{Client, TlsOptions, Watch, WatchEnd};
 use tokio::time::{Instant, interval_at};
 
 use super::args::{command, number, switch, text};
-use super::client::{Client, TlsOptions, Watch, WatchEnd};
 use super::keys::{ZERO, prefix_end};
 use super::settings::{connector, login};
 use super::{BAD_ARGUMENTS, Failure, Invocation};
@@ -149,7 +149,7 @@ impl Mirror {
                     Err(WatchEnd::Canceled(response)) if response.compact_revision > 0 => {
                         return Err(Failure::error(Error::Compacted));
                     }
-                    Err(end) => return Err(super::client::CallError::from(end).into()),
+                    Err(end) => return Err(kelson_client::CallError::from(end).into()),
                 },
             }
         }

@@ -9,7 +9,6 @@
 pub(crate) mod args;
 mod auth;
 mod check;
-pub(crate) mod client;
 mod completion;
 mod elect;
 mod endpoint;

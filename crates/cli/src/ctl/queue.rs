@@ -12,8 +12,8 @@ use kelson_api::etcdserverpb::{
     WatchCreateRequest,
 };
 use kelson_api::mvccpb::event::EventType;
+use kelson_client::{CallError, Client, Watch, WatchEnd};
 
-use super::client::{CallError, Client, Watch, WatchEnd};
 use super::keys::prefix_end;
 use super::signals::StopSignals;
 

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
+use kelson_client::{Client, ClientOptions, Connector, Login, TlsOptions};
 use kelson_config::FlagValue;
 use kelson_net::dns::Resolver;
 use kelson_net::tls::TlsError;
 use tokio::time::Instant;
 
-use super::client::{Client, ClientOptions, Connector, Login, TlsOptions};
 use super::print::{Format, Printer};
 use super::{BAD_ARGUMENTS, BAD_CONNECTION, BAD_FEATURE, Failure, args, go, password};
 

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, Command, value_parser};
 use kelson_api::etcdserverpb::SnapshotRequest;
 use kelson_api::etcdserverpb::maintenance_client::MaintenanceClient;
+use kelson_client::{CallError, Client, raw_status_text};
 use kelson_storage::etcd::{DigestCheck, check_digest};
 use tonic::Status;
 
 use super::args::{command, group};
-use super::client::{CallError, Client, raw_status_text};
 use super::{BAD_ARGUMENTS, Failure, INTERRUPTED, Invocation, go};
 use crate::tools::progress::{Progress, Unit};
 

@@ -10,10 +10,10 @@ use clap::{Arg, Command, value_parser};
 use kelson_api::Error;
 use kelson_api::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kelson_api::mvccpb::Event;
+use kelson_client::{Client, Watch, WatchEnd};
 use tokio::sync::broadcast;
 
 use super::args::{command, number, switch};
-use super::client::{Client, Watch, WatchEnd};
 use super::print::{Answer, Printer};
 use super::{BAD_ARGUMENTS, Failure, INTERRUPTED, INVALID_INPUT, Invocation, go, keys, txn};
 

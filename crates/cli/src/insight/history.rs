@@ -7,13 +7,13 @@ use bytes::Bytes;
 use clap::ArgMatches;
 use kelson_api::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use kelson_api::mvccpb::KeyValue;
+use kelson_client::{Watch, WatchEnd};
 use kelson_server::text::shown;
 use serde_json::{Value, json};
 use similar::{Algorithm, capture_diff_slices_deadline, group_diff_ops};
 
 use super::{print, text, wants_json};
 use crate::ctl::Failure;
-use crate::ctl::client::{Watch, WatchEnd};
 use crate::ctl::settings::Settings;
 use crate::tools::{human, out};
 

@@ -13,11 +13,11 @@ use std::process::ExitCode;
 
 use clap::ArgMatches;
 use kelson_api::peer::ReportRequest;
+use kelson_client::{CallError, Client};
 use kelson_server::report::model::Report;
 use tonic::Code;
 
 use crate::ctl::Failure;
-use crate::ctl::client::{CallError, Client};
 use crate::ctl::settings::Settings;
 use crate::process_1::end_on_signals;
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::ArgMatches;
 use crossterm::event::{Event, EventStream, KeyCode, KeyModifiers};
 use futures::{StreamExt, stream};
+use kelson_client::Client;
 use kelson_server::report::model::Report;
 use ratatui::layout::{Constraint, Layout};
 use ratatui::style::Stylize;
@@ -14,7 +15,6 @@ use ratatui::widgets::Paragraph;
 
 use super::{fetch, print, text, wants_json};
 use crate::ctl::Failure;
-use crate::ctl::client::Client;
 use crate::ctl::settings::Settings;
 use crate::tools::out;
 

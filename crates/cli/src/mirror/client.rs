@@ -13,12 +13,12 @@ use kelson_api::etcdserverpb::{
     AuthStatusRequest, AuthenticateRequest, CompactionRequest, HashKvRequest, HashKvResponse,
     RangeRequest,
 };
+use kelson_client::{Address, AuthToken, AuthenticatedChannel, Connector, TlsOptions};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::args::ClusterOptions;
-use crate::ctl::client::{Address, AuthToken, AuthenticatedChannel, Connector, TlsOptions};
 
 /// Longest wait for a response. It is long because HashKV reads the whole store.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,6 +1,7 @@
 //! Asks each member at its peer URL for its release and its list of members, and this one for its health.
 
 use futures::future::join_all;
+use kelson_client::{Address, Connector, TlsOptions};
 use kelson_config::{Config, TlsSettings};
 use kelson_server::dial::Dialer;
 use kelson_server::text::shortened;
@@ -10,7 +11,6 @@ use serde::Deserialize;
 use super::answers::{Answers, Stop};
 use super::local::tls_of;
 use super::pages::{ANSWER_TIME, Metrics, Page, reachable};
-use crate::ctl::client::{Address, Connector, TlsOptions};
 
 /// A row of the page `/members`.
 #[derive(Clone, Default, Deserialize)]

@@ -3,12 +3,11 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use kelson_client::ask_for_page;
 use kelson_config::Url;
 use kelson_server::dial::Dialer;
 use kelson_server::text::shortened;
 use serde::de::DeserializeOwned;
-
-use crate::ctl::client::ask_for_page;
 
 /// Longest wait for a page that its member has at hand.
 pub(super) const ANSWER_TIME: Duration = Duration::from_secs(10);

@@ -9,6 +9,7 @@ use kelson_api::Error;
 use kelson_api::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, ResponseHeader,
 };
+use kelson_client::{CallError, Client};
 use kelson_raft::{Survey, replace_member};
 use kelson_storage::{Identity, OpenError, check_movable};
 use tokio::runtime::Runtime;
@@ -17,7 +18,6 @@ use tokio::time::Instant;
 use super::args::Flags;
 use super::look::{name, read, unreadable};
 use crate::ctl::Failure;
-use crate::ctl::client::{CallError, Client};
 use crate::ctl::settings::Settings;
 
 /// How long the cluster may find itself too unhealthy to take a member. Its members must have been

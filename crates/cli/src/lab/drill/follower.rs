@@ -8,10 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use kelson_api::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchResponse};
 use kelson_api::mvccpb::event::EventType;
+use kelson_client::{CallError, Client, Watch, WatchEnd};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
-
-use crate::ctl::client::{CallError, Client, Watch, WatchEnd};
 
 /// After this long without an event, the follower turns to the next member. The load writes all the
 /// time. A client that connects for longer prints a warning.

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb::{HashKvRequest, PutRequest};
+use kelson_client::{CallError, Client, ClientOptions, Connector, TlsOptions};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::follower::{View, all_keys, follow};
-use crate::ctl::client::{CallError, Client, ClientOptions, Connector, TlsOptions};
 
 /// All keys of the load begin with this.
 pub(super) const PREFIX: &str = "load/";

@@ -6,13 +6,13 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use kelson_client::{Client, TlsOptions};
 use rustix::mount::UnmountFlags;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::sleep;
 
 use super::load::{self, Load, PATIENCE};
-use crate::ctl::client::{Client, TlsOptions};
 use crate::lab::args::LabOptions;
 use crate::lab::certs::Certs;
 use crate::lab::folder::{Folder, LabRecord, free_base_port, name};

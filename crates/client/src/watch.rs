@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-use super::Client;
+use super::cluster::Client;
 use super::error::{CallError, may_pass};
 
 /// Pause before a lost watch is opened again; it doubles up to the second value.
@@ -26,7 +26,7 @@ const REQUESTS_MAX: usize = 16;
 
 /// Why a watch cannot go on.
 #[derive(Debug)]
-pub(crate) enum WatchEnd {
+pub enum WatchEnd {
     /// The server has canceled it, for the reason in the response.
     Canceled(Box<WatchResponse>),
     /// The server refuses the stream.
@@ -34,7 +34,7 @@ pub(crate) enum WatchEnd {
 }
 
 /// A watch on a key or a range.
-pub(crate) struct Watch {
+pub struct Watch {
     client: Client,
     /// The request that opens the stream, also after a lost connection. Its start revision follows
     /// the last response.
@@ -51,7 +51,8 @@ struct OpenStream {
 }
 
 impl Watch {
-    pub(crate) fn new(client: Client, create: WatchCreateRequest) -> Watch {
+    /// Creates a watch. It connects when its first response is asked for.
+    pub fn new(client: Client, create: WatchCreateRequest) -> Watch {
         Watch { client, create, stream: None, pause: PAUSE }
     }
 
@@ -62,7 +63,7 @@ impl Watch {
     ///
     /// # Cancel safety
     /// No response is lost if the future is dropped.
-    pub(crate) async fn next(&mut self) -> Result<WatchResponse, WatchEnd> {
+    pub async fn next(&mut self) -> Result<WatchResponse, WatchEnd> {
         loop {
             let received = match &mut self.stream {
                 Some(stream) => stream.responses.message().await,
@@ -95,7 +96,7 @@ impl Watch {
     }
 
     /// Asks the server how far it has sent all events. The answer is a response without events.
-    pub(crate) fn request_progress(&self) {
+    pub fn request_progress(&self) {
         let union = Some(RequestUnion::ProgressRequest(WatchProgressRequest {}));
         if let Some(stream) = &self.stream {
             // If the queue is full, earlier requests still wait for their answer.

@@ -5,7 +5,7 @@ use kelson_api::Message;
 use kelson_api::etcdserverpb::*;
 
 /// A request with one response.
-pub(crate) trait Call: Message + Clone + 'static {
+pub trait Call: Message + Clone + 'static {
     /// What the server answers.
     type Response: Message + Default + 'static;
     /// The path of the method.

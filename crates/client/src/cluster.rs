@@ -1,13 +1,5 @@
 //! A client of one cluster. It connects to the endpoint that answers first, logs in, and repeats
-//! requests where that is safe. A `watch` and the lease of a `session` continue when the connection
-//! changes. `kelson mirror` uses only `connect`, and `kelson bench` also the requests.
-
-mod calls;
-mod connect;
-mod error;
-mod greeting;
-mod session;
-mod watch;
+//! requests where that is safe.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,18 +16,14 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
-pub(crate) use calls::Call;
-pub(crate) use connect::{
-    Address, AuthToken, AuthenticatedChannel, Connector, TlsOptions, ask_for_page,
-};
-pub(crate) use error::{CallError, raw_status_text};
-pub(crate) use session::{Session, keep_alive};
-pub(crate) use watch::{Watch, WatchEnd};
+use crate::calls::Call;
+use crate::connect::{Address, AuthToken, AuthenticatedChannel, Connector, TlsOptions};
+use crate::error::{self, CallError};
 
 /// Most tries of a request that may be repeated. Source: etcd's Go client.
 const ATTEMPTS_MAX: u32 = 100;
 /// Pause before a request is repeated. Source: etcd's Go client.
-const RETRY_PAUSE: Duration = Duration::from_millis(25);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(25);
 /// Pause between two rounds of connecting to all endpoints; it doubles up to the second value.
 const CONNECT_PAUSE: Duration = Duration::from_millis(50);
 const CONNECT_PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -47,7 +35,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// The credentials of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Login {
+pub enum Login {
     /// Name and password.
     Password(String, String),
     /// A signed token (JWT) from `--auth-jwt-token`.
@@ -56,23 +44,28 @@ pub(crate) enum Login {
 
 /// The settings of a client.
 #[derive(Clone, Debug)]
-pub(crate) struct ClientOptions {
-    pub(crate) endpoints: Vec<String>,
-    pub(crate) tls: TlsOptions,
-    pub(crate) login: Option<Login>,
+pub struct ClientOptions {
+    /// The members to try, as URLs or HOST:PORT.
+    pub endpoints: Vec<String>,
+    /// Certificates, and when they are used.
+    pub tls: TlsOptions,
+    /// The user, if there is one.
+    pub login: Option<Login>,
     /// Longest time for the login.
-    pub(crate) dial_timeout: Duration,
-    pub(crate) ping_interval: Duration,
-    pub(crate) ping_timeout: Duration,
+    pub dial_timeout: Duration,
+    /// Silence after which a connection is tested.
+    pub ping_interval: Duration,
+    /// Longest wait for the answer to that test.
+    pub ping_timeout: Duration,
     /// Largest request. Unit: bytes.
-    pub(crate) send_max: usize,
+    pub send_max: usize,
     /// Largest response. Unit: bytes.
-    pub(crate) receive_max: usize,
+    pub receive_max: usize,
 }
 
 /// A client of one cluster. Clones share the connection.
 #[derive(Clone)]
-pub(crate) struct Client {
+pub struct Client {
     shared: Arc<Shared>,
     deadline: Option<Instant>,
 }
@@ -101,7 +94,7 @@ impl Client {
     ///
     /// # Errors
     /// The server refuses the login, or does not answer in time.
-    pub(crate) async fn open(
+    pub async fn open(
         options: ClientOptions,
         connector: Connector,
         deadline: Option<Instant>,
@@ -128,7 +121,7 @@ impl Client {
     }
 
     /// Returns a client on the same connection whose requests have another time limit.
-    pub(crate) fn until(&self, deadline: Option<Instant>) -> Client {
+    pub fn until(&self, deadline: Option<Instant>) -> Client {
         Client { shared: Arc::clone(&self.shared), deadline }
     }
 
@@ -137,7 +130,7 @@ impl Client {
     ///
     /// # Errors
     /// The server refuses the request, or the time is over.
-    pub(crate) async fn call<C: Call>(&self, request: C) -> Result<C::Response, CallError> {
+    pub async fn call<C: Call>(&self, request: C) -> Result<C::Response, CallError> {
         self.in_time(self.attempts(request, C::IS_REPEATABLE)).await
     }
 
@@ -145,10 +138,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::call`].
-    pub(crate) async fn call_idempotent<C: Call>(
-        &self,
-        request: C,
-    ) -> Result<C::Response, CallError> {
+    pub async fn call_idempotent<C: Call>(&self, request: C) -> Result<C::Response, CallError> {
         self.in_time(self.attempts(request, true)).await
     }
 
@@ -232,7 +222,7 @@ impl Client {
         Err(Status::resource_exhausted(text))
     }
 
-    fn is_expired(&self, status: &Status) -> bool {
+    pub(crate) fn is_expired(&self, status: &Status) -> bool {
         is_expired(self.shared.options.login.as_ref(), status.message())
     }
 
@@ -246,7 +236,7 @@ impl Client {
     ///
     /// # Errors
     /// The server refuses the login.
-    pub(crate) async fn log_in(&self) -> Result<(), CallError> {
+    pub async fn log_in(&self) -> Result<(), CallError> {
         let (name, password) = match &self.shared.options.login {
             Some(Login::Password(name, password)) => (name.clone(), password.clone()),
             Some(Login::Token(token)) => return self.set_token(token),
@@ -285,7 +275,7 @@ impl Client {
     }
 
     /// The auth token of the last login.
-    pub(crate) fn token(&self) -> Option<String> {
+    pub fn token(&self) -> Option<String> {
         self.shared.token.get()
     }
 
@@ -294,13 +284,13 @@ impl Client {
     }
 
     /// Returns a connection for a stream, with the index of its endpoint for [`Client::leave`].
-    async fn stream_channel(&self) -> (usize, AuthenticatedChannel) {
+    pub(crate) async fn stream_channel(&self) -> (usize, AuthenticatedChannel) {
         let (index, channel) = self.channel().await;
         (index, self.authenticated(channel))
     }
 
     /// Returns a connection for the calls of a stream that is not resumed.
-    pub(crate) async fn connected(&self) -> AuthenticatedChannel {
+    pub async fn connected(&self) -> AuthenticatedChannel {
         self.stream_channel().await.1
     }
 
@@ -308,12 +298,12 @@ impl Client {
     ///
     /// # Errors
     /// The endpoint does not answer.
-    pub(crate) async fn page(&self, path: &str) -> std::io::Result<String> {
+    pub async fn page(&self, path: &str) -> std::io::Result<String> {
         self.shared.connector.page(&self.shared.addresses[0], path).await
     }
 
     /// Largest response. Unit: bytes.
-    pub(crate) fn receive_max(&self) -> usize {
+    pub fn receive_max(&self) -> usize {
         self.shared.options.receive_max
     }
 
@@ -366,7 +356,7 @@ impl Client {
     }
 
     /// Stops using an endpoint that has failed.
-    fn leave(&self, index: usize) {
+    pub(crate) fn leave(&self, index: usize) {
         let mut connection = self.shared.connection.lock();
         connection.failed = Some(index);
         if connection.current.as_ref().is_some_and(|(current, _)| *current == index) {

@@ -20,7 +20,7 @@ const UNKNOWN_TO_CLIENTS: [Error; 8] = [
 
 /// A failed request.
 #[derive(Clone, Debug)]
-pub(crate) enum CallError {
+pub enum CallError {
     /// The time for the command is over.
     DeadlineExceeded,
     /// A signal ended the request.
@@ -31,7 +31,7 @@ pub(crate) enum CallError {
 
 impl CallError {
     /// Whether the server answered with this error.
-    pub(crate) fn is(&self, error: Error) -> bool {
+    pub fn is(&self, error: Error) -> bool {
         matches!(self, CallError::Status(status) if status.message() == error.text())
     }
 }
@@ -65,7 +65,7 @@ fn status_text(code: Code, message: &str) -> String {
 }
 
 /// Formats a status as gRPC for Go does.
-pub(crate) fn raw_status_text(code: Code, message: &str) -> String {
+pub fn raw_status_text(code: Code, message: &str) -> String {
     let code = match code {
         Code::Cancelled => "Canceled".to_owned(),
         code => format!("{code:?}"),

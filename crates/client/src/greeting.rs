@@ -9,19 +9,19 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 
 /// Why there is no answer.
-pub(super) const CLOSED: &str = "the server closed the connection";
+pub(crate) const CLOSED: &str = "the server closed the connection";
 
 /// Nothing, or why there is no answer.
-pub(super) type Greeting = Result<(), String>;
+pub(crate) type Greeting = Result<(), String>;
 
 /// A connection that reports the first answer.
-pub(super) struct Greeted<S> {
+pub(crate) struct Greeted<S> {
     stream: S,
     first: Option<oneshot::Sender<Greeting>>,
 }
 
 impl<S> Greeted<S> {
-    pub(super) fn new(stream: S, first: Option<oneshot::Sender<Greeting>>) -> Greeted<S> {
+    pub(crate) fn new(stream: S, first: Option<oneshot::Sender<Greeting>>) -> Greeted<S> {
         Greeted { stream, first }
     }
 }

@@ -14,17 +14,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
+use super::cluster::{Client, RETRY_PAUSE};
 use super::error::{CallError, may_pass};
-use super::{Client, RETRY_PAUSE};
 
 /// Longest time to revoke the lease at the end. After that, it ends by itself.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A lease that is kept alive in the background.
-pub(crate) struct Session {
+pub struct Session {
     client: Client,
     /// Id of the lease.
-    pub(crate) lease: i64,
+    pub lease: i64,
     expired: oneshot::Receiver<()>,
     renewal: JoinHandle<()>,
 }
@@ -34,7 +34,7 @@ impl Session {
     ///
     /// # Errors
     /// The server grants no lease.
-    pub(crate) async fn open(client: &Client, ttl: i64) -> Result<Session, CallError> {
+    pub async fn open(client: &Client, ttl: i64) -> Result<Session, CallError> {
         let granted = client.call(LeaseGrantRequest { ttl, id: 0 }).await?;
         let (sender, expired) = oneshot::channel();
         let (lease, limit) = (granted.id, Duration::from_secs(granted.ttl.unsigned_abs()));
@@ -52,13 +52,13 @@ impl Session {
     ///
     /// # Cancel safety
     /// May be called again after the future was dropped.
-    pub(crate) async fn expired(&mut self) {
+    pub async fn expired(&mut self) {
         // An error means that the renewal has ended, too.
         let _ = (&mut self.expired).await;
     }
 
     /// Revokes the lease, which deletes its keys. If that fails, the lease ends by itself.
-    pub(crate) async fn close(self) {
+    pub async fn close(self) {
         self.renewal.abort();
         let client = self.client.until(Some(Instant::now() + REVOKE_TIMEOUT));
         let _ = client.call(LeaseRevokeRequest { id: self.lease }).await;
@@ -70,7 +70,7 @@ impl Session {
 ///
 /// # Errors
 /// The server refuses the renewal.
-pub(crate) async fn keep_alive(
+pub async fn keep_alive(
     client: &Client,
     lease: i64,
     limit: Duration,

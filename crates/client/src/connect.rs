@@ -9,10 +9,9 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use kelson_config::{Config, TlsSettings};
 use kelson_net::tls::{ClientTls, TlsError};
-use kelson_raft::PeerIo;
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
 use tokio_rustls::TlsConnector;
@@ -34,16 +33,21 @@ const PAGE_BYTES_MAX: u64 = 64 << 20;
 /// Shortest time between two pings. Servers end connections that ping more often.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
+/// A byte stream to a server, with TLS or without.
+pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+
 /// A connection that adds the auth token to each request.
-pub(crate) type AuthenticatedChannel = InterceptedService<Channel, AuthToken>;
+pub type AuthenticatedChannel = InterceptedService<Channel, AuthToken>;
 
 /// The auth token of all requests. It is replaced when it has expired.
 #[derive(Clone, Default)]
-pub(crate) struct AuthToken(Arc<Mutex<Option<MetadataValue<Ascii>>>>);
+pub struct AuthToken(Arc<Mutex<Option<MetadataValue<Ascii>>>>);
 
 impl AuthToken {
     /// Replaces the token. Returns false if it cannot be sent in a header.
-    pub(crate) fn set(&self, token: &str) -> bool {
+    pub fn set(&self, token: &str) -> bool {
         let token = if token.is_empty() { None } else { Some(token.parse()) };
         let Ok(token) = token.transpose() else { return false };
         *self.0.lock() = token;
@@ -51,7 +55,7 @@ impl AuthToken {
     }
 
     /// The token, if there is one.
-    pub(crate) fn get(&self) -> Option<String> {
+    pub fn get(&self) -> Option<String> {
         let token = self.0.lock();
         token.as_ref().and_then(|token| token.to_str().ok()).map(ToOwned::to_owned)
     }
@@ -68,24 +72,24 @@ impl Interceptor for AuthToken {
 
 /// TLS as the flags of a command ask for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct TlsOptions {
+pub struct TlsOptions {
     /// Client certificate; empty if there is none.
-    pub(crate) cert: String,
+    pub cert: String,
     /// Private key of `cert`.
-    pub(crate) key: String,
+    pub key: String,
     /// Trusted CAs; empty means those of the system.
-    pub(crate) cacert: String,
+    pub cacert: String,
     /// The name that the server's certificate must have; empty means the host of the endpoint.
-    pub(crate) server_name: String,
+    pub server_name: String,
     /// Endpoints without `http://` or `https://` use TLS.
-    pub(crate) is_default: bool,
+    pub is_default: bool,
     /// The server's certificate is not verified.
-    pub(crate) skip_verify: bool,
+    pub skip_verify: bool,
 }
 
 /// Opens connections with the TLS settings of one cluster.
 #[derive(Clone)]
-pub(crate) struct Connector {
+pub struct Connector {
     options: TlsOptions,
     /// Read when an endpoint first needs it.
     tls: Arc<Mutex<Option<Arc<ClientTls>>>>,
@@ -102,7 +106,7 @@ enum Protocol {
 
 /// Where an endpoint listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Address {
+pub struct Address {
     target: Target,
     /// Whether the endpoint uses TLS; `None` if the flags decide that.
     is_tls: Option<bool>,
@@ -118,7 +122,7 @@ enum Target {
 
 impl Address {
     /// Reads an endpoint. Source: the package `endpoint` of etcd's Go client.
-    pub(crate) fn parse(endpoint: &str) -> Address {
+    pub fn parse(endpoint: &str) -> Address {
         let endpoint = endpoint.trim();
         for (scheme, is_tls) in [("unixs:", Some(true)), ("unix:", None)] {
             if let Some(path) = endpoint.strip_prefix(scheme) {
@@ -138,7 +142,7 @@ impl Address {
 
     /// The host for the header `:authority`. For a socket it is the name of the file, as in etcd's
     /// Go client, if the header can have it.
-    pub(crate) fn authority(&self) -> &str {
+    pub fn authority(&self) -> &str {
         match &self.target {
             Target::Tcp(host) => host,
             Target::Unix(path) => {
@@ -154,7 +158,7 @@ impl Connector {
     ///
     /// # Errors
     /// A file cannot be read or used.
-    pub(crate) fn new(options: TlsOptions) -> Result<Connector, TlsError> {
+    pub fn new(options: TlsOptions) -> Result<Connector, TlsError> {
         let names_files =
             [&options.cert, &options.key, &options.cacert].iter().any(|f| !f.is_empty());
         let tls = if names_files { Some(Arc::new(client_tls(&options)?)) } else { None };
@@ -167,7 +171,7 @@ impl Connector {
     }
 
     /// Ends a connection if a ping stays without an answer.
-    pub(crate) fn with_pings(self, interval: Duration, timeout: Duration) -> Connector {
+    pub fn with_pings(self, interval: Duration, timeout: Duration) -> Connector {
         Connector { ping_interval: interval.max(PING_INTERVAL_MIN), ping_timeout: timeout, ..self }
     }
 
@@ -175,7 +179,7 @@ impl Connector {
     ///
     /// # Errors
     /// The address has no valid host.
-    pub(crate) fn channel(&self, address: &Address) -> Result<Channel, String> {
+    pub fn channel(&self, address: &Address) -> Result<Channel, String> {
         let endpoint = self.endpoint(address)?;
         let (connector, address) = (self.clone(), address.clone());
         Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
@@ -192,7 +196,7 @@ impl Connector {
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection.
-    pub(crate) async fn connect(&self, address: &Address) -> Result<Channel, String> {
+    pub async fn connect(&self, address: &Address) -> Result<Channel, String> {
         let endpoint = self.endpoint(address)?;
         let (connector, address) = (self.clone(), address.clone());
         let (sender, greeting) = oneshot::channel();
@@ -232,7 +236,7 @@ impl Connector {
     ///
     /// # Errors
     /// The endpoint cannot be reached, or does not answer with text.
-    pub(crate) async fn page(&self, address: &Address, path: &str) -> io::Result<String> {
+    pub async fn page(&self, address: &Address, path: &str) -> io::Result<String> {
         ask_for_page(self.open(address, Protocol::Http1).await?, address.authority(), path, "")
             .await
     }
@@ -241,11 +245,11 @@ impl Connector {
     ///
     /// # Errors
     /// The endpoint cannot be reached, or refuses TLS.
-    pub(crate) async fn open_http2(&self, address: &Address) -> io::Result<Box<dyn PeerIo>> {
+    pub async fn open_http2(&self, address: &Address) -> io::Result<Box<dyn Socket>> {
         self.open(address, Protocol::Http2).await
     }
 
-    async fn open(&self, address: &Address, protocol: Protocol) -> io::Result<Box<dyn PeerIo>> {
+    async fn open(&self, address: &Address, protocol: Protocol) -> io::Result<Box<dyn Socket>> {
         let opening = async {
             match &address.target {
                 Target::Unix(path) => {
@@ -271,13 +275,13 @@ impl Connector {
         }
     }
 
-    async fn encrypt<S: PeerIo + 'static>(
+    async fn encrypt<S: Socket + 'static>(
         &self,
         address: &Address,
         protocol: Protocol,
         host: &str,
         stream: S,
-    ) -> io::Result<Box<dyn PeerIo>> {
+    ) -> io::Result<Box<dyn Socket>> {
         if !address.is_tls.unwrap_or(self.options.is_default) {
             return Ok(Box::new(stream));
         }
@@ -309,8 +313,8 @@ impl Connector {
 ///
 /// # Errors
 /// The connection fails, or the response is no text.
-pub(crate) async fn ask_for_page(
-    mut stream: Box<dyn PeerIo>,
+pub async fn ask_for_page(
+    mut stream: impl Socket,
     host: &str,
     path: &str,
     body: &str,
