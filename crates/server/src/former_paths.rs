@@ -3,3 +3,10 @@
 pub use kelson_config as config;
 pub use kelson_config::limits;
 pub use kelson_net::{dns, tls};
+
+/// Backups, and their schedule.
+pub mod backup {
+    pub use kelson_backup::*;
+
+    pub use crate::backups::Schedule;
+}

@@ -9,10 +9,10 @@ use kelson_api::etcdserverpb::{
     AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
     PutRequest, RangeRequest, TxnRequest,
 };
+use kelson_backup::changes;
 use kelson_config::limits::Limits;
 
 use crate::auth::{authenticator, jwt};
-use crate::backup::changes;
 use crate::gateway::values::JsonSplitter;
 use crate::gateway::{json, read, routes};
 use crate::quota;

@@ -17,7 +17,7 @@
 //! - `watch`: the way of events from the store to the streams of clients.
 //! - `quota`: what a request costs, and the alarm if the store is full.
 //! - `lease`: the lessor, which decides when a lease ends.
-//! - `backup`: scheduled backups to a folder, and the way to read them.
+//! - `backups`: decides when a backup is made, and saves the changes between two.
 //! - `background`: the tasks that run without a request, such as compaction and probes.
 //! - `scrape`: the metrics that are read from the member when somebody asks for them.
 //! - `report`: what fills the cluster, what slows it and what is wrong with it.
@@ -34,7 +34,7 @@ pub mod app;
 pub mod audit;
 mod auth;
 pub mod background;
-pub mod backup;
+mod backups;
 #[cfg(feature = "failpoints")]
 pub mod failpoints;
 mod former_paths;

@@ -1,7 +1,7 @@
 //! The command line of `kelson backup`.
 
 use clap::{Arg, ArgAction, ArgGroup, Command, value_parser};
-use kelson_server::backup::UtcTime;
+use kelson_backup::UtcTime;
 
 use crate::ctl::args::connection_flags;
 use crate::tools::args::restore_flags;

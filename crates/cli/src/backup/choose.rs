@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use kelson_server::backup::{Found, Record, UtcTime};
+use kelson_backup::{Found, Record, UtcTime};
 
 /// What the user asked for.
 #[derive(Clone, Debug, Default)]

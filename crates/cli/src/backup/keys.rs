@@ -11,8 +11,8 @@ use kelson_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
 use kelson_api::mvccpb::KeyValue;
+use kelson_backup::Folder;
 use kelson_client::{CallError, Client};
-use kelson_server::backup::{self, Folder};
 use kelson_storage::RevisionKey;
 use kelson_storage::etcd::Database;
 use tokio::runtime::Runtime;
@@ -111,7 +111,7 @@ fn unpack(folder: &Folder, matches: &ArgMatches) -> Result<Database, Failure> {
         Some(moment) => moment.write(folder, scratch.path(), &mut |_| Ok(()))?.0,
         None => {
             let path = scratch.path().join("snapshot.db");
-            backup::unpack(folder, choose(&all, &wish(matches))?.1, &path, &mut |_| Ok(()))?;
+            kelson_backup::unpack(folder, choose(&all, &wish(matches))?.1, &path, &mut |_| Ok(()))?;
             path
         }
     };

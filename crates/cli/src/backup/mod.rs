@@ -14,8 +14,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::ArgMatches;
-use kelson_server::backup::changes::{Moments, Range};
-use kelson_server::backup::{self, BucketSettings, Folder, Found};
+use kelson_backup::changes::{Moments, Range};
+use kelson_backup::{BucketSettings, Folder, Found};
 use tokio::runtime::Runtime;
 
 use crate::tools::{human, report_io};
@@ -134,7 +134,7 @@ fn verify(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
     let (found, record) = choose(&all, &wish(matches))?;
     let scratch =
         work_dir(folder, matches).join(format!("{}.{}.verify", record.name(), std::process::id()));
-    let verified = backup::verify(folder, record, &scratch, &mut |_| Ok(()));
+    let verified = kelson_backup::verify(folder, record, &scratch, &mut |_| Ok(()));
     verified.map_err(|error| error.to_string())?;
     let (path, revision) = (found.path.display(), record.revision);
     Ok(format!("{path} is good: revision {revision}, hash {}\n", record.hash_kv))

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use clap::ArgMatches;
 use kelson_api::etcdserverpb::Member;
+use kelson_backup::changes::{Moment, Moments, Range};
+use kelson_backup::{BackupError, Folder, Found, Record, UtcTime};
 use kelson_config::Url;
 use kelson_raft::{Restore, RestoreError};
-use kelson_server::backup::changes::{Moment, Moments, Range};
-use kelson_server::backup::{self, BackupError, Folder, Found, Record, UtcTime};
 use kelson_server::serve::quoted;
 use kelson_storage::etcd::Database;
 
@@ -58,7 +58,7 @@ pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, S
             }
             None => {
                 let path = dir.join("snapshot.db");
-                backup::unpack(folder, record, &path, &mut |_| Ok(())).map_err(failed)?;
+                kelson_backup::unpack(folder, record, &path, &mut |_| Ok(())).map_err(failed)?;
                 path
             }
         };

@@ -21,7 +21,7 @@ use crate::app::App;
 use crate::audit::Audit;
 use crate::auth::authenticator::{Authenticator, TokenProvider};
 use crate::background::{self, corruption, etcd_hashes, leadership};
-use crate::backup;
+use crate::backups;
 use crate::gateway::Gateway;
 use crate::http::{HttpService, ListenerKind};
 use crate::metrics::Metrics;
@@ -266,8 +266,8 @@ impl Server {
         tasks.spawn(Arc::clone(&reporter).run());
         self.http.show(Arc::clone(&reporter));
         self.http.serve_etcd_peers(app.clone(), background.lessor());
-        if let Some(schedule) = backup::Schedule::from_flags(config) {
-            tasks.spawn(backup::run(app.clone(), schedule));
+        if let Some(schedule) = backups::Schedule::from_flags(config) {
+            tasks.spawn(backups::run(app.clone(), schedule));
         }
         let routes = app.node.peer_routes();
         let side = services::member_query::server(&app, background.lessor(), Arc::clone(&reporter));

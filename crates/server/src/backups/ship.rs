@@ -2,18 +2,15 @@
 
 use std::time::{Duration, Instant};
 
+use kelson_backup::changes::{
+    Block, ChangeFile, ChangedRow, Lease, LeaseChanges, Mark, Users, files, new_chain,
+};
+use kelson_backup::{BackupError, Cluster, Folder, Place, Record, UtcTime};
 use kelson_raft::Pace;
 use kelson_storage::{LeaseRow, RevisionPin, Row};
 use tokio::sync::watch;
 
-use super::super::error::BackupError;
-use super::super::folder::Folder;
-use super::super::leader::{check_disk, cluster, must_end, shares_disk};
-use super::super::place::Place;
-use super::super::record::{Cluster, Record};
-use super::super::utc::UtcTime;
-use super::block::{Block, ChangedRow, Lease, LeaseChanges, Mark, Users};
-use super::file::{ChangeFile, files, new_chain};
+use super::leader::{check_disk, cluster, must_end, shares_disk};
 use crate::app::App;
 
 /// Rows of one block. A larger revision is not split. Unit: bytes.

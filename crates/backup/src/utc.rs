@@ -15,7 +15,8 @@ const SECONDS_MAX: u64 = 253_402_300_800;
 pub struct UtcTime(u64);
 
 impl UtcTime {
-    pub(super) fn now() -> Self {
+    /// The time of the wall clock.
+    pub fn now() -> Self {
         Self(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
     }
 
@@ -39,22 +40,22 @@ impl UtcTime {
     }
 
     /// `None`: the year has more than four digits.
-    pub(super) fn from_seconds(seconds: u64) -> Option<Self> {
+    pub fn from_seconds(seconds: u64) -> Option<Self> {
         (seconds < SECONDS_MAX).then_some(Self(seconds))
     }
 
     /// Seconds since 1970.
-    pub(super) fn seconds(self) -> u64 {
+    pub fn seconds(self) -> u64 {
         self.0
     }
 
     /// The time since an earlier point; zero if that is later.
-    pub(super) fn since(self, earlier: Self) -> Duration {
+    pub fn since(self, earlier: Self) -> Duration {
         Duration::from_secs(self.0.saturating_sub(earlier.0))
     }
 
     /// The time between two points, whichever is earlier.
-    pub(super) fn distance(self, other: Self) -> Duration {
+    pub fn distance(self, other: Self) -> Duration {
         Duration::from_secs(self.0.abs_diff(other.0))
     }
 

@@ -2,16 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::super::error::BackupError;
-use super::super::folder::{Folder, Found};
-use super::super::record::{Cluster, Record};
 use super::file::{ChangeFile, files};
+use crate::error::BackupError;
+use crate::folder::{Folder, Found};
+use crate::record::{Cluster, Record};
 
 /// Removes the files of this cluster that are older than all of its backups.
-pub(in crate::backup) fn remove_superseded(
-    folder: &Folder,
-    cluster: &Cluster,
-) -> Result<(), BackupError> {
+pub fn remove_superseded(folder: &Folder, cluster: &Cluster) -> Result<(), BackupError> {
     let place = folder.place();
     let found = folder.list()?;
     let files = files(place)?;
@@ -71,9 +68,9 @@ fn is_followed(found: &[Found], file: &ChangeFile, is_kind: impl Fn(&Record) -> 
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::record::tests::record;
-    use super::super::super::utc::UtcTime;
     use super::*;
+    use crate::record::tests::record;
+    use crate::utc::UtcTime;
 
     fn found(day: u32, revision: i64, chain: &str) -> Found {
         let record = record(&format!("2026-12-{day:02}"), revision, true);

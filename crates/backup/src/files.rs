@@ -10,7 +10,7 @@ use super::error::BackupError;
 use super::streams::SteadyFile;
 
 /// The end of the names of files that are not complete.
-pub(super) const PART: &str = ".part";
+pub const PART: &str = ".part";
 
 /// Begins the last part of the temporary name of a small file, before a random number.
 const SMALL: &str = "kelson-";
@@ -55,7 +55,8 @@ pub(super) fn write(folder: &Path, name: &str, content: &[u8]) -> Result<(), Bac
     new.finish()
 }
 
-pub(super) fn remove(path: &Path) -> Result<(), BackupError> {
+/// Removes a file, unless it is gone already.
+pub fn remove(path: &Path) -> Result<(), BackupError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(BackupError::io("remove", path)(error))

@@ -8,6 +8,10 @@ use std::path::Path;
 use rustix::fs::{Advice, fadvise};
 use sha2::{Digest, Sha256};
 
+/// Called with the number of bytes after each step of a long work, so that the caller can pause or,
+/// with an error, stop.
+pub type AfterBytes<'a> = &'a mut dyn FnMut(u64) -> io::Result<()>;
+
 /// Bytes that are synced together. More of them at once would delay the syncs of the log, if it is on
 /// the same disk.
 const SYNC_BYTES: u64 = 4 << 20;

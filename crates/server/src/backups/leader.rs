@@ -7,7 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use super::record::Cluster;
+use kelson_backup::Cluster;
+
 use crate::app::App;
 
 /// Pause after the first failure. It doubles with each further one.

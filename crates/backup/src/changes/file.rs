@@ -4,10 +4,10 @@
 use std::io::Read;
 use std::path::Path;
 
-use super::super::error::BackupError;
-use super::super::place::Place;
-use super::super::utc::UtcTime;
 use super::block::{Block, Blocks};
+use crate::error::BackupError;
+use crate::place::Place;
+use crate::utc::UtcTime;
 
 const ENDING: &str = ".changes";
 /// Hexadecimal digits in the name of a chain.
@@ -15,19 +15,20 @@ const CHAIN_LEN: usize = 16;
 
 /// What the name of a file tells.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct ChangeFile {
+pub struct ChangeFile {
     /// When its first block was made.
-    pub(crate) time: UtcTime,
+    pub time: UtcTime,
     /// The revision before the first one.
-    pub(crate) after: i64,
+    pub after: i64,
     /// The last revision.
-    pub(crate) last: i64,
+    pub last: i64,
     /// Files of one chain continue each other, without a gap and in one history.
-    pub(crate) chain: String,
+    pub chain: String,
 }
 
 impl ChangeFile {
-    pub(crate) fn name(&self) -> String {
+    /// The name of the file in its place.
+    pub fn name(&self) -> String {
         let Self { time, after, last, chain } = self;
         format!("{}-after-{after}-until-{last}-{chain}{ENDING}", time.in_file_name())
     }
@@ -45,23 +46,20 @@ impl ChangeFile {
     }
 
     /// Reads its blocks.
-    pub(crate) fn blocks(
-        &self,
-        place: &Place,
-    ) -> Result<Blocks<Box<dyn Read + Send>>, BackupError> {
+    pub fn blocks(&self, place: &Place) -> Result<Blocks<Box<dyn Read + Send>>, BackupError> {
         let name = self.name();
         Ok(Blocks::new(Path::new(&name), place.read(&name)?))
     }
 
     /// Reads the first block.
-    pub(crate) fn first_block(&self, place: &Place) -> Result<Block, BackupError> {
+    pub fn first_block(&self, place: &Place) -> Result<Block, BackupError> {
         let empty = || BackupError::damaged(Path::new(&self.name()), "it is empty");
         self.blocks(place)?.next().unwrap_or_else(|| Err(empty()))
     }
 }
 
 /// All files with changes in a place, by ascending revisions.
-pub(crate) fn files(place: &Place) -> Result<Vec<ChangeFile>, BackupError> {
+pub fn files(place: &Place) -> Result<Vec<ChangeFile>, BackupError> {
     let names = place.names()?;
     let mut files: Vec<_> = names.iter().filter_map(|(name, _)| ChangeFile::parse(name)).collect();
     files.sort_by(|left, right| {
@@ -72,7 +70,7 @@ pub(crate) fn files(place: &Place) -> Result<Vec<ChangeFile>, BackupError> {
 }
 
 /// A new name for a chain.
-pub(crate) fn new_chain() -> Result<String, getrandom::Error> {
+pub fn new_chain() -> Result<String, getrandom::Error> {
     Ok(format!("{:016x}", getrandom::u64()?))
 }
 

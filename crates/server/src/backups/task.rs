@@ -2,13 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use kelson_backup::changes::Marks;
+use kelson_backup::{BackupError, Folder, UtcTime};
 use tokio::sync::watch;
 
-use super::super::error::BackupError;
-use super::super::folder::Folder;
-use super::super::leader::{Failures, must_end, until_on_duty};
-use super::super::utc::UtcTime;
-use super::marks::Marks;
+use super::leader::{Failures, must_end, until_on_duty};
 use super::ship::Shipper;
 use crate::app::App;
 
@@ -19,7 +17,7 @@ const QUIET: Duration = Duration::from_secs(60);
 
 /// The chain of changes that follows the next backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::backup) enum Chain {
+pub(super) enum Chain {
     /// This member does not lead, or has not yet found out.
     Unknown,
     /// Changes are not saved.
@@ -29,7 +27,7 @@ pub(in crate::backup) enum Chain {
 }
 
 impl Chain {
-    pub(in crate::backup) fn name(&self) -> Option<String> {
+    pub(super) fn name(&self) -> Option<String> {
         match self {
             Self::Open(name) => Some(name.clone()),
             Self::Unknown | Self::Missing => None,
@@ -39,12 +37,8 @@ impl Chain {
 
 /// Saves changes at most `lag` after they were made, while this member leads, until the future is
 /// dropped. `folder` opens the place of the backups.
-pub(in crate::backup) async fn run<F>(
-    app: App,
-    folder: F,
-    lag: Duration,
-    chain: watch::Sender<Chain>,
-) where
+pub(super) async fn run<F>(app: App, folder: F, lag: Duration, chain: watch::Sender<Chain>)
+where
     F: Fn() -> Result<Folder, BackupError> + Clone + Send + 'static,
 {
     // An alert has to see that nothing was ever saved.

@@ -10,12 +10,12 @@ use kelson_api::mvccpb::KeyValue;
 use kelson_storage::etcd::{Database, DatabaseMetadata, SnapshotWriter};
 use kelson_storage::{AuthRows, LeaseRow, RevisionKey, Row};
 
-use super::super::AfterBytes;
-use super::super::error::BackupError;
-use super::super::folder::Folder;
-use super::super::trial::unpack;
 use super::block::{Block, ChangedRow};
 use super::moments::Moment;
+use crate::AfterBytes;
+use crate::error::BackupError;
+use crate::folder::Folder;
+use crate::trial::unpack;
 
 /// TTL of a lease that was granted and ended between two blocks, so that only its keys are known.
 /// Unit: seconds.

@@ -5,24 +5,19 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kelson_backup::{
+    BackupError, BucketSettings, Cluster, Folder, Found, Keep, PART, Record, UtcTime, changes,
+    remove_file, save, superseded, verify,
+};
 use kelson_config::{Config, Interval};
 use kelson_raft::Pace;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use super::bucket::BucketSettings;
-use super::changes::{self, Chain};
-use super::error::BackupError;
-use super::files::{self, PART};
-use super::folder::{Folder, Found};
 use super::leader::{
     Failures, RETRY_MIN, check_disk, cluster, must_end, shares_disk, until_on_duty,
 };
-use super::record::{Cluster, Record};
-use super::retention::{Keep, superseded};
-use super::save::save;
-use super::trial::verify;
-use super::utc::UtcTime;
+use super::task::{self, Chain};
 use crate::app::App;
 
 /// By how much the clocks of the members may differ without a warning.
@@ -83,7 +78,7 @@ pub(crate) async fn run(app: App, schedule: Schedule) {
     let chain = watch::Sender::new(Chain::Unknown);
     let backups = make_backups(app.clone(), schedule.clone(), chain.subscribe());
     let lag = schedule.lag;
-    let ship = changes::run(app, move || schedule.folder(), lag, chain);
+    let ship = task::run(app, move || schedule.folder(), lag, chain);
     tokio::join!(backups, ship);
 }
 
@@ -214,7 +209,7 @@ impl Attempt {
         // Named like an unfinished file of this member, so that it is removed as one.
         let scratch = format!("{SCRATCH}.{}{PART}", cluster.data_dirs[0]);
         let scratch = work_dir.join(scratch);
-        files::remove(&scratch)?;
+        remove_file(&scratch)?;
         match verify(folder, &record, &scratch, &mut after) {
             Ok(()) => {}
             // This member still has the data, so the file is of no use.

@@ -2,19 +2,19 @@
 
 use kelson_storage::Reader;
 
-use super::super::utc::UtcTime;
 use super::block::Mark;
+use crate::utc::UtcTime;
 
 /// Most marks that are kept while they cannot be saved. Beyond it, every second one goes.
 const MARKS_MAX: usize = 8192;
 
 /// Times and revisions, by ascending revision.
 #[derive(Default)]
-pub(super) struct Marks(Vec<Mark>);
+pub struct Marks(Vec<Mark>);
 
 impl Marks {
     /// Notes the newest revision.
-    pub(super) fn note(&mut self, reader: &Reader) {
+    pub fn note(&mut self, reader: &Reader) {
         // The time comes first, so that the revision has all that was acknowledged before it.
         let time = UtcTime::now().seconds();
         self.add(Mark { time, revision: reader.revision() });
@@ -39,12 +39,13 @@ impl Marks {
         self.0.push(mark);
     }
 
-    pub(super) fn all(&self) -> Vec<Mark> {
+    /// The marks that are not saved yet.
+    pub fn all(&self) -> Vec<Mark> {
         self.0.clone()
     }
 
     /// Forgets what is saved, except the last time of the last revision: the next change may be late.
-    pub(super) fn saved(&mut self, revision: i64) {
+    pub fn saved(&mut self, revision: i64) {
         let later = self.0.partition_point(|mark| mark.revision <= revision);
         self.0.drain(..later.saturating_sub(1));
     }

@@ -8,17 +8,17 @@ use super::utc::UtcTime;
 
 /// How many backups stay, and for how long.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Keep {
+pub struct Keep {
     /// The newest verified ones stay, however old they are.
-    pub(super) count: usize,
+    pub count: usize,
     /// Younger ones stay, however many there are.
-    pub(super) time: Duration,
+    pub time: Duration,
 }
 
 /// The backups of a cluster that newer ones replace. The `keep.count` newest good ones stay, and so does
 /// all that is newer than the last of them or younger than `keep.time`, except what was never verified and
 /// has a good successor. While there are fewer good ones, a damaged one stays, too.
-pub(super) fn superseded(own: &[Found], keep: Keep, now: UtcTime) -> Vec<&Record> {
+pub fn superseded(own: &[Found], keep: Keep, now: UtcTime) -> Vec<&Record> {
     let mut good: Vec<_> =
         own.iter().filter_map(|found| found.good()).map(Record::position).collect();
     good.sort_unstable_by(|left, right| right.cmp(left));

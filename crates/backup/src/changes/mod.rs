@@ -2,7 +2,7 @@
 //! seconds after they were made, as rows of etcd's bucket `key`, together with leases and users.
 //!
 //! - `block` and `file`: what is saved, and under which names.
-//! - `ship` writes it, and `task` decides when. `retention` removes what no backup needs.
+//! - `marks` notes the time of revisions, and `retention` removes what no backup needs.
 //! - `moments` finds a moment by its time, its revision or a deletion, and `merge` makes a snapshot of
 //!   it from a backup and the changes after that.
 //!
@@ -19,10 +19,9 @@ mod marks;
 mod merge;
 mod moments;
 mod retention;
-mod ship;
-mod task;
 
-pub(crate) use block::fuzz;
+pub use block::{Block, Blocks, ChangedRow, Lease, LeaseChanges, Mark, Users, fuzz};
+pub use file::{ChangeFile, files, new_chain};
+pub use marks::Marks;
 pub use moments::{Moment, MomentError, Moments, Range};
-pub(super) use retention::remove_superseded;
-pub(super) use task::{Chain, run};
+pub use retention::remove_superseded;

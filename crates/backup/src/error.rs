@@ -39,7 +39,7 @@ pub enum BackupError {
 
 impl BackupError {
     /// Names what was done. A [`BackupError`] that went through a reader or a writer stays as it is.
-    pub(super) fn io(doing: &'static str, path: &Path) -> impl Fn(io::Error) -> Self {
+    pub fn io(doing: &'static str, path: &Path) -> impl Fn(io::Error) -> Self {
         move |source| match source.downcast() {
             Ok(error) => error,
             Err(source) => Self::Io { doing, path: path.to_owned(), source },

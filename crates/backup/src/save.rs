@@ -18,7 +18,7 @@ const LEVEL: i32 = 3;
 
 /// Writes a backup of everything applied so far, under the name of the time `now`. The changes after it
 /// are saved in `chain`. `after` is called with the number of bytes after each step. Blocking.
-pub(super) fn save(
+pub fn save(
     folder: &Folder,
     cluster: &Cluster,
     (now, chain): (UtcTime, Option<&String>),

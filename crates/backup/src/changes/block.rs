@@ -9,8 +9,8 @@ use kelson_api::Message;
 use kelson_api::authpb::{Role, User};
 use sha2::{Digest, Sha256};
 
-use super::super::error::BackupError;
-use super::super::utc::UtcTime;
+use crate::error::BackupError;
+use crate::utc::UtcTime;
 
 /// The first bytes of a block. The last of them is the version of the format.
 const MAGIC: &[u8; 8] = b"KELSONC1";
@@ -23,98 +23,109 @@ const LEVEL: i32 = 3;
 
 /// The changes of some revisions.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Block {
+pub struct Block {
     /// Id of the cluster, in hexadecimal digits.
     #[prost(string, tag = "1")]
-    pub(crate) cluster_id: String,
+    pub cluster_id: String,
     /// Id of the data directory of the member that wrote the block.
     #[prost(string, tag = "2")]
-    pub(crate) data_dir: String,
+    pub data_dir: String,
     /// The revision before the first one.
     #[prost(int64, tag = "3")]
-    pub(crate) after: i64,
+    pub after: i64,
     /// The last revision. If it is `after`, the block has only times, leases and users.
     #[prost(int64, tag = "4")]
-    pub(crate) last: i64,
+    pub last: i64,
     /// When which revision was the newest one, by ascending revision.
     #[prost(message, repeated, tag = "5")]
-    pub(crate) marks: Vec<Mark>,
+    pub marks: Vec<Mark>,
     /// The compaction revision after the last revision; -1 = never compacted.
     #[prost(int64, tag = "6")]
-    pub(crate) compacted: i64,
+    pub compacted: i64,
     /// `None`: as before.
     #[prost(message, optional, tag = "7")]
-    pub(crate) leases: Option<LeaseChanges>,
+    pub leases: Option<LeaseChanges>,
     /// `None`: as before.
     #[prost(message, optional, tag = "8")]
-    pub(crate) users: Option<Users>,
+    pub users: Option<Users>,
     /// By ascending revision.
     #[prost(message, repeated, tag = "9")]
-    pub(crate) rows: Vec<ChangedRow>,
+    pub rows: Vec<ChangedRow>,
 }
 
 /// A time, and a revision that has everything that was acknowledged before.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(crate) struct Mark {
+pub struct Mark {
     /// Unit: seconds since 1970.
     #[prost(uint64, tag = "1")]
-    pub(crate) time: u64,
+    pub time: u64,
+    /// The revision.
     #[prost(int64, tag = "2")]
-    pub(crate) revision: i64,
+    pub revision: i64,
 }
 
 /// One change of a key, as in etcd's bucket `key`.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct ChangedRow {
+pub struct ChangedRow {
+    /// The revision of the change.
     #[prost(int64, tag = "1")]
-    pub(crate) revision: i64,
+    pub revision: i64,
+    /// Its place among the changes of that revision.
     #[prost(int64, tag = "2")]
-    pub(crate) sub: i64,
+    pub sub: i64,
+    /// Whether the key was deleted.
     #[prost(bool, tag = "3")]
-    pub(crate) tombstone: bool,
+    pub tombstone: bool,
     /// The encoded `KeyValue`.
     #[prost(bytes = "bytes", tag = "4")]
-    pub(crate) kv: Bytes,
+    pub kv: Bytes,
 }
 
 /// Leases that were granted and ended.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct LeaseChanges {
+pub struct LeaseChanges {
     /// `granted` are all leases, and others do not exist.
     #[prost(bool, tag = "1")]
-    pub(crate) is_complete: bool,
+    pub is_complete: bool,
+    /// The new leases, and those whose TTL has changed.
     #[prost(message, repeated, tag = "2")]
-    pub(crate) granted: Vec<Lease>,
+    pub granted: Vec<Lease>,
+    /// The ids of those that have ended.
     #[prost(int64, repeated, tag = "3")]
-    pub(crate) ended: Vec<i64>,
+    pub ended: Vec<i64>,
 }
 
 /// A lease.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(crate) struct Lease {
+pub struct Lease {
+    /// Its id.
     #[prost(int64, tag = "1")]
-    pub(crate) id: i64,
+    pub id: i64,
     /// Unit: seconds.
     #[prost(int64, tag = "2")]
-    pub(crate) ttl: i64,
+    pub ttl: i64,
 }
 
 /// All users and roles.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Users {
+pub struct Users {
+    /// Whether authentication is on.
     #[prost(bool, tag = "1")]
-    pub(crate) is_enabled: bool,
+    pub is_enabled: bool,
+    /// The revision of users and roles.
     #[prost(uint64, tag = "2")]
-    pub(crate) revision: u64,
+    pub revision: u64,
+    /// The users.
     #[prost(message, repeated, tag = "3")]
-    pub(crate) users: Vec<User>,
+    pub users: Vec<User>,
+    /// The roles.
     #[prost(message, repeated, tag = "4")]
-    pub(crate) roles: Vec<Role>,
+    pub roles: Vec<Role>,
 }
 
 impl Block {
     /// The bytes for a file.
-    pub(crate) fn pack(&self) -> std::io::Result<Vec<u8>> {
+    pub fn pack(&self) -> std::io::Result<Vec<u8>> {
         let content = self.encode_to_vec();
         let packed = zstd::encode_all(content.as_slice(), LEVEL)?;
         let sizes = [content.len() as u64, packed.len() as u64].map(u64::to_le_bytes).concat();
@@ -145,20 +156,21 @@ impl Block {
 
 impl Mark {
     /// The time for people. `None` if it is not possible.
-    pub(crate) fn utc(&self) -> Option<UtcTime> {
+    pub fn utc(&self) -> Option<UtcTime> {
         UtcTime::from_seconds(self.time)
     }
 }
 
 /// Reads the blocks of a file. It ends after the first error.
-pub(crate) struct Blocks<R> {
+pub struct Blocks<R> {
     /// For messages.
     path: PathBuf,
     input: Option<R>,
 }
 
 impl<R: Read> Blocks<R> {
-    pub(crate) fn new(path: &Path, input: R) -> Self {
+    /// Reads from `input`. Errors name `path`.
+    pub fn new(path: &Path, input: R) -> Self {
         Self { path: path.to_owned(), input: Some(input) }
     }
 
@@ -229,7 +241,7 @@ impl<R: Read> Iterator for Blocks<R> {
 /// Body of the fuzz target `backup_changes`: reads arbitrary bytes as a file, and as the content of a
 /// block with a correct header. What is accepted is the same after it was written again. Returns the
 /// number of accepted blocks.
-pub(crate) fn fuzz(data: &[u8]) -> usize {
+pub fn fuzz(data: &[u8]) -> usize {
     let read = |file: &[u8]| Blocks::new(Path::new("changes"), file).collect::<Vec<_>>();
     let mut accepted = read(data).into_iter().flatten().count();
     let Ok(packed) = zstd::encode_all(data, 1) else { return accepted };
@@ -251,7 +263,7 @@ pub(super) mod tests {
     use super::*;
 
     /// A block with one put of `key` for each revision.
-    pub(in crate::backup) fn block(after: i64, last: i64, key: &str) -> Block {
+    pub(crate) fn block(after: i64, last: i64, key: &str) -> Block {
         let row = |revision| {
             let key = Bytes::copy_from_slice(key.as_bytes());
             let kv = KeyValue { key, mod_revision: revision, version: 1, ..KeyValue::default() };

@@ -161,21 +161,21 @@ impl Folder {
     }
 
     /// Writes or replaces the record of a backup.
-    pub(super) fn write_record(&self, record: &Record) -> Result<(), BackupError> {
+    pub fn write_record(&self, record: &Record) -> Result<(), BackupError> {
         let text = serde_json::to_string_pretty(record).map_err(io::Error::other);
         let text = text.map_err(BackupError::io("write a backup to", self.place.path()))? + "\n";
         self.place.write(&(record.name() + RECORD), text.as_bytes())
     }
 
     /// Removes a backup: first the data, so that what is left still names its cluster.
-    pub(super) fn remove(&self, record: &Record) -> Result<(), BackupError> {
+    pub fn remove(&self, record: &Record) -> Result<(), BackupError> {
         self.place.remove(&(record.name() + DATA))?;
         self.place.remove(&(record.name() + DATA + ENCRYPTED))?;
         self.place.remove(&(record.name() + RECORD))
     }
 
     /// Removes what interrupted attempts of this cluster have left.
-    pub(super) fn remove_parts(&self, cluster: &Cluster) -> Result<(), BackupError> {
+    pub fn remove_parts(&self, cluster: &Cluster) -> Result<(), BackupError> {
         self.place.remove_parts(&cluster.data_dirs)
     }
 }
@@ -197,7 +197,7 @@ pub(super) mod tests {
     use super::super::record::tests::record;
     use super::*;
 
-    pub(in crate::backup) fn at(path: &Path) -> Folder {
+    pub(crate) fn at(path: &Path) -> Folder {
         Folder { place: Place::Folder(path.to_owned()) }
     }
 

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
 
-use super::super::error::BackupError;
-use super::super::folder::{Folder, Found};
-use super::super::record::Record;
-use super::super::utc::UtcTime;
 use super::block::{Block, Mark};
 use super::file::{ChangeFile, files};
+use crate::error::BackupError;
+use crate::folder::{Folder, Found};
+use crate::record::Record;
+use crate::utc::UtcTime;
 
 /// Why a moment cannot be restored.
 #[derive(Debug, thiserror::Error)]
@@ -306,10 +306,10 @@ fn last_deletion(block: &Block, matches: impl Fn(&[u8]) -> bool) -> Option<(i64,
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::folder::tests::at;
-    use super::super::super::record::tests::record;
     use super::super::block::tests::block;
     use super::*;
+    use crate::folder::tests::at;
+    use crate::record::tests::record;
 
     /// A backup. Revision N is the newest one N seconds after half past six.
     fn found(revision: i64, chain: &str) -> Found {

@@ -42,7 +42,7 @@ impl Record {
 
     /// Order of the backups of one cluster. The revision comes first, because it never goes back;
     /// the clock may.
-    pub(super) fn position(&self) -> (i64, UtcTime) {
+    pub fn position(&self) -> (i64, UtcTime) {
         (self.revision, self.time)
     }
 }
@@ -56,15 +56,16 @@ pub(super) fn parse_name(name: &str) -> Option<(UtcTime, i64)> {
 
 /// A cluster, as its backups name it.
 #[derive(Clone, Debug)]
-pub(super) struct Cluster {
-    pub(super) id: String,
+pub struct Cluster {
+    /// The cluster id, in hexadecimal.
+    pub id: String,
     /// This member's own comes first.
-    pub(super) data_dirs: Vec<String>,
+    pub data_dirs: Vec<String>,
 }
 
 impl Cluster {
     /// Whether this cluster has made a backup. Members may have been replaced since.
-    pub(super) fn has_made(&self, record: &Record) -> bool {
+    pub fn has_made(&self, record: &Record) -> bool {
         self.id == record.cluster_id
             && record.data_dirs.iter().any(|id| self.data_dirs.contains(id))
     }
@@ -74,7 +75,7 @@ impl Cluster {
 pub(super) mod tests {
     use super::*;
 
-    pub(in crate::backup) fn record(time: &str, revision: i64, verified: bool) -> Record {
+    pub(crate) fn record(time: &str, revision: i64, verified: bool) -> Record {
         Record {
             time: UtcTime::parse(time).expect("a time"),
             revision,

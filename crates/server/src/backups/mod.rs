@@ -1,0 +1,15 @@
+//! Scheduled backups (`--backup-to`). The leader writes a snapshot, reads it back and checks it, and then
+//! removes the oldest ones. If something fails, it says so and tries again; the member goes on serving.
+//!
+//! - `leader`: which member makes the backups, and what it knows about its cluster and its failures.
+//! - `ship` saves what changes between two backups, and `task` decides when.
+//! - `schedule` decides when a backup is due.
+
+mod leader;
+mod schedule;
+mod ship;
+mod task;
+
+pub(crate) use leader::is_on_duty;
+pub use schedule::Schedule;
+pub(crate) use schedule::run;
