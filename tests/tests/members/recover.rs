@@ -223,6 +223,14 @@ fn a_cluster_comes_back_at_new_addresses() {
         (0..3).for_each(|member| cluster.kill(member));
         cluster.exchange_addresses();
         let new = cluster.initial_cluster();
+        // A dry run on all members must tell whether the move works on all.
+        let identity = cluster.data_dir(0).join("member/identity");
+        let sound = std::fs::read(&identity).expect("read");
+        std::fs::write(&identity, "?\n").expect("written");
+        let dir = format!("--data-dir={}", cluster.data_dir(0).display());
+        let said = tools::run(&kelson_binary(), ["readdress", &dir, "--dry-run", &new]).failure(1);
+        assert!(said.contains("kelson check"), "{said}");
+        std::fs::write(&identity, sound).expect("written");
         for member in 0..3 {
             let dir = cluster.data_dir(member);
             let words = [Path::new("readdress"), Path::new("--data-dir"), &dir, Path::new(&new)];

@@ -16,7 +16,7 @@ pub(super) fn readdress(flags: Flags<'_>) -> Result<(), Failure> {
     crate::tools::refuse_root_for_others(data_dir, "member/identity").map_err(Failure::error)?;
     let given = parse(&flags.texts("addresses")).map_err(Failure::error)?;
     let survey = read(&dir).map_err(|error| unreadable(&dir, &error))?;
-    if survey.last.is_none() || survey.members.is_empty() {
+    if survey.identity.is_none() || survey.last.is_none() || survey.members.is_empty() {
         return Err(Failure::error(format!(
             "{dir} does not tell its members; `kelson check --data-dir {dir}` says why"
         )));
