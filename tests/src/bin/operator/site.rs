@@ -420,6 +420,12 @@ impl Site {
     /// The documented reason for which a member has ended. Does what the docs say for it.
     fn excuse(&self, machine: usize, status: ExitStatus, log: &str) -> Option<&'static str> {
         let state = self.state(machine);
+        // etcd 3.5 panics if a status request arrives right after it has applied its own removal.
+        let is_gone = state.program == Program::Etcd && log.contains("failed to find local ID");
+        if state.is_leaving && is_gone {
+            self.set(machine, |it| it.is_wanted = false);
+            return Some("removed, with a panic of etcd");
+        }
         let code = status.code().filter(|code| *code <= 1)?;
         let end: String = log.lines().rev().take(3).collect();
         if state.is_damaged {
