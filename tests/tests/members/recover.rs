@@ -191,6 +191,9 @@ fn a_copy_of_the_founder_goes_on_beside_the_former_cluster() {
         cluster.stop(0);
         let (dir, copy) = (cluster.data_dir(0), cluster.dir().join("copy"));
         tools::run(Path::new("cp"), [Path::new("-a"), &dir, &copy]).ok();
+        // The lost cluster comes from a recovery of the same files.
+        recover(&cluster, &[0], &["--survivor", "--yes"]).ok();
+        tokio::time::sleep(Duration::from_secs(1)).await;
         cluster.spawn(0);
         cluster.wait_ready(0);
         let other = cluster.reserve();

@@ -280,7 +280,7 @@ pub struct DescribeReply {
     /// Its disk is almost full, so another member should lead.
     #[prost(bool, tag = "8")]
     pub short_of_disk: bool,
-    /// How many times a member has gone on alone on the way to this member's log.
+    /// The history of this member's log. A member that goes on alone begins a higher one.
     #[prost(uint64, tag = "9")]
     pub history: u64,
 }
