@@ -206,6 +206,9 @@ fn a_copy_of_the_founder_goes_on_beside_the_former_cluster() {
         cluster.kill(0);
         std::fs::remove_dir_all(&dir).expect("removed");
         std::fs::rename(&copy, &dir).expect("renamed");
+        let shown = recover(&cluster, &[0], &["-wjson"]).ok();
+        recover(&cluster, &[0], &["--survivor"]).ok();
+        assert_eq!(recover(&cluster, &[0], &["-wjson"]).ok(), shown, "nobody has said yes");
         recover(&cluster, &[0], &["--survivor", "--yes"]).ok();
 
         // With these flags, the survivor also asks the other member.

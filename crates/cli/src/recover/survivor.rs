@@ -20,8 +20,15 @@ pub(super) fn survivor(flags: Flags<'_>, look: &Look) -> Result<(), Failure> {
     };
     if found.survey.is_alone() {
         // These files may be a copy from before others joined, which must stay out.
-        if !flags.is_on("dry-run") {
+        if flags.is_on("yes") && !flags.is_on("dry-run") {
             go_on_alone()?;
+            eprintln!(
+                "Members that these files do not know can no longer join with their old data."
+            );
+        } else {
+            eprintln!(
+                "Nothing was changed. If other members have joined since, --yes keeps them out."
+            );
         }
         eprintln!(
             "{} is already the only member of its cluster. {}",
