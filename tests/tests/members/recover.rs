@@ -93,6 +93,15 @@ fn one_survivor_brings_back_the_cluster() {
         let said = recover(&cluster, &[1], &["--survivor", "--yes"]).failure(1);
         assert!(said.contains("the cluster has gone on without m1"), "{said}");
 
+        // Of two copies of one member, the advice names one.
+        cluster.stop(0);
+        let copy = cluster.dir().join("copy");
+        tools::run(Path::new("cp"), [Path::new("-a"), &cluster.data_dir(0), &copy]).ok();
+        let shown = recover(&cluster, &[0], &[&format!("--data-dir={}", copy.display())]).ok();
+        assert!(!shown.contains("copy as usual"), "{shown}");
+        cluster.spawn(0);
+        cluster.wait_ready(0);
+
         // The disk of this member is lost.
         let survivor = format!("--rejoin={}", cluster.endpoint(0));
         std::fs::remove_dir_all(cluster.data_dir(1)).expect("removed");

@@ -62,6 +62,13 @@ pub(super) fn unreadable(dir: &str, error: &OpenError) -> Failure {
             format!("{error}: stop the member first, which is process {pid} ({name})")
         }
         (OpenError::Locked { .. }, None) => format!("{error}: stop the member first"),
+        // Without a majority, a start would not finish the takeover.
+        (OpenError::ForeignData { path }, _) => format!(
+            "{0} holds data of etcd. To let this member go on alone, start Kelson or etcd there once \
+             with --force-new-cluster. To let it join a survivor, move {0} away, and use --rejoin \
+             with --peer-urls",
+            path.display()
+        ),
         _ => error.to_string(),
     })
 }
@@ -228,7 +235,15 @@ impl Look {
 
     /// What to do while a majority can still be had.
     pub(super) fn ways_to_quorum(&self) -> String {
-        let dirs: Vec<&str> = self.found.iter().map(|found| found.dir.as_str()).collect();
+        // Of several copies of a member, only the most advanced one may start.
+        let is_best = |found: &&Found| {
+            let copies = self.found.iter().filter(|other| other.id() == found.id());
+            copies
+                .rev()
+                .max_by_key(|copy| copy.survey.last)
+                .is_some_and(|best| best.dir == found.dir)
+        };
+        let dirs: Vec<&str> = self.found.iter().filter(is_best).map(|found| &*found.dir).collect();
         let running =
             self.others.iter().filter(|(_, answer)| !matches!(answer, PeerAnswer::Silent(_)));
         let running: Vec<String> = running.map(|(member, _)| name(member)).collect();

@@ -3,6 +3,7 @@
 use kelson_tests::cluster::Cluster;
 use kelson_tests::ledger::Ledger;
 use kelson_tests::server::kelson_binary;
+use kelson_tests::tools::run;
 use kelson_tests::users;
 
 use super::{Mixed, actual, retry};
@@ -92,6 +93,9 @@ fn an_exported_member_returns_after_the_way_back_was_given_up() {
         }
         mixed.cluster.stop(1);
         mixed.export(1);
+        let dir = mixed.cluster.data_dir(1).display().to_string();
+        let advice = run(&kelson_binary(), ["recover", "--data-dir", &dir]).failure(1);
+        assert!(advice.contains("--force-new-cluster"), "{advice}");
         mixed.swap_in(0);
         mixed.start_kelson(1);
         mixed.cluster.kill(0);
