@@ -233,7 +233,7 @@ impl EtcdFiles {
                 identity.member_id
             )));
         }
-        let storage_uuid = log.storage_uuid;
+        let storage_uuid = if takeover.is_latest_export()? { log.storage_uuid } else { None };
         Ok(Some(Self {
             takeover,
             wal_dir,

@@ -26,6 +26,8 @@ use crate::base::error::OpenError;
 const PART_DIR: &str = "export.part";
 /// File in that folder with the name of the folder to which Kelson's files go.
 const MOVING_FILE: &str = "moving";
+/// Empty file in `member` that lets one takeover use the uuid in the exported log.
+pub(super) const EXPORTED_FILE: &str = "exported";
 const ASIDE_DIR: &str = "member.kelson";
 
 /// What a member has promised.
@@ -78,6 +80,7 @@ pub fn prepare_hand_back(data_dir: &Path, member: HandedBack) -> Result<(), Open
         }
         name = format!("{ASIDE_DIR}.{number}");
     }
+    replace_file(&member_dir.join(EXPORTED_FILE), b"")?;
     replace_file(&part.join(MOVING_FILE), name.as_bytes())
 }
 

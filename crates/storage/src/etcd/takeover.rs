@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::hand_back::finish_hand_back;
+use super::hand_back::{EXPORTED_FILE, finish_hand_back};
 use super::outside_log::{OutsideLog, log_files, move_back};
 use super::target::{ImportTarget, OLD_MEMBER_DIR, PART_DIR, is_etcd_dir, kept, unused};
 use crate::backend::dir::{DataDir, has_etcd_log, is_there, names, replace_file, sync_dir};
@@ -213,19 +213,33 @@ impl Takeover {
         is_there(&self.part_dir().join(MAJORITY_FILE))
     }
 
+    /// Whether these files come from an export, and no takeover has replaced them since. If one has, they
+    /// were put back, and lack what the member has promised meanwhile.
+    ///
+    /// # Errors
+    /// The directory cannot be read.
+    pub fn is_latest_export(&self) -> Result<bool, OpenError> {
+        is_there(&self.data_dir.join("member").join(EXPORTED_FILE))
+    }
+
     /// Moves etcd's files aside and the new member to its final place. Nothing may be open in either
     /// directory. Returns where etcd's files are.
     ///
     /// # Errors
     /// A directory cannot be renamed. The next start goes on where this one stopped.
     pub fn put_in_place(&self) -> Result<PathBuf, OpenError> {
+        let member = self.data_dir.join("member");
+        if self.is_latest_export()? {
+            let path = member.join(EXPORTED_FILE);
+            fs::remove_file(&path).map_err(|error| OpenError::io("remove", &path, error))?;
+            sync_dir(&member)?;
+        }
         if self.is_fixed {
-            let aside = unused(&self.data_dir.join("member"), OLD_MEMBER_DIR)?;
+            let aside = unused(&member, OLD_MEMBER_DIR)?;
             let name = aside.file_name().unwrap_or_default().as_encoded_bytes();
             replace_file(&self.part_dir().join(MOVING_FILE), name)?;
             return self.move_contents();
         }
-        let member = self.data_dir.join("member");
         let new_member = self.part_dir().join("member");
         if exchange(&member, &new_member)? {
             sync_dir(&self.data_dir)?;

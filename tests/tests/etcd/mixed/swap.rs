@@ -100,6 +100,17 @@ fn an_exported_member_returns_after_the_way_back_was_given_up() {
         mixed.start_kelson(1);
         mixed.cluster.kill(0);
         mixed.ctl(1, &["put", "two", "of three"]);
+
+        // The exported files lack that write, so the others must not recognize them again.
+        mixed.cluster.kill(1);
+        let member = mixed.cluster.data_dir(1).join("member");
+        let identity = std::fs::read_to_string(member.join("identity")).expect("it has run Kelson");
+        let known = identity.lines().find(|line| line.starts_with("uuid ")).expect("a uuid");
+        std::fs::remove_dir_all(&member).expect("removed");
+        std::fs::rename(member.with_extension("etcd"), &member).expect("put back");
+        run(&kelson_binary(), ["import", "--data-dir", &dir]).ok();
+        let part = member.with_file_name("import.part/member/identity");
+        assert!(!std::fs::read_to_string(part).expect("imported").contains(known));
     }
 }
 
