@@ -6,10 +6,10 @@ use std::io;
 use std::time::Duration;
 
 use kelson_random::Rng;
-use serde::{Deserialize, Serialize};
 
+use crate::fault::{Class, FaultRecord, Outcome};
 use crate::history::Outcome as Answer;
-use crate::nemesis::{Class, Fault, InstalledFault, Outcome};
+use crate::nemesis::{Fault, InstalledFault};
 use crate::report::Extra;
 use crate::run::{Run, Spread, Step};
 use crate::schedule::{Entry, Schedule, fault};
@@ -18,24 +18,6 @@ use crate::schedule::{Entry, Schedule, fault};
 const HEAL: Duration = Duration::from_secs(60);
 /// Time in which the load must get an answer while no fault is in force.
 const MOVES: Duration = Duration::from_secs(10);
-
-/// A fault with its times and outcome.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct FaultRecord {
-    /// Index of the attack in the schedule.
-    pub(crate) entry: usize,
-    pub(crate) fault: String,
-    pub(crate) class: Class,
-    /// Seconds since the run began.
-    pub(crate) from: f64,
-    pub(crate) to: f64,
-    pub(crate) leader: usize,
-    pub(crate) members: Vec<usize>,
-    #[serde(flatten)]
-    pub(crate) outcome: Outcome,
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub(crate) note: String,
-}
 
 /// Executes the schedule, or stops when the cluster does not recover from an attack.
 pub(crate) async fn carry_out(run: &Run, schedule: &Schedule) -> io::Result<Extra> {

@@ -3,7 +3,21 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::history::Row;
+/// All keys of the workload begin with this prefix.
+pub(crate) const PREFIX: &str = "k/";
+
+/// A key-value pair as returned by a read or a watch event.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Row {
+    pub(crate) key: String,
+    pub(crate) value: String,
+    pub(crate) create: i64,
+    #[serde(rename = "mod")]
+    pub(crate) modified: i64,
+    pub(crate) version: i64,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) lease: i64,
+}
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "f", rename_all = "kebab-case")]
@@ -355,7 +369,7 @@ impl Call {
                 Some(Range { serializable: *serializable, ..Range::one(key) })
             }
             Self::List { serializable } => {
-                let all = Range::prefix(crate::client::PREFIX);
+                let all = Range::prefix(PREFIX);
                 Some(Range { serializable: *serializable, ..all })
             }
             Self::Range(range) => Some(range.clone()),
@@ -388,4 +402,8 @@ impl Call {
             Self::MemberRemove { .. } => "member-remove",
         }
     }
+}
+
+pub(crate) fn is_zero(number: &i64) -> bool {
+    *number == 0
 }

@@ -13,13 +13,10 @@ use pb::request_op;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::call::{Compare, Is, Operand, Part, Txn, TxnOp};
+use crate::call::{Compare, Is, Operand, PREFIX, Part, Txn, TxnOp};
 use crate::dial;
 use crate::history::{Call, Detail, Outcome, Row};
 use crate::wire;
-
-/// All keys of the workload begin with this prefix.
-pub(crate) const PREFIX: &str = "k/";
 
 /// Limit for answers to bulk reads, which can exceed the default of 4 MiB.
 const MAX_MESSAGE: usize = 64 << 20;

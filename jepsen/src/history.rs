@@ -11,9 +11,8 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use crate::call::{Call, MemberRow, Part};
-use crate::call::{Range, covers};
-pub(crate) use crate::monitor::Sighting;
+pub(crate) use crate::call::{Call, MemberRow, Part, Row};
+use crate::call::{Range, covers, is_zero};
 
 /// One operation of one client process. A process runs one operation at a time. After an operation
 /// with an unknown outcome the client continues under a new process number.
@@ -84,10 +83,6 @@ impl Detail {
     }
 }
 
-fn is_zero(number: &i64) -> bool {
-    *number == 0
-}
-
 fn is_nobody(id: &u64) -> bool {
     *id == 0
 }
@@ -128,19 +123,6 @@ fn show<'a>(parts: &'a [Part], into: &mut Vec<&'a Row>) {
             Part::Txn { parts, .. } => show(parts, into),
         }
     }
-}
-
-/// A key-value pair as returned by a read or a watch event.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Row {
-    pub(crate) key: String,
-    pub(crate) value: String,
-    pub(crate) create: i64,
-    #[serde(rename = "mod")]
-    pub(crate) modified: i64,
-    pub(crate) version: i64,
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub(crate) lease: i64,
 }
 
 /// One message of one watch stream. A watcher that lost its stream continues on a new one, which
@@ -201,7 +183,7 @@ impl Default for Spec {
     /// All keys, with deletes and previous values. The checks build their log from streams with
     /// this spec.
     fn default() -> Self {
-        let all = Range::prefix(crate::client::PREFIX);
+        let all = Range::prefix(crate::call::PREFIX);
         Self {
             key: all.key,
             end: all.end,
@@ -391,4 +373,15 @@ impl Clock {
     pub(crate) fn seconds(&self) -> f64 {
         self.0.elapsed().as_secs_f64()
     }
+}
+
+/// The leader and term that a member reported, recorded when they change.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Sighting {
+    pub(crate) at: u64,
+    /// The member that reported it.
+    pub(crate) member: usize,
+    pub(crate) term: u64,
+    /// Member id of the leader, or 0 if the member knows none.
+    pub(crate) leader: u64,
 }

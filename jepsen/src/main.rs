@@ -1,6 +1,39 @@
 //! `jepsen` runs a cluster of real processes, injects faults and judges what the clients saw. It
 //! controls members only through ports, flags, signals and files, so it tests etcd the same way as
 //! Kelson.
+//!
+//! Each module uses only those above it in this list:
+//!
+//! - `args`: the words of the command line.
+//! - `sys`: system calls for namespaces, mounts and processes.
+//! - `page`: the memory that controls the shim in a member.
+//! - `capture`: records the packets of a run.
+//! - `fabric`: the network between the members.
+//! - `dial`: connections to the members.
+//! - `cluster`: the members as processes.
+//! - `plan`: the parameters of a run.
+//! - `call`: what a client can ask.
+//! - `history`: what the clients and watchers saw.
+//! - `wire`: calls as etcd's messages.
+//! - `client`: makes one call, and never repeats it. It shares no code with the product's client on purpose.
+//! - `watcher`: a watch on each member.
+//! - `monitor`: who leads.
+//! - `workload`: the load.
+//! - `check`: the rules that a history must keep.
+//! - `fault`: the record of a fault.
+//! - `timeline`: draws a run.
+//! - `run`: a running cluster with its load.
+//! - `swap`: changes a member between etcd and Kelson.
+//! - `report`: writes the results.
+//! - `start`: starts a run.
+//! - `finish`: ends and judges it.
+//! - `nemesis`: the faults.
+//! - `schedule`: which faults come when.
+//! - `attack`: carries a schedule out.
+//! - `bulk`: runs with much data.
+//! - `scenario`: directed runs.
+//! - `selftest`: proves that the checks find planted errors.
+//! - `commands`: what `jepsen` can be asked to do.
 
 mod args;
 mod attack;
@@ -13,15 +46,19 @@ mod cluster;
 mod commands;
 mod dial;
 mod fabric;
+mod fault;
+mod finish;
 mod history;
 mod monitor;
 mod nemesis;
 mod page;
+mod plan;
 mod report;
 mod run;
 mod scenario;
 mod schedule;
 mod selftest;
+mod start;
 mod swap;
 mod sys;
 mod timeline;

@@ -6,24 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 
 use crate::client::Client;
-use crate::history::{Clock, Recorder};
+use crate::history::{Clock, Recorder, Sighting};
 
 /// Time between two status requests to a member.
 const EVERY: Duration = Duration::from_millis(100);
-
-/// The leader and term that a member reported, recorded when they change.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Sighting {
-    pub(crate) at: u64,
-    /// The member that reported it.
-    pub(crate) member: usize,
-    pub(crate) term: u64,
-    /// Member id of the leader, or 0 if the member knows none.
-    pub(crate) leader: u64,
-}
 
 impl Sighting {
     /// True if the member reported it within the last second.

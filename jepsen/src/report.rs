@@ -8,9 +8,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::fault::Outcome;
 use crate::history::{History, WatchWhat};
-use crate::nemesis::Outcome;
-use crate::run::{Plan, Run, Verdict, tally};
+use crate::plan::Plan;
+use crate::run::{Run, Verdict, tally};
 use crate::timeline::{Picture, html};
 
 /// Measurements of a command: name, value and unit.

@@ -7,8 +7,9 @@ use std::path::Path;
 use kelson_random::Rng;
 use serde::{Deserialize, Serialize};
 
-use crate::nemesis::{Class, Fault};
-use crate::run::Plan;
+use crate::fault::Class;
+use crate::nemesis::Fault;
+use crate::plan::Plan;
 
 /// The faults of `run --smoke`: short faults from six classes.
 pub(crate) const SMOKE: [Fault; 10] = [

@@ -10,16 +10,18 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::episodes::episode;
 use super::failover::kill_and_wait;
-use super::matrix::episode;
 use crate::args::Args;
-use crate::client::{Client, PREFIX};
+use crate::call::PREFIX;
+use crate::client::Client;
 use crate::cluster::Target;
 use crate::dial::peer_url;
 use crate::fabric::Rule;
 use crate::history::{Call, Outcome};
+use crate::plan::Plan;
 use crate::report::{Extra, Summary};
-use crate::run::{Plan, Run, Spread, Verdict, inside};
+use crate::run::{Run, Spread, Verdict, inside};
 use crate::sys;
 
 /// Longest wait for an answer. A member that needs longer counts as not serving.

@@ -10,10 +10,12 @@ use std::time::Duration;
 use kelson_random::Rng;
 
 use crate::args::Args;
-use crate::client::{Client, PREFIX};
+use crate::call::PREFIX;
+use crate::client::Client;
 use crate::history::{Call, Outcome};
+use crate::plan::Plan;
 use crate::report::Extra;
-use crate::run::{Plan, Run, Spread, Verdict, inside};
+use crate::run::{Run, Spread, Verdict, inside};
 use crate::workload::{Load, Shape};
 
 /// Interval between two probes, and so the resolution of the measurement.

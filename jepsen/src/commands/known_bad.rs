@@ -3,10 +3,10 @@
 
 use std::path::PathBuf;
 
-use super::matrix::episode;
+use super::episodes::episode;
 use crate::args::Args;
 use crate::cluster::Target;
-use crate::run::Plan;
+use crate::plan::Plan;
 
 /// Number of runs in which a flaw may stay hidden before it counts as missed, because each run
 /// depends on chance.

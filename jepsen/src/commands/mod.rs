@@ -2,6 +2,7 @@
 
 pub(crate) mod both;
 pub(crate) mod distance;
+mod episodes;
 pub(crate) mod failover;
 pub(crate) mod known_bad;
 pub(crate) mod matrix;

@@ -8,8 +8,9 @@ use std::time::Duration;
 use crate::args::Args;
 use crate::bulk;
 use crate::nemesis::member::{join, leave};
+use crate::plan::Plan;
 use crate::report::Extra;
-use crate::run::{Plan, Run, Step, Verdict, inside};
+use crate::run::{Run, Step, Verdict, inside};
 use crate::workload::Shape;
 
 pub(crate) fn run(mut args: Args) -> Result<bool, String> {

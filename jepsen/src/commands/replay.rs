@@ -6,9 +6,10 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::matrix::{Tally, episode};
+use super::episodes::{Tally, episode};
 use crate::args::Args;
-use crate::run::{self, Plan};
+use crate::plan::Plan;
+use crate::run::{self};
 
 pub(crate) fn run(mut args: Args) -> Result<bool, String> {
     let dir = args.word().ok_or("replay needs a run directory")?;

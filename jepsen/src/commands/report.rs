@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use crate::args::Args;
-use crate::attack::FaultRecord;
 use crate::check::judge;
+use crate::fault::FaultRecord;
 use crate::history::{History, load_lines};
 use crate::run;
 use crate::timeline::{Picture, html};

@@ -11,9 +11,11 @@ use crate::args::Args;
 use crate::attack;
 use crate::capture::{CAPTURE, Capture};
 use crate::cluster::Target;
-use crate::nemesis::{Class, Fault};
+use crate::fault::Class;
+use crate::nemesis::Fault;
 use crate::page;
-use crate::run::{Plan, Run, inside};
+use crate::plan::Plan;
+use crate::run::{Run, inside};
 use crate::schedule::{self, Schedule};
 use crate::workload::{Shape, Workload};
 

@@ -4,13 +4,14 @@ use std::io;
 
 use kelson_image::Kind;
 
-use super::matrix::{Tally, episode};
+use super::episodes::{Tally, episode};
 use crate::args::Args;
 use crate::capture::{CAPTURE, Capture};
 use crate::cluster::Target;
 use crate::history::SPARSE;
 use crate::page;
-use crate::run::{Plan, Run, Verdict, inside};
+use crate::plan::Plan;
+use crate::run::{Run, Verdict, inside};
 use crate::scenario::Scenario;
 use crate::workload::Shape;
 

@@ -9,8 +9,9 @@ use kelson_random::Rng;
 
 use crate::args::Args;
 use crate::nemesis::Fault;
+use crate::plan::Plan;
 use crate::report::Extra;
-use crate::run::{Plan, Run, Spread, Step, Verdict, inside};
+use crate::run::{Run, Spread, Step, Verdict, inside};
 use crate::workload::Shape;
 
 /// How long to observe the leadership after each fault.

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use serde::Serialize;
 
-use super::matrix::{Tally, episode};
+use super::episodes::{Tally, episode};
 use crate::args::Args;
+use crate::plan::Plan;
 use crate::report::Summary;
-use crate::run::Plan;
 use crate::workload::Workload;
 
 const HOUR: Duration = Duration::from_secs(3600);

@@ -10,8 +10,9 @@ use kelson_random::Rng;
 
 use crate::args::Args;
 use crate::nemesis::Fault;
+use crate::plan::Plan;
 use crate::report::Extra;
-use crate::run::{Plan, Run, Spread, Step, Verdict, inside};
+use crate::run::{Run, Spread, Step, Verdict, inside};
 use crate::workload::Shape;
 
 /// Number of attacks between two recoveries.

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use crate::args::Args;
 use crate::nemesis::member::{join, leave};
-use crate::run::{Plan, Run, Step, Verdict, inside};
+use crate::plan::Plan;
+use crate::run::{Run, Step, Verdict, inside};
 use crate::workload::Shape;
 
 /// Time in which a refused member must exit.

@@ -1,7 +1,7 @@
 //! The list of all faults, with their names, classes and requirements. The other files of this
 //! directory implement them, one file per class.
 
-use super::Class;
+use crate::fault::Class;
 
 /// A fault. "The leader" is the member that leads when the fault is installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{cast, note, recovered, wait};
-use crate::client::{Client, PREFIX};
+use crate::call::PREFIX;
+use crate::client::Client;
 use crate::cluster::Target;
 use crate::dial::peer_url;
 use crate::history::{Call, Op, Outcome};

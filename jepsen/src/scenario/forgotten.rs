@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use super::network::until_sent;
 use super::{cast, note, recovered, wait};
-use crate::client::{Client, PREFIX};
+use crate::call::PREFIX;
+use crate::client::Client;
 use crate::history::{Call, Outcome};
 use crate::nemesis::member::{join, leave};
 use crate::run::Run;

@@ -15,10 +15,10 @@ mod storage;
 use std::io;
 use std::time::Duration;
 
-use crate::attack::FaultRecord;
 use crate::cluster::Target;
-use crate::nemesis::{Class, Outcome};
-use crate::run::{Plan, Run};
+use crate::fault::{Class, FaultRecord, Outcome};
+use crate::plan::Plan;
+use crate::run::Run;
 use crate::workload::Workload;
 
 /// All scenarios.

@@ -4,7 +4,8 @@ use std::io;
 use std::time::Duration;
 
 use super::{cast, note, recovered, recovered_within, wait};
-use crate::client::{Client, PREFIX};
+use crate::call::PREFIX;
+use crate::client::Client;
 use crate::cluster::Target;
 use crate::fabric::{CONTROLLER, Rule};
 use crate::history::{Call, Outcome};

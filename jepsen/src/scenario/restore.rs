@@ -4,8 +4,8 @@
 use std::io;
 
 use super::{cast, note, recovered, wait};
-use crate::call::Range;
-use crate::client::{Client, PREFIX, get};
+use crate::call::{PREFIX, Range};
+use crate::client::{Client, get};
 use crate::history::{Call, Detail, Op, Outcome, WatchWhat};
 use crate::nemesis::admin::{PATIENCE, fetch};
 use crate::run::Run;

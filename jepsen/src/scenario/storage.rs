@@ -6,9 +6,11 @@ use std::time::Duration;
 use kelson_random::Rng;
 
 use super::{cast, note, recovered, wait};
-use crate::client::{Client, PREFIX};
+use crate::call::PREFIX;
+use crate::client::Client;
+use crate::fault::Outcome as Became;
 use crate::history::{Call, Outcome};
-use crate::nemesis::{Fault, Outcome as Became};
+use crate::nemesis::Fault;
 use crate::page::Order;
 use crate::run::Run;
 

@@ -7,8 +7,8 @@ mod plots;
 
 use std::fmt::Write as _;
 
-use crate::attack::FaultRecord;
 use crate::check::Violation;
+use crate::fault::FaultRecord;
 use crate::history::{History, Op, Outcome};
 
 /// Width of all pictures. Unit: pixels.
@@ -271,8 +271,8 @@ fn escape(text: &str) -> String {
 mod tests {
     use super::*;
     use crate::check::Rule;
+    use crate::fault::{Class, Outcome as Became};
     use crate::history::Call;
-    use crate::nemesis::{Class, Outcome as Became};
 
     fn op(number: u64) -> Op {
         let outcome = [Outcome::Ok, Outcome::Fail, Outcome::Unknown][number as usize % 3];

@@ -2,7 +2,7 @@
 //! cluster must refuse, and removes them. The other clients write keys and list the members.
 
 use super::{Board, Script, Turn};
-use crate::client::PREFIX;
+use crate::call::PREFIX;
 use crate::history::{Call, Op, Outcome};
 
 /// A place in the network that never has a member.

@@ -1,7 +1,7 @@
 //! Mixed workload: every kind of key-value call on a few keys, in random order.
 
 use super::{Board, Script, Turn};
-use crate::client::PREFIX;
+use crate::call::PREFIX;
 use crate::history::{Call, Op};
 
 pub(super) struct Mixed {

@@ -28,7 +28,7 @@ use crate::call::Range;
 use crate::client::Client;
 use crate::cluster::Target;
 use crate::history::{Call, Clock, Detail, Note, Op, Outcome, Recorder};
-use crate::run::Plan;
+use crate::plan::Plan;
 use crate::watcher::Watchers;
 
 pub(crate) use compact::PREFIX as COMPACTED;

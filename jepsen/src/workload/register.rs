@@ -2,7 +2,7 @@
 //! clients use a key at the same time, so that the linearizability check can decide every key.
 
 use super::{Board, Script, Turn};
-use crate::client::PREFIX;
+use crate::call::PREFIX;
 use crate::history::{Call, Op};
 
 pub(super) struct Register {
