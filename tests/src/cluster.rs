@@ -11,10 +11,8 @@ use pb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+pub use crate::server::PATIENCE;
 use crate::server::http_ok;
-
-/// Time limit for anything that must happen, generous enough for a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A flag for tests without elections: members then keep their leader even if the machine stalls
 /// for some seconds. It raises the shortest lease to 15 s.

@@ -1,5 +1,29 @@
 //! Test harness: starts members as processes, calls them over gRPC and runs golden scripts. It uses
 //! only the interfaces that every etcd client uses, so each check can also run against a real etcd.
+//!
+//! Each module uses only those above it in this list:
+//!
+//! - `runtime`: runs asynchronous tests.
+//! - `programs`: finds the programs that tests start.
+//! - `tls`: certificates, and a port that adds TLS.
+//! - `server`: one member.
+//! - `cluster`: several members.
+//! - `tools`: runs command-line programs.
+//! - `users`: sets up users.
+//! - `metrics`: reads the metrics of a member.
+//! - `frames`: HTTP/2 frames as bytes.
+//! - `pings`: pings of a client.
+//! - `image`: disks whose power can be cut.
+//! - `forge`: changes files of etcd.
+//! - `watch`: a watcher that records what it gets.
+//! - `ledger`: writes, and finds out whether an acknowledged write is lost.
+//! - `pasts`: clusters of etcd with a past.
+//! - `parse`: the commands of golden scripts.
+//! - `format`: their answers.
+//! - `json`: the same through the gateway.
+//! - `contest`: locks and elections in scripts.
+//! - `client`: carries the commands out.
+//! - `script`: runs golden scripts.
 
 pub mod client;
 pub mod cluster;
@@ -14,6 +38,8 @@ pub mod metrics;
 pub mod parse;
 pub mod pasts;
 pub mod pings;
+mod programs;
+mod runtime;
 pub mod script;
 pub mod server;
 pub mod tls;
@@ -21,20 +47,4 @@ pub mod tools;
 pub mod users;
 pub mod watch;
 
-/// Creates a tokio runtime with two threads, for tests that start and stop members between calls.
-///
-/// # Panics
-///
-/// If the system cannot start the threads.
-pub fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .expect("a runtime")
-}
-
-/// Runs a test on its own runtime.
-pub fn run<T>(test: impl Future<Output = T>) -> T {
-    runtime().block_on(test)
-}
+pub use runtime::{run, runtime};

@@ -12,7 +12,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::server::root;
+use crate::programs::root;
 
 /// How a client of HTTP/2 begins. All others use HTTP/1.1.
 const PREFACE: &[u8] = b"PRI";

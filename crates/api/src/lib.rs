@@ -1,6 +1,12 @@
 //! Message types of etcd's API, of the Raft log and of the traffic between members, and the table
 //! of etcd's errors. Most of the code is generated. The service stubs need the feature `rpc`, so
 //! that the storage crate builds without tonic.
+//!
+//! Each module uses only those above it in this list:
+//!
+//! - `generated`: the messages and stubs that `cargo xtask codegen` makes of proto/.
+//! - `error`: etcd's errors, with their codes and texts.
+//! - `nested`: decodes transactions with a limit on their depth.
 
 mod error;
 pub mod nested;

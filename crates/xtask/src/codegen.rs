@@ -4,7 +4,7 @@
 
 use std::fs;
 
-use crate::root;
+use crate::programs::root;
 
 const FILES: [&str; 9] = [
     "etcd/kv.proto",

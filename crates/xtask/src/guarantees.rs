@@ -8,7 +8,7 @@ use std::fmt::Write;
 
 use serde_json::Value;
 
-use crate::root;
+use crate::programs::root;
 
 const CLAIMS: &str = "jepsen/claims.md";
 const VIOLATIONS: &str = "jepsen/violations.md";

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::peers::{self, Program};
-use crate::{programs, root};
+use crate::programs;
+use crate::programs::root;
 
 const MODULE_DIR: &str = "tests/kube";
 /// The tests with a fixed length. The others take as many rounds as their callers like.

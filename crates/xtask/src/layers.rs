@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use serde_json::Value;
 use syn::visit::{self, Visit};
 
-use crate::root;
-
-const CRATES: [&str; 5] = ["http2", "storage", "raft", "server", "cli"];
+use crate::peers::capture;
+use crate::programs::{cargo, root};
 
 /// The path of a module or an item inside its crate.
 type Name = Vec<String>;
@@ -20,17 +20,36 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         return Err(format!("usage: cargo xtask layers (unexpected {stray:?})"));
     }
     let mut wrong = Vec::new();
-    for name in CRATES {
-        let source = root().join("crates").join(name).join("src");
+    for source in sources()? {
+        let name = source.strip_prefix(root()).unwrap_or(&source).display();
         wrong.extend(check(&source)?.into_iter().map(|line| format!("{name}: {line}")));
     }
     if wrong.is_empty() { Ok(()) } else { Err(format!("\n  {}", wrong.join("\n  "))) }
 }
 
+/// The folders of all libraries and programs of the workspace.
+fn sources() -> Result<BTreeSet<PathBuf>, String> {
+    let text = capture(cargo().args(["metadata", "--no-deps", "--format-version=1"]))?;
+    let metadata: Value =
+        serde_json::from_str(&text).map_err(|e| format!("cargo metadata: {e}"))?;
+    let items = |list: &Value| list.as_array().cloned().unwrap_or_default();
+    let targets = items(&metadata["packages"]).into_iter().flat_map(|it| items(&it["targets"]));
+    let tops = targets.filter_map(|target| target["src_path"].as_str().map(PathBuf::from));
+    let is_source = |top: &PathBuf| top.ends_with("src/lib.rs") || top.ends_with("src/main.rs");
+    let is_program = |top: &PathBuf| top.ends_with("main.rs") && top.iter().any(|it| it == "bin");
+    let tops = tops.filter(|top| is_source(top) || is_program(top));
+    Ok(tops.filter_map(|top| top.parent().map(Path::to_owned)).collect())
+}
+
 /// Returns a line for each import that the order of the modules forbids, and for each circle.
 fn check(source: &Path) -> Result<Vec<String>, String> {
     let mut files = BTreeMap::new();
-    for path in rust_files(source)? {
+    // The programs in `bin`, and one beside a library, are crates of their own.
+    let has_library = source.join("lib.rs").exists();
+    let is_own = |path: &PathBuf| {
+        !(path.starts_with(source.join("bin")) || has_library && *path == source.join("main.rs"))
+    };
+    for path in rust_files(source)?.into_iter().filter(is_own) {
         files.insert(module_of(&path, source), parse(&path)?);
     }
     let top = files.get(&Name::new()).ok_or(format!("{}: no lib.rs", source.display()))?;
@@ -201,7 +220,9 @@ impl<'ast> Visit<'ast> for Uses {
     fn visit_macro(&mut self, call: &'ast syn::Macro) {
         let text = call.tokens.to_string().replace(" :: ", "::");
         let is_part = |letter: char| letter.is_alphanumeric() || letter == '_' || letter == ':';
-        for word in text.split(|letter| !is_part(letter)) {
+        // Every second part is the content of a string.
+        let text = text.replace("\\\\", "").replace("\\\"", "").replace("'\"'", "");
+        for word in text.split('"').step_by(2).flat_map(|code| code.split(|it| !is_part(it))) {
             if word.starts_with("crate::") || word.starts_with("super::") {
                 self.add(word.split("::").map(str::to_owned).collect());
             }

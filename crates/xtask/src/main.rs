@@ -1,5 +1,29 @@
 //! Developer commands: code generation, building the programs to compare with, golden scripts, and
 //! the whole CI run. None of it is part of the `kelson` binary.
+//!
+//! Each module uses only those above it in this list:
+//!
+//! - `programs`: runs commands, and builds this workspace.
+//! - `peers`: builds etcd and other programs of others.
+//! - `codegen`: Rust code from proto/.
+//! - `guarantees`: docs/GUARANTEES.md.
+//! - `layers`: which modules may use which.
+//! - `sabotage`: the broken variants.
+//! - `golden`: the golden scripts.
+//! - `servers`: members for measurements.
+//! - `member`: a member for the tests of clients.
+//! - `restore`: proves that etcd can restore a snapshot.
+//! - `etcdctl`: compares what etcdctl prints.
+//! - `interop`: client libraries.
+//! - `kube`: a real kube-apiserver.
+//! - `releases`: mixed clusters with each release of etcd.
+//! - `pasts`: swaps of clusters with a past.
+//! - `operator`: the tired operator, and upgrades.
+//! - `bench`: timings of single parts.
+//! - `compare`: timings beside etcd.
+//! - `soak`: memory and files under churn.
+//! - `dist`: the packages.
+//! - `tiers`: the three tiers of tests.
 
 mod bench;
 mod codegen;
@@ -11,6 +35,7 @@ mod guarantees;
 mod interop;
 mod kube;
 mod layers;
+mod member;
 mod operator;
 mod pasts;
 mod peers;
@@ -79,10 +104,4 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
-}
-
-/// Root of the checkout: two levels above this crate.
-pub(crate) fn root() -> std::path::PathBuf {
-    let crate_dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
-    crate_dir.ancestors().nth(2).expect("crates/xtask lies two levels below the root").to_path_buf()
 }

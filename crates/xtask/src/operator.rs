@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::programs::{cargo, run_command};
-use crate::{peers, programs, root};
+use crate::programs::{cargo, root, run_command};
+use crate::{peers, programs};
 
 /// The version from which a cluster must be able to upgrade, and to which it must be able to go back.
 const OLD_COMMIT: &str = "f9b9dbb";

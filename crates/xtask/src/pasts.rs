@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::peers::{self, capture};
-use crate::programs::run_command;
+use crate::programs;
+use crate::programs::{root, run_command};
 use crate::releases::{self, build, listed};
-use crate::{programs, root};
 
 /// Debian 12 has this release, which Go's module proxy does not.
 const DEBIANS: &str = "v3.4.23";

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
-use crate::root;
+use crate::programs::root;
 
 /// A program to build: the directory of its Go module, its package, and the module that defines its
 /// version.

@@ -1,16 +1,20 @@
 //! Runs commands, and builds the programs of this workspace.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
-
-use crate::root;
 
 /// All packages but the benchmarks, which only clippy compiles. The selection is always the same:
 /// another one would change the features of the dependencies, and cargo would build most of them
 /// again.
 pub(crate) const PACKAGES: [&str; 3] = ["--workspace", "--exclude", "kelson-benches"];
+
+/// Root of the checkout: two levels above this crate.
+pub(crate) fn root() -> PathBuf {
+    let crate_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    crate_dir.ancestors().nth(2).expect("crates/xtask lies two levels below the root").to_path_buf()
+}
 
 /// Builds all programs and tests. Returns the server, beside which the other programs lie.
 pub(crate) fn build_all() -> Result<PathBuf, String> {

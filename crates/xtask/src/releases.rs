@@ -7,8 +7,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use crate::peers::{self, capture};
-use crate::programs::{self, PACKAGES, cargo, run_command};
-use crate::root;
+use crate::programs::{self, PACKAGES, cargo, root, run_command};
 
 const MODULE: &str = "go.etcd.io/etcd/server/v3";
 const AGE_MAX: Duration = Duration::from_secs(2 * 366 * 24 * 3600);

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use kelson_test_util::free_port;
 
-use crate::interop::{Server, Transport};
+use crate::member::{Server, Transport};
 use crate::peers::capture;
 
 /// etcdctl flags for a busy machine, for which the default time limits are too short.

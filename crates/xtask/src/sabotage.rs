@@ -10,8 +10,7 @@ use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use crate::guarantees::{MUTANTS, VARIANTS, variants};
-use crate::programs::{cargo, run_command};
-use crate::root;
+use crate::programs::{cargo, root, run_command};
 
 const PATCHES: &str = "jepsen/mutants";
 /// The patch that is no variant: it connects the programs with [`VARIANTS`], which selects one.

@@ -7,6 +7,30 @@
 //!   that follow a seed.
 //!
 //! The crash points use the storage crate only through its public API and its system calls.
+//!
+//! Each module uses only those above it in this list:
+//!
+//! - `args`: the words of the command line.
+//! - `sys`: system calls.
+//! - `crew`: runs work in several processes.
+//! - `trace`: the recorded calls of a run.
+//! - `traced`: reads the calls of a traced process.
+//! - `record`: makes a trace.
+//! - `disk`: what is durable after each call.
+//! - `image`: the files after a crash.
+//! - `cuts`: where a run is cut.
+//! - `flaw`: plants errors in a trace.
+//! - `model`: what the store must hold.
+//! - `plan`: the operations of a seed.
+//! - `member`: one member on real files.
+//! - `run`: carries a plan out.
+//! - `promise`: what the member has promised at each call.
+//! - `recover`: starts a member on an image, and judges it.
+//! - `worker`: a process that does this for many cuts.
+//! - `enumerate`: all crash points of a run.
+//! - `moments`: files from an earlier moment.
+//! - `calls`: failed calls.
+//! - `cluster`: simulated clusters.
 
 pub mod args;
 pub mod calls;

@@ -8,7 +8,7 @@ use super::{Cluster, Options, Peer, work};
 use crate::servers;
 
 /// Selects this measurement on the command line.
-pub(super) const NAME: &str = "million";
+pub(super) const NAME: &str = super::table::MILLION;
 
 const KEYS: u64 = 1_000_000;
 

@@ -23,9 +23,9 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::programs::{cargo, run_command};
+use crate::peers;
+use crate::programs::{cargo, root, run_command};
 use crate::servers::{self, Server};
-use crate::{peers, root};
 use table::Table;
 use work::{WORKS, Work};
 

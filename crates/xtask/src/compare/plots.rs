@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::work::{fill, light};
 use super::{Cluster, KEYS, Options};
-use crate::root;
+use crate::programs::root;
 
 /// Select the plots on the command line.
 pub(super) const NAMES: [&str; 2] = ["load", "size"];

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use super::million;
 use super::work::Sample;
 
 /// What a row shows of a work.
@@ -29,6 +28,9 @@ enum Target {
 use Target::{AtLeast, AtMost};
 use Value::{Cpu, P99, PerSecond};
 
+/// The name of the rows that `million` measures.
+pub(super) const MILLION: &str = "million";
+
 /// Work, value, title, and target.
 type Row = (&'static str, Value, &'static str, Target);
 
@@ -53,11 +55,11 @@ const ROWS: [Row; 31] = [
     ("put", P99, "Put", AtMost(0.2)),
     ("txn", P99, "Txn", AtMost(0.2)),
     ("put-3", P99, "Put, three members", AtMost(0.2)),
-    (million::NAME, Value::Restart, "a million keys of 256 B: restart, s", AtMost(0.25)),
-    (million::NAME, Value::RestartAfterKill, "restart after `kill -9`, s", Target::None),
-    (million::NAME, Value::Memory, "memory, MiB", AtMost(0.6)),
-    (million::NAME, Value::MemoryAfterRestart, "memory after a restart, MiB", Target::None),
-    (million::NAME, Value::Disk, "disk, MiB", Target::None),
+    (MILLION, Value::Restart, "a million keys of 256 B: restart, s", AtMost(0.25)),
+    (MILLION, Value::RestartAfterKill, "restart after `kill -9`, s", Target::None),
+    (MILLION, Value::Memory, "memory, MiB", AtMost(0.6)),
+    (MILLION, Value::MemoryAfterRestart, "memory after a restart, MiB", Target::None),
+    (MILLION, Value::Disk, "disk, MiB", Target::None),
     ("official-put", PerSecond, "etcd's `benchmark`: Put, calls per second", Target::None),
     ("official-put", P99, "p99, ms", Target::None),
     ("official-put", Cpu, "server CPU, us per call", Target::None),

@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use crate::peers::capture;
-use crate::root;
+use crate::programs::root;
 
 /// All crates that are linked into the program, by their references.
 pub(super) type Crates = BTreeMap<String, Crate>;

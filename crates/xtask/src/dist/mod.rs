@@ -19,7 +19,7 @@ use program::{Program, Target};
 use sha2::{Digest, Sha256};
 
 use crate::peers::capture;
-use crate::root;
+use crate::programs::root;
 
 const USAGE: &str =
     "usage: cargo xtask dist [tar] [deb] [image] [sbom] [--target TRIPLE] [--bin PATH]

@@ -5,8 +5,7 @@ use std::process::Command;
 
 use super::crates::{Crates, source_directories};
 use crate::peers::capture;
-use crate::programs::{cargo, run_command};
-use crate::root;
+use crate::programs::{cargo, root, run_command};
 
 /// The platform for which the program is built.
 pub(super) struct Target {

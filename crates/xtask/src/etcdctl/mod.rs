@@ -18,9 +18,9 @@ use kelson_test_util::free_port;
 use self::output::{
     masked_id, masked_number, named_id, shape, sorted_words, without_logs, without_usage,
 };
-use crate::interop::{Server, Transport};
+use crate::member::{Server, Transport};
 use crate::peers::ETCDCTLS;
-use crate::root;
+use crate::programs::root;
 use crate::servers::page;
 
 /// Longest time for a command to end, or for a watch to print its lines.

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::root;
+use crate::programs::root;
 use crate::servers::{self, Server};
 use load::{Kind, Load};
 use sample::Sample;
@@ -124,7 +124,7 @@ fn soak(options: &Options, server: &mut Server) -> Result<(), String> {
         ledger,
         &options.kinds,
         (options.rate, options.length),
-        sampler,
+        sample::until(sampler, std::time::Instant::now() + options.length),
     ))?;
     let names = (options.out.join("soak.csv"), options.out.join("soak.svg"));
     fs::write(&names.0, sample::csv(&samples)).map_err(|e| format!("write the samples: {e}"))?;

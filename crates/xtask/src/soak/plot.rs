@@ -3,6 +3,7 @@
 
 use std::fmt::Write;
 
+use super::load::Mark;
 use super::sample::{COLUMNS, Sample};
 
 const WIDTH: f64 = 900.0;
@@ -21,9 +22,6 @@ const PANELS: [(&str, &[&str]); 4] = [
     ("latency of writes, ms", &["p50 ms", "p99 ms"]),
 ];
 const COLORS: [&str; 3] = ["#1f6feb", "#d9480f", "#2b8a3e"];
-
-/// An event on the time axis: its second and its kind.
-pub(crate) type Mark = (f64, &'static str);
 
 /// Draws all panels. The marks appear as vertical lines in the first two.
 pub(crate) fn svg(samples: &[Sample], marks: &[Mark]) -> String {

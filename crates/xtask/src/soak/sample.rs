@@ -4,11 +4,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
 
-use super::load::Load;
+use super::load::{Load, every};
 use crate::servers::{self, Server};
 
 const MIB: f64 = (1 << 20) as f64;
@@ -119,4 +119,31 @@ pub(crate) fn csv(samples: &[Sample]) -> String {
         text += &format!("{:.1},{}\n", sample.seconds, figures.join(","));
     }
     text
+}
+
+/// Takes one sample per second until the end.
+pub(crate) async fn until(mut sampler: Sampler, end: Instant) -> Result<Vec<Sample>, String> {
+    let begun = Instant::now();
+    let mut samples = Vec::new();
+    let mut pace = every(Duration::from_secs(1));
+    // The first tick is immediate. Its sample only sets the base for the next one.
+    pace.tick().await;
+    sampler.take(0.0).await?;
+    while Instant::now() < end {
+        pace.tick().await;
+        let sample = sampler.take(begun.elapsed().as_secs_f64()).await?;
+        if samples.len() % 30 == 29 {
+            println!(
+                "{:4.0} s: RSS {:.0} MiB, state {:.0} MiB, log {:.0} MiB, {:.0} writes/s, p99 {:.1} ms",
+                sample.seconds,
+                sample.rss_mib,
+                sample.state_mib,
+                sample.wal_mib,
+                sample.puts,
+                sample.p99_ms
+            );
+        }
+        samples.push(sample);
+    }
+    Ok(samples)
 }

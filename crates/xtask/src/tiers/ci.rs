@@ -7,8 +7,8 @@ use std::process::Command;
 use super::nextest;
 use super::steps::{self, Step};
 use crate::interop::{self, Extent};
-use crate::programs::{self, run_command};
-use crate::{kube, peers, root};
+use crate::programs::{self, root, run_command};
+use crate::{kube, peers};
 
 /// Exit code of `jepsen` if it found no violation but a planned fault did not take effect.
 const NOT_COVERED: i32 = 2;

@@ -33,7 +33,7 @@ fn tests(patterns: &[String]) -> Result<(), String> {
     let mut command = nextest::command("gate", &programs::build_all()?)?;
     for pattern in patterns {
         // nextest refuses a filter for a package that does not exist.
-        let is_crate = crate::root().join("crates").join(pattern).is_dir() || pattern == "sim";
+        let is_crate = programs::root().join("crates").join(pattern).is_dir() || pattern == "sim";
         command.arg("--filterset").arg(match pattern.as_str() {
             "cli" => "package(=kelson)".to_owned(),
             _ if is_crate => format!("package(~{pattern})"),

@@ -3,8 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::programs::{PACKAGES, cargo, run_command, without_package_variables};
-use crate::root;
+use crate::programs::{PACKAGES, cargo, root, run_command, without_package_variables};
 
 const VERSION: &str = "0.9.132";
 

@@ -14,8 +14,8 @@ use super::steps::{self, Step};
 use super::{ci, nextest};
 use crate::interop::{self, Extent};
 use crate::peers::{self, capture};
-use crate::programs::{self, cargo, run_command};
-use crate::{dist, kube, operator, pasts, root, sabotage};
+use crate::programs::{self, cargo, root, run_command};
+use crate::{dist, kube, operator, pasts, sabotage};
 
 /// The modules of tests/tests/members that preload the shim.
 const WITH_SHIM: &str = "test(/^(clock|cluster_disk|moments)::/) & package(kelson-tests)";

@@ -15,12 +15,14 @@ use kelson_storage::log::SimDisk;
 use parking_lot::Mutex;
 
 use super::disk::{Lies, LogDisk};
-use super::faults::NORMAL;
 use super::machine;
 use super::panics;
 use super::schedule::{Fault, Step};
 use super::world::{self, Running, Slot, Task, World, name, url};
 use super::{Flaw, Report, Run, TIME_FILE};
+
+/// Longest delay of a message without faults. Unit: milliseconds.
+pub(super) const NORMAL: u64 = 4;
 
 /// Interval between two checks of all members. Unit: milliseconds.
 const LOOK_EVERY: u64 = 10;

@@ -9,14 +9,12 @@ use std::time::Duration;
 use kelson_raft::MemberChange;
 
 use super::Slow;
-use super::driver::Driver;
+use super::driver::{Driver, NORMAL};
 use super::schedule::{Break, Fault, Step};
 use super::world::{Slot, Task, name, url};
 
 /// How long a fault waits for its event. Unit: milliseconds.
 const OCCASION: u64 = 6_000;
-/// Longest delay of a message without faults. Unit: milliseconds.
-pub(super) const NORMAL: u64 = 4;
 /// The same while a fault waits for a state transfer to interrupt. Unit: milliseconds.
 const SLOW: u64 = 30;
 

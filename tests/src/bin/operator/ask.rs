@@ -13,7 +13,7 @@ use pb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use crate::lock;
+use crate::locks::lock;
 use crate::site::{Program, Row, Site};
 
 const ANSWER_TIME: Duration = Duration::from_secs(3);

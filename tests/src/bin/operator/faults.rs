@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use crate::checks::{a_majority_serves, nothing_is_lost};
 use crate::journal::{count, say};
-use crate::lock;
+use crate::locks::lock;
 use crate::site::{PATIENCE, Site};
 
 const FAULTS: &str = "faults that took effect";

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::lock;
+use crate::locks::lock;
 
 static COUNTS: Mutex<BTreeMap<&str, BTreeMap<String, usize>>> = Mutex::new(BTreeMap::new());
 

@@ -12,7 +12,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OnceCell, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::{lock, sockets};
+use crate::locks::lock;
+use crate::sockets;
 
 #[derive(Default)]
 pub(crate) struct Links {

@@ -1,5 +1,21 @@
 //! Long runs in which an operator works on a real cluster under a checking load. `cargo xtask operator`
 //! and `cargo xtask upgrade` build and start this program; docs/TESTING.md describes both.
+//!
+//! Each module uses only those above it in this list:
+//!
+//! - `locks`: locks that survive a panic.
+//! - `journal`: prints and counts the steps.
+//! - `sockets`: finds the process behind a connection.
+//! - `links`: relays between the members.
+//! - `site`: the machines of one cluster.
+//! - `ask`: questions to the members.
+//! - `checks`: what must hold once the faults have ended.
+//! - `faults`: kills, splits and hung disks.
+//! - `job`: one thing that the operator does.
+//! - `members`: what the operator does to one member.
+//! - `whole`: what the operator does to all at once.
+//! - `tired`: two actions at a time, under faults.
+//! - `upgrade`: from the earlier version and back.
 
 mod ask;
 mod checks;
@@ -7,6 +23,7 @@ mod faults;
 mod job;
 mod journal;
 mod links;
+mod locks;
 mod members;
 mod site;
 /// The lab has the same task. It is part of a program, so it cannot be a dependency.
@@ -18,7 +35,6 @@ mod whole;
 
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 const USAGE: &str = "usage: operator tired [--seed N] [--minutes N] [--members 3|5]
@@ -57,9 +73,4 @@ fn tired(flags: &[&str]) -> Result<Vec<String>, String> {
         }
     }
     Ok(tired::run(seed, Duration::from_secs(60 * minutes), members))
-}
-
-/// After a panic in one thread, the others still have to end the members and keep their logs.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

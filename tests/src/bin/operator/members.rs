@@ -7,7 +7,7 @@ use fastrand::Rng;
 
 use crate::checks::must;
 use crate::job::{Halt, Job, Outcome};
-use crate::lock;
+use crate::locks::lock;
 use crate::site::{PATIENCE, Program, Row, Site};
 
 /// Starts the first members of a cluster.

@@ -18,7 +18,7 @@ use rustix::process::Signal;
 
 use crate::journal::{count, last_line, say, take_steps};
 use crate::links::Links;
-use crate::lock;
+use crate::locks::lock;
 
 /// Time limit for anything that must happen, generous enough for a very busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);

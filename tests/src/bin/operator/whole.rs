@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::faults::{kill_for, sleep};
 use crate::job::{Halt, Job, Outcome};
-use crate::lock;
+use crate::locks::lock;
 use crate::members::start_as_founders;
 use crate::site::{Program, Site};
 

@@ -17,11 +17,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 use tonic::transport::Channel;
 
-use super::plot::Mark;
-use super::sample::{Sample, Sampler};
 use beside::{compact, hash, list, read_old, stream_snapshots, watch, write_events};
 pub(crate) use writers::fill;
 use writers::{Writer, deal, gather};
+
+/// An event on the time axis: its second and its kind.
+pub(crate) type Mark = (f64, &'static str);
 
 /// Number of writers. Each has one request in flight.
 pub(crate) const WRITERS: usize = 48;
@@ -199,15 +200,15 @@ async fn answer<T>(
     }
 }
 
-/// Runs all loads for a time. Returns the acknowledged state of the keys, and one sample per
-/// second.
-pub(crate) async fn drive(
+/// Runs all loads for a time. Returns the acknowledged state of the keys, and what `observer` has
+/// seen meanwhile.
+pub(crate) async fn drive<T: Send + 'static>(
     load: &Arc<Load>,
     ledger: Vec<Known>,
     kinds: &[Kind],
     (rate, length): (usize, Duration),
-    sampler: Sampler,
-) -> Result<(Vec<Known>, Vec<Sample>), String> {
+    observer: impl Future<Output = Result<T, String>> + Send + 'static,
+) -> Result<(Vec<Known>, T), String> {
     let keys = ledger.len();
     *held(&load.begun) = Instant::now();
     let end = Instant::now() + length;
@@ -229,7 +230,7 @@ pub(crate) async fn drive(
             Kind::Watch(number) => others.spawn(watch(load, number, keys, end)),
         };
     }
-    let samples = tokio::spawn(sample(sampler, end));
+    let samples = tokio::spawn(observer);
     let others = async {
         while let Some(ended) = others.join_next().await {
             ended.map_err(|error| format!("a task: {error}"))??;
@@ -241,33 +242,7 @@ pub(crate) async fn drive(
     Ok((ledger, samples))
 }
 
-async fn sample(mut sampler: Sampler, end: Instant) -> Result<Vec<Sample>, String> {
-    let begun = Instant::now();
-    let mut samples = Vec::new();
-    let mut pace = every(Duration::from_secs(1));
-    // The first tick is immediate. Its sample only sets the base for the next one.
-    pace.tick().await;
-    sampler.take(0.0).await?;
-    while Instant::now() < end {
-        pace.tick().await;
-        let sample = sampler.take(begun.elapsed().as_secs_f64()).await?;
-        if samples.len() % 30 == 29 {
-            println!(
-                "{:4.0} s: RSS {:.0} MiB, state {:.0} MiB, log {:.0} MiB, {:.0} writes/s, p99 {:.1} ms",
-                sample.seconds,
-                sample.rss_mib,
-                sample.state_mib,
-                sample.wal_mib,
-                sample.puts,
-                sample.p99_ms
-            );
-        }
-        samples.push(sample);
-    }
-    Ok(samples)
-}
-
-fn every(period: Duration) -> Interval {
+pub(crate) fn every(period: Duration) -> Interval {
     let mut pace = interval(period);
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
     pace

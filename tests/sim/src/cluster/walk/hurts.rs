@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 
+use super::super::driver::NORMAL;
 use super::super::endings;
-use super::super::faults::NORMAL;
 use super::Walk;
 use super::plan::Injury;
 use super::table::Hurt;
