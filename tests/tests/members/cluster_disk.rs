@@ -249,3 +249,31 @@ async fn status(cluster: &Cluster, member: usize) -> Option<(u64, u64)> {
     let status = answer.into_inner();
     Some((status.header.as_ref()?.member_id, status.leader))
 }
+
+/// The follower stops with entries unanswered, while the leader waits for its disk to purge the log.
+/// openraft then went back to purged entries, its task panicked, and the follower never got another entry.
+#[test]
+fn a_follower_that_stops_while_the_disks_hang_catches_up() {
+    run(async {
+        let flags = ["--snapshot-catchup-entries=10", "--election-timeout=5000"];
+        let mut held = Held::start(&flags.map(str::to_owned));
+        let leader = held.cluster.leader().await;
+        let follower = (leader + 1) % MEMBERS;
+        let (mut ledger, pause) = (Ledger::default(), Duration::from_secs(2));
+        for _ in 0..3 {
+            let load = ledger.start(&held.cluster.endpoint(leader), 3);
+            tokio::time::sleep(2 * pause).await;
+            held.hold(&[leader, follower]);
+            tokio::time::sleep(pause).await;
+            held.cluster.signal(follower, rustix::process::Signal::TERM);
+            tokio::time::sleep(pause).await;
+            held.release(&[leader, follower]);
+            held.cluster.wait_end(follower);
+            ledger.finish(load).await;
+            held.cluster.spawn(follower);
+            held.cluster.wait_ready(follower);
+            assert_eq!(ledger.judge(&held.cluster.endpoint(follower)).await, Ok(()));
+            assert_eq!(held.cluster.ended(leader), None, "{}", held.cluster.log_tail(leader));
+        }
+    });
+}

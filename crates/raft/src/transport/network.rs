@@ -158,13 +158,15 @@ impl MemberClient {
         let requests = {
             let progress = self.network.progress.clone();
             let (unanswered, largest_bytes) = (unanswered.clone(), largest_bytes.clone());
-            futures::stream::iter(first).chain(rest).map(move |request| {
+            let count = move |request| {
                 note_committed(&progress, &request);
                 let message = wire::encode_append_request(&request);
                 largest_bytes.fetch_max(message.encoded_len() as u64, Ordering::AcqRel);
                 unanswered.fetch_add(1, Ordering::AcqRel);
                 message
-            })
+            };
+            // The first one counts at once: the stream may end before anything is sent.
+            futures::stream::iter(first.map(&count)).chain(rest.map(count))
         };
         // If the replies are dropped, end the request stream too, because its successor takes
         // entries from the same source.
@@ -287,7 +289,13 @@ impl AppendReplies {
         let reply = loop {
             match tokio::time::timeout(self.reply_timeout, &mut message).await {
                 Ok(Ok(Some(reply))) => break reply,
-                Ok(Ok(None)) => return None,
+                Ok(Ok(None)) if self.unanswered.load(Ordering::Acquire) == 0 => return None,
+                // If this were no error, openraft might begin again where the stream before had begun,
+                // and panic because that part of the log is purged.
+                Ok(Ok(None)) => {
+                    let text = "the member has ended a stream of entries without an answer";
+                    return Some(Err(Status::failed_precondition(text)));
+                }
                 Ok(Err(status)) => return Some(Err(status)),
                 // No request is unanswered. An idle stream may stay silent for any time.
                 Err(_) if self.unanswered.load(Ordering::Acquire) == 0 => extra = Duration::ZERO,
