@@ -1,8 +1,7 @@
-//! The errors that keep a member from starting, and the abort of the process. Only operators see
-//! these errors; those for clients are in `kelson_api::Error`.
+//! The errors that keep a member from starting. Only operators see these errors;
+//! those for clients are in `kelson_api::Error`.
 
 use std::error::Error;
-use std::fmt::Display;
 
 use kelson_storage::OpenError;
 use kelson_storage::etcd::{EtcdFileError, ImportError};
@@ -234,11 +233,4 @@ pub enum SeedError {
     /// The members cannot form a cluster.
     #[error("impossible membership: {0}")]
     Membership(#[source] OpenraftError),
-}
-
-/// Aborts the process because durability or determinism is no longer guaranteed. No destructors
-/// run, so nothing is written after the failure.
-pub(crate) fn abort(doing: &str, cause: &dyn Display) -> ! {
-    tracing::error!(doing, %cause, "fatal: the process ends to protect the data");
-    std::process::abort()
 }

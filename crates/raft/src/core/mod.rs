@@ -1,6 +1,7 @@
 //! What all other modules use: openraft's types for Kelson, their encoding on disk and between
 //! members, and the settings, errors and positions of a member.
 
+pub(crate) mod abort;
 pub(crate) mod background;
 pub(crate) mod codec;
 pub(crate) mod config;

@@ -1,12 +1,19 @@
 //! The runtime that openraft uses: tokio, with longer timeouts. openraft limits a vote request to
 //! one election timeout, but the voter may need longer to save its vote on a slow disk. The network
 //! client sets a suitable limit for each call, so that openraft's are only a last resort.
+//!
+//! A panic in any task ends the process. openraft notices only that of its core: without the task that
+//! sends entries to a member, the leader would go on and that member would never get another one.
 
 use std::future::Future;
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use futures::FutureExt;
 use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
+
+use crate::core::abort::abort;
 
 /// Factor by which this runtime extends openraft's timeouts.
 const LONGER: u32 = 10;
@@ -33,7 +40,9 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        TokioRuntime::spawn(AssertUnwindSafe(future).catch_unwind().map(|outcome| {
+            outcome.unwrap_or_else(|_| abort("run consensus", &"one of its tasks has panicked"))
+        }))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

@@ -15,7 +15,7 @@ use super::link::EtcdLink;
 use super::member::Local;
 use super::message::{CAMPAIGN_TRANSFER, Kind, Message};
 use super::queue;
-use crate::core::error::abort;
+use crate::core::abort::abort;
 use crate::core::etcd_entry::MembersAt;
 use crate::core::ids::{LogIndex, MemberId};
 use crate::core::types::{Entry, Vote, raft_log_id};

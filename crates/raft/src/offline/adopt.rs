@@ -22,9 +22,10 @@ use kelson_storage::etcd::{
 use kelson_storage::{DataDir, Identity, LogId, OpenError, log};
 use parking_lot::Mutex;
 
+use crate::core::abort::abort;
 use crate::core::codec;
 use crate::core::config::NodeConfig;
-use crate::core::error::{AdoptError, abort};
+use crate::core::error::AdoptError;
 use crate::core::etcd_entry::MembersAt;
 use crate::core::types::{Entry, Vote, raft_log_id};
 use crate::membership::confirm::View;

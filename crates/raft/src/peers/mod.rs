@@ -29,8 +29,9 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Request, Response, Status};
 
+use crate::core::abort::abort;
 use crate::core::connect::{PeerConnector, PeerIo};
-use crate::core::error::{abort, outdated_text};
+use crate::core::error::outdated_text;
 use crate::core::history::history_of;
 use crate::core::programs::Programs;
 use crate::core::progress::Progress;

@@ -17,9 +17,9 @@ use openraft::RaftSnapshotBuilder;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use parking_lot::Mutex;
 
+use crate::core::abort::abort;
 use crate::core::background::blocking;
 use crate::core::codec;
-use crate::core::error::abort;
 use crate::core::etcd_entry::original_in;
 use crate::core::progress::Progress;
 use crate::core::types::{

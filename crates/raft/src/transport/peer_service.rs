@@ -24,7 +24,7 @@ use openraft::raft::{AppendEntriesResponse, ClientWriteResult, StreamAppendError
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::core::error::abort;
+use crate::core::abort::abort;
 use crate::core::etcd_entry::original_in;
 use crate::core::ids::{LogIndex, MemberId};
 use crate::core::progress::Progress;

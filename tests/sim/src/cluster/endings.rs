@@ -13,7 +13,7 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
 /// The log target of the message that `kelson_raft` writes just before it aborts the process.
-const PLACE: &str = "kelson_raft::core::error";
+const PLACE: &str = "kelson_raft::core::abort";
 
 static ENDED: Mutex<Vec<(Id, String)>> = Mutex::new(Vec::new());
 

@@ -223,8 +223,9 @@ fn broken_variants_are_found() {
         let (command, words) = words.split_first().expect("a command");
         assert!(broken("", command, words).status.success(), "{words:?} is broken");
         let text = said(&broken(variant, command, words));
-        let found = |line: &str| line.starts_with("VIOLATION seed ") && line.contains(rule);
-        assert!(text.lines().any(found), "{variant}: no {rule:?}: {text}");
+        // After a panic of openraft the process ends, and the reason is in the lines below.
+        let is_found = text.split_once("VIOLATION seed ").is_some_and(|(_, it)| it.contains(rule));
+        assert!(is_found, "{variant}: no {rule:?}: {text}");
         assert!(text.contains(&format!("again: KELSON_SABOTAGE={variant} ")), "{text}");
     }
 }
