@@ -1,10 +1,10 @@
 //! Lets a paused member fall so far behind that it needs a snapshot, and reads in its log whether
 //! it has received one.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{Cluster, PATIENCE};
+use kelson_tests::cluster::Cluster;
 use kelson_tests::server::kelson_binary;
 use kelson_tests::watch::Written;
 use pb::maintenance_client::MaintenanceClient;
@@ -22,22 +22,23 @@ pub(crate) async fn outrun(cluster: &Cluster, away: usize, written: &mut Written
     let mut client = MaintenanceClient::new(cluster.channel(others[0]));
     let before = client.status(pb::StatusRequest {}).await.expect("a status").into_inner();
     let buffered = 80;
-    let deadline = Instant::now() + PATIENCE;
-    for number in 0.. {
+    // Counted in writes, because they take the time on a busy machine.
+    for number in 0..800 {
         let value = format!("{number}.{}", "v".repeat(250_000));
         let key = format!("key/{}", number % 40);
         let revision = put(cluster, others[0], &key, &value).await;
         written.insert(revision, vec![(key, Some(value))]);
         let gone = |member| purged(cluster, member) > before.raft_applied_index + buffered;
-        if number % 40 == 39 && others.iter().all(|other| gone(*other)) {
+        // Reading the logs is slow, and with fewer entries the members purge nothing that counts.
+        if number >= 159 && number % 40 == 39 && others.iter().all(|other| gone(*other)) {
             return;
         }
-        assert!(Instant::now() < deadline, "the log is never cut");
         if number > 160 {
             // Enough is written. Give the members time to write checkpoints and purge their logs.
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
+    panic!("the log is never cut");
 }
 
 /// Returns the index of the last log entry that a member has purged.
