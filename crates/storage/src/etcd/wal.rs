@@ -246,7 +246,9 @@ impl EtcdLogReader {
                 }
                 self.has_metadata = true;
                 (self.log.member_id, self.log.cluster_id) = found;
-                self.log.storage_uuid = metadata.storage_uuid.try_into().ok();
+                let uuid = Some(metadata.storage_uuid).filter(|uuid| !uuid.is_empty());
+                self.log.storage_uuid = (uuid.map(<[u8; 16]>::try_from).transpose())
+                    .map_err(|_| damaged("the uuid in the metadata does not have 16 bytes"))?;
             }
             STATE => {
                 let state = HardState::decode(record.data.as_slice());
@@ -442,6 +444,9 @@ mod tests {
         let log = read_files(&[("0000000000000000-0000000000000000.wal", file_of([exported]))]);
         assert_eq!(log.expect("reads").storage_uuid, Some(*b"0123456789abcdef"));
         assert_eq!(read_records([]).expect("reads").storage_uuid, None);
+        let short = (METADATA, b"\x08\x01\x10\x02\xc2\x3e\x03abc".to_vec());
+        let error = read_records([short]).expect_err("a wrong length is not the absence of a uuid");
+        assert!(error.contains("does not have 16 bytes"), "{error}");
     }
 
     #[test]
