@@ -118,6 +118,7 @@ fn one_survivor_brings_back_the_cluster() {
         cluster.spawn(0);
         cluster.wait_ready(0);
         cluster.wait_for(1, "/readyz");
+        assert!(members(&cluster, 0).await.iter().all(|member| !member.name.is_empty()));
 
         // An attempt was interrupted after its first step.
         let add = || async {

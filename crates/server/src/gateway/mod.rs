@@ -148,7 +148,8 @@ impl Gateway {
         Ok(CallResponse::Stream(first.chain(lines(route, replies)).boxed()))
     }
 
-    async fn service(&self) -> Result<GrpcService, Status> {
+    /// Waits until the member serves clients.
+    pub(crate) async fn service(&self) -> Result<GrpcService, Status> {
         let mut grpc = self.grpc.clone();
         let ready = grpc.wait_for(Option::is_some).await;
         // An error means that the sender is gone: the process is stopping before the member has

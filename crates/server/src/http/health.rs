@@ -11,7 +11,7 @@ use crate::net::listen::HttpResponse;
 /// Content type of all responses here.
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// What a check reports while the member replays its log.
+/// What a check reports while the member replays its log, or checks its data.
 const STARTING: &str = "the member is starting";
 
 /// One check of `/livez` or `/readyz`.
@@ -79,7 +79,7 @@ pub(super) async fn report<B>(
     let mut is_fine = true;
     for check in checks.iter().filter(|check| !excluded.contains(&check.name())) {
         let result = match state.app.get() {
-            Some(app) => check.run(app).await,
+            Some(app) => check.run(state, app).await,
             None => Err(STARTING.to_owned()),
         };
         count(state, kind, *check, result.is_ok());
@@ -120,15 +120,15 @@ impl HealthCheck {
         }
     }
 
-    async fn run(self, app: &App) -> Result<(), String> {
+    async fn run(self, state: &HttpState, app: &App) -> Result<(), String> {
         match self {
             Self::DataCorruption => {
                 let is_corrupt =
                     app.reader.alarms().iter().any(|row| row.alarm() == AlarmType::Corrupt);
                 if is_corrupt { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) }
             }
-            Self::SerializableRead => read(app, true).await,
-            Self::LinearizableRead => read(app, false).await,
+            Self::SerializableRead => read(state, app, true).await,
+            Self::LinearizableRead => read(state, app, false).await,
             Self::NonLearner => {
                 let status = app.node.status();
                 if status.awaits_vote {
@@ -141,13 +141,17 @@ impl HealthCheck {
 }
 
 /// Reads one key, as a client would.
-async fn read(app: &App, serializable: bool) -> Result<(), String> {
+async fn read(state: &HttpState, app: &App, serializable: bool) -> Result<(), String> {
     if !serializable {
-        let barrier = tokio::time::timeout(app.limits.request_timeout, app.node.read_barrier());
-        match barrier.await {
+        let deadline = tokio::time::Instant::now() + app.limits.request_timeout;
+        match tokio::time::timeout_at(deadline, app.node.read_barrier()).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => return Err(error.to_string()),
             Err(_) => return Err("etcdserver: request timed out".to_owned()),
+        }
+        // A client is answered only after the member has checked its data and published its name.
+        if !matches!(tokio::time::timeout_at(deadline, state.gateway.service()).await, Ok(Ok(_))) {
+            return Err(STARTING.to_owned());
         }
     }
     let request = RangeRequest {
@@ -203,7 +207,7 @@ async fn healthy(
     if !is_serializable && status.awaits_vote {
         return Err(AWAITS_VOTE.to_owned());
     }
-    read(app, is_serializable).await.map_err(|error| format!("RANGE ERROR:{error}"))
+    read(state, app, is_serializable).await.map_err(|error| format!("RANGE ERROR:{error}"))
 }
 
 /// All values of a query parameter that may be repeated. Does not unescape: probes use plain names.

@@ -58,8 +58,9 @@ struct HttpState {
     app: Arc<OnceLock<App>>,
     metrics: Arc<Metrics>,
     gates: FeatureGates,
-    /// `None` if a flag disables it.
-    gateway: Option<Gateway>,
+    gateway: Gateway,
+    /// Whether clients may use the gateway.
+    serves_gateway: bool,
     /// Whether gRPC services take the common name in a client certificate as the user.
     takes_certificates: bool,
     cors: Vec<String>,
@@ -86,7 +87,8 @@ impl HttpService {
                 etcd_paths: OnceLock::new(),
                 gates: config.feature_gates.clone(),
                 status: status::StatusPage::new(config, gateway.clone()),
-                gateway: config.enable_grpc_gateway.then_some(gateway),
+                gateway,
+                serves_gateway: config.enable_grpc_gateway,
                 takes_certificates: config.client_tls.client_cert_auth,
                 cors: config.cors.clone(),
                 host_whitelist: config.host_whitelist.clone(),
@@ -154,7 +156,7 @@ impl HttpService {
         request: Request<tonic::body::Body>,
     ) -> HttpResponse {
         let path = request.uri().path();
-        match &self.state.gateway {
+        match self.state.serves_gateway.then_some(&self.state.gateway) {
             Some(gateway) if Gateway::below_root(path).is_some() => gateway.call(request).await,
             Some(_) if path == "/v3" => redirect("/v3/"),
             _ => self.route(listener_kind, &request.map(drop)).await,
@@ -280,7 +282,7 @@ impl HttpState {
         let name = request.extensions().get::<ClientCommonName>();
         let is_on = || self.app.get().is_some_and(|app| app.reader.is_auth_enabled());
         is_gateway
-            && self.gateway.is_some()
+            && self.serves_gateway
             && self.takes_certificates
             && name.is_some_and(|name| !name.0.is_empty())
             && is_on()

@@ -254,6 +254,26 @@ fn a_new_voter_is_healthy_only_with_its_vote() {
     });
 }
 
+/// A script goes on when a member is ready, and then relies on its place in the list of members.
+#[test]
+fn a_member_is_ready_only_when_it_serves_clients() {
+    run(async {
+        let mut cluster = Cluster::start(&kelson_binary(), 1, "http", &[]);
+        // A member that takes connections and never answers delays the check of hashes at the start.
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let peer_ur_ls = vec![format!("http://{}", silent.local_addr().expect("an address"))];
+        let add = pb::MemberAddRequest { peer_ur_ls, is_learner: true };
+        ClusterClient::new(cluster.channel(0)).member_add(add).await.expect("added");
+        for (earlier_starts, path) in (1..).zip(["/readyz", "/health"]) {
+            cluster.stop(0);
+            cluster.spawn_with(0, &["--feature-gates=InitialCorruptCheck=true".to_owned()]);
+            cluster.wait_for(0, path);
+            let log = std::fs::read_to_string(cluster.log_path(0)).expect("a log");
+            assert_eq!(log.matches("published local member").count(), earlier_starts + 1, "{path}");
+        }
+    });
+}
+
 #[test]
 fn a_member_that_lost_its_data_is_refused() {
     run(async {
