@@ -14,6 +14,7 @@
 //!   not run.
 //! - `etcd`: translates the messages to and from members that run etcd.
 //! - `node`: a running member: starts all of the above and passes each call on.
+//! - `former_paths`: what has another name now, under its old one.
 //!
 //! A write passes `proposer` (admission, batching) -> openraft -> `log_store` (fsync on the log's
 //! writer thread) -> openraft (commit) -> `state_machine` (apply) -> the caller, which is
@@ -25,6 +26,7 @@
 
 mod core;
 mod etcd;
+mod former_paths;
 mod membership;
 mod node;
 mod offline;
@@ -37,16 +39,16 @@ mod transport;
 pub use self::core::codec::DecodeError;
 pub use self::core::config::{CompletionHook, NodeConfig, Simulated, StartReport};
 pub use self::core::connect::{PeerConnector, PeerIo, channel_to, plain_connector};
-pub use self::core::error::{AdoptError, SeedError, StartError};
+pub use self::core::error::{SeedError, StartError, TakeoverError};
 pub use self::core::etcd_http::FROM_KELSON;
 pub use self::core::identity::{bootstrap_member_id, cluster_id};
 pub use self::core::ids::{LogIndex, MemberId, Term};
 pub use self::core::propose_error::ProposeError;
 #[doc(hidden)]
 pub use etcd::message as etcd_message;
+pub use former_paths::*;
 pub use membership::changes::MemberChange;
 pub use node::Node;
-pub use offline::adopt::{EtcdImport, import_etcd};
 pub use offline::check::{CheckReport, check};
 pub use offline::dump::{DecodedRecord, DumpError, decode_log};
 pub use offline::export::{
@@ -56,6 +58,7 @@ pub use offline::readdress::readdress;
 pub use offline::recover::{make_survivor, replace_member};
 pub use offline::restore::{Restore, RestoreError, restore, restore_unpacked};
 pub use offline::survey::{PeerAnswer, Survey, ask_member, survey};
+pub use offline::takeover::{PreparedTakeover, prepare_takeover};
 pub use peers::link::PeerCounters;
 pub use peers::route::Route;
 pub use peers::{Credentials, PeerChannel};

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
-use kelson_raft::EtcdImport;
+use kelson_raft::PreparedTakeover;
 use kelson_storage::etcd::Imported;
 
 use super::{ToolError, offline};
@@ -18,18 +18,18 @@ pub(super) fn import(matches: &ArgMatches) -> Result<(), ToolError> {
     refuse_root_for_others(&dir, "member/snap/db").map_err(ToolError::new)?;
     let mut progress = offline::ImportProgress::default();
     let done =
-        kelson_raft::import_etcd(&dir, wal_dir.as_deref(), &mut |done| progress.report(done));
+        kelson_raft::prepare_takeover(&dir, wal_dir.as_deref(), &mut |done| progress.report(done));
     drop(progress);
     let dir = dir.display();
     match done.map_err(ToolError::new)? {
-        EtcdImport::Done(Imported { rows, revision, leases, users, .. }) => eprintln!(
+        PreparedTakeover::Done(Imported { rows, revision, leases, users, .. }) => eprintln!(
             "imported revision {revision}: {rows} rows, {leases} leases, {users} users; the next start \
              of Kelson uses them, unless etcd runs before"
         ),
-        EtcdImport::DoneBefore => eprintln!(
+        PreparedTakeover::DoneBefore => eprintln!(
             "the data of etcd in {dir} were imported before, and etcd has not run since: nothing to do"
         ),
-        EtcdImport::InPlace => eprintln!("{dir} already belongs to Kelson: nothing to do"),
+        PreparedTakeover::InPlace => eprintln!("{dir} already belongs to Kelson: nothing to do"),
     }
     Ok(())
 }

@@ -113,7 +113,7 @@ pub enum StartError {
     },
     /// The data directory of an etcd cannot be taken over.
     #[error("take over the data of etcd: {0}")]
-    Adopt(#[from] AdoptError),
+    Adopt(#[from] TakeoverError),
     /// The log cannot be opened.
     #[error("open the log: {0}")]
     Log(#[from] LogError),
@@ -203,7 +203,7 @@ pub(crate) fn outdated_text(member: u64) -> String {
 
 /// Why a data directory of etcd was not taken over. The directory is unchanged.
 #[derive(Debug, thiserror::Error)]
-pub enum AdoptError {
+pub enum TakeoverError {
     /// A file of etcd cannot be read.
     #[error(transparent)]
     File(#[from] EtcdFileError),

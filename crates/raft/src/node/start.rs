@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use super::{Inner, Node, close};
 use crate::core::abort::abort;
 use crate::core::config::NodeConfig;
-use crate::core::error::{AdoptError, StartError};
+use crate::core::error::{StartError, TakeoverError};
 use crate::core::ids::{MemberId, Term};
 use crate::core::progress::Progress;
 use crate::core::types::Peer;
@@ -27,8 +27,8 @@ use crate::membership::etcd_rule::EtcdRule;
 use crate::membership::join::{self, FirstStart};
 use crate::membership::transfer::LeadershipTransfer;
 use crate::membership::{readdress, sole_voter};
-use crate::offline::adopt::{self, PendingTakeover};
 use crate::offline::open::{OpenedFiles, open_files, run_blocking};
+use crate::offline::takeover::{self, PendingTakeover};
 use crate::peers::Peers;
 use crate::peers::moved::Moved;
 use crate::requests::forward::Forwarder;
@@ -53,18 +53,18 @@ impl Node {
         let is_simulated = config.simulated.is_some();
         let found = {
             let config = config.clone();
-            run_blocking(is_simulated, move || Ok(adopt::find(&config)?)).await?
+            run_blocking(is_simulated, move || Ok(takeover::find(&config)?)).await?
         };
         if let Some(view) = found.as_ref().map(|files| &files.view)
             && !config.force_new_cluster
         {
-            view.confirm(&config.connect).await.map_err(AdoptError::Refused)?;
+            view.confirm(&config.connect).await.map_err(TakeoverError::Refused)?;
         }
         let opened = {
             let config = config.clone();
             run_blocking(is_simulated, move || {
                 let pending =
-                    found.map(|files| adopt::adopt(files, &config)).transpose()?.flatten();
+                    found.map(|files| takeover::take_over(files, &config)).transpose()?.flatten();
                 let path = pending.as_ref().map_or(config.data_dir, PendingTakeover::data_dir);
                 Ok((DataDir::open(&path)?, path, pending))
             })
@@ -82,7 +82,7 @@ impl Node {
             run_blocking(is_simulated, move || {
                 let files = open_files(&config, data_dir, first_identity)?;
                 if is_in_place {
-                    adopt::keep_etcd_out(&config, files.identity);
+                    takeover::keep_etcd_out(&config, files.identity);
                 }
                 Ok(files)
             })

@@ -1,6 +1,5 @@
 //! Work on the files of a member that does not run.
 
-pub(crate) mod adopt;
 pub(crate) mod check;
 pub(crate) mod dump;
 pub(crate) mod export;
@@ -11,3 +10,4 @@ pub(crate) mod restore;
 pub(crate) mod roster;
 pub(crate) mod seed;
 pub(crate) mod survey;
+pub(crate) mod takeover;

@@ -21,7 +21,7 @@ use kelson_storage::etcd::{
 };
 
 use crate::core::codec;
-use crate::core::error::{AdoptError, SeedError};
+use crate::core::error::{SeedError, TakeoverError};
 use crate::core::etcd_entry::MembersAt;
 use crate::core::types::Membership;
 use crate::offline::seed;
@@ -43,7 +43,7 @@ impl Roster {
     pub(crate) fn of_snapshot(
         snapshot: &RaftSnapshot,
         database: &DatabaseMetadata,
-    ) -> Result<Self, AdoptError> {
+    ) -> Result<Self, TakeoverError> {
         let listed = snapshot.cluster().unwrap_or_else(|| table(database));
         let raft = &snapshot.metadata.conf_state;
         refuse_strays(&listed.members, |id| roles(raft).any(|(known, _)| known == id))?;
@@ -55,14 +55,14 @@ impl Roster {
         snap_dir: &Path,
         database: &DatabaseMetadata,
         log: &EtcdLog,
-    ) -> Result<Self, AdoptError> {
+    ) -> Result<Self, TakeoverError> {
         let release = Release::of(&database.cluster_version);
         let raft = match replay(snap_dir, database, log)? {
             Some(roster) if release < Some(READS_TABLE) => return Ok(roster),
             Some(roster) => ConfState::of(&Vec::from_iter(roster.at.members.into_values())),
             None if release >= Some(NEEDS_NO_SNAPSHOT) => ConfState::of(&database.members),
             None => {
-                return Err(AdoptError::Refused(format!(
+                return Err(TakeoverError::Refused(format!(
                     "{} has no sound .snap file that the log goes on from, so it is not known who \
                      votes: put the file back, or remove this member and add it again",
                     snap_dir.display()
@@ -91,11 +91,11 @@ impl Roster {
     }
 
     /// The listed rows of the members that Raft counts, with the roles that they have there.
-    fn new(listed: V2Cluster, raft: &ConfState) -> Result<Self, AdoptError> {
+    fn new(listed: V2Cluster, raft: &ConfState) -> Result<Self, TakeoverError> {
         let mut members = BTreeMap::new();
         for (id, is_learner) in roles(raft) {
             let Some(row) = listed.members.iter().find(|row| row.id == id) else {
-                return Err(AdoptError::Refused(format!(
+                return Err(TakeoverError::Refused(format!(
                     "etcd's Raft counts the member {id:x}, but its list of members lacks it: remove \
                      the member that has this list, and add it again"
                 )));
@@ -144,7 +144,7 @@ fn replay(
     snap_dir: &Path,
     database: &DatabaseMetadata,
     log: &EtcdLog,
-) -> Result<Option<Roster>, AdoptError> {
+) -> Result<Option<Roster>, TakeoverError> {
     let Some((index, listed, raft)) = newest_snapshot(snap_dir, log)? else { return Ok(None) };
     let mut strays = listed.members.clone();
     let mut roster = Roster::new(listed, &raft)?;
@@ -167,7 +167,7 @@ fn replay(
 fn newest_snapshot(
     snap_dir: &Path,
     log: &EtcdLog,
-) -> Result<Option<(u64, V2Cluster, ConfState)>, AdoptError> {
+) -> Result<Option<(u64, V2Cluster, ConfState)>, TakeoverError> {
     for at in log.snapshots.iter().rev() {
         if at.index == 0 {
             return Ok(Some(Default::default()));
@@ -183,10 +183,10 @@ fn newest_snapshot(
 
 /// Refuses a row of a member that Raft does not count. etcd 3.6 would show it and keep its URLs from
 /// others, and etcd 3.7 would give it a vote.
-fn refuse_strays(rows: &[Member], is_counted: impl Fn(u64) -> bool) -> Result<(), AdoptError> {
+fn refuse_strays(rows: &[Member], is_counted: impl Fn(u64) -> bool) -> Result<(), TakeoverError> {
     match rows.iter().find(|row| !is_counted(row.id)) {
         None => Ok(()),
-        Some(Member { id, .. }) => Err(AdoptError::Refused(format!(
+        Some(Member { id, .. }) => Err(TakeoverError::Refused(format!(
             "etcd lists the member {id:x}, but its Raft does not count it: run \
              `etcdctl member remove {id:x}` against this etcd, and try again"
         ))),

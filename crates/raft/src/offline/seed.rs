@@ -1,5 +1,5 @@
 //! Writes identity, vote and log of a member that starts with existing data, for `restore` (from a
-//! snapshot) and `adopt` (from an etcd). The directory takes effect only when it gets its final
+//! snapshot) and `takeover` (from an etcd). The directory takes effect only when it gets its final
 //! name.
 
 use std::collections::{BTreeMap, BTreeSet};

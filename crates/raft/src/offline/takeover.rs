@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use crate::core::abort::abort;
 use crate::core::codec;
 use crate::core::config::NodeConfig;
-use crate::core::error::AdoptError;
+use crate::core::error::TakeoverError;
 use crate::core::etcd_entry::MembersAt;
 use crate::core::types::{Entry, Vote, raft_log_id};
 use crate::membership::confirm::View;
@@ -70,15 +70,15 @@ impl PendingTakeover {
 /// Reads the data directory of a starting member if it belongs to etcd, and changes nothing. Blocks.
 ///
 /// # Errors
-/// See [`AdoptError`].
-pub(crate) fn find(config: &NodeConfig) -> Result<Option<EtcdFiles>, AdoptError> {
+/// See [`TakeoverError`].
+pub(crate) fn find(config: &NodeConfig) -> Result<Option<EtcdFiles>, TakeoverError> {
     let wal_dir = config.etcd_wal_dir.as_deref();
     let files = EtcdFiles::open(&config.data_dir, wal_dir)?;
     if files.is_none()
         && !config.initial_state_existing
         && let Some(remains) = Takeover::remains(&config.data_dir, outside_log(config).as_ref())?
     {
-        return Err(AdoptError::Refused(format!(
+        return Err(TakeoverError::Refused(format!(
             "{} has no member, but {} shows that it had one: restore a snapshot there, or join the \
              cluster with --initial-cluster-state=existing; to found a new cluster with an empty \
              store, delete {1}",
@@ -105,11 +105,11 @@ pub(crate) fn keep_etcd_out(config: &NodeConfig, identity: Identity) {
 /// Blocks for seconds per million keys.
 ///
 /// # Errors
-/// See [`AdoptError`].
-pub(crate) fn adopt(
+/// See [`TakeoverError`].
+pub(crate) fn take_over(
     mut files: EtcdFiles,
     config: &NodeConfig,
-) -> Result<Option<PendingTakeover>, AdoptError> {
+) -> Result<Option<PendingTakeover>, TakeoverError> {
     let report = &config.start_report;
     let begun = Instant::now();
     let mut last_report = begun;
@@ -152,9 +152,9 @@ pub(crate) fn adopt(
     Ok(None)
 }
 
-/// What [`import_etcd`] has found or done.
+/// What [`prepare_takeover`] has found or done.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum EtcdImport {
+pub enum PreparedTakeover {
     /// The new member is complete. The next start uses it.
     Done(Imported),
     /// It was complete before, and etcd has not run since.
@@ -167,22 +167,22 @@ pub enum EtcdImport {
 /// files stay in place. Calls `progress` regularly. Blocks.
 ///
 /// # Errors
-/// See [`AdoptError`]. A process uses the directory, or nothing in it belongs to etcd.
-pub fn import_etcd(
+/// See [`TakeoverError`]. A process uses the directory, or nothing in it belongs to etcd.
+pub fn prepare_takeover(
     data_dir: &Path,
     wal_dir: Option<&Path>,
     progress: &mut dyn FnMut(Imported),
-) -> Result<EtcdImport, AdoptError> {
+) -> Result<PreparedTakeover, TakeoverError> {
     let Some(mut files) = EtcdFiles::open(data_dir, wal_dir)? else {
         return match DataDir::open_existing(data_dir) {
-            Ok(_) => Ok(EtcdImport::InPlace),
+            Ok(_) => Ok(PreparedTakeover::InPlace),
             Err(OpenError::NoMember { path }) => {
-                Err(AdoptError::Refused(format!("{} holds no data of etcd", path.display())))
+                Err(TakeoverError::Refused(format!("{} holds no data of etcd", path.display())))
             }
             Err(error) => Err(error.into()),
         };
     };
-    Ok(files.import(progress)?.map_or(EtcdImport::DoneBefore, EtcdImport::Done))
+    Ok(files.import(progress)?.map_or(PreparedTakeover::DoneBefore, PreparedTakeover::Done))
 }
 
 /// The files of an etcd that does not run, and the member that they describe. They are locked.
@@ -203,7 +203,7 @@ pub(crate) struct EtcdFiles {
 
 impl EtcdFiles {
     /// Returns `None` if the directory does not belong to etcd.
-    fn open(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<Self>, AdoptError> {
+    fn open(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<Self>, TakeoverError> {
         let Some(takeover) = Takeover::find(data_dir)? else { return Ok(None) };
         let member_dir = data_dir.join("member");
         let database = open_database(&member_dir)?;
@@ -227,7 +227,7 @@ impl EtcdFiles {
         let entries = log.entries.into_iter().map(convert).collect::<Result<_, _>>()?;
         let view = View { identity, members: members.members, removed: members.removed };
         if !view.members.contains_key(&identity.member_id) {
-            return Err(AdoptError::Refused(format!(
+            return Err(TakeoverError::Refused(format!(
                 "{} does not list the member {:x} that the log belongs to: the cluster has removed \
                  it, or it never finished joining; delete that directory and add the member again",
                 member_dir.display(),
@@ -253,7 +253,7 @@ impl EtcdFiles {
     fn import(
         &mut self,
         progress: &mut dyn FnMut(Imported),
-    ) -> Result<Option<Imported>, AdoptError> {
+    ) -> Result<Option<Imported>, TakeoverError> {
         if self.takeover.is_complete(&self.wal_dir)? {
             return Ok(None);
         }
@@ -274,10 +274,10 @@ impl EtcdFiles {
 }
 
 /// Opens and locks etcd's database.
-fn open_database(member_dir: &Path) -> Result<Database, AdoptError> {
+fn open_database(member_dir: &Path) -> Result<Database, TakeoverError> {
     let path = member_dir.join("snap").join("db");
     if !path.exists() {
-        return Err(AdoptError::Refused(format!(
+        return Err(TakeoverError::Refused(format!(
             "{} is missing: etcd has never finished a start in this directory; delete it to start \
              with an empty store, or restore a snapshot",
             path.display()
@@ -291,9 +291,9 @@ fn applied_log_id(
     path: &Path,
     metadata: &DatabaseMetadata,
     log: &EtcdLog,
-) -> Result<LogId, AdoptError> {
+) -> Result<LogId, TakeoverError> {
     if metadata.applied.index == 0 {
-        return Err(AdoptError::Refused(format!(
+        return Err(TakeoverError::Refused(format!(
             "{} does not say which entry of the log it ends with: start etcd on it once and stop it \
              in order, or restore it with `kelson snapshot restore --skip-hash-check`",
             path.display()
@@ -303,7 +303,7 @@ fn applied_log_id(
         return Ok(at);
     }
     match metadata.applied.term {
-        0 => Err(AdoptError::Refused(format!(
+        0 => Err(TakeoverError::Refused(format!(
             "the log no longer has entry {}, with which {} ends: start etcd once, stop it in order \
              and try again",
             metadata.applied.index,
@@ -322,7 +322,7 @@ fn convert_entry(
     commit: u64,
     database: &DatabaseMetadata,
     members: &mut MembersAt,
-) -> Result<log::Entry, AdoptError> {
+) -> Result<log::Entry, TakeoverError> {
     if let EtcdPayload::Members(change) = &entry.payload {
         members.max_learners = roster::max_learners(database, change.member_id);
         let learners = members.members.values().filter(|member| member.is_learner).count();
@@ -330,7 +330,7 @@ fn convert_entry(
             && learners >= members.max_learners
             && roster::may_have_more_learners(database);
         if depends_on_flag || entry.id.index > commit && members.members.len() > 1 {
-            return Err(AdoptError::Refused(format!(
+            return Err(TakeoverError::Refused(format!(
                 "entry {} of the log changes the members and is not known to be committed, or \
                  accepted: start etcd on all members, wait until the change is through, and stop them \
                  in order",
@@ -340,6 +340,7 @@ fn convert_entry(
     }
     let payload = members.payload(entry.payload, entry.original);
     let log_id = raft_log_id(entry.id);
-    let log_id = log_id.ok_or_else(|| AdoptError::Refused("the log has an entry 0".to_owned()))?;
+    let log_id =
+        log_id.ok_or_else(|| TakeoverError::Refused("the log has an entry 0".to_owned()))?;
     Ok(codec::encode_entry(&Entry { log_id, payload }))
 }
