@@ -71,8 +71,8 @@ pub struct NodeConfig {
     pub connect: PeerConnector,
     /// Tells the service manager that a long start makes progress.
     pub start_report: StartReport,
-    /// Called before the process starts again to complete the takeover of an etcd. It may end the
-    /// process instead.
+    /// Called before the node ends with `Ending::Restart`. It may end the process instead, and the
+    /// data then still belong to etcd.
     pub before_restart: Arc<dyn Fn() + Send + Sync>,
     /// Simulated parts of the machine. Only simulations set this.
     pub simulated: Option<Simulated>,

@@ -1,6 +1,7 @@
 //! A running member, as the server sees it. [`Node`] starts consensus and its background tasks and
 //! passes each call to the module that implements it.
 
+mod ending;
 mod start;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,8 @@ use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 
+pub use self::ending::Ending;
+use self::ending::Waiting;
 use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
 use crate::core::ids::{LogIndex, MemberId, Term};
@@ -81,7 +84,8 @@ struct Inner {
     identity: Identity,
     member_id: u64,
     storage_uuid: [u8; 16],
-    waits_for_majority: bool,
+    /// Only while the data still belong to etcd.
+    waiting: Option<Waiting>,
     /// Holds the lock on the data directory. The `consensus_watch` task holds another reference.
     data_dir: Mutex<Option<Arc<DataDir>>>,
 }
@@ -178,6 +182,23 @@ impl Node {
     /// at most 4096 of each kind.
     pub fn take_peer_counters(&self) -> Vec<(u64, PeerCounters)> {
         self.inner.peers.take_counters()
+    }
+
+    /// Waits until this member cannot go on, and says why.
+    ///
+    /// # Cancel safety
+    /// Safe.
+    pub async fn ended(&self) -> Ending {
+        let (mut removed, mut outdated) = (self.removed(), self.outdated());
+        let ending = tokio::select! {
+            _ = removed.wait_for(|removed| *removed) => Ending::Removed,
+            _ = outdated.wait_for(|outdated| *outdated) => Ending::Outdated,
+            () = Waiting::needed(self.inner.waiting.as_ref()) => Ending::Restart,
+        };
+        if let (Ending::Restart, Some(waiting)) = (ending, &self.inner.waiting) {
+            waiting.allow_restart();
+        }
+        ending
     }
 
     /// Becomes true when this member learns that it was permanently removed from the cluster. It
@@ -394,9 +415,9 @@ impl Node {
     }
 
     /// Whether this member was made from the files of an etcd, and waits for a leader or an election.
-    /// The process then starts again by itself.
+    /// It then ends with [`Ending::Restart`].
     pub fn waits_for_majority(&self) -> bool {
-        self.inner.waits_for_majority
+        self.inner.waiting.is_some()
     }
 
     /// Random id of the data directory, created with it. The member publishes it along with its
@@ -490,6 +511,7 @@ impl Node {
         inner.proposer.close();
         inner.reads.close();
         inner.etcd_peers.close();
+        inner.waiting.iter().for_each(|waiting| waiting.hold.close());
         if let Err(error) = inner.raft.shutdown().await {
             tracing::warn!(%error, "consensus did not stop cleanly");
         }
@@ -500,6 +522,7 @@ impl Node {
         }
         // Release the directory lock, so that a new member can start there even if handles remain.
         drop(inner.data_dir.lock().take());
+        inner.waiting.iter().for_each(Waiting::release_files);
     }
 }
 

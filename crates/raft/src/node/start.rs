@@ -11,6 +11,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::ending::Waiting;
 use super::{Inner, Node, close};
 use crate::core::abort::abort;
 use crate::core::config::NodeConfig;
@@ -37,7 +38,7 @@ use crate::requests::read_index::{self, LeadershipCheck};
 use crate::requests::reads::ReadBarriers;
 use crate::snapshot::Transfers;
 use crate::snapshot::purge::{self, Retention};
-use crate::storage::log_store::{BeforeWrite, LogStore};
+use crate::storage::log_store::LogStore;
 use crate::storage::state_machine::{Raft, SharedStore, StateMachine};
 use crate::storage::status::{self, Status, StatusTiming};
 use crate::storage::waiters::Waiters;
@@ -89,12 +90,17 @@ impl Node {
         };
         let files = files.await.map_err(|error| error.for_member(stored_member_id))?;
         let reader = files.reader.clone();
-        let pending_takeover = pending_takeover.map(Arc::new);
+        let waiting = pending_takeover.map(|takeover| Waiting::new(takeover, &config));
         let inner =
-            Inner::start(files, &config, openraft_config, retention, first_start, pending_takeover)
-                .await?;
+            Inner::start(files, &config, openraft_config, retention, first_start, waiting).await?;
         let node = Node { inner: Arc::new(inner) };
-        if let Err(error) = node.inner.bootstrap_or_resume(&config).await {
+        let resumed = tokio::select! {
+            biased;
+            resumed = node.inner.bootstrap_or_resume(&config) => resumed,
+            // Consensus stands still from now on, and `ended` tells the caller why.
+            () = Waiting::needed(node.inner.waiting.as_ref()) => Ok(()),
+        };
+        if let Err(error) = resumed {
             node.shutdown().await;
             return Err(error);
         }
@@ -110,7 +116,7 @@ impl Inner {
         openraft_config: openraft::Config,
         retention: Retention,
         first_start: Option<FirstStart>,
-        pending_takeover: Option<Arc<PendingTakeover>>,
+        waiting: Option<Waiting>,
     ) -> Result<Inner, StartError> {
         let last_etcd_change = files.last_etcd_change;
         let OpenedFiles {
@@ -159,16 +165,9 @@ impl Inner {
         let store: SharedStore = Arc::new(Mutex::new(Some(store)));
         let completion_hook =
             config.simulated.as_ref().map(|simulated| simulated.completion_hook.clone());
-        let waits_for_majority = pending_takeover.is_some();
-        let before_write = pending_takeover.map(|pending| -> BeforeWrite {
-            let before_restart = Arc::clone(&config.before_restart);
-            Arc::new(move || {
-                before_restart();
-                pending.start_again();
-            })
-        });
+        let hold = waiting.as_ref().map(|waiting| Arc::clone(&waiting.hold));
         let log_store =
-            LogStore::new(log.clone(), Some(vote), progress.clone(), completion_hook, before_write);
+            LogStore::new(log.clone(), Some(vote), progress.clone(), completion_hook, hold);
         let state_machine = StateMachine {
             store: store.clone(),
             log_store: log_store.clone(),
@@ -363,7 +362,7 @@ impl Inner {
             identity,
             member_id,
             storage_uuid,
-            waits_for_majority,
+            waiting,
             data_dir: Mutex::new(Some(data_dir)),
         })
     }

@@ -9,9 +9,8 @@
 //!
 //! Until the member has to write a vote or an entry, etcd's files stay in place:
 //! an operator who goes back to etcd gets the old member, with everything that etcd acknowledged.
-//! Before the first vote or entry, the process starts again with etcd's files moved aside.
+//! Before the first vote or entry, the node ends, and its next start moves etcd's files aside.
 
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -48,22 +47,11 @@ impl PendingTakeover {
         self.takeover.part_dir()
     }
 
-    /// Starts this process again, which then moves etcd's files aside. Call this before the first
-    /// vote or entry is written.
-    pub(crate) fn start_again(&self) -> ! {
+    /// Lets the next start move etcd's files aside.
+    pub(crate) fn allow(&self) {
         if let Err(error) = self.takeover.allow() {
             abort("take over the data of etcd", &error);
         }
-        tracing::info!(
-            "this member takes part in its cluster; starting again with the data of etcd"
-        );
-        let mut arguments = std::env::args_os();
-        // The program may be installed as `etcd`, and recognizes that by this name.
-        let name = arguments.next().unwrap_or_default();
-        let program = std::env::current_exe().ok().filter(|path| path.exists());
-        let program = program.unwrap_or_else(|| "/proc/self/exe".into());
-        let error = std::process::Command::new(program).arg0(name).args(arguments).exec();
-        abort("start again", &error)
     }
 }
 

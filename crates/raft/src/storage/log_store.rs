@@ -14,7 +14,7 @@ use kelson_storage::{LogId, Reader, failpoint};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use crate::core::codec;
 use crate::core::config::CompletionHook;
@@ -97,9 +97,30 @@ pub(crate) fn run_durably(start: impl FnOnce(DoneCallback)) -> Result<(), LogErr
     receiver.recv().unwrap_or(Err(LogError::Closed))
 }
 
-/// Called before each vote and each entry is written. If the data still belongs to etcd, this does
-/// not return, but starts the process again.
-pub(crate) type BeforeWrite = Arc<dyn Fn() + Send + Sync>;
+/// Keeps every vote and entry from the log while the data still belong to etcd.
+#[derive(Default)]
+pub(crate) struct WriteHold {
+    is_needed: watch::Sender<bool>,
+    is_closed: watch::Sender<bool>,
+}
+
+impl WriteHold {
+    /// Waits until consensus has a vote or an entry to write.
+    pub(crate) async fn needed(&self) {
+        drop(self.is_needed.subscribe().wait_for(|is_needed| *is_needed).await);
+    }
+
+    /// Fails the write that waits, so that consensus can end.
+    pub(crate) fn close(&self) {
+        self.is_closed.send_replace(true);
+    }
+
+    async fn refuse(&self) -> io::Error {
+        self.is_needed.send_replace(true);
+        drop(self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await);
+        io::Error::other("the member stops while its data still belong to etcd")
+    }
+}
 
 /// Log and vote of this member. Clones share them.
 #[derive(Clone)]
@@ -110,7 +131,7 @@ pub(crate) struct LogStore {
     sizes: Arc<Mutex<LogSizes>>,
     /// In a simulation, decides when the disk completes an operation.
     completion_hook: Option<CompletionHook>,
-    before_write: Option<BeforeWrite>,
+    hold: Option<Arc<WriteHold>>,
 }
 
 impl LogStore {
@@ -119,11 +140,11 @@ impl LogStore {
         vote: Option<Vote>,
         progress: Arc<Progress>,
         completion_hook: Option<CompletionHook>,
-        before_write: Option<BeforeWrite>,
+        hold: Option<Arc<WriteHold>>,
     ) -> LogStore {
         let sizes = Arc::new(Mutex::new(LogSizes::default()));
         let vote = Arc::new(Mutex::new(vote));
-        LogStore { log, vote, progress, sizes, completion_hook, before_write }
+        LogStore { log, vote, progress, sizes, completion_hook, hold }
     }
 
     /// Passes a completion callback through the simulation hook, if there is one.
@@ -263,8 +284,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        if let Some(before_write) = &self.before_write {
-            before_write();
+        if let Some(hold) = &self.hold {
+            return Err(hold.refuse().await);
         }
         *self.vote.lock() = Some(*vote);
         // If this is a vote for another member, local reads must end before the vote can be sent.
@@ -290,8 +311,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        if let Some(before_write) = &self.before_write {
-            before_write();
+        if let Some(hold) = &self.hold {
+            return Err(hold.refuse().await);
         }
         let mut encoded = Vec::new();
         let mut last = None;

@@ -8,11 +8,12 @@ mod notify;
 mod replace;
 mod server;
 
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 
 use kelson_config::{ByteSize, Config, InvalidValue, Url};
 use kelson_net::tls::{TlsError, ensure_self_signed};
-use kelson_raft::StartError;
+use kelson_raft::{Ending, StartError};
 
 use crate::auth::authenticator::TokenProvider;
 use crate::background::corruption::Inconsistent;
@@ -123,24 +124,35 @@ pub async fn run(mut config: Config) -> Result<ExitReason, ServeError> {
             return end;
         }
     };
-    let mut removed = member.app.node.removed();
-    // The sender exists as long as the member.
-    let removed = async move { drop(removed.wait_for(|removed| *removed).await) };
-    let mut outdated = member.app.node.outdated();
-    let outdated = async move { drop(outdated.wait_for(|outdated| *outdated).await) };
     let served = tokio::select! {
         error = server.serve_member(&member, &config) => Err(error),
         signal = signals.received() => Ok(ExitReason::Signal(signal)),
-        () = removed => Ok(ExitReason::Removed),
-        () = outdated => {
-            let error = StartError::Outdated(member.app.node.status().member_id);
-            log_replacement_commands(&config, &error);
-            Err(error.into())
-        }
+        ending = member.app.node.ended() => match ending {
+            Ending::Removed => Ok(ExitReason::Removed),
+            Ending::Outdated => {
+                let error = StartError::Outdated(member.app.node.status().member_id);
+                log_replacement_commands(&config, &error);
+                Err(error.into())
+            }
+            Ending::Restart => start_again(),
+        },
     };
     log_exit_reason(&served);
     server.stop(Some(member)).await;
     served
+}
+
+/// Replaces the process by a new one with the same id and arguments, so that no file stays open.
+fn start_again() -> ! {
+    tracing::info!("this member takes part in its cluster; starting again with the data of etcd");
+    let mut arguments = std::env::args_os();
+    // The program may be installed as `etcd`, and recognizes that by this name.
+    let name = arguments.next().unwrap_or_default();
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let program = program.unwrap_or_else(|| "/proc/self/exe".into());
+    let error = std::process::Command::new(program).arg0(name).args(arguments).exec();
+    tracing::error!(%error, "cannot start again; the next start completes the takeover");
+    std::process::abort()
 }
 
 /// Logs why the member shuts down.
