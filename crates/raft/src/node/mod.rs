@@ -2,6 +2,7 @@
 //! passes each call to the module that implements it.
 
 mod ending;
+mod parts;
 mod start;
 #[cfg(test)]
 mod tests;

@@ -1,0 +1,384 @@
+//! Starts the parts of a member in order, each with those before it: the state, consensus, the ways
+//! of requests, changes of members, the members that run etcd, and the housekeeping.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use kelson_storage::log::Log;
+use kelson_storage::{DataDir, Identity, Reader};
+use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::ending::Waiting;
+use super::{Inner, close};
+use crate::core::abort::abort;
+use crate::core::config::NodeConfig;
+use crate::core::error::StartError;
+use crate::core::ids::{MemberId, Term};
+use crate::core::progress::Progress;
+use crate::core::types::Vote;
+use crate::etcd::{EtcdPeers, Local};
+use crate::membership::campaign::Campaign;
+use crate::membership::changes::MembershipChanger;
+use crate::membership::disk_stall::DiskStallMonitor;
+use crate::membership::etcd_changes::EtcdChanges;
+use crate::membership::etcd_rule::EtcdRule;
+use crate::membership::join::FirstStart;
+use crate::membership::readdress;
+use crate::membership::transfer::LeadershipTransfer;
+use crate::offline::open::OpenedFiles;
+use crate::peers::Peers;
+use crate::peers::moved::Moved;
+use crate::requests::forward::Forwarder;
+use crate::requests::proposer::{Proposer, ProposerLimits, first_request_id};
+use crate::requests::read_index::LeadershipCheck;
+use crate::requests::reads::ReadBarriers;
+use crate::snapshot::Transfers;
+use crate::snapshot::purge::{self, Retention};
+use crate::storage::log_store::LogStore;
+use crate::storage::state_machine::{Raft, SharedStore, StateMachine};
+use crate::storage::status::{self, Status, StatusTiming};
+use crate::storage::waiters::Waiters;
+use crate::transport::heartbeats::Heartbeats;
+use crate::transport::network::Network;
+
+pub(super) async fn start(
+    files: OpenedFiles,
+    config: &NodeConfig,
+    openraft_config: openraft::Config,
+    retention: Retention,
+    first_start: Option<FirstStart>,
+    waiting: Option<Waiting>,
+) -> Result<Inner, StartError> {
+    let base = Base::new(files, config, first_start);
+    let consensus = base.start_consensus(openraft_config, waiting.as_ref()).await?;
+    let requests = base.start_requests(&consensus);
+    let (membership_changer, leadership_transfer) = base.start_changes(&consensus, &requests);
+    let etcd_peers = base.start_etcd_peers(&consensus, &requests, &membership_changer);
+    base.start_housekeeping(&consensus, &membership_changer, retention);
+    Ok(Inner {
+        raft: consensus.raft,
+        store: base.store,
+        log: base.log,
+        reader: base.reader,
+        proposer: requests.proposer,
+        reads: requests.reads,
+        leadership_check: requests.leadership_check,
+        progress: base.progress,
+        peers: base.peers,
+        forwarder: requests.forwarder,
+        membership_changer,
+        transfers: base.transfers,
+        status: consensus.status,
+        stopping: consensus.stopping,
+        consensus_watch: Mutex::new(Some(consensus.watch)),
+        campaign: consensus.campaign,
+        heartbeats: consensus.heartbeats,
+        leadership_transfer,
+        etcd_peers,
+        election_timeout: config.election_timeout,
+        timeout: config.request_timeout(),
+        identity: base.identity,
+        member_id: base.identity.member_id,
+        storage_uuid: base.data_dir.storage_uuid(),
+        waiting,
+        data_dir: Mutex::new(Some(base.data_dir)),
+    })
+}
+
+/// What a member has before consensus runs.
+struct Base<'a> {
+    config: &'a NodeConfig,
+    identity: Identity,
+    data_dir: Arc<DataDir>,
+    log: Log,
+    vote: Vote,
+    store: SharedStore,
+    reader: Reader,
+    progress: Arc<Progress>,
+    peers: Peers,
+    transfers: Transfers,
+    waiters: Arc<Waiters>,
+}
+
+/// openraft, and the tasks that drive and watch it.
+struct Consensus {
+    raft: Raft,
+    log_store: LogStore,
+    campaign: Campaign,
+    heartbeats: Heartbeats,
+    status: watch::Receiver<Status>,
+    stopping: Arc<AtomicBool>,
+    watch: JoinHandle<()>,
+}
+
+/// The ways of writes and linearizable reads to the leader.
+struct Requests {
+    proposer: Arc<Proposer>,
+    forwarder: Forwarder,
+    leadership_check: Arc<LeadershipCheck>,
+    reads: Arc<ReadBarriers>,
+}
+
+impl<'a> Base<'a> {
+    fn new(files: OpenedFiles, config: &'a NodeConfig, first_start: Option<FirstStart>) -> Self {
+        let OpenedFiles { log, vote, store, reader, identity, .. } = files;
+        let (own, term) = (MemberId(identity.member_id), Term(vote.leader_id.term));
+        let progress = Arc::new(Progress::new(own, term, store.applied(), log.last_id()));
+        progress.note_etcd_change(files.last_etcd_change);
+        let data_dir = Arc::new(files.data_dir);
+        let moved = Moved {
+            addresses: Mutex::new(files.addresses),
+            data_dir: Arc::downgrade(&data_dir),
+            reader: reader.clone(),
+        };
+        let peers = Peers::new(
+            identity,
+            data_dir.storage_uuid(),
+            reader.clone(),
+            config.connect.clone(),
+            config.election_timeout,
+            progress.clone(),
+            moved,
+        );
+        // Include members that have left since: the state learns of them only when the log is
+        // applied.
+        let in_log = files.memberships.iter().flat_map(|(_, membership)| membership.nodes());
+        let in_cluster = first_start.iter().flat_map(|first_start| &first_start.members);
+        for (id, peer) in in_log.chain(in_cluster) {
+            peers.record_urls(*id, &peer.peer_urls);
+        }
+        let transfers = Transfers::new(reader.clone(), log.clone(), config.simulated.is_some());
+        let (store, waiters) = (Arc::new(Mutex::new(Some(store))), Arc::default());
+        Self {
+            config,
+            identity,
+            data_dir,
+            log,
+            vote,
+            store,
+            reader,
+            progress,
+            peers,
+            transfers,
+            waiters,
+        }
+    }
+
+    async fn start_consensus(
+        &self,
+        openraft_config: openraft::Config,
+        waiting: Option<&Waiting>,
+    ) -> Result<Consensus, StartError> {
+        let Self { config, log, progress, .. } = self;
+        let hook = config.simulated.as_ref().map(|simulated| simulated.completion_hook.clone());
+        let hold = waiting.map(|waiting| Arc::clone(&waiting.hold));
+        let log_store = LogStore::new(log.clone(), Some(self.vote), progress.clone(), hook, hold);
+        let (network, state_machine) = (self.network(), self.state_machine(&log_store));
+        let vote_requests = Arc::clone(&network.vote_requests);
+        let (own, settings) = (self.identity.member_id, Arc::new(openraft_config));
+        let raft = match Raft::new(own, settings, network, log_store.clone(), state_machine).await {
+            Ok(raft) => raft,
+            Err(error) => {
+                close(&self.store, log).await;
+                return Err(StartError::consensus(error));
+            }
+        };
+        let campaign = Campaign {
+            raft: raft.clone(),
+            progress: progress.clone(),
+            vote_requests,
+            election_timeout: config.election_timeout,
+        };
+        let heartbeats = self.start_heartbeats(&raft);
+        let stopping = Arc::new(AtomicBool::new(false));
+        let watch =
+            abort_when_consensus_ends(raft.clone(), stopping.clone(), self.data_dir.clone());
+        let (watch, status) = (tokio::spawn(watch), self.start_status(&raft));
+        Ok(Consensus { raft, log_store, campaign, heartbeats, status, stopping, watch })
+    }
+
+    fn network(&self) -> Network {
+        let rule = EtcdRule {
+            own: self.identity.member_id,
+            log: self.log.clone(),
+            peers: self.peers.clone(),
+            consents: Arc::default(),
+        };
+        Network {
+            rule,
+            peers: self.peers.clone(),
+            log: self.log.clone(),
+            progress: self.progress.clone(),
+            transfers: self.transfers.clone(),
+            election_timeout: self.config.election_timeout,
+            vote_requests: Arc::default(),
+        }
+    }
+
+    fn state_machine(&self, log_store: &LogStore) -> StateMachine {
+        StateMachine {
+            store: self.store.clone(),
+            log_store: log_store.clone(),
+            reader: self.reader.clone(),
+            waiters: self.waiters.clone(),
+            progress: self.progress.clone(),
+            peers: self.peers.clone(),
+            member_id: self.identity.member_id,
+            is_simulated: self.config.simulated.is_some(),
+        }
+    }
+
+    fn start_heartbeats(&self, raft: &Raft) -> Heartbeats {
+        let heartbeats = Heartbeats {
+            raft: raft.clone(),
+            log: self.log.clone(),
+            progress: self.progress.clone(),
+            election_timeout: self.config.election_timeout,
+            unanswered_since: Arc::default(),
+        };
+        tokio::spawn(heartbeats.clone().send(self.config.heartbeat_interval));
+        heartbeats
+    }
+
+    fn start_status(&self, raft: &Raft) -> watch::Receiver<Status> {
+        let initial = Status::initial(self.identity, self.vote.leader_id.term);
+        let (sender, status) = watch::channel(initial.with_positions(&self.progress));
+        let NodeConfig { heartbeat_interval, election_timeout, .. } = *self.config;
+        let timing = StatusTiming { heartbeat_interval, election_timeout };
+        tokio::spawn(status::publish_changes(raft.clone(), self.progress.clone(), sender, timing));
+        status
+    }
+
+    fn start_requests(&self, Consensus { raft, status, .. }: &Consensus) -> Requests {
+        let Self { config, progress, peers, .. } = self;
+        let (own, timeout) = (self.identity.member_id, config.request_timeout());
+        let limits = ProposerLimits { max_request_bytes: config.max_request_bytes, timeout };
+        let (waiters, log) = (self.waiters.clone(), self.log.clone());
+        let proposer = Proposer::new(own, limits, waiters, progress.clone(), log, status.clone());
+        let forwarder = Forwarder::new(peers.clone(), timeout);
+        let leadership_check =
+            LeadershipCheck::new(own, progress.clone(), peers.clone(), config.election_timeout);
+        let reads =
+            ReadBarriers::new(progress.clone(), leadership_check.clone(), status.clone(), timeout);
+        let programs = peers.programs().clone();
+        tokio::spawn(proposer.clone().run(
+            raft.clone(),
+            programs,
+            forwarder.clone(),
+            reads.clone(),
+        ));
+        tokio::spawn(proposer.clone().expire());
+        tokio::spawn(reads.clone().run(raft.clone(), forwarder.clone()));
+        Requests { proposer, forwarder, leadership_check, reads }
+    }
+
+    fn start_changes(
+        &self,
+        Consensus { raft, status, .. }: &Consensus,
+        Requests { forwarder, leadership_check, .. }: &Requests,
+    ) -> (Arc<MembershipChanger>, LeadershipTransfer) {
+        let Self { config, reader, peers, .. } = self;
+        let transfer = LeadershipTransfer {
+            raft: raft.clone(),
+            peers: peers.clone(),
+            status: status.clone(),
+            election_timeout: config.election_timeout,
+        };
+        let etcd_changes = EtcdChanges {
+            raft: raft.clone(),
+            log: self.log.clone(),
+            reader: reader.clone(),
+            peers: peers.clone(),
+            transfer: transfer.clone(),
+            max_learners: config.max_learners,
+        };
+        let changer = MembershipChanger::new(
+            raft.clone(),
+            reader.clone(),
+            peers.clone(),
+            leadership_check.clone(),
+            etcd_changes,
+            config,
+        );
+        tokio::spawn(readdress::run(
+            peers.clone(),
+            changer.clone(),
+            forwarder.clone(),
+            status.clone(),
+        ));
+        (changer, transfer)
+    }
+
+    fn start_etcd_peers(
+        &self,
+        consensus: &Consensus,
+        requests: &Requests,
+        membership_changer: &Arc<MembershipChanger>,
+    ) -> Arc<EtcdPeers> {
+        EtcdPeers::start(Local {
+            identity: self.identity,
+            peer_urls: self.config.advertise_peer_urls.clone(),
+            raft: consensus.raft.clone(),
+            log: self.log.clone(),
+            reader: self.reader.clone(),
+            peers: self.peers.clone(),
+            progress: self.progress.clone(),
+            status: consensus.status.clone(),
+            proposer: requests.proposer.clone(),
+            waiters: self.waiters.clone(),
+            forwarder: requests.forwarder.clone(),
+            leadership_check: requests.leadership_check.clone(),
+            membership_changer: membership_changer.clone(),
+            transfers: self.transfers.clone(),
+            election_timeout: self.config.election_timeout,
+            request_timeout: self.config.request_timeout(),
+            max_learners: self.config.max_learners,
+            is_simulated: self.config.simulated.is_some(),
+            followed: AtomicU64::new(0),
+            next_context: AtomicU64::new(first_request_id()),
+            is_closed: watch::Sender::new(false),
+        })
+    }
+
+    fn start_housekeeping(
+        &self,
+        Consensus { raft, log_store, status, .. }: &Consensus,
+        membership_changer: &Arc<MembershipChanger>,
+        retention: Retention,
+    ) {
+        tokio::spawn(membership_changer.clone().promote_new_voters(status.clone()));
+        let disk_stall = DiskStallMonitor {
+            raft: raft.clone(),
+            log: self.log.clone(),
+            progress: self.progress.clone(),
+            peers: self.peers.clone(),
+            status: status.clone(),
+            election_timeout: self.config.election_timeout,
+        };
+        tokio::spawn(disk_stall.run());
+        let (reader, transfers) = (self.reader.clone(), self.transfers.clone());
+        tokio::spawn(purge::run(raft.clone(), log_store.clone(), reader, transfers, retention));
+    }
+}
+
+/// Aborts the process when consensus ends without a shutdown.
+async fn abort_when_consensus_ends(raft: Raft, stopping: Arc<AtomicBool>, _data_dir: Arc<DataDir>) {
+    let mut metrics = raft.server_metrics();
+    while metrics.changed().await.is_ok() {}
+    if !stopping.load(Ordering::SeqCst) {
+        // Dropping the runtime also ends consensus, but then it stops this task at its next await.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    if stopping.load(Ordering::SeqCst) {
+        return;
+    }
+    let state = raft.metrics().borrow_watched().running_state.clone();
+    match state {
+        Err(fatal) => abort("run consensus", &fatal),
+        Ok(()) => abort("run consensus", &"its task ended unexpectedly"),
+    }
+}
