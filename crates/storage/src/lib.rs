@@ -1,6 +1,6 @@
 //! The store of one member: the raft log, and the state built by applying the log. Raft drives
-//! `Store`, the only writer; any number of `Reader`s serve reads, watches and housekeeping. This
-//! crate opens no socket, makes no decision by the clock and does not depend on the consensus
+//! `Store`, the only writer; any number of `Reader`s serve reads and watches, and `Upkeep` maintains
+//! the files. This crate opens no socket, makes no decision by the clock and does not depend on the consensus
 //! library.
 //!
 //! Modules, lowest first. Each imports only those above it:
@@ -12,10 +12,12 @@
 //! - `transfer`: sends the whole state to another member, and receives it.
 //! - `etcd`: reads and writes etcd's files, and computes etcd's hashes of them.
 //! - `offline`: the state of a stopped member, for tools.
+//! - `former_paths`: what has moved, at its old place.
 
 mod backend;
 mod base;
 pub mod etcd;
+mod former_paths;
 mod mvcc;
 pub mod offline;
 mod open;
@@ -40,6 +42,7 @@ pub use mvcc::compact::RevisionPin;
 pub use mvcc::feed::Feed;
 pub use mvcc::reader::{Reader, StreamChunk, StreamedRange};
 pub use mvcc::store::Store;
+pub use mvcc::upkeep::Upkeep;
 pub use mvcc::usage::{Figures, Usage, kind_and_group};
 pub use open::open;
 pub use transfer::{ReceivedState, StateReceiver, StateSender, TransferError};

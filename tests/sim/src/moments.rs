@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::{CompactionRequest, PutRequest};
 use kelson_raft::{Node, NodeConfig};
-use kelson_storage::{Options, Reader};
+use kelson_storage::{Options, Reader, Upkeep};
 use parking_lot::Mutex;
 
 use crate::args::Args;
@@ -265,7 +265,7 @@ async fn live(home: &Path, data: &Path) -> Result<(), String> {
             node.propose(Op::Compaction(compaction)).await.map_err(|error| error.to_string())?;
             reader.compaction_ticket().wait().await;
             purged(&node, begun).await?;
-            reader.defragment().map_err(|error| error.to_string())?;
+            Upkeep::of(&reader).defragment().map_err(|error| error.to_string())?;
         }
         last = format!("{}\n{}", node.status().term, facts(&node, &reader).await?);
         node.shutdown().await;

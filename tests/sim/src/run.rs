@@ -8,7 +8,7 @@ use std::io::Write;
 use std::path::Path;
 
 use kelson_api::command::Command;
-use kelson_storage::{LogId, StateSender};
+use kelson_storage::{LogId, StateSender, Upkeep};
 
 use crate::member::{Member, OPERATION, STRANGER, Scratch, settled};
 use crate::plan::{Plan, Scale, Step, command};
@@ -101,7 +101,7 @@ pub(crate) fn carry_out(
             }
         }
         Step::Rewrite => {
-            member.reader.defragment().map_err(|error| error.to_string())?;
+            Upkeep::of(&member.reader).defragment().map_err(|error| error.to_string())?;
         }
         Step::Install(from, to) => install(plan, member, marks, (*from, *to))?,
         Step::Restart | Step::Die => unreachable!("the caller carries these out"),
@@ -117,7 +117,7 @@ fn install(
     (from, to): (usize, usize),
 ) -> Result<(), String> {
     let mut transfer = sender(plan, member.vote, to)?;
-    let mut receiver = member.reader.receive().map_err(|error| error.to_string())?;
+    let mut receiver = Upkeep::of(&member.reader).receive().map_err(|error| error.to_string())?;
     while let Some(chunk) = transfer.next_chunk().map_err(|error| error.to_string())? {
         receiver.take(chunk).map_err(|error| error.to_string())?;
     }

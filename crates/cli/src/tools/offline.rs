@@ -7,7 +7,7 @@ use clap::ArgMatches;
 use kelson_storage::etcd::{Database, Imported};
 use kelson_storage::log::{LogOptions, verify};
 use kelson_storage::offline::{StoppedMember, open_stopped};
-use kelson_storage::{HashKv, OpenError};
+use kelson_storage::{HashKv, OpenError, Upkeep};
 use serde_json::Value;
 
 use super::ToolError;
@@ -201,7 +201,7 @@ pub(super) fn defrag(matches: &ArgMatches) -> Result<(), ToolError> {
     let size = || u64::try_from(stopped.reader.sizes().total).unwrap_or(0);
     let before = size();
     let begun = Instant::now();
-    let is_rewritten = stopped.reader.try_defragment().map_err(|error| failed(&error))?;
+    let is_rewritten = Upkeep::of(&stopped.reader).defragment().map_err(|error| failed(&error))?;
     if !is_rewritten {
         let free = stopped.reader.disk_space().map_or(u64::MAX, |space| space.free_bytes);
         let needed = size().saturating_add(DEFRAG_SPARE_BYTES);

@@ -10,7 +10,7 @@ use http::{Method, StatusCode};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use kelson_storage::etcd::{RaftSnapshot, ScratchFile};
-use kelson_storage::{LogId, Reader, ReceivedState};
+use kelson_storage::{LogId, Reader, ReceivedState, Upkeep};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -115,7 +115,7 @@ pub(super) async fn receive(
     let (mut incoming, slot) = local.transfers.incoming.begin(vote).await?;
     tracing::info!(index, "receiving database snapshot");
     let receiving = async {
-        let mut file = local.reader.scratch_file().map_err(failed)?;
+        let mut file = Upkeep::of(&local.reader).scratch_file().map_err(failed)?;
         while let Some(bytes) = rest.rest(CHUNK_TIMEOUT).await.map_err(failed)? {
             let write = move |bytes: Bytes| file.write(&bytes).map(|()| file);
             file = blocking(local.is_simulated, || write(bytes))
@@ -164,5 +164,5 @@ fn convert(
     let roster = Roster::of_snapshot(sent, &content).map_err(failed)?;
     let (plan, membership) =
         roster.plan(LogId { term: metadata.term, index: metadata.index }).map_err(failed)?;
-    Ok((reader.receive_database(&database, &plan, own).map_err(failed)?, membership))
+    Ok((Upkeep::of(reader).receive_database(&database, &plan, own).map_err(failed)?, membership))
 }

@@ -294,7 +294,7 @@ mod tests {
         let command = Command { op: Some(Op::Put(put)), ..Command::default() };
         sender.apply(LogId { term: 2, index: 1 }, &[command]).expect("applies");
         let mut transfer = source.transfer().expect("begins");
-        let mut receiver = reader.receive().expect("begins");
+        let mut receiver = kelson_storage::Upkeep::of(&reader).receive().expect("begins");
         while let Some(chunk) = transfer.next_chunk().expect("reads") {
             receiver.take(chunk).expect("accepts");
         }

@@ -16,7 +16,9 @@ use futures::SinkExt;
 use futures::channel::mpsc;
 use kelson_api::peer::{SnapshotHeader, SnapshotPart, SnapshotReply, snapshot_part::Part};
 use kelson_storage::log::{DurableIndex, Log};
-use kelson_storage::{LogId, Reader, ReceivedState, StateReceiver, StateSender, TransferError};
+use kelson_storage::{
+    LogId, Reader, ReceivedState, StateReceiver, StateSender, TransferError, Upkeep,
+};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tonic::{Status, Streaming};
@@ -257,7 +259,7 @@ pub(crate) async fn receive(
     }
     if header.etcd_marker != 0 {
         let (reader, marker) = (transfers.reader.clone(), header.etcd_marker);
-        blocking(transfers.is_simulated, move || reader.keep_etcd_marker(marker))
+        blocking(transfers.is_simulated, move || Upkeep::of(&reader).keep_etcd_marker(marker))
             .await
             .map_err(|error| Status::internal(error.to_string()))?
             .map_err(|error| Status::internal(error.to_string()))?;
@@ -348,7 +350,7 @@ async fn receive_chunks(
 ) -> Result<(), Status> {
     let reader = reader.clone();
     let create_receiver = move |files: &mut IncomingFiles| {
-        files.receiver = Some(reader.receive()?);
+        files.receiver = Some(Upkeep::of(&reader).receive()?);
         Ok::<(), TransferError>(())
     };
     files.step(create_receiver).await?.map_err(invalid_state)?;

@@ -10,7 +10,7 @@ use kelson_api::command::{AuthInfo, Login, command::Op};
 use kelson_api::etcdserverpb::TxnRequest;
 use kelson_config::{Config, InvalidValue};
 use kelson_raft::{MemberChange, Node, ProposeError};
-use kelson_storage::{Outcome, Reader, Reply};
+use kelson_storage::{Outcome, Reader, Reply, Upkeep};
 
 use crate::activity::call::Call;
 use crate::audit::Audit;
@@ -114,7 +114,7 @@ impl Authenticator {
         let mut every = tokio::time::interval(EXPIRE_EVERY);
         loop {
             every.tick().await;
-            self.reader.expire_tokens(self.now(), self.ttl);
+            Upkeep::of(&self.reader).expire_tokens(self.now(), self.ttl);
         }
     }
 
@@ -148,14 +148,14 @@ impl Authenticator {
         let Some(index) = index_in(token) else { return Ok(None) };
         // Read this before the lookup, which would otherwise miss a login applied in between.
         let applied = self.reader.applied().index;
-        let user = self.reader.use_token(token, self.now());
+        let user = Upkeep::of(&self.reader).use_token(token, self.now());
         if user.is_some() || index <= applied {
             return Ok(user);
         }
         // Another member may have issued the token a moment ago. After a read barrier this member
         // has applied every login that was answered before, whatever index the token claims.
         self.node.read_barrier().await?;
-        Ok(self.reader.use_token(token, self.now()))
+        Ok(Upkeep::of(&self.reader).use_token(token, self.now()))
     }
 
     /// Issues a token for a user whose password was correct at auth revision `revision`.

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use kelson_storage::Upkeep;
 use kelson_storage::etcd::Note;
 use parking_lot::Mutex;
 
@@ -181,7 +182,9 @@ async fn is_confirmed(app: &App, since: i64) -> bool {
 
 async fn confirm(app: &App, since: i64) {
     let reader = app.reader.clone();
-    let noted = tokio::task::spawn_blocking(move || reader.keep_note(Note::Compared, since)).await;
+    let noted =
+        tokio::task::spawn_blocking(move || Upkeep::of(&reader).keep_note(Note::Compared, since))
+            .await;
     if let Ok(Err(error)) = noted {
         tracing::warn!(%error, "cannot record that the keys are confirmed; they are compared again");
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kelson_api::etcdserverpb::alarm_request::AlarmAction;
+use kelson_storage::Upkeep;
 use tokio::time::MissedTickBehavior;
 
 use crate::app::App;
@@ -53,7 +54,8 @@ pub(super) async fn run(app: App) {
         if space.should_rewrite(sizes.total, sizes.in_use, is_raised) {
             let reader = app.reader.clone();
             // An error means that the store was shut down, which ends this task, too.
-            let rewritten = tokio::task::spawn_blocking(move || reader.try_defragment()).await;
+            let rewritten =
+                tokio::task::spawn_blocking(move || Upkeep::of(&reader).defragment()).await;
             if matches!(rewritten, Ok(Ok(true))) {
                 let after = app.reader.sizes().total;
                 tracing::info!(before = sizes.total, after, "gave space back to the disk");

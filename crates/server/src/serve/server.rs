@@ -8,8 +8,8 @@ use http::Request;
 use kelson_api::command::{MemberPublish, command::Op};
 use kelson_config::{Config, TlsSettings, Url};
 use kelson_net::tls::ServerTls;
-use kelson_storage::Reader;
 use kelson_storage::etcd::Note;
+use kelson_storage::{Reader, Upkeep};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -314,7 +314,7 @@ impl Server {
             return difference.into();
         }
         // The tokens read from the log may have expired long ago.
-        app.reader.forget_tokens();
+        Upkeep::of(&app.reader).forget_tokens();
         // As in etcd, publish first: the first response to a client can then name this member.
         publish(app, config).await;
         let (routes, direct) = services::for_clients(app, member.background.lessor());
@@ -382,7 +382,8 @@ async fn send_on(is_watch: bool, requires_leader: bool) -> Status {
 /// Keeps the quota for `kelson export`, which does not see the flags.
 async fn note_quota(app: &App, config: &Config) {
     let (reader, flag) = (app.reader.clone(), config.quota_flag());
-    let noted = tokio::task::spawn_blocking(move || reader.keep_note(Note::Quota, flag)).await;
+    let noted =
+        tokio::task::spawn_blocking(move || Upkeep::of(&reader).keep_note(Note::Quota, flag)).await;
     if let Ok(Err(error)) = noted {
         tracing::warn!(%error, "cannot record the quota; give `kelson export` --quota-backend-bytes");
     }
@@ -437,7 +438,9 @@ async fn defragment_at_start(config: &Config, reader: &Reader) -> Result<(), Ser
         return Ok(());
     }
     let reader = reader.clone();
-    let done = tokio::task::spawn_blocking(move || (reader.defragment(), reader.sizes())).await;
+    let done =
+        tokio::task::spawn_blocking(move || (Upkeep::of(&reader).defragment(), reader.sizes()))
+            .await;
     let (result, after) = done.map_err(|_| ServeError::Defragment("the task died".to_owned()))?;
     result.map_err(|error| ServeError::Defragment(error.to_string()))?;
     tracing::info!(

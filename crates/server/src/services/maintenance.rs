@@ -11,6 +11,7 @@ use kelson_api::etcdserverpb::{
     HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, StatusRequest,
     StatusResponse,
 };
+use kelson_storage::Upkeep;
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
@@ -113,7 +114,7 @@ impl Maintenance for MaintenanceService {
         let work = move || {
             metrics.disk_defrag_inflight.set(1);
             let duration = &metrics.disk_backend_defrag_duration;
-            let result = duration.observe_closure_duration(|| reader.defragment());
+            let result = duration.observe_closure_duration(|| Upkeep::of(&reader).defragment());
             metrics.disk_defrag_inflight.set(0);
             result
         };

@@ -10,6 +10,7 @@ use crate::backend::dir::replace_file;
 use crate::base::error::OpenError;
 use crate::base::types::Fatal;
 use crate::mvcc::reader::Reader;
+use crate::mvcc::upkeep::Upkeep;
 
 /// Name of the file in the directory of the state.
 const FILE: &str = "etcd-marker";
@@ -22,7 +23,9 @@ impl Reader {
     pub fn etcd_marker(&self) -> Result<i64, Fatal> {
         Ok(load(&self.state.storage.state_dir.path)?.unwrap_or(0))
     }
+}
 
+impl Upkeep {
     /// Records the revision that came with another member's state. Blocking.
     ///
     /// # Errors

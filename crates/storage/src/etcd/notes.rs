@@ -7,6 +7,7 @@ use std::{fs, io};
 use crate::backend::dir::replace_file;
 use crate::base::error::OpenError;
 use crate::mvcc::reader::Reader;
+use crate::mvcc::upkeep::Upkeep;
 
 /// What a number says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,18 +41,21 @@ impl Reader {
         }
     }
 
+    fn note_path(&self, note: Note) -> PathBuf {
+        self.state.storage.state_dir.path.with_file_name(note.file())
+    }
+}
+
+impl Upkeep {
     /// Writes the number, unless its file has it. Blocking.
     ///
     /// # Errors
     /// Its file cannot be written.
     pub fn keep_note(&self, note: Note, number: i64) -> Result<(), OpenError> {
-        if self.note(note).is_ok_and(|kept| kept == Some(number)) {
+        let reader = self.reader();
+        if reader.note(note).is_ok_and(|kept| kept == Some(number)) {
             return Ok(());
         }
-        replace_file(&self.note_path(note), format!("{number}\n").as_bytes())
-    }
-
-    fn note_path(&self, note: Note) -> PathBuf {
-        self.state.storage.state_dir.path.with_file_name(note.file())
+        replace_file(&reader.note_path(note), format!("{number}\n").as_bytes())
     }
 }

@@ -17,6 +17,7 @@ use crate::backend::disk_space;
 use crate::backend::keys::{self, Tables, Tally};
 use crate::base::types::{Fatal, HashChain};
 use crate::mvcc::reader::Reader;
+use crate::mvcc::upkeep::Upkeep;
 use crate::mvcc::view::StateView;
 use crate::transfer::{ReceivedState, TransferError};
 
@@ -41,7 +42,9 @@ impl Reader {
         let membership = tables.membership.clone().unwrap_or_default().1;
         Ok((snapshot, membership, SnapshotFile::new(view, &buckets)?))
     }
+}
 
+impl Upkeep {
     /// A file without a name on the disk of the state, for the database of an arriving snapshot.
     ///
     /// # Errors
@@ -80,7 +83,7 @@ impl Reader {
         written.and(read.map_err(unusable))?;
         let tables = tables(database.path(), metadata, plan, marker, &mut done);
         let mut tables = tables.map_err(unusable)?;
-        tables.uuids.extend(self.storage_uuid(own).map(|uuid| (own, uuid)));
+        tables.uuids.extend(self.reader().storage_uuid(own).map(|uuid| (own, uuid)));
         keys::encode_tables(&tables).into_iter().try_for_each(|pair| receiver.put(pair))?;
         super::marker::save(&self.state.storage.state_dir.path, marker).map_err(unusable)?;
         let chain = HashChain::beginning(plan.applied.index);

@@ -24,6 +24,7 @@ pub(crate) mod state;
 pub(crate) mod store;
 pub(crate) mod txn;
 mod unload;
+pub(crate) mod upkeep;
 pub(crate) mod usage;
 pub(crate) mod view;
 pub(crate) mod walk;

@@ -366,23 +366,6 @@ impl Reader {
         Sizes { total: i64::try_from(on_disk).unwrap_or(i64::MAX), in_use }
     }
 
-    /// Rewrites the files of the state if that frees a substantial part of them. Blocking. Reads of
-    /// old revisions wait until it is done.
-    ///
-    /// # Errors
-    /// The store was shut down.
-    pub fn defragment(&self) -> Result<(), Fatal> {
-        self.state.persister().defragment().map(drop)
-    }
-
-    /// Like `defragment`, and returns whether the files were rewritten.
-    ///
-    /// # Errors
-    /// The store was shut down.
-    pub fn try_defragment(&self) -> Result<bool, Fatal> {
-        self.state.persister().defragment()
-    }
-
     /// Memory of keys, their revisions and the values that are in memory. Unit: bytes.
     pub fn keys_memory(&self) -> i64 {
         self.state.index.read().memory()
@@ -446,24 +429,6 @@ impl Reader {
             compacted_rows: read(&counters.compacted_rows),
             disk_reads: read(&counters.disk_reads),
         }
-    }
-}
-
-/// Access to tokens. `now` is in milliseconds, by any clock of the caller that never goes back.
-impl Reader {
-    /// Returns the user of a token, and restarts the lifetime of the token.
-    pub fn use_token(&self, token: &str, now: u64) -> Option<String> {
-        self.state.tokens.use_token(token, now)
-    }
-
-    /// Forgets tokens that were not used for `ttl` milliseconds.
-    pub fn expire_tokens(&self, now: u64, ttl: u64) {
-        self.state.tokens.expire(now, ttl);
-    }
-
-    /// Forgets all tokens.
-    pub fn forget_tokens(&self) {
-        self.state.tokens.clear();
     }
 }
 

@@ -21,8 +21,8 @@ use crate::backend::recover;
 use crate::base::failpoint;
 use crate::base::types::{HashChain, LogId};
 use crate::mvcc::load::{LoadedState, Loader, RowRun};
-use crate::mvcc::reader::Reader;
 use crate::mvcc::row;
+use crate::mvcc::upkeep::Upkeep;
 
 /// Limits, in pairs and bytes, of what is written and flushed together. They are small, because
 /// clients of this machine notice bursts of writes.
@@ -155,7 +155,7 @@ pub struct StateReceiver {
     number: u64,
 }
 
-impl Reader {
+impl Upkeep {
     /// Prepares to receive a state into files beside the live ones. Only one at a time. Blocking.
     ///
     /// # Errors

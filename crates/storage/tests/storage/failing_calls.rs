@@ -16,7 +16,7 @@ use kelson_api::command::Command as Asked;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::CompactionRequest;
 use kelson_storage::log::{Entry, Log, LogOptions, OpenedLog};
-use kelson_storage::{DataDir, Identity, LogId, Options, Reader, Store};
+use kelson_storage::{DataDir, Identity, LogId, Options, Reader, Store, Upkeep};
 
 use crate::support::{put_op, shim};
 
@@ -266,7 +266,7 @@ fn a_rewrite_with_a_failing_call_keeps_the_live_state() {
             while !ticket.is_finished() {
                 std::thread::sleep(std::time::Duration::from_millis(1));
             }
-            member.reader.defragment().unwrap();
+            Upkeep::of(&member.reader).defragment().unwrap();
         }
         println!("{}", if current() == first { "kept" } else { "rewritten" });
         member.stop();

@@ -15,6 +15,7 @@ use kelson_api::etcdserverpb::{
     AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
     LeaseRevokeRequest, PutRequest,
 };
+use kelson_storage::Upkeep;
 use kelson_storage::log::{SimDisk, fuzz_segment};
 
 use crate::log_support::*;
@@ -273,7 +274,7 @@ fn a_mutated_transfer_is_refused_or_is_the_one_that_was_sent() {
                 reseal(&mut chunks[at]);
             }
         }
-        let mut receiver = target.reader.receive().expect("free");
+        let mut receiver = Upkeep::of(&target.reader).receive().expect("free");
         let all = chunks.into_iter().try_for_each(|chunk| receiver.take(Bytes::from(chunk)));
         let Ok(received) = all.and_then(|()| receiver.finish()) else {
             refused += 1;

@@ -11,7 +11,7 @@ use kelson_api::command::Command;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::{CompactionRequest, LeaseGrantRequest};
 use kelson_storage::log::DurableIndex;
-use kelson_storage::{DataDir, HashKv, LogId, OpenError, Options, Reader, Store};
+use kelson_storage::{DataDir, HashKv, LogId, OpenError, Options, Reader, Store, Upkeep};
 
 use crate::support::{delete_op, put_op};
 
@@ -249,7 +249,7 @@ fn a_state_that_somebody_else_put_there_is_not_removed() {
     let body = text[..text.len() - 9].replace("0000000000000001", "0000000000000002");
     fs::write(state.join("CURRENT"), format!("{body}{:08x}\n", crc32c::crc32c(body.as_bytes())))
         .unwrap();
-    reader.defragment().unwrap();
+    Upkeep::of(&reader).defragment().unwrap();
     assert_eq!(fs::read_to_string(theirs.join("theirs")).unwrap(), "all they have");
     store.shutdown();
 }
@@ -297,7 +297,7 @@ fn defragmentation_keeps_everything_and_gives_space_back() {
         for i in 0..3000 {
             apply(&mut store, put_op(&format!("key{}", i % 300), &noise()));
         }
-        reader.defragment().unwrap();
+        Upkeep::of(&reader).defragment().unwrap();
         let full = reader.sizes().total;
         let revision = reader.revision();
         apply(&mut store, Op::Compaction(CompactionRequest { revision, physical: true }));
@@ -306,7 +306,7 @@ fn defragmentation_keeps_everything_and_gives_space_back() {
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
         let before = answers(&reader);
-        reader.defragment().unwrap();
+        Upkeep::of(&reader).defragment().unwrap();
         let after = reader.sizes().total;
         assert!(after * 2 < full, "{full} bytes before, {after} after");
         assert_eq!(answers(&reader), before);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::RangeRequest;
+use kelson_storage::Upkeep;
 
 use crate::support;
 use crate::support::{Fixture, compact_op, delete_op, put_op};
@@ -74,7 +75,7 @@ fn notes_have_these_files() {
     let (store, reader) = kelson_storage::open(&options, durable).expect("opens");
     assert_eq!(reader.note(Note::Compared).expect("reads"), Some(17));
     assert_eq!(reader.note(Note::Quota).expect("reads"), None);
-    reader.keep_note(Note::Quota, 8 << 30).expect("writes");
+    Upkeep::of(&reader).keep_note(Note::Quota, 8 << 30).expect("writes");
     assert_eq!(std::fs::read_to_string(member.join("quota")).expect("reads"), "8589934592\n");
     store.shutdown();
 }

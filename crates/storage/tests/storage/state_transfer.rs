@@ -14,7 +14,7 @@ use kelson_api::command::{ClusterVersionSet, MemberPublish, MembersChange};
 use kelson_api::etcdserverpb::alarm_request::AlarmAction;
 use kelson_api::etcdserverpb::{AlarmRequest, LeaseCheckpointRequest, Member, RangeRequest};
 use kelson_api::{Error, etcdserverpb};
-use kelson_storage::{HashKv, LogId, Reader, ReceivedState, TransferError};
+use kelson_storage::{HashKv, LogId, Reader, ReceivedState, TransferError, Upkeep};
 use kelson_test_util::eventually;
 
 use crate::support::{Fixture, compact_op, delete_op, get, grant_op, put, put_op, revoke_op};
@@ -137,7 +137,7 @@ fn chunks(reader: &Reader) -> Vec<Bytes> {
 }
 
 fn receive(reader: &Reader, chunks: &[Bytes]) -> Result<ReceivedState, TransferError> {
-    let mut receiver = reader.receive()?;
+    let mut receiver = Upkeep::of(reader).receive()?;
     for chunk in chunks {
         receiver.take(chunk.clone())?;
     }
@@ -423,18 +423,18 @@ fn only_one_state_is_received_at_a_time() {
     let sender = at(900, false);
     let good = chunks(&sender.reader);
     let mut target = at(30, false);
-    let mut receiver = target.reader.receive().expect("free");
-    assert_eq!(target.reader.receive().err(), Some(TransferError::Busy));
-    target.reader.defragment().expect("open");
+    let mut receiver = Upkeep::of(&target.reader).receive().expect("free");
+    assert_eq!(Upkeep::of(&target.reader).receive().err(), Some(TransferError::Busy));
+    Upkeep::of(&target.reader).defragment().expect("open");
     for chunk in &good {
         receiver.take(chunk.clone()).expect("sound");
     }
-    target.reader.defragment().expect("open");
+    Upkeep::of(&target.reader).defragment().expect("open");
     let received = receiver.finish().expect("sound");
-    assert_eq!(target.reader.receive().err(), Some(TransferError::Busy));
+    assert_eq!(Upkeep::of(&target.reader).receive().err(), Some(TransferError::Busy));
     install(&mut target, received);
     assert_same(&target, &sender);
-    drop(target.reader.receive().expect("free again"));
+    drop(Upkeep::of(&target.reader).receive().expect("free again"));
 }
 
 #[test]
@@ -486,7 +486,7 @@ fn a_crash_leaves_the_old_state_or_the_new_one() {
         copy(target.data_dir(), &image);
         taken.borrow_mut().push((image, is_new));
     };
-    let mut receiver = target.reader.receive().expect("free");
+    let mut receiver = Upkeep::of(&target.reader).receive().expect("free");
     crash(&target, false);
     for (number, chunk) in chunks.iter().enumerate() {
         receiver.take(chunk.clone()).expect("sound");

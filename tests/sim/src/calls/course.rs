@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kelson_raft::{Restore, restore};
-use kelson_storage::{ReceivedState, StateSender};
+use kelson_storage::{ReceivedState, StateSender, Upkeep};
 
 use super::inject::{BEGIN, END};
 use crate::member::{Member, settled};
@@ -254,7 +254,8 @@ impl Course {
     }
 
     fn receive(&self, mut transfer: StateSender) -> Result<ReceivedState, String> {
-        let mut receiver = self.member.reader.receive().map_err(|error| error.to_string())?;
+        let mut receiver =
+            Upkeep::of(&self.member.reader).receive().map_err(|error| error.to_string())?;
         while let Some(chunk) = transfer.next_chunk().map_err(|error| error.to_string())? {
             receiver.take(chunk).map_err(|error| error.to_string())?;
         }
@@ -329,7 +330,8 @@ pub(super) fn prepare(
         }
         Base::Killed => {
             let mut transfer = course.sender()?;
-            let mut receiver = course.member.reader.receive().map_err(|error| error.to_string())?;
+            let mut receiver =
+                Upkeep::of(&course.member.reader).receive().map_err(|error| error.to_string())?;
             while let Some(chunk) = transfer.next_chunk().map_err(|error| error.to_string())? {
                 receiver.take(chunk).map_err(|error| error.to_string())?;
             }

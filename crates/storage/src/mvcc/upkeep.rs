@@ -1,0 +1,50 @@
+//! What a member does to its own store outside the log: it rewrites files, receives a state, keeps notes
+//! and ages tokens. None of it changes what a revision holds.
+
+use std::sync::Arc;
+
+use super::reader::Reader;
+use super::state::State;
+use crate::base::types::Fatal;
+
+/// Maintains the store of a member. Cheap to clone. For tokens, `now` is in milliseconds, by any clock
+/// of the caller that never goes back.
+#[derive(Clone)]
+pub struct Upkeep {
+    pub(crate) state: Arc<State>,
+}
+
+impl Upkeep {
+    /// The upkeep of the store that `reader` reads.
+    pub fn of(reader: &Reader) -> Self {
+        Self { state: Arc::clone(&reader.state) }
+    }
+
+    pub(crate) fn reader(&self) -> Reader {
+        Reader::new(Arc::clone(&self.state))
+    }
+
+    /// Rewrites the files of the state if that frees a substantial part of them, and returns whether it
+    /// did. Blocking. Reads of old revisions wait until it is done.
+    ///
+    /// # Errors
+    /// The store was shut down.
+    pub fn defragment(&self) -> Result<bool, Fatal> {
+        self.state.persister().defragment()
+    }
+
+    /// Returns the user of a token, and restarts the lifetime of the token.
+    pub fn use_token(&self, token: &str, now: u64) -> Option<String> {
+        self.state.tokens.use_token(token, now)
+    }
+
+    /// Forgets tokens that were not used for `ttl` milliseconds.
+    pub fn expire_tokens(&self, now: u64, ttl: u64) {
+        self.state.tokens.expire(now, ttl);
+    }
+
+    /// Forgets all tokens.
+    pub fn forget_tokens(&self) {
+        self.state.tokens.clear();
+    }
+}
