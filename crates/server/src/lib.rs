@@ -9,8 +9,8 @@
 //! - `text`: shows the bytes of clients as text.
 //! - `metrics`: the metrics that code updates as events happen.
 //! - `logging`: where the log goes, and its format.
-//! - `activity`: who calls and what that costs, and the limits that keep clients from hurting others.
-//! - `audit`: the file that says who has changed what.
+//! - `activity`: who calls, what that costs and changes, and the limits that keep clients from hurting
+//!   others.
 //! - `net`: everything between a socket and a service: listeners, connections to others.
 //! - `auth`: who makes a request: tokens and client certificates.
 //! - `app`: what every service and background task receives, above all the member itself.
@@ -27,11 +27,10 @@
 //! - `failpoints`: the HTTP endpoint that arms failpoints, in builds that have them.
 //! - `fuzz`: the bodies of the fuzz targets.
 //! - `serve`: starts all this, and stops it in order.
-//! - `former_paths`: what has moved to other crates, under its old name.
+//! - `former_paths`: what has moved, under its old name.
 
 pub mod activity;
 pub mod app;
-pub mod audit;
 mod auth;
 pub mod background;
 mod backups;
@@ -55,6 +54,5 @@ pub mod text;
 pub mod version;
 pub mod watch;
 
-pub use auth::authenticator;
 pub use former_paths::*;
 pub use net::{dial, direct, discovery, grpc_layer, listen, shutdown};

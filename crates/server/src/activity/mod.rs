@@ -1,7 +1,9 @@
 //! Who calls this member and what that costs. `call` follows one call through the layers, and `window`
 //! sums up the calls of the last minutes. `budget` limits what one `client` can take from the others,
-//! and `stalls` ends responses that nobody reads when their memory is needed.
+//! and `stalls` ends responses that nobody reads when their memory is needed. `audit` logs who has
+//! changed what.
 
+pub mod audit;
 pub mod budget;
 pub mod call;
 pub mod client;
@@ -16,6 +18,7 @@ use std::time::Duration;
 use kelson_config::Config;
 use parking_lot::Mutex;
 
+use audit::Audit;
 use budget::Budget;
 use call::Call;
 use client::{Client, ClientName, Remote};
@@ -38,6 +41,8 @@ pub struct Activity {
     pub window: Window,
     /// The responses that wait for their clients.
     pub stalls: Stalls,
+    /// Where the changes of callers are logged.
+    pub(crate) audit: Option<Audit>,
     pub(crate) tracer: Option<Tracer>,
     clients: Mutex<HashMap<ClientName, Arc<Client>>>,
 }

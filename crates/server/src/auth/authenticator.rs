@@ -6,14 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kelson_api::Error;
-use kelson_api::command::{AuthInfo, Login, command::Op};
-use kelson_api::etcdserverpb::TxnRequest;
+use kelson_api::command::{AuthInfo, Login};
 use kelson_config::{Config, InvalidValue};
-use kelson_raft::{MemberChange, Node, ProposeError};
-use kelson_storage::{Outcome, Reader, Reply, Upkeep};
+use kelson_raft::Node;
+use kelson_storage::{Reader, Upkeep};
 
-use crate::activity::call::Call;
-use crate::audit::Audit;
 use crate::auth::jwt::Jwt;
 
 /// How often expired tokens are removed. Source: etcd.
@@ -76,10 +73,8 @@ pub struct Authenticator {
     /// How long an unused simple token stays valid. Unit: milliseconds.
     ttl: u64,
     /// Whether a verified client certificate identifies a user, as a token does.
-    takes_certificates: bool,
+    pub(crate) takes_certificates: bool,
     started: Instant,
-    /// Where the changes of callers are logged.
-    pub(crate) audit: Option<Audit>,
 }
 
 impl Authenticator {
@@ -93,7 +88,6 @@ impl Authenticator {
             ttl: 300_000,
             takes_certificates: false,
             started: Instant::now(),
-            audit: None,
         }
     }
 
@@ -123,14 +117,8 @@ impl Authenticator {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// The caller of a request with these credentials.
-    pub(crate) fn caller(self: &Arc<Self>, credentials: Credentials, call: Arc<Call>) -> Caller {
-        let Credentials { token, common_name } = credentials;
-        let name = common_name.filter(|_| self.takes_certificates);
-        Caller { authenticator: Arc::clone(self), token, name, call }
-    }
-
-    async fn recognize(&self, token: &str) -> Result<AuthInfo, Error> {
+    /// The user of a token.
+    pub(crate) async fn recognize(&self, token: &str) -> Result<AuthInfo, Error> {
         let user = match &self.token_provider {
             TokenProvider::Disabled => None,
             TokenProvider::Simple => self.recognize_simple(token).await?,
@@ -158,24 +146,26 @@ impl Authenticator {
         Ok(Upkeep::of(&self.reader).use_token(token, self.now()))
     }
 
-    /// Issues a token for a user whose password was correct at auth revision `revision`.
+    /// Makes a token for a user whose password was correct at auth revision `revision`.
     ///
     /// # Errors
-    /// `VerifyOnlyKey`, `AuthFailed`, `AuthNotEnabled`, and the errors of a proposal.
-    pub(crate) async fn log_in(&self, user: &str, revision: u64) -> Result<String, Error> {
+    /// `VerifyOnlyKey`, `AuthFailed`.
+    pub(crate) fn issue(&self, user: &str, revision: u64) -> Result<NewToken, Error> {
         match &self.token_provider {
             TokenProvider::Disabled => Err(Error::AuthFailed),
-            TokenProvider::Jwt(jwt) => jwt.sign(user, revision, now_unix()),
+            TokenProvider::Jwt(jwt) => jwt.sign(user, revision, now_unix()).map(NewToken::Signed),
             TokenProvider::Simple => {
-                let login = Login { user: user.to_owned(), token: random_word()? };
-                let outcome = self.node.propose_for(AuthInfo::default(), Op::Login(login)).await?;
-                match outcome.result? {
-                    Reply::Login(token) => Ok(token),
-                    _ => Err(Error::AuthFailed),
-                }
+                Ok(NewToken::Simple(Login { user: user.to_owned(), token: random_word()? }))
             }
         }
     }
+}
+
+/// A token that no client has yet.
+pub(crate) enum NewToken {
+    Signed(String),
+    /// It is valid once this command is applied.
+    Simple(Login),
 }
 
 /// How a request identifies its user.
@@ -184,7 +174,7 @@ pub(crate) struct Credentials {
     /// The token, whatever its kind.
     pub(crate) token: Option<String>,
     /// The common name in the certificate.
-    common_name: Option<String>,
+    pub(crate) common_name: Option<String>,
 }
 
 impl Credentials {
@@ -232,152 +222,6 @@ fn random_word() -> Result<String, Error> {
         word.extend(letters.take(SIMPLE_LEN - word.len()));
     }
     Ok(word)
-}
-
-/// The caller of one request. A service must check it before it answers.
-#[must_use = "check the caller, or ignore it explicitly"]
-pub struct Caller {
-    authenticator: Arc<Authenticator>,
-    token: Option<String>,
-    name: Option<String>,
-    pub(crate) call: Arc<Call>,
-}
-
-impl Caller {
-    /// The user, or `None` if the request names none. For a simple token this restarts its
-    /// lifetime.
-    ///
-    /// # Errors
-    /// `InvalidAuthToken`, and those of a read barrier if this member does not know the token yet.
-    async fn identify(&self) -> Result<Option<AuthInfo>, Error> {
-        let reader = &self.authenticator.reader;
-        if let Some(token) = self.token.as_ref().filter(|_| reader.is_auth_enabled()) {
-            let auth_info = self.authenticator.recognize(token).await?;
-            self.call.notes().user.clone_from(&auth_info.user);
-            return Ok(Some(auth_info));
-        }
-        let auth_info =
-            |name: &String| AuthInfo { user: name.clone(), auth_revision: reader.auth_revision() };
-        Ok(self.name.as_ref().map(auth_info))
-    }
-
-    /// The user for a command or for a permission check of the store. Empty if the request names
-    /// none.
-    ///
-    /// # Errors
-    /// `InvalidAuthToken`, and those of a read barrier. The methods below return them, too.
-    pub(crate) async fn auth_info(&self) -> Result<AuthInfo, Error> {
-        Ok(self.identify().await?.unwrap_or_default())
-    }
-
-    /// Checks that the request names a user, if auth is enabled.
-    ///
-    /// # Errors
-    /// `InvalidAuthToken`, `UserEmpty`.
-    pub(crate) async fn require_user(&self) -> Result<(), Error> {
-        let is_enabled = self.authenticator.reader.is_auth_enabled();
-        match self.identify().await? {
-            None if is_enabled => Err(Error::UserEmpty),
-            _ => Ok(()),
-        }
-    }
-
-    /// Checks that the user has the role root.
-    ///
-    /// # Errors
-    /// `InvalidAuthToken`, `UserEmpty`, `UserNotFound`, `PermissionDenied`.
-    pub(crate) async fn require_admin(&self) -> Result<(), Error> {
-        self.authenticator.reader.check_admin(&self.auth_info().await?)
-    }
-
-    /// Checks that the user may read a range.
-    ///
-    /// # Errors
-    /// `InvalidAuthToken`, and those of `Reader::check_range`.
-    pub(crate) async fn authorize_range(
-        &self,
-        key: &[u8],
-        range_end: &[u8],
-    ) -> Result<ReadPermit, Error> {
-        let auth_info = self.auth_info().await?;
-        self.authenticator.reader.check_range(&auth_info, key, range_end)?;
-        Ok(self.read_permit(&auth_info))
-    }
-
-    /// Checks that the user may run a read-only transaction on this member.
-    ///
-    /// # Errors
-    /// As [`Caller::authorize_range`].
-    pub(crate) async fn authorize_txn(&self, request: &TxnRequest) -> Result<ReadPermit, Error> {
-        let auth_info = self.auth_info().await?;
-        self.authenticator.reader.check_txn(&auth_info, request)?;
-        Ok(self.read_permit(&auth_info))
-    }
-
-    fn read_permit(&self, auth_info: &AuthInfo) -> ReadPermit {
-        ReadPermit {
-            reader: self.authenticator.reader.clone(),
-            auth_revision: auth_info.auth_revision,
-        }
-    }
-
-    /// Proposes a command on behalf of the caller.
-    ///
-    /// # Errors
-    /// `InvalidAuthToken`, and those of `Node::propose_for`.
-    pub(crate) async fn propose(&self, op: Op) -> Result<Outcome, Error> {
-        self.replicate(op, false).await
-    }
-
-    /// As [`Caller::propose`], for commands that free resources: they go ahead of others.
-    ///
-    /// # Errors
-    /// As [`Caller::propose`].
-    pub(crate) async fn propose_urgent(&self, op: Op) -> Result<Outcome, Error> {
-        self.replicate(op, true).await
-    }
-
-    /// Changes the members on behalf of the caller, whose permission the service has checked.
-    pub(crate) async fn change_members(&self, change: MemberChange) -> Result<u64, ProposeError> {
-        let pending =
-            self.authenticator.audit.as_ref().map(|audit| audit.members(&self.call, &change));
-        let result = self.authenticator.node.change_members(change).await;
-        if let Some(pending) = pending {
-            pending.finish(result.as_ref().map(|_| None));
-        }
-        result
-    }
-
-    async fn replicate(&self, op: Op, is_urgent: bool) -> Result<Outcome, Error> {
-        let auth_info = self.auth_info().await?;
-        let pending = self.authenticator.audit.as_ref().map(|audit| audit.command(&self.call, &op));
-        let result = self.authenticator.node.propose_timed(auth_info, op, is_urgent).await;
-        if let Some(pending) = pending {
-            pending.finish(result.as_ref().map(|(outcome, _)| Some(outcome)));
-        }
-        let (outcome, times) = result?;
-        let mut notes = self.call.notes();
-        (notes.replication, notes.apply) = (times.replication, times.apply);
-        Ok(outcome)
-    }
-}
-
-/// A read that was allowed. The permission holds as long as users and roles do not change.
-pub(crate) struct ReadPermit {
-    reader: Reader,
-    /// 0 = the request names no user.
-    auth_revision: u64,
-}
-
-impl ReadPermit {
-    /// Checks the permission again once the answer is ready: it may have changed during the read.
-    ///
-    /// # Errors
-    /// `AuthOldRevision`.
-    pub(crate) fn recheck(&self) -> Result<(), Error> {
-        let is_old = self.auth_revision != 0 && self.auth_revision != self.reader.auth_revision();
-        if is_old && self.reader.is_auth_enabled() { Err(Error::AuthOldRevision) } else { Ok(()) }
-    }
 }
 
 #[cfg(test)]

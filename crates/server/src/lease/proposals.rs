@@ -26,7 +26,7 @@ impl Lessor {
         if self.app.reader.granted_lease(id).is_some_and(|lease| lease.grant == grant) {
             let revoke = Op::LeaseRevoke(LeaseRevokeRequest { id });
             let result = self.app.node.propose_as_leader(revoke, term).await;
-            if let (Some(audit), Ok(outcome)) = (&self.app.authenticator.audit, &result)
+            if let (Some(audit), Ok(outcome)) = (&self.app.activity.audit, &result)
                 && outcome.result.is_ok()
             {
                 audit.expiry(id, outcome.revision);

@@ -51,7 +51,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
         watch_streams: app.metrics.mvcc_watch_stream.get(),
         watchers: app.metrics.mvcc_watcher.get(),
         refusals: app.activity.budget.refusals.load(Relaxed),
-        audit_lost_lines: app.authenticator.audit.as_ref().map_or(0, |audit| audit.lost()),
+        audit_lost_lines: app.activity.audit.as_ref().map_or(0, |audit| audit.lost()),
         certificates,
         unreadable_certificates,
         backups: backups.map(|backups| Backups {

@@ -42,7 +42,7 @@ pub(super) fn budget(families: &mut MetricFamilies, app: &App) {
     );
     let help = "Calls that were refused or ended to protect other clients.";
     families.counter("kelson_overload_refusals_total", help, budget.refusals.load(Relaxed));
-    if let Some(audit) = &app.authenticator.audit {
+    if let Some(audit) = &app.activity.audit {
         families.counter(
             "kelson_audit_lost_lines_total",
             "Lines that the audit log lacks.",

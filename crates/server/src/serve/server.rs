@@ -17,8 +17,8 @@ use tonic::Status;
 use super::node_config::node_config;
 use super::{ServeError, heal, log_replacement_commands, notify, texts};
 use crate::activity::Activity;
+use crate::activity::audit::Audit;
 use crate::app::App;
-use crate::audit::Audit;
 use crate::auth::authenticator::{Authenticator, TokenProvider};
 use crate::background::{self, corruption, etcd_hashes, leadership};
 use crate::backups;
@@ -238,16 +238,15 @@ impl Server {
         traffic: TrafficByUrl,
         token_provider: TokenProvider,
     ) -> Result<RunningMember, ServeError> {
-        let activity = Arc::new(Activity::new(config));
-        let audit = Audit::open(config)
+        let mut activity = Activity::new(config);
+        activity.audit = Audit::open(config)
             .map_err(|error| ServeError::Audit(config.audit_log.clone(), error))?;
         let started = heal::start(node_config(config, dialer).await?, config.auto_heal).await;
         let (node, reader) =
             started.inspect_err(|error| log_replacement_commands(config, error))?;
         defragment_at_start(config, &reader).await?;
-        let mut authenticator =
+        let authenticator =
             Authenticator::new(node.clone(), reader.clone()).with_flags(token_provider, config);
-        authenticator.audit = audit;
         let app = App {
             node,
             reader,
@@ -257,7 +256,7 @@ impl Server {
             stopping: self.shutdown.stopping(),
             probes: Arc::default(),
             traffic,
-            activity,
+            activity: Arc::new(activity),
             alarm_causes: Arc::default(),
         };
         let background = background::start(&app, &background::CorruptionChecks::new(config));
@@ -356,7 +355,7 @@ impl Server {
             tasks.shutdown().await;
             background.stop().await;
             app.node.shutdown().await;
-            if let Some(audit) = &app.authenticator.audit {
+            if let Some(audit) = &app.activity.audit {
                 audit.flush().await;
             }
         }

@@ -9,9 +9,10 @@ use kelson_api::Error;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 
+use super::caller::Caller;
 use crate::activity::call::Call;
 use crate::app::App;
-use crate::auth::authenticator::{Caller, Credentials};
+use crate::auth::authenticator::Credentials;
 use crate::net::listen::ClientCommonName;
 
 /// After this many election timeouts without a leader, a stream that requires one ends.
@@ -20,14 +21,14 @@ const MISSES_MAX: u32 = 3;
 /// Admits calls to this member.
 #[derive(Clone)]
 pub struct Admission {
-    app: App,
+    app: Arc<App>,
 }
 
 impl Admission {
     /// Creates the checks for the member of `app`.
     #[must_use]
     pub fn new(app: &App) -> Self {
-        Self { app: app.clone() }
+        Self { app: Arc::new(app.clone()) }
     }
 
     /// Admits a unary call. `learner_serves` says whether a learner answers this request.
@@ -52,7 +53,7 @@ impl Admission {
         if info.requires_leader && self.app.node.status().leader.is_none() {
             return Err(Error::NoLeader);
         }
-        Ok(self.app.authenticator.caller(info.credentials, info.call))
+        Ok(Caller::new(Arc::clone(&self.app), info.credentials, info.call))
     }
 
     /// Admits a unary call that learners refuse. Returns its caller and its message.
@@ -105,7 +106,7 @@ impl Admission {
         if required {
             self.wait_for_leader(leader_watch.clone()).await?;
         }
-        Ok((self.app.authenticator.caller(info.credentials, info.call), leader_watch))
+        Ok((Caller::new(Arc::clone(&self.app), info.credentials, info.call), leader_watch))
     }
 
     /// Returns once the member knows a leader.

@@ -9,9 +9,10 @@ use kelson_api::etcdserverpb::*;
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
+use super::caller::Caller;
 use super::hashing::{PasswordHasher, significant};
 use crate::app::App;
-use crate::auth::authenticator::Caller;
+use crate::auth::authenticator::NewToken;
 
 /// Serves users, roles and tokens.
 pub(super) struct AuthService {
@@ -32,6 +33,18 @@ impl AuthService {
     /// Proposes a change. Returns the response header.
     async fn change(&self, caller: Caller, op: Op) -> Result<Option<ResponseHeader>, Status> {
         Ok(self.app.header(caller.change_auth(op).await?))
+    }
+
+    /// A valid token for a user whose password was correct at auth revision `revision`.
+    async fn log_in(&self, user: &str, revision: u64) -> Result<String, Error> {
+        let login = match self.app.authenticator.issue(user, revision)? {
+            NewToken::Signed(token) => return Ok(token),
+            NewToken::Simple(login) => Op::Login(login),
+        };
+        match self.app.node.propose_for(Default::default(), login).await?.result? {
+            kelson_storage::Reply::Login(token) => Ok(token),
+            _ => Err(Error::AuthFailed),
+        }
     }
 
     /// Waits until this member has applied all earlier changes. Returns the response header.
@@ -101,7 +114,7 @@ impl Auth for AuthService {
         self.app.node.read_barrier().await?;
         let token = loop {
             let revision = self.check_password(&name, &password).await?;
-            let token = self.app.authenticator.log_in(&name, revision).await?;
+            let token = self.log_in(&name, revision).await?;
             // If the revision has changed, the password may have changed during the check: try
             // again.
             if revision == self.app.reader.auth_revision() {

@@ -8,10 +8,11 @@ use kelson_api::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, PutRequest, PutResponse, TxnRequest,
     TxnResponse,
 };
-use kelson_storage::{CompactionTicket, Reader, Reply};
+use kelson_raft::{MemberChange, ProposeError};
+use kelson_storage::{CompactionTicket, Outcome, Reply};
 use tonic::Status;
 
-use crate::auth::authenticator::Caller;
+use super::caller::Caller;
 
 /// Takes a response out of the outcome of its command, with the store revision.
 macro_rules! response {
@@ -44,17 +45,13 @@ impl Caller {
 
     /// Compacts the history. If the request is for a physical compaction, this waits until the rows
     /// are removed from the disk.
-    pub(super) async fn compact(
-        &self,
-        request: CompactionRequest,
-        reader: &Reader,
-    ) -> Result<(), Status> {
+    pub(super) async fn compact(&self, request: CompactionRequest) -> Result<(), Status> {
         let is_physical = request.physical;
         let outcome = self.propose_urgent(Op::Compaction(request)).await?;
         // A client that asks for this may rely on the removal of the rows, even if another client
         // has compacted them.
         if is_physical && matches!(outcome.result, Err(Error::Compacted)) {
-            wait_for_compaction(reader.compaction_ticket()).await?;
+            wait_for_compaction(self.app.reader.compaction_ticket()).await?;
         }
         let (ticket, _) = response!(outcome, Compact(ticket))?;
         if let Some(ticket) = ticket {
@@ -87,6 +84,39 @@ impl Caller {
     /// revision.
     pub(super) async fn change_auth(&self, op: Op) -> Result<i64, Status> {
         response!(self.propose(op).await?, Auth).map(|((), revision)| revision)
+    }
+
+    /// Changes the members on behalf of the caller, whose permission the service has checked.
+    pub(super) async fn change_members(&self, change: MemberChange) -> Result<u64, ProposeError> {
+        let pending =
+            self.app.activity.audit.as_ref().map(|audit| audit.members(&self.call, &change));
+        let result = self.app.node.change_members(change).await;
+        if let Some(pending) = pending {
+            pending.finish(result.as_ref().map(|_| None));
+        }
+        result
+    }
+
+    async fn propose(&self, op: Op) -> Result<Outcome, Error> {
+        self.replicate(op, false).await
+    }
+
+    /// For commands that free resources: they go ahead of others.
+    async fn propose_urgent(&self, op: Op) -> Result<Outcome, Error> {
+        self.replicate(op, true).await
+    }
+
+    async fn replicate(&self, op: Op, is_urgent: bool) -> Result<Outcome, Error> {
+        let auth_info = self.auth_info().await?;
+        let pending = self.app.activity.audit.as_ref().map(|audit| audit.command(&self.call, &op));
+        let result = self.app.node.propose_timed(auth_info, op, is_urgent).await;
+        if let Some(pending) = pending {
+            pending.finish(result.as_ref().map(|(outcome, _)| Some(outcome)));
+        }
+        let (outcome, times) = result?;
+        let mut notes = self.call.notes();
+        (notes.replication, notes.apply) = (times.replication, times.apply);
+        Ok(outcome)
     }
 }
 

@@ -216,7 +216,7 @@ impl Kv for KvService {
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
         let (caller, request) = self.admission.admit(request)?;
-        caller.compact(request, &self.app.reader).await?;
+        caller.compact(request).await?;
         let header = self.app.header(self.app.reader.revision());
         Ok(Response::new(CompactionResponse { header }))
     }

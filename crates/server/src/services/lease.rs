@@ -16,9 +16,9 @@ use kelson_api::etcdserverpb::{
 use tonic::{Request, Response, Status, Streaming};
 
 use super::admission::{Admission, CallInfo, LeaderWatch};
+use super::caller::Caller;
 use super::error_texts;
 use crate::app::App;
-use crate::auth::authenticator::Caller;
 use crate::lease::Lessor;
 use crate::quota::{LEASE_COST, Quota};
 

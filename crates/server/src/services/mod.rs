@@ -10,6 +10,7 @@ pub mod watch;
 
 mod auth;
 mod blocking;
+pub(crate) mod caller;
 mod cluster;
 mod commands;
 mod contest;

@@ -12,9 +12,9 @@ use tonic::Status;
 
 use super::admission::LeaderWatch;
 use super::blocking::BlockingPool;
+use super::caller::ReadPermit;
 use crate::activity::budget::{LARGE, Share};
 use crate::app::App;
-use crate::auth::authenticator::ReadPermit;
 
 /// The responses of one call.
 pub(super) type Chunks =

@@ -20,9 +20,9 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tower::Service;
 
 use super::admission::{Admission, CallInfo, LeaderWatch};
+use super::caller::Caller;
 use super::error_texts::translate;
 use crate::app::App;
-use crate::auth::authenticator::Caller;
 use crate::metrics::Metrics;
 use crate::watch::{
     EndSignal, Hub, HubHandle, MemberSource, RangeAuthorizer, StreamOptions, Tuning, WatchCodec,

@@ -13,6 +13,7 @@ use crate::auth::authenticator::Credentials;
 use crate::gateway::Gateway;
 use crate::net::listen::{ClientCommonName, HttpResponse, OverTls};
 use crate::report::{Reporter, Viewer, tables};
+use crate::services::caller::Caller;
 
 /// Even if a key got into the page as markup, it could neither run nor load anything.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
@@ -96,7 +97,7 @@ impl StatusPage {
         let name = request.extensions().get::<ClientCommonName>().map(|name| &*name.0);
         let credentials =
             Credentials::read(|name| request.headers().get(name).map(HeaderValue::as_bytes), name);
-        let caller = reporter.app.authenticator.caller(credentials, Arc::default());
+        let caller = Caller::new(Arc::new(reporter.app.clone()), credentials, Arc::default());
         caller.auth_info().await.map_or(Viewer::Stranger, |user| reporter.viewer(user))
     }
 

@@ -1,0 +1,120 @@
+//! The caller of a request, and the checks of its permissions. `commands` sends its writes to Raft.
+
+use std::sync::Arc;
+
+use kelson_api::Error;
+use kelson_api::command::AuthInfo;
+use kelson_api::etcdserverpb::TxnRequest;
+use kelson_storage::Reader;
+
+use crate::activity::call::Call;
+use crate::app::App;
+use crate::auth::authenticator::Credentials;
+
+/// The caller of one request. A service must check it before it answers.
+#[must_use = "check the caller, or ignore it explicitly"]
+pub struct Caller {
+    pub(super) app: Arc<App>,
+    token: Option<String>,
+    name: Option<String>,
+    pub(crate) call: Arc<Call>,
+}
+
+impl Caller {
+    pub(crate) fn new(app: Arc<App>, credentials: Credentials, call: Arc<Call>) -> Self {
+        let name = credentials.common_name.filter(|_| app.authenticator.takes_certificates);
+        Self { app, token: credentials.token, name, call }
+    }
+
+    /// The user, or `None` if the request names none. For a simple token this restarts its
+    /// lifetime.
+    ///
+    /// # Errors
+    /// `InvalidAuthToken`, and those of a read barrier if this member does not know the token yet.
+    async fn identify(&self) -> Result<Option<AuthInfo>, Error> {
+        let reader = &self.app.reader;
+        if let Some(token) = self.token.as_ref().filter(|_| reader.is_auth_enabled()) {
+            let auth_info = self.app.authenticator.recognize(token).await?;
+            self.call.notes().user.clone_from(&auth_info.user);
+            return Ok(Some(auth_info));
+        }
+        let auth_info =
+            |name: &String| AuthInfo { user: name.clone(), auth_revision: reader.auth_revision() };
+        Ok(self.name.as_ref().map(auth_info))
+    }
+
+    /// The user for a command or for a permission check of the store. Empty if the request names
+    /// none.
+    ///
+    /// # Errors
+    /// `InvalidAuthToken`, and those of a read barrier. The methods below return them, too.
+    pub(crate) async fn auth_info(&self) -> Result<AuthInfo, Error> {
+        Ok(self.identify().await?.unwrap_or_default())
+    }
+
+    /// Checks that the request names a user, if auth is enabled.
+    ///
+    /// # Errors
+    /// `InvalidAuthToken`, `UserEmpty`.
+    pub(crate) async fn require_user(&self) -> Result<(), Error> {
+        let is_enabled = self.app.reader.is_auth_enabled();
+        match self.identify().await? {
+            None if is_enabled => Err(Error::UserEmpty),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the user has the role root.
+    ///
+    /// # Errors
+    /// `InvalidAuthToken`, `UserEmpty`, `UserNotFound`, `PermissionDenied`.
+    pub(crate) async fn require_admin(&self) -> Result<(), Error> {
+        self.app.reader.check_admin(&self.auth_info().await?)
+    }
+
+    /// Checks that the user may read a range.
+    ///
+    /// # Errors
+    /// `InvalidAuthToken`, and those of `Reader::check_range`.
+    pub(crate) async fn authorize_range(
+        &self,
+        key: &[u8],
+        range_end: &[u8],
+    ) -> Result<ReadPermit, Error> {
+        let auth_info = self.auth_info().await?;
+        self.app.reader.check_range(&auth_info, key, range_end)?;
+        Ok(self.read_permit(&auth_info))
+    }
+
+    /// Checks that the user may run a read-only transaction on this member.
+    ///
+    /// # Errors
+    /// As [`Caller::authorize_range`].
+    pub(crate) async fn authorize_txn(&self, request: &TxnRequest) -> Result<ReadPermit, Error> {
+        let auth_info = self.auth_info().await?;
+        self.app.reader.check_txn(&auth_info, request)?;
+        Ok(self.read_permit(&auth_info))
+    }
+
+    fn read_permit(&self, auth_info: &AuthInfo) -> ReadPermit {
+        ReadPermit { reader: self.app.reader.clone(), auth_revision: auth_info.auth_revision }
+    }
+}
+
+/// A read that was allowed. The permission holds as long as users and roles do not change.
+pub(crate) struct ReadPermit {
+    reader: Reader,
+    /// 0 = the request names no user.
+    auth_revision: u64,
+}
+
+impl ReadPermit {
+    /// Checks the permission again once the answer is ready: it may have changed during the read.
+    ///
+    /// # Errors
+    /// `AuthOldRevision`.
+    pub(crate) fn recheck(&self) -> Result<(), Error> {
+        let is_old = self.auth_revision != 0 && self.auth_revision != self.reader.auth_revision();
+        if is_old && self.reader.is_auth_enabled() { Err(Error::AuthOldRevision) } else { Ok(()) }
+    }
+}
