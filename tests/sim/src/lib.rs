@@ -10,7 +10,7 @@
 //!
 //! Each module uses only those above it in this list:
 //!
-//! - `args`: the words of the command line.
+//! - `args`: the options that several commands share.
 //! - `sys`: system calls.
 //! - `crew`: runs work in several processes.
 //! - `trace`: the recorded calls of a run.

@@ -6,8 +6,9 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use kelson_sim::args::Args;
-use kelson_sim::calls::command::{failed_call, failed_calls};
+use clap::Parser;
+use kelson_sim::args::{Workers, keep_dir};
+use kelson_sim::calls::command as calls;
 use kelson_sim::cluster::command;
 use kelson_sim::cuts::{Choice, Only};
 use kelson_sim::enumerate::{self, Extent, Report, Violation};
@@ -18,45 +19,60 @@ use kelson_sim::trace::{self, Call};
 use kelson_sim::worker::{self, Task};
 use kelson_sim::{image, run};
 
-const USAGE: &str = "\
-usage: kelson-sim crash-points [--operations 1000] [--seed 1] [--subsets 1] [--only kill|power]
-                               [--from CALL] [--to CALL] [--cut NAME] [--trace FILE]
-                               [--workers 2] [--keep DIR]
-  Records a run of one member, cuts it after every storage call, starts a member on what is left, and
-  judges it. --trace cuts a trace that an earlier enumeration kept, with the seed and the number of
-  operations of that one.
+/// Simulates crashes and clusters. Exit code 0: nothing was found; 1: violations; 2: nothing could be
+/// tested.
+#[derive(Parser)]
+#[command(name = "kelson-sim")]
+enum Command {
+    /// Records a run of one member, cuts it after every storage call, starts a member on what is left,
+    /// and judges it
+    CrashPoints(CrashPoints),
+    /// Lets one system call that concerns files fail in each run of a member, starts it again, and
+    /// judges it
+    FailedCalls(calls::Args),
+    /// Starts a member whose files are not all of one moment: each of them is missing once, or is an
+    /// older one
+    OldFiles {
+        /// Only this change
+        #[arg(long, value_name = "NAME")]
+        change: Option<String>,
+        #[command(flatten)]
+        workers: Workers,
+    },
+    #[command(flatten)]
+    Simulation(command::Simulation),
+    /// The commands of child processes.
+    #[command(external_subcommand)]
+    Child(Vec<String>),
+}
 
-       kelson-sim failed-calls [--operations 30] [--seed 1] [--only PHASE,...] [--call NAME] [--all]
-                               [--from N] [--to N] [--failure NAME] [--workers 2] [--keep DIR]
-  Lets one system call that concerns files fail in each run of a member, starts it again, and judges it.
-
-       kelson-sim old-files [--change NAME] [--workers 2]
-  Starts a member whose files are not all of one moment: each of them is missing once, or is an older one.
-
-       kelson-sim turmoil [--seed 1 | --seeds A..B] [--members 3|5] [--seconds 20] [--workers 2]
-                          [--without STEP,...] [--shrink]
-                          [--flaw no-sync|early-ack|local-reads|panic]
-                          [--trace FILE] [--log FILTER] [--keep DIR]
-  Runs clusters of whole members on a simulated network, disk and clock, one for each seed, under faults
-  that the seed draws, heals them, and judges what clients and members showed. --without leaves steps of
-  the schedule out, --shrink looks for the fewest that break the same rule, --flaw plants an error.
-
-       kelson-sim walk [--seed 1 | --seeds A..B] [--path TRANSITION,...] [--workers 2]
-                       [--without STEP,...] [--shrink] [--flaw NAME]
-                       [--trace FILE] [--log FILTER] [--keep DIR]
-  Leads such clusters from one state to the next: members are added, promoted, removed, restarted, put back
-  to older data, replaced, while the seed draws what hurts each step. --path takes these transitions.
-
-       kelson-sim mixed [--seed N | --seeds A..B] [--workers 2]
-  Four Kelson members join members that follow the rules of etcd. The network splits during changes of members.
-
-       kelson-sim links [--members 3|4|5] [--seed N | --seeds A..B] [--workers 2]
-                        [--round-trip MS] [--sync MS]
-  Takes every set of running members and of links between them in which one member reaches a majority, one
-  for each seed: a write must succeed within three election timeouts, and leadership must rest then.
-  The members can be far apart or have slow disks. Their election timeout is 500 ms.
-
-  Exit code 0: nothing was found; 1: violations; 2: nothing could be tested.";
+#[derive(clap::Args)]
+struct CrashPoints {
+    #[arg(long, default_value_t = 1000)]
+    operations: usize,
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Power cuts at each call that keep some of the unsynced writes
+    #[arg(long, default_value_t = 1)]
+    subsets: u64,
+    #[arg(long, value_parser = ["kill", "power"])]
+    only: Option<String>,
+    #[arg(long, value_name = "CALL")]
+    from: Option<u64>,
+    #[arg(long, value_name = "CALL")]
+    to: Option<u64>,
+    /// Only this cut, as a violation names it
+    #[arg(long, value_name = "NAME")]
+    cut: Option<String>,
+    /// Cut a trace that an earlier enumeration kept, with the seed and the operations of that one
+    #[arg(long, value_name = "FILE")]
+    trace: Option<PathBuf>,
+    #[command(flatten)]
+    workers: Workers,
+    /// Where the files of a violation are kept
+    #[arg(long, value_name = "DIR", default_value_os_t = keep_dir())]
+    keep: PathBuf,
+}
 
 #[allow(unsafe_code, reason = "the variable of this process has no safe form")]
 fn main() -> ExitCode {
@@ -64,41 +80,38 @@ fn main() -> ExitCode {
     // this machine, which rely on unsynced data.
     // SAFETY: no other thread exists yet that could read the environment.
     unsafe { std::env::set_var("PATH", "/dev/null") };
-    let mut words = std::env::args().skip(1);
-    let word = words.next();
-    run_command(word.as_deref(), words).unwrap_or_else(|text| {
+    let command = Command::parse();
+    run_command(command).unwrap_or_else(|text| {
         eprintln!("kelson-sim: {text}");
         ExitCode::from(2)
     })
 }
 
-fn run_command(
-    word: Option<&str>,
-    words: std::iter::Skip<std::env::Args>,
-) -> Result<ExitCode, String> {
-    match word {
-        Some("crash-points") => crash_points(Args::new(words)),
-        Some("failed-calls") => failed_calls(Args::new(words)),
-        Some("failed-call") => {
-            log_to_stderr();
-            failed_call(&words.collect::<Vec<_>>())
-        }
-        Some("old-files") => old_files(Args::new(words)),
-        Some("old-file") => old_file(&words.collect::<Vec<_>>()),
-        Some("member") => member(&words.collect::<Vec<_>>()),
-        Some("turmoil") => command::turmoil(Args::new(words)),
-        Some("walk") => command::walk(Args::new(words)),
-        Some("mixed") => command::mixed(Args::new(words)),
-        Some("links") => command::links(Args::new(words)),
-        Some("cluster") => command::cluster(&words.collect::<Vec<_>>()),
-        Some("worker") => work(&words.collect::<Vec<_>>()),
-        _ => Err(USAGE.to_owned()),
+fn run_command(command: Command) -> Result<ExitCode, String> {
+    match command {
+        Command::CrashPoints(args) => crash_points(args),
+        Command::FailedCalls(args) => calls::failed_calls(args),
+        Command::OldFiles { change, workers } => old_files(change, workers.count()),
+        Command::Simulation(simulation) => command::run(simulation),
+        Command::Child(words) => match (words[0].as_str(), &words[1..]) {
+            ("failed-call", words) => {
+                log_to_stderr();
+                calls::failed_call(words)
+            }
+            ("old-file", words) => old_file(words),
+            ("member", words) => member(words),
+            ("cluster", words) => command::cluster(words),
+            ("worker", words) => work(words),
+            (other, _) => Err(format!("there is no command {other:?}; --help lists them")),
+        },
     }
 }
 
 /// Runs in the recorded process.
 fn member(words: &[String]) -> Result<ExitCode, String> {
-    let [dir, marks, from, seed, operations] = words else { return Err(USAGE.to_owned()) };
+    let [dir, marks, from, seed, operations] = words else {
+        return Err("`member` takes five words".to_owned());
+    };
     let number = |text: &String| text.parse::<u64>().map_err(|_| format!("{text:?} is no number"));
     let scale = Scale { seed: number(seed)?, operations: number(operations)? as usize };
     let code = run::run(Path::new(dir), Path::new(marks), scale, number(from)? as usize)?;
@@ -128,29 +141,21 @@ struct Wish {
     keep: PathBuf,
 }
 
-fn wish(mut args: Args) -> Result<Wish, String> {
-    let operations = args.number("operations")?.unwrap_or(1_000);
-    let scale = Scale { seed: args.number("seed")?.unwrap_or(1), operations: operations as usize };
-    let only = match args.take("only")?.as_deref() {
+fn wish(args: CrashPoints) -> Result<Wish, String> {
+    let only = match args.only.as_deref() {
         None => Only::All,
         Some("kill") => Only::Kill,
-        Some("power") => Only::Power,
-        Some(other) => return Err(format!("--only {other:?}: it is kill or power")),
+        Some(_) => Only::Power,
     };
-    let subsets = args.number("subsets")?.unwrap_or(1);
-    let choice = Choice { only, subsets, one: args.take("cut")? };
-    let keep =
-        args.take("keep")?.map_or_else(|| std::env::temp_dir().join("kelson-sim"), Into::into);
     let wish = Wish {
-        scale,
-        choice,
-        from: args.number("from")?,
-        to: args.number("to")?,
-        trace: args.take("trace")?.map(Into::into),
-        workers: args.number("workers")?.unwrap_or(2).clamp(1, 64) as usize,
-        keep,
+        scale: Scale { seed: args.seed, operations: args.operations },
+        choice: Choice { only, subsets: args.subsets, one: args.cut },
+        from: args.from,
+        to: args.to,
+        trace: args.trace,
+        workers: args.workers.count(),
+        keep: args.keep,
     };
-    args.done()?;
     if wish.choice.at(0, 0).is_empty() {
         let known = "kill, kill-within, power-none, power-all, power-some-0 and so on";
         return Err(format!("--cut: there is no such cut; known are {known}"));
@@ -158,7 +163,7 @@ fn wish(mut args: Args) -> Result<Wish, String> {
     Ok(wish)
 }
 
-fn crash_points(args: Args) -> Result<ExitCode, String> {
+fn crash_points(args: CrashPoints) -> Result<ExitCode, String> {
     let wish = wish(args)?;
     let program = std::env::current_exe().map_err(|error| format!("find myself: {error}"))?;
     let begun = Instant::now();

@@ -21,7 +21,6 @@ use kelson_raft::{Node, NodeConfig};
 use kelson_storage::{Options, Reader, Upkeep};
 use parking_lot::Mutex;
 
-use crate::args::Args;
 use crate::crew::{exit_code, share_out};
 use crate::enumerate::without_sync;
 use crate::image::fast_dir;
@@ -305,11 +304,8 @@ async fn start(home: &Path, data: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// The command `old-files`: tries all changes and prints the violations.
-pub fn old_files(mut args: Args) -> Result<ExitCode, String> {
-    let workers = args.number("workers")?.unwrap_or(2).clamp(1, 64) as usize;
-    let one = args.take("change")?;
-    args.done()?;
+/// The command `old-files`: tries all changes, or only `one`, and prints the violations.
+pub fn old_files(one: Option<String>, workers: usize) -> Result<ExitCode, String> {
     let program = std::env::current_exe().map_err(|error| format!("find myself: {error}"))?;
     let home = tempfile::tempdir_in(fast_dir()).map_err(|error| error.to_string())?;
     let life = Life::new(&program, home.path())?;

@@ -12,7 +12,7 @@ use super::course::{BASES, Home, PHASES, Phase, pass, plan, prepare};
 use super::judge::judge;
 use super::names::without_numbers;
 use super::trial::{Bench, Failure, Outcome, Tried, Wrong};
-use crate::args::Args;
+use crate::args::{Workers, keep_dir};
 use crate::crew::exit_code;
 use crate::image::fast_dir;
 use crate::moments::copy;
@@ -20,8 +20,36 @@ use crate::plan::Scale;
 use crate::recover::{Expected, hashes};
 use crate::worker::read_hashes;
 
-/// Default number of operations in the prepared directories.
-const OPERATIONS: u64 = 30;
+/// The command line of `failed-calls`.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Operations in the prepared directories
+    #[arg(long, default_value_t = 30)]
+    operations: usize,
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Only these phases
+    #[arg(long, value_name = "PHASE,...", value_delimiter = ',', value_parser = Phase::of)]
+    only: Vec<Phase>,
+    /// Only this system call
+    #[arg(long, value_name = "NAME")]
+    call: Option<String>,
+    /// Every call, instead of some of each kind
+    #[arg(long)]
+    all: bool,
+    #[arg(long, default_value_t = 1)]
+    from: usize,
+    #[arg(long)]
+    to: Option<usize>,
+    /// Only this failure, as a violation names it
+    #[arg(long, value_name = "NAME")]
+    failure: Option<String>,
+    #[command(flatten)]
+    workers: Workers,
+    /// Where the files of a violation are kept
+    #[arg(long, value_name = "DIR", default_value_os_t = keep_dir())]
+    keep: PathBuf,
+}
 
 /// The options of `failed-calls`.
 struct Wish {
@@ -35,28 +63,18 @@ struct Wish {
     keep: PathBuf,
 }
 
-fn wish(mut args: Args) -> Result<Wish, String> {
-    let operations = args.number("operations")?.unwrap_or(OPERATIONS) as usize;
-    let scale = Scale { seed: args.number("seed")?.unwrap_or(1), operations };
-    let phases = match args.take("only")? {
-        None => PHASES.to_vec(),
-        Some(names) => names.split(',').map(Phase::of).collect::<Result<_, _>>()?,
-    };
-    let extent = if args.take_flag("all") { Extent::All } else { Extent::Some };
-    let wish = Wish {
-        scale,
-        phases,
-        choice: Choice { extent, call: args.take("call")? },
-        one: args.take("failure")?.as_deref().map(Failure::parse).transpose()?,
-        from: args.number("from")?.unwrap_or(1) as usize,
-        to: args.number("to")?.unwrap_or(u64::MAX) as usize,
-        workers: args.number("workers")?.unwrap_or(2).clamp(1, 64) as usize,
-        keep: args
-            .take("keep")?
-            .map_or_else(|| std::env::temp_dir().join("kelson-sim"), Into::into),
-    };
-    args.done()?;
-    Ok(wish)
+fn wish(args: Args) -> Result<Wish, String> {
+    let extent = if args.all { Extent::All } else { Extent::Some };
+    Ok(Wish {
+        scale: Scale { seed: args.seed, operations: args.operations },
+        phases: if args.only.is_empty() { PHASES.to_vec() } else { args.only },
+        choice: Choice { extent, call: args.call },
+        one: args.failure.as_deref().map(Failure::parse).transpose()?,
+        from: args.from,
+        to: args.to.unwrap_or(usize::MAX),
+        workers: args.workers.count(),
+        keep: args.keep,
+    })
 }
 
 /// Tries all chosen failures, one per run of a member, and prints what went wrong.

@@ -17,7 +17,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use super::endings::Endings;
 use super::walk::{self, table};
 use super::{Flaw, Report, Run, Slow, TIME_FILE, links, panics, simulate};
-use crate::args::Args;
+use crate::args::{Workers, keep_dir};
 use crate::crew::{exit_code, share_out};
 use crate::image::fast_dir;
 
@@ -26,6 +26,8 @@ use crate::image::fast_dir;
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Default log filter for the members.
 const LOG: &str = "error,kelson_raft=warn,kelson_storage=warn";
+/// Default simulated time under faults. Unit: seconds.
+const SECONDS: u64 = 20;
 /// Most runs to spend on shrinking one schedule.
 const SHRINK_RUNS: usize = 200;
 /// Exit code of a child process that could not run the simulation. It says nothing about the
@@ -46,76 +48,137 @@ struct Wish {
 }
 
 /// The kind of simulation to run for each seed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Turmoil,
-    Walk,
-    Links,
-    Mixed,
+#[derive(clap::Subcommand)]
+pub enum Simulation {
+    /// Runs clusters of whole members on a simulated network, disk and clock under faults that the seed
+    /// draws, heals them, and judges what clients and members showed
+    Turmoil {
+        /// Members, 3 or 5
+        #[arg(long, default_value_t = 3)]
+        members: usize,
+        /// Simulated time under faults
+        #[arg(long, default_value_t = SECONDS, value_parser = clap::value_parser!(u64).range(4..=3600))]
+        seconds: u64,
+        /// The options of all simulations.
+        #[command(flatten)]
+        args: Args,
+    },
+    /// Leads such clusters from one state to the next: members are added, promoted, removed, restarted,
+    /// put back to older data and replaced, while the seed draws what hurts each step
+    Walk {
+        /// Take these transitions
+        #[arg(long, value_name = "TRANSITION,...")]
+        path: Option<String>,
+        /// The options of all simulations.
+        #[command(flatten)]
+        args: Args,
+    },
+    /// Four Kelson members join members that follow the rules of etcd. The network splits during changes
+    /// of members
+    Mixed(Args),
+    /// Takes every set of running members and of links between them in which one member reaches a
+    /// majority, one for each seed: a write must succeed within three election timeouts of 500 ms, and
+    /// leadership must rest then
+    Links {
+        /// Members, 3, 4 or 5
+        #[arg(long, default_value_t = 3)]
+        members: usize,
+        /// Time of a round trip between two members
+        #[arg(long, value_name = "MS", default_value_t = 0)]
+        round_trip: u64,
+        /// Time of a sync
+        #[arg(long, value_name = "MS", default_value_t = 0)]
+        sync: u64,
+        /// The options of all simulations.
+        #[command(flatten)]
+        args: Args,
+    },
 }
 
-fn wish(mut args: Args, kind: Kind) -> Result<Wish, String> {
-    let (is_walk, is_links) = (kind == Kind::Walk, kind == Kind::Links);
-    let is_mixed = kind == Kind::Mixed;
-    let members = if is_walk || is_mixed { None } else { args.number("members")? };
-    let members = members.unwrap_or(3) as usize;
-    if !(matches!(members, 3 | 5) || is_links && members == 4) {
-        let also = if is_links { ", 4" } else { "" };
-        return Err(format!("--members {members}: it is 3{also} or 5"));
+/// The options of all simulations.
+#[derive(clap::Args)]
+pub struct Args {
+    /// One seed; without it 1, or all for `links`
+    #[arg(long, conflicts_with = "seeds")]
+    seed: Option<u64>,
+    /// The seeds from A up to, and without, B
+    #[arg(long, value_name = "A..B", value_parser = range)]
+    seeds: Option<std::ops::Range<u64>>,
+    /// Leave these steps of the schedule out
+    #[arg(long, value_name = "STEP,...")]
+    without: Option<String>,
+    /// Look for the fewest steps that break the same rule
+    #[arg(long)]
+    shrink: bool,
+    /// Plant an error: no-sync, early-ack, local-reads or panic
+    #[arg(long, value_name = "NAME", value_parser = flaw)]
+    flaw: Option<Flaw>,
+    /// Keep what was seen of one seed
+    #[arg(long, value_name = "FILE")]
+    trace: Option<PathBuf>,
+    /// What the members log
+    #[arg(long, value_name = "FILTER", default_value = LOG)]
+    log: String,
+    #[command(flatten)]
+    workers: Workers,
+    /// Where the files of a violation are kept
+    #[arg(long, value_name = "DIR", default_value_os_t = keep_dir())]
+    keep: PathBuf,
+}
+
+/// What a simulation runs, but for the options of all, which it returns too.
+fn shape(simulation: Simulation) -> Result<(Run, Args), String> {
+    let (walk, links, without, flaw) = (None, None, Vec::new(), None);
+    let usual =
+        Run { seed: 0, members: 3, seconds: SECONDS, walk, links, is_mixed: false, without, flaw };
+    match simulation {
+        Simulation::Turmoil { members: members @ (3 | 5), seconds, args } => {
+            Ok((Run { members, seconds, ..usual }, args))
+        }
+        Simulation::Turmoil { members, .. } => Err(format!("--members {members}: it is 3 or 5")),
+        Simulation::Walk { path: text, args } => {
+            Ok((Run { walk: Some(path(&text.unwrap_or_default())?), ..usual }, args))
+        }
+        Simulation::Mixed(args) => Ok((Run { seconds: 8, is_mixed: true, ..usual }, args)),
+        Simulation::Links { members: members @ 3..=5, round_trip, sync, args } => {
+            let (far, slow) = (links::ELECTION, 2 * links::ELECTION);
+            if round_trip > far || sync > slow {
+                return Err(format!("--round-trip is at most {far}, --sync {slow} milliseconds"));
+            }
+            Ok((Run { members, links: Some(Slow { round_trip, sync }), ..usual }, args))
+        }
+        Simulation::Links { members, .. } => Err(format!("--members {members}: it is 3, 4 or 5")),
     }
-    let seeds = match (args.take("seeds")?, args.number("seed")?) {
-        (None, None) if is_links => 0..links::shapes(members).len() as u64,
-        (Some(_), Some(_)) => return Err("--seed and --seeds exclude each other".into()),
+}
+
+fn wish(simulation: Simulation) -> Result<Wish, String> {
+    let (run, args) = shape(simulation)?;
+    let seeds = match (args.seeds, args.seed) {
+        (Some(seeds), _) => seeds,
+        (None, None) if run.links.is_some() => 0..links::shapes(run.members).len() as u64,
         (None, seed) => {
             let seed = seed.unwrap_or(1);
             seed..seed.checked_add(1).ok_or("--seed: it is the largest number, take another")?
         }
-        (Some(text), None) => range(&text)?,
     };
-    let walk = is_walk.then(|| path(&args.take("path")?.unwrap_or_default())).transpose()?;
-    let without = match args.take("without")? {
-        None => Vec::new(),
-        Some(text) => numbers(&text)?,
-    };
-    let flaw = match args.take("flaw")? {
-        None => None,
-        Some(name) => Some(Flaw::from_name(&name).ok_or_else(|| {
-            let known: Vec<&str> = Flaw::ALL.iter().map(|(name, _)| *name).collect();
-            format!("--flaw {name:?}: known are {}", known.join(", "))
-        })?),
-    };
-    let links = if is_links {
-        let [round_trip, sync] = [args.number("round-trip")?, args.number("sync")?];
-        let [round_trip, sync] = [round_trip, sync].map(Option::unwrap_or_default);
-        if round_trip > links::ELECTION || sync > 2 * links::ELECTION {
-            let (far, slow) = (links::ELECTION, 2 * links::ELECTION);
-            return Err(format!("--round-trip is at most {far}, --sync {slow} milliseconds"));
-        }
-        Some(Slow { round_trip, sync })
-    } else {
-        None
-    };
-    let seconds = if kind == Kind::Turmoil { args.number("seconds")? } else { None };
-    let seconds = seconds.unwrap_or(if is_mixed { 8 } else { 20 });
-    if !(4..=3_600).contains(&seconds) {
-        return Err(format!("--seconds {seconds}: it is 4 to 3600"));
-    }
-    let keep =
-        args.take("keep")?.map_or_else(|| std::env::temp_dir().join("kelson-sim"), Into::into);
-    let wish = Wish {
-        run: Run { seed: seeds.start, members, seconds, walk, links, is_mixed, without, flaw },
-        seeds,
-        workers: args.number("workers")?.unwrap_or(2).clamp(1, 64) as usize,
-        keep,
-        trace: args.take("trace")?.map(Into::into),
-        log: args.take("log")?.unwrap_or_else(|| LOG.to_owned()),
-        is_to_shrink: args.take_flag("shrink"),
-    };
-    args.done()?;
-    if wish.trace.is_some() && wish.seeds.end - wish.seeds.start > 1 {
+    if args.trace.is_some() && seeds.end - seeds.start > 1 {
         return Err("--trace keeps what was seen of one seed: choose it with --seed".into());
     }
-    Ok(wish)
+    let without = numbers(&args.without.unwrap_or_default())?;
+    Ok(Wish {
+        run: Run { seed: seeds.start, without, flaw: args.flaw, ..run },
+        seeds,
+        workers: args.workers.count(),
+        keep: args.keep,
+        trace: args.trace,
+        log: args.log,
+        is_to_shrink: args.shrink,
+    })
+}
+
+fn flaw(name: &str) -> Result<Flaw, String> {
+    let known = || Flaw::ALL.map(|(name, _)| name).join(", ");
+    Flaw::from_name(name).ok_or_else(|| format!("known are {}", known()))
 }
 
 /// Parses a list of transition names.
@@ -157,36 +220,12 @@ fn list(numbers: &[usize]) -> String {
     if words.is_empty() { "-".to_owned() } else { words.join(",") }
 }
 
-/// The command `turmoil`.
+/// Runs a simulation for each of its seeds.
 ///
 /// # Errors
 /// The options are invalid, or a simulation could not run.
-pub fn turmoil(args: Args) -> Result<ExitCode, String> {
-    run_seeds(&wish(args, Kind::Turmoil)?)
-}
-
-/// The command `walk`.
-///
-/// # Errors
-/// The options are invalid, or a simulation could not run.
-pub fn walk(args: Args) -> Result<ExitCode, String> {
-    run_seeds(&wish(args, Kind::Walk)?)
-}
-
-/// The command `links`.
-///
-/// # Errors
-/// The options are invalid, or a simulation could not run.
-pub fn links(args: Args) -> Result<ExitCode, String> {
-    run_seeds(&wish(args, Kind::Links)?)
-}
-
-/// Runs clusters in which some members follow the rules of etcd.
-///
-/// # Errors
-/// As [`turmoil`].
-pub fn mixed(args: Args) -> Result<ExitCode, String> {
-    run_seeds(&wish(args, Kind::Mixed)?)
+pub fn run(simulation: Simulation) -> Result<ExitCode, String> {
+    run_seeds(&wish(simulation)?)
 }
 
 fn run_seeds(wish: &Wish) -> Result<ExitCode, String> {
