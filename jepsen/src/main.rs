@@ -4,7 +4,6 @@
 //!
 //! Each module uses only those above it in this list:
 //!
-//! - `args`: the words of the command line.
 //! - `sys`: system calls for namespaces, mounts and processes.
 //! - `page`: the memory that controls the shim in a member.
 //! - `capture`: records the packets of a run.
@@ -35,7 +34,6 @@
 //! - `selftest`: proves that the checks find planted errors.
 //! - `commands`: what `jepsen` can be asked to do.
 
-mod args;
 mod attack;
 mod bulk;
 mod call;
@@ -68,69 +66,70 @@ mod workload;
 
 use std::process::ExitCode;
 
-use args::Args;
+use clap::Parser;
 
-const USAGE: &str = "\
-usage: jepsen COMMAND [--target kelson|etcd] [--bin PATH] [--members N] [--seed N] [--store DIR]
-                      [--into DIR] [--flag=--name=value]... [--keep-data]
-                      [--tls]  (clients and members use TLS, with certificates that the run makes)
-                      [--etcd-members N] [--etcd-bin PATH]  (so many members run etcd beside Kelson)
-                      [--sabotage-local-reads]  (send linearizable reads as serializable ones, which
-                                                 the run must report)
-  run [--workload mixed] [--class CLASS]... [--fault FAULT]... [--calm] [--seconds 30] [--rate 300]
-      [--disk ext4|xfs|none|auto] [--schedule FILE] [--rootless]
-                                           one workload against faults; --calm injects none
-  run --smoke                              ten faults of six classes, about a minute
-  run --matrix [--workload W]... [--class C]... [--seconds 30] [--rate 300] [--disk auto]
-                                           every workload against every class of faults, and a table
-  scenario [NAME]... [--rate 300] [--old-etcd]
-                                           scenarios by name, or all
-  soak [--hours 1] [--episode 300] [--ledger jepsen/ledger.jsonl]
-                                           new clusters and seeds until the first violation
-  replay DIR [--times 5]                   repeat a recorded run with its seed and schedule
-  check DIR                                check a recorded run again
-  shrink DIR                               reduce a bad history to what shows the violation
-  report DIR                               check a recorded run again and draw its timeline
-  failover [--rounds 50] [--rate 200]      kill the leader under load, measure until the next write
-  distance [--only CASE]... [--rounds 5] [--kelson-bin PATH]
-                                           compare etcd and Kelson far apart and on slow disks
-  smoke [--seconds 10] [--rate 300]        partitions, loss, delay and a pause, one after another
-  replace [--rounds 3] [--mib 2048] [--rate 200]
-                                           replace members under load; catch up a large database
-  swap [--rounds 20] [--workload kube] [--rate 300]
-                                           swap etcd for Kelson and back, one member at a time
-  storm [--seconds 120] [--rate 300] [--only FAULT]...
-                                           random faults, up to two at a time
-  wiped [--existing]                       restart a follower with an empty disk
-  both COMMAND ...                         run a command against etcd and Kelson, and compare
-  mutants [--only VARIANT]...              break one promise at a time; each must be noticed
-  known-bad [--old PATH]                   stores with known flaws; each flaw must be found
-  selftest [--seeds 40]                    plant errors in correct histories; each must be found";
+/// Runs a cluster of real processes, injects faults and judges what the clients saw.
+#[derive(Parser)]
+#[command(name = "jepsen")]
+enum Command {
+    /// One workload against faults
+    Run(commands::run::Args),
+    /// Scenarios by name, or all
+    Scenario(commands::scenario::Args),
+    /// New clusters and seeds until the first violation
+    Soak(commands::soak::Args),
+    /// Repeat a recorded run with its seed and schedule
+    Replay(commands::replay::Args),
+    /// Reduce a bad history to what shows the violation
+    Shrink(commands::shrink::Args),
+    /// Check a recorded run again and draw its timeline
+    Report(commands::report::Args),
+    /// Kill the leader under load, and measure until the next write
+    Failover(commands::failover::Args),
+    /// Compare etcd and Kelson far apart and on slow disks
+    Distance(commands::distance::Args),
+    /// Partitions, loss, delay and a pause, one after another
+    Smoke(commands::smoke::Args),
+    /// Replace members under load, and catch up a large database
+    Replace(commands::replace::Args),
+    /// Swap etcd for Kelson and back, one member at a time
+    Swap(commands::swap::Args),
+    /// Random faults, up to two at a time
+    Storm(commands::storm::Args),
+    /// Restart a follower with an empty disk
+    Wiped(commands::wiped::Args),
+    /// Run a command against etcd and Kelson, and compare
+    Both(commands::both::Args),
+    /// Break one promise at a time; each must be noticed
+    Mutants(commands::mutants::Args),
+    /// Stores with known flaws; each flaw must be found
+    KnownBad(commands::known_bad::Args),
+    /// Check a recorded run again
+    Check { dir: String },
+    /// Plant errors in correct histories; each must be found
+    Selftest(selftest::Args),
+}
 
 fn main() -> ExitCode {
-    let mut words = std::env::args().skip(1);
-    let command = words.next().unwrap_or_default();
-    let args = Args::new(words);
-    let valid = match command.as_str() {
-        "run" => commands::run::run(args),
-        "scenario" => commands::scenario::run(args),
-        "soak" => commands::soak::run(args),
-        "replay" => commands::replay::run(args),
-        "shrink" => commands::shrink::run(args),
-        "report" => commands::report::run(args),
-        "failover" => commands::failover::run(args),
-        "distance" => commands::distance::run(args),
-        "smoke" => commands::smoke::run(args),
-        "replace" => commands::replace::run(args),
-        "swap" => commands::swap::run(args),
-        "storm" => commands::storm::run(args),
-        "wiped" => commands::wiped::run(args),
-        "both" => commands::both::run(args),
-        "check" => check_again(args),
-        "mutants" => commands::mutants::run(args),
-        "known-bad" => commands::known_bad::run(args),
-        "selftest" => selftest::run(args),
-        _ => Err(USAGE.into()),
+    let valid = match Command::parse() {
+        Command::Run(args) => commands::run::run(args),
+        Command::Scenario(args) => commands::scenario::run(args),
+        Command::Soak(args) => commands::soak::run(args),
+        Command::Replay(args) => commands::replay::run(args),
+        Command::Shrink(args) => commands::shrink::run(args),
+        Command::Report(args) => commands::report::run(args),
+        Command::Failover(args) => commands::failover::run(args),
+        Command::Distance(args) => commands::distance::run(args),
+        Command::Smoke(args) => commands::smoke::run(args),
+        Command::Replace(args) => commands::replace::run(args),
+        Command::Swap(args) => commands::swap::run(args),
+        Command::Storm(args) => commands::storm::run(args),
+        Command::Wiped(args) => commands::wiped::run(args),
+        Command::Both(args) => commands::both::run(args),
+        Command::Mutants(args) => commands::mutants::run(args),
+        Command::KnownBad(args) => commands::known_bad::run(args),
+        Command::Check { dir } => check_again(&dir),
+        Command::Selftest(args) => selftest::run(args),
     };
     match valid {
         Ok(true) => ExitCode::SUCCESS,
@@ -142,10 +141,8 @@ fn main() -> ExitCode {
     }
 }
 
-fn check_again(mut args: Args) -> Result<bool, String> {
-    let dir = args.word().ok_or("check needs a run directory")?;
-    args.done()?;
-    let dir = run::existing(&dir)?;
+fn check_again(dir: &str) -> Result<bool, String> {
+    let dir = run::existing(dir)?;
     let history = history::History::load(dir).map_err(|error| error.to_string())?;
     let violations = check::judge(&history);
     for violation in &violations {
@@ -153,4 +150,17 @@ fn check_again(mut args: Args) -> Result<bool, String> {
     }
     println!("{} operations, {} violations", history.ops.len(), violations.len());
     Ok(violations.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_no_command_uses_is_an_error() {
+        <Command as clap::CommandFactory>::command().debug_assert();
+        let is_taken = |line: &str| Command::try_parse_from(line.split(' ')).is_ok();
+        assert!(is_taken("jepsen failover --rounds 7") && is_taken("jepsen failover --rounds=7"));
+        assert!(!is_taken("jepsen failover --round 7") && !is_taken("jepsen run --smoke --calm"));
+    }
 }

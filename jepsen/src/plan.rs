@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use kelson_image::Kind;
 
-use crate::args::Args;
 use crate::cluster::Target;
 
 /// The parameters of a run.
@@ -41,48 +40,80 @@ pub(crate) struct Plan {
     pub(crate) tls: bool,
 }
 
-impl Plan {
-    /// Parses the options that all commands share.
-    pub(crate) fn from_args(name: &str, args: &mut Args) -> Result<Self, String> {
-        let target = match args.text("target", "kelson")?.as_str() {
-            "kelson" => Target::Kelson,
-            "etcd" => Target::Etcd,
-            other => return Err(format!("--target is kelson or etcd, not {other:?}")),
-        };
-        let default = target.default_bin().display().to_string();
-        let members = args.number("members", 3)? as usize;
-        if !(1..=7).contains(&members) {
-            return Err("--members is 1 to 7".into());
-        }
-        let etcd_members = args.number("etcd-members", 0)? as usize;
+/// The options that all commands share.
+#[derive(clap::Args, Debug)]
+#[command(next_help_heading = "Options of each run")]
+pub(crate) struct PlanArgs {
+    #[arg(long, value_enum, default_value = "kelson")]
+    target: Target,
+    /// The program of the target
+    #[arg(long, value_name = "PATH")]
+    bin: Option<PathBuf>,
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
+    members: u8,
+    /// So many members run etcd beside Kelson
+    #[arg(long, default_value_t = 0)]
+    etcd_members: u8,
+    #[arg(long, value_name = "PATH")]
+    etcd_bin: Option<PathBuf>,
+    /// Without it, the time
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Where the run gets its directory
+    #[arg(long, value_name = "DIR", default_value_os_t = std::env::temp_dir().join("kelson-jepsen"))]
+    store: PathBuf,
+    /// The directory of the run itself
+    #[arg(long, value_name = "DIR")]
+    into: Option<PathBuf>,
+    /// A flag for the members; may be repeated
+    #[arg(long, value_name = "--NAME=VALUE", allow_hyphen_values = true)]
+    flag: Vec<String>,
+    /// Keep the data of the members also without a violation
+    #[arg(long)]
+    keep_data: bool,
+    /// Clients and members use TLS, with certificates that the run makes
+    #[arg(long)]
+    tls: bool,
+    /// Send linearizable reads as serializable ones, which the run must report
+    #[arg(long)]
+    sabotage_local_reads: bool,
+}
+
+impl PlanArgs {
+    /// The plan of a run with this name.
+    pub(crate) fn plan(self, name: &str) -> Result<Plan, String> {
+        let Self { target, members, etcd_members, .. } = self;
         if etcd_members >= members || (etcd_members > 0 && target == Target::Etcd) {
             return Err(
                 "--etcd-members needs the target kelson, and leaves one member to it".into()
             );
         }
-        let etcd_bin = args.text("etcd-bin", &Target::Etcd.default_bin().display().to_string())?;
         let time = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        let time = time.map_or(1, |since| since.as_millis() as u64);
-        let store = std::env::temp_dir().join("kelson-jepsen").display().to_string();
-        let into = args.text("into", "")?;
-        Ok(Self {
+        Ok(Plan {
             name: name.to_owned(),
             target,
-            bin: PathBuf::from(args.text("bin", &default)?),
-            members,
-            etcd_members,
-            etcd_bin: PathBuf::from(etcd_bin),
+            bin: self.bin.unwrap_or_else(|| target.default_bin()),
+            members: members.into(),
+            etcd_members: etcd_members.into(),
+            etcd_bin: self.etcd_bin.unwrap_or_else(|| Target::Etcd.default_bin()),
             spare: 0,
-            extra: args.many("flag"),
-            seed: args.number("seed", time)?,
-            store: PathBuf::from(args.text("store", &store)?),
-            keep: args.switch("keep-data"),
-            local_reads: args.switch("sabotage-local-reads"),
-            into: (!into.is_empty()).then(|| PathBuf::from(into)),
+            extra: self.flag,
+            seed: self.seed.unwrap_or(time.map_or(1, |since| since.as_millis() as u64)),
+            store: self.store,
+            keep: self.keep_data,
+            local_reads: self.sabotage_local_reads,
+            into: self.into,
             disk: None,
             shim: None,
             rootless: false,
-            tls: args.switch("tls"),
+            tls: self.tls,
         })
     }
+}
+
+/// Reads options that do not come from this process's command line.
+pub(crate) fn parse<A: clap::Args>(words: &[impl AsRef<str>]) -> Result<A, String> {
+    let command = A::augment_args(clap::Command::new("jepsen").no_binary_name(true));
+    let found = command.try_get_matches_from(words.iter().map(AsRef::as_ref));
+    found.and_then(|found| A::from_arg_matches(&found)).map_err(|error| error.to_string())
 }

@@ -173,11 +173,10 @@ fn entry(fault: Fault, others: &[Fault], rng: &mut Rng) -> Entry {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Args;
+    use crate::plan::{PlanArgs, parse};
 
     fn plan(words: &[&str]) -> Plan {
-        let mut args = Args::new(words.iter().map(|word| (*word).to_owned()));
-        Plan::from_args("test", &mut args).expect("a plan")
+        parse::<PlanArgs>(words).and_then(|args| args.plan("test")).expect("a plan")
     }
 
     #[test]

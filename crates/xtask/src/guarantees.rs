@@ -176,7 +176,9 @@ fn jepsen_knows(words: &str) -> Result<bool, String> {
     let is_known = |word: &str| {
         word.starts_with("--") || sources.iter().any(|text| text.contains(&format!("\"{word}\"")))
     };
-    let has_command = read("jepsen/src/main.rs")?.contains(&format!("\"{command}\" =>"));
+    let variant = format!("command::{}(args) =>", command.replace('-', ""));
+    let main = read("jepsen/src/main.rs")?.to_lowercase();
+    let has_command = main.contains(&variant);
     Ok(has_command && words.all(is_known))
 }
 

@@ -32,7 +32,7 @@ const STARTED: &str = "--- started by the harness";
 const EXCUSED: &str = "--- excused by the harness";
 
 /// The server under test.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Target {
     Kelson,
     Etcd,

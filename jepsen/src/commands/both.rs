@@ -1,37 +1,55 @@
 //! `jepsen both COMMAND`: runs a command with the same seed against etcd and then Kelson, each in a
 //! separate process, and prints a table of their measurements.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::Command;
 
-use crate::args::Args;
+use crate::plan::{PlanArgs, parse};
 use crate::report::{Summary, number};
 use crate::sys;
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let command = args.word().ok_or("both needs a command: failover, smoke or replace")?;
-    let seed = std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(1, |since| since.as_millis() as u64);
-    let seed = args.number("seed", seed)?;
-    let default = std::env::temp_dir().join("kelson-jepsen").display().to_string();
-    let store = args.text("store", &default)?;
+/// The options that `both` reads itself. They may stand anywhere among those of the command.
+const OWN: [&str; 5] = ["--seed", "--store", "--into", "--etcd-bin", "--kelson-bin"];
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Such as failover, smoke or replace
+    command: String,
+    /// Its options, and --etcd-bin PATH and --kelson-bin PATH
+    #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
+    options: Vec<String>,
+}
+
+#[derive(clap::Args)]
+struct Own {
+    #[arg(long)]
+    kelson_bin: Option<PathBuf>,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+pub(crate) fn run(Args { command, options }: Args) -> Result<bool, String> {
+    let (mut own, mut rest, mut words) = (Vec::new(), Vec::new(), options.into_iter());
+    while let Some(word) = words.next() {
+        let is_own = OWN.contains(&word.split('=').next().unwrap_or_default());
+        let has_value = word == "--flag" || OWN.contains(&word.as_str());
+        let value = if has_value { words.next() } else { None };
+        if is_own { &mut own } else { &mut rest }.extend([word].into_iter().chain(value));
+    }
+    let Own { kelson_bin, plan } = parse(&own)?;
+    let plan = plan.plan("both")?;
     // There are two run directories, so `--into` names the directory above them.
-    let store = args.text("into", &store)?;
-    let bins = [args.text("etcd-bin", "")?, args.text("kelson-bin", "")?];
-    let rest = args.rest();
+    let (seed, store) = (plan.seed, plan.into.unwrap_or(plan.store));
+    let bins = [plan.etcd_bin, kelson_bin.unwrap_or(plan.bin)];
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut summaries = Vec::new();
     for (target, bin) in ["etcd", "kelson"].into_iter().zip(bins) {
-        let dir = Path::new(&store).join(format!("{command}-{target}-{seed}"));
+        let dir = store.join(format!("{command}-{target}-{seed}"));
         // An earlier run with this seed may have left a summary, which says nothing about this run.
         std::fs::remove_file(dir.join("summary.json")).ok();
         let mut child = Command::new(&program);
-        child.args([&command, "--target", target, "--store", &store]).args(&rest);
-        child.args(["--seed", &seed.to_string()]);
-        if !bin.is_empty() {
-            child.args(["--bin", &bin]);
-        }
+        child.args([&command, "--target", target, "--store"]).arg(&store).args(&rest);
+        child.args(["--seed", &seed.to_string(), "--bin"]).arg(bin);
         sys::tie(&mut child);
         let status = child.status().map_err(|error| error.to_string())?;
         let summary = std::fs::read(dir.join("summary.json"))
@@ -41,7 +59,7 @@ pub(crate) fn run(mut args: Args) -> Result<bool, String> {
     }
     let table = table(&summaries);
     println!("\n{table}");
-    let path = Path::new(&store).join(format!("{command}-both-{seed}.md"));
+    let path = store.join(format!("{command}-both-{seed}.md"));
     std::fs::write(&path, table).map_err(|error| error.to_string())?;
     println!("table in {}", path.display());
     Ok(summaries.iter().all(|summary| summary.valid))
@@ -85,7 +103,7 @@ mod tests {
         }
         let store = store.path().display().to_string();
         let words = ["failover", "--seed", "7", "--store", &store].map(str::to_owned);
-        let ended = run(Args::new(words.into_iter()));
+        let ended = run(parse(&words).expect("valid"));
         assert!(ended.is_err_and(|error| error.contains("left no summary")));
     }
 }

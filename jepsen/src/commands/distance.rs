@@ -12,14 +12,13 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::episodes::episode;
 use super::failover::kill_and_wait;
-use crate::args::Args;
 use crate::call::PREFIX;
 use crate::client::Client;
 use crate::cluster::Target;
 use crate::dial::peer_url;
 use crate::fabric::Rule;
 use crate::history::{Call, Outcome};
-use crate::plan::Plan;
+use crate::plan::{Plan, PlanArgs};
 use crate::report::{Extra, Summary};
 use crate::run::{Run, Spread, Verdict, inside};
 use crate::sys;
@@ -154,12 +153,23 @@ impl Map {
     }
 }
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let (only, rounds) = (args.many("only"), args.number("rounds", 5)?);
-    let one = args.text("case", "")?;
-    let kelson = PathBuf::from(args.text("kelson-bin", "")?);
-    let plan = Plan::from_args("distance", &mut args)?;
-    args.done()?;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Only this case; may be repeated
+    #[arg(long, value_name = "CASE")]
+    only: Vec<String>,
+    #[arg(long, default_value_t = 5)]
+    rounds: u64,
+    #[arg(long = "case", hide = true, default_value = "")]
+    one: String,
+    #[arg(long = "kelson-bin", value_name = "PATH")]
+    kelson: Option<PathBuf>,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+pub(crate) fn run(Args { only, rounds, one, kelson, plan }: Args) -> Result<bool, String> {
+    let (kelson, plan) = (kelson.unwrap_or_default(), plan.plan("distance")?);
     if !one.is_empty() {
         return play(named(&one)?, plan, rounds);
     }

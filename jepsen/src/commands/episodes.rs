@@ -112,7 +112,7 @@ fn summary(place: &Path) -> Option<Summary> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Args;
+    use crate::plan::{PlanArgs, parse};
     use crate::report::describe;
 
     /// Here `episode` starts this test program, which refuses the arguments and leaves no summary.
@@ -121,7 +121,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let (bin, place) = (dir.path().join("kelson"), dir.path().join("run"));
         let words = ["--bin".to_owned(), bin.display().to_string()];
-        let plan = Plan::from_args("matrix", &mut Args::new(words.into_iter())).expect("a plan");
+        let plan = parse::<PlanArgs>(&words).and_then(|args| args.plan("matrix")).expect("a plan");
         let words = |seconds: &str| ["run", "--seconds", seconds].map(str::to_owned);
         // Writes the files of a run that has passed.
         let pass = || {

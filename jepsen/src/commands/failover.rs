@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use kelson_random::Rng;
 
-use crate::args::Args;
 use crate::call::PREFIX;
 use crate::client::Client;
 use crate::history::{Call, Outcome};
-use crate::plan::Plan;
+use crate::plan::PlanArgs;
 use crate::report::Extra;
 use crate::run::{Run, Spread, Verdict, inside};
 use crate::workload::{Load, Shape};
@@ -27,11 +26,19 @@ const GIVE_UP: Duration = Duration::from_secs(30);
 /// Number of keys that the probes write.
 const PROBE_KEYS: u64 = 8;
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let plan = Plan::from_args("failover", &mut args)?;
-    let rounds = args.number("rounds", 50)?;
-    let rate = args.number("rate", 200)?;
-    args.done()?;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    #[arg(long, default_value_t = 50)]
+    rounds: u64,
+    /// Requested operations per second
+    #[arg(long, default_value_t = 200)]
+    rate: u64,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+pub(crate) fn run(Args { rounds, rate, plan }: Args) -> Result<bool, String> {
+    let plan = plan.plan("failover")?;
     if plan.members < 3 {
         return Err("a leader can be replaced from 3 members on".into());
     }

@@ -4,9 +4,8 @@
 use std::path::PathBuf;
 
 use super::episodes::episode;
-use crate::args::Args;
 use crate::cluster::Target;
-use crate::plan::Plan;
+use crate::plan::{Plan, PlanArgs};
 
 /// Number of runs in which a flaw may stay hidden before it counts as missed, because each run
 /// depends on chance.
@@ -37,10 +36,18 @@ const KNOWN: [Bad; 2] = [
     },
 ];
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let old = args.text("old", "")?;
-    let mut plan = Plan::from_args("known-bad", &mut args)?;
-    args.done()?;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// An old Kelson with known flaws
+    #[arg(long, value_name = "PATH")]
+    old: Option<String>,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+pub(crate) fn run(Args { old, plan }: Args) -> Result<bool, String> {
+    let old = old.unwrap_or_default();
+    let mut plan = plan.plan("known-bad")?;
     if plan.bin == plan.target.default_bin() {
         plan.bin = Target::Etcd.default_bin();
     }

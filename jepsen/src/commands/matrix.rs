@@ -7,10 +7,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::episodes::{Tally, episode};
-use crate::args::Args;
 use crate::fault::Class;
 use crate::nemesis::Fault;
-use crate::plan::Plan;
+use crate::plan::{Plan, PlanArgs};
 use crate::report::Summary;
 use crate::scenario::Scenario;
 use crate::workload::Workload;
@@ -23,12 +22,32 @@ struct Cell {
     words: Vec<String>,
 }
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let (workloads, classes) = (args.many("workload"), args.many("class"));
-    let seconds = args.number("seconds", 30)?.to_string();
-    let (rate, disk) = (args.text("rate", "300")?, args.text("disk", "auto")?);
-    let plan = Plan::from_args("matrix", &mut args)?;
-    args.done()?;
+/// The options that a single run has too.
+#[derive(clap::Args)]
+#[group(skip)]
+pub(crate) struct Args {
+    /// The load; without it `mixed`, or all in a matrix
+    #[arg(long = "workload", value_name = "WORKLOAD")]
+    pub(super) workloads: Vec<String>,
+    /// Only the faults of this class; may be repeated
+    #[arg(long = "class", value_name = "CLASS")]
+    pub(super) classes: Vec<String>,
+    #[arg(long, default_value_t = 30)]
+    pub(super) seconds: u64,
+    /// Requested operations per second; a slow machine may reach less
+    #[arg(long, default_value_t = 300)]
+    pub(super) rate: u64,
+    /// The file system of each member: ext4, xfs, none or auto
+    #[arg(long, default_value = "auto")]
+    pub(super) disk: String,
+    #[command(flatten)]
+    pub(super) plan: PlanArgs,
+}
+
+pub(crate) fn run(
+    Args { workloads, classes, seconds, rate, disk, plan }: Args,
+) -> Result<bool, String> {
+    let (seconds, rate, plan) = (seconds.to_string(), rate.to_string(), plan.plan("matrix")?);
     // The scenarios run only if no rows or columns were selected. They need members of one kind.
     let whole = workloads.is_empty() && classes.is_empty() && plan.etcd_members == 0;
     let workloads = chosen(&workloads, Workload::ALL.to_vec(), Workload::named)?;

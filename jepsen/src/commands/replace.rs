@@ -5,20 +5,29 @@
 use std::io;
 use std::time::Duration;
 
-use crate::args::Args;
 use crate::bulk;
 use crate::nemesis::member::{join, leave};
-use crate::plan::Plan;
+use crate::plan::PlanArgs;
 use crate::report::Extra;
 use crate::run::{Run, Step, Verdict, inside};
 use crate::workload::Shape;
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let mut plan = Plan::from_args("replace", &mut args)?;
-    let rounds = args.number("rounds", 3)? as usize;
-    let mib = args.number("mib", 2048)?;
-    let rate = args.number("rate", 200)?;
-    args.done()?;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    #[arg(long, default_value_t = 3)]
+    rounds: usize,
+    /// Size of the database
+    #[arg(long, default_value_t = 2048)]
+    mib: u64,
+    /// Requested operations per second
+    #[arg(long, default_value_t = 200)]
+    rate: u64,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+pub(crate) fn run(Args { rounds, mib, rate, plan }: Args) -> Result<bool, String> {
+    let mut plan = plan.plan("replace")?;
     if plan.members + rounds > 60 {
         return Err("--rounds: the network has 60 places".into());
     }

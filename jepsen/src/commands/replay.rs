@@ -7,14 +7,18 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::episodes::{Tally, episode};
-use crate::args::Args;
-use crate::plan::Plan;
+use crate::plan::{Plan, parse};
 use crate::run::{self};
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let dir = args.word().ok_or("replay needs a run directory")?;
-    let times = args.number("times", 5)?;
-    args.done()?;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The directory of a recorded run
+    dir: String,
+    #[arg(long, default_value_t = 5)]
+    times: u64,
+}
+
+pub(crate) fn run(Args { dir, times }: Args) -> Result<bool, String> {
     let dir = run::existing(&dir)?;
     let schedule = dir.join("schedule.json");
     if !schedule.exists() {
@@ -51,12 +55,12 @@ fn recorded(about: &Value) -> Option<Result<(Plan, Vec<String>), String>> {
     let mut words = words.iter().filter_map(|word| word.as_str().map(str::to_owned));
     let command = words.next()?;
     let seed = about.get("seed")?.as_u64()?;
-    let mut args = Args::new(words);
-    let plan = Plan::from_args("replay", &mut args).and_then(|plan| {
-        args.text("schedule", "")?;
-        Ok(Plan { seed, into: None, ..plan })
-    });
-    Some(plan.map(|plan| (plan, [vec![command], args.rest()].concat())))
+    let args = parse(&words.collect::<Vec<_>>()).and_then(super::run::Args::for_replay);
+    Some(
+        args.map(|(plan, rest)| {
+            (Plan { seed, into: None, ..plan }, [vec![command], rest].concat())
+        }),
+    )
 }
 
 #[cfg(test)]
@@ -71,6 +75,22 @@ mod tests {
         std::fs::write(dir.path().join("run.json"), about.to_string()).expect("a description");
         std::fs::write(dir.path().join("schedule.json"), "{}").expect("a schedule");
         let words = [dir.path().display().to_string(), "--times".to_owned(), "2".to_owned()];
-        assert!(run(Args::new(words.into_iter())).is_err());
+        assert!(run(parse(&words).expect("valid")).is_err());
+    }
+
+    #[test]
+    fn a_replay_has_the_options_of_its_run() {
+        let line =
+            "run --flag --snapshot-count=5 --class=network --rootless --schedule x --members 5";
+        let about = serde_json::json!({ "arguments": Vec::from_iter(line.split(' ')), "seed": 7 });
+        let (plan, words) = recorded(&about).expect("complete").expect("valid");
+        assert_eq!(
+            (plan.seed, plan.members, plan.extra),
+            (7, 5, vec!["--snapshot-count=5".into()])
+        );
+        assert_eq!(
+            words.join(" "),
+            "run --seconds=30 --rate=300 --disk=auto --class=network --rootless"
+        );
     }
 }

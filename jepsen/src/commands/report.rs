@@ -2,16 +2,19 @@
 
 use std::path::Path;
 
-use crate::args::Args;
 use crate::check::judge;
 use crate::fault::FaultRecord;
 use crate::history::{History, load_lines};
 use crate::run;
 use crate::timeline::{Picture, html};
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let dir = args.word().ok_or("report needs a run directory")?;
-    args.done()?;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The directory of a recorded run
+    dir: String,
+}
+
+pub(crate) fn run(Args { dir }: Args) -> Result<bool, String> {
     let dir = run::existing(&dir)?;
     let history = History::load(dir).map_err(|error| error.to_string())?;
     let faults = faults(dir)?;

@@ -2,12 +2,12 @@
 //! and written to a file before the run. `--smoke` is a short run for every change; `--rootless`
 //! needs no privileges.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use kelson_image::Kind;
 
-use crate::args::Args;
+use super::matrix;
 use crate::attack;
 use crate::capture::{CAPTURE, Capture};
 use crate::cluster::Target;
@@ -19,26 +19,63 @@ use crate::run::{Run, inside};
 use crate::schedule::{self, Schedule};
 use crate::workload::{Shape, Workload};
 
-/// Requested operations per second; a slow machine may reach less.
-const RATE: u64 = 300;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Ten faults of six classes, about a minute
+    #[arg(long, conflicts_with_all = ["faults", "classes", "calm"])]
+    smoke: bool,
+    /// Every workload against every class of faults, and a table
+    #[arg(long, conflicts_with_all = ["smoke", "faults", "calm", "schedule", "rootless"])]
+    matrix: bool,
+    /// Only this fault; may be repeated
+    #[arg(long = "fault", value_name = "FAULT")]
+    faults: Vec<String>,
+    /// Inject no faults
+    #[arg(long)]
+    calm: bool,
+    /// Follow this schedule instead of drawing one
+    #[arg(long, value_name = "FILE")]
+    schedule: Option<PathBuf>,
+    /// Use loopback instead of network namespaces
+    #[arg(long)]
+    rootless: bool,
+    #[command(flatten)]
+    load: matrix::Args,
+}
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    if args.switch("matrix") {
-        return super::matrix::run(args);
+impl Args {
+    /// The plan of these options, and the words for all others but `--schedule`.
+    pub(super) fn for_replay(self) -> Result<(Plan, Vec<String>), String> {
+        let matrix::Args { workloads, classes, seconds, rate, disk, plan } = self.load;
+        let mut words = vec![format!("--seconds={seconds}"), format!("--rate={rate}")];
+        words.push(format!("--disk={disk}"));
+        for (flag, values) in [("workload", workloads), ("class", classes), ("fault", self.faults)]
+        {
+            words.extend(values.iter().map(|value| format!("--{flag}={value}")));
+        }
+        let switches =
+            [("--smoke", self.smoke), ("--calm", self.calm), ("--rootless", self.rootless)];
+        words.extend(
+            switches.iter().filter(|(_, is_on)| *is_on).map(|(flag, _)| (*flag).to_owned()),
+        );
+        Ok((plan.plan("replay")?, words))
     }
-    let smoke = args.switch("smoke");
-    let workload = Workload::named(&args.text("workload", Workload::Mixed.name())?)?;
+}
+
+pub(crate) fn run(args: Args) -> Result<bool, String> {
+    if args.matrix {
+        return matrix::run(args.load);
+    }
+    let (smoke, faults) = (args.smoke, wanted(&args)?);
+    let matrix::Args { workloads, seconds, rate, disk, plan, .. } = args.load;
+    let workload = match &workloads[..] {
+        [] => Workload::Mixed,
+        [name] => Workload::named(name)?,
+        _ => return Err("only --matrix takes more than one --workload".into()),
+    };
     let name = if smoke { "run-smoke".into() } else { format!("run-{}", workload.name()) };
-    let mut plan = Plan::from_args(&name, &mut args)?;
-    plan.rootless = args.switch("rootless");
-    let seconds = args.number("seconds", 30)?;
-    let rate = args.number("rate", RATE)?;
-    let faults = wanted(&mut args, smoke, plan.rootless)?;
-    let written = args.text("schedule", "")?;
-    let disk = args.text("disk", "auto")?;
-    args.done()?;
-    let planned =
-        if written.is_empty() { None } else { Some(Schedule::load(Path::new(&written))?) };
+    let mut plan = Plan { rootless: args.rootless, ..plan.plan(&name)? };
+    let planned = args.schedule.as_deref().map(Schedule::load).transpose()?;
     let faults = match &planned {
         Some(schedule) => schedule.faults()?,
         None => faults,
@@ -84,27 +121,22 @@ fn carry_out(
 }
 
 /// The faults selected by name or class, or else all that are available for such a run.
-fn wanted(args: &mut Args, smoke: bool, rootless: bool) -> Result<Vec<Fault>, String> {
-    let (names, classes) = (args.many("fault"), args.many("class"));
-    let none = args.switch("calm");
-    if smoke {
-        return match names.is_empty() && classes.is_empty() && !none {
-            true => Ok(schedule::SMOKE.to_vec()),
-            false => Err("--smoke has its own faults: leave out --fault, --class, --calm".into()),
-        };
+fn wanted(args: &Args) -> Result<Vec<Fault>, String> {
+    if args.smoke {
+        return Ok(schedule::SMOKE.to_vec());
     }
-    if none {
+    if args.calm {
         return Ok(Vec::new());
     }
     let classes: Result<Vec<Class>, String> =
-        classes.iter().map(|name| Class::named(name)).collect();
+        args.load.classes.iter().map(|name| Class::named(name)).collect();
     let classes = classes?;
     let from: Vec<Fault> = match classes.is_empty() {
-        true if rootless => Fault::of(Class::Process),
+        true if args.rootless => Fault::of(Class::Process),
         true => Fault::all().collect(),
         false => classes.into_iter().flat_map(Fault::of).collect(),
     };
-    Fault::named(&names, &from)
+    Fault::named(&args.faults, &from)
 }
 
 /// Selects the disk images and the fault library that the faults need.

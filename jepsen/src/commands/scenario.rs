@@ -5,22 +5,31 @@ use std::io;
 use kelson_image::Kind;
 
 use super::episodes::{Tally, episode};
-use crate::args::Args;
 use crate::capture::{CAPTURE, Capture};
 use crate::cluster::Target;
 use crate::history::SPARSE;
 use crate::page;
-use crate::plan::Plan;
+use crate::plan::{Plan, PlanArgs};
 use crate::run::{Run, Verdict, inside};
 use crate::scenario::Scenario;
 use crate::workload::Shape;
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    // Names must come before all options.
-    let names: Vec<String> = std::iter::from_fn(|| args.leading()).collect();
-    let plan = Plan::from_args("scenario", &mut args)?;
-    let (rate, is_old) = (args.number("rate", Shape::default().rate)?, args.switch("old-etcd"));
-    args.done()?;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Without a name, all
+    names: Vec<String>,
+    /// Requested operations per second
+    #[arg(long, default_value_t = Shape::default().rate)]
+    rate: u64,
+    /// The etcd under test is an old one
+    #[arg(long = "old-etcd")]
+    is_old: bool,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+pub(crate) fn run(Args { names, rate, is_old, plan }: Args) -> Result<bool, String> {
+    let plan = plan.plan("scenario")?;
     let chosen: Result<Vec<Scenario>, String> =
         names.iter().map(|name| Scenario::named(name)).collect();
     match chosen?.as_slice() {

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::args::Args;
 use crate::check::{Rule, judge};
 use crate::history::{Event, History, Op, Recorder, SPARSE, WatchRecord, WatchWhat};
 use crate::run;
@@ -16,9 +15,13 @@ use crate::run;
 /// Time limit of the search. After it, the command reports the best result so far.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let dir = args.word().ok_or("shrink needs a run directory")?;
-    args.done()?;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The directory of a recorded run
+    dir: String,
+}
+
+pub(crate) fn run(Args { dir }: Args) -> Result<bool, String> {
     let dir = run::existing(&dir)?;
     let mut history = History::load(dir).map_err(|error| error.to_string())?;
     let before: BTreeSet<Rule> = rules(&history);

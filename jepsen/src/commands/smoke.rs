@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use kelson_random::Rng;
 
-use crate::args::Args;
 use crate::nemesis::Fault;
-use crate::plan::Plan;
+use crate::plan::PlanArgs;
 use crate::report::Extra;
 use crate::run::{Run, Spread, Step, Verdict, inside};
 use crate::workload::Shape;
@@ -21,12 +20,22 @@ const CHANGES: usize = 1;
 /// Longer than every timer of a member.
 const PAUSE: Duration = Duration::from_secs(30);
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let plan = Plan::from_args("smoke", &mut args)?;
-    let seconds = args.number("seconds", 10)?;
-    let rate = args.number("rate", 300)?;
-    let only = args.many("only");
-    args.done()?;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    #[arg(long, default_value_t = 10)]
+    seconds: u64,
+    /// Requested operations per second
+    #[arg(long, default_value_t = 300)]
+    rate: u64,
+    /// Only this step; may be repeated
+    #[arg(long)]
+    only: Vec<String>,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+pub(crate) fn run(Args { seconds, rate, only, plan }: Args) -> Result<bool, String> {
+    let plan = plan.plan("smoke")?;
     if plan.members < 3 {
         return Err("partitions need 3 members".into());
     }

@@ -11,8 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use serde::Serialize;
 
 use super::episodes::{Tally, episode};
-use crate::args::Args;
-use crate::plan::Plan;
+use crate::plan::{Plan, PlanArgs};
 use crate::report::Summary;
 use crate::workload::Workload;
 
@@ -51,13 +50,21 @@ struct Hour {
     verdict: String,
 }
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let hours = args.text("hours", "1")?;
-    let hours: f64 = hours.parse().map_err(|_| format!("--hours: {hours:?} is no number"))?;
-    let seconds = args.number("episode", 300)?;
-    let ledger = PathBuf::from(args.text("ledger", "jepsen/ledger.jsonl")?);
-    let plan = Plan::from_args("soak", &mut args)?;
-    args.done()?;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    #[arg(long, default_value_t = 1.0)]
+    hours: f64,
+    /// Length of one run
+    #[arg(long = "episode", default_value_t = 300)]
+    seconds: u64,
+    #[arg(long, default_value = "jepsen/ledger.jsonl")]
+    ledger: PathBuf,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+pub(crate) fn run(Args { hours, seconds, ledger, plan }: Args) -> Result<bool, String> {
+    let plan = plan.plan("soak")?;
     if !(hours > 0.0 && hours <= 10_000.0) {
         return Err("--hours is more than 0 and at most 10000".into());
     }
@@ -184,7 +191,7 @@ mod tests {
         let path = |name: &str| dir.path().join(name).display().to_string();
         let (store, ledger) = (path("runs"), path("ledger"));
         let words = ["--hours", "0.001", "--store", &store, "--ledger", &ledger];
-        assert!(run(Args::new(words.map(str::to_owned).into_iter())).is_err());
+        assert!(run(crate::plan::parse(&words).expect("valid")).is_err());
         assert_eq!(std::fs::read_to_string(&ledger).expect("a ledger"), "");
     }
 

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use kelson_random::Rng;
 
-use crate::args::Args;
 use crate::nemesis::Fault;
-use crate::plan::Plan;
+use crate::plan::PlanArgs;
 use crate::report::Extra;
 use crate::run::{Run, Spread, Step, Verdict, inside};
 use crate::workload::Shape;
@@ -20,12 +19,23 @@ const ATTACKS: u64 = 5;
 /// Time in which all members must recover.
 const HEAL: Duration = Duration::from_secs(60);
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let mut plan = Plan::from_args("storm", &mut args)?;
-    let seconds = args.number("seconds", 120)?;
-    let rate = args.number("rate", 300)?;
-    let faults = Fault::named(&args.many("only"), &Fault::STORM)?;
-    args.done()?;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    #[arg(long, default_value_t = 120)]
+    seconds: u64,
+    /// Requested operations per second
+    #[arg(long, default_value_t = 300)]
+    rate: u64,
+    /// Only this fault; may be repeated
+    #[arg(long, value_name = "FAULT")]
+    only: Vec<String>,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+pub(crate) fn run(Args { seconds, rate, only, plan }: Args) -> Result<bool, String> {
+    let mut plan = plan.plan("storm")?;
+    let faults = Fault::named(&only, &Fault::STORM)?;
     if plan.members < 3 {
         return Err("partitions need 3 members".into());
     }

@@ -7,10 +7,9 @@ use std::time::Duration;
 use kelson_image::Kind;
 use kelson_random::Rng;
 
-use crate::args::Args;
 use crate::attack::attack;
 use crate::nemesis::Fault;
-use crate::plan::Plan;
+use crate::plan::PlanArgs;
 use crate::report::Extra;
 use crate::run::{Run, Spread, inside};
 use crate::schedule::Entry;
@@ -36,12 +35,21 @@ struct Times {
     silent: Vec<f64>,
 }
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let mut plan = Plan::from_args("swap", &mut args)?;
-    let rounds = args.number("rounds", 20)?;
-    let workload = Workload::named(&args.text("workload", Workload::Kube.name())?)?;
-    let rate = args.number("rate", 300)?;
-    args.done()?;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    #[arg(long, default_value_t = 20)]
+    rounds: u64,
+    #[arg(long, default_value = Workload::Kube.name(), value_parser = Workload::named)]
+    workload: Workload,
+    /// Requested operations per second
+    #[arg(long, default_value_t = 300)]
+    rate: u64,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+pub(crate) fn run(Args { rounds, workload, rate, plan }: Args) -> Result<bool, String> {
+    let mut plan = plan.plan("swap")?;
     if plan.members < 3 || plan.etcd_members > 0 {
         return Err("swap needs 3 members, and takes no --etcd-members: all begin as etcd".into());
     }

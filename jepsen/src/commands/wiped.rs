@@ -5,19 +5,25 @@
 use std::io;
 use std::time::Duration;
 
-use crate::args::Args;
 use crate::nemesis::member::{join, leave};
-use crate::plan::Plan;
+use crate::plan::PlanArgs;
 use crate::run::{Run, Step, Verdict, inside};
 use crate::workload::Shape;
 
 /// Time in which a refused member must exit.
 const REFUSED: Duration = Duration::from_secs(20);
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let mut plan = Plan::from_args("wiped", &mut args)?;
-    let existing = args.switch("existing");
-    args.done()?;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Start it with --initial-cluster-state=existing
+    #[arg(long)]
+    existing: bool,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+pub(crate) fn run(Args { existing, plan }: Args) -> Result<bool, String> {
+    let mut plan = plan.plan("wiped")?;
     if plan.members < 3 {
         return Err("a cluster of fewer than 3 members does not survive this".into());
     }

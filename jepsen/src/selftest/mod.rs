@@ -11,16 +11,19 @@ mod store;
 
 use kelson_random::Rng;
 
-use crate::args::Args;
 use crate::check::judge;
 use crate::workload::Workload;
 
 /// Number of operations in a generated history.
 const OPS: usize = 400;
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
-    let seeds = args.number("seeds", 40)?;
-    args.done()?;
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    #[arg(long, default_value_t = 40)]
+    seeds: u64,
+}
+
+pub(crate) fn run(Args { seeds }: Args) -> Result<bool, String> {
     let (files, wrong) = corpus::check()?;
     wrong.iter().for_each(|wrong| println!("{wrong}"));
     println!("{:40} {} of {files} judged wrong", "small histories of the corpus", wrong.len());

@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::args::Args;
 use crate::sys;
 use table::{MUTANTS, Mutant, Test};
 
@@ -47,14 +46,20 @@ struct Row {
     seconds: f64,
 }
 
-pub(crate) fn run(mut args: Args) -> Result<bool, String> {
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The program with the broken variants
+    #[arg(long, value_name = "PATH", default_value_os_t = root().join("target/sabotage/kelson"))]
+    bin: PathBuf,
+    #[arg(long, value_name = "DIR", default_value_os_t = std::env::temp_dir().join("kelson-mutants"))]
+    store: PathBuf,
+    /// Only this variant; may be repeated
+    #[arg(long, value_name = "VARIANT")]
+    only: Vec<String>,
+}
+
+pub(crate) fn run(Args { bin, store, only }: Args) -> Result<bool, String> {
     let root = root();
-    let bin = root.join("target/sabotage/kelson").display().to_string();
-    let bin = PathBuf::from(args.text("bin", &bin)?);
-    let store = std::env::temp_dir().join("kelson-mutants").display().to_string();
-    let store = PathBuf::from(args.text("store", &store)?);
-    let only = args.many("only");
-    args.done()?;
     if !rustix::process::geteuid().is_root() {
         return Err(
             "mutants needs root: some tests make networks, or cut the power of a disk".into()
