@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use kelson_api::etcdserverpb::kv_client::KvClient;
 use kelson_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson_api::etcdserverpb::{DefragmentRequest, PutRequest, RangeRequest};
-use kelson_test_util::free_port;
+use kelson_testkit::free_port;
 
 #[allow(dead_code, reason = "the other tests use the rest")]
 #[path = "cli/process/mod.rs"]

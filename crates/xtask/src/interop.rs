@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use kelson_test_util::free_port;
+use kelson_testkit::free_port;
 
 use crate::member::{Server, Transport};
 use crate::programs::root;

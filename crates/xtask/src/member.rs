@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use kelson_test_util::free_port;
+use kelson_testkit::free_port;
 
 use crate::peers;
 use crate::programs::root;

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use kelson_test_util::free_port;
+use kelson_testkit::free_port;
 
 use crate::member::{Server, Transport};
 use crate::peers::capture;

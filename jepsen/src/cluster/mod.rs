@@ -432,7 +432,7 @@ fn unknown(member: usize) -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use kelson_test_util::eventually;
+    use kelson_testkit::eventually;
 
     use super::*;
 

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
-use kelson_test_util::free_port;
+use kelson_testkit::free_port;
 use kelson_tests::cluster::{Cluster, PATIENCE, Place, once_healthy};
 use kelson_tests::server::kelson_binary;
 use kelson_tests::tools::{Said, peer, run};

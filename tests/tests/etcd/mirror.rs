@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_test_util::free_port;
+use kelson_testkit::free_port;
 use kelson_tests::server::{Server, etcd_binary, kelson_binary};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;

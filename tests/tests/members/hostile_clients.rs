@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use kelson_api::Message;
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest};
 use kelson_http2::frame::{flag, kind, setting};
-use kelson_test_util::eventually;
+use kelson_testkit::eventually;
 use kelson_tests::frames::{RawClient, head, put, put_call};
 use kelson_tests::metrics::{memory, open_files};
 use kelson_tests::server::{Server, kelson_binary};

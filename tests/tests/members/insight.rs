@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kelson_api::{Message, etcdserverpb as pb};
 use kelson_http2::frame::{ErrorCode, flag, kind, setting};
-use kelson_test_util::{eventually, free_port};
+use kelson_testkit::{eventually, free_port};
 use kelson_tests::cluster::Cluster;
 use kelson_tests::frames::{RawClient, put_call};
 use kelson_tests::metrics::metrics;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
-use kelson_test_util::eventually;
+use kelson_testkit::eventually;
 use kelson_tests::metrics::{memory, metrics, open_files};
 use kelson_tests::run;
 use kelson_tests::server::{Server, kelson_binary};

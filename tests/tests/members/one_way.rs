@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_test_util::free_port;
+use kelson_testkit::free_port;
 use kelson_tests::cluster::{CALM, Cluster, PATIENCE};
 use kelson_tests::run;
 use kelson_tests::server::kelson_binary;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use kelson_test_util::free_port;
+use kelson_testkit::free_port;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::process;

@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use kelson_test_util::free_port;
+use kelson_testkit::free_port;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::process;

@@ -13,7 +13,7 @@ use kelson_api::etcdserverpb::{
     RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
 };
 use kelson_server::version::ETCD_VERSION;
-use kelson_test_util::{eventually, free_port};
+use kelson_testkit::{eventually, free_port};
 use rustix::process::Signal;
 
 use std::io::{Read, Write};

@@ -24,7 +24,7 @@ fn make_etcd(data_dir: &Path) {
     let copy = data_dir.with_extension("kelson");
     let pid = rustix::process::Pid::from_child(&server.child);
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("it runs");
-    kelson_test_util::eventually("the member has stopped", || {
+    kelson_testkit::eventually("the member has stopped", || {
         fs::remove_dir_all(&copy).ok();
         let (from, to) = (member.display().to_string(), copy.display().to_string());
         run(&["export", "--data-dir", &from, "--to", &to]).0 == Some(0)

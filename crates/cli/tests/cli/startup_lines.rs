@@ -4,7 +4,7 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::process::Stdio;
 
-use kelson_test_util::{eventually, free_port};
+use kelson_testkit::{eventually, free_port};
 
 use crate::process;
 

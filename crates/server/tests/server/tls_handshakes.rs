@@ -12,7 +12,7 @@ use kelson_server::discovery::service::discover;
 use kelson_server::listen::{ConnectionLimit, ConnectionRules, Listener, OverTls};
 use kelson_server::shutdown::Shutdown;
 use kelson_server::tls::{ClientTls, ServerTls, ensure_self_signed};
-use kelson_test_util::free_port;
+use kelson_testkit::free_port;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,

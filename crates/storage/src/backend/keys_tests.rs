@@ -1,7 +1,7 @@
 //! Golden bytes of every key and value on disk, and what the decoders do with damaged ones.
 
 use kelson_api::authpb::{Permission, UserAddOptions};
-use kelson_test_util::hex;
+use kelson_testkit::hex;
 
 use super::*;
 

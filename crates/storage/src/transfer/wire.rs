@@ -243,7 +243,7 @@ pub(crate) fn fuzz(data: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use kelson_test_util::hex;
+    use kelson_testkit::hex;
 
     use super::*;
 

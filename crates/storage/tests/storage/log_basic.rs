@@ -10,7 +10,7 @@ use kelson_storage::LogId;
 use kelson_storage::log::{
     DiskCall, DurableIndex, Entry, Faults, Log, LogError, LogOptions, SimDisk,
 };
-use kelson_test_util::eventually;
+use kelson_testkit::eventually;
 
 use crate::log_support::*;
 

@@ -10,7 +10,7 @@ use kelson_storage::LogId;
 use kelson_storage::log::{
     Crash, DiskCall, DoneCallback, Entry, Log, LogOptions, OpenedLog, SimDisk,
 };
-use kelson_test_util::eventually;
+use kelson_testkit::eventually;
 
 use crate::log_support::*;
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kelson_storage::log::{DumpedRecord, Log, LogError, LogOptions, dump};
-use kelson_test_util::eventually;
+use kelson_testkit::eventually;
 
 use crate::log_support::*;
 

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use kelson_storage::log::{Entry, SimDisk};
-use kelson_test_util::hex;
+use kelson_testkit::hex;
 
 use crate::log_support::*;
 

@@ -20,7 +20,7 @@ use kelson_api::etcdserverpb::{
     PutRequest,
 };
 use kelson_storage::Reader;
-use kelson_test_util::free_port;
+use kelson_testkit::free_port;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 

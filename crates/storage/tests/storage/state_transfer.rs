@@ -15,7 +15,7 @@ use kelson_api::etcdserverpb::alarm_request::AlarmAction;
 use kelson_api::etcdserverpb::{AlarmRequest, LeaseCheckpointRequest, Member, RangeRequest};
 use kelson_api::{Error, etcdserverpb};
 use kelson_storage::{HashKv, LogId, Reader, ReceivedState, TransferError, Upkeep};
-use kelson_test_util::eventually;
+use kelson_testkit::eventually;
 
 use crate::support::{Fixture, compact_op, delete_op, get, grant_op, put, put_op, revoke_op};
 

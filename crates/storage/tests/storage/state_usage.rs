@@ -67,9 +67,7 @@ fn figures_equal_a_full_count() {
     store.reopen();
     assert_eq!(kept(&store.reader), before);
     store.apply(Op::Compaction(CompactionRequest { revision, physical: false }));
-    kelson_test_util::eventually("only the newest revisions count", || {
-        kept(&store.reader) == count
-    });
+    kelson_testkit::eventually("only the newest revisions count", || kept(&store.reader) == count);
     let usage = store.reader.usage();
     assert_eq!((usage.kinds().len(), usage.largest()[0].0), (50, &key(3)[..]));
     println!("{:?}", usage.total());

@@ -13,7 +13,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use kelson_test_util::free_port;
+use kelson_testkit::free_port;
 
 use self::output::{
     masked_id, masked_number, named_id, shape, sorted_words, without_logs, without_usage,

@@ -84,7 +84,7 @@ fn record_path() -> Result<PathBuf, String> {
     }
     let dir = root().join("target/night");
     fs::create_dir_all(&dir).map_err(|error| format!("make {}: {error}", dir.display()))?;
-    Ok(dir.join(kelson_test_util::hex(&source.finalize()[..8])))
+    Ok(dir.join(kelson_testkit::hex(&source.finalize()[..8])))
 }
 
 fn words(texts: &[&str]) -> Vec<String> {

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::path::Path;
 
-use kelson_test_util::free_port;
+use kelson_testkit::free_port;
 use kelson_tests::cluster::Cluster;
 use kelson_tests::server::kelson_binary;
 use kelson_tests::tools::{Said, files, peer, run};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use kelson_test_util::free_port;
+use kelson_testkit::free_port;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Time limit for anything that must happen, generous enough for a busy machine.

@@ -7,7 +7,7 @@ mod compaction;
 use std::collections::BTreeMap;
 
 use kelson_api::etcdserverpb::AlarmMember;
-use kelson_test_util::eventually;
+use kelson_testkit::eventually;
 
 use super::*;
 use crate::backend::engine::faulty::{BackendCall, DurableImage, FaultyBackend};
