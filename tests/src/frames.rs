@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use kelson_http2::frame::{FrameHeader, HEADER_LEN, PREFACE, flag, kind, put_header, put_settings};
 use kelson_http2::hpack::Encoder;
-
-use crate::server::Server;
+use kelson_testkit::member::Member;
 
 /// Longest wait for the server.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -26,8 +25,8 @@ impl RawClient {
     /// # Panics
     ///
     /// If the member does not accept the connection.
-    pub fn connect(server: &Server, settings: &[(u16, u32)]) -> Self {
-        let stream = TcpStream::connect(("127.0.0.1", server.client_port())).expect("a connection");
+    pub fn connect(server: &Member, settings: &[(u16, u32)]) -> Self {
+        let stream = TcpStream::connect(("127.0.0.1", server.client_port)).expect("a connection");
         stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
         stream.set_write_timeout(Some(PATIENCE)).expect("a timeout");
         let mut beginning = PREFACE.to_vec();

@@ -1,4 +1,4 @@
-//! Test harness: starts members as processes, calls them over gRPC and runs golden scripts. It uses
+//! Test harness: calls members over gRPC and runs golden scripts; `kelson-testkit` starts them. It uses
 //! only the interfaces that every etcd client uses, so each check can also run against a real etcd.
 //!
 //! Each module uses only those above it in this list:
@@ -6,8 +6,6 @@
 //! - `runtime`: runs asynchronous tests.
 //! - `programs`: finds the programs that tests start.
 //! - `tls`: certificates, and a port that adds TLS.
-//! - `server`: one member.
-//! - `cluster`: several members.
 //! - `tools`: runs command-line programs.
 //! - `users`: sets up users.
 //! - `metrics`: reads the metrics of a member.
@@ -16,7 +14,6 @@
 //! - `image`: disks whose power can be cut.
 //! - `forge`: changes files of etcd.
 //! - `watch`: a watcher that records what it gets.
-//! - `ledger`: writes, and finds out whether an acknowledged write is lost.
 //! - `pasts`: clusters of etcd with a past.
 //! - `parse`: the commands of golden scripts.
 //! - `format`: their answers.
@@ -26,22 +23,19 @@
 //! - `script`: runs golden scripts.
 
 pub mod client;
-pub mod cluster;
 pub mod contest;
 pub mod forge;
 pub mod format;
 pub mod frames;
 pub mod image;
 pub mod json;
-pub mod ledger;
 pub mod metrics;
 pub mod parse;
 pub mod pasts;
 pub mod pings;
-mod programs;
+pub mod programs;
 mod runtime;
 pub mod script;
-pub mod server;
 pub mod tls;
 pub mod tools;
 pub mod users;

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::server::{Server, http_get};
+use kelson_testkit::http::http_get;
+use kelson_testkit::member::Member;
 
 /// All metrics of a member: the name with its labels, and the value.
 ///
 /// # Panics
 ///
 /// If the member does not answer.
-pub fn metrics(server: &Server) -> BTreeMap<String, f64> {
-    let (status, text) = http_get(server.client_port(), "/metrics").expect("an answer");
+pub fn metrics(server: &Member) -> BTreeMap<String, f64> {
+    let (status, text) = http_get(server.client_port, "/metrics").expect("an answer");
     assert_eq!(status, 200);
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     let pairs = lines.filter_map(|line| line.rsplit_once(' '));
@@ -22,7 +23,7 @@ pub fn metrics(server: &Server) -> BTreeMap<String, f64> {
 /// # Panics
 ///
 /// If it does not run.
-pub fn memory(server: &Server) -> u64 {
+pub fn memory(server: &Member) -> u64 {
     bytes_in_status(server, "VmRSS:")
 }
 
@@ -31,11 +32,11 @@ pub fn memory(server: &Server) -> u64 {
 /// # Panics
 ///
 /// If it does not run.
-pub fn highest_memory(server: &Server) -> u64 {
+pub fn highest_memory(server: &Member) -> u64 {
     bytes_in_status(server, "VmHWM:")
 }
 
-fn bytes_in_status(server: &Server, field: &str) -> u64 {
+fn bytes_in_status(server: &Member, field: &str) -> u64 {
     let pid = server.pid().expect("it runs");
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
     let line = status.lines().find_map(|line| line.strip_prefix(field)).expect("its memory");
@@ -48,7 +49,7 @@ fn bytes_in_status(server: &Server, field: &str) -> u64 {
 /// # Panics
 ///
 /// If it does not run.
-pub fn open_files(server: &Server) -> usize {
+pub fn open_files(server: &Member) -> usize {
     let pid = server.pid().expect("it runs");
     std::fs::read_dir(format!("/proc/{pid}/fd")).expect("it runs").count()
 }

@@ -18,8 +18,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use kelson_testkit::member::Member;
+
 use crate::client::Session;
-use crate::server::{Server, root};
+use crate::programs::root;
 
 /// Number of scripts that run at the same time. Many of them wait for most of their time.
 const AT_ONCE: usize = 4;
@@ -163,11 +165,11 @@ impl Script {
             .collect();
         let (mut server, port) = match transport {
             Transport::Plain => {
-                let server = Server::start(binary, &flags);
-                let port = server.client_port();
+                let server = Member::start(binary, &flags);
+                let port = server.client_port;
                 (server, port)
             }
-            Transport::Tls => Server::start_with_tls(binary, &flags),
+            Transport::Tls => crate::tls::start_behind_door(binary, &flags),
         };
         let endpoint = format!("http://127.0.0.1:{port}");
         let mut text = String::new();
@@ -198,7 +200,7 @@ impl Script {
 
 async fn run_block(
     block: &Block,
-    server: &mut Server,
+    server: &mut Member,
     endpoint: &str,
     session: &mut Session,
 ) -> Vec<String> {
@@ -224,7 +226,7 @@ async fn run_block(
     actual
 }
 
-fn difference(path: &Path, block: &Block, actual: &[String], server: &Server) -> String {
+fn difference(path: &Path, block: &Block, actual: &[String], server: &Member) -> String {
     format!(
         "{}\n  commands:\n    {}\n  expected:\n    {}\n  came back:\n    {}\n  log:\n{}",
         path.display(),

@@ -1,10 +1,11 @@
 //! A door to a server with TLS for clients that have none: it takes plain connections on a port of
 //! its own and passes each on over TLS. So every client of the tests can use a server with TLS.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kelson_testkit::free_port;
+use kelson_testkit::member::Member;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
@@ -21,6 +22,14 @@ const PREFACE: &[u8] = b"PRI";
 /// with its key, and `ca.crt` is the authority that signed it.
 pub fn certificate(name: &str) -> PathBuf {
     root().join("crates/server/tests/keys/tls").join(name)
+}
+
+/// Starts a member with TLS on one more port. Returns the port of a door to that one, too.
+pub fn start_behind_door(binary: &Path, flags: &[String]) -> (Member, u16) {
+    let (mut member, port) = (Member::new(binary, flags), free_port());
+    member.add_tls(port, &certificate("usual.pem"));
+    member.spawn();
+    (member, open_door(port))
 }
 
 /// Opens a door to the TLS port of a server on loopback, and returns the door's port. It stays open

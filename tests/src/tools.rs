@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::server::root;
+use crate::programs::root;
 
 /// Exit code and output of a program.
 #[derive(Clone, Debug, PartialEq, Eq)]

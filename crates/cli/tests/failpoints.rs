@@ -8,13 +8,12 @@ use std::time::{Duration, Instant};
 use kelson_api::etcdserverpb::kv_client::KvClient;
 use kelson_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson_api::etcdserverpb::{DefragmentRequest, PutRequest, RangeRequest};
-use kelson_testkit::free_port;
+use kelson_testkit::member::Member;
+use kelson_testkit::{PATIENCE, free_port};
 
 #[allow(dead_code, reason = "the other tests use the rest")]
 #[path = "cli/process/mod.rs"]
 mod process;
-
-use process::{PATIENCE, Server};
 
 fn ask(port: u16, method: &str, path: &str, body: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
@@ -29,10 +28,10 @@ fn ask(port: u16, method: &str, path: &str, body: &str) -> (u16, String) {
     (status.expect("a status"), body.to_owned())
 }
 
-fn put(server: &Server) -> Result<(), tonic::Status> {
+fn put(server: &Member) -> Result<(), tonic::Status> {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
-        let mut kv = KvClient::connect(format!("http://127.0.0.1:{}", server.client))
+        let mut kv = KvClient::connect(format!("http://127.0.0.1:{}", server.client_port))
             .await
             .map_err(|error| tonic::Status::unavailable(error.to_string()))?;
         let request = PutRequest { key: "a".into(), ..Default::default() };
@@ -40,10 +39,10 @@ fn put(server: &Server) -> Result<(), tonic::Status> {
     })
 }
 
-fn get(server: &Server, serializable: bool) -> Result<(), tonic::Status> {
+fn get(server: &Member, serializable: bool) -> Result<(), tonic::Status> {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
-        let mut kv = KvClient::connect(format!("http://127.0.0.1:{}", server.client))
+        let mut kv = KvClient::connect(format!("http://127.0.0.1:{}", server.client_port))
             .await
             .map_err(|error| tonic::Status::unavailable(error.to_string()))?;
         let request = RangeRequest { key: "a".into(), serializable, ..Default::default() };
@@ -57,7 +56,7 @@ fn places_are_listed_armed_counted_and_passed() {
     let address = format!("127.0.0.1:{port}");
     let environment =
         [("GOFAIL_HTTP", address.as_str()), ("GOFAIL_FAILPOINTS", "beforeCommit=sleep(1)")];
-    let mut server = Server::start_with(&[], &environment);
+    let mut server = process::start_with(&[], &environment);
     let (status, list) = ask(port, "GET", "/", "");
     assert_eq!((status, list.lines().count()), (200, 22), "{list}");
     assert!(list.contains("\nbeforeCommit=sleep(1)\n"), "{list}");
@@ -81,7 +80,7 @@ fn places_are_listed_armed_counted_and_passed() {
     assert_eq!(ask(port, "PUT", "/raftBeforeSave", "panic").0, 204);
     put(&server).expect_err("nobody can have acknowledged it");
     let deadline = Instant::now() + PATIENCE;
-    while server.child.try_wait().expect("a child").is_none() {
+    while server.ended().is_none() {
         assert!(Instant::now() < deadline, "it still runs");
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -93,7 +92,7 @@ fn places_are_listed_armed_counted_and_passed() {
 fn linearizable_reads_wait_while_a_save_sleeps() {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
-    let server = Server::start_with(&[], &[("GOFAIL_HTTP", address.as_str())]);
+    let server = process::start_with(&[], &[("GOFAIL_HTTP", address.as_str())]);
     put(&server).expect("nothing is armed");
     for place in ["raftBeforeSave", "raftAfterSave"] {
         let deadline = Instant::now() + PATIENCE;
@@ -107,7 +106,7 @@ fn linearizable_reads_wait_while_a_save_sleeps() {
 
 /// Reads while a save sleeps. Returns whether the serializable read was answered before the end of
 /// the sleep. The linearizable read must wait until then.
-fn serializable_read_comes_first(server: &Server, port: u16, place: &str) -> bool {
+fn serializable_read_comes_first(server: &Member, port: u16, place: &str) -> bool {
     // Much shorter than the timeout of the put.
     let sleep = Duration::from_secs(2);
     let start = Instant::now();
@@ -134,12 +133,12 @@ fn serializable_read_comes_first(server: &Server, port: u16, place: &str) -> boo
 fn a_defragmentation_that_its_client_left_is_counted_until_its_end() {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
-    let server = Server::start_with(&[], &[("GOFAIL_HTTP", address.as_str())]);
+    let server = process::start_with(&[], &[("GOFAIL_HTTP", address.as_str())]);
     assert_eq!(ask(port, "PUT", "/defragBeforeCopy", "1*sleep(\"3s\")").0, 204);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let deadline = Instant::now() + PATIENCE;
     runtime.block_on(async {
-        let endpoint = format!("http://127.0.0.1:{}", server.client);
+        let endpoint = format!("http://127.0.0.1:{}", server.client_port);
         let mut maintenance = MaintenanceClient::connect(endpoint).await.expect("it listens");
         let call = tokio::spawn(async move { maintenance.defragment(DefragmentRequest {}).await });
         // If the client disconnected earlier, the defragmentation might never begin.
@@ -150,7 +149,8 @@ fn a_defragmentation_that_its_client_left_is_counted_until_its_end() {
         call.abort();
     });
     loop {
-        let page = process::get(server.metrics, "/metrics").expect("an answer").body;
+        let page =
+            kelson_testkit::http::get(server.metrics_port, "/metrics").expect("an answer").body;
         let has = |sample: &str| page.lines().any(|line| line == sample);
         if has("etcd_disk_defrag_inflight 0")
             && has("etcd_disk_backend_defrag_duration_seconds_count 1")

@@ -1,55 +1,20 @@
-//! Helpers that the tests of all crates and the developer commands share. The product does not
-//! depend on them.
+//! What tests and measurements share. It treats Kelson and etcd alike, and the product does not depend
+//! on it.
+//!
+//! Each module uses only those above it in this list:
+//!
+//! - `basics`: free ports and waits.
+//! - `http`: plain HTTP requests.
+//! - `member`: one member as a process.
+//! - `cluster`: several members.
+//! - `ledger`: writes, and finds out whether an acknowledged write is lost.
 
-use std::io::ErrorKind;
-use std::net::TcpListener;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+mod basics;
+#[cfg(feature = "grpc")]
+pub mod cluster;
+pub mod http;
+#[cfg(feature = "grpc")]
+pub mod ledger;
+pub mod member;
 
-/// These ports lie below the range that the kernel uses for outgoing connections. Otherwise a
-/// process that tries to reach a stopped server could be given that server's port.
-const PORTS: std::ops::Range<u32> = 12_000..32_000;
-
-/// Time limit of [`eventually`], generous enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Returns a loopback port that nothing listens on, and a different one on each call. No other test process
-/// gets it as long as this one runs.
-pub fn free_port() -> u16 {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    loop {
-        // Test processes that run at the same time start at different ports.
-        let number = std::process::id() * 37 + NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = (PORTS.start + number % (PORTS.end - PORTS.start)) as u16;
-        // Only one socket can have this name, and the kernel frees it at the end of the process.
-        let name = SocketAddr::from_abstract_name(format!("kelson-test-port-{port}"));
-        let claim = match name.and_then(|name| UnixDatagram::bind_addr(&name)) {
-            Err(error) if error.kind() == ErrorKind::AddrInUse => continue,
-            claim => claim.expect("a socket that reserves a port"),
-        };
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            std::mem::forget(claim);
-            return port;
-        }
-    }
-}
-
-/// Waits until a condition holds.
-///
-/// # Panics
-///
-/// If it does not hold within a minute. The message contains `what`.
-pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
-}
-
-/// Writes each byte as two hexadecimal digits.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
+pub use basics::{PATIENCE, eventually, free_port, hex};

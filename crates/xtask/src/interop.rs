@@ -117,8 +117,7 @@ impl Trial<'_> {
             Err(reason) => return self.tally.count(name, transport, Err(reason)),
         };
         let dir = self.scratch.join(format!("{name} {}", transport.name()));
-        let server = Server::start(self.server, &dir, [free_port(), free_port()], transport)
-            .and_then(|server| server.wait_ready(self.peers).map(|()| server));
+        let server = Server::start(self.server, &dir, [free_port(), free_port()], transport);
         let outcome = server.and_then(|server| run_client(command, &server).map(|()| server));
         let server = match outcome {
             Ok(server) => server,

@@ -29,14 +29,13 @@ pub(crate) fn save(server: &Server, peers: &Path, dir: &Path) -> Result<Saved, S
 
 /// Restores the snapshot, starts etcd with it, and compares the hash of all keys and revisions.
 pub(crate) fn prove(saved: &Saved, peers: &Path, dir: &Path) -> Result<(), String> {
-    let data = dir.join("moved");
+    let dir = dir.join("moved");
+    let data = dir.join("data");
     let mut restore = Command::new(peers.join("etcdutl"));
     restore.args(["snapshot", "restore"]).arg(&saved.file).arg("--data-dir").arg(&data);
     capture(&mut restore)?;
-    let etcd = peers.join("etcd");
-    let (log, ports) = (dir.join("moved.log"), [free_port(), free_port()]);
-    let server = Server::start_on(&etcd, &data, &log, ports, Transport::Plain)?;
-    server.wait_ready(peers)?;
+    let ports = [free_port(), free_port()];
+    let server = Server::start(&peers.join("etcd"), &dir, ports, Transport::Plain)?;
     let moved = hash(&server, peers)?;
     if moved == saved.hash {
         return Ok(());

@@ -7,7 +7,7 @@ mod stage;
 pub use history::Past;
 pub use stage::{Etcd, Stage};
 
-use crate::server::kelson_binary;
+use crate::programs::kelson_binary;
 use crate::tools::{files, run};
 
 /// How a cluster has ended. Everything else is a panic.

@@ -4,15 +4,17 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::Cluster;
+use kelson_testkit::http::http_get;
+use kelson_testkit::ledger::{Ledger, Load};
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use crate::cluster::{Cluster, PATIENCE};
-use crate::ledger::{Ledger, Load};
-use crate::server::{http_get, kelson_binary};
+use crate::programs::kelson_binary;
 use crate::tools::run;
 
 /// Time for one call.

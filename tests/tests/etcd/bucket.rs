@@ -7,9 +7,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
-use kelson_testkit::free_port;
-use kelson_tests::cluster::{Cluster, PATIENCE, Place, once_healthy};
-use kelson_tests::server::kelson_binary;
+use kelson_testkit::cluster::{Cluster, Place, once_healthy};
+use kelson_testkit::{PATIENCE, free_port};
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::{Said, peer, run};
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;

@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
 use kelson_testkit::free_port;
-use kelson_tests::server::{Server, etcd_binary, kelson_binary};
+use kelson_testkit::member::Member;
+use kelson_tests::programs::{etcd_binary, kelson_binary};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
@@ -33,33 +34,33 @@ const SHORT: i64 = 79;
 /// Id of a lease that is granted just before the mirror is stopped.
 const LATE: i64 = 80;
 
-fn channel(server: &Server) -> Channel {
+fn channel(server: &Member) -> Channel {
     Channel::from_shared(server.endpoint()).unwrap().connect_lazy()
 }
 
-fn kv(server: &Server) -> KvClient<Channel> {
+fn kv(server: &Member) -> KvClient<Channel> {
     KvClient::new(channel(server))
 }
 
-async fn put(server: &Server, key: String, lease: i64) {
+async fn put(server: &Member, key: String, lease: i64) {
     let value = format!("value of {key}").into();
     let request = pb::PutRequest { key: key.into(), value, lease, ..Default::default() };
     kv(server).put(request).await.unwrap();
 }
 
-async fn delete(server: &Server, key: &str, range_end: &str) {
+async fn delete(server: &Member, key: &str, range_end: &str) {
     let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
     let request = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
     kv(server).delete_range(request).await.unwrap();
 }
 
-async fn grant(server: &Server, id: i64, ttl: i64) {
+async fn grant(server: &Member, id: i64, ttl: i64) {
     let request = pb::LeaseGrantRequest { id, ttl };
     LeaseClient::new(channel(server)).lease_grant(request).await.unwrap();
 }
 
 /// Renews the short lease in the source until the task is aborted.
-fn renew(server: &Server) -> tokio::task::JoinHandle<()> {
+fn renew(server: &Member) -> tokio::task::JoinHandle<()> {
     let mut client = LeaseClient::new(channel(server));
     tokio::spawn(async move {
         loop {
@@ -73,23 +74,23 @@ fn renew(server: &Server) -> tokio::task::JoinHandle<()> {
 }
 
 /// Returns the remaining TTL of a lease in seconds, rounded down, or -1 if it does not exist.
-async fn left(server: &Server, id: i64) -> i64 {
+async fn left(server: &Member, id: i64) -> i64 {
     let request = pb::LeaseTimeToLiveRequest { id, keys: false };
     LeaseClient::new(channel(server)).lease_time_to_live(request).await.unwrap().into_inner().ttl
 }
 
-async fn has(server: &Server, key: &str) -> bool {
+async fn has(server: &Member, key: &str) -> bool {
     let request = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
     kv(server).range(request).await.unwrap().into_inner().count == 1
 }
 
-async fn compact(server: &Server, revision: i64) {
+async fn compact(server: &Member, revision: i64) {
     let request = pb::CompactionRequest { revision, physical: true };
     kv(server).compact(request).await.unwrap();
 }
 
 /// Returns the hash, the compact revision and the current revision.
-async fn hash(server: &Server) -> (u32, i64, i64) {
+async fn hash(server: &Member) -> (u32, i64, i64) {
     let mut client = MaintenanceClient::new(channel(server));
     let reply = client.hash_kv(pb::HashKvRequest { revision: 0 }).await.unwrap().into_inner();
     (reply.hash, reply.compact_revision, reply.header.unwrap().revision)
@@ -97,7 +98,7 @@ async fn hash(server: &Server) -> (u32, i64, i64) {
 
 /// Makes changes of all kinds. etcd makes some of them in one call, but no single call can repeat
 /// them.
-async fn live(server: &Server, round: usize) {
+async fn live(server: &Member, round: usize) {
     for i in 0..200 {
         put(server, format!("{round}/{i:03}"), 0).await;
     }
@@ -144,11 +145,11 @@ fn started(mut command: Command) -> Running {
     Running { pid, output }
 }
 
-fn mirror(source: &Server, target: &Server, more: &[&str]) -> Running {
+fn mirror(source: &Member, target: &Member, more: &[&str]) -> Running {
     mirror_from(&source.endpoint(), target, more)
 }
 
-fn mirror_from(source: &str, target: &Server, more: &[&str]) -> Running {
+fn mirror_from(source: &str, target: &Member, more: &[&str]) -> Running {
     let mut command = Command::new(kelson_binary());
     command.args(["mirror", "--source", source, "--target", &target.endpoint()]);
     command.args(more);
@@ -185,7 +186,7 @@ fn a_process_may_print_more_than_a_pipe_holds() {
     assert_eq!(right(&ended(started(command))).len(), 1_000_000);
 }
 
-async fn level(source: &Server, target: &Server) {
+async fn level(source: &Member, target: &Member) {
     let until = Instant::now() + Duration::from_secs(60);
     while hash(target).await.2 < hash(source).await.2 {
         assert!(Instant::now() < until, "{:?} {:?}", hash(source).await, hash(target).await);
@@ -197,7 +198,7 @@ fn terminate(process: &Running) {
     kill_process(process.pid, Signal::TERM).unwrap();
 }
 
-async fn follow(source: &Server, target: &mut Server) {
+async fn follow(source: &Member, target: &mut Member) {
     grant(source, LEASE, 600).await;
     put(source, "held".into(), LEASE).await;
     live(source, 1).await;
@@ -235,15 +236,15 @@ async fn follow(source: &Server, target: &mut Server) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kelson_follows_etcd() {
-    let source = Server::start(&etcd_binary(), &[]);
-    let mut target = Server::start(&kelson_binary(), &[]);
+    let source = Member::start(&etcd_binary(), &[]);
+    let mut target = Member::start(&kelson_binary(), &[]);
     follow(&source, &mut target).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_follows_kelson() {
-    let source = Server::start(&kelson_binary(), &[]);
-    let mut target = Server::start(&etcd_binary(), &[]);
+    let source = Member::start(&kelson_binary(), &[]);
+    let mut target = Member::start(&etcd_binary(), &[]);
     follow(&source, &mut target).await;
 }
 
@@ -283,8 +284,8 @@ impl Service<http::Request<Body>> for Changing {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_that_ends_while_leases_are_listed_is_not_revoked_early() {
-    let source = Server::start(&kelson_binary(), &[]);
-    let target = Server::start(&kelson_binary(), &[]);
+    let source = Member::start(&kelson_binary(), &[]);
+    let target = Member::start(&kelson_binary(), &[]);
     grant(&source, LEASE, 600).await;
     put(&source, "held".into(), LEASE).await;
     right(&ended(mirror(&source, &target, &["--until-caught-up"])));
@@ -308,8 +309,8 @@ async fn a_lease_that_ends_while_leases_are_listed_is_not_revoked_early() {
 /// would delete their keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_outlast_an_absence_of_the_source() {
-    let mut source = Server::start(&kelson_binary(), &[]);
-    let target = Server::start(&kelson_binary(), &[]);
+    let mut source = Member::start(&kelson_binary(), &[]);
+    let target = Member::start(&kelson_binary(), &[]);
     grant(&source, SHORT, 10).await;
     put(&source, "short".into(), SHORT).await;
     let renewing = renew(&source);
@@ -333,7 +334,7 @@ async fn leases_outlast_an_absence_of_the_source() {
 
 /// Waits until the lease in the target has at least 590 of its 600 seconds left if `is_fresh` is
 /// set, else until it has less.
-async fn wait_for_lease(target: &Server, is_fresh: bool) {
+async fn wait_for_lease(target: &Member, is_fresh: bool) {
     let until = Instant::now() + Duration::from_secs(60);
     while (left(target, LEASE).await >= 590) != is_fresh {
         assert!(Instant::now() < until, "{} s are left", left(target, LEASE).await);
@@ -343,8 +344,8 @@ async fn wait_for_lease(target: &Server, is_fresh: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_are_renewed_at_the_start_and_at_the_end() {
-    let source = Server::start(&kelson_binary(), &[]);
-    let target = Server::start(&kelson_binary(), &[]);
+    let source = Member::start(&kelson_binary(), &[]);
+    let target = Member::start(&kelson_binary(), &[]);
     grant(&source, LEASE, 600).await;
     put(&source, "held".into(), LEASE).await;
     right(&ended(mirror(&source, &target, &["--until-caught-up"])));
@@ -363,8 +364,8 @@ async fn leases_are_renewed_at_the_start_and_at_the_end() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_key_among_many_deleted_ones_is_followed() {
-    let source = Server::start(&kelson_binary(), &[]);
-    let target = Server::start(&kelson_binary(), &[]);
+    let source = Member::start(&kelson_binary(), &[]);
+    let target = Member::start(&kelson_binary(), &[]);
     for i in (0..100).filter(|i| *i != 50) {
         put(&source, format!("{i:03}"), 0).await;
     }
@@ -383,17 +384,17 @@ async fn a_new_key_among_many_deleted_ones_is_followed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_be_followed_is_refused() {
-    let source = Server::start(&kelson_binary(), &[]);
+    let source = Member::start(&kelson_binary(), &[]);
     for i in 0..20 {
         put(&source, format!("{i}"), 0).await;
     }
-    let other = Server::start(&kelson_binary(), &[]);
+    let other = Member::start(&kelson_binary(), &[]);
     put(&other, "of somebody else".into(), 0).await;
     let text = refused(&ended(mirror(&source, &other, &[])));
     assert!(text.contains("differ at revision 2"), "{text}");
 
     // Another client writes to the target while the mirror runs.
-    let target = Server::start(&kelson_binary(), &[]);
+    let target = Member::start(&kelson_binary(), &[]);
     let following = mirror(&source, &target, &[]);
     level(&source, &target).await;
     put(&target, "of somebody else".into(), 0).await;
@@ -401,14 +402,14 @@ async fn what_cannot_be_followed_is_refused() {
     let text = refused(&ended(following));
     assert!(text.contains("somebody else writes to the target"), "{text}");
 
-    let empty = Server::start(&kelson_binary(), &[]);
+    let empty = Member::start(&kelson_binary(), &[]);
     compact(&source, 10).await;
     let text = refused(&ended(mirror(&source, &empty, &[])));
     assert!(text.contains("restore a newer snapshot"), "{text}");
 
     // The source has a transaction with more operations than the target allows.
-    let late = Server::start(&kelson_binary(), &["--max-txn-ops=1".to_owned()]);
-    let fresh = Server::start(&kelson_binary(), &[]);
+    let late = Member::start(&kelson_binary(), &["--max-txn-ops=1".to_owned()]);
+    let fresh = Member::start(&kelson_binary(), &[]);
     put(&fresh, "a".into(), 0).await;
     put(&fresh, "b".into(), 0).await;
     let success = ["a", "b"].map(|key| pb::RequestOp {

@@ -7,9 +7,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{CALM, Cluster, PATIENCE};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{CALM, Cluster};
+use kelson_tests::programs::{kelson_binary, root};
 use kelson_tests::run;
-use kelson_tests::server::{kelson_binary, root};
 use kelson_tests::tools::{etcdctl, files};
 use pb::kv_client::KvClient;
 

@@ -5,8 +5,8 @@
 use std::path::{Path, PathBuf};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{CALM, Cluster};
-use kelson_tests::server::{etcd_binary, kelson_binary};
+use kelson_testkit::cluster::{CALM, Cluster};
+use kelson_tests::programs::{etcd_binary, kelson_binary};
 use kelson_tests::tools::{Said, copy_dir, etcdctl, files, hash_kv, hash_kv_for, peer, run};
 use kelson_tests::users::{self, ROOT};
 use pb::kv_client::KvClient;

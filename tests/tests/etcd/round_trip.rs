@@ -9,11 +9,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, TryStreamExt};
-use kelson_api::Message;
-use kelson_api::etcdserverpb as pb;
 use kelson_api::mvccpb::Event;
-use kelson_tests::cluster::Cluster;
-use kelson_tests::server::{etcd_binary, kelson_binary};
+use kelson_api::{Message, etcdserverpb as pb};
+use kelson_testkit::cluster::Cluster;
+use kelson_tests::programs::{etcd_binary, kelson_binary};
 use kelson_tests::tools::{etcdctl, hash_kv_for, peer, run};
 use kelson_tests::users::{self, ROOT};
 use kelson_tests::watch::all_from;

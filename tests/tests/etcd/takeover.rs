@@ -7,8 +7,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{CALM, Cluster, PATIENCE};
-use kelson_tests::server::{etcd_binary, kelson_binary};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{CALM, Cluster};
+use kelson_tests::programs::{etcd_binary, kelson_binary};
 use kelson_tests::tools::{copy_dir, etcdctl, files, hash_kv, hash_kv_for, peer, run, try_etcdctl};
 use kelson_tests::users::{self, ROOT};
 use pb::auth_client::AuthClient;
@@ -580,7 +581,7 @@ fn there_and_back_again() {
         pb::cluster_client::ClusterClient::new(etcd.channel(0)).member_add(add.clone()).await
     };
     kelson_tests::run(async {
-        drop(kelson_tests::cluster::once_healthy(ask).await.expect("a new member"))
+        drop(kelson_testkit::cluster::once_healthy(ask).await.expect("a new member"))
     });
     (0..3).for_each(|index| drop(etcdctl(&etcd.endpoint(index), &["get", "new"])));
     etcd.join(new, &[0, 1, 2]);

@@ -8,8 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use kelson_tests::cluster::{CALM, Cluster, PATIENCE};
-use kelson_tests::server::{etcd_binary, http_get, kelson_binary};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{CALM, Cluster};
+use kelson_testkit::http::http_get;
+use kelson_tests::programs::{etcd_binary, kelson_binary};
 use kelson_tests::tools::{etcdctl, files, hash_kv, peer, run, try_etcdctl};
 
 /// Writes numbered keys to all members until it is stopped.

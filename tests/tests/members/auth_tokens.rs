@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use kelson_api::authpb::{Permission, permission::Type};
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{CALM, Cluster};
+use kelson_testkit::cluster::{CALM, Cluster};
+use kelson_testkit::member::Member;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::runtime;
-use kelson_tests::server::{Server, kelson_binary};
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use tonic::transport::Channel;
@@ -128,7 +129,7 @@ fn rights_that_change_count_at_every_member() {
 #[test]
 fn a_token_lasts_as_long_as_it_is_used() {
     let flags = [COST.to_owned(), "--auth-token-ttl=8".to_owned()];
-    let server = Server::start(&kelson_binary(), &flags);
+    let server = Member::start(&kelson_binary(), &flags);
     runtime().block_on(async {
         let channel = connect(&server.endpoint()).await;
         make_users(&channel).await;
@@ -163,9 +164,9 @@ fn signed_tokens_are_checked_by_whoever_has_the_key() {
     let signing =
         format!("--auth-token=jwt,sign-method=ES256,priv-key={private},pub-key={public},ttl=10s");
     let checking = format!("--auth-token=jwt,sign-method=ES256,pub-key={public}");
-    let signer = Server::start(&kelson_binary(), &[COST.to_owned(), signing]);
+    let signer = Member::start(&kelson_binary(), &[COST.to_owned(), signing]);
     // Another cluster with the same users accepts the token, because only the key matters.
-    let checker = Server::start(&kelson_binary(), &[COST.to_owned(), checking]);
+    let checker = Member::start(&kelson_binary(), &[COST.to_owned(), checking]);
     runtime().block_on(async {
         let (signer, checker) =
             (connect(&signer.endpoint()).await, connect(&checker.endpoint()).await);
@@ -202,12 +203,12 @@ fn signed_tokens_are_checked_by_whoever_has_the_key() {
 /// leaves nothing in the log to apply.
 #[test]
 fn users_survive_a_crash_and_an_orderly_end() {
-    let mut server = Server::start(&kelson_binary(), &[COST.to_owned()]);
+    let mut server = Member::start(&kelson_binary(), &[COST.to_owned()]);
     let runtime = runtime();
     runtime.block_on(async {
         make_users(&connect(&server.endpoint()).await).await;
     });
-    let ends: [fn(&mut Server); 2] = [Server::kill, |server| drop(server.stop())];
+    let ends: [fn(&mut Member); 2] = [Member::kill, Member::stop];
     for end in ends {
         end(&mut server);
         server.spawn();

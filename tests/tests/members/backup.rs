@@ -6,9 +6,12 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{Cluster, PATIENCE, once_healthy};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{Cluster, once_healthy};
+use kelson_testkit::http::{http_get, http_ok};
+use kelson_testkit::member::Member;
 use kelson_tests::image::{Image, Kind};
-use kelson_tests::server::{Server, http_get, http_ok, kelson_binary};
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::{Said, run};
 use pb::kv_client::KvClient;
 use serde_json::Value;
@@ -68,7 +71,7 @@ async fn put(channel: Channel, key: &str) -> i64 {
     once_healthy(ask).await.expect("a put").header.expect("a header").revision
 }
 
-fn channel(server: &Server) -> Channel {
+fn channel(server: &Member) -> Channel {
     Channel::from_shared(server.endpoint()).expect("a URL").connect_lazy()
 }
 
@@ -169,7 +172,7 @@ async fn a_new_leader_makes_no_backup_too_early() {
 #[tokio::test]
 async fn a_backup_without_its_trial_is_verified_later() {
     let folder = tempfile::tempdir().expect("a directory");
-    let mut server = Server::start(&kelson_binary(), &flags(folder.path(), "1h", 3));
+    let mut server = Member::start(&kelson_binary(), &flags(folder.path(), "1h", 3));
     let verified = backup_of(folder.path(), 1).await;
     server.stop();
     let time = verified["time"].as_str().expect("a time").replace(':', "-");
@@ -186,9 +189,9 @@ async fn a_backup_without_its_trial_is_verified_later() {
 async fn a_missing_folder_is_reported_once_and_used_when_it_is_there() {
     let dir = tempfile::tempdir().expect("a directory");
     let folder = dir.path().join("later");
-    let server = Server::start(&kelson_binary(), &flags(&folder, "1s", 1));
+    let server = Member::start(&kelson_binary(), &flags(&folder, "1s", 1));
     let failures = || {
-        let log = std::fs::read_to_string(server.log_path()).expect("a log");
+        let log = std::fs::read_to_string(server.log_path.clone()).expect("a log");
         log.lines().filter(|line| line.contains("the scheduled backup failed")).count()
     };
     let counted = |least: f64| {
@@ -207,7 +210,7 @@ async fn a_missing_folder_is_reported_once_and_used_when_it_is_there() {
 async fn files_of_others_stay_and_remains_of_this_cluster_go() {
     let folder = tempfile::tempdir().expect("a directory");
     let path = |name: &str| folder.path().join(name);
-    let server = Server::start(&kelson_binary(), &flags(folder.path(), "1s", 1));
+    let server = Member::start(&kelson_binary(), &flags(folder.path(), "1s", 1));
     let own = backup_of(folder.path(), 1).await;
     // A cluster with the same flags has the same id, but other data directories.
     let mut twin = own.clone();
@@ -236,7 +239,7 @@ async fn files_of_others_stay_and_remains_of_this_cluster_go() {
 #[tokio::test]
 async fn a_damaged_backup_is_refused_and_an_older_one_can_be_chosen() {
     let folder = tempfile::tempdir().expect("a directory");
-    let mut server = Server::start(&kelson_binary(), &flags(folder.path(), "1s", 100));
+    let mut server = Member::start(&kelson_binary(), &flags(folder.path(), "1s", 100));
     let early = put(channel(&server), "early").await;
     backup_of(folder.path(), early).await;
     let late = put(channel(&server), "late").await;
@@ -274,9 +277,9 @@ async fn a_full_folder_stops_nothing_and_is_used_again_when_it_has_room() {
     let mut file = std::fs::File::create(&filler).expect("make the filler");
     std::io::copy(&mut zeros, &mut file).expect_err("the disk gets full");
     drop(file);
-    let server = Server::start(&kelson_binary(), &flags(&image.mount_point(), "1s", 1));
+    let server = Member::start(&kelson_binary(), &flags(&image.mount_point(), "1s", 1));
     let failed = || {
-        let log = std::fs::read_to_string(server.log_path()).expect("a log");
+        let log = std::fs::read_to_string(server.log_path.clone()).expect("a log");
         log.contains("No space left on device").then_some(())
     };
     wait("the full disk is not reported", failed).await;

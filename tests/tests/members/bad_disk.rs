@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::PATIENCE;
+use kelson_testkit::PATIENCE;
+use kelson_testkit::ledger::Ledger;
+use kelson_testkit::member::Member;
 use kelson_tests::image::{Image, Kind};
-use kelson_tests::ledger::Ledger;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::runtime;
-use kelson_tests::server::{Server, kelson_binary};
 use pb::kv_client::KvClient;
 
 async fn write_for(ledger: &mut Ledger, endpoint: &str, millis: u64) {
@@ -81,13 +82,13 @@ fn damage(file: &Path, kind: Damage) -> bool {
 #[test]
 fn every_damaged_file_is_refused_or_recovered() {
     let runtime = runtime();
-    let mut server = Server::start(&kelson_binary(), &[]);
+    let mut server = Member::start(&kelson_binary(), &[]);
     let mut ledger = Ledger::default();
     runtime.block_on(write_for(&mut ledger, &server.endpoint(), 800));
     std::thread::sleep(Duration::from_millis(1500));
     runtime.block_on(write_for(&mut ledger, &server.endpoint(), 300));
     server.stop();
-    let data = server.data_dir();
+    let data = server.data_dir.clone();
     let pristine = tempfile::tempdir().expect("temp dir");
     copy(&data, &pristine.path().join("data"));
     let kinds = [
@@ -106,7 +107,7 @@ fn every_damaged_file_is_refused_or_recovered() {
             if !damage(&data.join(&name), kind) {
                 continue;
             }
-            let _ = std::fs::remove_file(server.log_path());
+            let _ = std::fs::remove_file(server.log_path.clone());
             match server.try_spawn() {
                 Ok(()) => {
                     let verdict = runtime.block_on(ledger.judge(&server.endpoint()));
@@ -138,20 +139,20 @@ fn every_damaged_file_is_refused_or_recovered() {
 #[test]
 fn the_ledger_finds_lost_writes() {
     let runtime = runtime();
-    let mut server = Server::start(&kelson_binary(), &[]);
+    let mut server = Member::start(&kelson_binary(), &[]);
     let mut ledger = Ledger::default();
     runtime.block_on(write_for(&mut ledger, &server.endpoint(), 300));
     let kept = ledger.acknowledged();
     server.kill();
     let older = tempfile::tempdir().expect("temp dir");
-    copy(&server.data_dir(), &older.path().join("data"));
+    copy(&server.data_dir, &older.path().join("data"));
     server.spawn();
     runtime.block_on(write_for(&mut ledger, &server.endpoint(), 300));
     let lost = ledger.acknowledged() - kept;
     assert!(kept > 0 && lost > 0, "{kept} writes before the copy, {lost} after it");
     server.kill();
-    std::fs::remove_dir_all(server.data_dir()).expect("clear the directory");
-    copy(&older.path().join("data"), &server.data_dir());
+    std::fs::remove_dir_all(server.data_dir.clone()).expect("clear the directory");
+    copy(&older.path().join("data"), &server.data_dir);
     server.spawn();
     let verdict = runtime.block_on(ledger.judge(&server.endpoint()));
     let violation = verdict.expect_err("an older revision went unnoticed");
@@ -172,7 +173,7 @@ fn the_ledger_finds_lost_writes() {
 fn a_full_disk_refuses_writes_and_loses_nothing() {
     let runtime = runtime();
     let mut image = Image::new(Kind::Ext4, 400);
-    let mut server = Server::start_on(&kelson_binary(), &[], image.mount_point().join("data"));
+    let mut server = Member::start_on(&kelson_binary(), &[], image.mount_point().join("data"));
     let mut ledger = Ledger::default();
     runtime.block_on(write_for(&mut ledger, &server.endpoint(), 300));
     let filler = image.mount_point().join("filler");
@@ -224,9 +225,9 @@ fn change_in_log(data_dir: &Path, text: &str) {
 fn a_damaged_entry_that_a_start_needs_is_not_believed() {
     // Without checkpoints, a restart after SIGKILL reads everything from the log.
     let flags = ["--backend-batch-interval=1h".to_owned()];
-    let mut server = Server::start(&kelson_binary(), &flags);
+    let mut server = Member::start(&kelson_binary(), &flags);
     let runtime = runtime();
-    let channel = |server: &Server| {
+    let channel = |server: &Member| {
         tonic::transport::Channel::from_shared(server.endpoint()).expect("a URL").connect_lazy()
     };
     let put = |number: usize| pb::PutRequest {
@@ -241,7 +242,7 @@ fn a_damaged_entry_that_a_start_needs_is_not_believed() {
         }
     });
     server.kill();
-    change_in_log(&server.data_dir(), "needle-0020");
+    change_in_log(&server.data_dir, "needle-0020");
     match server.try_spawn() {
         Err(log) => {
             assert!(log.contains("exit status: 1") && log.contains(".wal"), "{log}");

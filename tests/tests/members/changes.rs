@@ -7,8 +7,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use fastrand::Rng;
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{Cluster, PATIENCE, once_healthy};
-use kelson_tests::server::{Server, kelson_binary};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{Cluster, once_healthy};
+use kelson_testkit::member::Member;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::{Said, run};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
@@ -32,7 +34,7 @@ fn flags(folder: &Path) -> Vec<String> {
         .to_vec()
 }
 
-fn channel(server: &Server) -> Channel {
+fn channel(server: &Member) -> Channel {
     Channel::from_shared(server.endpoint()).expect("a URL").connect_lazy()
 }
 
@@ -203,7 +205,7 @@ fn restore_two_members(folder: &Path, to: &Path, moment: &str) {
 
 /// Fails unless a restored member has the state of a moment.
 async fn check(data_dir: PathBuf, (revision, hashed, compacted): Moment) {
-    let server = Server::start_on(&kelson_binary(), &[], data_dir);
+    let server = Member::start_on(&kelson_binary(), &[], data_dir);
     let channel = channel(&server);
     let found = hash(&channel, revision).await;
     // Only hashes with the same compaction can be compared.
@@ -273,7 +275,7 @@ async fn the_last_listed_time_has_the_last_listed_revision() {
     let (folder, target) = (folder.expect("a directory"), target.expect("a directory"));
     let mut flags = flags(folder.path());
     flags[1] = "--backup-interval=1h".to_owned();
-    let mut server = Server::start(&kelson_binary(), &flags);
+    let mut server = Member::start(&kelson_binary(), &flags);
     backed_up(folder.path(), "", 1).await;
     let mut last = 1;
     for round in 0..4 {
@@ -306,7 +308,7 @@ async fn a_gap_is_named_and_a_backup_follows_at_once() {
     std::fs::create_dir(&folder).expect("make the folder");
     let mut flags = flags(&folder);
     flags[1] = "--backup-interval=1h".to_owned();
-    let mut server = Server::start(&kelson_binary(), &flags);
+    let mut server = Member::start(&kelson_binary(), &flags);
     backed_up(&folder, "", 1).await;
     let first = put(&channel(&server), "first", 0).await;
     saved(&folder, first).await;
@@ -368,7 +370,7 @@ async fn a_lost_history_is_never_mixed_with_the_new_one() {
 #[tokio::test]
 async fn keys_come_back_into_a_running_cluster() {
     let folder = tempfile::tempdir().expect("a directory");
-    let server = Server::start(&kelson_binary(), &flags(folder.path()));
+    let server = Member::start(&kelson_binary(), &flags(folder.path()));
     let endpoint = format!("--endpoints={}", server.endpoint());
     let ctl = |line: &str| run(&kelson_binary(), line.split(' ').chain([endpoint.as_str()])).ok();
     backed_up(folder.path(), "", 1).await;

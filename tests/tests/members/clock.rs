@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{CALM, Cluster, PATIENCE, Place};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{CALM, Cluster, Place};
+use kelson_tests::programs::{kelson_binary, shim};
 use kelson_tests::run;
-use kelson_tests::server::{kelson_binary, shim};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 

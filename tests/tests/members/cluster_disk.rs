@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{Cluster, PATIENCE, Place};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{Cluster, Place};
+use kelson_testkit::ledger::{Ledger, Load};
 use kelson_tests::image::{self, Image, Kind};
-use kelson_tests::ledger::{Ledger, Load};
+use kelson_tests::programs::{kelson_binary, shim};
 use kelson_tests::run;
-use kelson_tests::server::{kelson_binary, shim};
 use pb::kv_client::KvClient;
 
 const MEMBERS: usize = 3;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use kelson_api::ETCD_DESCRIPTORS;
-use kelson_tests::server::root;
+use kelson_tests::programs::root;
 use prost_reflect::DescriptorPool;
 
 fn page() -> String {

@@ -5,12 +5,11 @@
 use std::time::Duration;
 
 use election::election_client::ElectionClient;
-use kelson_api::etcdserverpb as pb;
-use kelson_api::v3electionpb as election;
-use kelson_api::v3lockpb as lock;
-use kelson_tests::cluster::{CALM, Cluster, PATIENCE};
+use kelson_api::{etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{CALM, Cluster};
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::run;
-use kelson_tests::server::kelson_binary;
 use lock::lock_client::LockClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;

@@ -4,9 +4,10 @@
 
 use std::time::Duration;
 
-use kelson_tests::ledger::Ledger;
+use kelson_testkit::ledger::Ledger;
+use kelson_testkit::member::Member;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::runtime;
-use kelson_tests::server::{Server, kelson_binary};
 
 #[test]
 fn every_acknowledged_write_survives_kill_9() {
@@ -16,7 +17,7 @@ fn every_acknowledged_write_survives_kill_9() {
     // Checkpoints are written every 20 ms instead of every second. A kill then often interrupts
     // one, and a restart needs both the state and the log.
     let flags = ["--backend-batch-interval=20ms".to_string()];
-    let mut server = Server::start(&kelson_binary(), &flags);
+    let mut server = Member::start(&kelson_binary(), &flags);
     let mut ledger = Ledger::default();
     for round in 0..rounds {
         let endpoint = server.endpoint();

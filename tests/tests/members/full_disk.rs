@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{Cluster, PATIENCE, Place, once_healthy};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{Cluster, Place, once_healthy};
 use kelson_tests::image::{Image, Kind};
-use kelson_tests::server::kelson_binary;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::watch::Watcher;
 use kelson_tests::{run, tools};
 use pb::kv_client::KvClient;

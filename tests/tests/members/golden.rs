@@ -1,8 +1,8 @@
 //! Every golden script was recorded from a real etcd, and Kelson must give the same answers, with
 //! TLS and without.
 
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::script::{self, Transport};
-use kelson_tests::server::kelson_binary;
 
 fn scripts_equal_the_recorded_answers(transport: Transport) {
     let outcomes = script::run_all(script::all(), &kelson_binary(), transport);

@@ -8,9 +8,10 @@ use kelson_api::Message;
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest};
 use kelson_http2::frame::{flag, kind, setting};
 use kelson_testkit::eventually;
+use kelson_testkit::member::Member;
 use kelson_tests::frames::{RawClient, head, put, put_call};
 use kelson_tests::metrics::{memory, open_files};
-use kelson_tests::server::{Server, kelson_binary};
+use kelson_tests::programs::kelson_binary;
 
 const MIB: u64 = 1024 * 1024;
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -24,8 +25,8 @@ fn get(key: &str) -> Vec<u8> {
 }
 
 /// A server that has a value of this size at `key`.
-fn server_with_value(len: usize, extra: &[String]) -> Server {
-    let server = Server::start(&kelson_binary(), extra);
+fn server_with_value(len: usize, extra: &[String]) -> Member {
+    let server = Member::start(&kelson_binary(), extra);
     let value = vec![b'v'; len].into();
     let request = PutRequest { key: "key".into(), value, ..Default::default() };
     assert!(answers(&server, PUT, &request.encode_to_vec()));
@@ -33,7 +34,7 @@ fn server_with_value(len: usize, extra: &[String]) -> Server {
 }
 
 /// Whether a call of a new client is answered without an error.
-fn answers(server: &Server, path: &str, message: &[u8]) -> bool {
+fn answers(server: &Member, path: &str, message: &[u8]) -> bool {
     let mut client = RawClient::connect(server, &[(setting::INITIAL_WINDOW_SIZE, 1 << 30)]);
     let mut call = Vec::new();
     let growth = (1u32 << 30).to_be_bytes();
@@ -63,7 +64,7 @@ fn put_call_in_parts(out: &mut Vec<u8>, stream: u32, path: &str, message: &[u8])
 }
 
 /// Sends frames without reading until the server closes the connection.
-fn flood(server: &Server, what: &str, mut next: impl FnMut(&mut Vec<u8>)) {
+fn flood(server: &Member, what: &str, mut next: impl FnMut(&mut Vec<u8>)) {
     let (before, begun) = (memory(server), Instant::now());
     let mut client = RawClient::connect(server, &[]);
     let (mut sent, mut is_open) = (0, true);

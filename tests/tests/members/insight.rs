@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use kelson_api::{Message, etcdserverpb as pb};
 use kelson_http2::frame::{ErrorCode, flag, kind, setting};
+use kelson_testkit::cluster::Cluster;
+use kelson_testkit::http::http_get;
+use kelson_testkit::member::Member;
 use kelson_testkit::{eventually, free_port};
-use kelson_tests::cluster::Cluster;
 use kelson_tests::frames::{RawClient, put_call};
 use kelson_tests::metrics::metrics;
-use kelson_tests::server::{Server, http_get, kelson_binary};
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::{Said, run};
 use kelson_tests::watch::all_from;
 use pb::kv_client::KvClient;
@@ -21,14 +23,14 @@ const ODD_SHOWN: &str = r#"=<b>"ä\x1b[2J\n/+x"#;
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 
-fn start(flags: &str) -> Server {
-    Server::start(
+fn start(flags: &str) -> Member {
+    Member::start(
         &kelson_binary(),
         &flags.split_whitespace().map(str::to_owned).collect::<Vec<_>>(),
     )
 }
 
-fn kelson(server: &Server, line: &str) -> Said {
+fn kelson(server: &Member, line: &str) -> Said {
     let endpoint = format!("--endpoints={}", server.endpoint());
     run(
         &kelson_binary(),
@@ -36,7 +38,7 @@ fn kelson(server: &Server, line: &str) -> Said {
     )
 }
 
-fn script(server: &Server, lines: &str) {
+fn script(server: &Member, lines: &str) {
     lines.split("; ").for_each(|line| drop(kelson(server, line).ok()));
 }
 
@@ -68,14 +70,14 @@ fn an_odd_key_stays_text_everywhere() {
     ] {
         assert!(text.contains(ODD_SHOWN) && !text.contains('\x1b'), "{text}");
     }
-    let page = http_get(server.client_port(), "/metrics").expect("metrics").1;
+    let page = http_get(server.client_port, "/metrics").expect("metrics").1;
     assert!(page.contains(r#"kelson_prefix_revisions{prefix="=<b>\"ä\\x1b[2J\\n/"} 2"#), "{page}");
     let live = json(&kelson(&server, "top -wjson").ok())["fill"].take();
     assert_eq!(live["largest"][0][0], ODD_SHOWN);
     server.stop();
     assert_eq!(audit_lines(Path::new(&audit))[0]["key"], ODD_SHOWN);
     let saved = inspect(&snapshot, "-wjson");
-    assert_eq!(saved, inspect(&server.data_dir().display().to_string(), "-wjson"));
+    assert_eq!(saved, inspect(&server.data_dir.display().to_string(), "-wjson"));
     assert_eq!(json(&saved)["largest"], live["largest"]);
 }
 
@@ -95,7 +97,7 @@ fn who_may_not_read_a_key_does_not_see_it() {
         kelson(&server, "top load").ok().contains("Put private/")
     });
     assert!(pages().iter().all(|page| page.contains("private")));
-    assert_eq!(http_get(server.client_port(), "/status/").expect("an answer").0, 404);
+    assert_eq!(http_get(server.client_port, "/status/").expect("an answer").0, 404);
     script(
         &server,
         "role add shop; role grant-permission shop read shop/open/ --prefix; user add u:p",
@@ -251,7 +253,7 @@ fn cuts_of_idle_streams_are_recognized() {
 
 /// Makes the same call on many streams, each of which accepts `window` bytes.
 fn call_often(
-    server: &Server,
+    server: &Member,
     window: u32,
     count: u32,
     path: &str,
@@ -310,7 +312,7 @@ fn what_cannot_be_examined_is_not_taken_for_healthy() {
     let file = dir.path().join("server.pem");
     std::fs::copy(kelson_tests::tls::certificate("usual.pem"), &file).expect("a copy");
     let flags = [format!("--cert-file={}", file.display())];
-    let (mut server, _) = Server::start_with_tls(&kelson_binary(), &flags);
+    let (mut server, _) = kelson_tests::tls::start_behind_door(&kelson_binary(), &flags);
     assert!(!kelson(&server, "doctor").out.contains("--cert-file"));
     std::fs::remove_file(file).expect("it is there");
     eventually("the doctor knows", || {

@@ -9,8 +9,8 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use kelson_tests::client::Session;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::runtime;
-use kelson_tests::server::kelson_binary;
 use serde_json::Value;
 
 /// Number of ports that a lab with five members uses.

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{CALM, Cluster, PATIENCE};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{CALM, Cluster};
+use kelson_testkit::http::http_get;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::run;
-use kelson_tests::server::{http_get, kelson_binary};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
 use kelson_testkit::eventually;
+use kelson_testkit::member::Member;
 use kelson_tests::metrics::{memory, metrics, open_files};
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::run;
-use kelson_tests::server::{Server, kelson_binary};
 use kelson_tests::watch::all_from;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
@@ -127,7 +128,7 @@ fn by_method(metrics: &BTreeMap<String, f64>, name: &str) -> BTreeMap<String, f6
 fn the_counters_add_up_and_nothing_is_left() {
     let calls = std::env::var("KELSON_CALLS").ok().map(|text| text.parse().expect("a number"));
     let calls = calls.unwrap_or(20_000);
-    let server = Server::start(&kelson_binary(), &[]);
+    let server = Member::start(&kelson_binary(), &[]);
     let load = |calls: u64, seed| {
         let left = Arc::new(AtomicU64::new(calls));
         run(async {

@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kelson_api::etcdserverpb as pb;
 use kelson_api::mvccpb::KeyValue;
+use kelson_testkit::member::Member;
 use kelson_tests::metrics::{highest_memory, memory, metrics};
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::runtime;
-use kelson_tests::server::{Server, kelson_binary};
 use kelson_tests::watch::all_from;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::kv_client::KvClient;
@@ -28,11 +29,11 @@ const KEYS: u32 = 500;
 const VALUE_BYTES: usize = 16 << 10;
 const LIMIT: &str = "--memory-limit=32MiB";
 
-fn channel(server: &Server) -> Channel {
+fn channel(server: &Member) -> Channel {
     Channel::from_shared(server.endpoint()).expect("a URL").connect_lazy()
 }
 
-fn kv(server: &Server) -> KvClient<Channel> {
+fn kv(server: &Member) -> KvClient<Channel> {
     KvClient::new(channel(server)).max_decoding_message_size(usize::MAX)
 }
 
@@ -180,7 +181,7 @@ async fn watch(channel: Channel) -> usize {
     seen
 }
 
-async fn hash(server: &Server) -> (u32, i64) {
+async fn hash(server: &Member) -> (u32, i64) {
     let mut client = MaintenanceClient::new(channel(server));
     let answer = client.hash_kv(pb::HashKvRequest { revision: 0 }).await.expect("an answer");
     let answer = answer.into_inner();
@@ -192,7 +193,7 @@ fn data_beyond_the_memory_limit_stay_complete() {
     let runtime = runtime();
     // With frequent checkpoints, values leave memory early.
     let flags = [LIMIT.to_owned(), "--backend-batch-interval=50ms".to_owned()];
-    let mut server = Server::start(&kelson_binary(), &flags);
+    let mut server = Member::start(&kelson_binary(), &flags);
     let mut writers: Vec<_> = (0..WRITERS)
         .map(|number| Writer {
             number,
@@ -218,7 +219,7 @@ fn data_beyond_the_memory_limit_stay_complete() {
                 .collect();
             if !is_filling {
                 tokio::time::sleep(Duration::from_millis(700)).await;
-                if round % 2 == 0 { drop(server.stop()) } else { server.kill() }
+                if round % 2 == 0 { server.stop() } else { server.kill() }
             }
             for writer in load {
                 writers.push(writer.await.expect("each answer was right"));
@@ -242,7 +243,7 @@ fn data_beyond_the_memory_limit_stay_complete() {
     let limited = runtime.block_on(hash(&server));
     server.stop();
     let flags = ["--memory-limit=4GiB".to_owned()];
-    let unlimited = Server::start_on(&kelson_binary(), &flags, server.data_dir());
+    let unlimited = Member::start_on(&kelson_binary(), &flags, server.data_dir.clone());
     assert_eq!(runtime.block_on(hash(&unlimited)), limited);
     runtime.block_on(async {
         let mut kv = kv(&unlimited);
@@ -261,7 +262,7 @@ fn a_member_serves_ten_times_its_memory() {
     let runtime = runtime();
     let mib = (size * 1024.0) as u64;
     let flags = [format!("--memory-limit={}MiB", mib / 10), "--quota-backend-bytes=-1".into()];
-    let mut server = Server::start(&kelson_binary(), &flags);
+    let mut server = Member::start(&kelson_binary(), &flags);
     let keys = u32::try_from(mib * 1024 / 4).expect("fewer than 2^32 keys");
     let step = keys / 10;
     println!("{keys} keys with values of 4 KiB, {}", flags[0]);
@@ -277,10 +278,11 @@ fn a_member_serves_ten_times_its_memory() {
         if kind == "kill" {
             server.kill()
         } else {
-            drop(server.stop())
+            server.stop()
         }
         let start = Instant::now();
-        server.try_spawn_within(Duration::from_secs(1800)).expect("it starts");
+        server.patience = Duration::from_secs(1800);
+        server.spawn();
         println!("start after {kind}: {:?}, {} MiB", start.elapsed(), memory(&server) >> 20);
     }
     let start = Instant::now();
@@ -297,7 +299,7 @@ fn a_member_serves_ten_times_its_memory() {
 
 /// Makes a call for each number, with 64 at a time.
 async fn for_each<F: Future<Output = ()>>(
-    server: &Server,
+    server: &Member,
     numbers: std::ops::Range<u32>,
     call: impl Fn(KvClient<Channel>, u32) -> F,
 ) {

@@ -12,15 +12,17 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{Cluster, PATIENCE, Place};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{Cluster, Place};
+use kelson_tests::programs::{kelson_binary, shim};
 use kelson_tests::run;
-use kelson_tests::server::{kelson_binary, shim};
-use page::{Count, Opening, Page};
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use tonic::Status;
 use tonic::transport::Channel;
+
+use page::{Count, Opening, Page};
 
 /// Allows adding a member while others have only just been started.
 const AT_ONCE: &str = "--strict-reconfig-check=false";

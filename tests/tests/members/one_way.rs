@@ -4,10 +4,10 @@
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_testkit::free_port;
-use kelson_tests::cluster::{CALM, Cluster, PATIENCE};
+use kelson_testkit::cluster::{CALM, Cluster};
+use kelson_testkit::{PATIENCE, free_port};
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::run;
-use kelson_tests::server::kelson_binary;
 use pb::kv_client::KvClient;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

@@ -5,15 +5,16 @@
 
 use std::time::Duration;
 
+use kelson_testkit::ledger::Ledger;
+use kelson_testkit::member::Member;
 use kelson_tests::image::{self, Image, Kind};
-use kelson_tests::ledger::Ledger;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::runtime;
-use kelson_tests::server::{Server, kelson_binary};
 
 fn cut_and_judge(kind: Kind, rounds: u64, flags: &[String]) -> Result<usize, String> {
     let runtime = runtime();
     let mut image = Image::new(kind, 768);
-    let mut server = Server::start_on(&kelson_binary(), flags, image.mount_point().join("data"));
+    let mut server = Member::start_on(&kelson_binary(), flags, image.mount_point().join("data"));
     let mut ledger = Ledger::default();
     for round in 0..rounds {
         let endpoint = server.endpoint();

@@ -6,9 +6,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{Cluster, PATIENCE, once_healthy};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{Cluster, once_healthy};
+use kelson_testkit::http::http_ok;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::run;
-use kelson_tests::server::{http_ok, kelson_binary};
 use kelson_tests::tools::{self, Said};
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;

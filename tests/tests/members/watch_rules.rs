@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
+use kelson_testkit::member::Member;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::run;
-use kelson_tests::server::{Server, kelson_binary};
 use kelson_tests::watch::{Watcher, Written, judge, progress};
 use pb::kv_client::KvClient;
 use pb::request_op::Request as Op;
@@ -21,7 +22,7 @@ const WRITERS: usize = 4;
 const COMMANDS: usize = 700;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn channel(server: &Server) -> Channel {
+fn channel(server: &Member) -> Channel {
     Channel::from_shared(server.endpoint()).expect("a URL").connect_lazy()
 }
 
@@ -75,7 +76,7 @@ async fn write(channel: Channel, writer: usize, done: Arc<AtomicUsize>) -> Writt
 #[test]
 fn every_watcher_sees_the_history_that_was_written() {
     run(async {
-        let server = Server::start(&kelson_binary(), &[]);
+        let server = Member::start(&kelson_binary(), &[]);
         let done = Arc::new(AtomicUsize::new(0));
         let mut watchers = vec![Watcher::open(&channel(&server), 1).await];
         let questions = watchers[0].questions();
@@ -121,7 +122,7 @@ fn every_watcher_sees_the_history_that_was_written() {
 #[test]
 fn a_watcher_that_takes_nothing_stops_nobody() {
     run(async {
-        let server = Server::start(&kelson_binary(), &[]);
+        let server = Member::start(&kelson_binary(), &[]);
         let idle = Watcher::open(&channel(&server), 1).await;
         let mut other = Watcher::open(&channel(&server), 1).await;
         let seeing = tokio::spawn(async move { other.until(401, 4 * PATIENCE).await });

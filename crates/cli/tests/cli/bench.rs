@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use kelson_testkit::free_port;
+use kelson_testkit::member::Member;
+use kelson_testkit::{PATIENCE, free_port};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::process;
-use crate::process::{PATIENCE, Server};
 
 fn bench(endpoint: &str, line: &str) -> Command {
     let mut command = process::command();
@@ -36,8 +36,8 @@ fn count(result: &serde_json::Value, kind: &str) -> u64 {
 
 #[test]
 fn every_command_gets_all_responses() {
-    let server = Server::start(&[]);
-    let endpoint = format!("127.0.0.1:{}", server.client);
+    let server = process::start(&[]);
+    let endpoint = format!("127.0.0.1:{}", server.client_port);
     for (line, kind, calls) in [
         (
             "put --total=300 --sequential-keys --key-space-size=200 --clients=20 --conns=3",
@@ -74,11 +74,11 @@ fn every_command_gets_all_responses() {
 
 #[test]
 fn a_plot_has_a_line_for_each_result() {
-    let server = Server::start(&[]);
-    let endpoint = format!("127.0.0.1:{}", server.client);
+    let server = process::start(&[]);
+    let endpoint = format!("127.0.0.1:{}", server.client_port);
     let folder = tempfile::tempdir().expect("a directory");
     let file = folder.path().join("results");
-    let pids = format!("--pids={}", server.child.id());
+    let pids = format!("--pids={}", server.pid().expect("it runs"));
     let results = ["a", "b"].map(|label| {
         format!("{}\n", result(&endpoint, &format!("put --total=50 --label={label} {pids}")))
     });
@@ -103,7 +103,7 @@ fn tls_and_users_work() {
         format!("--listen-client-urls={address}"),
         format!("--advertise-client-urls={address}"),
     ];
-    let _server = Server::start(&urls.each_ref().map(String::as_str));
+    let _server = process::start(&urls.each_ref().map(String::as_str));
     let ctl = |words: &str| {
         let mut command = process::command();
         command.arg("ctl").args(words.split_whitespace()).arg("--insecure-skip-tls-verify");
@@ -119,8 +119,8 @@ fn tls_and_users_work() {
     assert!(text(&refused).contains("[50]\tetcdserver: user name is empty"), "{}", text(&refused));
 }
 
-fn has_puts(server: &Server) -> bool {
-    let page = process::get(server.metrics, "/metrics").expect("a response").body;
+fn has_puts(server: &Member) -> bool {
+    let page = kelson_testkit::http::get(server.metrics_port, "/metrics").expect("a response").body;
     let count = page.lines().find_map(|line| line.strip_prefix("etcd_mvcc_put_total "));
     count.and_then(|count| count.parse::<f64>().ok()).is_some_and(|count| count > 50.0)
 }
@@ -128,8 +128,8 @@ fn has_puts(server: &Server) -> bool {
 /// After Ctrl-C, the command prints what it has.
 #[test]
 fn an_interrupted_run_has_a_result() {
-    let server = Server::start(&[]);
-    let endpoint = format!("127.0.0.1:{}", server.client);
+    let server = process::start(&[]);
+    let endpoint = format!("127.0.0.1:{}", server.client_port);
     let mut command = bench(&endpoint, "put --duration=10m --rate=1000 --clients=10");
     let command = command.stdout(Stdio::piped()).stderr(Stdio::null());
     let running = command.spawn().expect("the binary runs");

@@ -80,9 +80,9 @@ fn a_taken_address_ends_with_1() {
 #[test]
 fn signals_end_the_process_after_a_graceful_stop() {
     for signal in [Signal::TERM, Signal::INT] {
-        let mut server = process::Server::start(&[]);
+        let mut server = process::start(&[]);
         server.signal(signal);
-        let status = server.child.wait().expect("the process ends");
+        let status = server.wait_end();
         assert_eq!(status.signal(), Some(signal.as_raw()), "{status:?}");
         let log = server.log();
         assert!(log.contains("received signal; shutting down"), "{log}");
@@ -115,15 +115,15 @@ fn a_start_runs_no_program_that_lies_in_the_path() {
     let all = std::fs::Permissions::from_mode(0o755);
     std::fs::set_permissions(&program, all).expect("it can be run");
     let path = directory.path().to_str().expect("text");
-    let server = process::Server::start_with(&[], &[("PATH", path)]);
+    let server = process::start_with(&[], &[("PATH", path)]);
     assert!(!directory.path().join("sync.was-run").exists(), "the member ran it");
     assert!(!server.log().contains("sync command"), "{}", server.log());
 }
 
 #[test]
 fn a_second_process_on_the_same_data_ends_with_1() {
-    let server = process::Server::start(&[]);
-    let data = format!("--data-dir={}", server.data_dir().display());
+    let server = process::start(&[]);
+    let data = format!("--data-dir={}", server.data_dir.display());
     let other = run(&[
         &data,
         "--listen-client-urls=http://127.0.0.1:0",
@@ -138,9 +138,9 @@ fn the_service_manager_hears_when_the_member_serves() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("notify");
     let manager = std::os::unix::net::UnixDatagram::bind(&path).expect("a socket");
-    manager.set_read_timeout(Some(process::PATIENCE)).expect("a timeout");
+    manager.set_read_timeout(Some(kelson_testkit::PATIENCE)).expect("a timeout");
     let text = path.display().to_string();
-    let _server = process::Server::start_with(&[], &[("NOTIFY_SOCKET", &text)]);
+    let _server = process::start_with(&[], &[("NOTIFY_SOCKET", &text)]);
     let mut buffer = [0; 64];
     let len = manager.recv(&mut buffer).expect("a message");
     assert_eq!(&buffer[..len], b"READY=1");

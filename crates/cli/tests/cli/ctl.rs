@@ -7,11 +7,11 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use kelson_testkit::free_port;
+use kelson_testkit::cluster::Cluster;
+use kelson_testkit::{PATIENCE, free_port};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::process;
-use crate::process::{PATIENCE, Server};
 
 /// Result of a command.
 struct Answer {
@@ -86,92 +86,25 @@ fn lines_of(stdout: ChildStdout) -> mpsc::Receiver<String> {
     lines
 }
 
-/// Three members on free ports.
-struct Cluster {
-    directory: tempfile::TempDir,
-    /// Client port and peer port of each.
-    ports: [[u16; 2]; 3],
-    members: [Option<Child>; 3],
-}
-
-impl Cluster {
-    fn start() -> Cluster {
-        let directory = tempfile::tempdir().expect("a directory");
-        let ports = std::array::from_fn(|_| [free_port(), free_port()]);
-        let mut cluster = Cluster { directory, ports, members: [None, None, None] };
-        (0..3).for_each(|number| cluster.start_member(number));
-        let deadline = Instant::now() + PATIENCE;
-        let health = ["endpoint", "health"];
-        while answer(&mut client(&cluster.endpoints(), &health)).code != Some(0) {
-            assert!(Instant::now() < deadline, "the cluster is not healthy");
-            std::thread::sleep(Duration::from_millis(100));
+/// The running member that `endpoint status` shows as the leader.
+fn leader(cluster: &Cluster) -> usize {
+    let leads = |number: &usize| {
+        let status = answer(&mut client(&cluster.endpoint(*number), &["endpoint", "status"]));
+        status.stdout.split(", ").nth(8) == Some("true")
+    };
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        if let Some(leader) = (0..3).filter(|number| cluster.pid(*number).is_some()).find(leads) {
+            return leader;
         }
-        cluster
-    }
-
-    fn start_member(&mut self, number: usize) {
-        let [client, peer] = self.ports[number];
-        let list = self.ports.iter().enumerate();
-        let list: Vec<String> =
-            list.map(|(number, [_, peer])| format!("m{number}=http://127.0.0.1:{peer}")).collect();
-        let path = |name: &str| self.directory.path().join(format!("{name}{number}"));
-        let log = std::fs::File::create(path("log")).expect("a log");
-        let child = process::command()
-            .arg(format!("--name=m{number}"))
-            .arg(format!("--data-dir={}", path("data").display()))
-            .arg(format!("--listen-client-urls=http://127.0.0.1:{client}"))
-            .arg(format!("--advertise-client-urls=http://127.0.0.1:{client}"))
-            .arg(format!("--listen-peer-urls=http://127.0.0.1:{peer}"))
-            .arg(format!("--initial-advertise-peer-urls=http://127.0.0.1:{peer}"))
-            .arg(format!("--initial-cluster={}", list.join(",")))
-            .stderr(log)
-            .stdout(Stdio::null())
-            .spawn();
-        self.members[number] = Some(child.expect("the binary runs"));
-    }
-
-    fn kill_member(&mut self, number: usize) {
-        let mut child = self.members[number].take().expect("the member runs");
-        child.kill().expect("it can be killed");
-        child.wait().expect("a child");
-    }
-
-    fn endpoint(&self, number: usize) -> String {
-        format!("127.0.0.1:{}", self.ports[number][0])
-    }
-
-    fn endpoints(&self) -> String {
-        (0..3).map(|number| self.endpoint(number)).collect::<Vec<_>>().join(",")
-    }
-
-    fn leader(&self) -> usize {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            let leads = |number: &usize| {
-                let status = answer(&mut client(&self.endpoint(*number), &["endpoint", "status"]));
-                status.stdout.split(", ").nth(8) == Some("true")
-            };
-            if let Some(leader) = (0..3).filter(|n| self.members[*n].is_some()).find(leads) {
-                return leader;
-            }
-            assert!(Instant::now() < deadline, "there is no leader");
-        }
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for child in self.members.iter_mut().flatten() {
-            let _already_gone = child.kill();
-            let _already_gone = child.wait();
-        }
+        assert!(Instant::now() < deadline, "there is no leader");
     }
 }
 
 #[test]
 fn keys_are_written_read_and_deleted() {
-    let server = Server::start(&[]);
-    let endpoint = format!("http://127.0.0.1:{}", server.client);
+    let server = process::start(&[]);
+    let endpoint = format!("http://127.0.0.1:{}", server.client_port);
     assert_eq!(ask(&endpoint, &["put", "greeting", "hello"]), "OK\n");
     assert_eq!(ask(&endpoint, &["get", "greeting"]), "greeting\nhello\n");
     // etcdctl takes the flags of a command before it, too.
@@ -227,8 +160,8 @@ fn a_mistake_is_named_with_its_remedy() {
 
 #[test]
 fn a_snapshot_is_saved_and_summed_up() {
-    let server = Server::start(&[]);
-    let endpoint = format!("127.0.0.1:{}", server.client);
+    let server = process::start(&[]);
+    let endpoint = format!("127.0.0.1:{}", server.client_port);
     ask(&endpoint, &["put", "a", "1"]);
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("saved.db").display().to_string();
@@ -251,8 +184,8 @@ fn a_snapshot_is_saved_and_summed_up() {
 
 #[test]
 fn a_lock_excludes_others_until_a_signal() {
-    let server = Server::start(&[]);
-    let endpoint = format!("127.0.0.1:{}", server.client);
+    let server = process::start(&[]);
+    let endpoint = format!("127.0.0.1:{}", server.client_port);
     let mut first = Background::start(&mut client(&endpoint, &["lock", "job"]));
     assert!(first.line().starts_with("job/"));
     let second = Background::start(&mut client(&endpoint, &["lock", "job", "echo", "mine"]));
@@ -295,8 +228,8 @@ fn wait_for_end(process: &mut Background, step: impl Fn(u32)) -> Option<i32> {
 /// first process of a container does not ask for.
 #[test]
 fn a_signal_ends_the_client_in_a_container() {
-    let server = Server::start(&[]);
-    let endpoint = format!("127.0.0.1:{}", server.client);
+    let server = process::start(&[]);
+    let endpoint = format!("127.0.0.1:{}", server.client_port);
     ask(&endpoint, &["put", "key", "value"]);
     // The watch sends the signal to itself when it sees the key.
     let watch = client(&endpoint, &["watch", "key", "--rev=1", "--", "sh", "-c", "kill 1"]);
@@ -327,19 +260,19 @@ fn a_signal_ends_a_file_command_in_a_container() {
 /// and restarted twice.
 #[test]
 fn watch_and_lock_outlive_their_members() {
-    let mut cluster = Cluster::start();
-    let endpoints = cluster.endpoints();
+    let mut cluster = Cluster::start(Path::new(process::BINARY), 3, "http", &[]);
+    let endpoints = [0, 1, 2].map(|number| cluster.endpoint(number)).join(",");
     let words = ["watch", "k", "--prefix", "--rev=1"];
     let watch = Background::start(&mut client(&endpoints, &words));
     let mut lock = Background::start(&mut client(&endpoints, &["lock", "job", "--ttl=20"]));
     let key = lock.line();
     let mut written = 0;
     for _ in 0..2 {
-        let leader = cluster.leader();
+        let leader = leader(&cluster);
         for step in 0..3 {
             match step {
-                1 => cluster.kill_member(leader),
-                2 => cluster.start_member(leader),
+                1 => cluster.kill(leader),
+                2 => cluster.spawn(leader),
                 _ => {}
             }
             for _ in 0..5 {
@@ -370,8 +303,8 @@ fn watch_and_lock_outlive_their_members() {
 /// The client connects to the endpoint that answers first. If that was a learner, the request failed.
 #[test]
 fn a_request_that_a_learner_refuses_goes_to_another_member() {
-    let server = Server::start(&[]);
-    let voter = format!("http://127.0.0.1:{}", server.client);
+    let server = process::start(&[]);
+    let voter = format!("http://127.0.0.1:{}", server.client_port);
     let [client_url, peer_url] =
         [free_port(), free_port()].map(|port| format!("http://127.0.0.1:{port}"));
     let peer_urls = format!("--peer-urls={peer_url}");

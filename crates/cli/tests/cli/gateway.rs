@@ -5,13 +5,14 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
 use futures::{SinkExt, StreamExt};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::http::get;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::process;
-use crate::process::{PATIENCE, Server, get};
 
 /// Sends one request with a body. Returns the status and body of the response.
 fn post(port: u16, path: &str, headers: &str, body: &str) -> (u16, String) {
@@ -73,12 +74,12 @@ impl Open {
 
 #[test]
 fn requests_of_a_stream_may_come_one_by_one() {
-    let server = Server::start(&[]);
-    let mut watch = Open::new(server.client, "/v3/watch");
+    let server = process::start(&[]);
+    let mut watch = Open::new(server.client_port, "/v3/watch");
     watch.send("{\"create_request\":");
     watch.send("{\"key\":\"YQ==\"}}");
     assert_eq!(watch.line()["result"]["created"], true);
-    put(server.client, "YQ==", "MQ==");
+    put(server.client_port, "YQ==", "MQ==");
     let event = watch.line();
     assert_eq!(event["result"]["events"][0]["kv"]["value"], "MQ==");
     watch.send("{\"cancel_request\":{\"watch_id\":\"0\"}} {\"create_request\":{\"key\":\"Yg==\"}}");
@@ -91,40 +92,40 @@ fn requests_of_a_stream_may_come_one_by_one() {
 /// decode it when they read it back from the log, and would stop for good.
 #[test]
 fn transactions_within_one_another_end_nobody() {
-    let server = Server::start(&[]);
+    let server = process::start(&[]);
     let nested = |levels: usize| {
         let level = "{\"success\":[{\"request_txn\":".repeat(levels - 1);
         let put = "{\"success\":[{\"request_put\":{\"key\":\"YQ==\"}}]}";
         format!("{level}{put}{}", "}]}".repeat(levels - 1))
     };
     for levels in [33, 48, 49, 50, 51, 63] {
-        let (status, answer) = post(server.client, "/v3/kv/txn", "", &nested(levels));
+        let (status, answer) = post(server.client_port, "/v3/kv/txn", "", &nested(levels));
         assert_eq!(status, 400, "{levels}: {answer}");
     }
-    let (status, answer) = post(server.client, "/v3/kv/txn", "", &nested(32));
+    let (status, answer) = post(server.client_port, "/v3/kv/txn", "", &nested(32));
     assert_eq!(status, 200, "{answer}");
-    put(server.client, "Yg==", "MQ==");
+    put(server.client_port, "Yg==", "MQ==");
 }
 
 #[test]
 fn a_stream_says_why_it_ends() {
-    let mut server = Server::start(&[]);
-    let mut watch = Open::new(server.client, "/v3/watch");
+    let mut server = process::start(&[]);
+    let mut watch = Open::new(server.client_port, "/v3/watch");
     watch.send("{\"create_request\":{\"key\":\"YQ==\"}}");
     assert_eq!(watch.line()["result"]["created"], true);
     server.signal(Signal::TERM);
     let error = json!({ "error": { "code": 14, "message": "etcdserver: server stopped" } });
     assert_eq!(watch.line(), error);
-    server.child.wait().expect("the process ends");
+    server.wait_end();
 }
 
 #[test]
 fn a_snapshot_comes_as_lines() {
     use base64::Engine;
     use base64::engine::general_purpose::STANDARD;
-    let server = Server::start(&[]);
-    put(server.client, "YQ==", "MQ==");
-    let mut stream = Open::new(server.client, "/v3/maintenance/snapshot");
+    let server = process::start(&[]);
+    put(server.client_port, "YQ==", "MQ==");
+    let mut stream = Open::new(server.client_port, "/v3/maintenance/snapshot");
     stream.send("{}");
     stream.sender.write_all(b"0\r\n\r\n").expect("sent");
     let (mut bytes, mut left) = (Vec::new(), None);
@@ -160,14 +161,14 @@ fn handled(page: &str, service: &str, method: &str, code: &str) -> Option<f64> {
 
 #[test]
 fn calls_through_the_gateway_are_counted_and_end_with_their_client() {
-    let server = Server::start(&[]);
-    let page = || get(server.metrics, "/metrics").expect("an answer").body;
-    put(server.client, "YQ==", "MQ==");
+    let server = process::start(&[]);
+    let page = || get(server.metrics_port, "/metrics").expect("an answer").body;
+    put(server.client_port, "YQ==", "MQ==");
     assert_eq!(handled(&page(), "etcdserverpb.KV", "Put", "OK"), Some(1.0));
     assert_eq!(handled(&page(), "v3lockpb.Lock", "Lock", "OK"), None, "not used yet");
-    post(server.client, "/v3/lock/lock", "", "{\"name\":\"YQ==\"}");
+    post(server.client_port, "/v3/lock/lock", "", "{\"name\":\"YQ==\"}");
     assert_eq!(handled(&page(), "v3lockpb.Lock", "Lock", "OK"), Some(1.0));
-    let mut watch = Open::new(server.client, "/v3/watch");
+    let mut watch = Open::new(server.client_port, "/v3/watch");
     watch.send("{\"create_request\":{\"key\":\"YQ==\"}}");
     assert_eq!(watch.line()["result"]["created"], true);
     drop(watch);
@@ -180,18 +181,18 @@ fn calls_through_the_gateway_are_counted_and_end_with_their_client() {
 
 #[test]
 fn sizes_and_times_are_limited() {
-    let server = Server::start(&["--max-request-bytes=100000"]);
+    let server = process::start(&["--max-request-bytes=100000"]);
     let value = |len: usize| json!({ "key": "YQ==", "value": "QUFB".repeat(len / 4) }).to_string();
     // 90,000 bytes take 120,000 bytes in base64.
-    assert_eq!(post(server.client, "/v3/kv/put", "", &value(120_000)).0, 200);
-    let (status, body) = post(server.client, "/v3/kv/put", "", &value(140_000));
+    assert_eq!(post(server.client_port, "/v3/kv/put", "", &value(120_000)).0, 200);
+    let (status, body) = post(server.client_port, "/v3/kv/put", "", &value(140_000));
     assert_eq!((status, body.contains("etcdserver: request is too large")), (400, true), "{body}");
-    let (status, body) = post(server.client, "/v3/kv/put", "", &value(1_000_000));
+    let (status, body) = post(server.client_port, "/v3/kv/put", "", &value(1_000_000));
     assert_eq!((status, body.contains("\"code\":8")), (429, true), "{body}");
-    let (status, body) = post(server.client, "/v3/kv/put", "", &value(4_000_000));
+    let (status, body) = post(server.client_port, "/v3/kv/put", "", &value(4_000_000));
     assert_eq!((status, body.contains("grpc: received message larger than max")), (429, true));
     let (status, body) =
-        post(server.client, "/v3/lock/lock", "Grpc-Timeout: 1n\r\n", "{\"name\":\"YQ==\"}");
+        post(server.client_port, "/v3/lock/lock", "Grpc-Timeout: 1n\r\n", "{\"name\":\"YQ==\"}");
     let text = "{\"code\":4,\"message\":\"context deadline exceeded\"}";
     assert_eq!((status, body.as_str()), (504, text));
 }
@@ -221,8 +222,8 @@ async fn receive(socket: &mut Socket) -> Option<Value> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_run_over_websocket() {
-    let server = tokio::task::spawn_blocking(|| Server::start(&[])).await.expect("a server");
-    let port = server.client;
+    let server = tokio::task::spawn_blocking(|| process::start(&[])).await.expect("a server");
+    let port = server.client_port;
     let mut watch = socket(port, "/v3/watch", None).await.expect("a connection");
     let create = "{\"create_request\":{\"key\":\"YQ==\"}}";
     watch.send(Message::text(create)).await.expect("sent");
@@ -254,8 +255,8 @@ async fn streams_run_over_websocket() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_handshakes_are_refused() {
-    let server = tokio::task::spawn_blocking(|| Server::start(&[])).await.expect("a server");
-    let port = server.client;
+    let server = tokio::task::spawn_blocking(|| process::start(&[])).await.expect("a server");
+    let port = server.client_port;
     let refused = |path: &'static str| async move {
         match *socket(port, path, None).await.expect_err("refused") {
             Error::Http(response) => response.status().as_u16(),
@@ -266,7 +267,7 @@ async fn bad_handshakes_are_refused() {
     assert_eq!(refused("/health").await, 200, "no WebSocket there");
     let headers = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 12\r\n";
     let answer = tokio::task::spawn_blocking(move || {
-        process::ask(port, "GET", "/v3/watch", headers).expect("an answer")
+        kelson_testkit::http::ask(port, "GET", "/v3/watch", headers).expect("an answer")
     });
     let answer = answer.await.expect("an answer");
     assert_eq!((answer.status, answer.body.as_str()), (400, "Bad Request\n"));

@@ -20,14 +20,15 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use kelson_testkit::http::{ask, get};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::process::{Server, ask, get};
+use crate::process;
 
 #[test]
 fn probes_and_versions_answer_as_etcd_does() {
-    let server = Server::start(&[]);
-    for port in [server.client, server.metrics] {
+    let server = process::start(&[]);
+    for port in [server.client_port, server.metrics_port] {
         for path in ["/health", "/health?serializable=true", "/health?exclude=NOSPACE"] {
             let answer = get(port, path).expect("an answer");
             assert_eq!((answer.status, answer.body.as_str()), (200, HEALTHY), "{path}");
@@ -59,50 +60,50 @@ const NOT_FOUND: &str = "404 page not found\n";
 
 #[test]
 fn each_listener_has_its_own_paths() {
-    let server = Server::start(&[]);
-    assert_eq!(get(server.metrics, "/v3/kv/range").expect("an answer").status, 404);
-    assert_eq!(get(server.peer, "/v3/kv/range").expect("an answer").status, 404);
-    assert_eq!(get(server.client, "/v3/kv/range").expect("an answer").status, 501);
+    let server = process::start(&[]);
+    assert_eq!(get(server.metrics_port, "/v3/kv/range").expect("an answer").status, 404);
+    assert_eq!(get(server.peer_port, "/v3/kv/range").expect("an answer").status, 404);
+    assert_eq!(get(server.client_port, "/v3/kv/range").expect("an answer").status, 501);
     let version = format!(
         "{{\"etcdserver\":\"{ETCD_VERSION}\",\"etcdcluster\":\"3.7.0\",\"storage\":\"3.7.0\"}}"
     );
     eventually("the version of the cluster is known", || {
-        get(server.client, "/version").expect("an answer").body == version
+        get(server.client_port, "/version").expect("an answer").body == version
     });
-    assert_eq!(get(server.peer, "/version").expect("an answer").body, version);
-    assert_eq!(get(server.metrics, "/version").expect("an answer").status, 404);
-    assert_eq!(get(server.metrics, "/members").expect("an answer").status, 404);
-    assert_eq!(get(server.peer, "/health").expect("an answer").status, 404);
+    assert_eq!(get(server.peer_port, "/version").expect("an answer").body, version);
+    assert_eq!(get(server.metrics_port, "/version").expect("an answer").status, 404);
+    assert_eq!(get(server.metrics_port, "/members").expect("an answer").status, 404);
+    assert_eq!(get(server.peer_port, "/health").expect("an answer").status, 404);
 
-    let members = get(server.peer, "/members").expect("an answer");
+    let members = get(server.peer_port, "/members").expect("an answer");
     assert!(members.headers.contains("x-etcd-cluster-id: "), "{}", members.headers);
     let rows: serde_json::Value = serde_json::from_str(&members.body).expect("JSON");
     assert_eq!(rows[0]["name"], "default");
-    assert_eq!(rows[0]["peerURLs"][0], format!("http://127.0.0.1:{}", server.peer));
-    assert_eq!(rows[0]["clientURLs"][0], format!("http://127.0.0.1:{}", server.client));
+    assert_eq!(rows[0]["peerURLs"][0], format!("http://127.0.0.1:{}", server.peer_port));
+    assert_eq!(rows[0]["clientURLs"][0], format!("http://127.0.0.1:{}", server.client_port));
     assert!(rows[0]["id"].is_u64());
     assert!(rows[0].get("isLearner").is_none());
 
-    let variables = get(server.client, "/debug/vars").expect("an answer");
+    let variables = get(server.client_port, "/debug/vars").expect("an answer");
     let variables: serde_json::Value = serde_json::from_str(&variables.body).expect("JSON");
     assert!(variables["file_descriptor_limit"].as_u64() > Some(0));
 }
 
 #[test]
 fn browsers_and_host_names_are_let_in_by_the_flags() {
-    let server = Server::start(&["--cors=http://good.example", "--host-whitelist=good.example"]);
+    let server = process::start(&["--cors=http://good.example", "--host-whitelist=good.example"]);
     let good = "Host: good.example:2379\r\nOrigin: http://good.example\r\n";
-    let answer = ask(server.client, "OPTIONS", "/health", good).expect("an answer");
+    let answer = ask(server.client_port, "OPTIONS", "/health", good).expect("an answer");
     assert_eq!(answer.status, 200);
     assert!(answer.headers.contains("access-control-allow-origin: http://good.example"));
     // If all origins are allowed, the headers are always present. The scripts gateway/browsers and
     // gateway/origins cover the rest.
     let foreign = "Host: good.example\r\nOrigin: http://evil.example\r\n";
-    let answer = ask(server.client, "GET", "/health", foreign).expect("an answer");
+    let answer = ask(server.client_port, "GET", "/health", foreign).expect("an answer");
     assert_eq!(answer.status, 200);
     assert!(!answer.headers.contains("access-control"), "{}", answer.headers);
-    assert_eq!(get(server.client, "/health").expect("an answer").status, 421);
-    assert_eq!(get(server.metrics, "/health").expect("an answer").status, 200);
+    assert_eq!(get(server.client_port, "/health").expect("an answer").status, 421);
+    assert_eq!(get(server.metrics_port, "/health").expect("an answer").status, 200);
 }
 
 /// Returns the value of one sample.
@@ -113,11 +114,11 @@ fn sample(page: &str, name: &str) -> Option<f64> {
 
 #[test]
 fn the_metrics_that_alerts_use_exist_from_the_start() {
-    let server = Server::start(&["--quota-backend-bytes=1000000000", "--metrics=extensive"]);
+    let server = process::start(&["--quota-backend-bytes=1000000000", "--metrics=extensive"]);
     let mut page = String::new();
     // The member may still be writing the cluster version to its log.
     eventually("no write is pending", || {
-        page = get(server.metrics, "/metrics").expect("an answer").body;
+        page = get(server.metrics_port, "/metrics").expect("an answer").body;
         sample(&page, "etcd_server_proposals_pending") == Some(0.0)
     });
     let version = format!("etcd_server_version{{server_version=\"{ETCD_VERSION}\"}}");
@@ -189,9 +190,9 @@ fn call_and_leave(port: u16) {
 
 #[test]
 fn calls_are_counted_by_method_and_code() {
-    let server = Server::start(&[]);
-    call_and_leave(server.client);
-    let page = || get(server.metrics, "/metrics").expect("an answer").body;
+    let server = process::start(&[]);
+    call_and_leave(server.client_port);
+    let page = || get(server.metrics_port, "/metrics").expect("an answer").body;
     let kv = "etcdserverpb.KV";
     // The server notices the disconnect slightly later.
     eventually("the watch is counted", || {
@@ -231,8 +232,8 @@ fn succeeded(page: &str, kind: &str) -> Option<f64> {
 
 #[tokio::test]
 async fn leases_transactions_and_failures_are_counted_as_in_etcd() {
-    let server = tokio::task::spawn_blocking(|| Server::start(&[])).await.expect("a server");
-    let channel = connect(server.client).await;
+    let server = tokio::task::spawn_blocking(|| process::start(&[])).await.expect("a server");
+    let channel = connect(server.client_port).await;
     let mut lease = LeaseClient::new(channel.clone());
     for (id, ttl) in [(1, 100), (2, 3000)] {
         lease.lease_grant(LeaseGrantRequest { id, ttl }).await.expect("granted");
@@ -254,7 +255,7 @@ async fn leases_transactions_and_failures_are_counted_as_in_etcd() {
     let events = WatchClient::new(channel).watch(futures::stream::iter([create])).await;
     events.expect("a stream").into_inner().message().await.expect_err("too large");
 
-    let page = tokio::task::spawn_blocking(move || get(server.metrics, "/metrics"));
+    let page = tokio::task::spawn_blocking(move || get(server.metrics_port, "/metrics"));
     let page = page.await.expect("no panic").expect("an answer").body;
     for (name, value) in [
         ("etcd_debugging_lease_granted_total", 2.0),
@@ -272,21 +273,21 @@ async fn leases_transactions_and_failures_are_counted_as_in_etcd() {
 /// Clients may have large tokens. By default, the HTTP/2 library takes only 16 KiB of headers.
 #[tokio::test]
 async fn headers_may_be_as_large_as_with_etcd() {
-    let server = tokio::task::spawn_blocking(|| Server::start(&[])).await.expect("a server");
+    let server = tokio::task::spawn_blocking(|| process::start(&[])).await.expect("a server");
     let range = RangeRequest { key: "k".into(), ..Default::default() };
     let mut request = tonic::Request::new(range);
     let text = "x".repeat(900 << 10);
     request.metadata_mut().insert("x-trace", text.parse().expect("a value"));
-    let mut kv = KvClient::new(connect(server.client).await);
+    let mut kv = KvClient::new(connect(server.client_port).await);
     kv.range(request).await.expect("an answer");
 }
 
 /// After a restart, all clients log in at once. Each must wait for its turn.
 #[tokio::test]
 async fn a_thousand_logins_at_once_succeed() {
-    let start = || Server::start(&["--bcrypt-cost=4"]);
+    let start = || process::start(&["--bcrypt-cost=4"]);
     let server = tokio::task::spawn_blocking(start).await.expect("a server");
-    let mut auth = AuthClient::new(connect(server.client).await);
+    let mut auth = AuthClient::new(connect(server.client_port).await);
     let (name, password) = ("root".to_owned(), "secret".to_owned());
     let add =
         AuthUserAddRequest { name: name.clone(), password: password.clone(), ..Default::default() };
@@ -302,7 +303,7 @@ async fn a_thousand_logins_at_once_succeed() {
     for login in futures::future::join_all(logins).await {
         login.expect("a token");
     }
-    let page = tokio::task::spawn_blocking(move || get(server.metrics, "/metrics"));
+    let page = tokio::task::spawn_blocking(move || get(server.metrics_port, "/metrics"));
     let page = page.await.expect("no panic").expect("an answer").body;
     assert_eq!(succeeded(&page, "Authenticate"), Some(1000.0));
 }
@@ -310,9 +311,9 @@ async fn a_thousand_logins_at_once_succeed() {
 /// Prometheus asks for compressed pages.
 #[test]
 fn metrics_are_compressed_for_those_who_ask() {
-    let server = Server::start(&[]);
+    let server = process::start(&[]);
     let ask = |accepted: &str| {
-        let mut stream = TcpStream::connect(("127.0.0.1", server.metrics)).expect("connected");
+        let mut stream = TcpStream::connect(("127.0.0.1", server.metrics_port)).expect("connected");
         let request = "GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n";
         write!(stream, "{request}Accept-Encoding: {accepted}\r\n\r\n").expect("sent");
         let mut answer = Vec::new();
@@ -336,9 +337,9 @@ fn metrics_are_compressed_for_those_who_ask() {
 #[test]
 fn an_open_watch_does_not_hold_up_the_end() {
     use std::os::unix::process::ExitStatusExt;
-    let mut server = Server::start(&[]);
+    let mut server = process::start(&[]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let endpoint = format!("http://127.0.0.1:{}", server.client);
+    let endpoint = format!("http://127.0.0.1:{}", server.client_port);
     let mut events = runtime.block_on(async {
         let endpoint = Endpoint::from_shared(endpoint).expect("an endpoint");
         let mut watch = WatchClient::new(endpoint.connect().await.expect("connected"));
@@ -356,7 +357,7 @@ fn an_open_watch_does_not_hold_up_the_end() {
     let status = runtime.block_on(events.message()).expect_err("the stream ends");
     assert_eq!(status.code(), tonic::Code::Unavailable);
     assert_eq!(status.message(), "etcdserver: server stopped");
-    assert_eq!(server.child.wait().expect("the process ends").signal(), Some(15));
+    assert_eq!(server.wait_end().signal(), Some(15));
     assert!(!server.log().contains("although requests are in flight"), "{}", server.log());
 }
 
@@ -367,22 +368,22 @@ fn local_sockets_are_served_and_removed() {
     // This socket is left over from a process that was killed.
     drop(std::os::unix::net::UnixListener::bind(&path).expect("a socket"));
     let flag = format!("--listen-client-http-urls=unix://{}", path.display());
-    let mut server = Server::start(&[&flag]);
+    let mut server = process::start(&[&flag]);
     let mut stream = std::os::unix::net::UnixStream::connect(&path).expect("connected");
     let request = "GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
     stream.write_all(request.as_bytes()).expect("sent");
     let answer = std::io::read_to_string(stream).expect("an answer");
     assert!(answer.ends_with(HEALTHY), "{answer}");
     server.signal(Signal::TERM);
-    server.child.wait().expect("the process ends");
+    server.wait_end();
     assert!(!path.exists());
 }
 
 /// Uses a raw HTTP/2 call, because the gRPC client would enforce the deadline itself.
 #[tokio::test]
 async fn a_passed_deadline_ends_the_call() {
-    let server = tokio::task::spawn_blocking(|| Server::start(&[])).await.expect("a server");
-    let stream = tokio::net::TcpStream::connect(("127.0.0.1", server.client)).await;
+    let server = tokio::task::spawn_blocking(|| process::start(&[])).await.expect("a server");
+    let stream = tokio::net::TcpStream::connect(("127.0.0.1", server.client_port)).await;
     let io = hyper_util::rt::TokioIo::new(stream.expect("connected"));
     let executor = hyper_util::rt::TokioExecutor::new();
     let (mut sender, connection) =
@@ -405,11 +406,11 @@ async fn a_passed_deadline_ends_the_call() {
 fn http_listeners_of_their_own_leave_grpc_alone() {
     let free = free_port();
     let flag = format!("--listen-client-http-urls=http://127.0.0.1:{free}");
-    let server = Server::start(&[&flag]);
+    let server = process::start(&[&flag]);
     assert_eq!(get(free, "/health").expect("an answer").body, HEALTHY);
     assert_eq!(get(free, "/v3/kv/range").expect("an answer").status, 501);
     // On the client port, a request that is not gRPC is answered with an error by the gRPC server.
-    let answer = get(server.client, "/health").expect("an answer");
+    let answer = get(server.client_port, "/health").expect("an answer");
     assert!(!answer.body.contains("health"), "{}", answer.body);
 }
 
@@ -417,8 +418,9 @@ fn http_listeners_of_their_own_leave_grpc_alone() {
 /// seconds without a request.
 #[test]
 fn a_quiet_connection_stays_open() {
-    let server = Server::start(&[]);
-    let mut connection = TcpStream::connect(("127.0.0.1", server.client)).expect("a connection");
+    let server = process::start(&[]);
+    let mut connection =
+        TcpStream::connect(("127.0.0.1", server.client_port)).expect("a connection");
     let mut ask = || {
         connection.write_all(b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
         let mut answer = vec![0; 4096];

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 
 use crate::process;
-use crate::process::Server;
 
 /// Runs the program. Returns the exit code and the standard error.
 fn run(words: &[&str]) -> (Option<i32>, String) {
@@ -17,13 +16,12 @@ fn run(words: &[&str]) -> (Option<i32>, String) {
 
 /// Makes the data directory of an etcd with one key.
 fn make_etcd(data_dir: &Path) {
-    let server = Server::start(&[]);
-    let endpoint = format!("--endpoints=http://127.0.0.1:{}", server.client);
+    let server = process::start(&[]);
+    let endpoint = format!("--endpoints=http://127.0.0.1:{}", server.client_port);
     assert_eq!(run(&["put", &endpoint, "greeting", "hello"]).0, Some(0));
-    let member = server.data_dir();
+    let member = server.data_dir.clone();
     let copy = data_dir.with_extension("kelson");
-    let pid = rustix::process::Pid::from_child(&server.child);
-    rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("it runs");
+    server.signal(rustix::process::Signal::TERM);
     kelson_testkit::eventually("the member has stopped", || {
         fs::remove_dir_all(&copy).ok();
         let (from, to) = (member.display().to_string(), copy.display().to_string());
@@ -75,9 +73,9 @@ fn data_of_etcd_are_imported_before_the_first_start() {
     let (code, said) = import();
     assert!(code == Some(0) && said.contains("imported before"), "{said}");
 
-    let server = Server::start(&[&format!("--data-dir={dir}")]);
+    let server = process::start(&[&format!("--data-dir={dir}")]);
     assert!(server.log().contains("taken over before"), "{}", server.log());
-    let endpoint = format!("--endpoints=http://127.0.0.1:{}", server.client);
+    let endpoint = format!("--endpoints=http://127.0.0.1:{}", server.client_port);
     let got = process::command().args(["get", &endpoint, "greeting"]).output().expect("runs");
     assert_eq!(String::from_utf8_lossy(&got.stdout), "greeting\nhello\n");
     let (code, said) = import();

@@ -10,11 +10,12 @@ use kelson_api::etcdserverpb::{
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use kelson_testkit::member::Member;
 
-use crate::process::{Server, command};
+use crate::process;
 
-fn lines(server: &Server, flags: &[&str]) -> Vec<String> {
-    let output = command().arg("log").args(flags).arg(server.data_dir()).output();
+fn lines(server: &Member, flags: &[&str]) -> Vec<String> {
+    let output = process::command().arg("log").args(flags).arg(&server.data_dir).output();
     let output = output.expect("it runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).expect("text").lines().map(str::to_owned).collect()
@@ -22,12 +23,12 @@ fn lines(server: &Server, flags: &[&str]) -> Vec<String> {
 
 #[test]
 fn requests_of_clients_stand_in_the_log() {
-    let server = Server::start(&[]);
+    let server = process::start(&[]);
     let put = PutRequest { key: "a".into(), value: "b".into(), ..Default::default() };
     let delete = DeleteRangeRequest { key: "a".into(), ..Default::default() };
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
-        let address = format!("http://127.0.0.1:{}", server.client);
+        let address = format!("http://127.0.0.1:{}", server.client_port);
         let mut kv = KvClient::connect(address).await.expect("it connects");
         kv.put(put.clone()).await.expect("the put");
         kv.delete_range(delete.clone()).await.expect("the delete");
@@ -53,10 +54,10 @@ fn requests_of_clients_stand_in_the_log() {
 
 #[test]
 fn neither_hashes_nor_tokens_are_shown() {
-    let server = Server::start(&["--bcrypt-cost=4"]);
+    let server = process::start(&["--bcrypt-cost=4"]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let token = runtime.block_on(async {
-        let address = format!("http://127.0.0.1:{}", server.client);
+        let address = format!("http://127.0.0.1:{}", server.client_port);
         let mut auth = AuthClient::connect(address).await.expect("it connects");
         let (name, password) = ("root".to_owned(), "secret".to_owned());
         let add = AuthUserAddRequest { name, password, ..Default::default() };
@@ -84,12 +85,12 @@ fn neither_hashes_nor_tokens_are_shown() {
 
 #[test]
 fn what_cannot_be_shown_is_said() {
-    let output = command().args(["log", "/nowhere/at/all"]).output().expect("it runs");
+    let output = process::command().args(["log", "/nowhere/at/all"]).output().expect("it runs");
     assert_eq!(output.status.code(), Some(1));
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(said.contains("/nowhere/at/all/member/wal"), "{said}");
     for arguments in [&["log"][..], &["log", "a", "b"], &["log", "--jsn", "a"]] {
-        let output = command().args(arguments).output().expect("it runs");
+        let output = process::command().args(arguments).output().expect("it runs");
         assert_eq!(output.status.code(), Some(2), "{arguments:?}");
     }
 }

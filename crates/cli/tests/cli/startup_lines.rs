@@ -35,7 +35,7 @@ fn probes_of_a_tls_port_leave_no_line_and_plain_requests_a_clear_one() {
     let port = free_port();
     let listen = format!("--listen-client-urls=https://127.0.0.1:{port}");
     let advertise = format!("--advertise-client-urls=https://127.0.0.1:{port}");
-    let server = process::Server::start(&["--auto-tls", &listen, &advertise]);
+    let server = process::start(&["--auto-tls", &listen, &advertise]);
     for _ in 0..20 {
         drop(TcpStream::connect(("127.0.0.1", port)).expect("connected"));
     }
@@ -50,9 +50,8 @@ fn probes_of_a_tls_port_leave_no_line_and_plain_requests_a_clear_one() {
 
 #[test]
 fn no_quota_is_shown_as_in_etcd_and_large_requests_are_possible() {
-    let server =
-        process::Server::start(&["--quota-backend-bytes=-1", "--max-request-bytes=104857600"]);
-    let metrics = process::get(server.metrics, "/metrics").expect("metrics").body;
+    let server = process::start(&["--quota-backend-bytes=-1", "--max-request-bytes=104857600"]);
+    let metrics = kelson_testkit::http::get(server.metrics_port, "/metrics").expect("metrics").body;
     assert!(metrics.contains("\netcd_server_quota_backend_bytes -1\n"), "{metrics}");
 }
 
@@ -91,7 +90,7 @@ fn the_connection_to_another_member_is_logged_in_etcds_words() {
 fn a_listener_on_any_address_serves_both_families() {
     std::net::TcpListener::bind("[::1]:0").expect("this test needs IPv6 on loopback");
     let [client, http, peer, shared] = std::array::from_fn(|_| free_port());
-    let server = process::Server::start(&[
+    let server = process::start(&[
         "--auto-tls",
         // A port that has a URL for each family keeps a socket for each.
         &format!(

@@ -1,15 +1,13 @@
 //! Compares snapshot files and hashes with etcd's own programs. `etcdutl` checks and restores a
 //! snapshot of Kelson, etcd serves it, and both compute the same HashKV for the same history.
 //!
-//! `cargo xtask peers` provides the programs. Without them the tests print a message and pass,
-//! except in CI, where they fail.
+//! `cargo xtask peers` provides the programs. Without them the tests fail.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail loudly")]
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
 use kelson_api::authpb::Permission;
 use kelson_api::command::command::Op;
@@ -20,7 +18,7 @@ use kelson_api::etcdserverpb::{
     PutRequest,
 };
 use kelson_storage::Reader;
-use kelson_testkit::free_port;
+use kelson_testkit::member;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
@@ -59,34 +57,14 @@ fn json(command: &mut Command) -> Value {
 
 /// A running etcd that is stopped at the end of the test.
 struct Etcd {
-    child: Child,
-    client: String,
+    member: member::Member,
     bin: PathBuf,
 }
 
 impl Etcd {
     fn start(bin: &Path, data_dir: &Path) -> Self {
-        let (client, peer) = (free_port(), free_port());
-        let client = format!("http://127.0.0.1:{client}");
-        let peer = format!("http://127.0.0.1:{peer}");
-        let child = Command::new(bin.join("etcd"))
-            .args(["--name", "m1", "--data-dir"])
-            .arg(data_dir)
-            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &peer])
-            .args(["--initial-advertise-peer-urls", &peer])
-            .args(["--initial-cluster", &format!("m1={peer}")])
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        let etcd = Self { child, client, bin: bin.to_owned() };
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while !etcd.ctl(&["auth", "status"]).output().unwrap().status.success() {
-            assert!(Instant::now() < deadline, "etcd does not answer");
-            std::thread::sleep(Duration::from_millis(100));
-        }
-        etcd
+        let member = member::Member::start_on(&bin.join("etcd"), &[], data_dir.to_owned());
+        Self { member, bin: bin.to_owned() }
     }
 
     /// Starts etcd with the data of a snapshot.
@@ -106,7 +84,7 @@ impl Etcd {
     fn ctl(&self, args: &[&str]) -> Command {
         let mut command = Command::new(self.bin.join("etcdctl"));
         command.args(["--dial-timeout=60s", "--command-timeout=60s"]);
-        command.args(["--endpoints", &self.client]).args(args);
+        command.args(["--endpoints", &self.member.endpoint()]).args(args);
         command
     }
 
@@ -118,13 +96,6 @@ impl Etcd {
     fn hash_kv(&self, revision: i64) -> Value {
         let revision = format!("--rev={revision}");
         json(&mut self.ctl(&["endpoint", "hashkv", "-w", "json", &revision]))[0]["HashKV"].clone()
-    }
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

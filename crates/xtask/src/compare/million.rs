@@ -21,25 +21,28 @@ pub(super) fn measure(
     table: &mut Table,
 ) -> Result<(), String> {
     for peer in order {
-        let mut cluster = Cluster::start(peer, 1)?;
+        let mut cluster = Cluster::start(peer, 1);
         work::fill(options, &cluster, KEYS)?;
         std::thread::sleep(CALM);
         let mut add = |value, figure| {
             eprintln!("{NAME}, {}: {value:?} {figure:.2}", peer.name);
             table.add_value(NAME, peer.name, value, figure);
         };
-        let member = &mut cluster.members[0];
-        add(Value::Memory, servers::rss_mib(member.child.id()) as f64);
-        add(Value::Disk, servers::disk_mib(&member.dir) as f64);
-        for (signal, value) in [("-TERM", Value::Restart), ("-KILL", Value::RestartAfterKill)] {
-            servers::stop(member, signal);
+        let member = &mut cluster.running.members[0];
+        add(Value::Memory, servers::rss_mib(member.pid()) as f64);
+        add(Value::Disk, servers::disk_mib(&member.data_dir) as f64);
+        for (is_killed, value) in [(false, Value::Restart), (true, Value::RestartAfterKill)] {
+            if is_killed {
+                member.kill()
+            } else {
+                member.stop()
+            }
             let begin = Instant::now();
-            let ports = (member.port, member.peer_port);
-            *member = servers::start(&peer.binary, Some((member.dir.clone(), ports)))?;
+            member.try_spawn()?;
             add(value, begin.elapsed().as_secs_f64());
             std::thread::sleep(CALM);
-            if signal == "-TERM" {
-                add(Value::MemoryAfterRestart, servers::rss_mib(member.child.id()) as f64);
+            if !is_killed {
+                add(Value::MemoryAfterRestart, servers::rss_mib(member.pid()) as f64);
             }
         }
     }

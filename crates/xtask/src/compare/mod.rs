@@ -19,13 +19,13 @@ mod scale;
 mod table;
 mod work;
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use crate::peers;
 use crate::programs::{cargo, root, run_command};
-use crate::servers::{self, Server};
+use crate::servers;
 use table::Table;
 use work::{WORKS, Work};
 
@@ -51,36 +51,27 @@ struct Peer {
 /// The running members of one program.
 struct Cluster {
     peer: &'static str,
-    members: Vec<Server>,
+    running: kelson_testkit::cluster::Cluster,
 }
 
 impl Cluster {
-    fn start(peer: &Peer, members: usize) -> Result<Cluster, String> {
-        let members = servers::start_members(&peer.binary, members)?;
-        Ok(Cluster { peer: peer.name, members })
+    fn start(peer: &Peer, members: usize) -> Cluster {
+        Cluster { peer: peer.name, running: servers::start(&peer.binary, members) }
     }
 
     fn endpoints(&self) -> String {
-        let ports = self.members.iter().map(|member| format!("127.0.0.1:{}", member.port));
+        let ports =
+            self.running.members.iter().map(|member| format!("127.0.0.1:{}", member.client_port));
         ports.collect::<Vec<_>>().join(",")
     }
 
     fn pids(&self) -> String {
-        let pids = self.members.iter().map(|member| member.child.id().to_string());
+        let pids = self.running.members.iter().filter_map(|member| Some(member.pid()?.to_string()));
         pids.collect::<Vec<_>>().join(",")
     }
 
     fn cpu_seconds(&self) -> f64 {
-        self.members.iter().map(|member| servers::cpu_seconds(member.child.id())).sum()
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for member in &mut self.members {
-            servers::stop(member, "-KILL");
-            let _ = fs::remove_dir_all(&member.dir);
-        }
+        self.running.members.iter().map(|member| servers::cpu_seconds(member.pid())).sum()
     }
 }
 
@@ -138,8 +129,6 @@ fn measure(
         return Ok(());
     }
     let clusters = order.map(|peer| Cluster::start(peer, members));
-    let [first, second] = clusters;
-    let clusters = [first?, second?];
     for cluster in &clusters {
         work::fill(options, cluster, KEYS)?;
     }

@@ -32,7 +32,7 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
     );
     println!("|---|---|---|---|---|---|---|");
     for peer in options.pair.iter().rev() {
-        let cluster = Cluster::start(peer, 1)?;
+        let cluster = Cluster::start(peer, 1);
         let work = |clients, args| {
             let result = light(options.bench(), &cluster, (clients, 10), args)?;
             eprintln!("{}, {args}: errors {}", peer.name, result["errors"]);
@@ -42,7 +42,7 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
             work(100, PUTS)
                 .map(|result| result["kinds"]["put"]["p99_ms"].as_f64().unwrap_or(f64::NAN))
         };
-        let memory = || servers::rss_mib(cluster.members[0].child.id());
+        let memory = || servers::rss_mib(cluster.running.members[0].pid());
         work(10, FILL)?;
         // The first puts still wait for the disk to finish with those keys.
         p99()?;

@@ -29,7 +29,7 @@ pub(super) fn draw(name: &str, options: &Options) -> Result<(), String> {
     let mut results = Vec::new();
     for peer in &options.pair {
         if name == "load" {
-            let cluster = Cluster::start(peer, 1)?;
+            let cluster = Cluster::start(peer, 1);
             fill(options, &cluster, KEYS)?;
             for args in works(KEYS) {
                 results.extend(at_all_rates(options, &cluster, &args)?);
@@ -37,7 +37,7 @@ pub(super) fn draw(name: &str, options: &Options) -> Result<(), String> {
             continue;
         }
         for keys in SIZES {
-            let cluster = Cluster::start(peer, 1)?;
+            let cluster = Cluster::start(peer, 1);
             fill(options, &cluster, keys)?;
             for args in works(keys) {
                 results.push(measure(options, &cluster, &args, keys)?);

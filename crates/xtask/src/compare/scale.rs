@@ -20,7 +20,7 @@ pub(super) fn measure(options: &Options) -> Result<(), String> {
     );
     println!("|---|---|---|---|---|---|---|");
     for peer in &options.pair {
-        let mut cluster = Cluster::start(peer, 1)?;
+        let mut cluster = Cluster::start(peer, 1);
         let (mut filled, mut mib_per_million) = (0, 0);
         // Keys of another length are other keys.
         for (key_size, millions) in (16..).zip(MILLIONS) {
@@ -34,14 +34,13 @@ pub(super) fn measure(options: &Options) -> Result<(), String> {
             let fill = format!("txn-put {sizes} --txn-ops=125 --total={}", keys / 125);
             median(options, &cluster, 20, &fill, "txn")?;
             filled = millions;
-            let member = &mut cluster.members[0];
-            servers::stop(member, "-TERM");
+            let member = &mut cluster.running.members[0];
+            member.stop();
             let begin = Instant::now();
-            let place = (member.dir.clone(), (member.port, member.peer_port));
-            *member = servers::start(&peer.binary, Some(place))?;
+            member.try_spawn()?;
             let restart = begin.elapsed().as_secs_f64();
             let (memory, disk) =
-                (servers::rss_mib(member.child.id()), servers::disk_mib(&member.dir));
+                (servers::rss_mib(member.pid()), servers::disk_mib(&member.data_dir));
             mib_per_million = memory / millions;
             // The range has seven eighths of the keys.
             let list =

@@ -14,6 +14,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use kelson_testkit::free_port;
+use kelson_testkit::http::get;
 
 use self::output::{
     masked_id, masked_number, named_id, shape, sorted_words, without_logs, without_usage,
@@ -21,7 +22,6 @@ use self::output::{
 use crate::member::{Server, Transport};
 use crate::peers::ETCDCTLS;
 use crate::programs::root;
-use crate::servers::page;
 
 /// Longest time for a command to end, or for a watch to print its lines.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -333,7 +333,6 @@ fn play(
     place: Place,
 ) -> Result<Vec<Answer>, String> {
     let server = Server::start(server, dir, place.ports, place.transport)?;
-    server.wait_ready(tools.peers)?;
     let mut play = Play {
         tools,
         dir: dir.to_path_buf(),
@@ -356,7 +355,7 @@ fn play(
             Kind::Beside(lines) => {
                 play.beside = Some((index, Background::start(play.command(step), lines)?));
                 if step.args.iter().any(|arg| arg == "watch") {
-                    wait_for_watcher(play.server.plain_port);
+                    wait_for_watcher(play.server.member.client_port);
                 }
                 nothing()
             }
@@ -490,7 +489,7 @@ fn wait_for_watcher(port: u16) {
         let value = metrics.split("\netcd_debugging_mvcc_watcher_total ").nth(1);
         value.is_some_and(|value| !value.starts_with('0'))
     };
-    while !page(port, "/metrics").is_some_and(has_one) && Instant::now() < deadline {
+    while !get(port, "/metrics").is_ok_and(|page| has_one(page.body)) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(50));
     }
 }

@@ -19,8 +19,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kelson_testkit::member::Member;
+
 use crate::programs::root;
-use crate::servers::{self, Server};
+use crate::servers;
 use load::{Kind, Load};
 use sample::Sample;
 
@@ -97,25 +99,21 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         return Err(format!("{} is missing: build it first", options.binary.display()));
     }
     fs::create_dir_all(&options.out).map_err(|e| format!("{}: {e}", options.out.display()))?;
-    let mut server = servers::start(&options.binary, None)?;
-    let outcome = soak(&options, &mut server);
-    servers::stop(&mut server, "-KILL");
-    if outcome.is_ok() {
-        let _ = fs::remove_dir_all(&server.dir);
-    } else {
-        eprintln!("the server's directory is kept: {}", server.dir.display());
-    }
-    outcome
+    let mut cluster = servers::start(&options.binary, 1);
+    soak(&options, &mut cluster.members[0]).inspect_err(|_| {
+        cluster.keep_dir();
+        eprintln!("the server's directory is kept: {}", cluster.dir().display());
+    })
 }
 
-fn soak(options: &Options, server: &mut Server) -> Result<(), String> {
+fn soak(options: &Options, server: &mut Member) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .map_err(|e| format!("start the client: {e}"))?;
     let _entered = runtime.enter();
-    let load = Arc::new(Load::new(server.port)?);
+    let load = Arc::new(Load::new(server.client_port)?);
     let ledger = runtime.block_on(load::fill(&load, options.keys))?;
     println!("{} keys are filled in; the soak begins", options.keys);
     let sampler = sample::Sampler::new(server, load.clone());
@@ -134,13 +132,12 @@ fn soak(options: &Options, server: &mut Server) -> Result<(), String> {
     for line in load.summary() {
         println!("{line}");
     }
-    runtime.block_on(verify::no_streams(server.port))?;
+    runtime.block_on(verify::no_streams(server.client_port))?;
     runtime.block_on(verify::verify(&load, &ledger, "before a restart"))?;
     let hash = runtime.block_on(verify::hash(&load))?;
-    for signal in ["-KILL", "-TERM"] {
-        servers::stop(server, signal);
-        let again = (server.dir.clone(), (server.port, server.peer_port));
-        *server = servers::start(&options.binary, Some(again))?;
+    for (signal, end) in [("a kill", Member::kill as fn(&mut Member)), ("a stop", Member::stop)] {
+        end(server);
+        server.try_spawn()?;
         let found = runtime.block_on(verify::hash_at(&load, hash.revision))?;
         if found != hash {
             return Err(format!("the hash after {signal} is {found:?}, it was {hash:?}"));

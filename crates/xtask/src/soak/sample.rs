@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
+use kelson_testkit::member::Member;
 
 use super::load::{Load, every};
-use crate::servers::{self, Server};
+use crate::servers;
 
 const MIB: f64 = (1 << 20) as f64;
 
@@ -65,9 +66,9 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    pub(crate) fn new(server: &Server, load: Arc<Load>) -> Self {
-        let member = server.dir.join("data").join("member");
-        Self { pid: server.child.id(), member, load, last: None }
+    pub(crate) fn new(server: &Member, load: Arc<Load>) -> Self {
+        let member = server.data_dir.join("member");
+        Self { pid: server.pid().unwrap_or_default(), member, load, last: None }
     }
 
     /// Returns current values, and rates since the last call.
@@ -80,7 +81,7 @@ impl Sampler {
             let at = (latencies.len() * share / 100).min(latencies.len().saturating_sub(1));
             latencies.get(at).map_or(0.0, |micros| f64::from(*micros) / 1e3)
         };
-        let (now, cpu) = (Instant::now(), servers::cpu_seconds(self.pid));
+        let (now, cpu) = (Instant::now(), servers::cpu_seconds(Some(self.pid)));
         let (since, used) = self.last.replace((now, cpu)).map_or((1.0, 0.0), |(then, before)| {
             (now.duration_since(then).as_secs_f64().max(1e-3), cpu - before)
         });
@@ -90,7 +91,7 @@ impl Sampler {
         };
         Ok(Sample {
             seconds,
-            rss_mib: servers::rss_mib(self.pid) as f64,
+            rss_mib: servers::rss_mib(Some(self.pid)) as f64,
             state_mib: disk(&self.member.join("state")),
             wal_mib: disk(&self.member.join("wal")),
             db_mib: status.db_size as f64 / MIB,

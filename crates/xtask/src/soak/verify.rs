@@ -1,4 +1,6 @@
 //! Checks at the end of a soak that the store holds every acknowledged write and nothing else.
+//! The ledger of the test kit cannot do this: it keeps each value and needs the whole history, while a
+//! soak writes millions and compacts.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +8,6 @@ use kelson_api::etcdserverpb as pb;
 
 use super::load::{Known, Load};
 use super::values;
-use crate::servers;
 
 /// Keys per page.
 const PAGE: i64 = 1000;
@@ -44,9 +45,9 @@ const STREAMS_GONE: Duration = Duration::from_secs(15);
 pub(crate) async fn no_streams(port: u16) -> Result<(), String> {
     let until = Instant::now() + STREAMS_GONE;
     loop {
-        let read = tokio::task::spawn_blocking(move || servers::page(port, "/metrics"));
+        let read = tokio::task::spawn_blocking(move || kelson_testkit::http::get(port, "/metrics"));
         let page = read.await.map_err(|error| format!("read the metrics: {error}"))?;
-        let page = page.ok_or("the metrics page does not answer")?;
+        let page = page.map_err(|error| format!("read the metrics: {error}"))?.body;
         let open = streams(&page).ok_or_else(|| format!("the metrics lack {STREAMS}"))?;
         if open == 0.0 {
             return Ok(());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use kelson_api::etcdserverpb as pb;
 use kelson_api::mvccpb::KeyValue;
-use kelson_tests::server::http_get_at;
+use kelson_testkit::http::http_get_at;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;

@@ -6,7 +6,7 @@ use std::sync::{OnceLock, PoisonError};
 use std::time::Instant;
 
 use fastrand::Rng;
-use kelson_tests::server::kelson_binary;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::{Said, run, try_etcdctl};
 
 use crate::checks::PAUSE;

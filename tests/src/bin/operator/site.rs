@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 
-use kelson_tests::cluster::{Cluster, Place};
-use kelson_tests::ledger::{Ledger, Load};
-use kelson_tests::server::{kelson_binary, shim};
+use kelson_testkit::cluster::{Cluster, Place};
+use kelson_testkit::ledger::{Ledger, Load};
+use kelson_tests::programs::{kelson_binary, shim};
 use kelson_tests::tools::peer;
 use rustix::process::Signal;
 

@@ -6,8 +6,8 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kelson_tests::ledger::Ledger;
-use kelson_tests::server::kelson_binary;
+use kelson_testkit::ledger::Ledger;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::peer;
 use serde_json::Value;
 

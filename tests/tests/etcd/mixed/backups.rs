@@ -1,6 +1,6 @@
 //! Scheduled backups go on whichever kind leads.
 
-use kelson_tests::server::kelson_binary;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::run;
 
 use super::{Mixed, retry};

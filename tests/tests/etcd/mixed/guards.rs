@@ -2,8 +2,8 @@
 
 use kelson_api::etcdserverpb as pb;
 use kelson_api::nested::LEVELS_MAX;
-use kelson_tests::cluster::Cluster;
-use kelson_tests::server::kelson_binary;
+use kelson_testkit::cluster::Cluster;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::{peer, run};
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;

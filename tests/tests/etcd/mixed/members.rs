@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use kelson_tests::cluster::Cluster;
-use kelson_tests::server::{http_get, kelson_binary};
+use kelson_testkit::cluster::Cluster;
+use kelson_testkit::http::http_get;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::{peer, run, try_etcdctl};
 
 use super::{Mixed, etcd, retry};

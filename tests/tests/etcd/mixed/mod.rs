@@ -14,8 +14,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{Cluster, PATIENCE};
-use kelson_tests::server::{etcd_binary, kelson_binary};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::Cluster;
+use kelson_tests::programs::{etcd_binary, kelson_binary};
 use kelson_tests::tools::{Said, hash_kv_for, peer, run, try_etcdctl};
 use kelson_tests::users::{CHEAP, ROOT};
 use serde_json::Value;
@@ -71,7 +72,7 @@ impl Mixed {
         let wanted = format!("\"etcdcluster\":\"{release}.");
         for member in 0..size {
             let port = mixed.cluster.client_port(member);
-            retry(|| match kelson_tests::server::http_get(port, "/version") {
+            retry(|| match kelson_testkit::http::http_get(port, "/version") {
                 Some((_, text)) if text.contains(&wanted) => Ok(()),
                 other => Err(format!("{other:?}")),
             });

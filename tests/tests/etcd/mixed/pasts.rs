@@ -5,9 +5,9 @@ use std::fs;
 use std::io::{Read, Write};
 use std::path::Path;
 
-use kelson_tests::cluster::Cluster;
+use kelson_testkit::cluster::Cluster;
 use kelson_tests::pasts::{self, Etcd, Outcome, Past, Stage};
-use kelson_tests::server::{etcd_binary, kelson_binary};
+use kelson_tests::programs::{etcd_binary, kelson_binary};
 use kelson_tests::tools::{copy_dir, etcdctl, files, peer, run, try_etcdctl};
 
 use super::retry;

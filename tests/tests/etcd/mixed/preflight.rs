@@ -4,9 +4,9 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::path::Path;
 
+use kelson_testkit::cluster::Cluster;
 use kelson_testkit::free_port;
-use kelson_tests::cluster::Cluster;
-use kelson_tests::server::kelson_binary;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::{Said, files, peer, run};
 use kelson_tests::users::CHEAP;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};

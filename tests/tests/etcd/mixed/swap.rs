@@ -1,8 +1,8 @@
 //! One member after the other changes its program, while the cluster serves.
 
-use kelson_tests::cluster::Cluster;
-use kelson_tests::ledger::Ledger;
-use kelson_tests::server::kelson_binary;
+use kelson_testkit::cluster::Cluster;
+use kelson_testkit::ledger::Ledger;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::run;
 use kelson_tests::users;
 

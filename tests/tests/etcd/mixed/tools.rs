@@ -1,8 +1,8 @@
 //! A swap meets the rules by which the tools of docs/INSTALL.md replace members and wait for them.
 //! tests/kube has kubeadm's. Kelson's own tools say beforehand what a move needs.
 
-use kelson_tests::cluster::Cluster;
-use kelson_tests::server::kelson_binary;
+use kelson_testkit::cluster::Cluster;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::run;
 
 use super::{Mixed, etcd, retry};

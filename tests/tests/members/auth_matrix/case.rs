@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use kelson_api::Message;
 use kelson_api::authpb::permission::Type;
-use kelson_api::etcdserverpb as pb;
-use kelson_tests::server::{Server, kelson_binary};
+use kelson_api::{Message, etcdserverpb as pb};
+use kelson_testkit::member::Member;
+use kelson_tests::programs::kelson_binary;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -61,13 +61,13 @@ pub(crate) struct Case {
     pub(crate) runtime: tokio::runtime::Runtime,
     pub(crate) channel: Channel,
     pub(crate) token: Option<String>,
-    _server: Server,
+    _server: Member,
 }
 
 impl Case {
     /// Creates users, leases and keys. Auth stays disabled.
     pub(crate) fn new() -> Case {
-        let server = Server::start(&kelson_binary(), &["--bcrypt-cost=4".to_owned()]);
+        let server = Member::start(&kelson_binary(), &["--bcrypt-cost=4".to_owned()]);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("a runtime can be built");
         let channel = runtime.block_on(async {

@@ -11,9 +11,8 @@ mod rows;
 
 use std::collections::BTreeSet;
 
-use kelson_api::Message;
-use kelson_api::etcdserverpb as pb;
-use kelson_tests::server::root;
+use kelson_api::{Message, etcdserverpb as pb};
+use kelson_tests::programs::root;
 use pb::request_op::Request as Operation;
 use tonic::{Code, Request, Status};
 

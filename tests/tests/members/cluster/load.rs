@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{Cluster, once_healthy};
+use kelson_testkit::cluster::{Cluster, once_healthy};
 use pb::kv_client::KvClient;
 use tonic::transport::Channel;
 use tonic::{Code, Status};

@@ -10,10 +10,13 @@ mod requests;
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{CALM, Cluster, PATIENCE, once_healthy};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{CALM, Cluster, once_healthy};
+use kelson_testkit::http::http_get;
+use kelson_testkit::member::Member;
 use kelson_tests::forge::forge;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::run;
-use kelson_tests::server::{Server, http_get, kelson_binary};
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
@@ -67,7 +70,7 @@ fn members_speak_tls_with_certificates_of_both_sides() {
         }
         cluster.spawn(1);
         tokio::time::sleep(Duration::from_secs(3)).await;
-        let is_ready = kelson_tests::server::http_ok(cluster.client_port(1), "/readyz");
+        let is_ready = kelson_testkit::http::http_ok(cluster.client_port(1), "/readyz");
         assert!(!is_ready, "a stranger takes part");
     });
 }
@@ -494,7 +497,7 @@ fn leadership_moves_where_it_is_told() {
 #[test]
 fn members_meet_at_a_discovery_service() {
     run(async {
-        let service = Server::start(&kelson_binary(), &[]);
+        let service = Member::start(&kelson_binary(), &[]);
         let channel = Channel::from_shared(service.endpoint()).expect("a URL").connect_lazy();
         let size = put_of("/_etcd/registry/meeting/_config/size", "3", 0);
         KvClient::new(channel).put(size).await.expect("a put");

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{Cluster, PATIENCE, once_healthy};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{Cluster, once_healthy};
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 

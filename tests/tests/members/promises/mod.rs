@@ -11,9 +11,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{CALM, Cluster, PATIENCE, once_healthy};
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{CALM, Cluster, once_healthy};
+use kelson_testkit::member::Member;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::run;
-use kelson_tests::server::{Server, kelson_binary};
 use kelson_tests::watch::{Watcher, Written, judge};
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
@@ -375,7 +377,7 @@ fn members_that_were_told_the_same_hold_the_same() {
 #[test]
 fn a_former_holder_of_a_lock_is_fenced_off() {
     run(async {
-        let server = Server::start(&kelson_binary(), &[]);
+        let server = Member::start(&kelson_binary(), &[]);
         let channel = tonic::transport::Channel::from_shared(server.endpoint()).expect("a URL");
         let channel = channel.connect_lazy();
         let (mut kv, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel));

@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::{Cluster, PATIENCE, once_healthy};
-use kelson_tests::server::http_get;
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::{Cluster, once_healthy};
+use kelson_testkit::http::http_get;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;

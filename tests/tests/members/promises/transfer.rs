@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::cluster::Cluster;
-use kelson_tests::server::kelson_binary;
+use kelson_testkit::cluster::Cluster;
+use kelson_tests::programs::kelson_binary;
 use kelson_tests::watch::Written;
 use pb::maintenance_client::MaintenanceClient;
 

@@ -2,17 +2,15 @@
 //! stop, kill and add members one by one. Dropping the handle kills the processes.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_testkit::free_port;
 use pb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-pub use crate::server::PATIENCE;
-use crate::server::http_ok;
+use crate::basics::PATIENCE;
+use crate::member::{HEALTH, Member};
 
 /// A flag for tests without elections: members then keep their leader even if the machine stalls
 /// for some seconds. It raises the shortest lease to 15 s.
@@ -45,11 +43,12 @@ where
 
 /// A cluster and its temporary directory.
 pub struct Cluster {
+    /// They come first, so that they are killed before their directory is removed.
+    pub members: Vec<Member>,
     binary: PathBuf,
     dir: tempfile::TempDir,
     scheme: &'static str,
     extra: Vec<String>,
-    members: Vec<Member>,
 }
 
 /// Data directory and environment of one member.
@@ -59,15 +58,6 @@ pub struct Place {
     pub data_dir: Option<PathBuf>,
     /// Additional environment variables.
     pub env: Vec<(&'static str, PathBuf)>,
-}
-
-struct Member {
-    client_port: u16,
-    peer_port: u16,
-    place: Place,
-    /// Flags that tell the member how to find the others at its first start.
-    initial: Vec<String>,
-    child: Option<Child>,
 }
 
 impl Cluster {
@@ -83,8 +73,8 @@ impl Cluster {
     /// Like [`Cluster::start`], with one member for each of `places`.
     pub fn start_at(binary: &Path, places: Vec<Place>, extra: &[String]) -> Cluster {
         let mut cluster = Cluster::of(binary, places.len(), "http", extra);
-        for (member, place) in cluster.members.iter_mut().zip(places) {
-            member.place = place;
+        for (index, place) in places.into_iter().enumerate() {
+            cluster.set_place(index, place);
         }
         let list = cluster.list(&(0..cluster.members.len()).collect::<Vec<_>>());
         cluster.found(&[format!("--initial-cluster={list}")]);
@@ -107,6 +97,7 @@ impl Cluster {
     /// Uses another program for every member that is started from now on.
     pub fn become_of(&mut self, binary: &Path) {
         self.binary = binary.to_path_buf();
+        self.members.iter_mut().for_each(|member| member.binary = binary.to_path_buf());
     }
 
     /// Value of `--initial-cluster` that lists all members.
@@ -131,7 +122,7 @@ impl Cluster {
 
     fn found(&mut self, flags: &[String]) {
         for index in 0..self.members.len() {
-            self.members[index].initial = flags.to_vec();
+            self.members[index].initial = Some(flags.to_vec());
             self.spawn(index);
         }
         (0..self.members.len()).for_each(|index| self.wait_ready(index));
@@ -139,26 +130,30 @@ impl Cluster {
 
     /// Reserves ports and a name for one more member without starting it. Returns its index.
     pub fn reserve(&mut self) -> usize {
-        let (client_port, peer_port) = (free_port(), free_port());
-        let (place, initial) = (Place::default(), Vec::new());
-        self.members.push(Member { client_port, peer_port, place, initial, child: None });
-        self.members.len() - 1
+        let index = self.members.len();
+        let mut member = Member::in_dir(&self.binary, self.dir.path());
+        (member.name, member.peer_scheme) = (format!("m{index}"), self.scheme);
+        (member.initial, member.flags) = (Some(Vec::new()), self.extra.clone());
+        member.log_path = self.dir.path().join(format!("log{index}"));
+        self.members.push(member);
+        self.set_place(index, Place::default());
+        index
     }
 
     /// Starts a reserved member that has already been added to the cluster. `others` are the other
     /// members of the cluster.
     pub fn join(&mut self, index: usize, others: &[usize]) {
         let named: Vec<usize> = others.iter().copied().chain([index]).collect();
-        self.members[index].initial = vec![
+        self.members[index].initial = Some(vec![
             format!("--initial-cluster={}", self.list(&named)),
             "--initial-cluster-state=existing".to_owned(),
-        ];
+        ]);
         self.spawn(index);
     }
 
     /// Starts a reserved member that finds the others through `flags`.
     pub fn spawn_finding(&mut self, index: usize, flags: &[String]) {
-        self.members[index].initial = flags.to_vec();
+        self.members[index].initial = Some(flags.to_vec());
         self.spawn(index);
     }
 
@@ -170,7 +165,7 @@ impl Cluster {
 
     /// The peer URL of a member.
     pub fn peer_url(&self, index: usize) -> String {
-        format!("{}://127.0.0.1:{}", self.scheme, self.members[index].peer_port)
+        self.members[index].peer_url()
     }
 
     /// Gives each member the peer address of the next one. Call this while none runs.
@@ -182,7 +177,7 @@ impl Cluster {
 
     /// The client endpoint of a member.
     pub fn endpoint(&self, index: usize) -> String {
-        format!("http://127.0.0.1:{}", self.members[index].client_port)
+        self.members[index].endpoint()
     }
 
     /// A channel to a member, which reconnects automatically.
@@ -197,18 +192,19 @@ impl Cluster {
 
     /// The data directory of a member.
     pub fn data_dir(&self, index: usize) -> PathBuf {
-        let own = self.dir.path().join(format!("data{index}"));
-        self.members[index].place.data_dir.clone().unwrap_or(own)
+        self.members[index].data_dir.clone()
     }
 
     /// The file that receives a member's log output.
     pub fn log_path(&self, index: usize) -> PathBuf {
-        self.dir.path().join(format!("log{index}"))
+        self.members[index].log_path.clone()
     }
 
     /// Sets the data directory and environment for a member's next start.
     pub fn set_place(&mut self, index: usize, place: Place) {
-        self.members[index].place = place;
+        let own = || self.dir.path().join(format!("data{index}"));
+        self.members[index].data_dir = place.data_dir.unwrap_or_else(own);
+        self.members[index].env = place.env;
     }
 
     /// The directory with the data and logs of all members.
@@ -223,15 +219,12 @@ impl Cluster {
 
     /// The process id of a member, until its end has been noticed.
     pub fn pid(&self, index: usize) -> Option<u32> {
-        self.members[index].child.as_ref().map(Child::id)
+        self.members[index].pid()
     }
 
     /// The exit status of a member that has ended since the last look. Does not wait.
     pub fn ended(&mut self, index: usize) -> Option<std::process::ExitStatus> {
-        let child = self.members[index].child.as_mut()?;
-        let status = child.try_wait().expect("wait for the member")?;
-        self.members[index].child = None;
-        Some(status)
+        self.members[index].ended()
     }
 
     /// Starts a member's process, for the first time or again.
@@ -241,26 +234,7 @@ impl Cluster {
 
     /// Like [`Cluster::spawn`], with further flags for this run only.
     pub fn spawn_with(&mut self, index: usize, flags: &[String]) {
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(self.log_path(index));
-        let (client, peer) = (self.endpoint(index), self.peer_url(index));
-        let mut command = Command::new(&self.binary);
-        command
-            .arg(format!("--name=m{index}"))
-            .arg(format!("--data-dir={}", self.data_dir(index).display()))
-            .arg(format!("--listen-client-urls={client}"))
-            .arg(format!("--advertise-client-urls={client}"))
-            .arg(format!("--listen-peer-urls={peer}"))
-            .arg(format!("--initial-advertise-peer-urls={peer}"))
-            .args(&self.members[index].initial)
-            .args(&self.extra)
-            .args(flags)
-            .envs(self.members[index].place.env.iter().map(|(name, value)| (name, value)))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log.expect("open the log file"));
-        let child = command.spawn();
-        let child = child.unwrap_or_else(|e| panic!("start {}: {e}", self.binary.display()));
-        self.members[index].child = Some(child);
+        self.members[index].launch(flags);
     }
 
     /// Waits until a member serves linearizable reads.
@@ -276,38 +250,29 @@ impl Cluster {
     /// Like [`Cluster::wait_ready`]; `Err` holds the end of the log if the member exited or took
     /// too long.
     pub fn try_ready(&mut self, index: usize) -> Result<(), String> {
-        self.try_wait_for(index, "/health?exclude=NOSPACE&exclude=CORRUPT")
+        self.try_wait_for(index, HEALTH)
     }
 
     /// Like [`Cluster::wait_for`]; `Err` holds the end of the log if the member exited or took too
     /// long.
     pub fn try_wait_for(&mut self, index: usize, path: &str) -> Result<(), String> {
         let deadline = Instant::now() + PATIENCE;
-        while !http_ok(self.members[index].client_port, path) {
-            let child = self.members[index].child.as_mut().expect("it was started");
-            if let Some(status) = child.try_wait().expect("wait for the member") {
-                let log = self.log_tail(index);
+        loop {
+            match self.members[index].try_wait_for(path) {
                 // A joining member exits if no other member answers it within two seconds.
-                if log.contains("cannot fetch cluster info") && Instant::now() < deadline {
+                Err(log)
+                    if log.contains("cannot fetch cluster info") && Instant::now() < deadline =>
+                {
                     self.spawn(index);
-                    continue;
                 }
-                return Err(format!("it ended with {status}:\n{log}"));
+                result => return result,
             }
-            if Instant::now() >= deadline {
-                return Err(format!("no {path}:\n{}", self.log_tail(index)));
-            }
-            std::thread::sleep(Duration::from_millis(20));
         }
-        Ok(())
     }
 
     /// Kills a member with SIGKILL.
     pub fn kill(&mut self, index: usize) {
-        if let Some(mut child) = self.members[index].child.take() {
-            let _already_gone = child.kill();
-            child.wait().expect("reap the member");
-        }
+        self.members[index].kill();
     }
 
     /// Stops a member with SIGTERM and waits until it exits.
@@ -316,13 +281,9 @@ impl Cluster {
         self.wait_end(index);
     }
 
-    /// Suspends a member until [`Cluster::resume`]. Returns once all its threads have stopped: on a
-    /// busy machine some keep running after the signal for long enough to acknowledge a write.
+    /// Suspends a member until [`Cluster::resume`].
     pub fn pause(&self, index: usize) {
-        use rustix::process::{WaitId, WaitIdOptions, waitid};
-        let pid = self.signal(index, rustix::process::Signal::STOP);
-        let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        waitid(WaitId::Pid(pid), stopped).expect("wait for the member");
+        self.members[index].pause();
     }
 
     /// Resumes a paused member.
@@ -332,25 +293,12 @@ impl Cluster {
 
     /// Sends a signal to a member.
     pub fn signal(&self, index: usize, signal: rustix::process::Signal) -> rustix::process::Pid {
-        let child = self.members[index].child.as_ref().expect("it runs");
-        let pid = rustix::process::Pid::from_child(child);
-        rustix::process::kill_process(pid, signal).expect("send a signal");
-        pid
+        self.members[index].signal(signal)
     }
 
     /// Waits until a member exits on its own and returns its exit status.
     pub fn wait_end(&mut self, index: usize) -> std::process::ExitStatus {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            let child = self.members[index].child.as_mut().expect("it runs");
-            if let Some(status) = child.try_wait().expect("wait for the member") {
-                self.members[index].child = None;
-                return status;
-            }
-            let is_late = Instant::now() >= deadline;
-            assert!(!is_late, "member {index} does not end:\n{}", self.log_tail(index));
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        self.members[index].wait_end()
     }
 
     /// Waits until a running member reports itself as the leader and returns its index.
@@ -368,7 +316,7 @@ impl Cluster {
                 };
                 let status = answer.into_inner();
                 let own = status.header.as_ref().map_or(0, |header| header.member_id);
-                if self.members[index].child.is_some() && own != 0 && status.leader == own {
+                if self.pid(index).is_some() && own != 0 && status.leader == own {
                     return index;
                 }
             }
@@ -386,14 +334,6 @@ impl Cluster {
 
     /// The last 30 lines of a member's log, for failure messages.
     pub fn log_tail(&self, index: usize) -> String {
-        let text = std::fs::read_to_string(self.log_path(index)).unwrap_or_default();
-        let tail: Vec<&str> = text.lines().rev().take(30).collect();
-        tail.into_iter().rev().collect::<Vec<_>>().join("\n")
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        (0..self.members.len()).for_each(|index| self.kill(index));
+        self.members[index].log_tail()
     }
 }

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-use crate::cluster::PATIENCE;
+use crate::basics::PATIENCE;
 
 /// Pause of a steady writer after each attempt.
 const STEADY_PAUSE: Duration = Duration::from_millis(150);
