@@ -16,6 +16,7 @@ use pb::watch_client::WatchClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 use crate::basics::PATIENCE;
 
@@ -27,8 +28,8 @@ const STEADY_PAUSE: Duration = Duration::from_millis(150);
 enum Fate {
     /// Acknowledged at this revision.
     Acked(i64),
-    /// No answer arrived: the write may or may not have been applied.
-    Unknown,
+    /// It failed for this reason, and may or may not have been applied.
+    Unknown(String),
     /// Acknowledged at this revision, but only members that are lost for good had to have it.
     Forfeit(i64),
 }
@@ -49,6 +50,26 @@ impl Ledger {
     /// Number of acknowledged writes.
     pub fn acknowledged(&self) -> usize {
         self.attempts.values().filter(|(_, fate)| matches!(fate, Fate::Acked(_))).count()
+    }
+
+    /// Why each of the other attempts has failed.
+    pub fn failures(&self) -> Vec<&str> {
+        let reasons = self.attempts.values().filter_map(|(_, fate)| match fate {
+            Fate::Unknown(reason) => Some(reason.as_str()),
+            _ => None,
+        });
+        reasons.collect()
+    }
+
+    /// Starts writers that rotate through the endpoints and retry as etcd's client does, until
+    /// [`Ledger::finish`] is called.
+    pub fn start_retrying(&self, endpoints: &[String], writers: usize) -> Load {
+        let stop = Arc::new(AtomicBool::new(false));
+        let tasks = (0..writers).map(|writer| {
+            let clients = endpoints.iter().map(|endpoint| client(endpoint)).collect();
+            tokio::spawn(write_retrying(clients, writer, self.counter.clone(), stop.clone()))
+        });
+        Load { tasks: tasks.collect(), stop }
     }
 
     /// Starts `writers` tasks that write until a write fails or [`Ledger::finish`] is called.
@@ -109,7 +130,7 @@ impl Ledger {
     pub fn go_back_to(&mut self, revision: i64) {
         self.attempts.retain(|_, (_, fate)| match fate {
             Fate::Acked(at) | Fate::Forfeit(at) => *at <= revision,
-            Fate::Unknown => true,
+            Fate::Unknown(_) => true,
         });
         self.highest = revision;
     }
@@ -228,12 +249,53 @@ async fn write(
         // Varying sizes, so that records straddle pages.
         let (key, value, fate) = attempt(&mut kv, writer, number, number % 900).await;
         // If the server is gone, all further attempts would fail as well.
-        let is_last = fate == Fate::Unknown || stop.load(Ordering::Relaxed);
+        let is_last = matches!(fate, Fate::Unknown(_)) || stop.load(Ordering::Relaxed);
         attempts.push((key, value, fate));
         if is_last {
             return attempts;
         }
     }
+}
+
+async fn write_retrying(
+    mut clients: Vec<KvClient<Channel>>,
+    writer: usize,
+    counter: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
+) -> Vec<Attempt> {
+    let (mut attempts, mut at) = (Vec::new(), writer);
+    while !stop.load(Ordering::Relaxed) {
+        let (key, value, put) = put_of(writer, counter.fetch_add(1, Ordering::Relaxed), 20);
+        let answer = loop {
+            at = (at + 1) % clients.len();
+            match clients[at].put(put.clone()).await {
+                Err(status) if is_unprocessed(&status) => {
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+                // Kelson returns this code only if it did not propose the write, so a retry is safe.
+                Err(status) if status.code() == Code::DeadlineExceeded => {}
+                answer => break answer,
+            }
+        };
+        attempts.push((key, value, fate_of(answer)));
+    }
+    attempts
+}
+
+/// Returns whether etcd's own client would retry the write without telling its caller, because the
+/// server certainly did not process it.
+fn is_unprocessed(status: &Status) -> bool {
+    let mut cause = std::error::Error::source(status);
+    let mut texts = Vec::new();
+    while let Some(error) = cause {
+        texts.push(format!("{error:?}"));
+        cause = error.source();
+    }
+    let text = texts.join("\n");
+    // Refused connections, streams above the last one of a GOAWAY, and calls that were never sent.
+    ["ConnectError", "ConnectionRefused", "GoAway", "REFUSED_STREAM", "Canceled", "ChannelClosed"]
+        .iter()
+        .any(|known| text.contains(known))
 }
 
 fn client(endpoint: &str) -> KvClient<Channel> {
@@ -242,6 +304,19 @@ fn client(endpoint: &str) -> KvClient<Channel> {
 
 /// Writes the value with this number and `size` further bytes.
 async fn attempt(kv: &mut KvClient<Channel>, writer: usize, number: u64, size: u64) -> Attempt {
+    let (key, value, put) = put_of(writer, number, size);
+    let answer = tokio::time::timeout(Duration::from_secs(10), kv.put(put)).await;
+    (key, value, fate_of(answer.unwrap_or_else(|_| Err(Status::cancelled("no answer")))))
+}
+
+fn fate_of(answer: Result<tonic::Response<pb::PutResponse>, Status>) -> Fate {
+    match answer {
+        Ok(answer) => Fate::Acked(answer.into_inner().header.map_or(0, |header| header.revision)),
+        Err(status) => Fate::Unknown(format!("{status:?}")),
+    }
+}
+
+fn put_of(writer: usize, number: u64, size: u64) -> (String, String, pb::PutRequest) {
     // Few keys, so that each gets many versions.
     let key = format!("w{writer}/{}", number % 7);
     let value = format!("{number}:{}", "v".repeat(size as usize));
@@ -250,11 +325,7 @@ async fn attempt(kv: &mut KvClient<Channel>, writer: usize, number: u64, size: u
         value: value.clone().into(),
         ..Default::default()
     };
-    let fate = match tokio::time::timeout(Duration::from_secs(10), kv.put(put)).await {
-        Ok(Ok(answer)) => Fate::Acked(answer.get_ref().header.as_ref().map_or(0, |it| it.revision)),
-        _ => Fate::Unknown,
-    };
-    (key, value, fate)
+    (key, value, put)
 }
 
 /// Returns every event from revision 2 up to `revision`, and maybe later ones.

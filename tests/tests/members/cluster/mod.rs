@@ -4,7 +4,6 @@
 //! another binary.
 
 mod files;
-mod load;
 mod requests;
 
 use std::time::{Duration, Instant};
@@ -13,6 +12,7 @@ use kelson_api::etcdserverpb as pb;
 use kelson_testkit::PATIENCE;
 use kelson_testkit::cluster::{CALM, Cluster, once_healthy};
 use kelson_testkit::http::http_get;
+use kelson_testkit::ledger::Ledger;
 use kelson_testkit::member::Member;
 use kelson_tests::forge::forge;
 use kelson_tests::programs::kelson_binary;
@@ -24,7 +24,6 @@ use pb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 
 use files::{copy_dir, peer_certificates};
-use load::{Fate, Load, judge};
 use requests::{all_equal, all_see_all, get, put, put_of};
 
 fn three(flags: &[&str]) -> Cluster {
@@ -88,7 +87,8 @@ fn members_speak_tls_with_certificates_of_their_own_making() {
 fn the_death_of_the_leader_loses_nothing() {
     run(async {
         let mut cluster = three(&[]);
-        let load = Load::start(&cluster, 8);
+        let mut ledger = Ledger::default();
+        let load = ledger.start_retrying(&[0, 1, 2].map(|member| cluster.endpoint(member)), 8);
         for round in 0..3 {
             tokio::time::sleep(Duration::from_millis(700)).await;
             let leader = cluster.leader().await;
@@ -96,15 +96,30 @@ fn the_death_of_the_leader_loses_nothing() {
             let others: Vec<usize> = (0..3).filter(|member| *member != leader).collect();
             let next = cluster.leader().await;
             assert_ne!(next, leader);
-            all_see_all(&cluster, &others, &format!("without/{round}")).await;
+            for &member in &others {
+                let deadline = Instant::now() + PATIENCE;
+                let revision = loop {
+                    if let Some(revision) = ledger.write_once(&cluster.endpoint(member)).await {
+                        break revision;
+                    }
+                    assert!(Instant::now() < deadline, "round {round}: {member} takes no write");
+                };
+                for reader in &others {
+                    let read = || async {
+                        let any = pb::RangeRequest { key: "a".into(), ..Default::default() };
+                        KvClient::new(cluster.channel(*reader)).range(any).await
+                    };
+                    let header = once_healthy(read).await.expect("a read").header;
+                    assert!(header.expect("a header").revision >= revision, "a stale read");
+                }
+            }
             cluster.spawn(leader);
             cluster.wait_ready(leader);
         }
-        let attempts = load.finish().await;
-        let acknowledged = attempts.iter().filter(|(_, fate, _)| *fate == Fate::Acknowledged);
-        println!("{} writes acknowledged of {}", acknowledged.count(), attempts.len());
+        ledger.finish(load).await;
+        println!("{} writes acknowledged", ledger.acknowledged());
         for member in 0..3 {
-            judge(&cluster, member, &attempts).await;
+            assert_eq!(ledger.judge(&cluster.endpoint(member)).await, Ok(()));
         }
         all_equal(&cluster, &[0, 1, 2]).await;
     });
@@ -115,7 +130,8 @@ fn the_death_of_the_leader_loses_nothing() {
 fn a_rolling_restart_fails_no_write() {
     run(async {
         let mut cluster = three(&[CALM]);
-        let load = Load::start(&cluster, 8);
+        let mut ledger = Ledger::default();
+        let load = ledger.start_retrying(&[0, 1, 2].map(|member| cluster.endpoint(member)), 8);
         tokio::time::sleep(Duration::from_millis(500)).await;
         for member in 0..3 {
             cluster.stop(member);
@@ -123,12 +139,14 @@ fn a_rolling_restart_fails_no_write() {
             cluster.wait_ready(member);
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
-        let attempts = load.finish().await;
-        let failed: Vec<_> = attempts.iter().filter(|(_, fate, _)| *fate == Fate::Failed).collect();
-        println!("{} writes, {} failed", attempts.len(), failed.len());
-        assert!(failed.is_empty(), "{failed:#?}");
+        ledger.finish(load).await;
+        assert!(
+            ledger.acknowledged() > 0 && ledger.failures().is_empty(),
+            "{:#?}",
+            ledger.failures()
+        );
         for member in 0..3 {
-            judge(&cluster, member, &attempts).await;
+            assert_eq!(ledger.judge(&cluster.endpoint(member)).await, Ok(()));
             let log = std::fs::read_to_string(cluster.log_path(member)).expect("a log");
             let error = log.lines().find(|line| line.contains(r#""level":"error""#));
             assert_eq!(error, None, "nothing went wrong");
