@@ -2,8 +2,12 @@
 //! the same bytes: all files belong to root and have the time of the commit.
 
 use std::borrow::Cow;
-use std::io::Write;
+use std::io::{self, Write};
 use std::process::{Command, Stdio};
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use tar::{Builder, EntryType, Header};
 
 /// One file, directory or hard link. Directories come before their content.
 pub(super) struct Entry<'a> {
@@ -59,61 +63,38 @@ pub(super) fn with_parents(mut entries: Vec<Entry<'_>>) -> Vec<Entry<'_>> {
     entries
 }
 
-/// Size of a tar header, and the unit to which contents are padded.
-const BLOCK: usize = 512;
-
 /// A tar archive in the format ustar. `prefix` comes before each path; it is `./` in Debian
 /// packages.
 pub(super) fn tar(prefix: &str, entries: &[Entry<'_>], time: u64) -> Result<Vec<u8>, String> {
-    let mut archive = Vec::new();
+    let mut archive = Builder::new(Vec::new());
     for entry in entries {
-        let (kind, suffix, target) = match &entry.content {
-            Content::Directory => (b'5', "/", String::new()),
-            Content::File(_) => (b'0', "", String::new()),
-            Content::HardLink(target) => (b'1', "", format!("{prefix}{target}")),
-        };
-        let path = format!("{prefix}{}{suffix}", entry.path);
-        let bytes = entry.bytes();
-        archive.extend(tar_header(&path, entry.mode, bytes.len(), time, kind, &target)?);
-        archive.extend_from_slice(bytes);
-        archive.resize(archive.len().next_multiple_of(BLOCK), 0);
+        let written = header(prefix, entry, time).and_then(|it| archive.append(&it, entry.bytes()));
+        written.map_err(|error| format!("pack {}: {error}", entry.path))?;
     }
-    // Two empty blocks end the archive.
-    archive.resize(archive.len() + 2 * BLOCK, 0);
-    Ok(archive)
+    archive.into_inner().map_err(|error| format!("end the archive: {error}"))
 }
 
-fn tar_header(
-    path: &str,
-    mode: u32,
-    size: usize,
-    time: u64,
-    kind: u8,
-    target: &str,
-) -> Result<[u8; BLOCK], String> {
-    let mut header = [0; BLOCK];
-    let mut put = |start: usize, length: usize, text: &str| {
-        if text.len() > length {
-            return Err(format!("{text:?} is too long for a tar header"));
-        }
-        header[start..start + text.len()].copy_from_slice(text.as_bytes());
-        Ok(())
+fn header(prefix: &str, entry: &Entry<'_>, time: u64) -> io::Result<Header> {
+    let (kind, suffix, target) = match &entry.content {
+        Content::Directory => (EntryType::Directory, "/", String::new()),
+        Content::File(_) => (EntryType::Regular, "", String::new()),
+        Content::HardLink(target) => (EntryType::Link, "", format!("{prefix}{target}")),
     };
-    put(0, 100, path)?;
-    put(100, 8, &format!("{mode:07o}"))?;
-    put(108, 8, "0000000")?;
-    put(116, 8, "0000000")?;
-    put(124, 12, &format!("{size:011o}"))?;
-    put(136, 12, &format!("{time:011o}"))?;
-    // The checksum counts its own field as spaces.
-    put(148, 8, "        ")?;
-    put(157, 100, target)?;
-    put(257, 8, "ustar\x0000")?;
-    put(265, 32, "root")?;
-    put(297, 32, "root")?;
-    header[156] = kind;
-    let sum: u32 = header.iter().map(|&byte| u32::from(byte)).sum();
-    header[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());
+    let mut header = Header::new_ustar();
+    // `set_path` would remove the `./` that Debian's tools expect.
+    let path = format!("{prefix}{}{suffix}", entry.path);
+    let name = header.as_old_mut().name.get_mut(..path.len());
+    name.ok_or_else(|| io::Error::other("the name is too long"))?.copy_from_slice(path.as_bytes());
+    header.set_link_name_literal(target)?;
+    header.set_entry_type(kind);
+    header.set_mode(entry.mode);
+    header.set_size(entry.bytes().len() as u64);
+    header.set_mtime(time);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_username("root")?;
+    header.set_groupname("root")?;
+    header.set_cksum();
     Ok(header)
 }
 
@@ -132,9 +113,13 @@ pub(super) fn ar(files: &[(&str, &[u8])], time: u64) -> Vec<u8> {
     archive
 }
 
-/// Compresses with the program `gzip`, which leaves out the file name and the time (`-n`).
+/// Compresses, without a file name or a time in the header.
 pub(super) fn gzip(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    filter(Command::new("gzip").args(["-9", "-n"]), bytes)
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+    encoder
+        .write_all(bytes)
+        .and_then(|()| encoder.finish())
+        .map_err(|error| format!("gzip: {error}"))
 }
 
 /// Gives the bytes to a command and returns its output.
