@@ -18,8 +18,7 @@ const FILES: [&str; 9] = [
     "otlp/trace.proto",
 ];
 
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let check = args.iter().any(|arg| arg == "--check");
+pub(crate) fn run(check: bool) -> Result<(), String> {
     let scratch = tempfile::tempdir().map_err(|e| format!("make a scratch directory: {e}"))?;
     generate(scratch.path())?;
     let target = root().join("crates/api/src/generated");

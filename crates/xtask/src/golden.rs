@@ -6,15 +6,25 @@ use std::process::Command;
 use crate::programs::run_command;
 use crate::{peers, programs};
 
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let bless = args.iter().any(|arg| arg == "--bless");
-    let against_etcd = bless || args.iter().any(|arg| arg == "--against-etcd");
-    let filters = args.iter().filter(|arg| !arg.starts_with("--"));
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Compare etcd with the scripts
+    #[arg(long)]
+    against_etcd: bool,
+    /// Record etcd's answers
+    #[arg(long)]
+    bless: bool,
+    #[arg(long)]
+    tls: bool,
+    /// Only the scripts with this in their path
+    filters: Vec<String>,
+}
+
+pub(crate) fn run(Args { against_etcd, bless, tls, filters }: Args) -> Result<(), String> {
     let server = programs::build(&["--bin=golden"])?;
     let mut command = Command::new(server.with_file_name("golden"));
-    command.arg(if against_etcd { peers::ensure_newest()?.join("etcd") } else { server });
-    command.args(args.iter().filter(|arg| ["--bless", "--tls"].contains(&arg.as_str())));
-    command.args(filters);
+    command.arg(if against_etcd || bless { peers::ensure_newest()?.join("etcd") } else { server });
+    command.args(bless.then_some("--bless")).args(tls.then_some("--tls")).args(filters);
     run_command(&mut command)?;
     if bless {
         run_command(Command::new("git").args([

@@ -28,12 +28,7 @@ struct Claim {
     variants: Vec<String>,
 }
 
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let is_check = match args {
-        [] => false,
-        [word] if word == "--check" => true,
-        _ => return Err(format!("usage: cargo xtask guarantees [--check] (unexpected {args:?})")),
-    };
+pub(crate) fn run(is_check: bool) -> Result<(), String> {
     let claims = claims(&read(CLAIMS)?)?;
     let missing = missing(&claims)?;
     if !missing.is_empty() {

@@ -16,28 +16,7 @@ use kelson_testkit::free_port;
 
 use crate::member::{Server, Transport};
 use crate::programs::root;
-use crate::{etcdctl, peers, programs, restore};
-
-const USAGE: &str = "usage: cargo xtask interop [--bin PATH] [--only NAME]";
-
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let (mut bin, mut only) = (None, "");
-    let mut rest = args.iter();
-    while let Some(arg) = rest.next() {
-        match (arg.as_str(), rest.as_slice().first()) {
-            ("--bin", Some(path)) => {
-                bin = Some(path.as_str());
-                rest.next();
-            }
-            ("--only", Some(name)) => {
-                only = name.as_str();
-                rest.next();
-            }
-            _ => return Err(USAGE.to_string()),
-        }
-    }
-    test(&programs::server(bin)?, only, Extent::All)
-}
+use crate::{etcdctl, peers, restore};
 
 /// How much is tested.
 #[derive(Clone, Copy, PartialEq)]

@@ -6,26 +6,11 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::peers::{self, Program};
-use crate::programs;
 use crate::programs::root;
 
 const MODULE_DIR: &str = "tests/kube";
 /// The tests with a fixed length. The others take as many rounds as their callers like.
-const EVERYDAY: &str = "^TestKube";
-
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let mut bin = None;
-    let mut pattern = EVERYDAY.to_string();
-    let mut rest = args.iter();
-    while let Some(arg) = rest.next() {
-        match (arg.as_str(), rest.next()) {
-            ("--bin", Some(path)) => bin = Some(path.as_str()),
-            ("--run", Some(value)) => pattern = value.clone(),
-            _ => return Err("usage: cargo xtask kube [--bin PATH] [--run PATTERN]".to_string()),
-        }
-    }
-    test(&programs::server(bin)?, &pattern)
-}
+pub(crate) const EVERYDAY: &str = "^TestKube";
 
 /// Runs the tests whose names match the pattern.
 pub(crate) fn test(server: &Path, pattern: &str) -> Result<(), String> {

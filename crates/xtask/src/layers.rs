@@ -15,10 +15,7 @@ use crate::programs::{cargo, root};
 /// The path of a module or an item inside its crate.
 type Name = Vec<String>;
 
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    if let Some(stray) = args.first() {
-        return Err(format!("usage: cargo xtask layers (unexpected {stray:?})"));
-    }
+pub(crate) fn run() -> Result<(), String> {
     let mut wrong = Vec::new();
     for source in sources()? {
         let name = source.strip_prefix(root()).unwrap_or(&source).display();

@@ -10,7 +10,7 @@
 //! - `layers`: which modules may use which.
 //! - `sabotage`: the broken variants.
 //! - `golden`: the golden scripts.
-//! - `servers`: members for measurements.
+//! - `servers`: members for measurements, and what they use.
 //! - `member`: a member for the tests of clients.
 //! - `restore`: proves that etcd can restore a snapshot.
 //! - `etcdctl`: compares what etcdctl prints.
@@ -47,61 +47,169 @@ mod servers;
 mod soak;
 mod tiers;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-const USAGE: &str = "usage: cargo xtask COMMAND
-  test [STEP|CRATE|TEST...]                the tests before a commit; need only Rust and a C compiler
-  ci [STEP...]                             what CI adds: kube-apiserver, etcd, clients, faults
-  night [STEP...]                          all other tests; goes on where it was stopped
-  codegen [--check]                        Rust code from proto/
-  golden [--against-etcd|--bless] [--tls] [NAME]
-                                           golden scripts
-  dist [tar] [deb] [image] [sbom]          packages to install, in target/dist
-  guarantees [--check]                     docs/GUARANTEES.md of the claims and the ledger
-  layers                                   which modules may use which
-  peers                                    build etcd, its tools and older releases, versitygw
-  interop [--bin PATH] [--only NAME]       real client libraries and etcdctl
-  kube [--bin PATH]                        a real kube-apiserver
-  releases [--bin PATH] [VERSION...]       mixed clusters with each recent release of etcd
-  operator [--seed N] [--minutes N] [--members 3|5]
-                                           two tasks of an operator at a time, under faults
-  upgrade [--old PATH]                     from the earlier version and back, under load
-  pasts [--bin PATH] [RELEASE...]          swaps of etcd clusters that have a past
-  compare [--minutes N] [NAME...]          timings beside real etcd
-  bench [NAME...]                          timings of single parts
-  sabotage [--check]                       broken variants for `jepsen mutants`
-  soak [--minutes N] [--beside KIND,...]   memory and files under churn";
+use clap::Parser;
+
+/// Commands for developers.
+#[derive(Parser)]
+#[command(name = "cargo xtask", bin_name = "cargo xtask")]
+enum Command {
+    /// The tests before a commit; they need only Rust and a C compiler
+    Test {
+        /// Only this step, the tests of this crate, or those with this in their name
+        words: Vec<String>,
+    },
+    /// What CI adds: kube-apiserver, etcd, clients, faults
+    Ci { steps: Vec<String> },
+    /// All other tests; goes on where it was stopped
+    Night { steps: Vec<String> },
+    /// Rust code from proto/
+    Codegen(Check),
+    /// Golden scripts
+    Golden(golden::Args),
+    /// Packages to install, in target/dist
+    Dist(dist::Request),
+    /// docs/GUARANTEES.md of the claims and the ledger
+    Guarantees(Check),
+    /// Which modules may use which
+    Layers,
+    /// Build etcd, its tools and older releases, and versitygw
+    Peers,
+    /// Real client libraries and etcdctl
+    Interop {
+        #[command(flatten)]
+        server: Server,
+        /// Only the clients with this in their name
+        #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
+        only: String,
+    },
+    /// A real kube-apiserver
+    Kube {
+        #[command(flatten)]
+        server: Server,
+        /// The Go tests to run
+        #[arg(long, value_name = "PATTERN", default_value = kube::EVERYDAY)]
+        run: String,
+    },
+    /// Mixed clusters with each recent release of etcd
+    Releases(Releases),
+    /// Swaps of etcd clusters that have a past
+    Pasts(Releases),
+    /// Two tasks of an operator at a time, under faults
+    #[command(disable_help_flag = true)]
+    Operator {
+        #[arg(allow_hyphen_values = true)]
+        flags: Vec<String>,
+    },
+    /// From the earlier version and back, under load
+    Upgrade {
+        /// The earlier version; without it, that is built from the history
+        #[arg(long, value_name = "PATH")]
+        old: Option<PathBuf>,
+    },
+    /// Timings beside real etcd
+    Compare(compare::Args),
+    /// Timings of single parts
+    Bench { names: Vec<String> },
+    /// Broken variants for `jepsen mutants`
+    Sabotage(Check),
+    /// Memory and files under churn
+    Soak(soak::Options),
+}
+
+#[derive(clap::Args)]
+struct Check {
+    /// Change nothing, and fail if something is out of date
+    #[arg(long)]
+    check: bool,
+}
+
+#[derive(clap::Args)]
+struct Server {
+    /// The server under test; without it KELSON_BIN, or a new debug build
+    #[arg(long, value_name = "PATH")]
+    bin: Option<String>,
+}
+
+impl Server {
+    fn path(&self) -> Result<PathBuf, String> {
+        programs::server(self.bin.as_deref())
+    }
+}
+
+#[derive(clap::Args)]
+struct Releases {
+    #[command(flatten)]
+    server: Server,
+    /// Only these, such as v3.6.5
+    #[arg(value_parser = releases::version)]
+    versions: Vec<String>,
+}
+
+fn run(command: Command) -> Result<(), String> {
+    match command {
+        Command::Test { words } => tiers::gate::run(&words),
+        Command::Ci { steps } => tiers::ci::run(&steps),
+        Command::Night { steps } => tiers::night::run(&steps),
+        Command::Codegen(Check { check }) => codegen::run(check),
+        Command::Golden(args) => golden::run(args),
+        Command::Dist(request) => dist::run(request),
+        Command::Guarantees(Check { check }) => guarantees::run(check),
+        Command::Layers => layers::run(),
+        Command::Peers => peers::run(),
+        Command::Interop { server, only } => {
+            interop::test(&server.path()?, &only, interop::Extent::All)
+        }
+        Command::Kube { server, run } => kube::test(&server.path()?, &run),
+        Command::Releases(it) => releases::run(&it.server.path()?, &it.versions),
+        Command::Pasts(it) => pasts::run(&it.server.path()?, &it.versions),
+        Command::Operator { flags } => operator::tired(&flags),
+        Command::Upgrade { old } => operator::upgrade(old),
+        Command::Compare(args) => compare::run(args),
+        Command::Bench { names } => bench::run(&names),
+        Command::Sabotage(Check { check: true }) => sabotage::check(),
+        Command::Sabotage(Check { check: false }) => sabotage::build(),
+        Command::Soak(options) => soak::run(&options),
+    }
+}
 
 fn main() -> ExitCode {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let rest = args.get(1..).unwrap_or_default();
-    let outcome = match args.first().map(String::as_str) {
-        Some("codegen") => codegen::run(rest),
-        Some("ci") => tiers::ci::run(rest),
-        Some("test") => tiers::gate::run(rest),
-        Some("night") => tiers::night::run(rest),
-        Some("compare") => compare::run(rest),
-        Some("bench") => bench::run(rest),
-        Some("dist") => dist::run(rest),
-        Some("golden") => golden::run(rest),
-        Some("guarantees") => guarantees::run(rest),
-        Some("sabotage") => sabotage::run(rest),
-        Some("layers") => layers::run(rest),
-        Some("soak") => soak::run(rest),
-        Some("peers") => peers::run(rest),
-        Some("interop") => interop::run(rest),
-        Some("kube") => kube::run(rest),
-        Some("pasts") => pasts::run(rest),
-        Some("releases") => releases::run(rest),
-        Some("operator") => operator::tired(rest),
-        Some("upgrade") => operator::upgrade(rest),
-        _ => Err(USAGE.to_string()),
-    };
-    match outcome {
+    match run(Command::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(message) => {
             eprintln!("xtask: {message}");
             ExitCode::FAILURE
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_options_are_refused() {
+        <Command as clap::CommandFactory>::command().debug_assert();
+        let parse = |line: &str| Command::try_parse_from(format!("xtask {line}").split(' '));
+        for right in
+            ["soak --minutes 0.5 --beside hashes,watches", "compare --minutes 2 put million"]
+        {
+            assert!(parse(right).is_ok(), "{right}");
+        }
+        assert!(
+            parse("dist deb --bin etcd --target t").is_ok() && parse("operator --seed 1").is_ok()
+        );
+        let soak =
+            ["--minutes=-1", "--minutes", "--keys x", "--rate 0", "--beside all", "--else 1"];
+        let compare = ["--minutes", "--minutes 0", "--seconds x", "--else", "putt"];
+        for (command, wrongs) in
+            [("soak", &soak[..]), ("compare", &compare), ("dist", &["rpm", "--bin"])]
+        {
+            for wrong in wrongs {
+                assert!(parse(&format!("{command} {wrong}")).is_err(), "{command} {wrong}");
+            }
         }
     }
 }

@@ -14,13 +14,10 @@ pub(crate) fn tired(args: &[String]) -> Result<(), String> {
     run_command(operator()?.arg("tired").args(args))
 }
 
-pub(crate) fn upgrade(args: &[String]) -> Result<(), String> {
-    let old = match args {
-        [] => build_old()?,
-        [flag, path] if flag == "--old" => {
-            std::fs::canonicalize(path).map_err(|error| format!("--old {path}: {error}"))?
-        }
-        _ => return Err("usage: cargo xtask upgrade [--old PATH]".to_owned()),
+pub(crate) fn upgrade(old: Option<PathBuf>) -> Result<(), String> {
+    let old = match old {
+        None => build_old()?,
+        Some(path) => path.canonicalize().map_err(|e| format!("--old {}: {e}", path.display()))?,
     };
     run_command(operator()?.arg("upgrade").arg(old))
 }

@@ -8,16 +8,15 @@ use std::process::Command;
 use crate::peers::{self, capture};
 use crate::programs;
 use crate::programs::{root, run_command};
-use crate::releases::{self, build, listed};
+use crate::releases::{build, listed};
 
 /// Debian 12 has this release, which Go's module proxy does not.
 const DEBIANS: &str = "v3.4.23";
 
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let (bin, named) = releases::arguments("pasts", args)?;
+pub(crate) fn run(server: &Path, named: &[String]) -> Result<(), String> {
     let built = programs::build(&["--bin=pasts"])?;
     let mut command = Command::new(built.with_file_name("pasts"));
-    command.env("KELSON_BIN", programs::server(bin)?);
+    command.env("KELSON_BIN", server);
     peers::ensure()?;
     let dir = root().join("target/releases");
     fs::create_dir_all(&dir).map_err(|e| format!("make {}: {e}", dir.display()))?;

@@ -74,10 +74,7 @@ const PROGRAMS: [(&str, &str, &str, &str); 11] = [
     ),
 ];
 
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    if let Some(stray) = args.first() {
-        return Err(format!("usage: cargo xtask peers (unexpected {stray:?})"));
-    }
+pub(crate) fn run() -> Result<(), String> {
     let bin = ensure_all()?;
     println!("peers are in {}", bin.display());
     Ok(())

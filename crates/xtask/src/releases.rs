@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use crate::peers::{self, capture};
-use crate::programs::{self, PACKAGES, cargo, root, run_command};
+use crate::programs::{PACKAGES, cargo, root, run_command};
 
 const MODULE: &str = "go.etcd.io/etcd/server/v3";
 const AGE_MAX: Duration = Duration::from_secs(2 * 366 * 24 * 3600);
@@ -22,26 +22,12 @@ const TESTS: [&str; 5] = [
     "an_etcd_joins_and_kelson_leaves_while_kelson_leads",
 ];
 
-/// The value of `--bin`, and the named releases.
-pub(crate) fn arguments<'a>(
-    command: &str,
-    args: &'a [String],
-) -> Result<(Option<&'a str>, &'a [String]), String> {
-    let (bin, named) = match args {
-        [flag, path, rest @ ..] if flag == "--bin" => (Some(path.as_str()), rest),
-        _ => (None, args),
-    };
-    if let Some(stray) = named.iter().find(|version| !version.starts_with("v3.")) {
-        return Err(format!(
-            "usage: cargo xtask {command} [--bin PATH] [v3.X.Y...], not {stray:?}"
-        ));
-    }
-    Ok((bin, named))
+/// Checks the name of a release.
+pub(crate) fn version(text: &str) -> Result<String, String> {
+    if text.starts_with("v3.") { Ok(text.to_owned()) } else { Err("write it as v3.X.Y".to_owned()) }
 }
 
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let (bin, named) = arguments("releases", args)?;
-    let server = programs::server(bin)?;
+pub(crate) fn run(server: &Path, named: &[String]) -> Result<(), String> {
     peers::ensure()?;
     let dir = root().join("target/releases");
     fs::create_dir_all(&dir).map_err(|e| format!("make {}: {e}", dir.display()))?;
@@ -52,7 +38,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         let outcome = build(&dir.join(version), version).map(|etcd| {
             let mut test = cargo();
             test.args(["test", "--quiet"]).args(PACKAGES).args(["--test", "etcd", "--"]);
-            test.args(TESTS).env("KELSON_BIN", &server).env("KELSON_MIXED_ETCD", etcd);
+            test.args(TESTS).env("KELSON_BIN", server).env("KELSON_MIXED_ETCD", etcd);
             run_command(test.current_dir(root()))
         });
         let (list, error) = match outcome {

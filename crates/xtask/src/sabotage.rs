@@ -18,14 +18,6 @@ const SWITCH: &str = "switch";
 /// Where the copy has [`VARIANTS`].
 const SWITCH_SOURCE: &str = "crates/storage/src/sabotage.rs";
 
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    match args {
-        [] => build(),
-        [word] if word == "--check" => check(),
-        _ => Err(format!("usage: cargo xtask sabotage [--check] (unexpected {args:?})")),
-    }
-}
-
 pub(crate) fn check() -> Result<(), String> {
     let patches = patches()?;
     let mut wrong = differences(&patches)?;
@@ -39,7 +31,7 @@ pub(crate) fn check() -> Result<(), String> {
     Ok(())
 }
 
-fn build() -> Result<(), String> {
+pub(crate) fn build() -> Result<(), String> {
     let patched = patched(&patches()?)?;
     let dir = root().join("target/sabotage");
     let source = dir.join("source");

@@ -1,28 +1,33 @@
-//! Runs golden scripts against a binary: `golden BINARY [--bless] [--tls] [FILTER ...]`. Without
-//! `--bless`, any difference is a failure. `--bless` writes the actual answers into the script
-//! files; use it only with a real etcd as BINARY.
+//! Runs golden scripts against a binary. `cargo xtask golden` builds and starts this program.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::Parser;
 use kelson_tests::script::{self, Transport};
 
+#[derive(Parser)]
+struct Args {
+    binary: PathBuf,
+    /// Write the answers into the scripts; use it only with a real etcd
+    #[arg(long)]
+    bless: bool,
+    #[arg(long)]
+    tls: bool,
+    /// Only the scripts with this in their path
+    filters: Vec<String>,
+}
+
 fn main() -> ExitCode {
-    let mut args: Vec<String> = std::env::args().skip(1).collect();
-    let bless = args.iter().any(|arg| arg == "--bless");
-    let transport =
-        if args.iter().any(|arg| arg == "--tls") { Transport::Tls } else { Transport::Plain };
-    args.retain(|arg| !arg.starts_with("--"));
-    let Some(binary) = args.first().cloned() else {
-        eprintln!("usage: golden BINARY [--bless] [--tls] [FILTER ...]");
-        return ExitCode::FAILURE;
-    };
+    let Args { binary, bless, tls, filters } = Args::parse();
+    let transport = if tls { Transport::Tls } else { Transport::Plain };
     let mut paths = script::all();
     paths.retain(|path| {
         let name = path.display().to_string();
-        args.len() == 1 || args[1..].iter().any(|filter| name.contains(filter))
+        filters.is_empty() || filters.iter().any(|filter| name.contains(filter))
     });
     let (mut passed, mut failed, mut pairs) = (0, 0, 0);
-    for outcome in script::run_all(paths, binary.as_ref(), transport) {
+    for outcome in script::run_all(paths, &binary, transport) {
         pairs += outcome.pairs;
         match outcome.verdict {
             Ok(()) => passed += 1,

@@ -2,12 +2,7 @@
 //! fsync, and prints the ratios with their targets for docs/PERFORMANCE.md. Absolute figures depend
 //! on the machine.
 //!
-//! `cargo xtask compare [--minutes N] [--seconds N] [NAME...]`: rounds of all works are repeated until
-//! the next one would not end within `--minutes` (30). In each round, both servers do one work after
-//! the other, and the next round reverses their order. `NAME` selects works, see [`work::WORKS`]; the
-//! names `load` and `size` draw the plots in docs/img instead, and `scale` and `overload` print their own tables.
-//! `--bin PATH` and `--peers DIR` name a
-//! Kelson, and a folder with `etcd` and `benchmark`; otherwise both are built first.
+//! In each round, both servers do one work after the other, and the next round reverses their order.
 //!
 //! The load comes from `kelson bench`, and for two rows from etcd's `benchmark`. The command holds
 //! cargo's build locks, so that no build disturbs the measurement.
@@ -23,6 +18,8 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use clap::builder::PossibleValuesParser;
+
 use crate::peers;
 use crate::programs::{cargo, root, run_command};
 use crate::servers;
@@ -31,6 +28,26 @@ use work::{WORKS, Work};
 
 /// Keys that are there before the first work.
 const KEYS: u64 = 100_000;
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The works. `load` and `size` draw the plots in docs/img, and `scale` and `overload` print tables
+    /// of their own
+    #[arg(value_parser = PossibleValuesParser::new(names_all()))]
+    names: Vec<String>,
+    /// Rounds are repeated until the next one would not end within this time
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..100_000))]
+    minutes: u64,
+    /// Length of one measurement
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
+    seconds: u64,
+    /// This Kelson, instead of a new build
+    #[arg(long, value_name = "PATH")]
+    bin: Option<PathBuf>,
+    /// A folder with `etcd` and `benchmark`, instead of new builds
+    #[arg(long, value_name = "DIR")]
+    peers: Option<PathBuf>,
+}
 
 /// What to measure, and with which programs.
 struct Options {
@@ -75,8 +92,8 @@ impl Cluster {
     }
 }
 
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let options = Options::parse(args)?;
+pub(crate) fn run(args: Args) -> Result<(), String> {
+    let options = Options::new(args)?;
     let _locks = build_locks()?;
     for plot in options.names.iter().filter(|name| plots::NAMES.contains(&name.as_str())) {
         plots::draw(plot, &options)?;
@@ -143,30 +160,9 @@ fn measure(
 }
 
 impl Options {
-    fn parse(args: &[String]) -> Result<Options, String> {
-        let (mut names, mut minutes, mut seconds) = (Vec::new(), 30, 5);
-        let (mut binary, mut folder) = (None, None);
-        let mut words = args.iter();
-        while let Some(word) = words.next() {
-            let mut value = || words.next().ok_or_else(|| format!("{word} takes a value"));
-            let number = |text: &String| {
-                let number = text.parse::<u64>().ok().filter(|number| *number > 0);
-                number.ok_or_else(|| format!("{word} takes a number, not {text:?}"))
-            };
-            match word.as_str() {
-                "--minutes" => minutes = number(value()?)?,
-                "--seconds" => seconds = number(value()?)?,
-                "--bin" => binary = Some(PathBuf::from(value()?)),
-                "--peers" => folder = Some(PathBuf::from(value()?)),
-                name if names_all().any(|known| known == name) => names.push(name.to_owned()),
-                other => {
-                    let known = names_all().collect::<Vec<_>>().join(", ");
-                    return Err(format!("compare knows no {other:?}. It has: {known}"));
-                }
-            }
-        }
-        let folder = folder.map_or_else(peers::ensure_measured, Ok)?;
-        let binary = binary.map_or_else(build, Ok)?;
+    fn new(Args { names, minutes, seconds, bin, peers }: Args) -> Result<Options, String> {
+        let folder = peers.map_or_else(peers::ensure_measured, Ok)?;
+        let binary = bin.map_or_else(build, Ok)?;
         Ok(Options {
             names,
             budget: Duration::from_secs(60 * minutes),
@@ -208,24 +204,4 @@ fn build_locks() -> Result<Vec<File>, String> {
         }
     }
     Ok(locks)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn parse(line: &str) -> Result<Options, String> {
-        let line = format!("--bin kelson --peers bin {line}");
-        Options::parse(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
-    }
-
-    #[test]
-    fn works_are_selected_by_their_names() {
-        let options = parse("--minutes 2 put million").expect("valid");
-        assert_eq!(options.names, ["put", "million"]);
-        assert_eq!(options.budget, Duration::from_secs(120));
-        for wrong in ["--minutes", "--minutes 0", "--seconds x", "--else", "putt"] {
-            assert!(parse(wrong).is_err(), "{wrong}");
-        }
-    }
 }

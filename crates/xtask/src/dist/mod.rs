@@ -21,16 +21,6 @@ use sha2::{Digest, Sha256};
 use crate::peers::capture;
 use crate::programs::root;
 
-const USAGE: &str =
-    "usage: cargo xtask dist [tar] [deb] [image] [sbom] [--target TRIPLE] [--bin PATH]
-  without a name, all of them:
-  tar     etcd, etcdctl and etcdutl as static programs
-  deb     a package for Debian and Ubuntu
-  image   a container image for podman, docker and registries
-  sbom    the crates that the program consists of (CycloneDX)
-  --target TRIPLE   build for this target, such as aarch64-unknown-linux-gnu
-  --bin PATH        package this static program instead of building one";
-
 /// The names under which the program is installed: it is the server and both of etcd's tools.
 const PROGRAMS: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
 
@@ -71,31 +61,26 @@ impl Release {
 }
 
 /// The arguments of the command: what to build, and from which program.
-#[derive(Debug, Default, PartialEq)]
-struct Request {
+#[derive(clap::Args)]
+pub(crate) struct Request {
+    /// tar: etcd, etcdctl and etcdutl as static programs. deb: a package for Debian and Ubuntu. image: a
+    /// container image. sbom: the crates that the program consists of (CycloneDX)
+    #[arg(value_parser = ARTIFACTS, default_values = ARTIFACTS)]
     artifacts: Vec<String>,
+    /// Build for this target, such as aarch64-unknown-linux-gnu
+    #[arg(long, value_name = "TRIPLE")]
     target: Option<String>,
+    /// Package this static program instead of building one
+    #[arg(long, value_name = "PATH")]
     bin: Option<PathBuf>,
 }
 
 const ARTIFACTS: [&str; 4] = ["tar", "deb", "image", "sbom"];
 
-fn parse(args: &[String]) -> Result<Request, String> {
-    let mut request = Request::default();
-    let mut words = args.iter();
-    while let Some(word) = words.next() {
-        let mut value = || words.next().ok_or_else(|| format!("{word} needs a value\n{USAGE}"));
-        match word.as_str() {
-            "--target" => request.target = Some(value()?.clone()),
-            "--bin" => request.bin = Some(value()?.into()),
-            name if ARTIFACTS.contains(&name) => request.artifacts.push(name.to_string()),
-            _ => return Err(format!("unexpected {word:?}\n{USAGE}")),
-        }
+impl Default for Request {
+    fn default() -> Self {
+        Self { artifacts: ARTIFACTS.map(str::to_owned).to_vec(), target: None, bin: None }
     }
-    if request.artifacts.is_empty() {
-        request.artifacts = ARTIFACTS.map(str::to_string).to_vec();
-    }
-    Ok(request)
 }
 
 /// Builds the program of the packages for this machine.
@@ -105,8 +90,7 @@ pub(crate) fn static_program() -> Result<PathBuf, String> {
     program::build(&target, &crates::linked(&target.triple)?, &revision)
 }
 
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let request = parse(args)?;
+pub(crate) fn run(request: Request) -> Result<(), String> {
     let target = Target::choose(request.target.as_deref())?;
     let crates = crates::linked(&target.triple)?;
     let revision = git(&["rev-parse", "--short=7", "HEAD"])?;
@@ -215,21 +199,6 @@ mod tests {
                 libraries: "licenses of libraries\n".to_string(),
             }
         }
-    }
-
-    #[test]
-    fn without_names_everything_is_made() {
-        let words = |text: &str| text.split(' ').map(str::to_string).collect::<Vec<_>>();
-        assert_eq!(parse(&[]).expect("no words").artifacts, ARTIFACTS);
-        let request = parse(&words("deb --bin etcd --target t")).expect("known words");
-        let expected = Request {
-            artifacts: vec!["deb".to_string()],
-            target: Some("t".to_string()),
-            bin: Some("etcd".into()),
-        };
-        assert_eq!(request, expected);
-        assert!(parse(&words("rpm")).expect_err("unknown").starts_with("unexpected \"rpm\""));
-        assert!(parse(&words("--bin")).expect_err("incomplete").starts_with("--bin needs a value"));
     }
 
     /// Alerts and panels on a metric that does not exist stay silent.

@@ -2,11 +2,6 @@
 //! compactions, checkpoints, reads of old revisions and snapshot streams) and samples its memory
 //! and file sizes every second. The soak fails if either keeps growing, or if an acknowledged write
 //! is missing at the end or after a restart. It starts its own server on loopback.
-//!
-//! `cargo xtask soak [--minutes N] [--keys N] [--rate N] [--bin PATH] [--out DIR]`: ten minutes, 50
-//! 000 keys and 3000 writes per second by default. The samples and the plot are written to
-//! `target/soak`. `--beside KIND,KIND` runs only these loads besides the writers, to find out which
-//! one causes growth.
 
 mod load;
 mod plot;
@@ -19,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clap::builder::RangedU64ValueParser;
 use kelson_testkit::member::Member;
 
 use crate::programs::root;
@@ -34,54 +30,39 @@ const GROWTH_MAX: f64 = 0.08;
 /// Growth of fewer MiB than this is ignored, even if its share is large.
 const GROWTH_NOISE: f64 = 16.0;
 
+#[derive(clap::Args)]
 pub(crate) struct Options {
+    #[arg(long = "minutes", value_name = "N", default_value = "10", value_parser = minutes)]
     length: Duration,
+    #[arg(long, default_value_t = 50_000, value_parser = at_least(load::WRITERS))]
     keys: usize,
-    /// Writes per second.
+    /// Writes per second
+    #[arg(long, default_value_t = 3000, value_parser = at_least(1))]
     rate: usize,
+    #[arg(long = "bin", value_name = "PATH", default_value_os_t = root().join("target/release/kelson"))]
     binary: PathBuf,
+    /// Where the samples and the plot are written
+    #[arg(long, value_name = "DIR", default_value_os_t = root().join("target/soak"))]
     out: PathBuf,
-    /// The loads besides the writers.
-    kinds: Vec<Kind>,
+    /// Only these loads besides the writers, to find out which one causes growth
+    #[arg(long, value_name = "KIND,...", value_parser = kinds)]
+    beside: Option<Kinds>,
 }
 
-impl Options {
-    fn parse(args: &[String]) -> Result<Self, String> {
-        let mut options = Self {
-            length: Duration::from_secs(600),
-            keys: 50_000,
-            rate: 3000,
-            binary: root().join("target/release/kelson"),
-            out: root().join("target/soak"),
-            kinds: load::KINDS.iter().map(|(_, kind)| *kind).collect(),
-        };
-        let mut words = args.iter();
-        while let Some(flag) = words.next() {
-            let value = words.next().ok_or_else(|| format!("{flag} takes a value"))?;
-            let wrong = |_| format!("{flag} takes a number, not {value:?}");
-            match flag.as_str() {
-                "--minutes" => {
-                    let minutes: f64 = value.parse().map_err(|_| format!("{flag} {value:?}"))?;
-                    options.length = Duration::try_from_secs_f64(minutes * 60.0)
-                        .map_err(|error| format!("{flag} {value}: {error}"))?;
-                }
-                "--keys" => options.keys = value.parse().map_err(wrong)?,
-                "--rate" => options.rate = value.parse().map_err(wrong)?,
-                "--bin" => options.binary = value.into(),
-                "--out" => options.out = value.into(),
-                "--beside" => options.kinds = kinds(value)?,
-                other => return Err(format!("soak knows no option {other:?}")),
-            }
-        }
-        if options.keys < load::WRITERS || options.rate == 0 {
-            return Err(format!("at least {} keys and one write a second", load::WRITERS));
-        }
-        Ok(options)
-    }
+#[derive(Clone)]
+struct Kinds(Vec<Kind>);
+
+fn minutes(text: &str) -> Result<Duration, String> {
+    let minutes = text.parse::<f64>().map_err(|error| error.to_string())?;
+    Duration::try_from_secs_f64(minutes * 60.0).map_err(|error| error.to_string())
+}
+
+fn at_least(lowest: usize) -> RangedU64ValueParser<usize> {
+    RangedU64ValueParser::new().range(lowest as u64..)
 }
 
 /// Parses a comma-separated list of loads.
-fn kinds(names: &str) -> Result<Vec<Kind>, String> {
+fn kinds(names: &str) -> Result<Kinds, String> {
     let mut found = Vec::new();
     for name in names.split(',').filter(|name| !name.is_empty()) {
         let before = found.len();
@@ -90,17 +71,16 @@ fn kinds(names: &str) -> Result<Vec<Kind>, String> {
             return Err(format!("there is no load called {name:?}"));
         }
     }
-    Ok(found)
+    Ok(Kinds(found))
 }
 
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let options = Options::parse(args)?;
+pub(crate) fn run(options: &Options) -> Result<(), String> {
     if !options.binary.exists() {
         return Err(format!("{} is missing: build it first", options.binary.display()));
     }
     fs::create_dir_all(&options.out).map_err(|e| format!("{}: {e}", options.out.display()))?;
     let mut cluster = servers::start(&options.binary, 1);
-    soak(&options, &mut cluster.members[0]).inspect_err(|_| {
+    soak(options, &mut cluster.members[0]).inspect_err(|_| {
         cluster.keep_dir();
         eprintln!("the server's directory is kept: {}", cluster.dir().display());
     })
@@ -116,11 +96,12 @@ fn soak(options: &Options, server: &mut Member) -> Result<(), String> {
     let load = Arc::new(Load::new(server.client_port)?);
     let ledger = runtime.block_on(load::fill(&load, options.keys))?;
     println!("{} keys are filled in; the soak begins", options.keys);
+    let all = load::KINDS.map(|(_, kind)| kind);
     let sampler = sample::Sampler::new(server, load.clone());
     let (ledger, samples) = runtime.block_on(load::drive(
         &load,
         ledger,
-        &options.kinds,
+        options.beside.as_ref().map_or(&all[..], |kinds| &kinds.0),
         (options.rate, options.length),
         sample::until(sampler, std::time::Instant::now() + options.length),
     ))?;
@@ -199,19 +180,9 @@ mod tests {
     }
 
     #[test]
-    fn options_are_refused_with_their_name() {
-        let parse = |text: &str| {
-            let words: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
-            Options::parse(&words)
-        };
-        assert_eq!(parse("--minutes 0.5").expect("fine").length, Duration::from_secs(30));
-        assert_eq!(parse("").expect("fine").kinds.len(), load::KINDS.len());
-        let named = parse("--beside hashes,watches").expect("fine").kinds;
+    fn a_name_selects_all_its_loads() {
+        let named = kinds("hashes,watches").expect("known").0;
         assert_eq!(named, [Kind::Hashes, Kind::Watch(1), Kind::Watch(2)]);
-        for wrong in
-            ["--minutes -1", "--minutes", "--keys x", "--rate 0", "--beside all", "--else 1"]
-        {
-            assert!(parse(wrong).is_err(), "{wrong}");
-        }
+        assert_eq!(minutes("0.5"), Ok(Duration::from_secs(30)));
     }
 }

@@ -9,12 +9,11 @@ use crate::programs::{self, cargo, run_command};
 use crate::{codegen, guarantees, layers, sabotage};
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let check = ["--check".to_owned()];
     let checks: [Step; 7] = [
         ("fmt", &format),
-        ("codegen", &|| codegen::run(&check)),
-        ("guarantees", &|| guarantees::run(&check)),
-        ("layers", &|| layers::run(&[])),
+        ("codegen", &|| codegen::run(true)),
+        ("guarantees", &|| guarantees::run(true)),
+        ("layers", &layers::run),
         ("variants", &sabotage::check),
         ("clippy", &lints),
         ("build", &|| programs::build_all().map(drop)),

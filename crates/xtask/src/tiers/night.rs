@@ -35,7 +35,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         tests(&shipped()?, &filter)
     };
     let all: [Step; 16] = [
-        ("packages", &|| dist::run(&[])),
+        ("packages", &|| dist::run(dist::Request::default())),
         ("crates", &|| tests(&programs::build_all()?, "not (package(kelson-tests) & kind(test))")),
         ("members", &|| real("members")),
         ("shim", &|| tests(&programs::build_all()?, WITH_SHIM)),
@@ -44,8 +44,8 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         ("clients", &|| interop::test(&shipped()?, "", Extent::All)),
         ("kube", &|| kube::test(&shipped()?, "^TestKube")),
         ("kube-swap", &|| kube::test(&shipped()?, "TestSwapUnderAPIServer")),
-        ("pasts", &|| pasts::run(&words(&["--bin", &shipped()?.to_string_lossy()]))),
-        ("upgrade", &|| operator::upgrade(&[])),
+        ("pasts", &|| pasts::run(&shipped()?, &[])),
+        ("upgrade", &|| operator::upgrade(None)),
         ("operator", &|| {
             let tired =
                 |members| operator::tired(&words(&["--minutes", "45", "--members", members]));
@@ -118,7 +118,7 @@ fn simulation() -> Result<(), String> {
 }
 
 fn variants() -> Result<(), String> {
-    sabotage::run(&[])?;
+    sabotage::build()?;
     let server = programs::build_all()?;
     run_command(Command::new(server.with_file_name("jepsen")).arg("mutants"))?;
     let ignored = ["--run-ignored=only", "broken_variants_are_found"];

@@ -33,26 +33,39 @@ mod tired;
 mod upgrade;
 mod whole;
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-const USAGE: &str = "usage: operator tired [--seed N] [--minutes N] [--members 3|5]
-       operator upgrade OLD-PROGRAM";
+use clap::Parser;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+
+#[derive(Parser)]
+enum Command {
+    /// Two tasks of an operator at a time, under faults
+    Tired {
+        /// Without it, a random one
+        #[arg(long)]
+        seed: Option<u64>,
+        #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(..100_000))]
+        minutes: u64,
+        #[arg(long, default_value = "3")]
+        #[arg(value_parser = PossibleValuesParser::new(["3", "5"]).try_map(|it| it.parse::<usize>()))]
+        members: usize,
+    },
+    /// From the earlier version and back, under load
+    Upgrade { old: PathBuf },
+}
 
 fn main() -> ExitCode {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let violations = match args[..] {
-        ["tired", ref flags @ ..] => tired(flags),
-        ["upgrade", old] if Path::new(old).is_file() => Ok(upgrade::run(Path::new(old))),
-        ["upgrade", old] => Err(format!("{old} is no program")),
-        _ => Err("unknown command".to_owned()),
-    };
-    let violations = match violations {
-        Ok(violations) => violations,
-        Err(error) => {
-            eprintln!("{error}\n{USAGE}");
+    let violations = match Command::parse() {
+        Command::Tired { seed, minutes, members } => {
+            let seed = seed.unwrap_or_else(|| fastrand::u32(..).into());
+            tired::run(seed, Duration::from_secs(60 * minutes), members)
+        }
+        Command::Upgrade { old } if old.is_file() => upgrade::run(&old),
+        Command::Upgrade { old } => {
+            eprintln!("{} is no program", old.display());
             return ExitCode::from(2);
         }
     };
@@ -60,17 +73,4 @@ fn main() -> ExitCode {
     println!("\n{} violations", violations.len());
     violations.iter().for_each(|violation| println!("{violation}"));
     if violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-fn tired(flags: &[&str]) -> Result<Vec<String>, String> {
-    let (mut seed, mut minutes, mut members) = (u64::from(fastrand::u32(..)), 5, 3);
-    for pair in flags.chunks(2) {
-        match (pair[0], pair.get(1).and_then(|number| number.parse::<u64>().ok())) {
-            ("--seed", Some(number)) => seed = number,
-            ("--minutes", Some(number @ ..100_000)) => minutes = number,
-            ("--members", Some(number @ (3 | 5))) => members = number as usize,
-            _ => return Err(format!("cannot use `{}`", pair.join(" "))),
-        }
-    }
-    Ok(tired::run(seed, Duration::from_secs(60 * minutes), members))
 }
