@@ -1,6 +1,9 @@
 //! Parses the command line of `kelson lab`: either flags that start a lab, or a command for a
 //! running one. It does not access the disk.
 
+use clap::error::{ContextKind, ErrorKind};
+use clap::{Arg, Command};
+
 use super::command::LabCommand;
 use super::drill::names::DrillOptions;
 
@@ -18,6 +21,10 @@ pub(crate) const MEMBERS: usize = 3;
 
 /// Highest allowed first port. It leaves enough ports for every possible member number.
 const BASE_PORT_MAX: u16 = 64_000;
+
+/// The flags without a value, and those with one.
+const SWITCHES: [&str; 3] = ["tls", "reset", "plain"];
+const VALUES: [&str; 4] = ["dir", "members", "base-port", "server-bin"];
 
 /// The text of `kelson lab --help`.
 pub(crate) const HELP: &str = "\
@@ -112,79 +119,78 @@ pub(crate) struct LabOptions {
 /// # Errors
 /// A message for the user that names the wrong argument.
 pub(crate) fn parse(words: &[String]) -> Result<LabInvocation, String> {
+    let (own, server_flags) = match words.iter().position(|word| word == "--") {
+        Some(at) => (&words[..at], Some(&words[at + 1..])),
+        None => (words, None),
+    };
+    let found = match command().try_get_matches_from(own) {
+        Ok(found) => found,
+        Err(error) if error.kind() == ErrorKind::DisplayHelp => return Ok(LabInvocation::Help),
+        Err(error) => return Err(refusal(&error)),
+    };
     let mut options = LabOptions { dir: DIR.to_owned(), ..LabOptions::default() };
-    let (mut starting, mut has_dir) = (None, false);
-    let mut rest = words.iter();
-    while let Some(word) = rest.next() {
-        if word == "--" {
-            options.server_flags = Some(checked_server_flags(rest.as_slice())?);
-            return Ok(LabInvocation::Start(options));
-        }
-        if word == "drill" {
-            if rest.clone().any(|word| matches!(word.as_str(), "-h" | "--help")) {
-                return Ok(LabInvocation::Help);
-            }
-            let dir = has_dir.then_some(options.dir);
-            let drills = DrillOptions::parse(dir, rest.as_slice())?;
-            return match starting {
-                Some(flag) => Err(format!("{flag} starts a lab; a drill starts its own")),
-                None => Ok(LabInvocation::Drill(drills)),
-            };
-        }
-        if !word.starts_with('-') {
-            let command = std::iter::once(word).chain(rest).cloned().collect::<Vec<_>>().join(" ");
-            LabCommand::parse(&command)?;
-            return match starting {
-                Some(flag) => Err(format!("{flag} starts a lab; it cannot go with '{command}'")),
-                None => Ok(LabInvocation::Tell { dir: options.dir, line: command }),
-            };
-        }
-        let (name, attached) = match word.split_once('=') {
-            Some((name, value)) => (name, Some(value)),
-            None => (word.as_str(), None),
-        };
-        match name {
-            "--dir" => has_dir = true,
-            "-h" | "--help" => {}
-            _ => starting = Some(name),
-        }
-        if set_switch(&mut options, name, attached)? {
-            continue;
-        }
-        match name {
-            "-h" | "--help" => return Ok(LabInvocation::Help),
-            "--dir" | "--members" | "--base-port" | "--server-bin" => {}
-            _ => return Err(format!("kelson lab knows no flag {name}")),
-        }
-        let value = attached.or_else(|| rest.next().map(String::as_str));
-        let value = value.filter(|value| !value.is_empty());
-        set_value(&mut options, name, value.ok_or_else(|| format!("{name} needs a value"))?)?;
+    let mut starting = server_flags.map(|_| "--".to_owned());
+    for flag in SWITCHES.into_iter().chain(VALUES) {
+        let Some(value) = found.get_one::<String>(flag) else { continue };
+        let name = format!("--{flag}");
+        set_value(&mut options, &name, value)?;
+        starting = starting.or((flag != "dir").then_some(name));
     }
-    Ok(LabInvocation::Start(options))
+    let Some((word, rest)) = found.subcommand() else {
+        options.server_flags = server_flags.map(checked_server_flags).transpose()?;
+        return Ok(LabInvocation::Start(options));
+    };
+    let rest: Vec<String> = rest.get_many("").into_iter().flatten().cloned().collect();
+    if word == "drill" {
+        if rest.iter().any(|word| matches!(word.as_str(), "-h" | "--help")) {
+            return Ok(LabInvocation::Help);
+        }
+        let drills = DrillOptions::parse(found.get_one("dir").cloned(), &rest)?;
+        return match starting {
+            Some(flag) => Err(format!("{flag} starts a lab; a drill starts its own")),
+            None => Ok(LabInvocation::Drill(drills)),
+        };
+    }
+    let line = [vec![word.to_owned()], rest].concat().join(" ");
+    LabCommand::parse(&line)?;
+    match starting {
+        Some(flag) => Err(format!("{flag} starts a lab; it cannot go with '{line}'")),
+        None => Ok(LabInvocation::Tell { dir: options.dir, line }),
+    }
 }
 
-/// Sets a flag that takes no value. Returns false if `name` is not one of them.
-fn set_switch(
-    options: &mut LabOptions,
-    name: &str,
-    attached: Option<&str>,
-) -> Result<bool, String> {
-    let field = match name {
-        "--tls" => &mut options.tls,
-        "--reset" => &mut options.reset,
-        "--plain" => &mut options.plain,
-        _ => return Ok(false),
-    };
-    *field = match attached {
-        None | Some("true") => true,
-        Some("false") => false,
-        Some(other) => return Err(format!("{name} is on or off; it cannot be '{other}'")),
-    };
-    Ok(true)
+/// The commands are not known to clap, because a running lab reads the same ones from its input.
+fn command() -> Command {
+    let flag = |name| Arg::new(name).long(name);
+    let switch =
+        |name| flag(name).num_args(0..=1).require_equals(true).default_missing_value("true");
+    Command::new("kelson lab")
+        .no_binary_name(true)
+        .args_override_self(true)
+        .disable_help_subcommand(true)
+        .external_subcommand_value_parser(clap::value_parser!(String))
+        .args(SWITCHES.map(switch))
+        .args(VALUES.map(|name| flag(name).allow_hyphen_values(true)))
+}
+
+fn refusal(error: &clap::Error) -> String {
+    let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    let flag = flag.split([' ', '=']).next().unwrap_or_default();
+    match error.kind() {
+        ErrorKind::UnknownArgument => format!("kelson lab knows no flag {flag}"),
+        ErrorKind::InvalidValue => format!("{flag} needs a value"),
+        _ => error.to_string(),
+    }
 }
 
 fn set_value(options: &mut LabOptions, name: &str, value: &str) -> Result<(), String> {
+    let is_on =
+        || value.parse().map_err(|_| format!("{name} is on or off; it cannot be '{value}'"));
     match name {
+        "--tls" => options.tls = is_on()?,
+        "--reset" => options.reset = is_on()?,
+        "--plain" => options.plain = is_on()?,
+        _ if value.is_empty() => return Err(format!("{name} needs a value")),
         "--dir" => options.dir = value.to_owned(),
         "--server-bin" => options.server_bin = Some(value.to_owned()),
         "--members" => {
