@@ -6,16 +6,13 @@ use std::fs::{self, DirBuilder, File};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use kelson_client::TlsOptions;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose,
 };
-use rustls::{ClientConfig, RootCertStore};
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 /// Validity of the certificates. A lab may be started again years later.
 const LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -108,28 +105,11 @@ impl Certs {
         make().map_err(|error| format!("cannot make certificates in {}: {error}", dir.display()))
     }
 
-    /// TLS settings for the lab's own connections to members.
-    ///
-    /// # Errors
-    /// A message for the user: a file is missing or damaged.
-    pub(crate) fn client_config(&self) -> Result<Arc<ClientConfig>, String> {
-        let build = || -> Result<ClientConfig, Box<dyn std::error::Error>> {
-            let mut roots = RootCertStore::empty();
-            roots.add(CertificateDer::from_pem_file(self.ca())?)?;
-            let chain = vec![CertificateDer::from_pem_file(self.cert("client"))?];
-            let key = PrivateKeyDer::from_pem_file(self.key("client"))?;
-            let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-            let mut config = ClientConfig::builder_with_provider(provider)
-                .with_safe_default_protocol_versions()?
-                .with_root_certificates(roots)
-                .with_client_auth_cert(chain, key)?;
-            config.alpn_protocols = vec![b"h2".to_vec()];
-            Ok(config)
-        };
-        let config = build().map_err(|error| {
-            format!("cannot use the certificates in {}: {error}", self.dir.display())
-        })?;
-        Ok(Arc::new(config))
+    /// The files for the lab's own connections to members.
+    pub(crate) fn client_files(&self) -> TlsOptions {
+        let text = |path: PathBuf| path.display().to_string();
+        let (cert, key) = (text(self.cert("client")), text(self.key("client")));
+        TlsOptions { cacert: text(self.ca()), cert, key, ..TlsOptions::default() }
     }
 }
 
@@ -173,7 +153,7 @@ mod tests {
         let temp = tempfile::tempdir().expect("temp dir");
         let dir = temp.path().join("tls");
         let certs = Certs::ensure(dir.clone()).expect("made");
-        certs.client_config().expect("usable");
+        kelson_client::Connector::new(certs.client_files()).expect("usable");
         let before = fs::read(certs.ca()).expect("read");
         let again = Certs::ensure(dir.clone()).expect("found");
         assert_eq!(fs::read(again.ca()).expect("read"), before);
@@ -183,6 +163,6 @@ mod tests {
         fs::remove_file(again.ca()).expect("remove");
         let fresh = Certs::ensure(dir).expect("made again");
         assert_ne!(fs::read(fresh.ca()).expect("read"), before);
-        fresh.client_config().expect("usable");
+        kelson_client::Connector::new(fresh.client_files()).expect("usable");
     }
 }

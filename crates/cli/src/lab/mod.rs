@@ -12,7 +12,7 @@
 //! | `certs` | the lab's CA and certificates |
 //! | `process` | the process of one member |
 //! | `links`, `sockets` | forwarding of peer traffic, and which member opened a connection |
-//! | `dial`, `probe`, `fsync` | polling of the members' state and metrics |
+//! | `probe`, `fsync` | polling of the members' state and metrics |
 //! | `cluster` | adding, promoting and removing members through the cluster's API |
 //! | `host`, `actions` | the main loop that owns the state, and the effect of each command |
 //! | `control` | the socket for other shells |
@@ -25,7 +25,6 @@ mod certs;
 mod cluster;
 mod command;
 mod control;
-mod dial;
 mod drill;
 mod folder;
 mod fsync;

@@ -1,17 +1,15 @@
 //! Polls one member: its status four times a second and its metrics once a second. It continues
 //! after any error.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use kelson_api::etcdserverpb::StatusRequest;
 use kelson_api::etcdserverpb::maintenance_client::MaintenanceClient;
-use rustls::ClientConfig;
+use kelson_client::{Address, Connector};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::dial;
 use super::folder::MemberAddresses;
 use super::fsync::{FsyncHistory, FsyncTimes};
 
@@ -68,18 +66,20 @@ impl MemberProbe {
     pub(crate) fn start(
         number: u16,
         addresses: MemberAddresses,
-        tls: Option<Arc<ClientConfig>>,
+        client: &Address,
+        connector: &Connector,
         reports: mpsc::Sender<ProbeReport>,
-    ) -> Self {
-        let client = MaintenanceClient::new(dial::channel(addresses.client, tls));
-        Self(tokio::spawn(poll(number, client, addresses, reports)))
+    ) -> Result<Self, String> {
+        let client = MaintenanceClient::new(connector.channel(client)?);
+        let metrics = Address::parse(&format!("http://{}", addresses.metrics));
+        Ok(Self(tokio::spawn(poll(number, client, (connector.clone(), metrics), reports))))
     }
 }
 
 async fn poll(
     number: u16,
     mut client: MaintenanceClient<tonic::transport::Channel>,
-    addresses: MemberAddresses,
+    (connector, metrics): (Connector, Address),
     reports: mpsc::Sender<ProbeReport>,
 ) {
     let mut ticks = interval(PERIOD);
@@ -91,7 +91,7 @@ async fn poll(
         let status = timeout(ANSWER_TIMEOUT, status(&mut client)).await.ok().flatten();
         let mut times = None;
         if status.is_some() && round.is_multiple_of(METRICS_EVERY) {
-            let metrics = timeout(ANSWER_TIMEOUT, dial::get(addresses.metrics, "/metrics")).await;
+            let metrics = timeout(ANSWER_TIMEOUT, connector.page(&metrics, "/metrics")).await;
             times = metrics.ok().and_then(Result::ok).map(|text| fsync.add_sample(&text));
         }
         round = round.wrapping_add(1);

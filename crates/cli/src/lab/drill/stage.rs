@@ -87,14 +87,7 @@ impl Stage {
         self.folder.server_flags = Some(flags.iter().map(|flag| (*flag).to_owned()).collect());
         let folder = Folder::open(&self.folder)?;
         if tls {
-            let certs = Certs::ensure(folder.tls_dir())?;
-            let path = |path: PathBuf| path.display().to_string();
-            self.tls = TlsOptions {
-                cacert: path(certs.ca()),
-                cert: path(certs.cert("client")),
-                key: path(certs.key("client")),
-                ..TlsOptions::default()
-            };
+            self.tls = Certs::ensure(folder.tls_dir())?.client_files();
         }
         self.record = Some(folder.record.clone());
         Ok(())

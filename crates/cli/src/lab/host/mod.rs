@@ -8,17 +8,17 @@
 mod overview;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use kelson_client::{Address, Connector};
 use rustix::process::Signal;
-use rustls::ClientConfig;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval};
 use tonic::transport::Channel;
 
 use super::certs::Certs;
+use super::control;
 use super::control::{CommandResult, ControlSocket, ShellRequest};
 use super::folder::{Folder, MemberAddresses, MemberRecord, name};
 use super::fsync::FsyncTimes;
@@ -27,7 +27,6 @@ use super::probe::{MemberProbe, MemberStatus, PERIOD, ProbeReport};
 use super::process::MemberProcess;
 use super::screen::{Input, UserInterface};
 use super::view::LabView;
-use super::{control, dial};
 
 /// Longest time for all members to shut down; the server's own limit is half of it.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -108,7 +107,7 @@ pub(crate) struct LabMember {
 pub(crate) struct RunningLab {
     pub(crate) folder: Folder,
     pub(crate) certs: Option<Certs>,
-    tls: Option<Arc<ClientConfig>>,
+    connector: Connector,
     pub(crate) links: Links,
     pub(crate) members: BTreeMap<u16, LabMember>,
     /// Number of membership changes in progress. The command `wait` waits for them too.
@@ -176,11 +175,14 @@ impl RunningLab {
         task_results: mpsc::Sender<TaskResult>,
     ) -> Result<Self, String> {
         let certs = folder.record.tls.then(|| Certs::ensure(folder.tls_dir())).transpose()?;
-        let tls = certs.as_ref().map(Certs::client_config).transpose()?;
+        let connector = Connector::new(certs.as_ref().map(Certs::client_files).unwrap_or_default());
+        let connector = connector.map_err(|error| {
+            format!("cannot use the certificates in {}: {error}", folder.tls_dir().display())
+        })?;
         Ok(Self {
             folder,
             certs,
-            tls,
+            connector,
             links: Links::default(),
             members: BTreeMap::new(),
             changes_in_progress: 0,
@@ -208,7 +210,9 @@ impl RunningLab {
         let number = entry.number;
         let addresses = self.folder.record.addresses(number);
         let link = self.links.open(number, addresses.advertised, addresses.peer).await?;
-        let probe = MemberProbe::start(number, addresses, self.tls.clone(), self.reports.clone());
+        let address = Address::parse(&self.folder.record.url(addresses.client));
+        let probe =
+            MemberProbe::start(number, addresses, &address, &self.connector, self.reports.clone())?;
         let member = LabMember {
             entry,
             addresses,
@@ -217,7 +221,7 @@ impl RunningLab {
             stopping: false,
             restart: false,
             waiting: Vec::new(),
-            channel: dial::channel(addresses.client, self.tls.clone()),
+            channel: self.connector.channel(&address)?,
             status: None,
             last_answer: None,
             fsync: FsyncTimes::default(),
