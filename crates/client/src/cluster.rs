@@ -84,6 +84,8 @@ struct Connection {
     current: Option<(usize, Channel)>,
     /// The endpoint that failed last.
     failed: Option<usize>,
+    /// How often an endpoint was connected.
+    count: u64,
     /// Why the endpoints refuse connections, until one accepts.
     refusals: Vec<String>,
 }
@@ -320,6 +322,7 @@ impl Client {
                 Ok(current) => {
                     let mut connection = self.shared.connection.lock();
                     connection.current = Some(current.clone());
+                    connection.count += 1;
                     connection.refusals.clear();
                     return current;
                 }
@@ -353,6 +356,24 @@ impl Client {
         });
         let connected = select_ok(connections).await;
         connected.map(|(connected, _others)| connected).map_err(|()| refusals.into_inner())
+    }
+
+    /// The endpoint in use, or else the one that has failed last.
+    pub fn endpoint(&self) -> &str {
+        let connection = self.shared.connection.lock();
+        let index = connection.current.as_ref().map(|(index, _)| *index).or(connection.failed);
+        self.shared.options.endpoints.get(index.unwrap_or(0)).map_or("", String::as_str)
+    }
+
+    /// How often the client has connected. While this stays, the same member answers.
+    pub fn connections(&self) -> u64 {
+        self.shared.connection.lock().count
+    }
+
+    /// Stops using the present endpoint, so that the next request prefers another one.
+    pub fn move_on(&self) {
+        let current = self.shared.connection.lock().current.as_ref().map(|(index, _)| *index);
+        current.into_iter().for_each(|index| self.leave(index));
     }
 
     /// Stops using an endpoint that has failed.

@@ -6,6 +6,8 @@
 
 use std::time::{Duration, Instant};
 
+use kelson_api::Error;
+use kelson_api::etcdserverpb::watch_client::WatchClient;
 use kelson_api::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
     watch_request::RequestUnion,
@@ -17,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::args::MirrorOptions;
-use super::client::MirrorClient;
+use super::client::{MESSAGE_MAX, MirrorClient};
 use super::leases::MirroredLeases;
 use super::replay;
 
@@ -91,9 +93,9 @@ struct SourceWatch {
 /// Why the mirror cannot continue, or how the clusters differ at the end.
 pub(super) async fn run(options: MirrorOptions) -> Result<String, String> {
     let mut stop_signals = StopSignals::listen()?;
-    let mut source = MirrorClient::open(options.source.clone()).await?;
-    let mut target = MirrorClient::open(options.target.clone()).await?;
-    let leases = MirroredLeases::adopt(&mut target).await?;
+    let source = MirrorClient::open(options.source.clone()).await?;
+    let target = MirrorClient::open(options.target.clone()).await?;
+    let leases = MirroredLeases::of_snapshot(&target).await?;
     let renewals =
         leases.clone().renew_until_failure(MirrorClient::open(options.target.clone()).await?);
     let (source_revision, target_revision) = (source.revision().await?, target.revision().await?);
@@ -156,11 +158,15 @@ impl Mirror {
     /// like the source.
     async fn compare(&mut self, revision: i64) -> Result<Option<String>, String> {
         self.last_comparison = Instant::now();
-        let there = self.source.hash(revision).await.map_err(|text| explain_compaction(&text))?;
-        let mut here = self.target.hash(revision).await?;
+        let compacted = |cluster: &MirrorClient| cluster.describe(Error::Compacted.text());
+        let there = self.source.hash(revision).await?;
+        let there = there.ok_or_else(|| explain_compaction(&compacted(&self.source)))?;
+        let of_target =
+            async || self.target.hash(revision).await?.ok_or_else(|| compacted(&self.target));
+        let mut here = of_target().await?;
         if there.compact_revision > here.compact_revision {
             self.target.compact(there.compact_revision).await?;
-            here = self.target.hash(revision).await?;
+            here = of_target().await?;
         }
         if (there.hash, there.compact_revision) == (here.hash, here.compact_revision) {
             eprintln!(
@@ -205,7 +211,7 @@ impl Mirror {
             );
             // The new watch sends an incomplete revision again from its start.
             self.incomplete.clear();
-            self.source.prepare_retry(&failed, Instant::now()).await?;
+            self.source.prepare_retry(failed, Instant::now()).await?;
             // If the source is away, this waits for it. A new watch would fail at once.
             self.source.revision().await?;
         }
@@ -224,7 +230,9 @@ impl Mirror {
         let union = Some(RequestUnion::CreateRequest(create));
         // This cannot fail: the channel is empty.
         let _ = requests.try_send(WatchRequest { request_union: union });
-        let responses = self.source.watch().watch(ReceiverStream::new(waiting)).await?.into_inner();
+        let client = WatchClient::new(self.source.channel().await?);
+        let mut client = client.max_decoding_message_size(MESSAGE_MAX);
+        let responses = client.watch(ReceiverStream::new(waiting)).await?.into_inner();
         Ok(SourceWatch { requests, responses, last_message: Instant::now() })
     }
 
@@ -270,7 +278,7 @@ impl Mirror {
         // If this fails, earlier progress requests are still in the queue, and one is enough.
         let _ = source_watch.requests.try_send(WatchRequest { request_union: union });
         let source_revision =
-            self.leases.follow(&mut self.source, &mut self.target, self.target_revision).await?;
+            self.leases.follow(&self.source, &self.target, self.target_revision).await?;
         self.source_revision = self.source_revision.max(source_revision);
         let is_level = self.target_revision >= self.source_revision;
         self.report_progress();
@@ -341,9 +349,9 @@ impl Mirror {
             )));
         }
         for lease in events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.lease) {
-            self.leases.ensure(lease, &mut self.source, &mut self.target).await?;
+            self.leases.ensure(lease, &self.source, &self.target).await?;
         }
-        replay::apply(&mut self.target, revision, events).await?;
+        replay::apply(&self.target, revision, events).await?;
         self.target_revision = revision;
         self.replayed += 1;
         Ok(())
@@ -352,7 +360,7 @@ impl Mirror {
     async fn finish(&mut self, end: &StopReason) -> Result<String, String> {
         // Grants of leases create no revision, so the latest ones may still be missing.
         let source_revision =
-            self.leases.follow(&mut self.source, &mut self.target, self.target_revision).await?;
+            self.leases.follow(&self.source, &self.target, self.target_revision).await?;
         if source_revision != self.target_revision {
             let way = match end {
                 StopReason::Signal => "stopped",
@@ -374,7 +382,7 @@ impl Mirror {
             );
         }
         // From now on, the clients must renew their leases in the target.
-        self.leases.renew_all(&mut self.target).await?;
+        self.leases.renew_all(&self.target).await?;
         Ok(format!("both hold revision {source_revision}: clients can move to the target"))
     }
 }
@@ -383,11 +391,8 @@ fn revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// Explains an error of the source if it has compacted revisions that the target needs.
+/// Explains an error of the source that has compacted revisions that the target needs.
 fn explain_compaction(text: &str) -> String {
-    if !text.contains("compacted") {
-        return text.to_owned();
-    }
     format!(
         "{text}. What the target lacks is gone: restore a newer snapshot of the source into it, and keep \
          compaction away meanwhile (kube-apiserver: --etcd-compaction-interval=0)"

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt};
+use kelson_api::Error;
+use kelson_api::etcdserverpb::lease_client::LeaseClient;
 use kelson_api::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
@@ -43,7 +45,7 @@ struct MirroredLease {
 impl MirroredLeases {
     /// Takes over the leases of a restored snapshot. They are renewed first, because they may have
     /// little time left.
-    pub(super) async fn adopt(target: &mut MirrorClient) -> Result<MirroredLeases, String> {
+    pub(super) async fn of_snapshot(target: &MirrorClient) -> Result<MirroredLeases, String> {
         let ids: Vec<i64> = lease_ids(target).await?.into_iter().collect();
         let renewed = renew(target, &ids).await?;
         let ttls = granted_ttls(target, &ids).await?;
@@ -61,8 +63,8 @@ impl MirroredLeases {
     pub(super) async fn ensure(
         &self,
         id: i64,
-        source: &mut MirrorClient,
-        target: &mut MirrorClient,
+        source: &MirrorClient,
+        target: &MirrorClient,
     ) -> Result<(), String> {
         if id == 0 || self.mirrored.lock().contains_key(&id) {
             return Ok(());
@@ -75,8 +77,8 @@ impl MirroredLeases {
     /// target has caught up. Returns the source's revision.
     pub(super) async fn follow(
         &self,
-        source: &mut MirrorClient,
-        target: &mut MirrorClient,
+        source: &MirrorClient,
+        target: &MirrorClient,
         target_revision: i64,
     ) -> Result<i64, String> {
         let there = lease_ids(source).await?;
@@ -90,42 +92,35 @@ impl MirroredLeases {
         }
         if target_revision >= source_revision {
             for id in here.difference(&there) {
-                revoke(target, *id).await?;
+                target.call_or(LeaseRevokeRequest { id: *id }, Some(Error::LeaseNotFound)).await?;
                 self.mirrored.lock().remove(id);
             }
         }
         Ok(source_revision)
     }
 
-    async fn grant(&self, id: i64, ttl: i64, target: &mut MirrorClient) -> Result<(), String> {
+    async fn grant(&self, id: i64, ttl: i64, target: &MirrorClient) -> Result<(), String> {
         let since = Instant::now();
-        loop {
-            let request = LeaseGrantRequest { id, ttl };
-            match target.lease().lease_grant(MirrorClient::with_timeout(request)).await {
-                Ok(_) => break,
-                // An earlier attempt has succeeded although its response was lost.
-                Err(status) if status.message().contains("lease already exists") => break,
-                Err(status) => target.prepare_retry(&status, since).await?,
-            }
-        }
+        // An earlier attempt may have succeeded although its response was lost.
+        target.call_or(LeaseGrantRequest { id, ttl }, Some(Error::LeaseExists)).await?;
         self.mirrored.lock().insert(id, MirroredLease { ttl, renewed: since });
         Ok(())
     }
 
     /// Renews each lease after a third of its TTL, until that fails. Returns the reason.
-    pub(super) async fn renew_until_failure(self, mut target: MirrorClient) -> String {
+    pub(super) async fn renew_until_failure(self, target: MirrorClient) -> String {
         loop {
             tokio::time::sleep(PAUSE).await;
             let mut due = self.ids();
             due.retain(|id| self.mirrored.lock().get(id).is_some_and(MirroredLease::is_due));
-            if let Err(text) = self.renew(due, &mut target).await {
+            if let Err(text) = self.renew(due, &target).await {
                 return text;
             }
         }
     }
 
     /// Renews all leases.
-    pub(super) async fn renew_all(&self, target: &mut MirrorClient) -> Result<(), String> {
+    pub(super) async fn renew_all(&self, target: &MirrorClient) -> Result<(), String> {
         self.renew(self.ids(), target).await
     }
 
@@ -133,7 +128,7 @@ impl MirroredLeases {
         self.mirrored.lock().keys().copied().collect()
     }
 
-    async fn renew(&self, ids: Vec<i64>, target: &mut MirrorClient) -> Result<(), String> {
+    async fn renew(&self, ids: Vec<i64>, target: &MirrorClient) -> Result<(), String> {
         let renewed = renew(target, &ids).await?;
         let mut leases = self.mirrored.lock();
         for id in ids {
@@ -152,7 +147,7 @@ impl MirroredLease {
 }
 
 /// Renews leases in the target. Returns a time before the renewals.
-async fn renew(target: &mut MirrorClient, ids: &[i64]) -> Result<Instant, String> {
+async fn renew(target: &MirrorClient, ids: &[i64]) -> Result<Instant, String> {
     let since = Instant::now();
     if ids.is_empty() {
         return Ok(since);
@@ -161,18 +156,18 @@ async fn renew(target: &mut MirrorClient, ids: &[i64]) -> Result<Instant, String
         let renewed = Instant::now();
         match keep_alive(target, ids).await {
             Ok(()) => return Ok(renewed),
-            Err(status) => target.prepare_retry(&status, since).await?,
+            Err(status) => target.prepare_retry(status, since).await?,
         }
     }
 }
 
 async fn keep_alive(target: &MirrorClient, ids: &[i64]) -> Result<(), tonic::Status> {
     let requests: Vec<_> = ids.iter().map(|id| LeaseKeepAliveRequest { id: *id }).collect();
-    let stream = MirrorClient::with_timeout(futures::stream::iter(requests));
+    let stream = futures::stream::iter(requests);
     let late = |_: tokio::time::error::Elapsed| {
         tonic::Status::unavailable("the renewal of a lease takes too long")
     };
-    let mut client = target.lease();
+    let mut client = LeaseClient::new(target.channel().await?);
     let opened = tokio::time::timeout(RENEWAL_TIME, client.lease_keep_alive(stream)).await;
     let mut answers = opened.map_err(late)??.into_inner();
     for _ in ids {
@@ -186,68 +181,19 @@ async fn keep_alive(target: &MirrorClient, ids: &[i64]) -> Result<(), tonic::Sta
     Ok(())
 }
 
-async fn lease_ids(client: &mut MirrorClient) -> Result<BTreeSet<i64>, String> {
-    let since = Instant::now();
-    loop {
-        // A member that lags behind may not have all leases yet. After a linearizable read it does.
-        client.revision().await?;
-        match client.lease().lease_leases(MirrorClient::with_timeout(LeaseLeasesRequest {})).await {
-            Ok(reply) => {
-                let leases = reply.into_inner().leases;
-                return Ok(leases.into_iter().map(|lease| lease.id).collect());
-            }
-            Err(status) => client.prepare_retry(&status, since).await?,
-        }
-    }
+async fn lease_ids(cluster: &MirrorClient) -> Result<BTreeSet<i64>, String> {
+    let listed = cluster.call_current(LeaseLeasesRequest {}, None).await?.unwrap_or_default();
+    Ok(listed.leases.into_iter().map(|lease| lease.id).collect())
 }
 
 /// Returns the granted TTLs of the leases that still exist. Unit: seconds.
-async fn granted_ttls(
-    cluster: &mut MirrorClient,
-    ids: &[i64],
-) -> Result<BTreeMap<i64, i64>, String> {
-    let since = Instant::now();
-    loop {
-        let client = cluster.lease();
-        let asking = futures::stream::iter(ids.iter().copied()).map(|id| {
-            let mut client = client.clone();
-            async move {
-                let request = LeaseTimeToLiveRequest { id, keys: false };
-                client.lease_time_to_live(MirrorClient::with_timeout(request)).await
-            }
-        });
-        let answers: Vec<_> = asking.buffered(CONCURRENT_MAX).collect().await;
-        let mut found = BTreeMap::new();
-        let mut failed = None;
-        for answer in answers {
-            match answer.map(tonic::Response::into_inner) {
-                // The remaining TTL is 0 in the last second of a lease, which may still be renewed.
-                Ok(reply) if reply.granted_ttl > 0 => {
-                    found.insert(reply.id, reply.granted_ttl);
-                }
-                Ok(_) => {}
-                Err(status) if status.message().contains("lease not found") => {}
-                Err(status) => failed = Some(status),
-            }
-        }
-        match failed {
-            None => return Ok(found),
-            Some(status) => cluster.prepare_retry(&status, since).await?,
-        }
-    }
-}
-
-async fn revoke(target: &mut MirrorClient, id: i64) -> Result<(), String> {
-    let since = Instant::now();
-    loop {
-        match target
-            .lease()
-            .lease_revoke(MirrorClient::with_timeout(LeaseRevokeRequest { id }))
-            .await
-        {
-            Ok(_) => return Ok(()),
-            Err(status) if status.message().contains("lease not found") => return Ok(()),
-            Err(status) => target.prepare_retry(&status, since).await?,
-        }
-    }
+async fn granted_ttls(cluster: &MirrorClient, ids: &[i64]) -> Result<BTreeMap<i64, i64>, String> {
+    let ask = |id| {
+        cluster.call_or(LeaseTimeToLiveRequest { id, keys: false }, Some(Error::LeaseNotFound))
+    };
+    let asking = futures::stream::iter(ids.iter().copied()).map(ask).buffered(CONCURRENT_MAX);
+    let answers: Vec<_> = asking.try_collect().await?;
+    // The remaining TTL is 0 in the last second of a lease, which may still be renewed.
+    let existing = answers.into_iter().flatten().filter(|reply| reply.granted_ttl > 0);
+    Ok(existing.map(|reply| (reply.id, reply.granted_ttl)).collect())
 }

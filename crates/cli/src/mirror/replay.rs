@@ -4,13 +4,14 @@
 
 use std::time::Instant;
 
+use kelson_api::Error;
 use kelson_api::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request as Op,
 };
 use kelson_api::mvccpb::{Event, event::EventType};
-use tonic::Code;
+use kelson_client::CallError;
 
-use super::client::MirrorClient;
+use super::client::{MirrorClient, reason};
 
 /// If a revision has more consecutive deletions than this, they are combined into ranges. A client
 /// of the source may delete thousands of keys with one request.
@@ -21,7 +22,7 @@ const SINGLE_DELETIONS_MAX: usize = 64;
 /// # Errors
 /// The target refuses the transaction, or assigns another revision.
 pub(super) async fn apply(
-    target: &mut MirrorClient,
+    target: &MirrorClient,
     revision: i64,
     events: &[Event],
 ) -> Result<(), String> {
@@ -29,28 +30,25 @@ pub(super) async fn apply(
         TxnRequest { success: operations(target, events).await?, ..TxnRequest::default() };
     let since = Instant::now();
     loop {
-        let status = match target.kv().txn(MirrorClient::with_timeout(request.clone())).await {
+        let error = match target.attempt(request.clone()).await {
             Ok(reply) => {
-                let new_revision = reply.into_inner().header.map_or(0, |header| header.revision);
+                let new_revision = reply.header.map_or(0, |header| header.revision);
                 return check_revision(target, new_revision, revision);
             }
-            Err(status) => status,
+            Err(error) => error,
         };
-        if let Some(advice) = advice(status.message()) {
+        if let Some(advice) = advice(&error) {
             return Err(target.describe(&format!(
                 "does not take revision {revision} ({} changes): {}; {advice}",
                 events.len(),
-                status.message()
+                reason(&error)
             )));
         }
-        let is_unknown = status.code() != Code::Unauthenticated;
-        target.prepare_retry(&status, since).await?;
+        target.prepare_retry(error, since).await?;
         // The transaction may have been applied although its response was lost.
-        if is_unknown {
-            let target_revision = target.revision().await?;
-            if target_revision != revision - 1 {
-                return check_revision(target, target_revision, revision);
-            }
+        let target_revision = target.revision().await?;
+        if target_revision != revision - 1 {
+            return check_revision(target, target_revision, revision);
         }
     }
 }
@@ -67,16 +65,16 @@ fn check_revision(target: &MirrorClient, new_revision: i64, revision: i64) -> Re
 }
 
 /// Advice for the operator if a limit of the target was exceeded.
-fn advice(message: &str) -> Option<&'static str> {
+fn advice(error: &CallError) -> Option<&'static str> {
     let limits = [
-        ("too many operations", "start its members with a larger --max-txn-ops"),
-        ("request is too large", "start its members with a larger --max-request-bytes"),
-        ("space exceeded", "start its members with a larger --quota-backend-bytes"),
+        (Error::TooManyOps, "start its members with a larger --max-txn-ops"),
+        (Error::RequestTooLarge, "start its members with a larger --max-request-bytes"),
+        (Error::NoSpace, "start its members with a larger --quota-backend-bytes"),
     ];
-    limits.iter().find(|(text, _)| message.contains(text)).map(|(_, advice)| *advice)
+    limits.iter().find(|(limit, _)| error.is(*limit)).map(|(_, advice)| *advice)
 }
 
-async fn operations(target: &mut MirrorClient, events: &[Event]) -> Result<Vec<RequestOp>, String> {
+async fn operations(target: &MirrorClient, events: &[Event]) -> Result<Vec<RequestOp>, String> {
     let puts: Vec<&[u8]> = events.iter().filter(|event| !is_deletion(event)).map(key).collect();
     let mut operations = Vec::new();
     let mut rest = events;
@@ -116,7 +114,7 @@ fn operation(event: &Event) -> RequestOp {
 /// Combines deletions into as few ranges as possible. A range must contain no other key, not even a
 /// new one of `puts`, the keys that the same revision puts: a server refuses such a transaction.
 async fn deletions_of(
-    target: &mut MirrorClient,
+    target: &MirrorClient,
     events: &[Event],
     puts: &[&[u8]],
 ) -> Result<Vec<RequestOp>, String> {
