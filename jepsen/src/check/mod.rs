@@ -1,5 +1,7 @@
 //! The checks: pure functions that find violations in a recorded history. They need no cluster, so
 //! a history can also be judged from its files.
+//!
+//! They share no code with the ledger of the test kit, so that an error in one cannot hide a loss in both.
 
 mod append;
 mod bank;

@@ -1,5 +1,7 @@
 //! The member processes of a cluster: starting, killing and pausing them, their logs and their
 //! data. This module never sends requests to a member.
+//!
+//! It does not use the test kit: its members run in network namespaces, on disks of their own.
 
 mod disks;
 

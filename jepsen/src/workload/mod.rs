@@ -1,5 +1,7 @@
 //! The load on the cluster. Each client talks to one member, runs one operation at a time, never
 //! retries and records every outcome. The submodules contain the workloads, which choose the calls.
+//!
+//! It is apart from `kelson bench`, because the judge must not depend on the program that it judges.
 
 mod append;
 mod cache;

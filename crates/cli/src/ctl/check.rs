@@ -1,4 +1,6 @@
 //! `check`: measures how fast the cluster takes writes, and how much memory they cost.
+//!
+//! It does not use `kelson bench`: its load and its verdicts are those of `etcdctl check`.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};

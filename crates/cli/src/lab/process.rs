@@ -6,6 +6,8 @@
 //! program with a hidden command, which requests the signal, checks that the lab still runs, and
 //! then executes the server. The signal is SIGKILL, because a paused member would not handle
 //! SIGTERM. The data are as safe as after any other `kill -9`.
+//!
+//! The lab ships to users, so it cannot start its members with the test kit.
 
 use std::fs::{self, File};
 use std::os::unix::process::{CommandExt, ExitStatusExt};

@@ -1,5 +1,7 @@
 //! Records what clients did and what members showed, and checks the rules for both. The first
 //! broken rule becomes the violation of the run.
+//!
+//! It is apart from the checks of real clusters, because it also sees inside the members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -1,6 +1,8 @@
 //! Clients that write all the time and remember what was acknowledged. Each write has a key of its
 //! own, so a lost one leaves a gap. While no write is acknowledged, the service is away. Another
 //! client follows all keys.
+//!
+//! Drills ship to users, so they cannot use the ledger of the test kit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
