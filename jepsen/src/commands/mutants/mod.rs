@@ -125,21 +125,23 @@ fn copy() -> (PathBuf, PathBuf) {
 /// their executables by name.
 fn executables(root: &Path) -> Result<BTreeMap<String, PathBuf>, String> {
     let mut cargo = Command::new("cargo");
-    let mut found = built(cargo.current_dir(root), "kelson-tests", "")?;
+    // With the packages of `cargo xtask test`, the dependencies have its features and are built already.
+    let members = ["--workspace", "--exclude=kelson-benches", "--test=members"];
+    let mut found = built(cargo.current_dir(root), &members, "")?;
     let (source, target) = copy();
     let mut cargo = Command::new("cargo");
     cargo.current_dir(source).env("CARGO_TARGET_DIR", target);
-    found.extend(built(&mut cargo, "kelson-storage", "storage/")?);
+    found.extend(built(&mut cargo, &["--package=kelson-storage"], "storage/")?);
     Ok(found)
 }
 
-/// Builds the tests of a package. `prefix` is added to their names.
+/// Builds the selected tests. `prefix` is added to their names.
 fn built(
     cargo: &mut Command,
-    package: &str,
+    selection: &[&str],
     prefix: &str,
 ) -> Result<BTreeMap<String, PathBuf>, String> {
-    cargo.args(["test", "--no-run", "--message-format", "json", "--package", package]);
+    cargo.args(["test", "--no-run", "--message-format", "json"]).args(selection);
     let built = cargo.stderr(Stdio::inherit()).output();
     let built = built.map_err(|error| format!("{cargo:?}: {error}"))?;
     if !built.status.success() {
