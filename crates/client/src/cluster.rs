@@ -192,7 +192,10 @@ impl Client {
     async fn send<C: Call>(&self, message: C) -> Result<C::Response, Status> {
         let (index, channel) = self.channel().await;
         let options = &self.shared.options;
-        let mut grpc = Grpc::new(self.authenticated(channel))
+        // etcd 3.4 refuses a login that carries an expired token.
+        let is_login = C::PATH == AuthenticateRequest::PATH;
+        let token = if is_login { AuthToken::default() } else { self.shared.token.clone() };
+        let mut grpc = Grpc::new(InterceptedService::new(channel, token))
             .max_encoding_message_size(usize::MAX)
             .max_decoding_message_size(options.receive_max);
         let mut request = Request::new(message);

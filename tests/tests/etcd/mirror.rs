@@ -16,6 +16,8 @@ use kelson_api::etcdserverpb as pb;
 use kelson_testkit::free_port;
 use kelson_testkit::member::Member;
 use kelson_tests::programs::{etcd_binary, kelson_binary};
+use kelson_tests::tools::{etcdctl, peer};
+use kelson_tests::users;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
@@ -380,6 +382,29 @@ async fn a_new_key_among_many_deleted_ones_is_followed() {
     kv(&source).txn(txn).await.unwrap();
     right(&ended(mirror(&source, &target, &["--until-caught-up"])));
     assert_eq!(hash(&source).await, hash(&target).await);
+}
+
+/// A restart ends all tokens, and etcd 3.4 takes no login from a client that still sends one.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_mirror_logs_in_again_at_etcd_3_4() {
+    let mut source = Member::start(&peer("etcd-3.4"), &[users::CHEAP.to_owned()]);
+    let target = Member::start(&kelson_binary(), &[]);
+    users::make(&source.endpoint());
+    users::enable(&source.endpoint());
+    let following = mirror(&source, &target, &["--source-user=root:r00t"]);
+    for key in ["before", "after"] {
+        etcdctl(&source.endpoint(), &["--user=root:r00t", "put", key, "1"]);
+        let until = Instant::now() + Duration::from_secs(60);
+        while !has(&target, key).await {
+            assert!(following.output.try_recv().is_err() && Instant::now() < until, "no key {key}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        source.kill();
+        source.launch(&[]);
+        source.try_wait_for("/version").unwrap();
+    }
+    terminate(&following);
+    right(&ended(following));
 }
 
 #[tokio::test(flavor = "multi_thread")]
