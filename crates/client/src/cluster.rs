@@ -27,8 +27,8 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(25);
 /// Pause between two rounds of connecting to all endpoints; it doubles up to the second value.
 const CONNECT_PAUSE: Duration = Duration::from_millis(50);
 const CONNECT_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The client waits this long before it tries the endpoint that failed last, so that another one
-/// can connect first.
+/// The client waits this long before it tries an endpoint that has failed, so that another one can
+/// connect first.
 const HANDICAP: Duration = Duration::from_millis(500);
 /// A command without a time limit prints a warning if no endpoint has answered for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
@@ -82,12 +82,23 @@ struct Shared {
 struct Connection {
     /// The endpoint in use, by its index.
     current: Option<(usize, Channel)>,
-    /// The endpoint that failed last.
-    failed: Option<usize>,
+    /// The endpoints that have failed since the last response, or the one before it; the latest last.
+    failed: Vec<usize>,
     /// How often an endpoint was connected.
     count: u64,
     /// Why the endpoints refuse connections, until one accepts.
     refusals: Vec<String>,
+}
+
+impl Connection {
+    /// The later an endpoint has failed, the longer it waits. So each one gets its turn, even if those
+    /// that fail are the quickest to connect.
+    fn handicap(&self, index: usize, endpoints: usize) -> Duration {
+        let Some(rank) = self.failed.iter().position(|failed| *failed == index) else {
+            return Duration::ZERO;
+        };
+        HANDICAP * (rank as u32 + u32::from(self.failed.len() < endpoints))
+    }
 }
 
 impl Client {
@@ -209,10 +220,15 @@ impl Client {
             grpc.unary(request, path, ProstCodec::<C, C::Response>::default()).await
         };
         let sent = sent.await.map(tonic::Response::into_inner);
-        if let Err(status) = &sent
-            && (error::may_pass(status) || self.needs_a_voter(status))
-        {
-            self.leave(index);
+        match &sent {
+            Ok(_) => {
+                let failed = &mut self.shared.connection.lock().failed;
+                failed.drain(..failed.len().saturating_sub(1));
+            }
+            Err(status) if error::may_pass(status) || self.needs_a_voter(status) => {
+                self.leave(index)
+            }
+            Err(_) => {}
         }
         sent
     }
@@ -342,13 +358,13 @@ impl Client {
 
     async fn race(&self) -> Result<(usize, Channel), Vec<String>> {
         let shared = &self.shared;
-        let failed = shared.connection.lock().failed.filter(|_| shared.addresses.len() > 1);
         let refusals = Mutex::new(Vec::new());
         let connections = shared.addresses.iter().enumerate().map(|(index, address)| {
             let refusals = &refusals;
             Box::pin(async move {
-                if failed == Some(index) {
-                    tokio::time::sleep(HANDICAP).await;
+                let handicap = shared.connection.lock().handicap(index, shared.addresses.len());
+                if !handicap.is_zero() {
+                    tokio::time::sleep(handicap).await;
                 }
                 shared.connector.connect(address).await.map(|channel| (index, channel)).map_err(
                     |why| {
@@ -364,7 +380,11 @@ impl Client {
     /// The endpoint in use, or else the one that has failed last.
     pub fn endpoint(&self) -> &str {
         let connection = self.shared.connection.lock();
-        let index = connection.current.as_ref().map(|(index, _)| *index).or(connection.failed);
+        let index = connection
+            .current
+            .as_ref()
+            .map(|(index, _)| *index)
+            .or(connection.failed.last().copied());
         self.shared.options.endpoints.get(index.unwrap_or(0)).map_or("", String::as_str)
     }
 
@@ -382,7 +402,8 @@ impl Client {
     /// Stops using an endpoint that has failed.
     pub(crate) fn leave(&self, index: usize) {
         let mut connection = self.shared.connection.lock();
-        connection.failed = Some(index);
+        connection.failed.retain(|failed| *failed != index);
+        connection.failed.push(index);
         if connection.current.as_ref().is_some_and(|(current, _)| *current == index) {
             connection.current = None;
         }
@@ -412,6 +433,18 @@ fn is_expired(login: Option<&Login>, message: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn endpoints_that_have_failed_wait_for_all_others() {
+        let waits = |failed: &[usize], endpoints| {
+            let connection = Connection { failed: failed.to_vec(), ..Connection::default() };
+            Vec::from_iter((0..endpoints).map(|it| connection.handicap(it, endpoints).as_millis()))
+        };
+        assert_eq!(waits(&[1], 3), [0, 500, 0]);
+        assert_eq!(waits(&[1, 0], 3), [1000, 500, 0]);
+        assert_eq!(waits(&[1, 0, 2], 3), [500, 0, 1000]);
+        assert_eq!(waits(&[0], 1), [0]);
+    }
 
     /// A command with a certificate failed if another one changed a user at the same time.
     #[test]
