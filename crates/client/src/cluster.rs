@@ -409,8 +409,13 @@ impl Client {
         }
     }
 
+    /// Why each endpoint refuses connections; empty once one accepts.
+    pub fn refusals(&self) -> Vec<String> {
+        self.shared.connection.lock().refusals.clone()
+    }
+
     fn warn_about_refusals(&self) {
-        for refusal in &self.shared.connection.lock().refusals {
+        for refusal in self.refusals() {
             eprintln!("warning: no connection to {refusal}");
         }
     }

@@ -414,6 +414,10 @@ async fn what_cannot_be_followed_is_refused() {
         put(&source, format!("{i}"), 0).await;
     }
     let other = Member::start(&kelson_binary(), &[]);
+    let text = refused(&ended(mirror(&source, &other, &["--target-user=root:x"])));
+    assert!(text.contains("authentication is not enabled"), "{text}");
+    let text = refused(&ended(mirror_from(&format!("{},a b:1", source.endpoint()), &other, &[])));
+    assert!(text.contains("is not HOST:PORT"), "{text}");
     put(&other, "of somebody else".into(), 0).await;
     let text = refused(&ended(mirror(&source, &other, &[])));
     assert!(text.contains("differ at revision 2"), "{text}");

@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 
 use kelson_api::Error;
 use kelson_api::etcdserverpb::{
-    AuthStatusRequest, CompactionRequest, HashKvRequest, HashKvResponse, RangeRequest,
+    AuthStatusRequest, AuthenticateRequest, CompactionRequest, HashKvRequest, HashKvResponse,
+    RangeRequest,
 };
 use kelson_client::{
-    AuthenticatedChannel, Call, CallError, Client, ClientOptions, Connector, Login, TlsOptions,
+    Address, AuthenticatedChannel, Call, CallError, Client, ClientOptions, Connector, Login,
+    TlsOptions,
 };
 use tonic::{Code, Status};
 
@@ -37,11 +39,14 @@ impl MirrorClient {
         let ClusterOptions { name, endpoints, cacert, cert, key, user } = options;
         let tls = TlsOptions { cert, key, cacert, ..TlsOptions::default() };
         let connector = Connector::new(tls.clone()).map_err(|error| format!("{name}: {error}"))?;
+        for url in &endpoints {
+            connector.channel(&Address::parse(url))?;
+        }
         let all = endpoints.join(",");
         let options = ClientOptions {
             endpoints,
             tls,
-            login: user.map(|(name, password)| Login::Password(name, password)),
+            login: user.clone().map(|(name, password)| Login::Password(name, password)),
             dial_timeout: RETRY_TIMEOUT,
             ping_interval: PING,
             ping_timeout: PING,
@@ -51,6 +56,11 @@ impl MirrorClient {
         let client = Client::open(options, connector, None).await;
         let client = client.map_err(|error| format!("{name} ({all}): {}", reason(&error)))?;
         let opened = MirrorClient { name, client };
+        if let (Some((name, password)), None) = (user, opened.client.token()) {
+            // The client goes on without a token if the cluster has no users. This may be the wrong
+            // cluster, so the mirror ends with the server's reason.
+            opened.call_or(AuthenticateRequest { name, password }, None).await?;
+        }
         opened.revision().await?;
         Ok(opened)
     }
@@ -96,7 +106,8 @@ impl MirrorClient {
             if let CallError::Status(status) = &error { status.code() } else { Code::Unknown };
         let may_pass = [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled, Code::Unknown];
         if since.elapsed() > RETRY_TIMEOUT {
-            return Err(self.describe(&reason(&error)));
+            let cause = self.client.refusals().pop().unwrap_or_else(|| reason(&error));
+            return Err(self.describe(&cause));
         }
         if code == Code::Unauthenticated && self.client.token().is_some() {
             let login = tokio::time::timeout(RETRY_TIMEOUT, self.client.log_in()).await;
