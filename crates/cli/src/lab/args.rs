@@ -126,7 +126,7 @@ pub(crate) fn parse(words: &[String]) -> Result<LabInvocation, String> {
     let found = match command().try_get_matches_from(own) {
         Ok(found) => found,
         Err(error) if error.kind() == ErrorKind::DisplayHelp => return Ok(LabInvocation::Help),
-        Err(error) => return Err(refusal(&error)),
+        Err(error) => return Err(refusal(&error, own)),
     };
     let mut options = LabOptions { dir: DIR.to_owned(), ..LabOptions::default() };
     let mut starting = server_flags.map(|_| "--".to_owned());
@@ -173,9 +173,12 @@ fn command() -> Command {
         .args(VALUES.map(|name| flag(name).allow_hyphen_values(true)))
 }
 
-fn refusal(error: &clap::Error) -> String {
+fn refusal(error: &clap::Error, words: &[String]) -> String {
     let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
-    let flag = flag.split([' ', '=']).next().unwrap_or_default();
+    // Of `-tls`, clap names only `-t`.
+    let is_short = !flag.starts_with("--");
+    let word = words.iter().find(|word| is_short && word.starts_with(&flag)).unwrap_or(&flag);
+    let flag = word.split([' ', '=']).next().unwrap_or_default();
     match error.kind() {
         ErrorKind::UnknownArgument => format!("kelson lab knows no flag {flag}"),
         ErrorKind::InvalidValue => format!("{flag} needs a value"),
@@ -264,6 +267,7 @@ mod tests {
     fn wrong_words_are_named() {
         for (line, part) in [
             ("--member 3", "no flag --member"),
+            ("-tls", "no flag -tls"),
             ("--members", "--members needs a value"),
             ("--members 0", "from 1 to 9"),
             ("--members ten", "from 1 to 9"),
