@@ -98,8 +98,8 @@ enum Command {
     /// Swaps of etcd clusters that have a past
     Pasts(Releases),
     /// Two tasks of an operator at a time, under faults
-    #[command(disable_help_flag = true)]
     Operator {
+        /// --seed N, --minutes N, --members 3|5
         #[arg(allow_hyphen_values = true)]
         flags: Vec<String>,
     },
