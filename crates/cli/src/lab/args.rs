@@ -2,7 +2,7 @@
 //! running one. It does not access the disk.
 
 use clap::error::{ContextKind, ErrorKind};
-use clap::{Arg, Command};
+use clap::{Arg, ArgAction, Command};
 
 use super::command::LabCommand;
 use super::drill::names::DrillOptions;
@@ -131,9 +131,11 @@ pub(crate) fn parse(words: &[String]) -> Result<LabInvocation, String> {
     let mut options = LabOptions { dir: DIR.to_owned(), ..LabOptions::default() };
     let mut starting = server_flags.map(|_| "--".to_owned());
     for flag in SWITCHES.into_iter().chain(VALUES) {
-        let Some(value) = found.get_one::<String>(flag) else { continue };
+        let Some(values) = found.get_many::<String>(flag) else { continue };
         let name = format!("--{flag}");
-        set_value(&mut options, &name, value)?;
+        for value in values {
+            set_value(&mut options, &name, value)?;
+        }
         starting = starting.or((flag != "dir").then_some(name));
     }
     let Some((word, rest)) = found.subcommand() else {
@@ -145,7 +147,7 @@ pub(crate) fn parse(words: &[String]) -> Result<LabInvocation, String> {
         if rest.iter().any(|word| matches!(word.as_str(), "-h" | "--help")) {
             return Ok(LabInvocation::Help);
         }
-        let drills = DrillOptions::parse(found.get_one("dir").cloned(), &rest)?;
+        let drills = DrillOptions::parse(found.contains_id("dir").then_some(options.dir), &rest)?;
         return match starting {
             Some(flag) => Err(format!("{flag} starts a lab; a drill starts its own")),
             None => Ok(LabInvocation::Drill(drills)),
@@ -161,12 +163,11 @@ pub(crate) fn parse(words: &[String]) -> Result<LabInvocation, String> {
 
 /// The commands are not known to clap, because a running lab reads the same ones from its input.
 fn command() -> Command {
-    let flag = |name| Arg::new(name).long(name);
+    let flag = |name| Arg::new(name).long(name).action(ArgAction::Append);
     let switch =
         |name| flag(name).num_args(0..=1).require_equals(true).default_missing_value("true");
     Command::new("kelson lab")
         .no_binary_name(true)
-        .args_override_self(true)
         .disable_help_subcommand(true)
         .external_subcommand_value_parser(clap::value_parser!(String))
         .args(SWITCHES.map(switch))
@@ -261,6 +262,8 @@ mod tests {
         };
         assert_eq!((drills.dir.as_deref(), drills.drills.len()), (Some("x"), 1));
         assert_eq!(parse_of("--members 3 --help"), Ok(LabInvocation::Help));
+        let last = Ok(LabInvocation::Tell { dir: "y".into(), line: "status".into() });
+        assert_eq!(parse_of("--dir x --dir y status"), last);
     }
 
     #[test]
@@ -268,6 +271,8 @@ mod tests {
         for (line, part) in [
             ("--member 3", "no flag --member"),
             ("-tls", "no flag -tls"),
+            ("--members 0 --members 3", "from 1 to 9"),
+            ("--tls=maybe --tls", "on or off"),
             ("--members", "--members needs a value"),
             ("--members 0", "from 1 to 9"),
             ("--members ten", "from 1 to 9"),
