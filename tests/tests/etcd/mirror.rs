@@ -23,6 +23,7 @@ use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
 use pb::request_op::Request as Op;
 use rustix::process::{Pid, Signal, kill_process};
+use tokio::net::{TcpListener, TcpStream};
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::transport::Channel;
@@ -382,6 +383,48 @@ async fn a_new_key_among_many_deleted_ones_is_followed() {
     kv(&source).txn(txn).await.unwrap();
     right(&ended(mirror(&source, &target, &["--until-caught-up"])));
     assert_eq!(hash(&source).await, hash(&target).await);
+}
+
+/// A member that is cut off from the majority.
+#[derive(Clone)]
+struct Leaderless;
+
+impl Service<http::Request<Body>> for Leaderless {
+    type Response = http::Response<Body>;
+    type Error = std::convert::Infallible;
+    type Future = std::future::Ready<Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: http::Request<Body>) -> Self::Future {
+        std::future::ready(Ok(tonic::Status::from(kelson_api::Error::NoLeader).into_http()))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_distant_endpoint_is_reached_behind_two_near_ones_without_a_leader() {
+    let source = Member::start(&kelson_binary(), &[]);
+    let target = Member::start(&kelson_binary(), &[]);
+    put(&source, "key".into(), 0).await;
+    let addresses = [(); 3].map(|()| SocketAddr::from(([127, 0, 0, 1], free_port())));
+    for near in &addresses[..2] {
+        tokio::spawn(tonic::transport::Server::builder().serve(*near, Leaderless));
+    }
+    let (distant, port) = (TcpListener::bind(addresses[2]).await.unwrap(), source.client_port);
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = distant.accept().await {
+            tokio::spawn(async move {
+                tokio::time::sleep(Duration::from_millis(150)).await;
+                let mut member = TcpStream::connect(("127.0.0.1", port)).await?;
+                tokio::io::copy_bidirectional(&mut client, &mut member).await
+            });
+        }
+    });
+    let endpoints = addresses.map(|address| format!("http://{address}")).join(",");
+    right(&ended(mirror_from(&endpoints, &target, &["--until-caught-up"])));
+    assert!(has(&target, "key").await);
 }
 
 /// A restart ends all tokens, and etcd 3.4 takes no login from a client that still sends one.
