@@ -205,3 +205,20 @@ fn build_locks() -> Result<Vec<File>, String> {
     }
     Ok(locks)
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args as _, FromArgMatches};
+
+    use super::*;
+
+    #[test]
+    fn works_are_selected_by_their_names() {
+        let words = "compare --bin kelson --peers bin --minutes 2 put million".split(' ');
+        let found = Args::augment_args(clap::Command::new("compare")).try_get_matches_from(words);
+        let args = Args::from_arg_matches(&found.expect("known")).expect("arguments");
+        let options = Options::new(args).expect("valid");
+        assert_eq!(options.names, ["put", "million"]);
+        assert_eq!(options.budget, Duration::from_secs(120));
+    }
+}

@@ -201,6 +201,21 @@ mod tests {
         }
     }
 
+    #[test]
+    fn without_names_everything_is_made() {
+        let parse = |words: &[&str]| {
+            let command = <Request as clap::Args>::augment_args(clap::Command::new("dist"));
+            let found = command.no_binary_name(true).try_get_matches_from(words).expect("known");
+            <Request as clap::FromArgMatches>::from_arg_matches(&found).expect("a request")
+        };
+        assert_eq!(parse(&[]).artifacts, ARTIFACTS);
+        let Request { artifacts, target, bin } = parse(&["deb", "--bin", "etcd", "--target", "t"]);
+        assert_eq!(
+            (artifacts, target, bin),
+            (vec!["deb".into()], Some("t".into()), Some("etcd".into()))
+        );
+    }
+
     /// Alerts and panels on a metric that does not exist stay silent.
     #[test]
     fn monitoring_asks_only_for_metrics_of_the_server() {
