@@ -9,7 +9,7 @@ use pb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::basics::PATIENCE;
+use crate::basics::{PATIENCE, free_port};
 use crate::member::{HEALTH, Member};
 
 /// A flag for tests without elections: members then keep their leader even if the machine stalls
@@ -173,6 +173,11 @@ impl Cluster {
         let ports: Vec<u16> = self.members.iter().map(|member| member.peer_port).collect();
         let next = ports.iter().cycle().skip(1);
         self.members.iter_mut().zip(next).for_each(|(member, port)| member.peer_port = *port);
+    }
+
+    /// Gives each member a peer port that none has had. They must be stopped.
+    pub fn renew_addresses(&mut self) {
+        self.members.iter_mut().for_each(|member| member.peer_port = free_port());
     }
 
     /// The client endpoint of a member.

@@ -21,6 +21,7 @@ use super::member::{Local, PEER_URLS, RECEIVER, SENDER, is_supported};
 use super::message::{Frames, Kind, MESSAGE_BYTES_MAX, Message};
 use super::{follow, lead, queue, snapshot, stand_in};
 use crate::core::etcd_http::{CLUSTER_ID, FROM_KELSON, id_in, whole};
+use crate::storage::status::Status;
 
 /// Most etcds that are not in the members table. A member that lags does not know new ones.
 const STRANGERS_MAX: usize = 16;
@@ -70,9 +71,15 @@ impl EtcdPeers {
         }
     }
 
-    /// Whether this is another member, and may run etcd.
-    fn may_run_etcd(&self, id: u64) -> bool {
-        self.local.peers.programs().may_run_etcd(id) && self.others().contains(&id)
+    /// Whether this is another member at which an etcd may answer. In a mixed cluster any member can go
+    /// back to etcd without a word. That etcd calls the others, unless it only knows former addresses, so
+    /// a leader or a candidate also looks where Kelson does not answer.
+    fn looks_for_etcd(&self, id: u64) -> bool {
+        let peers = &self.local.peers;
+        let Status { leader, is_leader, .. } = *self.local.status.borrow();
+        let is_missed = (is_leader || leader.is_none()) && peers.active_since(id).is_none();
+        (peers.programs().may_run_etcd(id) || (is_missed && peers.programs().is_mixed()))
+            && self.others().contains(&id)
     }
 
     /// The other members by the state, and by the log, whose votes an election needs.
@@ -87,7 +94,7 @@ impl EtcdPeers {
     async fn run(self: Arc<Self>) {
         loop {
             for id in self.others() {
-                if self.may_run_etcd(id) {
+                if self.looks_for_etcd(id) {
                     self.link(id);
                 }
             }
@@ -159,7 +166,7 @@ impl EtcdPeers {
             }
             drop(tokio::time::timeout(pause, link.has_called.notified()).await);
             let mut links = self.links.lock();
-            if !link.is_attached() && !self.may_run_etcd(link.id) {
+            if !link.is_attached() && !self.looks_for_etcd(link.id) {
                 // Under the lock, so that a new link to this member keeps its route.
                 set_found(false);
                 links.remove(&link.id);

@@ -239,6 +239,23 @@ fn the_last_etcd_answers_the_request_for_its_own_removal() {
     mixed.cluster.wait_end(2);
 }
 
+/// Tells the stopped Kelson members the present addresses of all.
+fn readdress(mixed: &Mixed, kelsons: &[usize]) {
+    let new = mixed.cluster.initial_cluster();
+    for member in kelsons {
+        let dir = mixed.cluster.data_dir(*member).display().to_string();
+        run(&kelson_binary(), ["readdress", "--data-dir", &dir, &new]).ok();
+    }
+}
+
+fn wait_for_new_addresses(mixed: &Mixed, at: usize) {
+    retry(|| {
+        let list = mixed.ctl(at, &["member", "list"]);
+        let row = |member| format!("m{member}, {}, ", mixed.cluster.peer_url(member));
+        mixed.members.iter().all(|member| list.contains(&row(*member))).then_some(()).ok_or(list)
+    });
+}
+
 #[test]
 fn members_of_both_kinds_exchange_their_addresses() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
@@ -246,23 +263,33 @@ fn members_of_both_kinds_exchange_their_addresses() {
     mixed.swap_in(1);
     (0..3).for_each(|member| mixed.cluster.kill(member));
     mixed.cluster.exchange_addresses();
-    let new = mixed.cluster.initial_cluster();
-    for member in 0..2 {
-        let dir = mixed.cluster.data_dir(member).display().to_string();
-        run(&kelson_binary(), ["readdress", "--data-dir", &dir, &new]).ok();
-    }
+    readdress(&mixed, &[0, 1]);
     // Without the second Kelson, each entry needs the etcd.
     mixed.cluster.spawn(0);
     mixed.start_etcd(2);
-    retry(|| {
-        let list = mixed.ctl(2, &["member", "list"]);
-        let row = |member| format!("m{member}, {}, ", mixed.cluster.peer_url(member));
-        (0..3).all(|member| list.contains(&row(member))).then_some(()).ok_or(list)
-    });
+    wait_for_new_addresses(&mixed, 2);
     mixed.start_kelson(1);
     mixed.assert_same();
     mixed.swap_out(0);
     mixed.swap_out(1);
+    mixed.assert_same();
+}
+
+/// The member that has gone back cannot call the others, and their state says that it runs Kelson.
+#[test]
+fn an_etcd_that_nobody_expects_is_found_at_its_new_address() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    mixed.swap_in(0);
+    mixed.swap_in(1);
+    mixed.assert_same();
+    (0..3).for_each(|member| mixed.cluster.kill(member));
+    mixed.export(1);
+    mixed.cluster.renew_addresses();
+    readdress(&mixed, &[0]);
+    mixed.cluster.spawn(0);
+    mixed.start_etcd(1);
+    wait_for_new_addresses(&mixed, 1);
+    mixed.start_etcd(2);
     mixed.assert_same();
 }
 
