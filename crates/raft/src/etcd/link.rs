@@ -15,7 +15,7 @@ use tokio::sync::{Notify, broadcast};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::member::{Local, RECEIVER, is_supported};
+use super::member::{Local, PEER_URLS, RECEIVER, is_supported};
 use super::message::{Frames, Message};
 use super::queue;
 use crate::core::etcd_http::{self, Answer, Connection};
@@ -124,7 +124,11 @@ impl EtcdLink {
 
     /// Sends a message at most once. Returns false if it is certain that it was not sent.
     pub(super) fn send(&self, message: Message) -> bool {
-        let message = Message { to: self.id, from: self.local.identity.member_id, ..message };
+        self.pass_on(&Message { to: self.id, from: self.local.identity.member_id, ..message })
+    }
+
+    /// Like `send`, for a message that names its sender and its receiver.
+    pub(super) fn pass_on(&self, message: &Message) -> bool {
         let bytes = message.encoded_len();
         match self.stream.lock().as_ref().filter(|stream| stream.is_open()) {
             Some(stream) => stream.offer(message.framed(), bytes),
@@ -203,11 +207,18 @@ impl EtcdLink {
     }
 
     /// Asks the member for a stream: `msgapp` has its entries, and `message` all else.
-    pub(super) async fn open_stream(&self, kind: &str) -> Found {
-        let path = format!("/raft/stream/{kind}/{:x}", self.local.identity.member_id);
+    /// It has the messages for the member `receiver`.
+    pub(super) async fn open_stream(&self, kind: &str, receiver: u64) -> Found {
+        let is_own = receiver == self.local.identity.member_id;
+        let path = format!("/raft/stream/{kind}/{receiver:x}");
+        let mut request = self.request(Method::GET, &path, Body::empty());
+        if !is_own {
+            // etcd would take them for those of a receiver that it does not know.
+            request.headers_mut().remove(PEER_URLS);
+        }
         let opening = async {
             let mut connection = self.connect().await?;
-            let response = connection.send(self.request(Method::GET, &path, Body::empty())).await?;
+            let response = connection.send(request).await?;
             Ok::<_, io::Error>((connection, response))
         };
         let opened = in_time(2 * self.local.election_timeout, opening).await;
@@ -218,7 +229,7 @@ impl EtcdLink {
                 Found::Stream(Box::new((connection, Frames::new(response.into_body()))))
             }
             StatusCode::NOT_FOUND => Found::Etcd,
-            StatusCode::GONE => {
+            StatusCode::GONE if is_own => {
                 self.local.peers.removed().send_replace(true);
                 Found::Other
             }

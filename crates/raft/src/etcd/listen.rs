@@ -19,7 +19,7 @@ use tonic::body::Body;
 use super::link::{EtcdLink, Found, SILENCE};
 use super::member::{Local, PEER_URLS, RECEIVER, SENDER, is_supported};
 use super::message::{Frames, Kind, MESSAGE_BYTES_MAX, Message};
-use super::{follow, lead, queue, snapshot, stand_in};
+use super::{follow, lead, queue, relay, snapshot, stand_in};
 use crate::core::etcd_http::{CLUSTER_ID, FROM_KELSON, id_in, whole};
 use crate::storage::status::Status;
 
@@ -59,6 +59,9 @@ impl EtcdPeers {
             has_warned: AtomicBool::new(false),
         });
         peers.local.spawn(peers.clone().run());
+        let known = peers.clone();
+        let links = move || known.links.lock().values().cloned().collect();
+        peers.local.spawn(relay::run(peers.local.clone(), links));
         peers
     }
 
@@ -143,7 +146,7 @@ impl EtcdPeers {
             self.update_route(&link);
         };
         loop {
-            let found = link.open_stream("message").await;
+            let found = link.open_stream("message", self.local.identity.member_id).await;
             let mut pause = self.local.election_timeout / 10;
             match found {
                 Found::Stream(stream) => {
@@ -179,7 +182,9 @@ impl EtcdPeers {
     /// the process before, fail, and from then on refuse changes of members as unhealthy.
     async fn read_entries(self: &Arc<Self>, link: &Arc<EtcdLink>) {
         loop {
-            if let Found::Stream(stream) = link.open_stream("msgapp").await {
+            if let Found::Stream(stream) =
+                link.open_stream("msgapp", self.local.identity.member_id).await
+            {
                 let (_connection, frames) = *stream;
                 self.deliver_all(link, frames.compact()).await;
             }

@@ -7,6 +7,7 @@
 //! - `stand_in` answers the calls that this member makes to Kelson members, by asking the etcd:
 //!   `replicate` for log entries, `changes` for members, and `side` for leases, hashes and the version.
 //! - `message` reads the two formats of etcd's streams.
+//! - `relay` connects members that run etcd with each other after all have moved.
 //! - `snapshot` sends and receives the whole state.
 //!
 //! A cluster is *mixed* while the state or the log allows an etcd (`Programs`). Otherwise only an
@@ -20,6 +21,7 @@ mod listen;
 mod member;
 pub mod message;
 mod queue;
+mod relay;
 mod replicate;
 mod side;
 mod snapshot;

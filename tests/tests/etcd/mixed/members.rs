@@ -293,6 +293,27 @@ fn an_etcd_that_nobody_expects_is_found_at_its_new_address() {
     mixed.assert_same();
 }
 
+/// Only an etcd can win, and it needs the vote of another one, whose address it does not know.
+#[test]
+fn members_that_run_etcd_and_are_ahead_elect_each_other_at_new_addresses() {
+    for release in ["3.5", "3.7"] {
+        let mut mixed = Mixed::start(release, 5, &[]);
+        mixed.swap_in(0);
+        mixed.cluster.kill(0);
+        mixed.ctl(1, &["put", "ahead", &"x".repeat(7000)]);
+        (1..5).for_each(|member| drop(mixed.ctl(member, &["get", "ahead"])));
+        (1..5).for_each(|member| mixed.cluster.kill(member));
+        mixed.cluster.renew_addresses();
+        readdress(&mixed, &[0]);
+        mixed.cluster.spawn(0);
+        mixed.cluster.become_of(&etcd(mixed.release));
+        (1..5).for_each(|member| mixed.cluster.spawn(member));
+        wait_for_new_addresses(&mixed, 0);
+        assert_eq!(mixed.ctl(0, &["get", "ahead", "--print-value-only"]).trim().len(), 7000);
+        mixed.assert_same();
+    }
+}
+
 /// etcd's files do not say that the dead member runs Kelson.
 #[test]
 fn the_member_that_is_swapped_last_learns_that_no_etcd_is_left() {
