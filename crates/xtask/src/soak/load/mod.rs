@@ -2,6 +2,8 @@
 //! old revisions, lists, watches, snapshot streams and hashes. Each task waits for a response
 //! before it sends its next request, so the number of tasks limits the requests in flight. The
 //! first wrong or missing response ends the soak.
+//!
+//! `kelson bench` cannot stand in for it: that does not remember which value each key must have.
 
 mod beside;
 mod writers;
