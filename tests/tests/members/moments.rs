@@ -158,9 +158,12 @@ fn copy_dir(from: &Path, to: &Path) {
 }
 
 /// Starts a member that must exit on its own and answer nothing until then. Returns the end of its
-/// log.
-async fn ends_without_an_answer(cluster: &mut Cluster, member: usize) -> String {
-    cluster.spawn(member);
+/// log. The `others` stand still at first, so that their call cannot end it before it would answer.
+async fn ends_without_an_answer(cluster: &mut Cluster, member: usize, others: &[usize]) -> String {
+    others.iter().for_each(|other| cluster.pause(*other));
+    // It then listens for them much longer than they stand still.
+    let slow = ["--election-timeout=40000", "--heartbeat-interval=8000"];
+    cluster.spawn_with(member, &slow.map(str::to_owned));
     let answers = Arc::new(AtomicUsize::new(0));
     let (count, endpoint) = (answers.clone(), cluster.endpoint(member));
     let asking = tokio::spawn(async move {
@@ -177,6 +180,9 @@ async fn ends_without_an_answer(cluster: &mut Cluster, member: usize) -> String 
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     });
+    drop(tokio::task::block_in_place(|| cluster.try_wait_for(member, "/version")));
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    others.iter().for_each(|other| cluster.resume(*other));
     let deadline = Instant::now() + PATIENCE;
     loop {
         let runs = tokio::task::block_in_place(|| cluster.try_wait_for(member, "/version"));
@@ -221,7 +227,7 @@ fn a_member_with_a_copy_from_when_it_was_alone_answers_nothing() {
         copy_dir(&copy, &cluster.data_dir(0));
         // Start it twice, as a supervisor that restarts failed processes would.
         for start in 1..=2 {
-            let log = ends_without_an_answer(&mut cluster, 0).await;
+            let log = ends_without_an_answer(&mut cluster, 0, &[1, 2]).await;
             assert!(log.contains(&format!("member remove {id:x}")), "start {start}: {log}");
         }
         // Do what the member's log advises: remove the member and add it again.
