@@ -12,13 +12,17 @@ use super::link::{EtcdLink, Found, SILENCE};
 use super::member::Local;
 use super::message::Kind;
 
-/// Runs as long as the addresses count. etcd keeps one stream for each receiver, so several Kelson members
-/// take it from each other in turn. Raft repeats what is lost then.
+/// etcd keeps one stream for each receiver, so several Kelson members take it from each other in turn. Raft
+/// repeats what is lost then.
 pub(super) async fn run(local: Arc<Local>, links: impl Fn() -> Vec<Arc<EtcdLink>>) {
     let mut pairs = BTreeMap::<(u64, u64), JoinSet<()>>::new();
-    while local.peers.moved().peer_urls().is_some() {
+    while local.peers.moved().has_addresses() {
         let mut etcds = links();
         etcds.retain(|link| link.is_present());
+        if !local.peers.moved().is_under_way() {
+            etcds.clear();
+            pairs.clear();
+        }
         for from in &etcds {
             for to in etcds.iter().filter(|to| to.id != from.id) {
                 let task = pairs.entry((from.id, to.id)).or_default();

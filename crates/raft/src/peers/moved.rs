@@ -33,6 +33,17 @@ impl Moved {
         addresses.count_after(membership).then_some(addresses.peer_urls)
     }
 
+    /// Whether `kelson readdress` was ever used on this member.
+    pub(crate) fn has_addresses(&self) -> bool {
+        self.addresses.lock().is_some()
+    }
+
+    /// Whether the state has other addresses than those that count.
+    pub(crate) fn is_under_way(&self) -> bool {
+        self.peer_urls()
+            .is_some_and(|urls| unwritten(&self.reader.members(), &urls).next().is_some())
+    }
+
     /// Lets the addresses count after the change in etcd's form that is applied next, unless it leaves
     /// none to write. Blocks.
     pub(crate) fn outlive(&self, id: LogId, change: &MembersChange) -> Result<(), OpenError> {

@@ -311,6 +311,15 @@ fn members_that_run_etcd_and_are_ahead_elect_each_other_at_new_addresses() {
         wait_for_new_addresses(&mixed, 0);
         assert_eq!(mixed.ctl(0, &["get", "ahead", "--print-value-only"]).trim().len(), 7000);
         mixed.assert_same();
+
+        // With nothing to write, Kelson leaves the streams between the others alone.
+        mixed.cluster.stop(0);
+        readdress(&mixed, &[0]);
+        mixed.start_kelson(0);
+        let taken = || mixed.log(1).matches("closed an existing TCP streaming connection").count();
+        let before = taken();
+        std::thread::sleep(Duration::from_secs(4));
+        assert!(taken() < before + 4, "{}", mixed.cluster.log_tail(1));
     }
 }
 
