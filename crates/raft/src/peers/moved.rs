@@ -47,26 +47,57 @@ impl Moved {
     /// Lets the addresses count after the change in etcd's form that is applied next, unless it leaves
     /// none to write. Blocks.
     pub(crate) fn outlive(&self, id: LogId, change: &MembersChange) -> Result<(), OpenError> {
-        let (Some(mut peer_urls), Some(dir)) = (self.peer_urls(), self.data_dir.upgrade()) else {
+        let Some(mut addresses) = self.renewed(id) else { return Ok(()) };
+        let before = self.reader.members();
+        let kept = before.iter().filter(|row| !change.remove.contains(&row.id));
+        let after = kept.map(|row| change.put.iter().find(|new| new.id == row.id).unwrap_or(row));
+        let after: Vec<Member> = after.cloned().collect();
+        take_updates(&mut addresses.peer_urls, &before, &after);
+        if unwritten(&after, &addresses.peer_urls).next().is_none() {
+            return Ok(());
+        }
+        self.keep(addresses)
+    }
+
+    /// Lets the addresses count after a snapshot of a mixed cluster, which may have only some of them.
+    /// Blocks.
+    pub(crate) fn outlive_snapshot(
+        &self,
+        id: LogId,
+        install: impl FnOnce(),
+    ) -> Result<(), OpenError> {
+        let Some(mut addresses) = self.renewed(id).filter(|_| self.reader.is_mixed()) else {
+            install();
             return Ok(());
         };
-        let mut rows = self.reader.members();
-        rows.retain(|row| !change.remove.contains(&row.id));
-        for row in &mut rows {
-            let Some(new) = change.put.iter().find(|new| new.id == row.id) else { continue };
-            if new.peer_ur_ls != row.peer_ur_ls && new.peer_ur_ls != [PARKED] {
-                // A later `member update` counts more.
-                peer_urls.insert(row.id, new.peer_ur_ls.clone());
-            }
-            row.peer_ur_ls.clone_from(&new.peer_ur_ls);
-        }
-        let is_newer = self.addresses.lock().as_ref().is_some_and(|known| known.since < id);
-        if is_newer && unwritten(&rows, &peer_urls).next().is_some() {
-            let addresses = Addresses { since: id, peer_urls };
+        let before = self.reader.members();
+        self.keep(addresses.clone())?;
+        install();
+        take_updates(&mut addresses.peer_urls, &before, &self.reader.members());
+        self.keep(addresses)
+    }
+
+    /// The addresses that count now, to count until after this entry. `None` if they do so already.
+    fn renewed(&self, id: LogId) -> Option<Addresses> {
+        let is_newer = self.addresses.lock().as_ref()?.since < id;
+        Some(Addresses { since: id, peer_urls: self.peer_urls().filter(|_| is_newer)? })
+    }
+
+    fn keep(&self, addresses: Addresses) -> Result<(), OpenError> {
+        if let Some(dir) = self.data_dir.upgrade() {
             addresses.write(&dir)?;
             *self.addresses.lock() = Some(addresses);
         }
         Ok(())
+    }
+}
+
+/// A later `member update` counts more than `kelson readdress`.
+fn take_updates(peer_urls: &mut PeerUrls, before: &[Member], after: &[Member]) {
+    for new in after.iter().filter(|new| new.peer_ur_ls != [PARKED]) {
+        if before.iter().any(|row| row.id == new.id && row.peer_ur_ls != new.peer_ur_ls) {
+            peer_urls.insert(new.id, new.peer_ur_ls.clone());
+        }
     }
 }
 

@@ -287,12 +287,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             return Err(io::Error::other("the own state cannot be installed"));
         };
         let applied = received.applied();
-        let store = self.store.clone();
+        let (store, peers) = (self.store.clone(), self.peers.clone());
         let installing = blocking(self.is_simulated, move || {
             let mut store = store.lock();
             let store = store.as_mut().ok_or_else(stopped)?;
-            store.install(*received).unwrap_or_else(|e| abort("install a snapshot", &e));
-            Ok::<(), io::Error>(())
+            let install = || {
+                store.install(*received).unwrap_or_else(|e| abort("install a snapshot", &e));
+            };
+            peers.moved().outlive_snapshot(applied, install).map_err(io::Error::other)
         });
         installing.await.unwrap_or_else(|e| abort("install a snapshot", &e))?;
         self.progress.forget_membership(0);
