@@ -8,6 +8,8 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
+use kelson_api::etcdserverpb::Member;
+use kelson_storage::etcd::parse_member;
 use tokio::task::JoinSet;
 use tonic::body::Body;
 
@@ -35,6 +37,12 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
+    /// The rows in an answer to `/members`.
+    pub(crate) fn members(&self) -> Option<Vec<Member>> {
+        let rows: Vec<serde_json::Value> = serde_json::from_slice(&self.body).ok()?;
+        rows.iter().map(|row| parse_member(row.to_string().as_bytes())).collect()
+    }
+
     /// The beginning of the body, for errors.
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body[..self.body.len().min(300)]).trim().to_owned()

@@ -19,7 +19,7 @@ use tonic::body::Body;
 use super::link::{EtcdLink, Found, SILENCE};
 use super::member::{Local, PEER_URLS, RECEIVER, SENDER, is_supported};
 use super::message::{Frames, Kind, MESSAGE_BYTES_MAX, Message};
-use super::{follow, lead, queue, relay, snapshot, stand_in};
+use super::{follow, lead, queue, readdress, relay, snapshot, stand_in};
 use crate::core::etcd_http::{CLUSTER_ID, FROM_KELSON, id_in, whole};
 use crate::storage::status::Status;
 
@@ -61,7 +61,8 @@ impl EtcdPeers {
         peers.local.spawn(peers.clone().run());
         let known = peers.clone();
         let links = move || known.links.lock().values().cloned().collect();
-        peers.local.spawn(relay::run(peers.local.clone(), links));
+        peers.local.spawn(relay::run(peers.local.clone(), links.clone()));
+        peers.local.spawn(readdress::run(peers.local.clone(), links));
         peers
     }
 

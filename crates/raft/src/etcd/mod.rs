@@ -7,7 +7,7 @@
 //! - `stand_in` answers the calls that this member makes to Kelson members, by asking the etcd:
 //!   `replicate` for log entries, `changes` for members, and `side` for leases, hashes and the version.
 //! - `message` reads the two formats of etcd's streams.
-//! - `relay` connects members that run etcd with each other after all have moved.
+//! - After all members have moved, `relay` connects those that run etcd, and `readdress` tells them the URLs.
 //! - `snapshot` sends and receives the whole state.
 //!
 //! A cluster is *mixed* while the state or the log allows an etcd (`Programs`). Otherwise only an
@@ -21,6 +21,7 @@ mod listen;
 mod member;
 pub mod message;
 mod queue;
+mod readdress;
 mod relay;
 mod replicate;
 mod side;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use kelson_api::peer::peer_client::PeerClient;
 use kelson_api::peer::{DescribeReply, DescribeRequest};
 use kelson_storage::Identity;
-use kelson_storage::etcd::parse_member;
 use tonic::{Response, Status};
 
 use crate::core::config::{NodeConfig, sorted};
@@ -183,11 +182,9 @@ pub(crate) async fn describe(
 /// The same for a member that runs etcd; `None` if there is none.
 async fn describe_etcd(connect: &PeerConnector, url: &str) -> Option<DescribeReply> {
     let answer = ask_etcd(connect, url, "/members").await?;
-    let rows: Vec<serde_json::Value> = serde_json::from_slice(&answer.body).ok()?;
-    let members = rows.iter().map(|row| parse_member(row.to_string().as_bytes()));
     Some(DescribeReply {
         cluster_id: etcd_http::id_in(&answer.headers, CLUSTER_ID)?,
-        members: members.collect::<Option<_>>()?,
+        members: answer.members()?,
         ..DescribeReply::default()
     })
 }

@@ -9,6 +9,5 @@ pub(crate) mod etcd_rule;
 pub(crate) mod force_new_cluster;
 pub(crate) mod join;
 pub(crate) mod leaving;
-pub(crate) mod readdress;
 pub(crate) mod sole_voter;
 pub(crate) mod transfer;

@@ -27,7 +27,6 @@ use crate::membership::disk_stall::DiskStallMonitor;
 use crate::membership::etcd_changes::EtcdChanges;
 use crate::membership::etcd_rule::EtcdRule;
 use crate::membership::join::FirstStart;
-use crate::membership::readdress;
 use crate::membership::transfer::LeadershipTransfer;
 use crate::offline::open::OpenedFiles;
 use crate::peers::Peers;
@@ -279,7 +278,7 @@ impl<'a> Base<'a> {
     fn start_changes(
         &self,
         Consensus { raft, status, .. }: &Consensus,
-        Requests { forwarder, leadership_check, .. }: &Requests,
+        Requests { leadership_check, .. }: &Requests,
     ) -> (Arc<MembershipChanger>, LeadershipTransfer) {
         let Self { config, reader, peers, .. } = self;
         let transfer = LeadershipTransfer {
@@ -304,12 +303,6 @@ impl<'a> Base<'a> {
             etcd_changes,
             config,
         );
-        tokio::spawn(readdress::run(
-            peers.clone(),
-            changer.clone(),
-            forwarder.clone(),
-            status.clone(),
-        ));
         (changer, transfer)
     }
 

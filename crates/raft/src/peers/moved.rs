@@ -26,11 +26,12 @@ pub(crate) struct Moved {
 }
 
 impl Moved {
-    /// The addresses, as long as they count.
+    /// The addresses, as long as they count. They do so again if a late request has parked a member.
     pub(crate) fn peer_urls(&self) -> Option<PeerUrls> {
         let addresses = self.addresses.lock().clone()?;
         let membership = self.reader.membership().map(|(id, _)| id);
-        addresses.count_after(membership).then_some(addresses.peer_urls)
+        let is_parked = || self.reader.members().iter().any(|row| row.peer_ur_ls == [PARKED]);
+        (addresses.count_after(membership) || is_parked()).then_some(addresses.peer_urls)
     }
 
     /// Whether `kelson readdress` was ever used on this member.

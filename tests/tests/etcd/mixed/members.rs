@@ -323,6 +323,30 @@ fn members_that_run_etcd_and_are_ahead_elect_each_other_at_new_addresses() {
     }
 }
 
+/// The leader can send the snapshot only to the new address, and it has only some of the others then.
+#[test]
+fn the_only_kelson_member_needs_a_snapshot_at_its_new_address() {
+    for moved in [Cluster::renew_addresses, Cluster::exchange_addresses] {
+        let mut mixed =
+            Mixed::start("3.7", 3, &["--snapshot-count=10", "--snapshot-catchup-entries=5"]);
+        mixed.swap_in(0);
+        mixed.cluster.kill(0);
+        (0..30).for_each(|_| drop(mixed.ctl(1, &["put", "ahead", "x"])));
+        (1..3).for_each(|member| mixed.cluster.kill(member));
+        moved(&mut mixed.cluster);
+        readdress(&mixed, &[0]);
+        mixed.cluster.spawn(0);
+        mixed.cluster.become_of(&etcd(mixed.release));
+        (1..3).for_each(|member| mixed.cluster.spawn(member));
+        wait_for_new_addresses(&mixed, 0);
+        mixed.assert_same();
+
+        // What a request does that comes after the move has ended.
+        mixed.ctl(1, &["member", "update", &mixed.id(2), "--peer-urls=http://127.0.0.1:0"]);
+        wait_for_new_addresses(&mixed, 1);
+    }
+}
+
 /// etcd's files do not say that the dead member runs Kelson.
 #[test]
 fn the_member_that_is_swapped_last_learns_that_no_etcd_is_left() {

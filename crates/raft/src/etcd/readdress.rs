@@ -1,0 +1,92 @@
+//! Writes the addresses of `kelson readdress` into the log of a mixed cluster, one member after the other.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Method;
+use kelson_api::etcdserverpb::Member;
+use kelson_api::peer::change_members_request::Change;
+use kelson_api::peer::{ChangeMembersRequest, UpdateMember};
+
+use super::link::{EtcdLink, SILENCE};
+use super::member::Local;
+use super::message::{Kind, Message};
+use crate::core::etcd_entry::conf_change;
+use crate::peers::moved::{PARKED, PeerUrls, unwritten};
+use crate::storage::status::Status;
+
+/// Pause between two changes.
+const PAUSE: Duration = Duration::from_millis(100);
+
+pub(super) async fn run(local: Arc<Local>, links: impl Fn() -> Vec<Arc<EtcdLink>>) {
+    let (moved, own) = (local.peers.moved(), local.identity.member_id);
+    while moved.has_addresses() {
+        let is_due = moved.is_under_way() && local.peers.programs().is_mixed();
+        let Some(peer_urls) = moved.peer_urls().filter(|_| is_due) else {
+            tokio::time::sleep(local.election_timeout).await;
+            continue;
+        };
+        let Status { leader, is_leader, .. } = *local.status.borrow();
+        if is_leader {
+            let change = next_change(&local.reader.members(), &peer_urls, own);
+            if change.is_some()
+                && let Err(error) =
+                    local.membership_changer.change(ChangeMembersRequest { change }).await
+            {
+                tracing::warn!(%error, "cannot write the new address of a member yet");
+            }
+        } else if let Some(etcd) = links().iter().find(|link| Some(link.id) == leader) {
+            propose(etcd, &peer_urls).await;
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Proposes the next change to the etcd that leads. It goes by the rows of the leader: this member may need
+/// a snapshot, which the leader can only send to its new address.
+async fn propose(etcd: &EtcdLink, peer_urls: &PeerUrls) {
+    let (local, own) = (&etcd.local, etcd.local.identity.member_id);
+    let listed = async || etcd.call(Method::GET, "/members", "", SILENCE).await.ok()?.members();
+    let Some(rows) = listed().await else { return };
+    let is_own =
+        |urls: &[String]| BTreeSet::from_iter(urls) == BTreeSet::from_iter(&local.peer_urls);
+    let is_cut_off = unwritten(&rows, peer_urls).any(|(id, urls)| id == own && is_own(urls));
+    // Otherwise, it has yet to learn of changes that may count more.
+    if !is_cut_off && !has_same_urls(&rows, &local.reader.members()) {
+        return;
+    }
+    let Some(change) = next_change(&rows, peer_urls, own) else { return };
+    etcd.send(Message {
+        entries: vec![conf_change(change).entry()],
+        ..Message::new(Kind::Propose, 0)
+    });
+    // etcd drops a change without a word while another one is under way.
+    let made = async {
+        while listed().await.is_some_and(|now| has_same_urls(&now, &rows)) {
+            tokio::time::sleep(PAUSE).await;
+        }
+    };
+    drop(tokio::time::timeout(2 * local.election_timeout, made).await);
+}
+
+fn has_same_urls(one: &[Member], other: &[Member]) -> bool {
+    let urls = |rows: &[Member]| -> PeerUrls {
+        rows.iter().map(|row| (row.id, row.peer_ur_ls.clone())).collect()
+    };
+    urls(one) == urls(other)
+}
+
+/// The member `own` comes first.
+fn next_change(rows: &[Member], peer_urls: &PeerUrls, own: u64) -> Option<Change> {
+    let is_free = |(id, urls): &(u64, &[String])| {
+        let mut others = rows.iter().filter(|row| row.id != *id).flat_map(|row| &row.peer_ur_ls);
+        others.all(|url| !urls.contains(url))
+    };
+    let free = unwritten(rows, peer_urls).filter(is_free).min_by_key(|(id, _)| (*id != own, *id));
+    let (id, peer_urls) = match free {
+        Some((id, urls)) => (id, urls.to_vec()),
+        None => (unwritten(rows, peer_urls).map(|(id, _)| id).min()?, vec![PARKED.to_owned()]),
+    };
+    Some(Change::Update(UpdateMember { id, peer_urls }))
+}
