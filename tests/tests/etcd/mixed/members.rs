@@ -316,7 +316,7 @@ fn members_that_run_etcd_and_are_ahead_elect_each_other_at_new_addresses() {
         mixed.cluster.stop(0);
         readdress(&mixed, &[0]);
         mixed.start_kelson(0);
-        let taken = || mixed.log(1).matches("closed an existing TCP streaming connection").count();
+        let taken = || mixed.log(1).matches("closed TCP streaming connection").count();
         let before = taken();
         std::thread::sleep(Duration::from_secs(4));
         assert!(taken() < before + 4, "{}", mixed.cluster.log_tail(1));
