@@ -9,7 +9,7 @@ use kelson_api::etcdserverpb::Member;
 use kelson_api::peer::change_members_request::Change;
 use kelson_api::peer::{ChangeMembersRequest, UpdateMember};
 
-use super::link::{EtcdLink, SILENCE};
+use super::link::{EtcdLink, SILENCE, in_time};
 use super::member::Local;
 use super::message::{Kind, Message};
 use crate::core::etcd_entry::conf_change;
@@ -20,7 +20,7 @@ use crate::storage::status::Status;
 const PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(local: Arc<Local>, links: impl Fn() -> Vec<Arc<EtcdLink>>) {
-    let (moved, own) = (local.peers.moved(), local.identity.member_id);
+    let moved = local.peers.moved();
     while moved.has_addresses() {
         let is_due = moved.is_under_way() && local.peers.programs().is_mixed();
         let Some(peer_urls) = moved.peer_urls().filter(|_| is_due) else {
@@ -28,46 +28,60 @@ pub(super) async fn run(local: Arc<Local>, links: impl Fn() -> Vec<Arc<EtcdLink>
             continue;
         };
         let Status { leader, is_leader, .. } = *local.status.borrow();
-        if is_leader {
-            let change = next_change(&local.reader.members(), &peer_urls, own);
-            if change.is_some()
-                && let Err(error) =
-                    local.membership_changer.change(ChangeMembersRequest { change }).await
-            {
-                tracing::warn!(%error, "cannot write the new address of a member yet");
+        let made = match links().iter().find(|link| Some(link.id) == leader) {
+            _ if is_leader => write(&local, &peer_urls).await.map_err(|error| error.to_string()),
+            Some(etcd) => {
+                propose(etcd, &peer_urls).await.map_err(|error| error.message().to_owned())
             }
-        } else if let Some(etcd) = links().iter().find(|link| Some(link.id) == leader) {
-            propose(etcd, &peer_urls).await;
+            None => Ok(()),
+        };
+        if let Err(error) = made {
+            tracing::warn!(error, "cannot write the new address of a member yet");
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
+/// Makes the next change as the leader.
+async fn write(local: &Local, peer_urls: &PeerUrls) -> Result<(), kelson_api::Error> {
+    let change = next_change(&local.reader.members(), peer_urls, local.identity.member_id);
+    if change.is_some() {
+        local.membership_changer.change(ChangeMembersRequest { change }).await?;
+    }
+    Ok(())
+}
+
 /// Proposes the next change to the etcd that leads. It goes by the rows of the leader: this member may need
 /// a snapshot, which the leader can only send to its new address.
-async fn propose(etcd: &EtcdLink, peer_urls: &PeerUrls) {
+async fn propose(etcd: &EtcdLink, peer_urls: &PeerUrls) -> Result<(), tonic::Status> {
     let (local, own) = (&etcd.local, etcd.local.identity.member_id);
-    let listed = async || etcd.call(Method::GET, "/members", "", SILENCE).await.ok()?.members();
-    let Some(rows) = listed().await else { return };
+    let listed = async || {
+        let answer = etcd.call(Method::GET, "/members", "", SILENCE).await?;
+        answer
+            .members()
+            .ok_or_else(|| tonic::Status::unavailable(format!("/members: {}", answer.text())))
+    };
+    let rows = listed().await?;
     let is_own =
         |urls: &[String]| BTreeSet::from_iter(urls) == BTreeSet::from_iter(&local.peer_urls);
     let is_cut_off = unwritten(&rows, peer_urls).any(|(id, urls)| id == own && is_own(urls));
     // Otherwise, it has yet to learn of changes that may count more.
     if !is_cut_off && !has_same_urls(&rows, &local.reader.members()) {
-        return;
+        return Ok(());
     }
-    let Some(change) = next_change(&rows, peer_urls, own) else { return };
+    let Some(change) = next_change(&rows, peer_urls, own) else { return Ok(()) };
     etcd.send(Message {
         entries: vec![conf_change(change).entry()],
         ..Message::new(Kind::Propose, 0)
     });
     // etcd drops a change without a word while another one is under way.
     let made = async {
-        while listed().await.is_some_and(|now| has_same_urls(&now, &rows)) {
+        while has_same_urls(&listed().await?, &rows) {
             tokio::time::sleep(PAUSE).await;
         }
+        Ok(())
     };
-    drop(tokio::time::timeout(2 * local.election_timeout, made).await);
+    in_time(2 * local.election_timeout, made).await?
 }
 
 fn has_same_urls(one: &[Member], other: &[Member]) -> bool {
