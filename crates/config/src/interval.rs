@@ -1,4 +1,5 @@
-//! How often a task runs: after a fixed time, or by a cron line, whose times are in UTC.
+//! How often a task runs: after a fixed time, or by a cron line, whose times are in UTC. A line means
+//! what it means in a CronJob of Kubernetes.
 
 use std::time::Duration;
 
@@ -14,6 +15,9 @@ const ALL_KINDS: u64 = 9 * 366;
 
 /// Runs that are looked at to find the longest pause between two. They cover a week of most lines.
 const LOOK_AHEAD: usize = 200;
+
+const MONTHS: &str = "jan feb mar apr may jun jul aug sep oct nov dec";
+const WEEKDAYS: &str = "sun mon tue wed thu fri sat";
 
 /// How often a task runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,20 +72,33 @@ impl Interval {
 
 impl Cron {
     fn parse(text: &str) -> Result<Self, String> {
-        let fields: Vec<&str> = text.split_whitespace().collect();
+        let line = match text {
+            "@hourly" => "0 * * * *",
+            "@daily" | "@midnight" => "0 0 * * *",
+            "@weekly" => "0 0 * * 0",
+            "@monthly" => "0 0 1 * *",
+            "@yearly" | "@annually" => "0 0 1 1 *",
+            _ if text.starts_with('@') => {
+                return Err("expected @hourly, @daily, @weekly, @monthly or @yearly".to_owned());
+            }
+            _ if text.contains("TZ=") => return Err("a cron line is always in UTC".to_owned()),
+            line => line,
+        };
+        let fields: Vec<&str> = line.split_whitespace().collect();
         let [minutes, hours, days, months, weekdays] = fields[..] else {
             return Err("a cron line has five fields: minute hour day month weekday".to_owned());
         };
-        let week = numbers(weekdays, 0, 7)?;
+        let is_open =
+            |field: &str| field.split(',').any(|part| matches!(part, "*" | "?" | "*/1" | "?/1"));
+        let week = numbers(weekdays, (0, 6), WEEKDAYS)?;
         let cron = Self {
-            text: fields.join(" "),
-            minutes: numbers(minutes, 0, 59)?,
-            hours: numbers(hours, 0, 23)?,
-            days: numbers(days, 1, 31)?,
-            months: numbers(months, 1, 12)?,
-            // Sunday is 0 and 7.
+            text: text.split_whitespace().collect::<Vec<_>>().join(" "),
+            minutes: numbers(minutes, (0, 59), "")?,
+            hours: numbers(hours, (0, 23), "")?,
+            days: numbers(days, (1, 31), "")?,
+            months: numbers(months, (1, 12), MONTHS)?,
             weekdays: week | (week >> 7),
-            is_either_day: !days.starts_with('*') && !weekdays.starts_with('*'),
+            is_either_day: !is_open(days) && !is_open(weekdays),
         };
         match cron.next(0) {
             Some(_) => Ok(cron),
@@ -114,12 +131,16 @@ fn has(set: u64, number: u64) -> bool {
     (set >> number) & 1 == 1
 }
 
-/// Reads a field such as `*`, `5`, `1-5`, `*/15` or `0,30`.
-fn numbers(field: &str, min: u64, max: u64) -> Result<u64, String> {
-    let wrong = || format!("\"{field}\" is not from {min} to {max}, nor a list of such numbers");
+/// Reads a field such as `*`, `5`, `mon-fri`, `*/15`, `0/6` or `0,30`. The first of `names` is `min`.
+fn numbers(field: &str, (min, max): (u64, u64), names: &str) -> Result<u64, String> {
+    // Sunday is also 7.
+    let most = max + u64::from(names == WEEKDAYS);
+    let wrong = || format!("\"{field}\" is not from {min} to {most}, nor a list of such numbers");
     let number = |text: &str| {
-        let number = text.parse().ok().filter(|number| (min..=max).contains(number));
-        number.ok_or_else(wrong)
+        let mut named = names.split_whitespace().zip(min..);
+        let named = named.find(|(name, _)| name.eq_ignore_ascii_case(text));
+        let number = named.map(|(_, number)| number).or_else(|| text.parse().ok());
+        number.filter(|number| (min..=most).contains(number)).ok_or_else(wrong)
     };
     let mut set = 0;
     for part in field.split(',') {
@@ -127,7 +148,8 @@ fn numbers(field: &str, min: u64, max: u64) -> Result<u64, String> {
         let step = step.map_or(Ok(1), |step| step.parse::<usize>().map_err(|_| wrong()))?;
         let (first, last) = match range.split_once('-') {
             Some((first, last)) => (number(first)?, number(last)?),
-            None if range == "*" => (min, max),
+            None if range == "*" || range == "?" => (min, max),
+            None if part.contains('/') => (number(range)?, max.max(number(range)?)),
             None => (number(range)?, number(range)?),
         };
         if step == 0 || first > last {
@@ -141,10 +163,15 @@ fn numbers(field: &str, min: u64, max: u64) -> Result<u64, String> {
 impl FlagValue for Interval {
     const KIND: ValueKind = ValueKind::Duration;
     fn parse(text: &str) -> Result<Self, InvalidValue> {
-        match parse_duration(text) {
-            Some(interval) => Ok(Self::Every(interval)),
-            None if text.trim().contains(' ') => Ok(Cron::parse(text).map(Self::Cron)?),
-            None => Err("parse error".into()),
+        let text = text.trim();
+        match text.strip_prefix("@every ") {
+            None if text.starts_with('@') || text.contains(char::is_whitespace) => {
+                Ok(Cron::parse(text).map(Self::Cron)?)
+            }
+            every => {
+                let interval = parse_duration(every.unwrap_or(text).trim());
+                Ok(Self::Every(interval.ok_or("parse error")?))
+            }
         }
     }
     fn show(&self) -> String {
@@ -181,6 +208,12 @@ mod tests {
             ("0 0 29 2 *", "26-12-24 00:00", "28-02-29 00:00"),
             ("0 0 * * 7", "26-12-24 00:00", "26-12-27 00:00"),
             ("5,10 0 1 * 1", "26-12-24 00:00", "26-12-28 00:05"),
+            ("0 0/6 * * *", "26-12-24 00:00", "26-12-24 06:00"),
+            ("0 0 ? * 1/2", "26-12-25 00:00", "26-12-28 00:00"),
+            ("0 0 */2 * MON", "26-12-24 00:00", "26-12-25 00:00"),
+            ("0 3 * Feb-MAR mon-fri", "26-12-24 00:00", "27-02-01 03:00"),
+            ("@daily", "26-12-24 00:00", "26-12-25 00:00"),
+            ("@weekly", "26-12-24 00:00", "26-12-27 00:00"),
         ] {
             let Ok(Interval::Cron(cron)) = Interval::parse(line) else { panic!("{line}") };
             assert_eq!(cron.next(seconds(after)), Some(seconds(next)), "{line} after {after}");
@@ -191,6 +224,10 @@ mod tests {
         {
             assert!(Interval::parse(wrong).is_err(), "{wrong}");
         }
+        for (wrong, hint) in [("@reboot", "@daily"), ("CRON_TZ=CET 0 2 * * *", "UTC")] {
+            assert!(Interval::parse(wrong).expect_err(wrong).to_string().contains(hint), "{wrong}");
+        }
+        assert_eq!(Interval::parse("@every 90m"), Interval::parse("1h30m"));
     }
 
     #[test]
