@@ -6,7 +6,7 @@ use std::time::Duration;
 use time::OffsetDateTime;
 
 use super::invalid::InvalidValue;
-use super::value::{FlagValue, ValueKind, parse_duration, show_duration};
+use super::value::{FlagValue, ValueKind, parse_long_duration, show_duration};
 
 const DAY: u64 = 24 * 3600;
 
@@ -168,10 +168,7 @@ impl FlagValue for Interval {
             None if text.starts_with('@') || text.contains(char::is_whitespace) => {
                 Ok(Cron::parse(text).map(Self::Cron)?)
             }
-            every => {
-                let interval = parse_duration(every.unwrap_or(text).trim());
-                Ok(Self::Every(interval.ok_or("parse error")?))
-            }
+            every => parse_long_duration(every.unwrap_or(text).trim()).map(Self::Every),
         }
     }
     fn show(&self) -> String {
@@ -228,6 +225,11 @@ mod tests {
             assert!(Interval::parse(wrong).expect_err(wrong).to_string().contains(hint), "{wrong}");
         }
         assert_eq!(Interval::parse("@every 90m"), Interval::parse("1h30m"));
+        assert_eq!(Interval::parse("1w1d12h"), Interval::parse("204h"));
+        let keep_for = crate::FLAGS.iter().find(|flag| flag.name == "backup-keep-for");
+        let (parse, mut config) = (keep_for.expect("a flag").parse, crate::Config::default());
+        assert!(parse(&mut config, "1mo").is_err() && parse(&mut config, "30d").is_ok());
+        assert_eq!(config.backup_keep_for, Duration::from_secs(30 * DAY));
     }
 
     #[test]

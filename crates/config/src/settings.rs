@@ -221,6 +221,9 @@ pub(super) fn expected(name: &str) -> Option<String> {
         ValueKind::Duration if flag.name == "backup-interval" => {
             "a time such as 1h, or a cron line such as 30 2 * * *".to_owned()
         }
+        ValueKind::Duration if flag.name == "backup-keep-for" => {
+            "a time in hours, days or weeks, such as 12h, 30d or 8w".to_owned()
+        }
         ValueKind::Duration => "a time with its unit, such as 100ms, 5s or 1h".to_owned(),
         ValueKind::List if flag.name.ends_with("-urls") => {
             "URLs, such as http://10.0.0.1:2379".to_owned()

@@ -139,6 +139,21 @@ pub(super) fn parse_integer(text: &str) -> Option<i128> {
 /// refused, because no flag has a use for them.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
+    duration_in(text, unit_nanos)
+}
+
+/// Parses a duration that may also have days and weeks, which Go lacks. Months and years have no fixed
+/// length.
+pub(super) fn parse_long_duration(text: &str) -> Result<Duration, InvalidValue> {
+    let nanos = |unit: &str| match unit {
+        "d" => Some(24 * unit_nanos("h")?),
+        "w" => Some(7 * 24 * unit_nanos("h")?),
+        unit => unit_nanos(unit),
+    };
+    duration_in(text, nanos).ok_or_else(|| "parse error".into())
+}
+
+fn duration_in(text: &str, unit_nanos: fn(&str) -> Option<u128>) -> Option<Duration> {
     let mut rest = text.strip_prefix('+').unwrap_or(text);
     if rest == "0" {
         return Some(Duration::ZERO);

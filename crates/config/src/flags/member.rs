@@ -1,7 +1,7 @@
 //! The flags of the member itself: its data, timing, addresses and limits.
 
 use super::{Effect, Flag, kind_of};
-use crate::value::FlagValue;
+use crate::value::{FlagValue, parse_long_duration};
 
 const NO_BBOLT: Effect = Effect::None("the store is not bbolt and writes in its own checkpoints");
 
@@ -213,12 +213,18 @@ pub(super) fn member_flags() -> Vec<Flag> {
             Full,
             "Verified backups to keep; older ones are removed."
         ),
-        flag!(
-            "backup-keep-for",
-            backup_keep_for,
-            Full,
-            "Keep backups at least for this time, however many there are."
-        ),
+        Flag {
+            parse: |config, text| {
+                config.backup_keep_for = parse_long_duration(text)?;
+                Ok(())
+            },
+            ..flag!(
+                "backup-keep-for",
+                backup_keep_for,
+                Full,
+                "Keep backups at least for this time, however many there are."
+            )
+        },
         flag!(
             "backup-lag",
             backup_lag,
