@@ -21,14 +21,25 @@ impl UtcTime {
     }
 
     /// Reads `2026-12-24T18:30:05Z`. A space may stand for `T`, dashes for colons, and the `Z`, the
-    /// seconds and the whole time of day may be missing.
+    /// seconds and the whole time of day may be missing. An offset such as `+01:00` may stand for the `Z`.
+    /// A fraction of a second is dropped.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let text = text.strip_suffix('Z').unwrap_or(text);
+        let text = text.trim();
+        let in_utc = text.strip_suffix('Z').or_else(|| text.strip_suffix(" UTC"));
+        let text = in_utc.unwrap_or(text);
         let (date, clock) = text.split_once(['T', ' ']).unwrap_or((text, "0:0"));
+        let (clock, offset) = split_offset(clock)?;
+        if in_utc.is_some() && offset != 0 {
+            return None;
+        }
+        let (clock, fraction) = clock.split_once(['.', ',']).unwrap_or((clock, ""));
+        if !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
+            return None;
+        }
         let [year, month, day] = numbers(date)?[..] else { return None };
         let (hour, minute, second) = match numbers(clock)?[..] {
-            [hour, minute] => (hour, minute, 0),
+            [hour, minute] if fraction.is_empty() => (hour, minute, 0),
             [hour, minute, second] => (hour, minute, second),
             _ => return None,
         };
@@ -36,7 +47,7 @@ impl UtcTime {
         let month = Month::try_from(byte(month)?).ok()?;
         let date = Date::from_calendar_date(i32::from(year), month, byte(day)?).ok()?;
         let time = date.with_hms(byte(hour)?, byte(minute)?, byte(second)?).ok()?;
-        u64::try_from(time.assume_utc().unix_timestamp()).ok().map(Self)
+        Self::from_seconds(u64::try_from(time.assume_utc().unix_timestamp() - offset).ok()?)
     }
 
     /// `None`: the year has more than four digits.
@@ -63,6 +74,24 @@ impl UtcTime {
     pub(super) fn in_file_name(self) -> String {
         self.to_string().replace(':', "-")
     }
+}
+
+/// Takes an offset such as `+01:00` or `-0500` from the end of a time of day, and returns it in seconds. In a
+/// time without colons, dashes stand for them.
+fn split_offset(clock: &str) -> Option<(&str, i64)> {
+    let is_sign = |letter| letter == '+' || (letter == '-' && clock.contains(':'));
+    let Some(at) = clock.find(is_sign) else { return Some((clock, 0)) };
+    let (clock, offset) = (clock[..at].trim_end(), &clock[at..]);
+    let mut digits = offset[1..].replacen(':', "", 1);
+    // `18:30-05` could also mean five seconds.
+    if digits.len() == 2 && (offset.starts_with('+') || clock.matches(':').count() == 2) {
+        digits += "00";
+    }
+    let is_number = digits.len() == 4 && digits.bytes().all(|byte| byte.is_ascii_digit());
+    let number = digits.parse::<i64>().ok().filter(|_| is_number)?;
+    let (hours, minutes) = (number / 100, number % 100);
+    let sign = if offset.starts_with('-') { -1 } else { 1 };
+    (hours < 24 && minutes < 60).then_some((clock, sign * (hours * 60 + minutes) * 60))
 }
 
 fn numbers(text: &str) -> Option<Vec<u16>> {
@@ -102,13 +131,26 @@ mod tests {
         let time = UtcTime(1_798_137_005);
         assert_eq!(time.to_string(), "2026-12-24T18:30:05Z");
         assert_eq!(UtcTime::parse(&time.in_file_name()), Some(time));
-        for text in ["2026-12-24T18:30:05Z", "2026-12-24 18:30:05"] {
+        for text in [
+            "2026-12-24T18:30:05Z",
+            "2026-12-24 18:30:05",
+            "2026-12-24T18:30:05.987654Z",
+            "2026-12-24T18:30:05+00:00",
+            "2026-12-25T00:00:05,5+05:30",
+            "2026-12-24 13:30:05 -0500",
+            "2026-12-24 19:30:05+01",
+            "2026-12-24 18:30:05.1 +0000 UTC",
+        ] {
             assert_eq!(UtcTime::parse(text), Some(time), "{text}");
         }
         assert_eq!(UtcTime::parse("2026-12-24 18:30"), Some(UtcTime(1_798_137_000)));
         assert_eq!(UtcTime::parse("2026-12-24"), Some(UtcTime(1_798_070_400)));
         for text in ["", "yesterday", "2026-12", "2026-13-01", "2026-12-24T25:00", "1969-01-01"] {
             assert_eq!(UtcTime::parse(text), None, "{text}");
+        }
+        for clock in ["18:30-05", "18:30.5", "18:30:05+1", "18:30:05+01:00Z", "18:30 CET", "1:2+ä"]
+        {
+            assert_eq!(UtcTime::parse(&format!("2026-12-24 {clock}")), None, "{clock}");
         }
     }
 }

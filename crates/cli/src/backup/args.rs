@@ -117,7 +117,8 @@ fn from(command: Command) -> Command {
 }
 
 fn time(text: &str) -> Result<UtcTime, &'static str> {
-    UtcTime::parse(text).ok_or("expected a time in UTC, such as 2026-12-24T18:30:05Z")
+    UtcTime::parse(text)
+        .ok_or("expected a time such as 2026-12-24T18:30:05Z or 2026-12-24T19:30:05+01:00")
 }
 
 /// Adds the flags that choose a moment between two backups.
