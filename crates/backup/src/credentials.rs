@@ -59,15 +59,19 @@ pub(super) fn find(
         .to_owned())
 }
 
-/// Reads the keys of one profile from lines such as `[default]` and `aws_access_key_id = KEY`.
+/// Reads the keys of one profile from lines such as `[default]` and `aws_access_key_id = KEY`. It takes what
+/// the tools of AWS take between them: comments, quotes, capitals and a colon.
 fn profile_of(text: &str, profile: &str) -> Option<Credentials> {
     let (mut is_in_profile, mut key_id, mut secret_key, mut token) = (false, None, None, None);
-    for line in text.lines().map(str::trim) {
-        if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-            is_in_profile = name.trim() == profile;
-        } else if let Some((key, value)) = line.split_once('=').filter(|_| is_in_profile) {
-            let value = Some(value.trim().to_owned());
-            match key.trim() {
+    for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
+        if let Some(rest) = line.strip_prefix('[') {
+            // Also a broken heading ends the profile before it.
+            let name = rest.split_once(']').map(|(name, _)| name.trim());
+            let name = name.map(|name| name.strip_prefix("profile ").unwrap_or(name).trim());
+            is_in_profile = name == Some(profile);
+        } else if let Some((key, value)) = line.split_once(['=', ':']).filter(|_| is_in_profile) {
+            let value = Some(value_of(value)).filter(|value| !value.is_empty()).map(str::to_owned);
+            match key.trim().to_ascii_lowercase().as_str() {
                 "aws_access_key_id" => key_id = value,
                 "aws_secret_access_key" => secret_key = value,
                 "aws_session_token" => token = value,
@@ -76,6 +80,15 @@ fn profile_of(text: &str, profile: &str) -> Option<Credentials> {
         }
     }
     Some(Credentials::File { key_id: key_id?, secret_key: secret_key?, token })
+}
+
+/// A value without its quotes, and without a comment behind it.
+fn value_of(text: &str) -> &str {
+    let text = text.trim();
+    let quoted = |quote: char| Some(text.strip_prefix(quote)?.split_once(quote)?.0);
+    let comments = [" #", " ;", "\t#", "\t;"].into_iter().filter_map(|mark| text.find(mark));
+    let plain = text[..comments.min().unwrap_or(text.len())].trim_end();
+    quoted('"').or_else(|| quoted('\'')).unwrap_or(plain)
 }
 
 #[cfg(test)]
@@ -93,6 +106,24 @@ mod tests {
         };
         let read = |_: &Path| file.map(str::to_owned).ok_or(io::ErrorKind::NotFound.into());
         find(variable, read, cloud)
+    }
+
+    #[test]
+    fn a_profile_is_read_as_people_write_it() {
+        let keys = "aws_access_key_id = a\naws_secret_access_key = b#c:=\n";
+        let others = "aws_access_key_id = x\naws_secret_access_key = y\n";
+        let (key_id, secret_key) = ("a".to_owned(), "b#c:=".to_owned());
+        let expected = Some(Credentials::File { key_id, secret_key, token: None });
+        for text in [
+            format!("[default]\n{keys}[other] # the test account\n{others}"),
+            format!("[default]\n{keys}[other\n{others}"),
+            format!("[other]\n{others}[ profile default ] ; ours\n{keys}# aws_access_key_id = x"),
+            format!("\u{feff}[default]\n{keys}aws_session_token =\n").replace('\n', "\r\n"),
+            "[default]\nAWS_ACCESS_KEY_ID: a # new\naws_secret_access_key=\"b#c:=\" ; too"
+                .to_owned(),
+        ] {
+            assert_eq!(profile_of(&text, "default"), expected, "{text}");
+        }
     }
 
     #[test]
