@@ -76,6 +76,12 @@ impl Place {
         }
     }
 
+    /// The folder, if a backup may be unpacked in it: one for encrypted backups must never hold plain text.
+    #[must_use]
+    pub fn plain_folder(&self) -> Option<&Path> {
+        self.folder().filter(|_| !matches!(self, Self::Encrypted(..)))
+    }
+
     /// Names and sizes of all files, sorted by name. Files that are not complete are left out.
     ///
     /// # Errors

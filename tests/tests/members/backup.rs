@@ -20,6 +20,12 @@ use tonic::transport::Channel;
 /// By how much a restore raises the revision.
 const RAISE: i64 = 1_000_000_000;
 
+/// Made for these tests by `age-keygen`.
+pub(crate) const KEYS: [&str; 2] = [
+    "AGE-SECRET-KEY-146P07ZUL4KCF433XKYG8P862YP4H50K58CX6WWF0Z8F8NE2KU8LSC69Y7V",
+    "AGE-SECRET-KEY-1UNNWJP3T6DMXTMDZW0R6ZS4TXCXGLWSMYXCYX0FLZW5GFUQ0XS8Q35WFHA",
+];
+
 fn flags(folder: &Path, interval: &str, keep: usize) -> Vec<String> {
     vec![
         format!("--backup-to={}", folder.display()),
@@ -68,6 +74,14 @@ async fn put(channel: Channel, key: &str) -> i64 {
             pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..Default::default() };
         KvClient::new(channel.clone()).put(request).await
     };
+    once_healthy(ask).await.expect("a put").header.expect("a header").revision
+}
+
+/// Writes a value of 1 MiB that cannot be compressed, and so fills a file of changes.
+pub(crate) async fn put_large(server: &Member) -> i64 {
+    let value = std::iter::repeat_with(|| fastrand::u8(..)).take(1 << 20).collect();
+    let request = pb::PutRequest { key: "large".into(), value, ..Default::default() };
+    let ask = || async { KvClient::new(channel(server)).put(request.clone()).await };
     once_healthy(ask).await.expect("a put").header.expect("a header").revision
 }
 
@@ -286,4 +300,34 @@ async fn a_full_folder_stops_nothing_and_is_used_again_when_it_has_room() {
     let last = put(channel(&server), "served").await;
     std::fs::remove_file(&filler).expect("make room");
     backup_of(&image.mount_point(), last).await;
+}
+
+#[tokio::test]
+async fn no_plain_text_ever_lies_beside_encrypted_backups() {
+    let (folder, keys) = (tempfile::tempdir().expect("a folder"), tempfile::NamedTempFile::new());
+    let keys = keys.expect("a file");
+    std::fs::write(&keys, KEYS[0]).expect("writes");
+    let key_flag = format!("--backup-key-file={}", keys.path().display());
+    let server = Member::start(
+        &kelson_binary(),
+        &[flags(folder.path(), "1s", 100), vec![key_flag.clone()]].concat(),
+    );
+    let path = folder.path().to_owned();
+    let (end, has_ended) = std::sync::mpsc::channel::<()>();
+    let looker = std::thread::spawn(move || {
+        let mut names = std::collections::BTreeSet::new();
+        while has_ended.recv_timeout(Duration::from_millis(1)).is_err() {
+            let Ok(entries) = std::fs::read_dir(&path) else { break };
+            names.extend(entries.flatten().map(|entry| entry.file_name().display().to_string()));
+        }
+        names
+    });
+    let last = put_large(&server).await;
+    backup_of(folder.path(), last).await;
+    let from = format!("--from={}", folder.path().display());
+    kelson(&["backup", "verify", &from, &key_flag]).ok();
+    end.send(()).expect("it looks");
+    for name in looker.join().expect("no panic") {
+        assert!(name.contains(".age") || name.contains(".json"), "{name}");
+    }
 }

@@ -78,7 +78,7 @@ fn work_dir() -> Arg {
     Arg::new("work-dir")
         .long("work-dir")
         .value_name("FOLDER")
-        .help("where to unpack it for that time [default: with the backups, or $TMPDIR]")
+        .help("where to unpack it for that time [default: with unencrypted backups, or $TMPDIR]")
 }
 
 /// Flags for a bucket and for encrypted backups, as the server has them.

@@ -126,7 +126,8 @@ fn table(all: &[Found]) -> String {
 /// Where a backup is unpacked for a short time.
 fn work_dir(folder: &Folder, matches: &ArgMatches) -> PathBuf {
     let given = matches.get_one::<String>("work-dir").map(PathBuf::from);
-    given.unwrap_or_else(|| folder.place().folder().map_or_else(std::env::temp_dir, PathBuf::from))
+    let beside = || folder.place().plain_folder().map(PathBuf::from);
+    given.or_else(beside).unwrap_or_else(std::env::temp_dir)
 }
 
 fn verify(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {

@@ -34,7 +34,7 @@ pub struct Schedule {
     to: String,
     bucket: BucketSettings,
     key_file: String,
-    /// Where a backup from a bucket is unpacked for its trial.
+    /// Where a backup is unpacked for its trial, if it is encrypted or in a bucket.
     work_dir: PathBuf,
     interval: Interval,
     keep: Keep,
@@ -195,7 +195,7 @@ impl Attempt {
         cluster: &Cluster,
         untested: Option<Record>,
     ) -> Result<(), BackupError> {
-        let work_dir = folder.place().folder().unwrap_or(&self.schedule.work_dir);
+        let work_dir = folder.place().plain_folder().unwrap_or(&self.schedule.work_dir);
         let mut steps = Steps::new(&self.app, work_dir);
         let mut after = |bytes| steps.after(bytes);
         folder.remove_parts(cluster)?;
