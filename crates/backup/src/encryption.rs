@@ -31,7 +31,10 @@ const HEADER_LEN: u64 = 184;
 
 /// The keys of a key file. The first one encrypts, and any may decrypt.
 #[derive(Clone, Debug)]
-pub struct Keys(Vec<Key>);
+pub struct Keys {
+    path: String,
+    all: Vec<Key>,
+}
 
 #[derive(Clone)]
 struct Key {
@@ -53,11 +56,17 @@ impl Keys {
     pub fn read(path: &str) -> Result<Self, String> {
         let text =
             fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?;
-        Self::parse(&text).map_err(|reason| format!("{path}: {reason}"))
+        let keys = Self::parse(&text).map_err(|reason| format!("{path}: {reason}"))?;
+        Ok(Self { path: path.to_owned(), ..keys })
+    }
+
+    /// The keys that the file has now.
+    pub(super) fn read_again(&self) -> io::Result<Self> {
+        Self::read(&self.path).map_err(io::Error::other)
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        let lines = text.lines().map(str::trim);
+        let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
         let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
         let keys = lines.enumerate().map(|(index, line)| {
             let key = private_key(line).and_then(|private| Key::new(private).ok());
@@ -67,12 +76,15 @@ impl Keys {
             ))
         });
         let keys = keys.collect::<Result<Vec<Key>, String>>()?;
-        if keys.is_empty() { Err("it has no key".to_owned()) } else { Ok(Self(keys)) }
+        if keys.is_empty() {
+            return Err("it has no key".to_owned());
+        }
+        Ok(Self { path: String::new(), all: keys })
     }
 
     /// Begins an encrypted file.
     pub(super) fn encrypt<W: Write>(&self, mut out: W) -> io::Result<Encrypted<W>> {
-        let (header, key) = header(&self.0[0]).map_err(failed)?;
+        let (header, key) = header(&self.all[0]).map_err(failed)?;
         out.write_all(&header)?;
         Ok(Encrypted { out, key, number: 0, buffer: Vec::with_capacity(CHUNK + TAG_LEN) })
     }
@@ -115,7 +127,7 @@ impl Keys {
             } else if let Some(share) = share.take() {
                 let wrapped = STANDARD_NO_PAD.decode(line).unwrap_or_default();
                 found =
-                    found.or_else(|| self.0.iter().find_map(|key| key.unwrap(&share, &wrapped)));
+                    found.or_else(|| self.all.iter().find_map(|key| key.unwrap(&share, &wrapped)));
             }
         }
     }

@@ -46,6 +46,15 @@ impl BackupError {
         }
     }
 
+    /// Whether another attempt cannot help: the file is damaged, or encrypted for a key that is not there.
+    #[must_use]
+    pub fn is_lasting(&self) -> bool {
+        match self {
+            Self::Io { source, .. } => source.kind() == io::ErrorKind::InvalidData,
+            error => matches!(error, Self::Damaged { .. }),
+        }
+    }
+
     pub(super) fn damaged(path: &Path, reason: impl ToString) -> Self {
         Self::Damaged { path: path.to_owned(), reason: reason.to_string() }
     }

@@ -131,7 +131,9 @@ impl Place {
             Self::Folder(folder) => files::write(folder, name, content),
             Self::Bucket(bucket) => bucket.write(name, content.to_vec()),
             Self::Encrypted(place, keys) if is_encrypted(name) => {
-                let encrypted = keys.encrypt(Vec::new()).and_then(|mut new| {
+                // The leader writes its changes to one place for as long as it leads.
+                let encrypted = keys.read_again().and_then(|keys| {
+                    let mut new = keys.encrypt(Vec::new())?;
                     new.write_all(content)?;
                     new.finish()
                 });

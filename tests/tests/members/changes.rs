@@ -7,9 +7,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use fastrand::Rng;
 use kelson_api::etcdserverpb as pb;
-use kelson_testkit::PATIENCE;
 use kelson_testkit::cluster::{Cluster, once_healthy};
 use kelson_testkit::member::Member;
+use kelson_testkit::{PATIENCE, eventually};
 use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::{Said, run};
 use pb::kv_client::KvClient;
@@ -18,6 +18,8 @@ use pb::maintenance_client::MaintenanceClient;
 use pb::request_op::Request;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
+
+use crate::backup::{KEYS, put_large};
 
 /// Writes before and after the death of the leader.
 const WRITES: usize = 150;
@@ -165,6 +167,25 @@ async fn backed_up(folder: &Path, later: &str, revision: i64) -> String {
 async fn saved(folder: &Path, revision: i64) -> String {
     let line = listed(folder, |line| end(line).is_some_and(|end| end.1 == revision)).await;
     end(&line).expect("a range").0.to_owned()
+}
+
+/// Waits for a whole file with this in its name, and returns it.
+fn has_file(folder: &Path, part: &str) -> PathBuf {
+    let mut found = None;
+    eventually(part, || {
+        let mut paths = std::fs::read_dir(folder).expect("lists").flatten().map(|it| it.path());
+        let is_meant = |name: &str| name.contains(part) && !name.ends_with(".part");
+        found = paths.find(|path| is_meant(&path.to_string_lossy()));
+        found.is_some()
+    });
+    found.expect("a file")
+}
+
+/// Waits until the log of a member tells of a verified backup of a revision.
+fn has_backup(server: &Member, revision: i64) {
+    let field = format!("\"revision\":{revision},");
+    let tells = |line: &str| line.contains("made and verified") && line.contains(&field);
+    eventually("a backup", || server.log().lines().any(tells));
 }
 
 /// The last time and the last revision, if a line of the list is a range of moments.
@@ -399,4 +420,39 @@ async fn keys_come_back_into_a_running_cluster() {
     assert_eq!(ctl(&format!("get a/1 --rev={}", deleted + 2)), "a/1\none\n");
     restore(&["a/2", "--overwrite"]).ok();
     assert_eq!(ctl("get a c"), "a/1\ntwo\na/2\nold\n");
+}
+
+#[tokio::test]
+async fn changes_follow_the_key_file() {
+    let (folder, dir) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir());
+    let (folder, dir) = (folder.path(), dir.expect("a directory"));
+    let key_file = dir.path().join("keys");
+    let set_keys = |text: &str| std::fs::write(&key_file, text).expect("writes");
+    let key_flag = format!("--backup-key-file={}", key_file.display());
+    set_keys(KEYS[0]);
+    let mut server =
+        Member::start(&kelson_binary(), &[flags(folder), vec![key_flag.clone()]].concat());
+    has_file(folder, &format!("-until-{}-", put_large(&server).await));
+    // The second time, the leader cannot read the changes that it has saved.
+    for (keys, restarts) in [([KEYS[1], KEYS[0]].join("\n"), false), (KEYS[0].to_owned(), true)] {
+        if restarts {
+            server.stop();
+            set_keys(&keys);
+            server.spawn();
+        }
+        set_keys(&keys);
+        let filled = put_large(&server).await;
+        has_backup(&server, filled);
+        let wanted = put(&channel(&server), "wanted", 0).await;
+        let moment = hash(&channel(&server), wanted).await;
+        has_file(folder, &format!("-until-{}-", put(&channel(&server), "later", 0).await));
+        set_keys(keys.lines().next().expect("a key"));
+        let words =
+            [&format!("--to-revision={wanted}"), &format!("--revision={filled}"), &key_flag];
+        let data_dir = dir.path().join(wanted.to_string());
+        let target = format!("--data-dir={}", data_dir.display());
+        backup("restore", folder, &[words[0], words[1], words[2], &target, "--keep-revisions"])
+            .ok();
+        check(data_dir, moment).await;
+    }
 }

@@ -19,7 +19,7 @@ pub fn remove_superseded(folder: &Folder, cluster: &Cluster) -> Result<(), Backu
                 Ok(block) => {
                     block.cluster_id == cluster.id && cluster.data_dirs.contains(&block.data_dir)
                 }
-                Err(BackupError::Damaged { .. }) => false,
+                Err(error) if error.is_lasting() => false,
                 Err(error) => return Err(error),
             }
         };

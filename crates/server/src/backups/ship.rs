@@ -88,13 +88,15 @@ impl Shipper {
         for chain in chains.into_iter().take(CHAINS_MAX) {
             let last =
                 files.iter().filter(|file| file.chain == *chain).max_by_key(|file| file.last);
-            if let Some(last) = last
-                && shipper.continues(last)?
-            {
-                (shipper.chain, shipper.saved) = (chain.clone(), last.last);
-                return Ok(shipper);
+            let Some(last) = last else { continue };
+            match shipper.continues(last) {
+                Ok(true) => {
+                    (shipper.chain, shipper.saved) = (chain.clone(), last.last);
+                    return Ok(shipper);
+                }
+                Err(error) if !error.is_lasting() => return Err(error),
+                Ok(false) | Err(_) => known = known.or(Some(last.last)),
             }
-            known = known.or(last.map(|last| last.last));
         }
         if let Some(known) = known {
             tracing::warn!(
@@ -115,10 +117,7 @@ impl Shipper {
     fn continues(&mut self, last: &ChangeFile) -> Result<bool, BackupError> {
         let mut rows = Vec::new();
         for block in last.blocks(&self.place)? {
-            let block = match block {
-                Err(BackupError::Damaged { .. }) => return Ok(false),
-                block => block?,
-            };
+            let block = block?;
             // A member that is gone, for example since `kelson recover`, may have had other changes.
             let Block { cluster_id, data_dir, .. } = &block;
             if *cluster_id != self.cluster.id || !self.cluster.data_dirs.contains(data_dir) {
