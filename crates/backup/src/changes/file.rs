@@ -45,10 +45,20 @@ impl ChangeFile {
         (is_chain && file.name() == name).then_some(file)
     }
 
-    /// Reads its blocks.
+    /// Reads its blocks. Further ones follow if the leader has continued the file since it was listed, and
+    /// has so given it another name.
     pub fn blocks(&self, place: &Place) -> Result<Blocks<Box<dyn Read + Send>>, BackupError> {
-        let name = self.name();
-        Ok(Blocks::new(Path::new(&name), place.read(&name)?))
+        let mut file = self.clone();
+        loop {
+            let missing = match place.read(&file.name()) {
+                Err(missing @ BackupError::Damaged { .. }) => missing,
+                read => return Ok(Blocks::new(Path::new(&file.name()), read?)),
+            };
+            let continues = |other: &Self| {
+                other.last > file.last && *other == Self { last: other.last, ..file.clone() }
+            };
+            file = files(place)?.into_iter().rfind(continues).ok_or(missing)?;
+        }
     }
 
     /// Reads the first block.
@@ -76,7 +86,26 @@ pub fn new_chain() -> Result<String, getrandom::Error> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::block::tests::block;
     use super::*;
+
+    #[test]
+    fn a_file_is_found_after_the_leader_has_continued_it() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let place = Place::Folder(dir.path().to_owned());
+        let chain = new_chain().expect("random numbers");
+        let listed = ChangeFile { time: UtcTime::now(), after: 1, last: 5, chain };
+        let write = |file: ChangeFile| {
+            let content = block(file.after, file.last, "k").pack().expect("packs");
+            place.write(&file.name(), &content).expect("writes");
+        };
+        write(ChangeFile { after: 5, last: 9, ..listed.clone() });
+        write(ChangeFile { last: 8, chain: new_chain().expect("numbers"), ..listed.clone() });
+        let missing = listed.first_block(&place).expect_err("none continues it");
+        assert!(missing.to_string().ends_with("it is missing"), "{missing}");
+        write(ChangeFile { last: 7, ..listed.clone() });
+        assert_eq!(listed.first_block(&place).expect("it is continued").last, 7);
+    }
 
     #[test]
     fn a_name_tells_what_is_in_the_file() {
