@@ -456,3 +456,29 @@ async fn changes_follow_the_key_file() {
         check(data_dir, moment).await;
     }
 }
+
+#[tokio::test]
+async fn verify_fails_if_changes_are_damaged_or_missing() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let (folder, mut flags) = (folder.path(), flags(folder.path()));
+    flags[1] = "--backup-interval=1h".to_owned();
+    let mut server = Member::start(&kelson_binary(), &flags);
+    has_backup(&server, 1);
+    let mut files = Vec::new();
+    for _ in 0..3 {
+        files.push(has_file(folder, &format!("-until-{}-", put_large(&server).await)));
+    }
+    server.stop();
+    let said = backup("verify", folder, &[]).ok();
+    assert!(said.ends_with("good until revision 4\n"), "{said}");
+    let mut bytes = std::fs::read(&files[1]).expect("reads");
+    bytes[5000] ^= 1;
+    for (content, reason) in [(&bytes[..], "SHA-256"), (&[], "after revision 2 are missing")] {
+        std::fs::write(&files[1], content).expect("writes");
+        let refused = backup("verify", folder, &[]).failure(1);
+        assert!(refused.contains(reason), "{refused}");
+    }
+    std::fs::remove_file(&files[1]).expect("removes");
+    let refused = backup("verify", folder, &[]).failure(1);
+    assert!(refused.contains("after revision 2 are missing"), "{refused}");
+}

@@ -153,6 +153,37 @@ impl<'a> Moments<'a> {
         Ok(marks.iter().rfind(|mark| mark.revision <= revision).and_then(Mark::utc))
     }
 
+    /// Reads the changes from a backup until the next one, or until their end. Returns the last revision.
+    ///
+    /// # Errors
+    /// A file is damaged or cannot be read, or some changes are missing before later ones.
+    pub fn verify(&self, base: &Record) -> Result<i64, BackupError> {
+        let mut reached = base.revision;
+        for history in self.histories.iter().filter(|history| history.backups.contains(&base)) {
+            let mut later = history.backups.iter().map(|backup| backup.revision);
+            let next = later.find(|later| *later > base.revision).unwrap_or(i64::MAX);
+            let is_needed = |file: &&ChangeFile| file.last >= base.revision && file.after < next;
+            for file in history.files.iter().filter(is_needed) {
+                let missing = |reached| {
+                    let reason = format!("the changes after revision {reached} are missing");
+                    BackupError::damaged(&self.folder.place().path().join(file.name()), reason)
+                };
+                for block in file.blocks(self.folder.place())? {
+                    let block = block?;
+                    if block.after > reached {
+                        return Err(missing(reached));
+                    }
+                    reached = reached.max(block.last);
+                }
+                // It was cut between two blocks.
+                if reached < file.last {
+                    return Err(missing(reached));
+                }
+            }
+        }
+        Ok(reached)
+    }
+
     /// The state at a revision. `is_named` says that the user has chosen the backups by their time or
     /// revision; the last one is then the base. Otherwise, two histories with this revision are an
     /// error.

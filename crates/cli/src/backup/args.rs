@@ -21,7 +21,9 @@ new cluster are so much higher that no client sees one twice.";
 
 pub(super) fn command() -> Command {
     let verify = Command::new("verify")
-        .about("Reads a backup completely, and compares its content with what the cluster had.")
+        .about(
+            "Reads a backup and the changes after it, and compares it with what the cluster had.",
+        )
         .arg(work_dir());
     let restore = Command::new("restore").about(SHORT).long_about(RESTORE).arg(
         Arg::new("keep-revisions")

@@ -138,5 +138,13 @@ fn verify(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
     let verified = kelson_backup::verify(folder, record, &scratch, &mut |_| Ok(()));
     verified.map_err(|error| error.to_string())?;
     let (path, revision) = (found.path.display(), record.revision);
-    Ok(format!("{path} is good: revision {revision}, hash {}\n", record.hash_kv))
+    let mut text = format!("{path} is good: revision {revision}, hash {}\n", record.hash_kv);
+    let last = Moments::new(folder, &all).and_then(|moments| moments.verify(record));
+    let last = last.map_err(|error| {
+        format!("{path} can be restored, but not each moment after it: {error}")
+    })?;
+    if last > revision {
+        text += &format!("the changes after it are good until revision {last}\n");
+    }
+    Ok(text)
 }
