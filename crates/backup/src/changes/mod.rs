@@ -3,7 +3,7 @@
 //!
 //! - `block` and `file`: what is saved, and under which names.
 //! - `marks` notes the time of revisions, and `retention` removes what no backup needs.
-//! - `moments` finds a moment by its time, its revision or a deletion, and `merge` makes a snapshot of
+//! - `moments` finds a moment by its time, its revision or a `deletion`, and `merge` makes a snapshot of
 //!   it from a backup and the changes after that.
 //!
 //! Changes belong to a *chain*: files that continue each other without a gap, in one history. A new
@@ -14,6 +14,7 @@
 //! restored one.
 
 mod block;
+mod deletion;
 mod file;
 mod marks;
 mod merge;

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use kelson_api::Message;
-use kelson_api::mvccpb::KeyValue;
-
-use super::block::{Block, Mark};
+use super::block::Mark;
+use super::deletion::Deletion;
 use super::file::{ChangeFile, files};
 use crate::error::BackupError;
 use crate::folder::{Folder, Found};
@@ -255,8 +253,8 @@ impl<'a> Moments<'a> {
         })
     }
 
-    /// The state before the last deletion of a key, or of a key with this prefix. Also returns a text
-    /// about that deletion.
+    /// The state before the last deletion of a key, or before the last series of deletions of keys with
+    /// this prefix. Also returns a text about that deletion.
     ///
     /// # Errors
     /// No such deletion is known, or the state before it.
@@ -270,33 +268,16 @@ impl<'a> Moments<'a> {
             let files = history.files.iter().map(|file| file.time);
             std::cmp::Reverse(files.chain(history.backups.iter().map(|backup| backup.time)).max())
         });
-        let matches = |found: &[u8]| if is_prefix { found.starts_with(key) } else { found == key };
         for history in histories {
-            // The last deletion is not in the last file if another leader has written that.
-            let mut found: Option<(i64, Option<UtcTime>, String)> = None;
-            for file in history.files.iter().rev() {
-                if found.as_ref().is_some_and(|(revision, ..)| *revision > file.last) {
-                    break;
-                }
-                for block in file.blocks(self.folder.place())? {
-                    let block = block?;
-                    let Some((revision, key)) = last_deletion(&block, matches) else { continue };
-                    if found.as_ref().is_none_or(|(last, ..)| *last < revision) {
-                        let mark = block.marks.iter().find(|mark| mark.revision >= revision);
-                        found = Some((revision, mark.and_then(Mark::utc), key));
-                    }
-                }
-            }
-            let Some((revision, time, key)) = found else { continue };
-            let time = time.map(|time| format!(" at {time}")).unwrap_or_default();
-            let text = format!("{key} was deleted by revision {revision}{time}");
-            let moment = moment(history, revision - 1).ok_or_else(|| {
-                MomentError::Unknown(format!(
-                    "{text}, but no backup has the state before it: `kelson backup list` shows the \
-                     moments that can be restored"
-                ))
-            });
-            return Ok((moment?, text));
+            let found = Deletion::find(self.folder.place(), &history.files, (key, is_prefix))?;
+            let Some(deletion) = found else { continue };
+            let Some(moment) = moment(history, deletion.first.0 - 1) else {
+                return Err(MomentError::Unknown(format!(
+                    "{deletion}, but no backup has the state before it: `kelson backup list` shows \
+                     the moments that can be restored"
+                )));
+            };
+            return Ok((moment, deletion.to_string()));
         }
         let kind = if is_prefix { "a key with the prefix" } else { "the key" };
         let key = key.escape_ascii();
@@ -327,16 +308,11 @@ fn moment<'a>(history: &History<'a>, revision: i64) -> Option<Moment<'a>> {
     (reached >= revision).then_some(Moment { base, revision, files: needed })
 }
 
-/// The last deletion of a key that matches, with the key for people.
-fn last_deletion(block: &Block, matches: impl Fn(&[u8]) -> bool) -> Option<(i64, String)> {
-    block.rows.iter().rev().filter(|row| row.tombstone).find_map(|row| {
-        let key = KeyValue::decode(row.kv.clone()).ok()?.key;
-        matches(&key).then(|| (row.revision, key.escape_ascii().to_string()))
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use kelson_api::Message;
+    use kelson_api::mvccpb::KeyValue;
+
     use super::super::block::tests::block;
     use super::*;
     use crate::folder::tests::at;
@@ -391,6 +367,42 @@ mod tests {
         let ranges = moments.ranges().expect("reads");
         let ranges: Vec<_> = ranges.iter().map(|range| (range.from, range.until)).collect();
         assert_eq!(ranges, [((time(10), 10), (time(30), 30))]);
+    }
+
+    #[test]
+    fn deletions_of_a_prefix_count_as_one_until_a_pause_or_a_new_key() {
+        let before = |changes: &[(i64, &str)]| {
+            let dir = tempfile::tempdir().expect("a directory");
+            let folder = at(dir.path());
+            // Two leaders have saved revisions 181 to 190.
+            for (after, last) in [(10, 190), (180, 200)] {
+                let mut block = block(after, last, "other");
+                for (revision, change) in changes {
+                    let Some(row) = block.rows.iter_mut().find(|row| row.revision == *revision)
+                    else {
+                        continue;
+                    };
+                    let (key, version) =
+                        (format!("shop/{revision}").into(), i64::from(*change == "made"));
+                    row.kv =
+                        KeyValue { key, version, ..KeyValue::default() }.encode_to_vec().into();
+                    row.tombstone = *change == "deleted";
+                }
+                let file = ChangeFile { time: time(after), after, last, chain: X.to_owned() };
+                folder.place().write(&file.name(), &block.pack().expect("packs")).expect("writes");
+            }
+            let backups = [found(10, X)];
+            let moments = Moments::new(&folder, &backups).expect("reads");
+            let (moment, text) = moments.before_delete(b"shop/", true).expect("it was deleted");
+            (moment.revision, text)
+        };
+        let deleted = |revision| (revision, "deleted");
+        let (revision, text) =
+            before(&[deleted(20), deleted(130), (150, "changed"), deleted(185), deleted(195)]);
+        assert_eq!(revision, 129, "{text}");
+        assert!(text.contains(", and 2 more with the prefix since revision 130 at "), "{text}");
+        assert_eq!(before(&[deleted(170), (175, "made"), deleted(185), deleted(195)]).0, 184);
+        assert_eq!(before(&[deleted(170), deleted(185), (195, "made")]).0, 169);
     }
 
     #[test]
