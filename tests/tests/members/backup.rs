@@ -331,3 +331,16 @@ async fn no_plain_text_ever_lies_beside_encrypted_backups() {
         assert!(name.contains(".age") || name.contains(".json"), "{name}");
     }
 }
+
+#[tokio::test]
+async fn fewer_backups_to_keep_make_room_in_a_full_folder() {
+    let image = Image::new(Kind::Ext4, 16);
+    let folder = image.mount_point();
+    let mut server = Member::start(&kelson_binary(), &flags(&folder, "1s", 100));
+    put_large(&server).await;
+    wait("the disk does not fill", || server.log().contains("No space left").then_some(())).await;
+    server.stop();
+    server.flags = flags(&folder, "1s", 2);
+    server.spawn();
+    backup_of(&folder, put(channel(&server), "served").await).await;
+}

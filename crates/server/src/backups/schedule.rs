@@ -144,7 +144,7 @@ struct Attempt {
 impl Attempt {
     /// Returns the time until the next backup is due. Blocking.
     fn run(&self) -> Result<Duration, BackupError> {
-        let Schedule { interval, keep, .. } = &self.schedule;
+        let interval = &self.schedule.interval;
         let folder = &self.schedule.folder()?;
         let cluster = cluster(&self.app);
         let mut own = folder.list()?;
@@ -174,6 +174,8 @@ impl Attempt {
                 };
                 let untested = own.iter().filter(is_base).rfind(is_untested);
                 let untested = untested.and_then(|found| found.record.clone());
+                // The place may have room only without them. A failure is reported after the backup.
+                let _is_tried_again = self.remove_old(folder, &cluster, &own);
                 self.make(folder, &cluster, untested)?;
                 own = folder.list()?;
                 own.retain(is_own);
@@ -181,11 +183,20 @@ impl Attempt {
             }
         };
         self.report(&own);
-        for record in superseded(&own, *keep, self.now) {
+        self.remove_old(folder, &cluster, &own)?;
+        Ok(rest)
+    }
+
+    fn remove_old(
+        &self,
+        folder: &Folder,
+        cluster: &Cluster,
+        own: &[Found],
+    ) -> Result<(), BackupError> {
+        for record in superseded(own, self.schedule.keep, self.now) {
             folder.remove(record)?;
         }
-        changes::remove_superseded(folder, &cluster)?;
-        Ok(rest)
+        changes::remove_superseded(folder, cluster)
     }
 
     /// Makes a backup and verifies it. `untested` is one that an earlier attempt has written.
