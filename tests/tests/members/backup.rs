@@ -344,3 +344,18 @@ async fn fewer_backups_to_keep_make_room_in_a_full_folder() {
     server.spawn();
     backup_of(&folder, put(channel(&server), "served").await).await;
 }
+
+#[tokio::test]
+async fn remains_that_cannot_be_removed_stop_no_backup() {
+    let image = Image::new(Kind::Ext4, 16);
+    let folder = image.mount_point();
+    let mut server = Member::start(&kelson_binary(), &flags(&folder, "1s", 2));
+    let own = backup_of(&folder, 1).await;
+    server.stop();
+    let remains = folder.join(format!("x.{}.part", own["data_dirs"][0].as_str().expect("an id")));
+    std::fs::write(&remains, "x").expect("writes");
+    run(Path::new("chattr"), [Path::new("+i"), &remains]).ok();
+    server.spawn();
+    backup_of(&folder, put(channel(&server), "served").await).await;
+    assert!(server.log().contains("has left stays"), "{}", server.log_tail());
+}

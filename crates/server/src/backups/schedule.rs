@@ -209,7 +209,12 @@ impl Attempt {
         let work_dir = folder.place().plain_folder().unwrap_or(&self.schedule.work_dir);
         let mut steps = Steps::new(&self.app, work_dir);
         let mut after = |bytes| steps.after(bytes);
-        folder.remove_parts(cluster)?;
+        if let Err(error) = folder.remove_parts(cluster) {
+            tracing::warn!(
+                %error,
+                "what an interrupted backup has left stays; a bucket needs s3:AbortMultipartUpload"
+            );
+        }
         let mut record = match untested {
             Some(record) => record,
             None => {
