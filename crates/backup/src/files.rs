@@ -2,10 +2,12 @@
 //! appears complete or not at all.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use super::deadline::in_time;
 use super::error::BackupError;
 use super::streams::SteadyFile;
 
@@ -18,8 +20,15 @@ const SMALL: &str = "kelson-";
 /// A small file is written in moments. One with a temporary name is left over after this time.
 const LEFT_OVER: Duration = Duration::from_secs(24 * 3600);
 
+/// Bytes that are read or written in one step.
+const STEP: usize = 256 << 10;
+
 /// Names and sizes of all files, also of those that are not complete.
 pub(super) fn names(folder: &Path) -> Result<Vec<(String, u64)>, BackupError> {
+    in_time(folder, list)
+}
+
+fn list(folder: &Path) -> Result<Vec<(String, u64)>, BackupError> {
     let failed = BackupError::io("read", folder);
     let mut names = Vec::new();
     for entry in fs::read_dir(folder).map_err(&failed)? {
@@ -36,13 +45,36 @@ pub(super) fn names(folder: &Path) -> Result<Vec<(String, u64)>, BackupError> {
     Ok(names)
 }
 
-pub(super) fn read(path: &Path) -> Result<Box<dyn Read + Send>, BackupError> {
-    match File::open(path) {
-        Ok(file) => Ok(Box::new(file)),
+pub(super) fn read(folder: &Path, name: &str) -> Result<Box<dyn Read + Send>, BackupError> {
+    let path = folder.join(name);
+    let opened = in_time(folder, move |folder| match File::open(&path) {
+        Ok(file) => Ok(OpenFile { folder: folder.to_owned(), path, file: Arc::new(file) }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err(BackupError::damaged(path, "it is missing"))
+            Err(BackupError::damaged(&path, "it is missing"))
         }
-        Err(error) => Err(BackupError::io("open", path)(error)),
+        Err(error) => Err(BackupError::io("open", &path)(error)),
+    });
+    Ok(Box::new(BufReader::with_capacity(STEP, opened?)))
+}
+
+/// A file that is being read.
+struct OpenFile {
+    folder: PathBuf,
+    path: PathBuf,
+    file: Arc<File>,
+}
+
+impl Read for OpenFile {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let (file, path, most) = (self.file.clone(), self.path.clone(), buffer.len().min(STEP));
+        let step = move |_: &Path| {
+            let mut bytes = Vec::with_capacity(most);
+            let read = file.take(most as u64).read_to_end(&mut bytes);
+            read.map(|_| bytes).map_err(BackupError::io("read", &path))
+        };
+        let bytes = in_time(&self.folder, step).map_err(io::Error::other)?;
+        buffer[..bytes.len()].copy_from_slice(&bytes);
+        Ok(bytes.len())
     }
 }
 
@@ -65,6 +97,12 @@ pub fn remove(path: &Path) -> Result<(), BackupError> {
     }
 }
 
+/// Like [`remove`], in a folder that may hang.
+pub(super) fn remove_in(folder: &Path, name: &str) -> Result<(), BackupError> {
+    let path = folder.join(name);
+    in_time(folder, move |_| remove(&path))
+}
+
 /// Removes the incomplete files of these owners, and old ones of anybody's [`write`].
 pub(super) fn remove_parts(folder: &Path, owners: &[String]) -> Result<(), BackupError> {
     for (name, _) in names(folder)? {
@@ -73,8 +111,9 @@ pub(super) fn remove_parts(folder: &Path, owners: &[String]) -> Result<(), Backu
             continue;
         };
         let path = folder.join(&name);
-        if owners.iter().any(|id| id == owner) || (owner.starts_with(SMALL) && is_old(&path)) {
-            remove(&path)?;
+        let is_left_over = || in_time(folder, move |_| Ok(is_old(&path)));
+        if owners.iter().any(|id| id == owner) || (owner.starts_with(SMALL) && is_left_over()?) {
+            remove_in(folder, &name)?;
         }
     }
     Ok(())
@@ -89,44 +128,63 @@ fn is_old(path: &Path) -> bool {
 #[derive(Debug)]
 pub(super) struct NewFile {
     folder: PathBuf,
-    part: PathBuf,
-    path: PathBuf,
-    file: SteadyFile,
+    part: String,
+    name: String,
+    /// Shared with the step that writes it, which may be left behind.
+    file: Arc<Mutex<SteadyFile>>,
 }
 
 impl NewFile {
     pub(super) fn create(folder: &Path, name: &str, owner: &str) -> Result<Self, BackupError> {
-        let part = folder.join(format!("{name}.{owner}{PART}"));
+        let part = format!("{name}.{owner}{PART}");
+        let path = folder.join(&part);
         // The message names the folder, so that it is the same for each attempt.
-        let file = SteadyFile::create(&part);
-        let file = file.map_err(BackupError::io("write a backup to", folder))?;
-        Ok(Self { folder: folder.to_owned(), part, path: folder.join(name), file })
+        let file = in_time(folder, move |folder| {
+            SteadyFile::create(&path).map_err(BackupError::io("write a backup to", folder))
+        });
+        let file = Arc::new(Mutex::new(file?));
+        Ok(Self { folder: folder.to_owned(), part, name: name.to_owned(), file })
+    }
+
+    fn step(
+        &self,
+        step: impl FnOnce(&mut SteadyFile, &Path) -> io::Result<()> + Send + 'static,
+    ) -> Result<(), BackupError> {
+        let file = self.file.clone();
+        in_time(&self.folder, move |folder| {
+            let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
+            step(&mut file, folder).map_err(BackupError::io("write a backup to", folder))
+        })
     }
 
     /// Syncs the file and gives it its name.
     pub(super) fn finish(self) -> Result<(), BackupError> {
-        let finished = self.file.sync().and_then(|()| {
-            self.file.forget();
-            fs::rename(&self.part, &self.path)?;
-            File::open(&self.folder)?.sync_all()
-        });
-        finished.map_err(BackupError::io("write a backup to", &self.folder))
+        let (part, name) = (self.part.clone(), self.name.clone());
+        self.step(move |file, folder| {
+            file.sync()?;
+            file.forget();
+            fs::rename(folder.join(part), folder.join(name))?;
+            File::open(folder)?.sync_all()
+        })
     }
 }
 
 impl Write for NewFile {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
-        self.file.write(buffer)
+        let bytes = buffer[..buffer.len().min(STEP)].to_vec();
+        let length = bytes.len();
+        self.step(move |file, _| file.write_all(&bytes)).map_err(io::Error::other)?;
+        Ok(length)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
+        Ok(())
     }
 }
 
 impl Drop for NewFile {
     fn drop(&mut self) {
         // If this fails, `remove_parts` removes it later.
-        let _is_renamed = fs::remove_file(&self.part);
+        let _is_renamed = remove_in(&self.folder, &self.part);
     }
 }

@@ -7,6 +7,7 @@
 //! - `utc`: times, as they stand in names and records.
 //! - `streams`: readers and writers that hash, or spare the page cache.
 //! - `record`: what is known about a backup, and which ones belong to a cluster.
+//! - `deadline`: ends the wait for a folder that hangs.
 //! - `files`: a folder as a place.
 //! - `credentials`: where the credentials for a bucket come from.
 //! - `bucket`: a bucket as a place.
@@ -21,6 +22,7 @@
 mod bucket;
 pub mod changes;
 mod credentials;
+mod deadline;
 mod encryption;
 mod error;
 mod files;

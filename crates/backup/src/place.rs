@@ -105,7 +105,7 @@ impl Place {
     /// [`BackupError::Damaged`] if it is missing, others if it cannot be read.
     pub fn read(&self, name: &str) -> Result<Box<dyn Read + Send>, BackupError> {
         match self {
-            Self::Folder(folder) => files::read(&folder.join(name)),
+            Self::Folder(folder) => files::read(folder, name),
             Self::Bucket(bucket) => bucket.read(name),
             Self::Encrypted(place, keys) if is_encrypted(name) => {
                 let encrypted = match place.read(&format!("{name}{ENCRYPTED}")) {
@@ -164,7 +164,7 @@ impl Place {
     /// It cannot be removed.
     pub fn remove(&self, name: &str) -> Result<(), BackupError> {
         match self {
-            Self::Folder(folder) => files::remove(&folder.join(name)),
+            Self::Folder(folder) => files::remove_in(folder, name),
             Self::Bucket(bucket) => bucket.remove(name),
             Self::Encrypted(place, _) => {
                 if is_encrypted(name) {

@@ -359,3 +359,35 @@ async fn remains_that_cannot_be_removed_stop_no_backup() {
     backup_of(&folder, put(channel(&server), "served").await).await;
     assert!(server.log().contains("has left stays"), "{}", server.log_tail());
 }
+
+/// Lets no write to a file system end until it is dropped.
+struct Frozen(PathBuf);
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        run(Path::new("fsfreeze"), [Path::new("--unfreeze"), &self.0]).ok();
+    }
+}
+
+#[tokio::test]
+async fn a_hanging_folder_is_reported_and_holds_no_compaction() {
+    let image = Image::new(Kind::Ext4, 64);
+    let folder = image.mount_point();
+    let server = Member::start(&kelson_binary(), &flags(&folder, "2s", 2));
+    backup_of(&folder, put_large(&server).await).await;
+    run(Path::new("fsfreeze"), [Path::new("--freeze"), &folder]).ok();
+    let frozen = Frozen(folder.clone());
+    // Both a backup and the changes hang by then, and each keeps this revision.
+    put_large(&server).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    put_large(&server).await;
+    let revision = put(channel(&server), "served").await;
+    let mut client = KvClient::new(channel(&server));
+    let compacted = client.compact(pb::CompactionRequest { revision, physical: true });
+    let compacted = tokio::time::timeout(3 * PATIENCE, compacted).await;
+    compacted.expect("the compaction ends").expect("it succeeds");
+    wait("no report", || server.log().contains("has not answered for a minute").then_some(()))
+        .await;
+    drop(frozen);
+    backup_of(&folder, revision).await;
+}

@@ -33,7 +33,8 @@ pub(super) struct Shipper {
     saved: i64,
     /// Keeps compactions from removing what is not saved.
     pin: Option<RevisionPin>,
-    failing_since: Option<Instant>,
+    /// When the first attempt began that has not saved everything.
+    behind_since: Option<Instant>,
     compacted: i64,
     /// The leases in the last file; `None` before the first one.
     leases: Option<Vec<LeaseRow>>,
@@ -68,7 +69,7 @@ impl Shipper {
             chain: String::new(),
             saved: 0,
             pin: None,
-            failing_since: None,
+            behind_since: None,
             compacted: -1,
             leases: None,
             lease_changes,
@@ -167,13 +168,20 @@ impl Shipper {
 
     /// Saves everything that has changed, and the marks.
     pub(super) fn ship(&mut self, marks: &[Mark]) -> Result<(), BackupError> {
+        self.behind_since.get_or_insert_with(Instant::now);
         let shipped = self.ship_all(marks);
         if shipped.is_ok() {
-            self.failing_since = None;
-        } else if self.failing_since.get_or_insert_with(Instant::now).elapsed() > PIN_MAX {
+            self.behind_since = None;
+        }
+        self.give_way();
+        shipped
+    }
+
+    /// Lets compactions go on if the place has failed for too long, or is too slow.
+    fn give_way(&mut self) {
+        if self.behind_since.is_some_and(|since| since.elapsed() >= PIN_MAX) {
             self.pin = None;
         }
-        shipped
     }
 
     fn ship_all(&mut self, marks: &[Mark]) -> Result<(), BackupError> {
@@ -183,6 +191,7 @@ impl Shipper {
         }
         let mut pace = Pace::new(self.app.node.log());
         while !self.ship_block(marks)? {
+            self.give_way();
             pace.after(BLOCK_BYTES as u64);
             if must_end(&self.app) {
                 let ended = std::io::Error::other("this member stops or no longer leads");
