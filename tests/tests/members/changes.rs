@@ -482,3 +482,23 @@ async fn verify_fails_if_changes_are_damaged_or_missing() {
     let refused = backup("verify", folder, &[]).failure(1);
     assert!(refused.contains("after revision 2 are missing"), "{refused}");
 }
+
+#[tokio::test]
+async fn members_that_are_stopped_save_their_last_changes() {
+    for size in [1, 3] {
+        let (folder, target) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir());
+        let (folder, target) = (folder.path(), target.expect("a directory"));
+        let flags = [flags(folder).remove(0), "--backup-lag=5m".to_owned()];
+        let mut cluster = Cluster::start(&kelson_binary(), size, "http", &flags);
+        backed_up(folder, "", 1).await;
+        let last = put(&cluster.channel(0), "last", 0).await;
+        let moment = hash(&cluster.channel(0), last).await;
+        for member in 0..size {
+            cluster.signal(member, rustix::process::Signal::TERM);
+        }
+        for member in 0..size {
+            cluster.wait_end(member);
+        }
+        check(restore(folder, target.path(), &[&format!("--to-revision={last}")]), moment).await;
+    }
+}

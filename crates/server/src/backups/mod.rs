@@ -11,5 +11,5 @@ mod ship;
 mod task;
 
 pub(crate) use leader::is_on_duty;
+pub(crate) use schedule::Backups;
 pub use schedule::Schedule;
-pub(crate) use schedule::run;

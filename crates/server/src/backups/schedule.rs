@@ -12,16 +12,19 @@ use kelson_backup::{
 use kelson_config::{Config, Interval};
 use kelson_raft::Pace;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 
 use super::leader::{
-    Failures, RETRY_MIN, check_disk, cluster, must_end, shares_disk, until_on_duty,
+    Failures, RETRY_MIN, check_disk, cluster, is_on_duty, must_end, shares_disk, until_on_duty,
 };
 use super::task::{self, Chain};
 use crate::app::App;
 
 /// By how much the clocks of the members may differ without a warning.
 const CLOCKS_DIFFER: Duration = Duration::from_secs(60);
+/// How long a member that stops waits for its changes to be saved.
+const STOP_WAIT: Duration = Duration::from_secs(3);
 /// Bytes between two pauses of the work.
 const STEP: u64 = 256 << 10;
 /// Begins the name of the file that a backup is unpacked to for its trial.
@@ -69,17 +72,43 @@ impl Schedule {
     }
 }
 
-/// Makes backups, and saves the changes between them, while this member leads, until the future is
-/// dropped.
-pub(crate) async fn run(app: App, schedule: Schedule) {
-    if schedule.lag.is_zero() {
-        return make_backups(app, schedule, watch::Sender::new(Chain::Missing).subscribe()).await;
+/// The running backups of a member.
+pub(crate) struct Backups {
+    app: App,
+    chain: watch::Receiver<Chain>,
+    requests: mpsc::Sender<oneshot::Sender<()>>,
+}
+
+impl Backups {
+    /// Makes backups, and saves the changes between them, while this member leads, until `tasks` end.
+    pub(crate) fn start(app: &App, schedule: Schedule, tasks: &mut JoinSet<()>) -> Self {
+        let lag = schedule.lag;
+        let (sender, chain) =
+            watch::channel(if lag.is_zero() { Chain::Missing } else { Chain::Unknown });
+        let (requests, asked) = mpsc::channel(1);
+        tasks.spawn(make_backups(app.clone(), schedule.clone(), chain.clone()));
+        if !lag.is_zero() {
+            tasks.spawn(task::run(app.clone(), move || schedule.folder(), lag, sender, asked));
+        }
+        Self { app: app.clone(), chain, requests }
     }
-    let chain = watch::Sender::new(Chain::Unknown);
-    let backups = make_backups(app.clone(), schedule.clone(), chain.subscribe());
-    let lag = schedule.lag;
-    let ship = task::run(app, move || schedule.folder(), lag, chain);
-    tokio::join!(backups, ship);
+
+    /// Saves the changes at once, if this member is the one to do so.
+    pub(crate) async fn save_changes(&self) {
+        if !is_on_duty(&self.app) || *self.chain.borrow() == Chain::Missing {
+            return;
+        }
+        let (request, is_done) = oneshot::channel();
+        let saving = async {
+            drop(self.requests.send(request).await);
+            drop(is_done.await);
+        };
+        if tokio::time::timeout(STOP_WAIT, saving).await.is_err() {
+            tracing::warn!(
+                "the last changes are not saved within {STOP_WAIT:?}; the next leader does that"
+            );
+        }
+    }
 }
 
 async fn make_backups(app: App, schedule: Schedule, mut chains: watch::Receiver<Chain>) {

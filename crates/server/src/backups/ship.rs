@@ -10,7 +10,7 @@ use kelson_raft::Pace;
 use kelson_storage::{LeaseRow, RevisionPin, Row};
 use tokio::sync::watch;
 
-use super::leader::{check_disk, cluster, must_end, shares_disk};
+use super::leader::{check_disk, cluster, is_on_duty, shares_disk};
 use crate::app::App;
 
 /// Rows of one block. A larger revision is not split. Unit: bytes.
@@ -166,10 +166,14 @@ impl Shipper {
         self.app.reader.compacted() > self.saved
     }
 
-    /// Saves everything that has changed, and the marks.
-    pub(super) fn ship(&mut self, marks: &[Mark]) -> Result<(), BackupError> {
+    /// Saves everything that has changed, and the marks, as long as that is wanted.
+    pub(super) fn ship(
+        &mut self,
+        marks: &[Mark],
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<(), BackupError> {
         self.behind_since.get_or_insert_with(Instant::now);
-        let shipped = self.ship_all(marks);
+        let shipped = self.ship_all(marks, is_wanted);
         if shipped.is_ok() {
             self.behind_since = None;
         }
@@ -184,7 +188,11 @@ impl Shipper {
         }
     }
 
-    fn ship_all(&mut self, marks: &[Mark]) -> Result<(), BackupError> {
+    fn ship_all(
+        &mut self,
+        marks: &[Mark],
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<(), BackupError> {
         if shares_disk(&self.app, self.place.path()) {
             let failed = BackupError::io("write a backup to", self.place.path());
             check_disk(&self.app).map_err(failed)?;
@@ -193,7 +201,7 @@ impl Shipper {
         while !self.ship_block(marks)? {
             self.give_way();
             pace.after(BLOCK_BYTES as u64);
-            if must_end(&self.app) {
+            if !is_wanted() || !is_on_duty(&self.app) {
                 let ended = std::io::Error::other("this member stops or no longer leads");
                 return Err(BackupError::io("write a backup to", self.place.path())(ended));
             }

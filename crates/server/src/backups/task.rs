@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use kelson_backup::changes::Marks;
 use kelson_backup::{BackupError, Folder, UtcTime};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 
-use super::leader::{Failures, must_end, until_on_duty};
+use super::leader::{Failures, is_on_duty, must_end, until_on_duty};
 use super::ship::Shipper;
 use crate::app::App;
 
@@ -35,10 +35,18 @@ impl Chain {
     }
 }
 
+/// Requests to save the changes at once. Each is dropped when that has been tried.
+pub(super) type Requests = mpsc::Receiver<oneshot::Sender<()>>;
+
 /// Saves changes at most `lag` after they were made, while this member leads, until the future is
 /// dropped. `folder` opens the place of the backups.
-pub(super) async fn run<F>(app: App, folder: F, lag: Duration, chain: watch::Sender<Chain>)
-where
+pub(super) async fn run<F>(
+    app: App,
+    folder: F,
+    lag: Duration,
+    chain: watch::Sender<Chain>,
+    requests: Requests,
+) where
     F: Fn() -> Result<Folder, BackupError> + Clone + Send + 'static,
 {
     // An alert has to see that nothing was ever saved.
@@ -48,7 +56,8 @@ where
         "the changes since the last backup are saved again",
     );
     let tick = (lag / 4).min(TICK_MAX);
-    let mut task = Task { app, folder, lag, tick, chain, failures, marks: Marks::default() };
+    let mut task =
+        Task { app, folder, lag, tick, chain, requests, failures, marks: Marks::default() };
     while until_on_duty(&task.app).await {
         match task.lead().await {
             Err(error) if !must_end(&task.app) => {
@@ -68,6 +77,7 @@ struct Task<F> {
     lag: Duration,
     tick: Duration,
     chain: watch::Sender<Chain>,
+    requests: Requests,
     failures: Failures,
     marks: Marks,
 }
@@ -88,20 +98,24 @@ where
         let mut shipper = self.work(move || Shipper::begin(app, &folder()?)).await??;
         let mut due = Instant::now();
         let mut is_retry = false;
-        while !must_end(&self.app) {
+        let mut request = None;
+        // A member that stops goes on, because calls on their way still change its data.
+        while is_on_duty(&self.app) {
             if Instant::now() >= due {
                 let (now, marks) = (UtcTime::now(), self.marks.all());
                 let folder = is_retry.then(|| self.folder.clone());
+                let task = self.chain.subscribe();
                 let ship = move || {
                     let opened = folder.map(|folder| folder()).transpose();
                     let shipped = opened.and_then(|folder| {
                         folder.iter().for_each(|folder| shipper.reopen(folder));
-                        shipper.ship(&marks)
+                        shipper.ship(&marks, || task.has_changed().is_ok())
                     });
                     (shipper, shipped)
                 };
                 let shipped;
                 (shipper, shipped) = self.work(ship).await?;
+                drop(request.take());
                 is_retry = shipped.is_err();
                 due = Instant::now()
                     + match shipped {
@@ -112,7 +126,10 @@ where
                         Err(error) => self.failed(&error),
                     };
             }
-            tokio::time::sleep(self.tick).await;
+            tokio::select! {
+                () = tokio::time::sleep(self.tick) => {}
+                Some(asked) = self.requests.recv() => (request, due) = (Some(asked), Instant::now()),
+            }
             self.marks.note(&self.app.reader);
             if !is_retry && shipper.is_behind() {
                 let pause = if shipper.delays_compaction() { Duration::ZERO } else { self.lag / 2 };

@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use http::Request;
 use kelson_api::command::{MemberPublish, command::Op};
 use kelson_config::{Config, TlsSettings, Url};
@@ -21,7 +22,7 @@ use crate::activity::audit::Audit;
 use crate::app::App;
 use crate::auth::authenticator::{Authenticator, TokenProvider};
 use crate::background::{self, corruption, etcd_hashes, leadership};
-use crate::backups;
+use crate::backups::{Backups, Schedule};
 use crate::gateway::Gateway;
 use crate::http::{HttpService, ListenerKind};
 use crate::metrics::Metrics;
@@ -81,6 +82,7 @@ pub(super) struct RunningMember {
     pub(super) app: App,
     background: background::Tasks,
     reporter: Arc<Reporter>,
+    backups: Option<Backups>,
     /// Make scheduled backups, and record the history for reports.
     tasks: JoinSet<()>,
 }
@@ -265,9 +267,8 @@ impl Server {
         tasks.spawn(Arc::clone(&reporter).run());
         self.http.show(Arc::clone(&reporter));
         self.http.serve_etcd_peers(app.clone(), background.lessor());
-        if let Some(schedule) = backups::Schedule::from_flags(config) {
-            tasks.spawn(backups::run(app.clone(), schedule));
-        }
+        let backups =
+            Schedule::from_flags(config).map(|schedule| Backups::start(&app, schedule, &mut tasks));
         let routes = app.node.peer_routes();
         let side = services::member_query::server(&app, background.lessor(), Arc::clone(&reporter));
         let routes = routes.add_service(side);
@@ -278,7 +279,7 @@ impl Server {
         )));
         // This cannot fail, because a server starts only one member.
         let _is_first = self.app.set(app.clone());
-        Ok(RunningMember { app, background, reporter, tasks })
+        Ok(RunningMember { app, background, reporter, backups, tasks })
     }
 
     /// Waits until the member has caught up, publishes its name and client URLs, and then serves
@@ -343,6 +344,9 @@ impl Server {
     /// and connections close. At last the background tasks stop and the member writes its final
     /// checkpoint; until then it still answers other members.
     pub(super) async fn stop(mut self, member: Option<RunningMember>) {
+        let backups = member.as_ref().and_then(|member| member.backups.as_ref());
+        // The next leader may be about to stop, too.
+        OptionFuture::from(backups.map(Backups::save_changes)).await;
         if let Some(RunningMember { app, .. }) = &member {
             leadership::hand_over(app, |_| true).await;
         }
@@ -351,6 +355,7 @@ impl Server {
         tokio::time::sleep(FLUSH_TIME).await;
         self.shutdown.close();
         while self.tasks.join_next().await.is_some() {}
+        OptionFuture::from(backups.map(Backups::save_changes)).await;
         if let Some(RunningMember { app, background, mut tasks, .. }) = member {
             tasks.shutdown().await;
             background.stop().await;
