@@ -492,3 +492,30 @@ async fn what_cannot_be_followed_is_refused() {
     let text = refused(&ended(mirror(&fresh, &late, &[])));
     assert!(text.contains("larger --max-txn-ops"), "{text}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_compactions_of_a_busy_source_are_followed() {
+    let (source, target) =
+        (Member::start(&etcd_binary(), &[]), Member::start(&kelson_binary(), &[]));
+    let mut writers = tokio::task::JoinSet::new();
+    for _ in 0..4 {
+        let mut client = kv(&source);
+        writers.spawn(async move {
+            let request = pb::PutRequest { key: "busy".into(), ..Default::default() };
+            while client.put(request.clone()).await.is_ok() {}
+        });
+    }
+    let following = mirror(&source, &target, &["--check-interval=1"]);
+    let until = Instant::now() + Duration::from_secs(60);
+    let mut is_compacted = false;
+    while hash(&target).await.1 < 10 && Instant::now() < until {
+        if !is_compacted && hash(&target).await.2 > 20 {
+            compact(&source, 10).await;
+            is_compacted = true;
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    terminate(&following);
+    let said = ended(following);
+    assert!(Instant::now() < until, "{said:?}");
+}

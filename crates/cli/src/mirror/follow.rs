@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use kelson_api::Error;
 use kelson_api::etcdserverpb::watch_client::WatchClient;
 use kelson_api::etcdserverpb::{
-    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+    HashKvResponse, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
     watch_request::RequestUnion,
 };
 use kelson_api::mvccpb::Event;
@@ -157,17 +157,25 @@ impl Mirror {
     /// they are equal. The hash depends on the last compaction, so the target is first compacted
     /// like the source.
     async fn compare(&mut self, revision: i64) -> Result<Option<String>, String> {
-        self.last_comparison = Instant::now();
-        let compacted = |cluster: &MirrorClient| cluster.describe(Error::Compacted.text());
-        let there = self.source.hash(revision).await?;
-        let there = there.ok_or_else(|| explain_compaction(&compacted(&self.source)))?;
-        let of_target =
-            async || self.target.hash(revision).await?.ok_or_else(|| compacted(&self.target));
+        let compacted = || explain_compaction(&self.source.describe(Error::Compacted.text()));
+        let there = self.source.hash(revision).await?.ok_or_else(compacted)?;
+        self.compare_with(revision, there).await
+    }
+
+    /// Like `compare`, with the hash of the source.
+    async fn compare_with(
+        &mut self,
+        revision: i64,
+        there: HashKvResponse,
+    ) -> Result<Option<String>, String> {
+        let compacted = || self.target.describe(Error::Compacted.text());
+        let of_target = async || self.target.hash(revision).await?.ok_or_else(compacted);
         let mut here = of_target().await?;
         if there.compact_revision > here.compact_revision {
             self.target.compact(there.compact_revision).await?;
             here = of_target().await?;
         }
+        self.last_comparison = Instant::now();
         if (there.hash, there.compact_revision) == (here.hash, here.compact_revision) {
             eprintln!(
                 "revision {revision} is the same in both: hash {}, compacted up to {}",
@@ -283,8 +291,12 @@ impl Mirror {
         let is_level = self.target_revision >= self.source_revision;
         self.report_progress();
         let interval = self.options.check_interval;
-        let is_due = is_level && !interval.is_zero() && self.last_comparison.elapsed() >= interval;
-        if is_due && let Some(difference) = self.compare(self.target_revision).await? {
+        let is_due = !interval.is_zero() && self.last_comparison.elapsed() >= interval;
+        // The source may have compacted revisions that are still on their way. The next check tries again.
+        if is_due
+            && let Some(there) = self.source.hash(self.target_revision).await?
+            && let Some(difference) = self.compare_with(self.target_revision, there).await?
+        {
             return Err(format!("both differ at revision {}: {difference}", self.target_revision));
         }
         Ok(is_level && self.options.is_once)
