@@ -34,12 +34,13 @@ pub use base::options::Options;
 pub use base::times::{DurationHistogram, StoreTimes};
 pub use base::types::{
     AuthRows, Changes, CompactionTicket, Fatal, FeedEvent, GrantedLease, LeaseRow, LogId, Outcome,
-    RecentRevisions, Reply, RevisionEvents, RevisionKey, Row, Sizes, Stats,
+    Position, RecentRevisions, Reply, RevisionEvents, RevisionKey, Row, Sizes, Stats,
 };
 pub use etcd::hash::HashKv;
 pub use etcd::snapshot::{SnapshotFile, storage_version};
 pub use mvcc::compact::RevisionPin;
 pub use mvcc::feed::Feed;
+pub use mvcc::journal::{LeaseTimes, TableChange, TableOp};
 pub use mvcc::reader::{Reader, StreamChunk, StreamedRange};
 pub use mvcc::store::Store;
 pub use mvcc::upkeep::Upkeep;

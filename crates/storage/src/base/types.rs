@@ -113,6 +113,24 @@ impl From<Fatal> for std::io::Error {
     }
 }
 
+/// A point in the history of a store. Leases, users and roles also change between two revisions, so a
+/// revision alone is not enough.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct Position {
+    /// The store revision.
+    pub revision: i64,
+    /// The last log entry whose changes after that revision are included; 0 = none.
+    pub entry: u64,
+}
+
+impl Position {
+    /// The position right after a revision was made.
+    #[must_use]
+    pub fn at(revision: i64) -> Self {
+        Self { revision, entry: 0 }
+    }
+}
+
 /// The persistent part of a lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeaseRow {

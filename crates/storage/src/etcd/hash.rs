@@ -12,7 +12,7 @@ use super::marker;
 use super::snapshot::{Buckets, KEY_BUCKET, SnapshotFile, is_left_out_of_hash};
 use crate::backend::keys::revision_bytes;
 use crate::backend::persist::Persister;
-use crate::base::types::{Fatal, RevisionKey, Row};
+use crate::base::types::{Fatal, Position, RevisionKey, Row};
 use crate::mvcc::index::{Index, Visible};
 use crate::mvcc::reader::Reader;
 use crate::mvcc::row;
@@ -113,8 +113,19 @@ impl Reader {
     /// An error of `after_read`, or the store was shut down.
     pub fn hashed_snapshot(
         &self,
-        mut after_read: impl FnMut(u64) -> io::Result<()>,
+        after_read: impl FnMut(u64) -> io::Result<()>,
     ) -> io::Result<(SnapshotFile, HashKv)> {
+        self.snapshot_for_backup(after_read).map(|(file, hash, _)| (file, hash))
+    }
+
+    /// Like [`Self::hashed_snapshot`], and tells the position of the snapshot.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn snapshot_for_backup(
+        &self,
+        mut after_read: impl FnMut(u64) -> io::Result<()>,
+    ) -> io::Result<(SnapshotFile, HashKv, Position)> {
         loop {
             let persister = self.state.persister();
             let view = StateView::of(&self.state)?;
@@ -126,6 +137,7 @@ impl Reader {
             let compacted = scheduled.max(finished).unwrap_or(-1);
             let mut hashing = KeySpaceHash::begin(self, view.revision, compacted);
             let buckets = Buckets::new(&view.tables);
+            let at = Position { revision: view.revision, entry: view.tables.applied.index };
             let file = SnapshotFile::watched(view, &buckets, |rows| {
                 hashing.add(rows);
                 after_read(rows.iter().map(|row| row.kv.len() as u64).sum())
@@ -133,7 +145,7 @@ impl Reader {
             // See `hash_kv`.
             let _index = self.state.index.read();
             if Arc::ptr_eq(&persister, &self.state.persister()) {
-                return Ok((file, hashing.result()));
+                return Ok((file, hashing.result(), at));
             }
         }
     }

@@ -1,9 +1,10 @@
-//! What backups of changes read: the rows of recent revisions as they are on disk, and users and
-//! roles.
+//! What backups of changes read: the rows of recent revisions as they are on disk, and the journal
+//! of leases, users and roles.
 
+use super::journal::TableChange;
 use super::reader::Reader;
 use super::view::next_revision_key;
-use crate::base::types::{AuthRows, Fatal, RevisionKey, Row};
+use crate::base::types::{AuthRows, Fatal, Position, RevisionKey, Row};
 
 /// Limits of what is read from disk in one step.
 const SCAN_ROWS: usize = 1000;
@@ -47,6 +48,29 @@ impl Reader {
                 rows.push(row);
             }
         }
+    }
+
+    /// The position after the last entry. [`Self::rows_after`] has all its rows.
+    pub fn position(&self) -> Position {
+        self.state.journal.lock().end
+    }
+
+    /// The first position of the journal: that of the state when it was loaded, or a later one once the
+    /// journal is full.
+    pub fn journal_start(&self) -> Position {
+        self.state.journal.lock().start
+    }
+
+    /// How leases, users and roles have changed after one position and until another. `None` if one of them
+    /// lies outside the journal.
+    pub fn table_changes(&self, after: Position, last: Position) -> Option<Vec<TableChange>> {
+        self.state.journal.lock().between(after, last)
+    }
+
+    /// A digest of leases, users and roles at a position, the same on each member. `None` if that lies
+    /// outside the journal.
+    pub fn tables_digest(&self, at: Position) -> Option<u64> {
+        self.state.journal.lock().digest(at)
     }
 
     /// Users and roles.

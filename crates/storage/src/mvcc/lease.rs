@@ -8,12 +8,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
+use super::journal::mix;
 use crate::base::types::{GrantedLease, LeaseRow};
 
 /// All leases of the store.
 #[derive(Default)]
 pub(crate) struct Leases {
     by_id: BTreeMap<i64, Lease>,
+    /// The sum of the digests of all rows.
+    pub(super) digest: u64,
 }
 
 struct Lease {
@@ -29,6 +32,10 @@ struct Lease {
 fn next_grant() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+fn digest(row: LeaseRow) -> u64 {
+    mix([row.id, row.ttl, row.remaining_ttl].map(i64::cast_unsigned))
 }
 
 impl Lease {
@@ -77,12 +84,15 @@ impl Leases {
 
     /// Adds a lease, or replaces the TTLs of an existing one.
     pub(crate) fn put(&mut self, row: LeaseRow) {
+        let replaced = self.get(row.id).map_or(0, digest);
+        self.digest = self.digest.wrapping_sub(replaced).wrapping_add(digest(row));
         let fresh = || Lease { row, grant: next_grant(), keys: BTreeSet::new() };
         self.by_id.entry(row.id).or_insert_with(fresh).row = row;
     }
 
     pub(crate) fn remove(&mut self, id: i64) {
-        self.by_id.remove(&id);
+        let removed = self.by_id.remove(&id).map_or(0, |lease| digest(lease.row));
+        self.digest = self.digest.wrapping_sub(removed);
     }
 
     /// Moves a key from one lease to another. 0 means no lease; unknown leases are ignored.

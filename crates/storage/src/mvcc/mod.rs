@@ -10,6 +10,7 @@ mod entry;
 pub(crate) mod feed;
 mod history;
 pub(crate) mod index;
+pub(crate) mod journal;
 pub(crate) mod lease;
 pub(crate) mod load;
 pub(crate) mod memory;

@@ -9,13 +9,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::{AlarmMember, AlarmType, Member};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::auth::Auth;
 use super::auth::tokens::Tokens;
 use super::feed::Feed;
 use super::index::Index;
+use super::journal::{Journal, mix};
 use super::lease::Leases;
 use super::memory::MemoryLimit;
 use super::schedule::CompactionSchedule;
@@ -23,7 +24,7 @@ use crate::backend::chain::HashChainHistory;
 use crate::backend::generation::StateDir;
 use crate::backend::persist::{PersistConfig, Persister};
 use crate::base::times::StateTimes;
-use crate::base::types::{Fatal, LogId, etcd_mark};
+use crate::base::types::{Fatal, LogId, Position, etcd_mark};
 use crate::wal::DurableIndex;
 
 /// Why a read or a command failed.
@@ -64,6 +65,7 @@ pub(crate) struct State {
     pub(crate) installed: RwLock<LogId>,
     /// Changes when a lease is granted or revoked.
     pub(crate) lease_changes: watch::Sender<u64>,
+    pub(crate) journal: Mutex<Journal>,
     pub(crate) counters: StoreCounters,
     pub(crate) times: StateTimes,
     pub(crate) storage: StorageConfig,
@@ -92,6 +94,20 @@ impl State {
             self.compaction.wait_until_idle();
             self.persister().wait_until_idle();
         }
+    }
+
+    /// Differs if leases, users or roles differ. Each change of the latter raises their revision.
+    pub(super) fn tables_digest(&self) -> u64 {
+        let leases = self.leases.read().digest;
+        let auth = self.auth.read();
+        mix([leases, auth.revision, auth.is_enabled.into()])
+    }
+
+    /// Lets the journal begin with the state that was just loaded.
+    pub(super) fn restart_journal(&self) {
+        let start = Position { revision: self.current(), entry: self.applied.read().index };
+        let digest = self.tables_digest();
+        self.journal.lock().restart(start, digest);
     }
 
     pub(crate) fn announce_lease_change(&self) {

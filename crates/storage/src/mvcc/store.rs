@@ -15,6 +15,7 @@ use super::apply::{apply, change_members};
 use super::auth::tokens::Tokens;
 use super::compact::{self, CompactionPace};
 use super::feed::Feed;
+use super::journal::{Noted, TableChange};
 use super::load::LoadedState;
 use super::memory::MemoryLimit;
 use super::reader::Reader;
@@ -26,7 +27,9 @@ use crate::backend::persist::Persister;
 use crate::base::failpoint;
 use crate::base::options::Options;
 use crate::base::times::StateTimes;
-use crate::base::types::{Delta, Fatal, HashChain, LogId, MetaChange, Outcome, etcd_mark};
+use crate::base::types::{
+    Delta, Fatal, HashChain, LogId, MetaChange, Outcome, Position, etcd_mark,
+};
 
 /// Memory of a delta without its rows. Unit: bytes.
 const DELTA_COST: usize = 128;
@@ -82,12 +85,22 @@ impl Store {
         let mut outcomes = Vec::with_capacity(commands.len());
         // The time is only for metrics: no reply and no row depends on it.
         let mut start = Instant::now();
+        let mut noted = Vec::new();
         for command in commands {
+            let (known, before) = (delta.meta.len(), self.state.current());
             let outcome = apply(&self.state, command, &mut delta, &mut self.scratch)?;
+            if delta.meta.len() > known {
+                // The end of a lease belongs to the revision that deletes its keys.
+                let entry = if outcome.revision > before { 0 } else { id.index };
+                let at = Position { revision: outcome.revision, entry };
+                let digest = self.state.tables_digest();
+                let changes = delta.meta[known..].iter().filter_map(|it| TableChange::of(it, at));
+                noted.extend(changes.map(|change| (change, digest)));
+            }
             start = self.state.times.apply.add(command, outcome.result.is_ok(), start);
             outcomes.push(outcome);
         }
-        self.finish(delta)?;
+        self.finish(delta, noted)?;
         Ok(outcomes)
     }
 
@@ -144,7 +157,7 @@ impl Store {
         if let Some(change) = change {
             change_members(&self.state, &mut delta, change);
         }
-        self.finish(delta)
+        self.finish(delta, Vec::new())
     }
 
     fn begin(&self, id: LogId) -> Result<Delta, Fatal> {
@@ -162,7 +175,7 @@ impl Store {
         })
     }
 
-    fn finish(&mut self, mut delta: Delta) -> Result<(), Fatal> {
+    fn finish(&mut self, mut delta: Delta, noted: Vec<Noted>) -> Result<(), Fatal> {
         let id = delta.id;
         // Before `push`, which may block.
         self.state.feed.announce();
@@ -172,6 +185,8 @@ impl Store {
         self.state.persister().push(delta)?;
         self.state.feed.hand_over(self.state.current());
         failpoint::hit("afterWritebackBuf");
+        let end = Position { revision: self.state.current(), entry: id.index };
+        self.state.journal.lock().add(noted, end);
         *self.state.applied.write() = id;
         self.state.chains.write().push(id.index, chain);
         if self.scratch.capacity() > SCRATCH_MAX {
@@ -230,6 +245,7 @@ impl Store {
             state.feed.restart(loaded.revision);
             old
         };
+        state.restart_journal();
         state.announce_lease_change();
         self.free_in_background(move || drop((old, loaded.index, leases, cluster, auth)))?;
         if self.state.storage.persist.synchronous {
@@ -334,10 +350,12 @@ pub(crate) fn assemble(
         chains: RwLock::new(HashChainHistory::new(loaded.chain, loaded.applied.index)),
         installed: RwLock::new(loaded.installed),
         lease_changes: watch::Sender::new(0),
+        journal: Default::default(),
         counters: StoreCounters::default(),
         times: StateTimes::new(options.slow_apply),
         storage,
     });
+    state.restart_journal();
     let pace = CompactionPace {
         batch_limit: options.compaction_batch_limit,
         sleep: options.compaction_sleep,

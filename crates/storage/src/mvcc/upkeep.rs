@@ -33,6 +33,11 @@ impl Upkeep {
         self.state.persister().defragment()
     }
 
+    /// Lets the journal of leases, users and roles take so many bytes. See [`Reader::table_changes`].
+    pub fn keep_table_changes(&self, bytes: usize) {
+        self.state.journal.lock().limit = bytes;
+    }
+
     /// Returns the user of a token, and restarts the lifetime of the token.
     pub fn use_token(&self, token: &str, now: u64) -> Option<String> {
         self.state.tokens.use_token(token, now)

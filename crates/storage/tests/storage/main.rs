@@ -6,6 +6,7 @@ mod failing_calls;
 mod fuzz_short;
 mod hashed_snapshot;
 mod import_cut;
+mod journal;
 mod log_abort;
 mod log_basic;
 mod log_crash;

@@ -28,8 +28,8 @@ const ROOT: &str = "root";
 
 /// Users, roles, and the permissions derived from them.
 pub(crate) struct Auth {
-    is_enabled: bool,
-    revision: u64,
+    pub(super) is_enabled: bool,
+    pub(super) revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
     /// Permissions of each user from all roles of that user. Recomputed when the user or a role
