@@ -130,12 +130,13 @@ pub(super) async fn receive(
         canceled = incoming.canceled() => return Err(canceled),
     };
     let (reader, own) = (local.reader.clone(), local.identity.member_id);
-    let converting =
-        blocking(local.is_simulated, move || (convert(&reader, file, &sent, own), slot));
+    let converting = blocking(local.is_simulated, move || {
+        (convert(&reader, file, (&sent, message.term), own), slot)
+    });
     let (converted, _slot) = converting.await.map_err(failed)?;
     let (received, membership) = converted?;
     tracing::info!(index, "received database snapshot");
-    let at = raft_log_id(received.applied());
+    let (at, index) = (raft_log_id(received.applied()), received.applied().index);
     let ours =
         snapshot::install(&local.raft, &local.transfers, vote, received, (at, membership)).await?;
     counted.is_done = true;
@@ -146,23 +147,29 @@ pub(super) async fn receive(
     Ok(())
 }
 
+/// `term` is that of the leader.
 fn convert(
     reader: &Reader,
     file: ScratchFile,
-    sent: &RaftSnapshot,
+    (sent, term): (&RaftSnapshot, u64),
     own: u64,
 ) -> Result<(ReceivedState, Membership), Status> {
     let database = file.into_database().map_err(failed)?;
     let (content, metadata) = (database.metadata().map_err(failed)?, &sent.metadata);
-    if content.applied.index > metadata.index {
-        return Err(failed(format!(
-            "the database of the leader has entry {}, but its snapshot names entry {}: move \
-             leadership to another etcd",
-            content.applied.index, metadata.index
-        )));
-    }
     let roster = Roster::of_snapshot(sent, &content).map_err(failed)?;
-    let (plan, membership) =
-        roster.plan(LogId { term: metadata.term, index: metadata.index }).map_err(failed)?;
+    let mut applied = LogId { term: metadata.term, index: metadata.index };
+    // After a kill, etcd's database may have entries that its log does not yet call committed. They are, and
+    // the leader may need this member to find that out again.
+    if content.applied.index > applied.index {
+        if !(applied.term..=term).contains(&content.applied.term) || !roster.holds_for(&content) {
+            return Err(failed(format!(
+                "the database of the leader has entry {}, but its snapshot names entry {}, and the members \
+                 may have changed in between: start the other members, or move leadership to another etcd",
+                content.applied.index, applied.index
+            )));
+        }
+        applied = content.applied;
+    }
+    let (plan, membership) = roster.plan(applied).map_err(failed)?;
     Ok((Upkeep::of(reader).receive_database(&database, &plan, own).map_err(failed)?, membership))
 }

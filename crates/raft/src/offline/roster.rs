@@ -76,6 +76,14 @@ impl Roster {
         Ok(roster)
     }
 
+    /// Whether a database that has later entries proves that these have changed no member.
+    pub(crate) fn holds_for(&self, database: &DatabaseMetadata) -> bool {
+        let facts = |row: &Member| (row.id, row.is_learner, row.peer_ur_ls.clone());
+        let shows_promotions = Release::of(&database.cluster_version) >= Some(READS_TABLE);
+        self.at.members.values().map(facts).eq(database.members.iter().map(facts))
+            && (shows_promotions || database.members.iter().all(|row| !row.is_learner))
+    }
+
     /// The plan for a state with this cluster, and its membership.
     pub(crate) fn plan(&self, applied: LogId) -> Result<(ImportPlan, Membership), SeedError> {
         let membership = seed::membership(&self.at.members)?;

@@ -347,6 +347,25 @@ fn the_only_kelson_member_needs_a_snapshot_at_its_new_address() {
     }
 }
 
+/// The kill leaves etcd's database ahead of the commit index in its log.
+#[test]
+fn a_killed_etcd_and_a_member_that_needs_its_snapshot_are_a_majority() {
+    let mut mixed =
+        Mixed::start("3.7", 3, &["--snapshot-count=20", "--snapshot-catchup-entries=5"]);
+    mixed.swap_in(0);
+    mixed.lead(1);
+    mixed.cluster.kill(0);
+    (0..30).for_each(|_| drop(mixed.ctl(1, &["put", "ahead", "x"])));
+    // etcd writes its database every 100 ms.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    (1..3).for_each(|member| mixed.cluster.kill(member));
+    mixed.cluster.spawn(0);
+    mixed.start_etcd(1);
+    mixed.ctl(0, &["put", "served", "x"]);
+    mixed.start_etcd(2);
+    mixed.assert_same();
+}
+
 /// etcd's files do not say that the dead member runs Kelson.
 #[test]
 fn the_member_that_is_swapped_last_learns_that_no_etcd_is_left() {
