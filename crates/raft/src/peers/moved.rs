@@ -53,7 +53,10 @@ impl Moved {
         let kept = before.iter().filter(|row| !change.remove.contains(&row.id));
         let after = kept.map(|row| change.put.iter().find(|new| new.id == row.id).unwrap_or(row));
         let after: Vec<Member> = after.cloned().collect();
-        take_updates(&mut addresses.peer_urls, &before, &after);
+        // A row that did not have its new URLs yet may be changed by an earlier move, which this member missed.
+        let had_moved = |row: &&Member| addresses.peer_urls.get(&row.id) == Some(&row.peer_ur_ls);
+        let moved: Vec<Member> = before.iter().filter(had_moved).cloned().collect();
+        take_updates(&mut addresses.peer_urls, &moved, &after);
         if unwritten(&after, &addresses.peer_urls).next().is_none() {
             return Ok(());
         }
@@ -74,7 +77,15 @@ impl Moved {
         let before = self.reader.members();
         self.keep(addresses.clone())?;
         install();
-        take_updates(&mut addresses.peer_urls, &before, &self.reader.members());
+        // Unless it shows this move for several members, the snapshot may be from an earlier one. One member
+        // proves nothing: this one has written its own URLs to get the snapshot.
+        let after = self.reader.members();
+        let is_unwritten =
+            |id| unwritten(&after, &addresses.peer_urls).any(|(other, _)| other == id);
+        if unwritten(&before, &addresses.peer_urls).filter(|(id, _)| !is_unwritten(*id)).count() > 1
+        {
+            take_updates(&mut addresses.peer_urls, &before, &after);
+        }
         self.keep(addresses)
     }
 

@@ -347,6 +347,23 @@ fn the_only_kelson_member_needs_a_snapshot_at_its_new_address() {
     }
 }
 
+#[test]
+fn a_member_that_has_missed_one_move_makes_the_next() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    (0..2).for_each(|member| mixed.swap_in(member));
+    for kelson in 0..2 {
+        (0..3).for_each(|member| mixed.cluster.kill(member));
+        mixed.cluster.renew_addresses();
+        readdress(&mixed, &[0, 1]);
+        mixed.cluster.become_of(&kelson_binary());
+        mixed.cluster.spawn(kelson);
+        mixed.cluster.become_of(&etcd(mixed.release));
+        mixed.cluster.spawn(2);
+        wait_for_new_addresses(&mixed, kelson);
+        mixed.ctl(kelson, &["put", "served", "x"]);
+    }
+}
+
 /// The kill leaves etcd's database ahead of the commit index in its log.
 #[test]
 fn a_killed_etcd_and_a_member_that_needs_its_snapshot_are_a_majority() {
