@@ -219,7 +219,13 @@ impl Change {
                 // A malformed change is among the problems.
                 let change = change.ok().flatten().unwrap_or_default();
                 members.retain(|id, _| !change.remove.contains(id));
-                members.extend(change.put.into_iter().map(|member| (member.id, member)));
+                for mut new in change.put {
+                    // Only a member itself sets these, as when the change is applied.
+                    if let Some(known) = members.remove(&new.id) {
+                        (new.name, new.client_ur_ls) = (known.name, known.client_ur_ls);
+                    }
+                    members.insert(new.id, new);
+                }
                 voters.clone_from(membership.get_joint_config());
             }
             Change::Published(published) => {

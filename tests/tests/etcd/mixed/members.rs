@@ -362,6 +362,9 @@ fn a_member_that_has_missed_one_move_makes_the_next() {
         wait_for_new_addresses(&mixed, kelson);
         mixed.ctl(kelson, &["put", "served", "x"]);
     }
+    // The updates are in its log, but not yet in its state on disk. The members still have their names.
+    mixed.cluster.kill(1);
+    readdress(&mixed, &[1]);
 }
 
 /// The kill leaves etcd's database ahead of the commit index in its log.
