@@ -26,12 +26,10 @@ pub(crate) struct Moved {
 }
 
 impl Moved {
-    /// The addresses, as long as they count. They do so again if a late request has parked a member.
+    /// The addresses, as long as they count.
     pub(crate) fn peer_urls(&self) -> Option<PeerUrls> {
         let addresses = self.addresses.lock().clone()?;
-        let membership = self.reader.membership().map(|(id, _)| id);
-        let is_parked = || self.reader.members().iter().any(|row| row.peer_ur_ls == [PARKED]);
-        (addresses.count_after(membership) || is_parked()).then_some(addresses.peer_urls)
+        counts(&addresses, &self.reader).then_some(addresses.peer_urls)
     }
 
     /// Whether `kelson readdress` was ever used on this member.
@@ -102,6 +100,12 @@ impl Moved {
         }
         Ok(())
     }
+}
+
+/// Whether the addresses count for a state. They do so again if a late request has parked a member.
+pub(crate) fn counts(addresses: &Addresses, reader: &Reader) -> bool {
+    addresses.count_after(reader.membership().map(|(id, _)| id))
+        || reader.members().iter().any(|row| row.peer_ur_ls == [PARKED])
 }
 
 /// A later `member update` counts more than `kelson readdress`.
