@@ -380,9 +380,10 @@ fn a_killed_etcd_and_a_member_that_needs_its_snapshot_are_a_majority() {
     std::thread::sleep(std::time::Duration::from_secs(1));
     (1..3).for_each(|member| mixed.cluster.kill(member));
     mixed.cluster.spawn(0);
-    mixed.start_etcd(1);
+    mixed.cluster.become_of(&etcd(mixed.release));
+    mixed.cluster.spawn(1);
     mixed.ctl(0, &["put", "served", "x"]);
-    mixed.start_etcd(2);
+    mixed.cluster.spawn(2);
     mixed.assert_same();
 }
 
