@@ -85,3 +85,9 @@ impl Call for kelson_api::peer::HandBackRequest {
     const PATH: &'static str = "/kelson.peer.Migration/HandBack";
     const IS_REPEATABLE: bool = true;
 }
+
+impl Call for kelson_api::peer::BackupRequest {
+    type Response = kelson_api::peer::BackupReply;
+    const PATH: &'static str = "/kelson.peer.Backup/Now";
+    const IS_REPEATABLE: bool = false;
+}
