@@ -41,6 +41,7 @@ pub use self::core::config::{CompletionHook, NodeConfig, Simulated, StartReport}
 pub use self::core::connect::{PeerConnector, PeerIo, channel_to, plain_connector};
 pub use self::core::error::{SeedError, StartError, TakeoverError};
 pub use self::core::etcd_http::FROM_KELSON;
+pub use self::core::history::history_of;
 pub use self::core::identity::{bootstrap_member_id, cluster_id};
 pub use self::core::ids::{LogIndex, MemberId, Term};
 pub use self::core::propose_error::ProposeError;

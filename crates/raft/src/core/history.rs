@@ -13,7 +13,8 @@ const TERMS_PER_HISTORY: u64 = 10_000_000;
 const FIRST_SECOND: Duration = Duration::from_secs(1_767_225_600);
 
 /// The number of the history that a term belongs to.
-pub(crate) fn history_of(term: u64) -> u64 {
+#[must_use]
+pub fn history_of(term: u64) -> u64 {
     term / TERMS_PER_HISTORY
 }
 
