@@ -8,10 +8,11 @@ use std::future::Future;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path as Key;
 use object_store::{
@@ -57,6 +58,10 @@ pub struct BucketSettings {
 #[derive(Clone, Debug)]
 pub struct Bucket {
     store: Arc<AmazonS3>,
+    /// Sends a checksum with each upload, which a bucket with Object Lock requires.
+    summing: Arc<AmazonS3>,
+    /// The store has refused such a checksum.
+    knows_no_checksums: Arc<AtomicBool>,
     url: PathBuf,
     prefix: Key,
     runtime: Handle,
@@ -72,13 +77,16 @@ impl Bucket {
         let name = name.trim_end_matches('/');
         let url = PathBuf::from(format!("s3://{name}"));
         let (bucket, prefix) = name.split_once('/').unwrap_or((name, ""));
-        let connected = connect(bucket, settings).and_then(|store| {
+        let connected = connect(bucket, settings).and_then(|builder| {
             let prefix = Key::parse(prefix).map_err(|error| reason(&error))?;
-            Ok((Arc::new(store), prefix))
+            let build = |builder: AmazonS3Builder| builder.build().map_err(|error| reason(&error));
+            let summing = build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?;
+            Ok((Arc::new(build(builder)?), Arc::new(summing), prefix))
         });
-        let (store, prefix) =
+        let (store, summing, prefix) =
             connected.map_err(|reason| BackupError::io("use", &url)(io::Error::other(reason)))?;
-        Ok(Self { store, url, prefix, runtime: runtime.clone() })
+        let (knows_no_checksums, runtime) = (Arc::default(), runtime.clone());
+        Ok(Self { store, summing, knows_no_checksums, url, prefix, runtime })
     }
 
     /// `s3://BUCKET/PREFIX`.
@@ -99,6 +107,38 @@ impl Bucket {
         request: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, BackupError> {
         self.runtime.block_on(request).map_err(|error| failed(doing, path, &error))
+    }
+
+    fn uploader(&self) -> &Arc<AmazonS3> {
+        if self.knows_no_checksums.load(Ordering::Relaxed) { &self.store } else { &self.summing }
+    }
+
+    /// Runs a request of an upload, and again without a checksum if the store knows none.
+    fn upload<T>(
+        &self,
+        request: impl AsyncFn(&AmazonS3) -> object_store::Result<T>,
+    ) -> Result<T, BackupError> {
+        let is_about_checksums = |error: &BackupError| {
+            let text = error.to_string().to_lowercase();
+            text.contains("checksum") || text.contains("notimplemented")
+        };
+        match self.wait((WRITE, &self.url), request(self.uploader())) {
+            Err(error) if is_about_checksums(&error) => {
+                let done = self.wait((WRITE, &self.url), request(&self.store));
+                done.inspect(|_| self.knows_no_checksums.store(true, Ordering::Relaxed))
+            }
+            done => done,
+        }
+    }
+
+    pub(super) fn has(&self, name: &str) -> Result<bool, BackupError> {
+        // An answer to HEAD would have no reason.
+        let first_byte = GetOptions { range: Some(GetRange::Bounded(0..1)), ..Default::default() };
+        match self.runtime.block_on(self.store.get_opts(&self.key(name)?, first_byte)) {
+            Ok(_) => Ok(true),
+            Err(error) if is_missing(&error) => Ok(false),
+            Err(error) => Err(failed("read", &self.url, &error)),
+        }
     }
 
     /// Names and sizes of all objects, also of those that stand for unfinished ones.
@@ -122,9 +162,7 @@ impl Bucket {
         };
         match self.runtime.block_on(object.fetch()) {
             Ok(()) => Ok(Box::new(object)),
-            Err(error @ object_store::Error::NotFound { .. })
-                if !reason(&error).starts_with("NoSuchBucket") =>
-            {
+            Err(error) if is_missing(&error) => {
                 Err(BackupError::damaged(&object.url, "it is missing"))
             }
             // No part of an empty object can be fetched.
@@ -134,18 +172,14 @@ impl Bucket {
     }
 
     pub(super) fn write(&self, name: &str, content: Vec<u8>) -> Result<(), BackupError> {
-        let key = self.key(name)?;
-        self.wait((WRITE, &self.url), self.store.put(&key, content.into())).map(|_| ())
+        let (key, content) = (self.key(name)?, Bytes::from(content));
+        self.upload(async |store| store.put(&key, content.clone().into()).await).map(drop)
     }
 
     pub(super) fn remove(&self, name: &str) -> Result<(), BackupError> {
         let key = self.key(name)?;
         match self.runtime.block_on(self.store.delete(&key)) {
-            Err(error @ object_store::Error::NotFound { .. })
-                if !reason(&error).starts_with("NoSuchBucket") =>
-            {
-                Ok(())
-            }
+            Err(error) if is_missing(&error) => Ok(()),
             Err(error) => Err(failed("remove", &self.url.join(name), &error)),
             Ok(()) => Ok(()),
         }
@@ -153,7 +187,7 @@ impl Bucket {
 
     pub(super) fn create(&self, name: &str, owner: &str) -> Result<NewObject, BackupError> {
         let key = self.key(name)?;
-        let id = self.wait((WRITE, &self.url), self.store.create_multipart(&key))?;
+        let id = self.upload(async |store| store.create_multipart(&key).await)?;
         let marker = format!("{name}.{owner}{PART}");
         self.write(&marker, id.clone().into_bytes())?;
         let buffer = Vec::with_capacity(PART_BYTES);
@@ -191,7 +225,7 @@ impl Bucket {
     }
 }
 
-fn connect(bucket: &str, settings: &BucketSettings) -> Result<AmazonS3, String> {
+fn connect(bucket: &str, settings: &BucketSettings) -> Result<AmazonS3Builder, String> {
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let read = |path: &Path| fs::read_to_string(path);
     let credentials = credentials::find(variable, read, settings.cloud_credentials)?;
@@ -227,14 +261,18 @@ fn connect(bucket: &str, settings: &BucketSettings) -> Result<AmazonS3, String> 
     }
     let retry =
         RetryConfig { max_retries: RETRIES, retry_timeout: ANSWER_TIMEOUT, ..Default::default() };
-    builder
+    Ok(builder
         .with_bucket_name(bucket)
         .with_client_options(options)
         .with_retry(retry)
         // Not every store has the request that removes many objects.
-        .with_disable_bulk_delete(true)
-        .build()
-        .map_err(|error| reason(&error))
+        .with_disable_bulk_delete(true))
+}
+
+/// Whether an object is missing, and not its bucket.
+fn is_missing(error: &object_store::Error) -> bool {
+    matches!(error, object_store::Error::NotFound { .. })
+        && !reason(error).starts_with("NoSuchBucket")
 }
 
 fn failed(doing: &'static str, path: &Path, error: &object_store::Error) -> BackupError {
@@ -324,7 +362,8 @@ impl NewObject {
     fn send(&mut self) -> Result<(), BackupError> {
         self.wait_for_part()?;
         let content = std::mem::replace(&mut self.buffer, Vec::with_capacity(PART_BYTES));
-        let (store, key, id) = (Arc::clone(&self.bucket.store), self.key.clone(), self.id.clone());
+        let (store, key, id) =
+            (Arc::clone(self.bucket.uploader()), self.key.clone(), self.id.clone());
         let index = self.parts.len();
         let send = async move { store.put_part(&key, &id, index, content.into()).await };
         self.sent = Some(self.bucket.runtime.spawn(send));
@@ -335,7 +374,7 @@ impl NewObject {
         self.send()?;
         self.wait_for_part()?;
         let parts = std::mem::take(&mut self.parts);
-        let complete = self.bucket.store.complete_multipart(&self.key, &self.id, parts);
+        let complete = self.bucket.uploader().complete_multipart(&self.key, &self.id, parts);
         self.bucket.wait((WRITE, &self.bucket.url), complete)?;
         // If this fails, `remove_parts` removes it later.
         let _ = self.bucket.remove(&self.marker);
