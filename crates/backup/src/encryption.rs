@@ -1,35 +1,31 @@
-//! Encrypts backups in the format of the tool `age`, version 1, for the keys that `age-keygen` makes. So
-//! `age -d -i KEYFILE` decrypts them without Kelson.
+//! Encrypts backups with the crate `age`, so that `age -d -i KEYFILE` decrypts them without Kelson.
 //!
-//! A header has the key of the file, encrypted for one recipient. Chunks of 64 KiB follow, each encrypted by
-//! itself. The last one is marked, so that a file that was cut cannot pass for a whole one.
+//! A member that has only public keys also encrypts for a key that its process has drawn and tells nobody. So
+//! it can read back what it has written, and nothing else.
 
-use std::fs;
-use std::io::{self, BufRead, BufReader, Read, Write};
+#![expect(deprecated, reason = "`age-keygen` makes classic keys, unless it is told otherwise")]
 
-use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-use aws_lc_rs::agreement::{PrivateKey, UnparsedPublicKey, X25519, agree};
-use aws_lc_rs::error::Unspecified;
-use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
-use aws_lc_rs::hmac;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
+use std::fs::File;
+use std::io::{self, BufReader, Cursor, Read, Write};
+use std::sync::{Arc, LazyLock};
 
-const VERSION: &str = "age-encryption.org/v1\n";
-const RECIPIENT: &str = "-> X25519 ";
-const END: &str = "---";
-/// Domain of the key that encrypts the key of the file.
-const WRAP: &[u8] = b"age-encryption.org/v1/X25519";
+use age::stream::StreamWriter;
+use age::{DecryptError, Decryptor, Encryptor, pq, x25519};
+use sha2::{Digest, Sha256};
 
-const CHUNK: usize = 64 << 10;
-const TAG_LEN: usize = 16;
-const NONCE_LEN: usize = 16;
-/// Longest header that is read. Other tools may write more recipients than Kelson does.
-const HEADER_MAX: u64 = 64 << 10;
-/// Length of a header that Kelson writes, with the nonce after it.
-const HEADER_LEN: u64 = 184;
+use super::error::OTHER_KEY;
 
-/// The keys of a key file. The first one encrypts, and any may decrypt.
+/// Longest key file and longest header that are read. A post-quantum key takes 2 kB in each.
+const TEXT_MAX: u64 = 256 << 10;
+/// Begins the last line of a header.
+const HEADER_END: &[u8] = b"\n--- ";
+
+/// The keys of this process, a classic and a post-quantum one, because age does not mix them in a file.
+static OWN: LazyLock<[Key; 2]> = LazyLock::new(|| {
+    [Key::classic(x25519::Identity::generate()), Key::post_quantum(pq::Identity::generate())]
+});
+
+/// The keys of a key file. The first key and all public ones encrypt, and any secret one may decrypt.
 #[derive(Clone, Debug)]
 pub struct Keys {
     path: String,
@@ -38,26 +34,60 @@ pub struct Keys {
 
 #[derive(Clone)]
 struct Key {
-    private: [u8; 32],
-    public: Vec<u8>,
+    public: Arc<dyn age::Recipient + Send + Sync>,
+    secret: Option<Arc<dyn age::Identity + Send + Sync>>,
+    /// A digest of the public key.
+    print: String,
+    is_post_quantum: bool,
 }
 
 impl std::fmt::Debug for Key {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "Key(..)")
+        write!(out, "Key({})", self.print)
+    }
+}
+
+impl Key {
+    fn public(key: impl age::Recipient + ToString + Send + Sync + 'static) -> Self {
+        let text = key.to_string();
+        let print = Sha256::digest(&text)[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+        let is_post_quantum = text.starts_with("age1pq1");
+        Self { public: Arc::new(key), secret: None, print, is_post_quantum }
+    }
+
+    fn classic(key: x25519::Identity) -> Self {
+        let public = Self::public(key.to_public());
+        Self { secret: Some(Arc::new(key)), ..public }
+    }
+
+    fn post_quantum(key: pq::Identity) -> Self {
+        let public = Self::public(key.to_public());
+        Self { secret: Some(Arc::new(key)), ..public }
+    }
+
+    fn parse(line: &str) -> Option<Self> {
+        let (upper, lower) = (line.to_uppercase(), line.to_lowercase());
+        (upper.parse().ok().map(Self::classic))
+            .or_else(|| upper.parse().ok().map(Self::post_quantum))
+            .or_else(|| lower.parse::<x25519::Recipient>().ok().map(Self::public))
+            .or_else(|| lower.parse::<pq::Recipient>().ok().map(Self::public))
     }
 }
 
 impl Keys {
-    /// Reads a file of `age-keygen`.
+    /// Reads a file of `age-keygen`, or one with public keys.
     ///
     /// # Errors
     /// It cannot be read, or has no valid key.
     pub fn read(path: &str) -> Result<Self, String> {
-        let text =
-            fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?;
-        let keys = Self::parse(&text).map_err(|reason| format!("{path}: {reason}"))?;
-        Ok(Self { path: path.to_owned(), ..keys })
+        let mut bytes = Vec::new();
+        let read = File::open(path).and_then(|file| file.take(TEXT_MAX).read_to_end(&mut bytes));
+        read.map_err(|error| format!("cannot read {path}: {error}"))?;
+        if bytes.contains(&0) || bytes.len() as u64 == TEXT_MAX {
+            return Err(format!("{path} is no short text in UTF-8, as age-keygen writes it"));
+        }
+        let keys = Self::parse(&String::from_utf8_lossy(&bytes));
+        Ok(Self { path: path.to_owned(), ..keys.map_err(|reason| format!("{path}: {reason}"))? })
     }
 
     /// The keys that the file has now.
@@ -66,273 +96,95 @@ impl Keys {
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+        let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']).map(str::trim);
         let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let keys = lines.enumerate().map(|(index, line)| {
-            let key = private_key(line).and_then(|private| Key::new(private).ok());
-            key.ok_or(format!(
-                "key {} is no AGE-SECRET-KEY-1..., as age-keygen makes it",
-                index + 1
+        let keys = lines.zip(1..).map(|(line, number)| {
+            Key::parse(line).ok_or(format!(
+                "key {number} is no AGE-SECRET-KEY-1... or age1..., as age-keygen makes them"
             ))
         });
-        let keys = keys.collect::<Result<Vec<Key>, String>>()?;
-        if keys.is_empty() {
-            return Err("it has no key".to_owned());
+        let keys = Self { path: String::new(), all: keys.collect::<Result<_, _>>()? };
+        let first = keys.all.first().ok_or("it has no key")?;
+        if keys.recipients().any(|key| key.is_post_quantum != first.is_post_quantum) {
+            return Err("the keys that encrypt must all be post-quantum, or none".to_owned());
         }
-        Ok(Self { path: String::new(), all: keys })
+        Ok(keys)
+    }
+
+    fn recipients(&self) -> impl Iterator<Item = &Key> {
+        let public = self.all.iter().skip(1).filter(|key| key.secret.is_none());
+        self.all.first().into_iter().chain(public)
+    }
+
+    /// Tells for which keys new files are encrypted.
+    pub(super) fn prints(&self) -> Vec<String> {
+        self.recipients().map(|key| key.print.clone()).collect()
+    }
+
+    /// Whether the file has the secret for one of these [`Self::prints`].
+    pub(super) fn opens(&self, prints: &[String]) -> bool {
+        self.all.iter().any(|key| key.secret.is_some() && prints.contains(&key.print))
+    }
+
+    /// Whether the file has no secret for what it encrypts.
+    pub(super) fn is_public(&self) -> bool {
+        !self.opens(&self.prints())
+    }
+
+    fn own(&self) -> Option<&Key> {
+        self.is_public().then(|| &OWN[usize::from(self.all[0].is_post_quantum)])
     }
 
     /// Begins an encrypted file.
-    pub(super) fn encrypt<W: Write>(&self, mut out: W) -> io::Result<Encrypted<W>> {
-        let (header, key) = header(&self.all[0]).map_err(failed)?;
-        out.write_all(&header)?;
-        Ok(Encrypted { out, key, number: 0, buffer: Vec::with_capacity(CHUNK + TAG_LEN) })
+    pub(super) fn encrypt<W: Write>(&self, out: W) -> io::Result<StreamWriter<W>> {
+        let keys = self.recipients().chain(self.own()).map(|key| &*key.public as _);
+        Encryptor::with_recipients(keys).map_err(io::Error::other)?.wrap_output(out)
     }
 
     /// Begins to read an encrypted file.
-    pub(super) fn decrypt<R: Read>(&self, input: R) -> io::Result<Decrypted<R>> {
-        let mut input = BufReader::with_capacity(CHUNK, input);
-        let file_key = self.file_key(&mut input)?;
-        let mut nonce = [0; NONCE_LEN];
-        input.read_exact(&mut nonce)?;
-        let key = payload_key(&file_key, &nonce).map_err(failed)?;
-        Ok(Decrypted { input, key, number: 0, chunk: Vec::new(), position: 0, is_last: false })
-    }
-
-    /// Reads the header.
-    fn file_key(&self, input: &mut impl BufRead) -> io::Result<Vec<u8>> {
-        let foreign = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
-        let (mut input, mut header, mut found) = (input.take(HEADER_MAX), Vec::new(), None);
-        let mut share = None;
-        loop {
-            let begin = header.len();
-            input.read_until(b'\n', &mut header)?;
-            let line = String::from_utf8_lossy(&header[begin..]).into_owned();
-            let Some(line) = line.strip_suffix('\n') else {
-                return Err(foreign("it is not encrypted in the format of age"));
-            };
-            if begin == 0 {
-                if header != VERSION.as_bytes() {
-                    return Err(foreign("it is not encrypted in the format of age"));
-                }
-            } else if let Some(text) = line.strip_prefix(RECIPIENT) {
-                share = STANDARD_NO_PAD.decode(text).ok();
-            } else if let Some(code) = line.strip_prefix(END) {
-                let key: Vec<u8> = found.ok_or(foreign("it is encrypted for another key"))?;
-                let code = STANDARD_NO_PAD.decode(code.trim()).unwrap_or_default();
-                let is_whole = header_code(&key).and_then(|code_key| {
-                    hmac::verify(&code_key, &header[..begin + END.len()], &code)
-                });
-                return is_whole.map(|()| key).map_err(|_| foreign("its header was changed"));
-            } else if let Some(share) = share.take() {
-                let wrapped = STANDARD_NO_PAD.decode(line).unwrap_or_default();
-                found =
-                    found.or_else(|| self.all.iter().find_map(|key| key.unwrap(&share, &wrapped)));
+    pub(super) fn decrypt<R: Read>(&self, mut input: R) -> io::Result<impl Read + use<R>> {
+        let foreign = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
+        let mut first = Vec::new();
+        input.by_ref().take(TEXT_MAX).read_to_end(&mut first)?;
+        // age would keep a header of any length in memory.
+        if !first.windows(HEADER_END.len()).any(|bytes| bytes == HEADER_END) {
+            return Err(foreign("it is not encrypted in the format of age"));
+        }
+        let secrets = self.all.iter().chain(self.own()).filter_map(|key| key.secret.as_deref());
+        let opened = Decryptor::new_buffered(BufReader::new(Cursor::new(first).chain(input)));
+        opened.and_then(|file| file.decrypt(secrets.map(|key| key as _))).map_err(|error| {
+            match error {
+                DecryptError::Io(error) => error,
+                DecryptError::NoMatchingKeys => foreign(OTHER_KEY),
+                _ => foreign("its header was changed"),
             }
-        }
+        })
     }
 }
 
-impl Key {
-    fn new(private: [u8; 32]) -> Result<Self, Unspecified> {
-        let key = PrivateKey::from_private_key(&X25519, &private).map_err(|_| Unspecified)?;
-        Ok(Self { private, public: key.compute_public_key()?.as_ref().to_vec() })
-    }
-
-    /// Decrypts the key of a file, if it was encrypted for this key.
-    fn unwrap(&self, share: &[u8], wrapped: &[u8]) -> Option<Vec<u8>> {
-        let own = PrivateKey::from_private_key(&X25519, &self.private).ok()?;
-        let wrap = wrap_key(&own, share, share, &self.public).ok()?;
-        let mut wrapped = wrapped.to_vec();
-        let nonce = Nonce::assume_unique_for_key([0; 12]);
-        wrap.open_in_place(nonce, Aad::empty(), &mut wrapped).map(|key| key.to_vec()).ok()
-    }
-}
-
-/// Makes a key for a file. Returns the header with the nonce after it, and the key of the chunks.
-fn header(recipient: &Key) -> Result<(Vec<u8>, LessSafeKey), Unspecified> {
-    let mut random = [0; 16 + NONCE_LEN];
-    aws_lc_rs::rand::fill(&mut random)?;
-    let (file_key, nonce) = random.split_at(16);
-    let ephemeral = PrivateKey::generate(&X25519)?;
-    let share = ephemeral.compute_public_key()?.as_ref().to_vec();
-    let wrap = wrap_key(&ephemeral, &recipient.public, &share, &recipient.public)?;
-    let mut wrapped = file_key.to_vec();
-    // Each of these keys encrypts only this.
-    let once = Nonce::assume_unique_for_key([0; 12]);
-    wrap.seal_in_place_append_tag(once, Aad::empty(), &mut wrapped)?;
-    let (share, wrapped) = (STANDARD_NO_PAD.encode(share), STANDARD_NO_PAD.encode(wrapped));
-    let mut header = format!("{VERSION}{RECIPIENT}{share}\n{wrapped}\n{END}").into_bytes();
-    let code = hmac::sign(&header_code(file_key)?, &header);
-    header.extend(format!(" {}\n", STANDARD_NO_PAD.encode(code)).into_bytes());
-    header.extend(nonce);
-    Ok((header, payload_key(file_key, nonce)?))
-}
-
-fn derive(secret: &[u8], salt: &[u8], purpose: &[u8]) -> Result<[u8; 32], Unspecified> {
-    let mut key = [0; 32];
-    let extracted = Salt::new(HKDF_SHA256, salt).extract(secret);
-    extracted.expand(&[purpose], HKDF_SHA256)?.fill(&mut key)?;
-    Ok(key)
-}
-
-fn chunk_key(bytes: [u8; 32]) -> Result<LessSafeKey, Unspecified> {
-    UnboundKey::new(&CHACHA20_POLY1305, &bytes).map(LessSafeKey::new)
-}
-
-fn wrap_key(
-    own: &PrivateKey,
-    other: &[u8],
-    share: &[u8],
-    recipient: &[u8],
-) -> Result<LessSafeKey, Unspecified> {
-    let salt = [share, recipient].concat();
-    let other = UnparsedPublicKey::new(&X25519, other);
-    chunk_key(agree(own, other, Unspecified, |secret| derive(secret, &salt, WRAP))?)
-}
-
-fn payload_key(file_key: &[u8], nonce: &[u8]) -> Result<LessSafeKey, Unspecified> {
-    chunk_key(derive(file_key, nonce, b"payload")?)
-}
-
-fn header_code(file_key: &[u8]) -> Result<hmac::Key, Unspecified> {
-    Ok(hmac::Key::new(hmac::HMAC_SHA256, &derive(file_key, &[], b"header")?))
-}
-
-/// Each chunk has its number, and whether it is the last.
-fn chunk_nonce(number: u64, is_last: bool) -> Nonce {
-    let mut nonce = [0; 12];
-    nonce[3..11].copy_from_slice(&number.to_be_bytes());
-    nonce[11] = u8::from(is_last);
-    Nonce::assume_unique_for_key(nonce)
-}
-
-fn failed(_: Unspecified) -> io::Error {
-    io::Error::other("the encryption failed")
-}
-
-/// The length of a file before Kelson has encrypted it.
+/// The length of a file before it was encrypted, if its header is as short as one with a single classic key
+/// can be. f9b9dbb has written only such headers.
 pub(super) fn plain_len(encrypted: u64) -> u64 {
+    const HEADER_LEN: u64 = 184;
+    const CHUNK_LEN: u64 = 64 << 10;
+    const TAG_LEN: u64 = 16;
     let chunks = encrypted.saturating_sub(HEADER_LEN);
-    let count = chunks.div_ceil((CHUNK + TAG_LEN) as u64);
-    chunks.saturating_sub(count * TAG_LEN as u64)
-}
-
-/// Encrypts what is written to it.
-pub(super) struct Encrypted<W> {
-    out: W,
-    key: LessSafeKey,
-    number: u64,
-    buffer: Vec<u8>,
-}
-
-impl<W: Write> Encrypted<W> {
-    fn write_chunk(&mut self, is_last: bool) -> io::Result<()> {
-        let nonce = chunk_nonce(self.number, is_last);
-        let sealed = self.key.seal_in_place_append_tag(nonce, Aad::empty(), &mut self.buffer);
-        sealed.map_err(failed)?;
-        self.out.write_all(&self.buffer)?;
-        self.buffer.clear();
-        self.number += 1;
-        Ok(())
-    }
-
-    /// Writes the last chunk.
-    pub(super) fn finish(mut self) -> io::Result<W> {
-        self.write_chunk(true)?;
-        Ok(self.out)
-    }
-}
-
-impl<W: Write> Write for Encrypted<W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.buffer.len() == CHUNK {
-            self.write_chunk(false)?;
-        }
-        let taken = bytes.len().min(CHUNK - self.buffer.len());
-        self.buffer.extend_from_slice(&bytes[..taken]);
-        Ok(taken)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// Decrypts what is read through it.
-pub(super) struct Decrypted<R> {
-    input: BufReader<R>,
-    key: LessSafeKey,
-    number: u64,
-    chunk: Vec<u8>,
-    position: usize,
-    is_last: bool,
-}
-
-impl<R: Read> Decrypted<R> {
-    fn read_chunk(&mut self) -> io::Result<()> {
-        self.chunk.clear();
-        self.position = 0;
-        self.input.by_ref().take((CHUNK + TAG_LEN) as u64).read_to_end(&mut self.chunk)?;
-        self.is_last = self.input.fill_buf()?.is_empty();
-        let nonce = chunk_nonce(self.number, self.is_last);
-        let opened = self.key.open_in_place(nonce, Aad::empty(), &mut self.chunk);
-        let length = opened.map(|plain| plain.len()).map_err(|_| {
-            io::Error::new(io::ErrorKind::InvalidData, "it was cut or changed after its encryption")
-        })?;
-        self.chunk.truncate(length);
-        self.number += 1;
-        Ok(())
-    }
-}
-
-impl<R: Read> Read for Decrypted<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.position == self.chunk.len() && !self.is_last {
-            self.read_chunk()?;
-        }
-        let length = buffer.len().min(self.chunk.len() - self.position);
-        buffer[..length].copy_from_slice(&self.chunk[self.position..][..length]);
-        self.position += length;
-        Ok(length)
-    }
-}
-
-/// Decodes `AGE-SECRET-KEY-1...`: Bech32, whose last six letters are a checksum.
-fn private_key(text: &str) -> Option<[u8; 32]> {
-    const LETTERS: &str = "qpzry9x8gf2tvdw0s3jn54khce6mua7l";
-    const PREFIX: &str = "age-secret-key-";
-    const GENERATOR: [u32; 5] = [0x3b6a_57b2, 0x2650_8e6d, 0x1ea1_19fa, 0x3d42_33dd, 0x2a14_62b3];
-    let text = text.to_lowercase();
-    let letters = text.strip_prefix(PREFIX)?.strip_prefix('1')?.chars();
-    let values = letters.map(|letter| LETTERS.find(letter)).collect::<Option<Vec<usize>>>()?;
-    let high = PREFIX.bytes().map(|byte| u32::from(byte >> 5));
-    let low = PREFIX.bytes().map(|byte| u32::from(byte & 31));
-    let all = high.chain([0]).chain(low).chain(values.iter().map(|value| *value as u32));
-    let sum = all.fold(1_u32, |sum, value| {
-        let next = ((sum & 0x1ff_ffff) << 5) ^ value;
-        let bits = GENERATOR.iter().enumerate().filter(|(bit, _)| (sum >> 25 >> bit) & 1 == 1);
-        bits.fold(next, |next, (_, generator)| next ^ generator)
-    });
-    let (mut bytes, mut bits, mut count) = (Vec::new(), 0, 0);
-    for value in &values[..values.len().checked_sub(6)?] {
-        (bits, count) = ((bits << 5) | value, count + 5);
-        if count >= 8 {
-            count -= 8;
-            bytes.push((bits >> count) as u8);
-            bits &= (1 << count) - 1;
-        }
-    }
-    if sum == 1 && bits == 0 { bytes.try_into().ok() } else { None }
+    chunks.saturating_sub(chunks.div_ceil(CHUNK_LEN + TAG_LEN) * TAG_LEN)
 }
 
 #[cfg(test)]
 mod tests {
+    use age::secrecy::ExposeSecret;
+    use base64::Engine;
+    use base64::engine::general_purpose::STANDARD_NO_PAD;
+
     use super::*;
+
+    const CHUNK: usize = 64 << 10;
 
     /// Made by `age-keygen` and `age` 1.3.1.
     const KEY: &str = "AGE-SECRET-KEY-146P07ZUL4KCF433XKYG8P862YP4H50K58CX6WWF0Z8F8NE2KU8LSC69Y7V";
-    const OTHER_KEY: &str =
+    const SECOND_KEY: &str =
         "AGE-SECRET-KEY-1UNNWJP3T6DMXTMDZW0R6ZS4TXCXGLWSMYXCYX0FLZW5GFUQ0XS8Q35WFHA";
     const FILE: &str = "YWdlLWVuY3J5cHRpb24ub3JnL3YxCi0+IFgyNTUxOSBLWWlQWkp4U2t1clZqcEQ2SmY1MHo3eGxIOFFy\
         RW85dDVjM0xjNDlhcGxvCitTeTFCNEQzU2JEYnNCb0Z0eWpOWnN1dVRDMHBNSGJmZ0dTM2RwMTlaMm8K\
@@ -347,16 +199,39 @@ mod tests {
 
     #[test]
     fn a_file_of_age_is_decrypted() {
-        let keys = Keys::parse(&format!("# a comment\n{OTHER_KEY}\n{KEY}\n")).expect("two keys");
+        let keys = Keys::parse(&format!("# a comment\n{SECOND_KEY}\n{KEY}\n")).expect("two keys");
         let file = STANDARD_NO_PAD.decode(FILE).expect("base64");
         assert_eq!(decrypt(&keys, &file).expect("decrypts"), b"hello kelson\n");
-        let other = Keys::parse(OTHER_KEY).expect("a key");
+        assert_eq!(plain_len(file.len() as u64), 13);
+        let other = Keys::parse(SECOND_KEY).expect("a key");
         let refused = decrypt(&other, &file).expect_err("it is for another key");
         assert!(refused.to_string().contains("another key"), "{refused}");
         let mistyped = KEY.replace("SECRET-KEY-1", "SECRET-KEY-1Q");
         for wrong in ["", "secret", &mistyped] {
             assert!(Keys::parse(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn public_keys_are_enough_to_write_and_to_read_back() {
+        let (classic, new) = (x25519::Identity::generate(), pq::Identity::generate());
+        let public = [classic.to_public().to_string(), new.to_public().to_string()];
+        for (public, secret) in public.iter().zip([classic.to_string(), new.to_string()]) {
+            let member = Keys::parse(&format!("{public}\r\n{KEY}")).expect("a public key");
+            let operator = Keys::parse(secret.expose_secret()).expect("a secret key");
+            let write = |keys: &Keys| {
+                let mut file = keys.encrypt(Vec::new()).expect("begins");
+                file.write_all(b"text").expect("encrypts");
+                file.finish().expect("ends")
+            };
+            assert!(operator.opens(&member.prints()) && member.is_public());
+            for keys in [&member, &operator] {
+                assert_eq!(decrypt(keys, &write(&member)).expect("decrypts"), b"text");
+            }
+            assert!(decrypt(&Keys::parse(KEY).expect("a key"), &write(&member)).is_err());
+            assert!(decrypt(&member, &write(&operator)).is_err());
+        }
+        assert!(Keys::parse(&public.join("\n")).is_err(), "age does not mix them");
     }
 
     #[test]
@@ -367,7 +242,6 @@ mod tests {
             let mut file = keys.encrypt(Vec::new()).expect("begins");
             file.write_all(&text).expect("encrypts");
             let mut file = file.finish().expect("ends");
-            assert_eq!(plain_len(file.len() as u64), length as u64);
             assert!(decrypt(&keys, &file).expect("decrypts") == text, "{length}");
             assert!(decrypt(&keys, &file[..file.len() - 1]).is_err(), "cut at {length}");
             file[100] ^= 1;
@@ -376,7 +250,7 @@ mod tests {
         let mut two = keys.encrypt(Vec::new()).expect("begins");
         two.write_all(&vec![7; 2 * CHUNK]).expect("encrypts");
         let two = two.finish().expect("ends");
-        let first = HEADER_LEN as usize + CHUNK + TAG_LEN;
+        let first = two.len() - CHUNK - 16;
         assert!(decrypt(&keys, &two[..first]).is_err(), "the last chunk is missing");
     }
 }

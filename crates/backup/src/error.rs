@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 
 use kelson_storage::etcd::EtcdFileError;
 
+/// Why a file cannot be decrypted, although it may be whole.
+pub(super) const OTHER_KEY: &str = "it is encrypted for another key";
+
 /// Why a backup cannot be made, read or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -21,8 +24,8 @@ pub enum BackupError {
     /// The state of this member cannot be read.
     #[error("cannot read the data of this member: {0}")]
     State(io::Error),
-    /// A compaction was faster than the backups.
-    #[error("the changes after revision {after} were compacted before they were saved")]
+    /// The saved changes cannot be continued: a compaction was faster, or their last file is gone.
+    #[error("the changes that are saved until revision {after} cannot be continued")]
     Gap {
         /// The last revision that was saved.
         after: i64,
@@ -50,9 +53,19 @@ impl BackupError {
     #[must_use]
     pub fn is_lasting(&self) -> bool {
         match self {
-            Self::Io { source, .. } => source.kind() == io::ErrorKind::InvalidData,
+            Self::Io { source, .. } => {
+                matches!(source.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
+            }
             error => matches!(error, Self::Damaged { .. }),
         }
+    }
+
+    pub(super) fn is_other_key(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if source.to_string() == OTHER_KEY)
+    }
+
+    pub(super) fn state(fatal: kelson_storage::Fatal) -> Self {
+        Self::State(fatal.into())
     }
 
     pub(super) fn damaged(path: &Path, reason: impl ToString) -> Self {

@@ -12,7 +12,7 @@ use super::error::BackupError;
 use super::streams::SteadyFile;
 
 /// The end of the names of files that are not complete.
-pub const PART: &str = ".part";
+pub(super) const PART: &str = ".part";
 
 /// Begins the last part of the temporary name of a small file, before a random number.
 const SMALL: &str = "kelson-";
@@ -43,6 +43,14 @@ fn list(folder: &Path) -> Result<Vec<(String, u64)>, BackupError> {
         }
     }
     Ok(names)
+}
+
+pub(super) fn has(folder: &Path, name: &str) -> Result<bool, BackupError> {
+    let path = folder.join(name);
+    in_time(folder, move |folder| {
+        let found = fs::metadata(folder).and_then(|_| path.try_exists());
+        found.map_err(BackupError::io("read", folder))
+    })
 }
 
 pub(super) fn read(folder: &Path, name: &str) -> Result<Box<dyn Read + Send>, BackupError> {
@@ -88,7 +96,7 @@ pub(super) fn write(folder: &Path, name: &str, content: &[u8]) -> Result<(), Bac
 }
 
 /// Removes a file, unless it is gone already.
-pub fn remove(path: &Path) -> Result<(), BackupError> {
+fn remove(path: &Path) -> Result<(), BackupError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(BackupError::io("remove", path)(error))

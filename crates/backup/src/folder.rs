@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::PathBuf;
 
+use kelson_storage::Position;
+use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
 use super::bucket::BucketSettings;
-use super::error::BackupError;
+use super::encryption::plain_len;
+use super::error::{BackupError, OTHER_KEY};
 use super::place::{ENCRYPTED, NewBackup, Place};
-use super::record::{Cluster, Record, parse_name};
+use super::record::{Cluster, Notes, Record, parse_name};
 use super::utc::UtcTime;
 
 const DATA: &str = ".db.zst";
@@ -23,7 +26,7 @@ const RECORD_MAX: u64 = 1 << 20;
 const UNFINISHED: &str = "its data are missing";
 
 /// The problem of an encrypted backup if no key is given.
-const NO_KEY: &str = "it is encrypted: give its key with --backup-key-file";
+pub(super) const NO_KEY: &str = "it is encrypted: give its key with --backup-key-file";
 
 /// The end of the problem of data without a record.
 const NO_RECORD: &str = ".json is missing";
@@ -63,6 +66,51 @@ impl Found {
     }
 }
 
+/// A backup, and all that its record tells.
+#[derive(Clone, Debug)]
+pub struct Backup {
+    /// Its files.
+    pub found: Found,
+    /// `None` if f9b9dbb has made it, or if its record cannot be read.
+    pub notes: Option<Notes>,
+    /// Id of its history; empty if that is not known.
+    pub history: String,
+    pub(super) is_encrypted: bool,
+}
+
+impl Backup {
+    /// The position of its state.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        let entry = self.notes.as_ref().map_or(0, |notes| notes.entry);
+        Position { revision: self.found.revision, entry }
+    }
+
+    /// Orders the backups of one history.
+    pub(super) fn order(&self) -> (Position, u64, UtcTime) {
+        (self.position(), self.notes.as_ref().map_or(0, |notes| notes.number), self.found.time)
+    }
+
+    /// Makes it a problem if the place has no key for it.
+    pub(super) fn check_key(&mut self, place: &Place) {
+        let problem = match (place.keys(), &self.notes) {
+            _ if !self.is_encrypted => return,
+            (None, _) => NO_KEY,
+            (Some(keys), Some(notes)) if !keys.opens(&notes.keys) => OTHER_KEY,
+            _ => return,
+        };
+        self.found.problem = Some(problem.to_owned());
+    }
+}
+
+/// The content of a record.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    #[serde(flatten)]
+    record: Record,
+    notes: Option<Notes>,
+}
+
 /// A folder or a bucket with backups.
 #[derive(Clone, Debug)]
 pub struct Folder {
@@ -100,36 +148,42 @@ impl Folder {
     /// # Errors
     /// The folder cannot be read.
     pub fn list(&self) -> Result<Vec<Found>, BackupError> {
-        let files: BTreeMap<String, u64> = self.place.names()?.into_iter().collect();
-        let mut found = Vec::new();
-        for file_name in files.keys() {
-            let has_record = file_name.ends_with(RECORD);
-            let name = file_name.strip_suffix(if has_record { RECORD } else { DATA });
-            let Some((time, revision)) = name.and_then(parse_name) else { continue };
-            let name = name.unwrap_or_default();
-            let data = format!("{name}{DATA}");
-            let (record, problem) = if has_record {
-                match self.read_record(name) {
-                    Ok(record) if files.contains_key(&format!("{data}{ENCRYPTED}")) => {
-                        (Some(record), Some(NO_KEY.to_owned()))
-                    }
-                    Ok(record) => (Some(record.clone()), problem(files.get(&data), &record)),
-                    Err(reason) => (None, Some(reason)),
-                }
-            } else if files.contains_key(&format!("{name}{RECORD}")) {
-                // Listed by its record.
-                continue;
-            } else {
-                (None, Some(format!("{name}{NO_RECORD}")))
-            };
-            let path = self.place.path().join(data);
-            found.push(Found { time, revision, path, record, problem });
-        }
-        found.sort_by_key(|backup| (backup.time, backup.revision));
-        Ok(found)
+        let mut all = self.backups(&self.place.stored_names()?.into_iter().collect());
+        all.iter_mut().for_each(|backup| backup.check_key(&self.place));
+        Ok(all.into_iter().map(|backup| backup.found).collect())
     }
 
-    fn read_record(&self, name: &str) -> Result<Record, String> {
+    /// The backups among these files, the oldest first, whatever keys are at hand.
+    pub(super) fn backups(&self, files: &BTreeMap<String, u64>) -> Vec<Backup> {
+        let names = files.keys().filter_map(|name| {
+            let data = || name.strip_suffix(ENCRYPTED).unwrap_or(name).strip_suffix(DATA);
+            let name = name.strip_suffix(RECORD).or_else(data)?;
+            Some((parse_name(name)?, name))
+        });
+        let backup = |((time, revision), name): (_, &str)| {
+            let plain = files.get(&format!("{name}{DATA}")).copied();
+            let encrypted = files.get(&format!("{name}{DATA}{ENCRYPTED}")).copied();
+            let stored = match files.contains_key(&format!("{name}{RECORD}")) {
+                true => self.read_record(name),
+                false => Err(format!("{name}{NO_RECORD}")),
+            };
+            // Somebody may have decrypted it by hand.
+            let encrypted = encrypted.filter(|_| plain.is_none() || self.place.keys().is_some());
+            let (problem, record, notes) = match stored {
+                Ok(stored) => {
+                    (problem(plain, encrypted, &stored), Some(stored.record), stored.notes)
+                }
+                Err(reason) => (Some(reason), None, None),
+            };
+            let path = self.place.path().join(format!("{name}{DATA}"));
+            let history = notes.as_ref().map(|notes| notes.history.id.clone()).unwrap_or_default();
+            let found = Found { time, revision, path, record, problem };
+            Backup { found, notes, history, is_encrypted: encrypted.is_some() }
+        };
+        BTreeMap::from_iter(names).into_iter().map(backup).collect()
+    }
+
+    fn read_record(&self, name: &str) -> Result<Stored, String> {
         let file_name = format!("{name}{RECORD}");
         let path = self.place.path().join(&file_name);
         let mut text = Vec::new();
@@ -137,11 +191,11 @@ impl Folder {
             file.take(RECORD_MAX).read_to_end(&mut text).map_err(BackupError::io("read", &path))
         });
         read.map_err(|error| error.to_string())?;
-        let record: Record = serde_json::from_slice(&text)
+        let stored: Stored = serde_json::from_slice(&text)
             .map_err(|error| format!("{}: {error}", path.display()))?;
-        match record.name() == name {
-            true => Ok(record),
-            false => Err(format!("{} belongs to {}", path.display(), record.name())),
+        match stored.record.name() == name {
+            true => Ok(stored),
+            false => Err(format!("{} belongs to {}", path.display(), stored.record.name())),
         }
     }
 
@@ -153,7 +207,7 @@ impl Folder {
     /// Begins the data of a backup. Fails if its name is taken: another cluster may use the folder, too.
     pub(super) fn create(&self, record: &Record, owner: &str) -> Result<NewBackup, BackupError> {
         let names = [record.name() + DATA, record.name() + RECORD];
-        if self.place.names()?.iter().any(|(name, _)| names.contains(name)) {
+        if self.place.has(&names[0])? || self.place.has(&names[1])? {
             let taken = io::ErrorKind::AlreadyExists.into();
             return Err(BackupError::io("write a backup to", self.place.path())(taken));
         }
@@ -161,32 +215,38 @@ impl Folder {
     }
 
     /// Writes or replaces the record of a backup.
-    pub fn write_record(&self, record: &Record) -> Result<(), BackupError> {
-        let text = serde_json::to_string_pretty(record).map_err(io::Error::other);
+    pub(super) fn write_record(
+        &self,
+        record: &Record,
+        notes: Option<&Notes>,
+    ) -> Result<(), BackupError> {
+        let stored = Stored { record: record.clone(), notes: notes.cloned() };
+        let text = serde_json::to_string_pretty(&stored).map_err(io::Error::other);
         let text = text.map_err(BackupError::io("write a backup to", self.place.path()))? + "\n";
         self.place.write(&(record.name() + RECORD), text.as_bytes())
     }
 
     /// Removes a backup: first the data, so that what is left still names its cluster.
-    pub fn remove(&self, record: &Record) -> Result<(), BackupError> {
-        self.place.remove(&(record.name() + DATA))?;
-        self.place.remove(&(record.name() + DATA + ENCRYPTED))?;
+    pub(super) fn remove(&self, record: &Record) -> Result<(), BackupError> {
+        self.place.remove_any(&(record.name() + DATA))?;
         self.place.remove(&(record.name() + RECORD))
     }
 
     /// Removes what interrupted attempts of this cluster have left.
-    pub fn remove_parts(&self, cluster: &Cluster) -> Result<(), BackupError> {
+    pub(super) fn remove_parts(&self, cluster: &Cluster) -> Result<(), BackupError> {
         self.place.remove_parts(&cluster.data_dirs)
     }
 }
 
-/// Why the file of a backup cannot be complete. `size` is `None` if it is missing.
-fn problem(size: Option<&u64>, record: &Record) -> Option<String> {
-    match size {
-        Some(size) if *size == record.size => None,
-        Some(size) => Some(format!("it has {size} bytes instead of {}", record.size)),
-        None => Some(UNFINISHED.to_owned()),
-    }
+/// Why the file of a backup cannot be complete, by the size of the plain or the encrypted one.
+fn problem(plain: Option<u64>, encrypted: Option<u64>, stored: &Stored) -> Option<String> {
+    let noted = stored.notes.as_ref().and_then(|notes| notes.encrypted_size);
+    let (size, expected) = match (encrypted.zip(noted), encrypted.map(plain_len).or(plain)) {
+        (Some(sizes), _) => sizes,
+        (None, Some(size)) => (size, stored.record.size),
+        (None, None) => return Some(UNFINISHED.to_owned()),
+    };
+    (size != expected).then(|| format!("it has {size} bytes instead of {expected}"))
 }
 
 #[cfg(test)]
@@ -196,6 +256,13 @@ pub(super) mod tests {
 
     use super::super::record::tests::record;
     use super::*;
+
+    /// A good backup of f9b9dbb.
+    pub(crate) fn backup(record: Record) -> Backup {
+        let (time, revision, path) = (record.time, record.revision, record.name().into());
+        let found = Found { time, revision, path, record: Some(record), problem: None };
+        Backup { found, notes: None, history: String::new(), is_encrypted: false }
+    }
 
     pub(crate) fn at(path: &Path) -> Folder {
         Folder { place: Place::Folder(path.to_owned()) }
@@ -210,7 +277,7 @@ pub(super) mod tests {
             fs::write(dir.path().join(name), "x").expect("writes");
         }
         fs::write(dir.path().join("x.a.part"), "x").expect("writes");
-        let cluster = Cluster { id: "c1".to_owned(), data_dirs: vec!["a".to_owned()] };
+        let cluster = Cluster { data_dirs: vec!["a".to_owned()], ..Cluster::default() };
         folder.remove_parts(&cluster).expect("removes");
         assert!(folder.list().expect("lists").is_empty());
         assert!(foreign.iter().all(|name| dir.path().join(name).exists()));
@@ -222,7 +289,7 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let folder = at(dir.path());
         let add = |record: &Record, content: &str| {
-            folder.write_record(record).expect("writes");
+            folder.write_record(record, None).expect("writes");
             fs::write(folder.data_file(record), content).expect("writes");
         };
         let good = record("2026-12-01", 1, true);

@@ -3,12 +3,14 @@
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
+use age::stream::StreamWriter;
 use tokio::runtime::Handle;
 
 use super::bucket::{Bucket, BucketSettings, NewObject};
-use super::encryption::{Encrypted, Keys, plain_len};
+use super::encryption::{Keys, plain_len};
 use super::error::BackupError;
 use super::files::{self, NewFile, PART};
+use super::streams::Counted;
 
 /// The end of the names of encrypted files.
 pub(super) const ENCRYPTED: &str = ".age";
@@ -42,7 +44,7 @@ impl Place {
         }
     }
 
-    /// Encrypts new files with the first key of a file that `age-keygen` has made. Without a path,
+    /// Encrypts new files for the first key of a file of age, and for all its public keys. Without a path,
     /// nothing is encrypted.
     ///
     /// # Errors
@@ -82,20 +84,45 @@ impl Place {
         self.folder().filter(|_| !matches!(self, Self::Encrypted(..)))
     }
 
-    /// Names and sizes of all files, sorted by name. Files that are not complete are left out.
+    /// Names and sizes of all files, sorted by name. Files that are not complete are left out. The size of
+    /// an encrypted file is a little too high, because its header may have any length.
     ///
     /// # Errors
     /// The place cannot be read.
     pub fn names(&self) -> Result<Vec<(String, u64)>, BackupError> {
-        let mut names = match self {
-            Self::Folder(folder) => files::names(folder)?,
-            Self::Bucket(bucket) => bucket.names()?,
-            Self::Encrypted(place, _) => place.names()?.into_iter().map(plain).collect(),
-        };
-        names.retain(|(name, _)| !name.ends_with(PART));
+        let mut names = self.stored_names()?;
+        if self.keys().is_some() {
+            names = names.into_iter().map(plain).collect();
+        }
         names.sort_unstable();
         names.dedup_by(|one, other| one.0 == other.0);
         Ok(names)
+    }
+
+    /// Names and sizes of the complete files as the place has them, in no order.
+    pub(super) fn stored_names(&self) -> Result<Vec<(String, u64)>, BackupError> {
+        let mut names = match self {
+            Self::Folder(folder) => files::names(folder)?,
+            Self::Bucket(bucket) => bucket.names()?,
+            Self::Encrypted(place, _) => place.stored_names()?,
+        };
+        names.retain(|(name, _)| !name.ends_with(PART));
+        Ok(names)
+    }
+
+    pub(super) fn keys(&self) -> Option<&Keys> {
+        if let Self::Encrypted(_, keys) = self { Some(keys) } else { None }
+    }
+
+    /// Whether the place has a file. A missing folder is an error.
+    pub(super) fn has(&self, name: &str) -> Result<bool, BackupError> {
+        match self {
+            Self::Folder(folder) => files::has(folder, name),
+            Self::Bucket(bucket) => bucket.has(name),
+            Self::Encrypted(place, _) => {
+                Ok(place.has(&format!("{name}{ENCRYPTED}"))? || place.has(name)?)
+            }
+        }
     }
 
     /// Opens a file. If it cannot be read further later, the reader returns an [`io::Error`] with a
@@ -151,7 +178,8 @@ impl Place {
             Self::Folder(folder) => NewFile::create(folder, name, owner).map(NewBackup::File),
             Self::Bucket(bucket) => bucket.create(name, owner).map(NewBackup::Object),
             Self::Encrypted(place, keys) => {
-                let new = keys.encrypt(place.create(&format!("{name}{ENCRYPTED}"), owner)?);
+                let new = place.create(&format!("{name}{ENCRYPTED}"), owner)?;
+                let new = keys.encrypt(Counted(new, 0));
                 let new = new.map_err(BackupError::io("write a backup to", self.path()))?;
                 Ok(NewBackup::Encrypted(Box::new(new)))
             }
@@ -173,6 +201,14 @@ impl Place {
                 place.remove(name)
             }
         }
+    }
+
+    /// Removes a file, also if it is encrypted and no key is given.
+    pub(super) fn remove_any(&self, name: &str) -> Result<(), BackupError> {
+        if self.keys().is_none() {
+            self.remove(&format!("{name}{ENCRYPTED}"))?;
+        }
+        self.remove(name)
     }
 
     /// Removes what interrupted attempts of these owners have left.
@@ -201,17 +237,24 @@ fn plain((name, size): (String, u64)) -> (String, u64) {
 pub(super) enum NewBackup {
     File(NewFile),
     Object(NewObject),
-    Encrypted(Box<Encrypted<NewBackup>>),
+    Encrypted(Box<StreamWriter<Counted<NewBackup>>>),
 }
 
 impl NewBackup {
+    /// Writes the end of an encrypted file, and tells its size then.
+    pub(super) fn end(self) -> io::Result<(Self, Option<u64>)> {
+        match self {
+            Self::Encrypted(new) => new.finish().map(|Counted(new, size)| (new, Some(size))),
+            plain => Ok((plain, None)),
+        }
+    }
+
     pub(super) fn finish(self) -> Result<(), BackupError> {
         match self {
             Self::File(file) => file.finish(),
             Self::Object(object) => object.finish(),
-            Self::Encrypted(new) => {
-                let new = new.finish().map_err(BackupError::io("write", Path::new("a backup")))?;
-                new.finish()
+            encrypted => {
+                encrypted.end().map_err(BackupError::io("write", Path::new("a backup")))?.0.finish()
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::history::History;
 use super::utc::UtcTime;
 
 /// Facts about one backup.
@@ -25,10 +26,10 @@ pub struct Record {
     pub verified: bool,
     /// Id of the cluster, in hexadecimal digits.
     pub cluster_id: String,
-    /// Ids of the members' data directories at that time. Clusters with the same flags have the
-    /// same cluster id, but never a data directory in common.
+    /// Ids of the members' data directories while it was the newest backup. Clusters with the same flags
+    /// have the same cluster id, but never a data directory in common.
     pub data_dirs: Vec<String>,
-    /// The files with the changes after it have this name in common.
+    /// Only in records of f9b9dbb: the files with the changes after it have this name in common.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chain: Option<String>,
 }
@@ -47,6 +48,27 @@ impl Record {
     }
 }
 
+/// What a record has that those of f9b9dbb lack.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Notes {
+    /// Its history.
+    pub history: History,
+    /// Counts the backups of that history, whatever the clock says.
+    pub number: u64,
+    /// The last log entry in the backup.
+    pub entry: u64,
+    /// No lease, user or role has changed since its revision was made.
+    pub is_at_revision: bool,
+    /// A digest of its leases, users and roles.
+    pub tables: Option<u64>,
+    /// Names of the members that have run while it was the newest backup.
+    pub members: Vec<String>,
+    /// Digests of the public keys that it is encrypted for.
+    pub keys: Vec<String>,
+    /// Size of the encrypted file. Unit: bytes.
+    pub encrypted_size: Option<u64>,
+}
+
 /// Time and revision in the name of a backup's file, without its ending. `None`: the file is foreign.
 pub(super) fn parse_name(name: &str) -> Option<(UtcTime, i64)> {
     let (time, revision) = name.split_once("-revision-")?;
@@ -55,20 +77,16 @@ pub(super) fn parse_name(name: &str) -> Option<(UtcTime, i64)> {
 }
 
 /// A cluster, as its backups name it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cluster {
     /// The cluster id, in hexadecimal.
     pub id: String,
     /// This member's own comes first.
     pub data_dirs: Vec<String>,
-}
-
-impl Cluster {
-    /// Whether this cluster has made a backup. Members may have been replaced since.
-    pub fn has_made(&self, record: &Record) -> bool {
-        self.id == record.cluster_id
-            && record.data_dirs.iter().any(|id| self.data_dirs.contains(id))
-    }
+    /// Names of the members that have run.
+    pub members: Vec<String>,
+    /// See [`History::epoch`].
+    pub epoch: u64,
 }
 
 #[cfg(test)]
@@ -99,17 +117,5 @@ pub(super) mod tests {
         for foreign in ["notes", "2026-12-24-revision-1", "2026-12-24T18-30-05Z-revision-x"] {
             assert_eq!(parse_name(foreign), None, "{foreign}");
         }
-    }
-
-    #[test]
-    fn a_backup_belongs_to_a_cluster_that_shares_a_member_with_it() {
-        let cluster = |id: &str, dirs: &[&str]| Cluster {
-            id: id.to_owned(),
-            data_dirs: dirs.iter().map(|dir| (*dir).to_owned()).collect(),
-        };
-        let record = record("2026-12-24", 1, true);
-        assert!(cluster("c1", &["b", "x"]).has_made(&record), "one member was replaced");
-        assert!(!cluster("c1", &["x"]).has_made(&record), "another cluster with the same flags");
-        assert!(!cluster("c2", &["a"]).has_made(&record));
     }
 }

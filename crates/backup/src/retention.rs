@@ -1,57 +1,112 @@
-//! Decides which old backups may go.
+//! Decides which old backups of a history may go. Their order comes from their positions, never from a clock.
 
 use std::time::Duration;
 
-use super::folder::Found;
-use super::record::Record;
+use super::folder::Backup;
 use super::utc::UtcTime;
 
-/// How many backups stay, and for how long.
-#[derive(Clone, Copy, Debug)]
+const HOUR: u64 = 3600;
+const DAY: u64 = 24 * HOUR;
+/// From the Monday before 1 January 1970 until that day. Unit: seconds.
+const SINCE_MONDAY: u64 = 3 * DAY;
+
+/// Which backups stay.
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Keep {
-    /// The newest verified ones stay, however old they are.
+    /// The newest verified ones stay, however old they are. One always does.
     pub count: usize,
     /// Younger ones stay, however many there are.
     pub time: Duration,
+    /// From one backup to the next, no more than this time counts as age: the clock may have jumped.
+    pub step: Duration,
+    /// The last backup of so many hours that have one stays, without the changes after it.
+    pub hourly: usize,
+    /// The same for days in UTC.
+    pub daily: usize,
+    /// The same for weeks, which begin on Monday.
+    pub weekly: usize,
 }
 
-/// The backups of a cluster that newer ones replace. The `keep.count` newest good ones stay, and so does
-/// all that is newer than the last of them or younger than `keep.time`, except what was never verified and
-/// has a good successor. While there are fewer good ones, a damaged one stays, too.
-pub fn superseded(own: &[Found], keep: Keep, now: UtcTime) -> Vec<&Record> {
-    let mut good: Vec<_> =
-        own.iter().filter_map(|found| found.good()).map(Record::position).collect();
-    good.sort_unstable_by(|left, right| right.cmp(left));
-    let last_kept = good.get(keep.count.max(1) - 1);
-    let records = own.iter().filter_map(|found| found.record.as_ref());
-    let is_superseded = |record: &&Record| {
-        let is_before = |other: Option<&_>| other.is_some_and(|other| record.position() < *other);
-        let is_young = now.since(record.time) < keep.time;
-        (is_before(last_kept) && !is_young) || (!record.verified && is_before(good.first()))
+/// What becomes of a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fate {
+    /// It stays, with the changes after it.
+    Stays,
+    /// It stays for its hour, day or week.
+    StaysAlone,
+    Goes,
+}
+
+/// Judges the backups of one history, the newest first. A damaged one goes with those of its age, because
+/// the disk may only be out of reach. One that was never verified goes once a good one follows it.
+pub(super) fn fates<'a>(
+    own: impl Iterator<Item = &'a Backup>,
+    keep: Keep,
+    now: UtcTime,
+) -> Vec<(&'a Backup, Fate)> {
+    let mut own: Vec<&Backup> = own.collect();
+    own.sort_by_key(|backup| std::cmp::Reverse(backup.order()));
+    let mut periods = [(HOUR, keep.hourly), (DAY, keep.daily), (7 * DAY, keep.weekly)]
+        .map(|(length, count)| (length, count, None));
+    let (mut newer_good, mut age, mut later) = (0, Duration::ZERO, now);
+    let judge = |backup: &'a Backup| {
+        let (time, is_good) = (backup.found.time, backup.found.good().is_some());
+        age = age.saturating_add(later.since(time).min(keep.step));
+        later = time;
+        let mut stands_for_period = false;
+        for (length, left, last) in periods.iter_mut().filter(|_| is_good) {
+            let period = Some((time.seconds() + SINCE_MONDAY) / *length);
+            if *left > 0 && *last != period {
+                (*left, *last, stands_for_period) = (*left - 1, period, true);
+            }
+        }
+        let is_untested = backup.found.record.as_ref().is_some_and(|record| !record.verified);
+        let fate = if is_untested && newer_good > 0 {
+            Fate::Goes
+        } else if newer_good < keep.count.max(1) || age.min(now.since(time)) < keep.time {
+            Fate::Stays
+        } else if stands_for_period {
+            Fate::StaysAlone
+        } else {
+            Fate::Goes
+        };
+        newer_good += usize::from(is_good);
+        (backup, fate)
     };
-    records.filter(is_superseded).collect()
+    own.into_iter().map(judge).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::record::tests::record;
     use super::*;
+    use crate::folder::tests::backup;
+    use crate::record::tests::record;
 
-    fn found(time: &str, revision: i64, verified: bool) -> Found {
-        let record = record(time, revision, verified);
-        let path = record.name().into();
-        Found { time: record.time, revision, path, record: Some(record), problem: None }
+    fn found(time: &str, revision: i64, verified: bool) -> Backup {
+        backup(record(time, revision, verified))
     }
 
-    fn gone(own: &[Found], count: usize) -> Vec<i64> {
+    fn days(count: u64) -> Duration {
+        Duration::from_secs(count * DAY)
+    }
+
+    fn with_fate(own: &[Backup], keep: Keep, now: &str, fate: Fate) -> Vec<i64> {
+        let keep = Keep { step: days(2), ..keep };
+        let all = fates(own.iter(), keep, UtcTime::parse(now).expect("a time")).into_iter().rev();
+        all.filter(|one| one.1 == fate).map(|(backup, _)| backup.found.revision).collect()
+    }
+
+    fn gone(own: &[Backup], count: usize) -> Vec<i64> {
         gone_after(own, count, 0)
     }
 
     /// What may go on 5 December, if younger ones than so many days stay.
-    fn gone_after(own: &[Found], count: usize, days: u64) -> Vec<i64> {
-        let now = UtcTime::parse("2026-12-05").expect("a time");
-        let keep = Keep { count, time: Duration::from_secs(days * 24 * 3600) };
-        superseded(own, keep, now).iter().map(|record| record.revision).collect()
+    fn gone_after(own: &[Backup], count: usize, age: u64) -> Vec<i64> {
+        with_fate(own, Keep { count, time: days(age), ..Keep::default() }, "2026-12-05", Fate::Goes)
+    }
+
+    fn four_days() -> Vec<Backup> {
+        (1..=4).map(|day| found(&format!("2026-12-0{day}"), day, true)).collect()
     }
 
     #[test]
@@ -72,8 +127,7 @@ mod tests {
 
     #[test]
     fn young_backups_stay_however_many_there_are() {
-        let mut own: Vec<Found> =
-            (1..=4).map(|day| found(&format!("2026-12-0{day}"), day, true)).collect();
+        let mut own = four_days();
         assert_eq!(gone_after(&own, 1, 3), [1, 2]);
         assert_eq!(gone_after(&own, 3, 3), [1]);
         assert_eq!(gone_after(&own, 1, 30), [] as [i64; 0]);
@@ -81,15 +135,40 @@ mod tests {
         assert_eq!(gone_after(&own, 1, 30), [3], "a good one replaces it");
     }
 
+    #[test]
+    fn a_clock_that_jumps_ahead_makes_no_backup_old() {
+        let mut own = four_days();
+        own.extend([found("2027-01-14", 5, true), found("2027-01-15", 6, true)]);
+        let keep = Keep { count: 1, time: days(30), ..Keep::default() };
+        for now in ["2027-01-15", "2026-12-06"] {
+            assert_eq!(with_fate(&own, keep, now, Fate::Goes), [] as [i64; 0], "{now}");
+        }
+    }
+
+    #[test]
+    fn the_last_backup_of_each_hour_day_and_week_stays() {
+        // 6 December is a Sunday.
+        let times = ["05 09:00", "06 09:00", "06 23:59", "07 08:00", "08 08:00", "08 09:00"];
+        let times = times.into_iter().chain(["08 09:30", "08 10:00", "08 10:30"]);
+        let own = times.zip(1..).map(|(time, at)| found(&format!("2026-12-{time}"), at, true));
+        let own: Vec<Backup> = own.collect();
+        let alone = |hourly, daily, weekly| {
+            let keep = Keep { count: 1, hourly, daily, weekly, ..Keep::default() };
+            with_fate(&own, keep, "2026-12-09", Fate::StaysAlone)
+        };
+        assert_eq!(alone(3, 0, 0), [5, 7]);
+        assert_eq!(alone(0, 9, 0), [1, 3, 4]);
+        assert_eq!(alone(2, 2, 9), [3, 4, 7]);
+    }
+
     /// The disk may only be out of reach for a moment.
     #[test]
     fn a_damaged_backup_goes_only_with_those_of_its_age() {
-        let mut own: Vec<Found> =
-            (1..=4).map(|day| found(&format!("2026-12-0{day}"), day, true)).collect();
-        own[1].problem = Some("it cannot be read".to_owned());
+        let mut own = four_days();
+        own[1].found.problem = Some("it cannot be read".to_owned());
         assert_eq!(gone(&own, 3), [] as [i64; 0]);
         assert_eq!(gone(&own, 2), [1, 2]);
-        own[3].problem = Some("it cannot be read".to_owned());
+        own[3].found.problem = Some("it cannot be read".to_owned());
         assert_eq!(gone(&own, 1), [1, 2], "it replaces nothing");
     }
 }

@@ -3,29 +3,30 @@
 
 use std::io::Write;
 
-use kelson_storage::Reader;
+use kelson_storage::{Position, Reader};
 use sha2::{Digest, Sha256};
 
-use super::AfterBytes;
+use super::encryption::Keys;
 use super::error::BackupError;
 use super::folder::Folder;
-use super::record::{Cluster, Record};
-use super::streams::Hashed;
+use super::history::History;
+use super::record::{Cluster, Notes, Record};
+use super::streams::{AfterBytes, Hashed};
 use super::utc::UtcTime;
 
 /// Level of the compression. Higher ones take much more processor time.
 const LEVEL: i32 = 3;
 
-/// Writes a backup of everything applied so far, under the name of the time `now`. The changes after it
-/// are saved in `chain`. `after` is called with the number of bytes after each step. Blocking.
-pub fn save(
+/// Writes a backup of everything applied so far, under the name of the time `now`, with this number in its
+/// history. `after` is called with the number of bytes after each step. Blocking.
+pub(super) fn save(
     folder: &Folder,
-    cluster: &Cluster,
-    (now, chain): (UtcTime, Option<&String>),
-    reader: &Reader,
+    (reader, cluster): (&Reader, &Cluster),
+    (history, number, now): (&History, u64, UtcTime),
     after: AfterBytes<'_>,
-) -> Result<Record, BackupError> {
-    let (snapshot, hash) = reader.hashed_snapshot(&mut *after).map_err(BackupError::State)?;
+) -> Result<(Record, Notes), BackupError> {
+    let (snapshot, hash, at) =
+        reader.snapshot_for_backup(&mut *after).map_err(BackupError::State)?;
     let mut record = Record {
         time: now,
         revision: hash.hash_revision,
@@ -37,7 +38,7 @@ pub fn save(
         verified: false,
         cluster_id: cluster.id.clone(),
         data_dirs: cluster.data_dirs.clone(),
-        chain: chain.cloned(),
+        chain: None,
     };
     let new = folder.create(&record, &cluster.data_dirs[0])?;
     let failed = BackupError::io("write a backup to", folder.place().path());
@@ -56,8 +57,20 @@ pub fn save(
     let written = out.write_all(&digest).and_then(|()| out.finish());
     let written = written.map_err(&failed)?;
     (record.size, record.sha256) = (written.bytes, written.sha256());
+    let (new, encrypted_size) = written.into_inner().end().map_err(&failed)?;
+    let since_revision = reader.table_changes(Position::at(at.revision), at);
+    let notes = Notes {
+        history: history.clone(),
+        number,
+        entry: at.entry,
+        is_at_revision: since_revision.is_some_and(|changes| changes.is_empty()),
+        tables: reader.tables_digest(at),
+        members: cluster.members.clone(),
+        keys: folder.place().keys().map(Keys::prints).unwrap_or_default(),
+        encrypted_size,
+    };
     // The record comes first: whatever a crash leaves then names its cluster.
-    folder.write_record(&record)?;
-    written.into_inner().finish()?;
-    Ok(record)
+    folder.write_record(&record, Some(&notes))?;
+    new.finish()?;
+    Ok((record, notes))
 }

@@ -63,6 +63,19 @@ impl<T: Write> Write for Hashed<T> {
     }
 }
 
+/// Counts what is written.
+pub(super) struct Counted<W>(pub(super) W, pub(super) u64);
+
+impl<W: Write> Write for Counted<W> {
+    fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
+        self.0.write(buffer).inspect(|written| self.1 += *written as u64)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 /// A file that is synced in small steps.
 #[derive(Debug)]
 pub(super) struct SteadyFile {

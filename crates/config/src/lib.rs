@@ -53,4 +53,4 @@ pub use settings::{ConfigError, Notice};
 pub use size::ByteSize;
 pub use source::{Invocation, LoadedConfig, load, usage_hint};
 pub use url::{Scheme, Url};
-pub use value::{FlagValue, ValueKind, parse_duration, show_duration};
+pub use value::{FlagValue, ValueKind, parse_duration, parse_long_duration, show_duration};

@@ -144,7 +144,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 
 /// Parses a duration that may also have days and weeks, which Go lacks. Months and years have no fixed
 /// length.
-pub(super) fn parse_long_duration(text: &str) -> Result<Duration, InvalidValue> {
+pub fn parse_long_duration(text: &str) -> Result<Duration, InvalidValue> {
     let nanos = |unit: &str| match unit {
         "d" => Some(24 * unit_nanos("h")?),
         "w" => Some(7 * 24 * unit_nanos("h")?),

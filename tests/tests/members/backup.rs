@@ -179,7 +179,9 @@ async fn a_new_leader_makes_no_backup_too_early() {
         (line != "0").then_some(())
     })
     .await;
-    assert_eq!(records(folder.path()), [first]);
+    let times: Vec<Value> =
+        records(folder.path()).iter().map(|record| record["time"].clone()).collect();
+    assert_eq!(times, [first["time"].clone()]);
 }
 
 /// The member may be stopped between the backup and its trial.
@@ -187,8 +189,9 @@ async fn a_new_leader_makes_no_backup_too_early() {
 async fn a_backup_without_its_trial_is_verified_later() {
     let folder = tempfile::tempdir().expect("a directory");
     let mut server = Member::start(&kelson_binary(), &flags(folder.path(), "1h", 3));
-    let verified = backup_of(folder.path(), 1).await;
+    backup_of(folder.path(), 1).await;
     server.stop();
+    let verified = backup_of(folder.path(), 1).await;
     let time = verified["time"].as_str().expect("a time").replace(':', "-");
     let name = format!("{time}-revision-{}.json", revision(&verified));
     let mut untested = verified.clone();
@@ -196,7 +199,9 @@ async fn a_backup_without_its_trial_is_verified_later() {
     std::fs::write(folder.path().join(name), untested.to_string()).expect("writes");
     server.spawn();
     backup_of(folder.path(), 1).await;
-    assert_eq!(records(folder.path()), [verified]);
+    let files: Vec<Value> =
+        records(folder.path()).iter().map(|record| record["sha256"].clone()).collect();
+    assert_eq!(files, [verified["sha256"].clone()]);
 }
 
 #[tokio::test]
@@ -229,6 +234,7 @@ async fn files_of_others_stay_and_remains_of_this_cluster_go() {
     // A cluster with the same flags has the same id, but other data directories.
     let mut twin = own.clone();
     twin["data_dirs"] = Value::from(vec!["0".repeat(32)]);
+    twin["notes"]["history"]["id"] = "00000000".into();
     twin["time"] = "2001-01-01T00:00:00Z".into();
     let foreign = ["2001-01-01T00-00-00Z-revision-1.db.zst", "notes.txt", "x.stranger.part"];
     let record = path(&foreign[0].replace(".db.zst", ".json"));
@@ -243,11 +249,13 @@ async fn files_of_others_stay_and_remains_of_this_cluster_go() {
     wait("what is superseded stays", || (!first.exists() && !remains.exists()).then_some(())).await;
     assert!(record.exists() && foreign.iter().all(|name| path(name).exists()));
     drop(server);
-    // The newest backup of all is meant, whoever has made it.
     let from = format!("--from={}", folder.path().display());
     let list = kelson(&["backup", "list", &from]).ok();
     assert!(list.contains("cannot be used: it has 1 bytes"), "{list}");
-    kelson(&["backup", "verify", &from]).ok();
+    let question = kelson(&["backup", "verify", &from]).failure(1);
+    assert!(question.contains("choose with --history-id"), "{question}");
+    let history = own["notes"]["history"]["id"].as_str().expect("an id");
+    kelson(&["backup", "verify", &from, "--history-id", history]).ok();
 }
 
 #[tokio::test]

@@ -29,23 +29,23 @@ const MOMENT: usize = 7;
 /// A revision, its HashKV, and the compaction revision at that time.
 type Moment = (i64, u32, i64);
 
-fn flags(folder: &Path) -> Vec<String> {
+pub(crate) fn flags(folder: &Path) -> Vec<String> {
     let to = format!("--backup-to={}", folder.display());
-    [&to, "--backup-interval=3s", "--backup-keep=1000", "--backup-lag=1s"]
+    [&to, "--backup-interval=3s", "--backup-keep=1000", "--backup-lag=1s", "--log-level=info"]
         .map(str::to_owned)
         .to_vec()
 }
 
-fn channel(server: &Member) -> Channel {
+pub(crate) fn channel(server: &Member) -> Channel {
     Channel::from_shared(server.endpoint()).expect("a URL").connect_lazy()
 }
 
-fn backup(command: &str, folder: &Path, words: &[&str]) -> Said {
+pub(crate) fn backup(command: &str, folder: &Path, words: &[&str]) -> Said {
     let from = format!("--from={}", folder.display());
     run(&kelson_binary(), [&["backup", command, &from], words].concat())
 }
 
-async fn put(channel: &Channel, key: &str, lease: i64) -> i64 {
+pub(crate) async fn put(channel: &Channel, key: &str, lease: i64) -> i64 {
     let ask = || async {
         let (key, value) = (key.to_owned().into(), vec![b'v'; key.len() * 20].into());
         let request = pb::PutRequest { key, value, lease, ..Default::default() };
@@ -142,7 +142,7 @@ async fn write(cluster: &Cluster, members: &[usize], random: &mut Rng) -> Vec<Mo
 }
 
 /// Waits for a line in the list of backups.
-async fn listed(folder: &Path, has_it: impl Fn(&str) -> bool) -> String {
+pub(crate) async fn listed(folder: &Path, has_it: impl Fn(&str) -> bool) -> String {
     let until = Instant::now() + PATIENCE;
     loop {
         let list = backup("list", folder, &[]).ok();
@@ -155,7 +155,7 @@ async fn listed(folder: &Path, has_it: impl Fn(&str) -> bool) -> String {
 }
 
 /// Waits for a verified backup of a revision that is later than a time. Returns its time.
-async fn backed_up(folder: &Path, later: &str, revision: i64) -> String {
+pub(crate) async fn backed_up(folder: &Path, later: &str, revision: i64) -> String {
     let line = listed(folder, |line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         words.len() > 4 && words[0] > later && words[1] == revision.to_string() && words[4] == "yes"
@@ -164,13 +164,13 @@ async fn backed_up(folder: &Path, later: &str, revision: i64) -> String {
 }
 
 /// Waits until the changes up to a revision are saved. Returns the time of the last one.
-async fn saved(folder: &Path, revision: i64) -> String {
+pub(crate) async fn saved(folder: &Path, revision: i64) -> String {
     let line = listed(folder, |line| end(line).is_some_and(|end| end.1 == revision)).await;
     end(&line).expect("a range").0.to_owned()
 }
 
 /// Waits for a whole file with this in its name, and returns it.
-fn has_file(folder: &Path, part: &str) -> PathBuf {
+pub(crate) fn has_file(folder: &Path, part: &str) -> PathBuf {
     let mut found = None;
     eventually(part, || {
         let mut paths = std::fs::read_dir(folder).expect("lists").flatten().map(|it| it.path());
@@ -182,7 +182,7 @@ fn has_file(folder: &Path, part: &str) -> PathBuf {
 }
 
 /// Waits until the log of a member tells of a verified backup of a revision.
-fn has_backup(server: &Member, revision: i64) {
+pub(crate) fn has_backup(server: &Member, revision: i64) {
     let field = format!("\"revision\":{revision},");
     let tells = |line: &str| line.contains("made and verified") && line.contains(&field);
     eventually("a backup", || server.log().lines().any(tells));
@@ -195,7 +195,7 @@ fn end(line: &str) -> Option<(&str, i64)> {
 }
 
 /// Restores a moment, and returns the data directory.
-fn restore(folder: &Path, to: &Path, words: &[&str]) -> PathBuf {
+pub(crate) fn restore(folder: &Path, to: &Path, words: &[&str]) -> PathBuf {
     let data_dir = to.join(format!("restored-{}", words.concat()));
     let target = format!("--data-dir={}", data_dir.display());
     backup("restore", folder, &[&["--keep-revisions", &target], words].concat()).ok();
@@ -351,6 +351,10 @@ async fn a_gap_is_named_and_a_backup_follows_at_once() {
     let moment = hash(&channel(&server), last).await;
     let last = format!("--to-revision={last}");
     check(restore(&folder, dir.path(), &[&last]), moment).await;
+    assert!(server.log().contains(&format!("not all changes after revision {first} are saved")));
+    assert_eq!(kelson_tests::metrics::metrics(&server)["kelson_backup_gaps"], 1.0);
+    let doctor = run(&kelson_binary(), ["doctor", "--endpoints", &server.endpoint()]);
+    assert!(doctor.out.contains("Some moments cannot be restored"), "{doctor:?}");
 }
 
 /// A follower that lacks the last writes goes on alone. The same revisions then have other changes.

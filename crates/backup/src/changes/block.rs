@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use kelson_api::Message;
 use kelson_api::authpb::{Role, User};
+use kelson_storage::{Position, Row, TableChange};
 use sha2::{Digest, Sha256};
 
 use crate::error::BackupError;
@@ -42,18 +43,61 @@ pub struct Block {
     /// The compaction revision after the last revision; -1 = never compacted.
     #[prost(int64, tag = "6")]
     pub compacted: i64,
-    /// `None`: as before.
+    /// Only f9b9dbb has written this, in place of `tables`. `None`: as before.
     #[prost(message, optional, tag = "7")]
     pub leases: Option<LeaseChanges>,
-    /// `None`: as before.
+    /// As `leases`.
     #[prost(message, optional, tag = "8")]
     pub users: Option<Users>,
     /// By ascending revision.
     #[prost(message, repeated, tag = "9")]
     pub rows: Vec<ChangedRow>,
+    /// With `after`, the position before the block.
+    #[prost(uint64, tag = "10")]
+    pub after_entry: u64,
+    /// With `last`, the position at its end.
+    #[prost(uint64, tag = "11")]
+    pub last_entry: u64,
+    /// The changes of leases, users and roles, by ascending position.
+    #[prost(message, repeated, tag = "12")]
+    pub tables: Vec<TableChange>,
+    /// What its writer had before the block.
+    #[prost(message, optional, tag = "13")]
+    pub after_seal: Option<Seal>,
+    /// What its writer had at its end.
+    #[prost(message, optional, tag = "14")]
+    pub last_seal: Option<Seal>,
 }
 
-/// A time, and a revision that has everything that was acknowledged before.
+/// Digests that tell whether two members had the same state at a position.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Seal {
+    /// Of the rows of its revision; `None` if a compaction may have removed some.
+    #[prost(fixed64, optional, tag = "1")]
+    pub rows: Option<u64>,
+    /// Of leases, users and roles.
+    #[prost(fixed64, tag = "2")]
+    pub tables: u64,
+}
+
+impl Seal {
+    /// The digest of those rows that have this revision.
+    pub(super) fn of_rows(rows: &[Row], revision: i64) -> u64 {
+        let rows = rows.iter().filter(|row| row.key.main == revision);
+        let digest = rows.fold(Sha256::new(), |digest, row| digest.chain_update(&row.kv));
+        digest.finalize()[..8].iter().fold(0, |number, byte| (number << 8) | u64::from(*byte))
+    }
+
+    pub(super) fn has_other_rows(&self, other: &Self) -> bool {
+        self.rows.zip(other.rows).is_some_and(|(own, other)| own != other)
+    }
+
+    pub(super) fn differs(&self, other: &Self) -> bool {
+        self.has_other_rows(other) || self.tables != other.tables
+    }
+}
+
+/// A time, and a position that has everything that was acknowledged before.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Mark {
     /// Unit: seconds since 1970.
@@ -62,6 +106,12 @@ pub struct Mark {
     /// The revision.
     #[prost(int64, tag = "2")]
     pub revision: i64,
+    /// With `revision`, the position.
+    #[prost(uint64, tag = "3")]
+    pub entry: u64,
+    /// The digest of leases, users and roles there.
+    #[prost(fixed64, tag = "4")]
+    pub tables: u64,
 }
 
 /// One change of a key, as in etcd's bucket `key`.
@@ -124,6 +174,16 @@ pub struct Users {
 }
 
 impl Block {
+    /// The position before the block.
+    pub fn from(&self) -> Position {
+        Position { revision: self.after, entry: self.after_entry }
+    }
+
+    /// The position at its end.
+    pub fn to(&self) -> Position {
+        Position { revision: self.last, entry: self.last_entry }
+    }
+
     /// The bytes for a file.
     pub fn pack(&self) -> std::io::Result<Vec<u8>> {
         let content = self.encode_to_vec();
@@ -136,16 +196,22 @@ impl Block {
     /// Why the block cannot be what a member has written.
     fn flaw(&self) -> Option<&'static str> {
         let Self { after, last, .. } = *self;
-        let is_within = |revision: i64| (after..=last).contains(&revision);
-        let is_mark = |mark: &Mark| is_within(mark.revision) && mark.utc().is_some();
+        let is_mark = |mark: &Mark| mark.position() <= self.to() && mark.utc().is_some();
+        let is_change = |change: &TableChange| {
+            self.from() < change.position() && change.position() <= self.to()
+        };
         let is_row =
             |row: &ChangedRow| row.revision > after && row.revision <= last && row.sub >= 0;
-        if after < 0 || last < after {
+        if after < 0 || self.to() < self.from() {
             Some("its revisions are not possible")
-        } else if !self.marks.iter().all(is_mark) || !self.rows.iter().all(is_row) {
+        } else if !self.marks.iter().all(is_mark)
+            || !self.rows.iter().all(is_row)
+            || !self.tables.iter().all(is_change)
+        {
             Some("it has another revision than it says")
         } else if !self.rows.is_sorted_by_key(|row| (row.revision, row.sub))
-            || !self.marks.is_sorted_by_key(|mark| mark.revision)
+            || !self.marks.is_sorted_by_key(Mark::position)
+            || !self.tables.is_sorted_by_key(TableChange::position)
         {
             Some("its revisions are out of order")
         } else {
@@ -155,6 +221,11 @@ impl Block {
 }
 
 impl Mark {
+    /// The position at that time.
+    pub fn position(&self) -> Position {
+        Position { revision: self.revision, entry: self.entry }
+    }
+
     /// The time for people. `None` if it is not possible.
     pub fn utc(&self) -> Option<UtcTime> {
         UtcTime::from_seconds(self.time)
@@ -269,8 +340,11 @@ pub(super) mod tests {
             let kv = KeyValue { key, mod_revision: revision, version: 1, ..KeyValue::default() };
             ChangedRow { revision, sub: 0, tombstone: false, kv: kv.encode_to_vec().into() }
         };
-        let mark =
-            |revision: i64| Mark { time: 1_798_137_000 + revision.cast_unsigned(), revision };
+        let mark = |revision: i64| Mark {
+            time: 1_798_137_000 + revision.cast_unsigned(),
+            revision,
+            ..Mark::default()
+        };
         Block {
             cluster_id: "c1".to_owned(),
             data_dir: "a".to_owned(),

@@ -26,14 +26,14 @@ pub(super) struct Deletion {
 }
 
 impl Deletion {
-    /// Reads the files of one chain from their end.
+    /// Reads the files of one line from their end.
     pub(super) fn find(
         place: &Place,
         files: &[ChangeFile],
         (key, is_prefix): (&[u8], bool),
     ) -> Result<Option<Self>, BackupError> {
         let mut files: Vec<&ChangeFile> = files.iter().collect();
-        files.sort_by_key(|file| file.last);
+        files.sort_by_key(|file| file.to);
         let mut found: Option<Self> = None;
         // All later revisions have been read. Two leaders may have saved the same ones.
         let mut unread = i64::MAX;
@@ -48,7 +48,7 @@ impl Deletion {
                     return Ok(found);
                 }
                 // Not beyond the name, because the moments are made from the names.
-                let until = unread.min(file.last);
+                let until = unread.min(file.to.revision);
                 for row in block.rows.iter().rev().filter(|row| row.revision <= until) {
                     let Ok(kv) = KeyValue::decode(row.kv.clone()) else { continue };
                     if kv.key != key && !(is_prefix && kv.key.starts_with(key)) {

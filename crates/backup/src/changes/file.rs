@@ -1,52 +1,99 @@
-//! The files with changes. Their names tell what they have: `TIME-after-N-until-M-CHAIN.changes` has
-//! the revisions after N until M. Files with the same chain continue each other.
+//! The files with changes. Their names tell what they have, so that a listing is enough to know what can be
+//! restored. `TIME-after-N-until-M-entries-I-J-seconds-S-HISTORY.changes` has the positions after (N, I) until
+//! (M, J) of a history, and knows the position for each of S seconds from TIME on.
+//!
+//! f9b9dbb has written `TIME-after-N-until-M-CHAIN.changes`. Those with the same chain continue each other, and
+//! the record of a backup names the chain that follows it.
 
-use std::io::Read;
+use std::cmp::Reverse;
+use std::io::{self, Read};
 use std::path::Path;
 
-use super::block::{Block, Blocks};
+use kelson_storage::Position;
+
+use super::block::{Block, Blocks, Mark};
 use crate::error::BackupError;
-use crate::place::Place;
+use crate::folder::NO_KEY;
+use crate::place::{ENCRYPTED, Place};
 use crate::utc::UtcTime;
 
 const ENDING: &str = ".changes";
-/// Hexadecimal digits in the name of a chain.
-const CHAIN_LEN: usize = 16;
 
 /// What the name of a file tells.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChangeFile {
-    /// When its first block was made.
+    /// Its first time.
     pub time: UtcTime,
-    /// The revision before the first one.
-    pub after: i64,
-    /// The last revision.
-    pub last: i64,
-    /// Files of one chain continue each other, without a gap and in one history.
-    pub chain: String,
+    /// The position before it.
+    pub from: Position,
+    /// The position at its end.
+    pub to: Position,
+    /// How many seconds it covers; `None` if f9b9dbb has written it.
+    pub seconds: Option<u64>,
+    /// Its history, or its chain if f9b9dbb has written it.
+    pub line: String,
 }
 
 impl ChangeFile {
     /// The name of the file in its place.
     pub fn name(&self) -> String {
-        let Self { time, after, last, chain } = self;
-        format!("{}-after-{after}-until-{last}-{chain}{ENDING}", time.in_file_name())
+        let Self { time, from, to, seconds, line } = self;
+        let more = seconds
+            .map(|seconds| format!("entries-{}-{}-seconds-{seconds}-", from.entry, to.entry));
+        let (time, more) = (time.in_file_name(), more.unwrap_or_default());
+        format!("{time}-after-{}-until-{}-{more}{line}{ENDING}", from.revision, to.revision)
     }
 
     /// `None`: the file is foreign.
     fn parse(name: &str) -> Option<Self> {
+        let name = name.strip_suffix(ENCRYPTED).unwrap_or(name);
         let (time, rest) = name.strip_suffix(ENDING)?.split_once("-after-")?;
-        let (after, rest) = rest.split_once("-until-")?;
-        let (last, chain) = rest.split_once('-')?;
-        let is_chain =
-            chain.len() == CHAIN_LEN && chain.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let (after, last) = (after.parse().ok()?, last.parse().ok()?);
-        let file = Self { time: UtcTime::parse(time)?, after, last, chain: chain.to_owned() };
-        (is_chain && file.name() == name).then_some(file)
+        let (after, last, first, end, seconds, line) = match Vec::from_iter(rest.split('-'))[..] {
+            [after, "until", last, chain] if chain.len() == 16 => {
+                (after, last, "0", "0", None, chain)
+            }
+            [after, "until", last, "entries", first, end, "seconds", seconds, history] => {
+                (after, last, first, end, Some(seconds.parse::<u32>().ok()?.into()), history)
+            }
+            _ => return None,
+        };
+        let from = Position { revision: after.parse().ok()?, entry: first.parse().ok()? };
+        let to = Position { revision: last.parse().ok()?, entry: end.parse().ok()? };
+        let file = Self { time: UtcTime::parse(time)?, from, to, seconds, line: line.to_owned() };
+        let is_line = line.bytes().all(|byte| byte.is_ascii_hexdigit());
+        (is_line && file.name() == name).then_some(file)
     }
 
-    /// Reads its blocks. Further ones follow if the leader has continued the file since it was listed, and
-    /// has so given it another name.
+    /// Whether it has each change of leases, users and roles at its position.
+    pub(super) fn is_exact(&self) -> bool {
+        self.seconds.is_some()
+    }
+
+    /// The last second that it covers, if it covers any.
+    pub(super) fn until(&self) -> Option<UtcTime> {
+        UtcTime::from_seconds(self.time.seconds() + self.seconds?.checked_sub(1)?)
+    }
+
+    /// The last time that its name tells.
+    pub(super) fn last_time(&self) -> UtcTime {
+        self.until().unwrap_or(self.time)
+    }
+
+    /// Whether it has all that another file has.
+    fn includes(&self, other: &Self) -> bool {
+        self.line == other.line
+            && (self.from <= other.from && other.to <= self.to)
+            && match self.is_exact() {
+                true => {
+                    self.time <= other.time
+                        && other.last_time() <= self.last_time()
+                        && other.seconds <= self.seconds
+                }
+                false => (self.time, self.from) == (other.time, other.from),
+            }
+    }
+
+    /// Reads its blocks. There are more if the leader has joined it with other files since it was listed.
     pub fn blocks(&self, place: &Place) -> Result<Blocks<Box<dyn Read + Send>>, BackupError> {
         let mut file = self.clone();
         loop {
@@ -54,11 +101,28 @@ impl ChangeFile {
                 Err(missing @ BackupError::Damaged { .. }) => missing,
                 read => return Ok(Blocks::new(Path::new(&file.name()), read?)),
             };
-            let continues = |other: &Self| {
-                other.last > file.last && *other == Self { last: other.last, ..file.clone() }
+            let listed = place.stored_names()?;
+            let joined = files(listed.iter().map(|(name, _)| name))
+                .into_iter()
+                .rfind(|it| it.includes(&file));
+            file = match joined {
+                Some(joined) if joined != file => joined,
+                Some(_) if place.keys().is_none() => {
+                    let no_key = io::Error::new(io::ErrorKind::InvalidData, NO_KEY);
+                    return Err(BackupError::io("read", Path::new(&file.name()))(no_key));
+                }
+                _ => return Err(missing),
             };
-            file = files(place)?.into_iter().rfind(continues).ok_or(missing)?;
         }
+    }
+
+    /// Reads all its marks.
+    pub(super) fn marks(&self, place: &Place) -> Result<Vec<Mark>, BackupError> {
+        let mut marks = Vec::new();
+        for block in self.blocks(place)? {
+            marks.extend(block?.marks);
+        }
+        Ok(marks)
     }
 
     /// Reads the first block.
@@ -68,56 +132,77 @@ impl ChangeFile {
     }
 }
 
-/// All files with changes in a place, by ascending revisions.
-pub fn files(place: &Place) -> Result<Vec<ChangeFile>, BackupError> {
-    let names = place.names()?;
-    let mut files: Vec<_> = names.iter().filter_map(|(name, _)| ChangeFile::parse(name)).collect();
-    files.sort_by(|left, right| {
-        let key = |file: &ChangeFile| (file.after, file.last, file.time);
-        key(left).cmp(&key(right)).then_with(|| left.chain.cmp(&right.chain))
-    });
-    Ok(files)
+/// The files with changes among these names, by their first positions. One that includes others comes first.
+pub(super) fn files<'a>(names: impl Iterator<Item = &'a String>) -> Vec<ChangeFile> {
+    let mut files: Vec<_> = names.filter_map(|name| ChangeFile::parse(name)).collect();
+    files.sort_by_key(|file| (file.from, file.time, Reverse((file.to, file.seconds))));
+    files
 }
 
-/// A new name for a chain.
-pub fn new_chain() -> Result<String, getrandom::Error> {
-    Ok(format!("{:016x}", getrandom::u64()?))
+/// The files of one line, without those that the one before includes.
+pub(super) fn distinct<'a>(files: impl Iterator<Item = &'a ChangeFile>) -> Vec<ChangeFile> {
+    let mut files: Vec<_> = files.cloned().collect();
+    files.dedup_by(|file, before| before.includes(file));
+    files
+}
+
+/// The last position that the files of one line lead to without a gap.
+pub(super) fn reach<'a>(
+    files: impl IntoIterator<Item = &'a ChangeFile>,
+    from: Position,
+) -> Position {
+    let step = |reached: Position, file: &ChangeFile| {
+        if file.from <= reached { reached.max(file.to) } else { reached }
+    };
+    files.into_iter().fold(from, step)
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::super::block::tests::block;
     use super::*;
 
+    /// A file of f9b9dbb.
+    pub(crate) fn file(time: UtcTime, (after, last): (i64, i64), chain: &str) -> ChangeFile {
+        let (from, to) = (Position::at(after), Position::at(last));
+        ChangeFile { time, from, to, seconds: None, line: chain.to_owned() }
+    }
+
+    pub(crate) const X: &str = "00000000000000aa";
+    pub(crate) const Y: &str = "00000000000000bb";
+
     #[test]
     fn a_file_is_found_after_the_leader_has_continued_it() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let place = Place::Folder(dir.path().to_owned());
-        let chain = new_chain().expect("random numbers");
-        let listed = ChangeFile { time: UtcTime::now(), after: 1, last: 5, chain };
-        let write = |file: ChangeFile| {
-            let content = block(file.after, file.last, "k").pack().expect("packs");
-            place.write(&file.name(), &content).expect("writes");
-        };
-        write(ChangeFile { after: 5, last: 9, ..listed.clone() });
-        write(ChangeFile { last: 8, chain: new_chain().expect("numbers"), ..listed.clone() });
-        let missing = listed.first_block(&place).expect_err("none continues it");
-        assert!(missing.to_string().ends_with("it is missing"), "{missing}");
-        write(ChangeFile { last: 7, ..listed.clone() });
-        assert_eq!(listed.first_block(&place).expect("it is continued").last, 7);
+        for seconds in [None, Some(1)] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let (place, time) = (Place::Folder(dir.path().to_owned()), UtcTime::now());
+            let file = |revisions, line| ChangeFile { seconds, ..file(time, revisions, line) };
+            let write = |file: ChangeFile| {
+                let content = block(file.from.revision, file.to.revision, "k").pack();
+                place.write(&file.name(), &content.expect("packs")).expect("writes");
+            };
+            write(file((5, 9), X));
+            write(file((1, 8), Y));
+            let missing = file((1, 5), X).first_block(&place).expect_err("none continues it");
+            assert!(missing.to_string().ends_with("it is missing"), "{missing}");
+            write(file((1, 7), X));
+            assert_eq!(file((1, 5), X).first_block(&place).expect("it is continued").last, 7);
+        }
     }
 
     #[test]
     fn a_name_tells_what_is_in_the_file() {
-        let chain = new_chain().expect("random numbers");
-        let time = UtcTime::parse("2026-12-24T18:30:05Z").expect("a time");
-        let file = ChangeFile { time, after: 12, last: 34, chain: chain.clone() };
-        let name = file.name();
-        assert_eq!(name, format!("2026-12-24T18-30-05Z-after-12-until-34-{chain}.changes"));
-        assert_eq!(ChangeFile::parse(&name), Some(file));
-        let foreign = ["x.changes", "2026-12-24T18-30-05Z-after-12-until-34-x.changes"];
-        for name in foreign.into_iter().chain([&name[1..], &name[..name.len() - 1]]) {
-            assert_eq!(ChangeFile::parse(name), None, "{name}");
+        let old = file(UtcTime::parse("2026-12-24T18:30:05Z").expect("a time"), (12, 34), X);
+        let (to, line) = (Position { revision: 34, entry: 56 }, "0a1b2c3d".to_owned());
+        let new = ChangeFile { to, seconds: Some(3), line, ..old.clone() };
+        for (file, rest) in [(old, X), (new, "entries-0-56-seconds-3-0a1b2c3d")] {
+            let name = file.name();
+            assert_eq!(name, format!("2026-12-24T18-30-05Z-after-12-until-34-{rest}.changes"));
+            assert_eq!(ChangeFile::parse(&name), Some(file));
+            let foreign = ["x.changes", "2026-12-24T18-30-05Z-after-12-until-34-x.changes"];
+            for name in foreign.into_iter().chain([&name[1..], &name[..name.len() - 1]]) {
+                assert_eq!(ChangeFile::parse(name), None, "{name}");
+            }
         }
     }
 }

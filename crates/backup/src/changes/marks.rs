@@ -1,53 +1,62 @@
-//! Remembers when which revision was the newest one, until it is saved.
+//! Remembers which position the store had when, until that is saved.
+
+use std::collections::VecDeque;
 
 use kelson_storage::Reader;
 
 use super::block::Mark;
 use crate::utc::UtcTime;
 
-/// Most marks that are kept while they cannot be saved. Beyond it, every second one goes.
-const MARKS_MAX: usize = 8192;
+/// Most marks that are kept while they cannot be saved: those of a day. Beyond it, the oldest go.
+const MARKS_MAX: usize = 100_000;
+/// Longest time between two marks of one state that counts as quiet. After a longer one, the clock may have
+/// jumped. Unit: seconds.
+const QUIET_MAX: u64 = 3600;
 
-/// Times and revisions, by ascending revision.
+/// Times and positions, by ascending position.
 #[derive(Default)]
-pub struct Marks(Vec<Mark>);
+pub struct Marks(pub(super) VecDeque<Mark>);
+
+impl Mark {
+    fn has_state_of(&self, other: &Self) -> bool {
+        (self.revision, self.tables) == (other.revision, other.tables)
+    }
+
+    /// Whether the state is known for each second from this mark until the next.
+    pub(super) fn leads_to(&self, next: &Self) -> bool {
+        let longest = if self.has_state_of(next) { QUIET_MAX } else { 1 };
+        next.time.checked_sub(self.time).is_some_and(|pause| pause <= longest)
+    }
+}
 
 impl Marks {
-    /// Notes the newest revision.
-    pub fn note(&mut self, reader: &Reader) {
-        // The time comes first, so that the revision has all that was acknowledged before it.
-        let time = UtcTime::now().seconds();
-        self.add(Mark { time, revision: reader.revision() });
+    /// Notes the position of a store that has everything that was acknowledged before `time`.
+    pub fn note(&mut self, time: UtcTime, reader: &Reader) {
+        let at = reader.position();
+        if let Some(tables) = reader.tables_digest(at) {
+            self.add(Mark { time: time.seconds(), revision: at.revision, entry: at.entry, tables });
+        }
+    }
+
+    /// Adds the marks that were noted after these.
+    pub fn append(&mut self, later: Self) {
+        later.0.into_iter().for_each(|mark| self.add(mark));
     }
 
     fn add(&mut self, mark: Mark) {
-        // The first and the last time of a revision are enough.
-        if let [.., before, last] = &mut self.0[..]
-            && before.revision == mark.revision
-            && last.revision == mark.revision
+        // The last mark of a second is enough, and so are the first and the last one of a state.
+        if let [last, before] = Vec::from_iter(self.0.iter().rev().take(2))[..]
+            && (last.time == mark.time || last.has_state_of(before) && last.has_state_of(&mark))
+            && before.leads_to(last)
+            && last.leads_to(&mark)
+            && before.leads_to(&mark)
         {
-            last.time = mark.time;
-            return;
+            self.0.pop_back();
         }
         if self.0.len() >= MARKS_MAX {
-            let mut index = 0;
-            self.0.retain(|_| {
-                index += 1;
-                index % 2 == 1
-            });
+            self.0.pop_front();
         }
-        self.0.push(mark);
-    }
-
-    /// The marks that are not saved yet.
-    pub fn all(&self) -> Vec<Mark> {
-        self.0.clone()
-    }
-
-    /// Forgets what is saved, except the last time of the last revision: the next change may be late.
-    pub fn saved(&mut self, revision: i64) {
-        let later = self.0.partition_point(|mark| mark.revision <= revision);
-        self.0.drain(..later.saturating_sub(1));
+        self.0.push_back(mark);
     }
 }
 
@@ -55,31 +64,23 @@ impl Marks {
 mod tests {
     use super::*;
 
-    fn marks(pairs: &[(u64, i64)]) -> Marks {
+    fn kept(pairs: &[(u64, i64)]) -> Vec<(u64, i64)> {
         let mut marks = Marks::default();
-        pairs.iter().for_each(|&(time, revision)| marks.add(Mark { time, revision }));
-        marks
-    }
-
-    fn pairs(marks: &Marks) -> Vec<(u64, i64)> {
+        pairs
+            .iter()
+            .for_each(|&(time, revision)| marks.add(Mark { time, revision, ..Mark::default() }));
         marks.0.iter().map(|mark| (mark.time, mark.revision)).collect()
     }
 
     #[test]
     fn a_quiet_time_has_a_beginning_and_an_end() {
-        let mut marks = marks(&[(1, 5), (2, 5), (3, 5), (4, 5), (5, 6), (6, 9)]);
-        assert_eq!(pairs(&marks), [(1, 5), (4, 5), (5, 6), (6, 9)]);
-        marks.saved(6);
-        assert_eq!(pairs(&marks), [(5, 6), (6, 9)]);
-        marks.saved(9);
-        assert_eq!(pairs(&marks), [(6, 9)]);
+        let marks = [(1, 5), (2, 5), (3, 5), (4, 5), (4, 6), (5, 7), (5, 9)];
+        assert_eq!(kept(&marks), [(1, 5), (4, 5), (4, 6), (5, 9)]);
     }
 
     #[test]
     fn there_are_never_too_many() {
-        let many: Vec<(u64, i64)> = (1..50_000_i64).map(|at| (at.cast_unsigned(), at)).collect();
-        let marks = marks(&many);
-        assert!(marks.0.len() <= MARKS_MAX && marks.0.is_sorted_by_key(|mark| mark.revision));
-        assert_eq!(marks.0.last().map(|mark| mark.revision), Some(49_999));
+        let many: Vec<(u64, i64)> = (1..150_000_i64).map(|at| (at.cast_unsigned(), at)).collect();
+        assert_eq!(kept(&many), many[many.len() - MARKS_MAX..]);
     }
 }

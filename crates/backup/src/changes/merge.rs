@@ -8,16 +8,16 @@ use bytes::Bytes;
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
 use kelson_storage::etcd::{Database, DatabaseMetadata, SnapshotWriter};
-use kelson_storage::{AuthRows, LeaseRow, RevisionKey, Row};
+use kelson_storage::{AuthRows, LeaseRow, LeaseTimes, RevisionKey, Row, TableChange, TableOp};
 
 use super::block::{Block, ChangedRow};
-use super::moments::Moment;
+use super::moment::Moment;
 use crate::AfterBytes;
 use crate::error::BackupError;
 use crate::folder::Folder;
 use crate::trial::unpack;
 
-/// TTL of a lease that was granted and ended between two blocks, so that only its keys are known.
+/// TTL of a lease that was granted and ended between two blocks of f9b9dbb, so that only its keys are known.
 /// Unit: seconds.
 const SHORT_TTL: i64 = 60;
 
@@ -42,38 +42,29 @@ impl Moment<'_> {
         database.for_each_row(|row| writer.add(row)).map_err(failed)?;
         let metadata = database.metadata().map_err(failed)?;
         let mut tables = Tables::new(metadata);
-        let mut reached = self.base.revision;
-        for file in &self.files {
-            let name = PathBuf::from(file.name());
-            let failed = |error| BackupError::content(&name, error);
-            for block in file.blocks(folder.place())? {
-                let block = block?;
-                // Another leader may have saved the same changes. A block without new revisions may have
-                // new leases.
-                if block.last < reached || reached >= self.revision {
-                    continue;
-                }
-                if block.after > reached {
-                    let reason = format!("the changes after revision {reached} are missing");
-                    return Err(BackupError::damaged(&name, reason));
-                }
-                let new = reached + 1..=self.revision;
-                tables.grant(&block);
-                for row in block.rows.iter().filter(|row| new.contains(&row.revision)) {
-                    tables.follow(row).map_err(|reason| BackupError::damaged(&name, reason))?;
-                    writer.add(stored(row)).map_err(failed)?;
-                    after(row.kv.len() as u64).map_err(BackupError::io("read", &name))?;
-                }
-                reached = block.last.min(self.revision);
-                if block.last <= self.revision {
-                    tables.end(block);
-                }
+        let (target, is_rough) = (self.position(), self.has_rough_tables());
+        self.for_each_block(folder, |name, mut block, reached| {
+            let new = reached.revision + 1..=target.revision;
+            tables.grant(&block);
+            let is_new =
+                |change: &TableChange| reached < change.position() && change.position() <= target;
+            for change in std::mem::take(&mut block.tables).into_iter().filter(is_new) {
+                let unknown =
+                    || BackupError::damaged(name, "a later version of Kelson has written it");
+                tables.change(change.op.ok_or_else(unknown)?);
             }
-        }
-        if reached < self.revision {
-            let reason = format!("the changes after revision {reached} are missing");
-            return Err(BackupError::damaged(&data_file, reason));
-        }
+            for row in block.rows.iter().filter(|row| new.contains(&row.revision)) {
+                if is_rough {
+                    tables.follow(row).map_err(|reason| BackupError::damaged(name, reason))?;
+                }
+                writer.add(stored(row)).map_err(|error| BackupError::content(name, error))?;
+                after(row.kv.len() as u64).map_err(BackupError::io("read", name))?;
+            }
+            if block.to() <= target {
+                tables.end(block);
+            }
+            Ok(())
+        })?;
         let digest = writer.finish(tables.finish()).map_err(failed)?;
         fs::remove_file(&base).map_err(BackupError::io("remove", &base))?;
         Ok((path, digest.iter().map(|byte| format!("{byte:02x}")).collect()))
@@ -83,6 +74,14 @@ impl Moment<'_> {
 fn stored(row: &ChangedRow) -> Row {
     let key = RevisionKey { main: row.revision, sub: row.sub };
     Row { key, tombstone: row.tombstone, kv: row.kv.clone() }
+}
+
+/// Adds or replaces a row in a table that is sorted by name.
+fn put<T>(table: &mut Vec<T>, row: T, name: impl Fn(&T) -> &Bytes) {
+    match table.binary_search_by(|other| name(other).cmp(name(&row))) {
+        Ok(index) => table[index] = row,
+        Err(index) => table.insert(index, row),
+    }
 }
 
 /// Everything except the rows.
@@ -100,7 +99,23 @@ impl Tables {
         Self { metadata, leases, orphans: HashMap::new() }
     }
 
-    /// Adds the leases of a block. They may be needed in the middle of it.
+    fn change(&mut self, op: TableOp) {
+        let auth = &mut self.metadata.auth;
+        match op {
+            TableOp::LeasePut(LeaseTimes { id, ttl, remaining_ttl }) => {
+                self.leases.insert(id, LeaseRow { id, ttl, remaining_ttl });
+            }
+            TableOp::LeaseRemove(id) => drop(self.leases.remove(&id)),
+            TableOp::UserPut(user) => put(&mut auth.users, user, |user| &user.name),
+            TableOp::UserRemove(name) => auth.users.retain(|user| user.name != name),
+            TableOp::RolePut(role) => put(&mut auth.roles, role, |role| &role.name),
+            TableOp::RoleRemove(name) => auth.roles.retain(|role| role.name != name),
+            TableOp::AuthEnabled(is_enabled) => auth.enabled = Some(is_enabled),
+            TableOp::AuthRevision(revision) => auth.revision = Some(revision),
+        }
+    }
+
+    /// Adds the leases of a block of f9b9dbb. They may be needed in the middle of it.
     fn grant(&mut self, block: &Block) {
         for lease in block.leases.iter().flat_map(|leases| &leases.granted) {
             let row = LeaseRow { id: lease.id, ttl: lease.ttl, remaining_ttl: 0 };

@@ -1,28 +1,36 @@
-//! The changes between two backups, so that any moment can be restored. The leader saves them a few
-//! seconds after they were made, as rows of etcd's bucket `key`, together with leases and users.
+//! The changes between two backups, so that any moment can be restored. The leader saves them a few seconds
+//! after they were made: rows of etcd's bucket `key`, and each change of a lease, a user or a role.
 //!
-//! - `block` and `file`: what is saved, and under which names.
-//! - `marks` notes the time of revisions, and `retention` removes what no backup needs.
-//! - `moments` finds a moment by its time, its revision or a `deletion`, and `merge` makes a snapshot of
-//!   it from a backup and the changes after that.
+//! - `block` and `file`: what is saved, and under which names. `catalog` sorts a place into histories.
+//! - `lineage` finds the history of a member, `resume` where it can go on, and `ship` saves its changes
+//!   with the `marks` of their times. `retention` removes what no backup needs.
+//! - `moments` finds a `moment` by its revision, by `times` or by a `deletion`, and `merge` makes a snapshot
+//!   of it from a backup and the changes after that.
 //!
-//! Changes belong to a *chain*: files that continue each other without a gap, in one history. A new
-//! leader goes on with the chain of the last one if it can prove that this is right: the last file was
-//! written by a member that still belongs to the cluster, and the leader has the same last revision and
-//! everything after it. Otherwise it begins another chain, and a backup is made at once. Each backup
-//! names the chain that follows it, so changes of a lost history or of another cluster never get into a
-//! restored one.
+//! A new leader continues the last file only if it has the same state there, and all changes since. Otherwise
+//! it leaves a gap and makes a backup. So files of one history that touch each other continue each other.
 
 mod block;
+mod catalog;
 mod deletion;
 mod file;
+mod lineage;
 mod marks;
 mod merge;
+mod moment;
 mod moments;
+mod resume;
 mod retention;
+mod ship;
+mod times;
 
-pub use block::{Block, Blocks, ChangedRow, Lease, LeaseChanges, Mark, Users, fuzz};
-pub use file::{ChangeFile, files, new_chain};
+pub use block::{Block, Blocks, ChangedRow, Lease, LeaseChanges, Mark, Seal, Users, fuzz};
+pub use catalog::{Catalog, Listed};
+pub use file::ChangeFile;
+pub use lineage::{Lineage, Member};
 pub use marks::Marks;
-pub use moments::{Moment, MomentError, Moments, Range};
-pub use retention::remove_superseded;
+pub use moment::Moment;
+pub use moments::{MomentError, Moments, Range, Stretch};
+pub use retention::Superseded;
+pub(crate) use retention::remove_strays;
+pub use ship::{Hold, Shipper};

@@ -1,10 +1,14 @@
-//! Finds the moments that can be restored: each is a backup, and the changes after it up to a revision.
+//! Finds the moments that can be restored: each is a backup, and the changes after it up to a position.
 
 use std::collections::BTreeMap;
 
-use super::block::Mark;
+use kelson_storage::Position;
+
+use super::catalog::Catalog;
 use super::deletion::Deletion;
-use super::file::{ChangeFile, files};
+use super::file::{ChangeFile, distinct, reach};
+use super::moment::Moment;
+use super::times::{self, Span};
 use crate::error::BackupError;
 use crate::folder::{Folder, Found};
 use crate::record::Record;
@@ -21,17 +25,6 @@ pub enum MomentError {
     Unknown(String),
 }
 
-/// A moment that can be restored.
-#[derive(Debug)]
-pub struct Moment<'a> {
-    /// The backup to begin with.
-    pub base: &'a Record,
-    /// The last revision.
-    pub revision: i64,
-    /// The files with the changes after the backup.
-    pub(super) files: Vec<ChangeFile>,
-}
-
 /// Moments without a gap between them.
 #[derive(Debug)]
 pub struct Range<'a> {
@@ -43,43 +36,107 @@ pub struct Range<'a> {
     pub until: (UtcTime, i64),
 }
 
-/// All moments of a cluster or of several.
+/// A range, and what else is known about it.
+#[derive(Debug)]
+pub struct Stretch<'a> {
+    /// The moments.
+    pub range: Range<'a>,
+    /// Id of their history.
+    pub history: String,
+    /// The first and the last second of each time in it that cannot be chosen.
+    pub untimed: Vec<(UtcTime, UtcTime)>,
+}
+
+/// All moments of a history or of several.
 #[derive(Debug)]
 pub struct Moments<'a> {
     folder: &'a Folder,
-    histories: Vec<History<'a>>,
+    /// The newest last.
+    lines: Vec<Line<'a>>,
 }
 
-/// Backups with the changes after them: one chain. Without changes, a backup is alone.
+/// A backup that changes can follow.
+#[derive(Clone, Copy, Debug)]
+struct Base<'a> {
+    record: &'a Record,
+    at: Position,
+    /// Its leases and users are those right after its revision.
+    is_at_revision: bool,
+}
+
+/// The backups and changes of one history, or of one chain of f9b9dbb. Without a chain, such a backup is alone.
 #[derive(Debug, Default)]
-struct History<'a> {
-    /// By ascending revision.
-    backups: Vec<&'a Record>,
-    /// By ascending revision.
+struct Line<'a> {
+    history: String,
+    is_exact: bool,
+    /// By ascending position.
+    bases: Vec<Base<'a>>,
+    /// By their first positions.
     files: Vec<ChangeFile>,
 }
 
-impl History<'_> {
-    /// The last revision that can be reached from a backup.
-    fn reach(&self, base: &Record) -> i64 {
-        self.files.iter().fold(base.revision, |reached, file| {
-            if file.after <= reached { reached.max(file.last) } else { reached }
+impl<'a> Line<'a> {
+    /// The state at a position, from the last backup that is not after it.
+    fn moment(&self, at: Position) -> Option<Moment<'a>> {
+        let base = self.bases.iter().rfind(|base| base.at <= at)?;
+        let (mut reached, mut files) = (base.at, Vec::new());
+        for file in &self.files {
+            // A file of f9b9dbb that ends with the backup may have later leases.
+            let is_new = file.to > reached || file.to == reached && !self.is_exact;
+            if reached < at && file.from <= reached && is_new {
+                reached = file.to;
+                files.push(file.clone());
+            }
+        }
+        let (Position { revision, entry }, history) = (at, self.history.clone());
+        (reached >= at).then_some(Moment {
+            base: base.record,
+            revision,
+            entry,
+            history,
+            from: base.at,
+            files,
         })
     }
 
-    /// When something of it was made last before a time.
-    fn last_before(&self, time: UtcTime) -> Option<UtcTime> {
-        let backups = self.backups.iter().map(|backup| backup.time);
-        let times = backups.chain(self.files.iter().map(|file| file.time));
-        times.filter(|one| *one <= time).max()
+    /// The state right after a revision. If no earlier backup leads there, that of a backup with this revision.
+    fn at_revision(&self, revision: i64) -> Option<Moment<'a>> {
+        let mut same = self.bases.iter().filter(|base| base.at.revision == revision);
+        let is_right_after = same.clone().rfind(|base| base.is_at_revision);
+        let at = is_right_after.map_or(Position::at(revision), |base| base.at);
+        self.moment(at).or_else(|| self.moment(same.next()?.at))
     }
 
-    fn marks(&self, folder: &Folder, file: &ChangeFile) -> Result<Vec<Mark>, BackupError> {
-        let mut marks = Vec::new();
-        for block in file.blocks(folder.place())? {
-            marks.extend(block?.marks);
+    /// The states at a time: several if the clock has shown it twice.
+    fn at_time(&self, folder: &Folder, time: UtcTime) -> Result<Vec<Moment<'a>>, BackupError> {
+        let positions = times::positions(folder.place(), &self.files, time)?;
+        let mut found: Vec<_> = positions.iter().filter_map(|at| self.moment(*at)).collect();
+        // A backup tells its own second, and the time until the next one if nothing has changed.
+        let next = self.bases.iter().skip(1).map(Some).chain([None]);
+        let tells = |(base, next): &(&Base<'_>, Option<&Base<'_>>)| {
+            let until = next.filter(|next| next.at == base.at).unwrap_or(base).record.time;
+            base.record.time == time || (base.record.time..=until).contains(&time)
+        };
+        if found.is_empty() {
+            let base = self.bases.iter().zip(next).filter(tells).last();
+            found.extend(base.and_then(|(base, _)| self.moment(base.at)));
         }
-        Ok(marks)
+        Ok(found)
+    }
+
+    /// Its ranges, each with its first backup and its files.
+    fn runs(&self) -> Vec<(Base<'a>, Position, Vec<&ChangeFile>)> {
+        let mut runs: Vec<(Base<'a>, Position, Vec<&ChangeFile>)> = Vec::new();
+        for base in &self.bases {
+            if runs.last().is_none_or(|(_, reached, _)| base.at > *reached) {
+                let reached = reach(&self.files, base.at);
+                let follows = |file: &&ChangeFile| {
+                    file.to <= reached && (file.to > base.at || file.from >= base.at)
+                };
+                runs.push((*base, reached, self.files.iter().filter(follows).collect()));
+            }
+        }
+        runs
     }
 }
 
@@ -92,25 +149,44 @@ impl<'a> Moments<'a> {
         folder: &'a Folder,
         backups: impl IntoIterator<Item = &'a Found>,
     ) -> Result<Self, BackupError> {
-        let mut chains: BTreeMap<&str, History<'a>> = BTreeMap::new();
-        let mut alone = Vec::new();
-        let good = backups.into_iter().filter_map(Found::good);
-        for record in good {
-            match &record.chain {
-                Some(chain) => chains.entry(chain).or_default().backups.push(record),
-                None => alone.push(History { backups: vec![record], files: Vec::new() }),
-            }
+        Ok(Self::of(folder, &Catalog::read(folder)?, backups))
+    }
+
+    /// Like [`Self::new`], with what the folder was seen to have.
+    pub fn of(
+        folder: &'a Folder,
+        catalog: &Catalog,
+        backups: impl IntoIterator<Item = &'a Found>,
+    ) -> Self {
+        let known = BTreeMap::from_iter(
+            catalog.backups.iter().map(|it| ((it.found.time, it.found.revision), it)),
+        );
+        let mut lines: BTreeMap<String, Line<'a>> = BTreeMap::new();
+        for record in backups.into_iter().filter_map(Found::good) {
+            let backup = known.get(&(record.time, record.revision));
+            let notes = backup.and_then(|backup| backup.notes.as_ref());
+            let name = notes.map(|notes| &notes.history.id).or(record.chain.as_ref());
+            let line = lines.entry(name.cloned().unwrap_or_else(|| record.name())).or_default();
+            line.history = backup.map(|backup| backup.history.clone()).unwrap_or_default();
+            line.is_exact = notes.is_some();
+            let at = backup.map_or(Position::at(record.revision), |backup| backup.position());
+            line.bases.push(Base {
+                record,
+                at,
+                is_at_revision: notes.is_none_or(|it| it.is_at_revision),
+            });
         }
-        for file in files(folder.place())? {
-            if let Some(history) = chains.get_mut(file.chain.as_str()) {
-                history.files.push(file);
-            }
+        for (name, line) in &mut lines {
+            line.bases.sort_by_key(|base| (base.at, base.record.time));
+            line.files = distinct(catalog.files.iter().filter(|file| file.line == *name));
         }
-        let mut histories: Vec<_> = chains.into_values().chain(alone).collect();
-        for history in &mut histories {
-            history.backups.sort_by_key(|record| record.position());
-        }
-        Ok(Self { folder, histories })
+        let mut lines: Vec<Line<'a>> = lines.into_values().collect();
+        lines.sort_by_cached_key(|line| {
+            let rank = catalog.histories.iter().position(|listed| listed.id == line.history);
+            let times = line.bases.iter().map(|base| base.record.time);
+            (rank, times.chain(line.files.iter().map(ChangeFile::last_time)).max())
+        });
+        Self { folder, lines }
     }
 
     /// The moments with changes between them, the oldest first.
@@ -118,68 +194,66 @@ impl<'a> Moments<'a> {
     /// # Errors
     /// A file cannot be read.
     pub fn ranges(&self) -> Result<Vec<Range<'a>>, BackupError> {
-        let mut ranges = Vec::new();
-        for history in self.histories.iter().filter(|history| !history.files.is_empty()) {
-            let mut reached = i64::MIN;
-            for base in &history.backups {
-                if base.revision <= reached {
-                    continue;
-                }
-                reached = history.reach(base);
-                if reached == base.revision {
-                    continue;
-                }
-                let until = self.time_of(history, reached)?.unwrap_or(base.time).max(base.time);
-                let from = (base.time, base.revision);
-                let cluster_id = base.cluster_id.as_str();
-                ranges.push(Range { cluster_id, from, until: (until, reached) });
-            }
-        }
-        ranges.sort_by_key(|range| range.from);
-        Ok(ranges)
+        Ok(self.stretches()?.into_iter().map(|stretch| stretch.range).collect())
     }
 
-    /// The last known time of a revision.
-    fn time_of(
-        &self,
-        history: &History<'_>,
-        revision: i64,
-    ) -> Result<Option<UtcTime>, BackupError> {
-        let has_it = |file: &&ChangeFile| (file.after..=file.last).contains(&revision);
-        let Some(file) = history.files.iter().rfind(has_it) else { return Ok(None) };
-        let marks = history.marks(self.folder, file)?;
-        Ok(marks.iter().rfind(|mark| mark.revision <= revision).and_then(Mark::utc))
-    }
-
-    /// Reads the changes from a backup until the next one, or until their end. Returns the last revision.
+    /// Like [`Self::ranges`], with more about each.
     ///
     /// # Errors
-    /// A file is damaged or cannot be read, or some changes are missing before later ones.
-    pub fn verify(&self, base: &Record) -> Result<i64, BackupError> {
-        let mut reached = base.revision;
-        for history in self.histories.iter().filter(|history| history.backups.contains(&base)) {
-            let mut later = history.backups.iter().map(|backup| backup.revision);
-            let next = later.find(|later| *later > base.revision).unwrap_or(i64::MAX);
-            let is_needed = |file: &&ChangeFile| file.last >= base.revision && file.after < next;
-            for file in history.files.iter().filter(is_needed) {
-                let missing = |reached| {
-                    let reason = format!("the changes after revision {reached} are missing");
-                    BackupError::damaged(&self.folder.place().path().join(file.name()), reason)
-                };
-                for block in file.blocks(self.folder.place())? {
-                    let block = block?;
-                    if block.after > reached {
-                        return Err(missing(reached));
-                    }
-                    reached = reached.max(block.last);
+    /// A file cannot be read.
+    pub fn stretches(&self) -> Result<Vec<Stretch<'a>>, BackupError> {
+        let mut stretches = Vec::new();
+        for line in &self.lines {
+            for (Base { record, .. }, reached, files) in line.runs() {
+                let last = files.iter().filter(|file| file.seconds != Some(0));
+                let last = last.max_by_key(|file| (file.to, file.last_time()));
+                if reached.revision == record.revision {
+                    continue;
                 }
-                // It was cut between two blocks.
-                if reached < file.last {
-                    return Err(missing(reached));
-                }
+                // That also shows whether the key for the newest changes is at hand.
+                let marks = last.map(|file| file.marks(self.folder.place())).transpose()?;
+                let until = marks.iter().flatten().rfind(|mark| mark.position() <= reached);
+                let until =
+                    until.and_then(|mark| mark.utc()).unwrap_or(record.time).max(record.time);
+                let mut untimed = times::uncovered(files.into_iter(), record.time.seconds());
+                untimed.extend(times::twice(&line.files));
+                let untimed = within(untimed, (record.time.seconds(), until.seconds()));
+                let (from, until) = ((record.time, record.revision), (until, reached.revision));
+                let range = Range { cluster_id: &record.cluster_id, from, until };
+                stretches.push(Stretch { range, history: line.history.clone(), untimed });
             }
         }
-        Ok(reached)
+        stretches.sort_by_key(|stretch| stretch.range.from);
+        Ok(stretches)
+    }
+
+    /// Reads all changes that follow a backup. Returns the last revision of each range.
+    ///
+    /// # Errors
+    /// A file is damaged or cannot be read, or changes are missing and no backup has closed that gap.
+    pub fn verify(&self) -> Result<Vec<i64>, BackupError> {
+        let mut ends = Vec::new();
+        for line in &self.lines {
+            let mut end = Position::default();
+            for (base, reached, _) in line.runs() {
+                let (Position { revision, entry }, history) = (reached, line.history.clone());
+                let needed = |file: &&ChangeFile| base.at <= file.to && file.to <= reached;
+                let files = line.files.iter().filter(needed).cloned().collect();
+                let all =
+                    Moment { base: base.record, revision, entry, history, from: base.at, files };
+                all.for_each_block(self.folder, |_, _, _| Ok(()))?;
+                end = reached;
+                ends.push(reached.revision);
+            }
+            if let Some(file) = line.files.iter().find(|file| file.from > end) {
+                let reason = format!("the changes after revision {} are missing", end.revision);
+                return Err(BackupError::damaged(
+                    &self.folder.place().path().join(file.name()),
+                    reason,
+                ));
+            }
+        }
+        Ok(ends)
     }
 
     /// The state at a revision. `is_named` says that the user has chosen the backups by their time or
@@ -189,68 +263,97 @@ impl<'a> Moments<'a> {
     /// # Errors
     /// No backup reaches the revision, or several histories do.
     pub fn at_revision(&self, revision: i64, is_named: bool) -> Result<Moment<'a>, MomentError> {
-        let mut found: Vec<Moment<'a>> =
-            self.histories.iter().filter_map(|history| moment(history, revision)).collect();
+        self.at_position(Position::at(revision), is_named)
+    }
+
+    /// Like [`Self::at_revision`], for any position.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn at_position(&self, at: Position, is_named: bool) -> Result<Moment<'a>, MomentError> {
+        let revision = at.revision;
+        let of = |line: &Line<'a>| {
+            if at.entry == 0 { line.at_revision(revision) } else { line.moment(at) }
+        };
+        let mut found = Self::prefer_exact(
+            self.lines.iter().filter_map(|line| Some((line, of(line)?))).collect(),
+        );
         found.sort_by_key(|moment| moment.base.time);
-        if found.len() > 1 && !is_named {
+        let is_one_history = found.iter().all(|moment| moment.history == found[0].history);
+        if found.len() > 1 && !(is_named && is_one_history) {
             let times = found.iter().map(|moment| format!("--time {}", moment.base.time));
+            let ids =
+                Vec::from_iter(found.iter().map(|moment| moment.history.as_str())).join(" or ");
+            let by_id = if is_one_history {
+                String::new()
+            } else {
+                format!(" with --history-id {ids}, or")
+            };
             return Err(MomentError::Unknown(format!(
-                "there are {} histories with revision {revision}: choose the backup to begin with: {}",
+                "there are {} histories with revision {revision}: choose{by_id} the backup to begin with: {}",
                 found.len(),
                 times.collect::<Vec<_>>().join(", or ")
             )));
         }
         found.pop().ok_or_else(|| {
-            let all = || self.histories.iter();
-            let reached = all().flat_map(|history| {
-                let before = history.backups.iter().filter(|base| base.revision < revision);
-                before.map(|base| history.reach(base))
-            });
-            let later = all().flat_map(|history| history.backups.iter().map(|base| base.revision));
-            let nearest = [reached.max(), later.filter(|later| *later > revision).min()];
-            let nearest = nearest.into_iter().flatten().map(|near| format!("--to-revision {near}"));
-            self.missing(&format!("revision {revision}"), nearest.collect())
+            let runs = || self.lines.iter().flat_map(Line::runs);
+            let reached =
+                runs().map(|(_, reached, _)| reached.revision).filter(|it| *it <= revision);
+            let later = runs().map(|(base, ..)| base.at.revision).filter(|later| *later > revision);
+            let nearest = [reached.max(), later.min()].into_iter().flatten();
+            missing(
+                &format!("revision {revision}"),
+                nearest.map(|near| format!("--to-revision {near}")),
+            )
         })
     }
 
-    /// The state at a time: everything that was acknowledged before it.
+    /// Leaves out what f9b9dbb has saved of a moment that its history also has in the exact form.
+    fn prefer_exact(found: Vec<(&Line<'a>, Moment<'a>)>) -> Vec<Moment<'a>> {
+        let exact =
+            found.iter().filter(|(line, _)| line.is_exact).map(|(line, _)| line.history.clone());
+        let exact: Vec<String> = exact.collect();
+        let found =
+            found.into_iter().filter(|(line, _)| line.is_exact || !exact.contains(&line.history));
+        found.map(|(_, moment)| moment).collect()
+    }
+
+    /// The state at a time: everything that was acknowledged before it, and perhaps in that second.
     ///
     /// # Errors
-    /// The changes at that time are not known.
+    /// The changes at that time are not known, or it stands for several states.
     pub fn at_time(&self, time: UtcTime) -> Result<Moment<'a>, MomentError> {
-        let last = self.histories.iter().max_by_key(|history| history.last_before(time));
-        let Some(history) = last.filter(|history| history.last_before(time).is_some()) else {
-            let first = self.histories.iter().flat_map(|history| &history.backups);
-            let first = first.map(|backup| backup.time).min();
-            let nearest = first.map(|first| format!("--to-time {first}"));
-            return Err(self.missing(&time.to_string(), nearest.into_iter().collect()));
-        };
-        let backup = history.backups.iter().rfind(|backup| backup.time <= time);
-        let mut known: Option<(i64, UtcTime)> = backup.map(|backup| backup.position());
-        let mut is_followed = false;
-        if let Some(file) = history.files.iter().rfind(|file| file.time <= time) {
-            let marks = history.marks(self.folder, file)?;
-            let times = || marks.iter().filter_map(|mark| Some((mark.revision, mark.utc()?)));
-            known = known.max(times().rfind(|(_, one)| *one <= time));
-            is_followed = times().any(|(_, one)| one >= time)
-                || history.files.iter().any(|next| next.time > time && next.after <= file.last);
+        let mut found = Vec::new();
+        for line in &self.lines {
+            found.extend(line.at_time(self.folder, time)?.into_iter().map(|moment| (line, moment)));
         }
-        // Nothing has changed until that backup.
-        is_followed |= history.backups.iter().any(|backup| {
-            backup.time >= time && Some(backup.revision) == known.map(|(revision, _)| revision)
-        });
-        let Some((revision, last)) = known.filter(|_| is_followed) else {
-            let later = self.histories.iter().flat_map(|history| &history.backups);
-            let later = later.map(|backup| backup.time).filter(|later| *later > time).min();
-            let nearest = known.map(|(_, last)| last).into_iter().chain(later);
-            let nearest = nearest.map(|near| format!("--to-time {near}")).collect();
-            return Err(self.missing(&time.to_string(), nearest));
-        };
-        moment(history, revision).ok_or_else(|| {
-            let later = history.backups.iter().find(|backup| backup.revision > revision);
-            let nearest = later.map(|backup| format!("--to-time {}", backup.time.max(last)));
-            self.missing(&time.to_string(), nearest.into_iter().collect())
-        })
+        let mut found = Self::prefer_exact(found);
+        if found.len() > 1 {
+            let choices = found
+                .iter()
+                .map(|it| format!("--history-id {} --to-revision {}", it.history, it.revision));
+            let choices = Vec::from_iter(choices).join(", or ");
+            return Err(MomentError::Unknown(format!(
+                "the clock has shown {time} more than once: choose {choices}"
+            )));
+        }
+        if let Some(moment) = found.pop() {
+            return Ok(moment);
+        }
+        let mut known = Vec::new();
+        for line in &self.lines {
+            known.extend(line.bases.iter().map(|base| base.record.time));
+            for (base, _, files) in line.runs() {
+                let files: Vec<ChangeFile> = files.into_iter().cloned().collect();
+                let begins =
+                    files.iter().filter(|file| file.seconds != Some(0)).map(|file| file.time);
+                let times = begins.chain(times::last_before(self.folder.place(), &files, time)?);
+                known.extend(times.filter(|known| *known > base.record.time));
+            }
+        }
+        let before = known.iter().filter(|known| **known < time).max();
+        let nearest = before.into_iter().chain(known.iter().filter(|known| **known > time).min());
+        Err(missing(&time.to_string(), nearest.map(|near| format!("--to-time {near}"))))
     }
 
     /// The state before the last deletion of a key, or before the last series of deletions of keys with
@@ -263,15 +366,12 @@ impl<'a> Moments<'a> {
         key: &[u8],
         is_prefix: bool,
     ) -> Result<(Moment<'a>, String), MomentError> {
-        let mut histories: Vec<&History<'a>> = self.histories.iter().collect();
-        histories.sort_by_key(|history| {
-            let files = history.files.iter().map(|file| file.time);
-            std::cmp::Reverse(files.chain(history.backups.iter().map(|backup| backup.time)).max())
-        });
-        for history in histories {
-            let found = Deletion::find(self.folder.place(), &history.files, (key, is_prefix))?;
+        for line in self.lines.iter().rev() {
+            let found = Deletion::find(self.folder.place(), &line.files, (key, is_prefix))?;
             let Some(deletion) = found else { continue };
-            let Some(moment) = moment(history, deletion.first.0 - 1) else {
+            let entry = if line.is_exact { u64::MAX } else { 0 };
+            let Some(moment) = line.moment(Position { revision: deletion.first.0 - 1, entry })
+            else {
                 return Err(MomentError::Unknown(format!(
                     "{deletion}, but no backup has the state before it: `kelson backup list` shows \
                      the moments that can be restored"
@@ -283,29 +383,29 @@ impl<'a> Moments<'a> {
         let key = key.escape_ascii();
         Err(MomentError::Unknown(format!("no deletion of {kind} {key} is known")))
     }
-
-    fn missing(&self, what: &str, nearest: Vec<String>) -> MomentError {
-        let nearest = match nearest.as_slice() {
-            [] => "`kelson backup list` shows those that can be restored".to_owned(),
-            nearest => format!("the nearest that can be restored: {}", nearest.join(", ")),
-        };
-        MomentError::Unknown(format!("the state at {what} is not in the backups; {nearest}"))
-    }
 }
 
-/// The state at a revision of a history.
-fn moment<'a>(history: &History<'a>, revision: i64) -> Option<Moment<'a>> {
-    let base = history.backups.iter().rev().find(|backup| backup.revision <= revision).copied()?;
-    let mut reached = base.revision;
-    let mut needed = Vec::new();
-    for file in &history.files {
-        // A file that ends with the backup may have later leases.
-        if reached < revision && (file.after..=file.last).contains(&reached) {
-            reached = file.last;
-            needed.push(file.clone());
+/// Cuts spans to a range, and joins those that touch.
+fn within(mut spans: Vec<Span>, (begin, end): Span) -> Vec<(UtcTime, UtcTime)> {
+    spans.sort_unstable();
+    spans.dedup_by(|next, before| {
+        let touches = next.0 <= before.1 + 1;
+        if touches {
+            before.1 = before.1.max(next.1);
         }
-    }
-    (reached >= revision).then_some(Moment { base, revision, files: needed })
+        touches
+    });
+    let cut = spans.into_iter().map(|(first, last)| (first.max(begin), last.min(end)));
+    let times = |(first, last)| UtcTime::from_seconds(first).zip(UtcTime::from_seconds(last));
+    cut.filter(|(first, last)| first <= last).filter_map(times).collect()
+}
+
+fn missing(what: &str, nearest: impl Iterator<Item = String>) -> MomentError {
+    let nearest = match Vec::from_iter(nearest).as_slice() {
+        [] => "`kelson backup list` shows those that can be restored".to_owned(),
+        nearest => format!("the nearest that can be restored: {}", nearest.join(", ")),
+    };
+    MomentError::Unknown(format!("the state at {what} is not in the backups; {nearest}"))
 }
 
 #[cfg(test)]
@@ -314,6 +414,7 @@ mod tests {
     use kelson_api::mvccpb::KeyValue;
 
     use super::super::block::tests::block;
+    use super::super::file::tests::{X, Y, file};
     use super::*;
     use crate::folder::tests::at;
     use crate::record::tests::record;
@@ -336,13 +437,10 @@ mod tests {
         for row in &mut block.rows {
             row.tombstone = deletions.contains(&row.revision);
         }
-        let file = ChangeFile { time: time(after), after, last, chain: chain.to_owned() };
+        let file = file(time(after), (after, last), chain);
         let content = block.pack().expect("packs");
         folder.place().write(&file.name(), &content).expect("writes");
     }
-
-    const X: &str = "00000000000000aa";
-    const Y: &str = "00000000000000bb";
 
     #[test]
     fn a_moment_is_found_by_revision_time_and_deletion() {
@@ -388,7 +486,7 @@ mod tests {
                         KeyValue { key, version, ..KeyValue::default() }.encode_to_vec().into();
                     row.tombstone = *change == "deleted";
                 }
-                let file = ChangeFile { time: time(after), after, last, chain: X.to_owned() };
+                let file = file(time(after), (after, last), X);
                 folder.place().write(&file.name(), &block.pack().expect("packs")).expect("writes");
             }
             let backups = [found(10, X)];

@@ -1,118 +1,147 @@
-//! Removes changes that no backup needs any more.
+//! Removes the backups of a history that newer ones replace, and the changes that no backup needs then.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::file::{ChangeFile, files};
+use super::catalog::Catalog;
+use super::file::ChangeFile;
 use crate::error::BackupError;
-use crate::folder::{Folder, Found};
+use crate::folder::{Backup, Folder};
 use crate::record::{Cluster, Record};
+use crate::retention::{Fate, Keep, fates};
+use crate::utc::UtcTime;
 
-/// Removes the files of this cluster that are older than all of its backups.
-pub fn remove_superseded(folder: &Folder, cluster: &Cluster) -> Result<(), BackupError> {
-    let place = folder.place();
-    let found = folder.list()?;
-    let files = files(place)?;
-    for file in superseded(&found, &files, cluster) {
-        let is_own = is_followed(&found, file, |record| cluster.has_made(record)) || {
-            // An attempt that ended before its first backup has left it.
-            match file.first_block(place) {
-                Ok(block) => {
-                    block.cluster_id == cluster.id && cluster.data_dirs.contains(&block.data_dir)
-                }
-                Err(error) if error.is_lasting() => false,
-                Err(error) => return Err(error),
-            }
+/// What can be removed.
+#[derive(Debug)]
+pub struct Superseded<'a> {
+    /// Backups, the oldest first.
+    pub backups: Vec<&'a Record>,
+    /// Files with changes.
+    pub files: Vec<&'a ChangeFile>,
+}
+
+impl<'a> Superseded<'a> {
+    /// What `keep` does not ask for. The newest good backup of the history is never part of it.
+    #[must_use]
+    pub fn of(catalog: &'a Catalog, history: &'a str, keep: Keep, now: UtcTime) -> Self {
+        let fates = fates(catalog.backups_of(history), keep, now);
+        let with = |fate| fates.iter().rev().filter(move |one| one.1 == fate).map(|one| one.0);
+        // A record that cannot be read at the moment may be of this history, too.
+        let bases: Vec<&Backup> = with(Fate::Stays).chain(unread(catalog)).collect();
+        // The first backup may be on its way.
+        let has_base = bases.iter().any(|base| base.notes.is_some() && base.found.good().is_some());
+        let last = catalog.last_file(history);
+        let is_needed = |file: &ChangeFile| {
+            file.is_exact() && !has_base
+                || last == Some(file)
+                || bases.iter().any(|base| needs(base, file))
         };
-        if is_own {
-            place.remove(&file.name())?;
+        Self {
+            backups: with(Fate::Goes).filter_map(|backup| backup.found.record.as_ref()).collect(),
+            files: catalog.files_of(history).filter(|file| !is_needed(file)).collect(),
+        }
+    }
+
+    /// All that the place has of a history.
+    #[must_use]
+    pub fn all(catalog: &'a Catalog, history: &'a str) -> Self {
+        let backups = catalog.backups_of(history).filter_map(|backup| backup.found.record.as_ref());
+        Self { backups: backups.collect(), files: catalog.files_of(history).collect() }
+    }
+
+    /// Removes the changes first, because only the records tell whose they are.
+    ///
+    /// # Errors
+    /// A file cannot be removed.
+    pub fn remove(&self, folder: &Folder) -> Result<(), BackupError> {
+        self.files.iter().try_for_each(|file| folder.place().remove_any(&file.name()))?;
+        self.backups.iter().try_for_each(|record| folder.remove(record))
+    }
+}
+
+fn unread(catalog: &Catalog) -> impl Iterator<Item = &Backup> {
+    catalog
+        .backups
+        .iter()
+        .filter(|backup| backup.found.record.is_none() && !backup.found.has_no_record())
+}
+
+/// Whether a file may have moments after a backup.
+fn needs(base: &Backup, file: &ChangeFile) -> bool {
+    match &base.found.record {
+        Some(_) if file.is_exact() => {
+            base.notes.is_some()
+                && (base.position(), base.found.time) <= (file.to, file.last_time())
+        }
+        Some(record) if record.chain.as_ref() != Some(&file.line) => false,
+        _ => base.found.revision <= file.to.revision,
+    }
+}
+
+/// Removes the changes that this cluster has saved for a history that never got a backup.
+pub(crate) fn remove_strays(
+    folder: &Folder,
+    catalog: &Catalog,
+    (cluster, history): (&Cluster, &str),
+) -> Result<(), BackupError> {
+    if unread(catalog).next().is_some() {
+        return Ok(());
+    }
+    let listed = catalog.histories.iter().flat_map(|listed| catalog.files_of(&listed.id));
+    let listed = BTreeSet::from_iter(listed.map(|file| file.line.as_str()).chain([history]));
+    let mut strays: BTreeMap<&str, Vec<&ChangeFile>> = BTreeMap::new();
+    for file in catalog.files.iter().filter(|file| !listed.contains(file.line.as_str())) {
+        strays.entry(&file.line).or_default().push(file);
+    }
+    for files in strays.into_values() {
+        match files[0].first_block(folder.place()) {
+            Ok(block)
+                if block.cluster_id == cluster.id
+                    && cluster.data_dirs.contains(&block.data_dir) =>
+            {
+                Superseded { backups: Vec::new(), files }.remove(folder)?;
+            }
+            Err(error) if !error.is_lasting() => return Err(error),
+            _ => {}
         }
     }
     Ok(())
 }
 
-/// The files that are older than each backup that may be of this cluster.
-fn superseded<'a>(
-    found: &[Found],
-    files: &'a [ChangeFile],
-    cluster: &Cluster,
-) -> Vec<&'a ChangeFile> {
-    // A record that cannot be read at the moment may be of this cluster, too.
-    let may_be_own = |found: &&Found| match &found.record {
-        Some(record) => cluster.has_made(record),
-        None => !found.has_no_record(),
-    };
-    let own: Vec<&Found> = found.iter().filter(may_be_own).collect();
-    let has_own = own.iter().any(|found| found.record.is_some());
-    // A leader continues the last file of its chain.
-    let mut last = BTreeSet::new();
-    let mut chains = BTreeSet::new();
-    for file in files.iter().rev() {
-        if chains.insert(&file.chain) {
-            last.insert(file.name());
-        }
-    }
-    let is_superseded = |file: &&ChangeFile| {
-        let is_older = |found: &&Found| file.last <= found.revision && file.time < found.time;
-        let is_foreign = is_followed(found, file, |record| !cluster.has_made(record));
-        let is_last = last.contains(&file.name()) && is_followed(found, file, |_| true);
-        has_own && own.iter().all(is_older) && !is_foreign && !is_last
-    };
-    files.iter().filter(is_superseded).collect()
-}
-
-/// Whether the file follows a backup of this kind.
-fn is_followed(found: &[Found], file: &ChangeFile, is_kind: impl Fn(&Record) -> bool) -> bool {
-    let mut records = found.iter().filter_map(|found| found.record.as_ref());
-    records.any(|record| record.chain.as_ref() == Some(&file.chain) && is_kind(record))
-}
-
 #[cfg(test)]
 mod tests {
+    use super::super::file::tests::file;
     use super::*;
+    use crate::folder::tests::backup;
     use crate::record::tests::record;
-    use crate::utc::UtcTime;
 
-    fn found(day: u32, revision: i64, chain: &str) -> Found {
-        let record = record(&format!("2026-12-{day:02}"), revision, true);
-        let record = Record { chain: Some(chain.to_owned()), ..record };
-        let path = record.name().into();
-        Found { time: record.time, revision, path, record: Some(record), problem: None }
+    fn found(revision: i64, chain: &str) -> Backup {
+        backup(Record { chain: Some(chain.to_owned()), ..record("2026-12-01", revision, true) })
     }
 
-    fn file(day: u32, after: i64, last: i64, chain: &str) -> ChangeFile {
-        let time = UtcTime::parse(&format!("2026-12-{day:02}")).expect("a time");
-        ChangeFile { time, after, last, chain: chain.to_owned() }
-    }
-
-    fn gone(found: &[Found], files: &[ChangeFile]) -> Vec<i64> {
-        let cluster = Cluster { id: "c1".to_owned(), data_dirs: vec!["a".to_owned()] };
-        superseded(found, files, &cluster).iter().map(|file| file.last).collect()
+    /// The last revisions of the files that go, if one backup stays.
+    fn gone(backups: &[Backup]) -> Vec<i64> {
+        let files =
+            [(5, 10), (10, 20), (20, 30)].map(|revisions| file(UtcTime::now(), revisions, "x"));
+        let catalog = Catalog::new(backups.to_vec(), files.to_vec());
+        let superseded = Superseded::of(&catalog, "a", Keep::default(), UtcTime::now());
+        superseded.files.iter().map(|file| file.to.revision).collect()
     }
 
     #[test]
     fn changes_go_with_the_backups_that_need_them() {
-        let files = [file(1, 5, 10, "x"), file(2, 10, 20, "x"), file(3, 20, 30, "x")];
-        assert_eq!(gone(&[found(2, 12, "x")], &files), [10]);
-        assert_eq!(
-            gone(&[found(5, 99, "x")], &files),
-            [10, 20],
-            "the leader continues the last one"
-        );
-        assert_eq!(gone(&[found(5, 99, "y")], &files), [10, 20, 30]);
-        assert_eq!(gone(&[], &files), [] as [i64; 0]);
-        // The clock went back, or another history has lower revisions.
-        assert_eq!(gone(&[found(1, 99, "x")], &files), [] as [i64; 0]);
-        assert_eq!(gone(&[found(5, 9, "y")], &files), [] as [i64; 0]);
+        assert_eq!(gone(&[found(5, "x"), found(12, "x")]), [10]);
+        assert_eq!(gone(&[found(5, "x"), found(9, "y")]), [10, 20, 30]);
+        assert_eq!(gone(&[]), [] as [i64; 0]);
     }
 
     #[test]
     fn what_another_cluster_may_need_stays() {
-        let files = [file(1, 5, 10, "x"), file(2, 10, 20, "x")];
-        let mut foreign = found(5, 99, "x");
-        foreign.record.as_mut().expect("a record").cluster_id = "c2".to_owned();
-        assert_eq!(gone(&[found(5, 99, "y"), foreign.clone()], &files), [] as [i64; 0]);
-        let mut unread = found(1, 1, "x");
-        unread.record = None;
-        assert_eq!(gone(&[found(5, 99, "y"), unread], &files), [] as [i64; 0]);
+        let mut foreign = found(99, "x");
+        let record = foreign.found.record.as_mut().expect("a record");
+        record.data_dirs = vec!["z".to_owned()];
+        assert_eq!(gone(&[found(99, "y"), foreign]), [] as [i64; 0]);
+        let mut unread = found(11, "x");
+        unread.found.record = None;
+        assert_eq!(gone(&[found(99, "x"), unread]), [10]);
     }
 }

@@ -2,6 +2,7 @@
 
 use clap::{Arg, ArgAction, ArgGroup, Command, value_parser};
 use kelson_backup::UtcTime;
+use kelson_config::parse_long_duration;
 
 use crate::ctl::args::connection_flags;
 use crate::tools::args::restore_flags;
@@ -22,7 +23,7 @@ new cluster are so much higher that no client sees one twice.";
 pub(super) fn command() -> Command {
     let verify = Command::new("verify")
         .about(
-            "Reads a backup and the changes after it, and compares it with what the cluster had.",
+            "Reads a backup and the changes of its history, and compares it with what the cluster had.",
         )
         .arg(work_dir());
     let restore = Command::new("restore").about(SHORT).long_about(RESTORE).arg(
@@ -41,6 +42,14 @@ pub(super) fn command() -> Command {
                 .help("--before-delete is about all keys that begin with KEY"),
         )
         .arg(
+            // Only the printed commands have it: leases and users also change between two revisions.
+            Arg::new("to-entry")
+                .long("to-entry")
+                .value_parser(value_parser!(u64))
+                .requires("to-revision")
+                .hide(true),
+        )
+        .arg(
             Arg::new("sha256")
                 .long("sha256")
                 .value_name("DIGEST")
@@ -49,7 +58,7 @@ pub(super) fn command() -> Command {
         )
         .mut_arg("bump-revision", |arg| {
             arg.hide_default_value(true)
-                .help("raise the revision by this much [default: 1000000000]")
+                .help("raise the revision by this much [default: a multiple of 1000000000]")
         })
         .mut_arg("mark-compacted", |arg| arg.hide(true));
     Command::new("kelson backup")
@@ -60,10 +69,76 @@ pub(super) fn command() -> Command {
         .subcommand(choice(verify))
         .subcommand(restore)
         .subcommand(restore_keys())
+        .subcommand(
+            Command::new("now")
+                .about("Lets the cluster make and verify a backup, and waits for it.")
+                .args(connection_flags()),
+        )
+        .subcommand(prune())
+}
+
+/// The flags of `prune` that count backups. The server has them with `backup-` in front.
+const KEEP_FLAGS: [(&str, &str, &str); 4] = [
+    ("keep", "backup-keep", "keep so many of the newest verified backups [default: 1]"),
+    ("keep-hourly", "backup-keep-hourly", "also keep the last backup of so many hours"),
+    ("keep-daily", "backup-keep-daily", "also keep the last backup of so many days in UTC"),
+    ("keep-weekly", "backup-keep-weekly", "also keep the last backup of so many weeks"),
+];
+
+fn prune() -> Command {
+    let count = |(name, alias, help)| {
+        Arg::new(name)
+            .long(name)
+            .alias(alias)
+            .value_name("N")
+            .value_parser(value_parser!(usize))
+            .help(help)
+    };
+    let duration = |text: &str| {
+        parse_long_duration(text).map_err(|_| "expected a time such as 12h, 30d or 8w")
+    };
+    let rules = KEEP_FLAGS.map(|(name, ..)| name);
+    let command = Command::new("prune")
+        .about(
+            "Removes old backups and their changes. The newest good backup of each history stays.",
+        )
+        .after_help(
+            "Example:\n  $ kelson backup prune --from /backups --keep 3 --keep-daily 7 --dry-run",
+        )
+        .args(KEEP_FLAGS.map(count))
+        .arg(
+            Arg::new("keep-for")
+                .long("keep-for")
+                .alias("backup-keep-for")
+                .value_name("TIME")
+                .value_parser(duration)
+                .help("also keep all that are younger than this"),
+        )
+        .arg(
+            switch(
+                "all",
+                "remove all that the place has of the history, such as that of a rehearsal",
+            )
+            .requires("history-id")
+            .conflicts_with_all(rules)
+            .conflicts_with("keep-for"),
+        )
+        .group(
+            ArgGroup::new("rule")
+                .args(rules)
+                .args(["keep-for", "all"])
+                .multiple(true)
+                .required(true),
+        )
+        .arg(switch("dry-run", "print what would go, and change nothing"));
+    origin(command)
+}
+
+fn switch(name: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
 }
 
 fn restore_keys() -> Command {
-    let switch = |name, help| Arg::new(name).long(name).action(ArgAction::SetTrue).help(help);
     let command = Command::new("restore-keys")
         .about("Writes keys of a backup into a running cluster. Keys that exist there stay.")
         .after_help("Example:\n  $ kelson backup restore-keys --from /backups --prefix shop/")
@@ -146,12 +221,16 @@ fn moment(command: Command) -> Command {
                 .value_name("KEY")
                 .help("the state before the last deletion of this key"),
         )
-        .group(ArgGroup::new("moment").args(["to-time", "to-revision", "before-delete"]))
+        .arg(
+            switch("latest", "the last state that is saved")
+                .conflicts_with_all(["time", "revision"]),
+        )
+        .group(ArgGroup::new("moment").args(["to-time", "to-revision", "before-delete", "latest"]))
 }
 
 /// Adds the flags that choose a backup.
 fn choice(command: Command) -> Command {
-    from(command)
+    origin(command)
         .arg(
             Arg::new("revision")
                 .long("revision")
@@ -165,6 +244,18 @@ fn choice(command: Command) -> Command {
                 .value_name("TIME")
                 .value_parser(time)
                 .help("the last backup that is not after this time in UTC"),
+        )
+}
+
+/// Adds the flags that say whose backups are meant.
+fn origin(command: Command) -> Command {
+    from(command)
+        .arg(
+            // `restore-keys` has a switch with the shorter name.
+            Arg::new("history-id")
+                .long("history-id")
+                .value_name("ID")
+                .help("only backups of this history, as `kelson backup list` names it"),
         )
         .arg(
             Arg::new("cluster")

@@ -18,9 +18,8 @@ use kelson_storage::etcd::Database;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
-use super::choose::choose;
 use super::restore::moment;
-use super::{wish, work_dir};
+use super::{catalog, wish, work_dir};
 use crate::ctl::settings::Settings;
 use crate::tools::progress::{Progress, Unit};
 use crate::tools::{out, report_io};
@@ -104,14 +103,16 @@ pub(super) fn restore(
 
 /// Opens the state of the chosen moment. Its file has no name any more, so nothing is left behind.
 fn unpack(folder: &Folder, matches: &ArgMatches) -> Result<Database, Failure> {
-    let all = folder.list()?;
+    let catalog = catalog(folder)?;
     let scratch = tempfile::tempdir_in(work_dir(folder, matches));
     let scratch = scratch.map_err(|error| format!("{error}: choose another --work-dir"))?;
-    let path = match moment(folder, &all, matches)? {
+    let path = match moment(folder, &catalog, matches)? {
         Some(moment) => moment.write(folder, scratch.path(), &mut |_| Ok(()))?.0,
         None => {
             let path = scratch.path().join("snapshot.db");
-            kelson_backup::unpack(folder, choose(&all, &wish(matches))?.1, &path, &mut |_| Ok(()))?;
+            kelson_backup::unpack(folder, wish(matches).choose(&catalog)?.1, &path, &mut |_| {
+                Ok(())
+            })?;
             path
         }
     };

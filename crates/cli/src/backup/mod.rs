@@ -1,25 +1,25 @@
-//! `kelson backup`: lists, verifies and restores the backups that a cluster has made by itself. It
-//! only reads the folder or the bucket of the backups.
+//! `kelson backup`: the commands for the backups that a cluster makes by itself. Only `prune` changes their
+//! folder or bucket.
 //!
-//! `args` defines the flags, and `choose` finds the backup that is meant. `restore` makes a member of
-//! it, and `keys` writes some of its keys into a running cluster.
+//! `args` defines the flags. `list` shows what a place has. `restore` makes a member of a backup, and `keys`
+//! writes some of its keys into a running cluster. `now` asks the cluster for a backup.
 
 mod args;
-mod choose;
 mod keys;
+mod list;
+mod now;
 mod restore;
 
-use std::fmt::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::ArgMatches;
-use kelson_backup::changes::{Moments, Range};
-use kelson_backup::{BucketSettings, Folder, Found};
+use kelson_backup::changes::{Catalog, Moments, Superseded};
+use kelson_backup::{BucketSettings, Folder, Keep, UtcTime, Wish};
 use tokio::runtime::Runtime;
 
-use crate::tools::{human, report_io};
-use choose::{Wish, choose};
+use crate::tools::{out, report_io};
 
 /// Exit code for an invalid command line, as for the server's own flags.
 const USAGE: u8 = 2;
@@ -43,7 +43,11 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
             keys::restore(&folder(matches, &runtime)?, matches, &runtime)
                 .map_err(|error| error.to_string())
         }
-        Some((_, matches)) => list(&folder(matches, &runtime)?),
+        Some(("now", matches)) => {
+            runtime.block_on(now::now(matches)).map_err(|failure| failure.text)
+        }
+        Some(("prune", matches)) => prune(&folder(matches, &runtime)?, matches),
+        Some((_, matches)) => list::list(&folder(matches, &runtime)?),
         None => Err("a command is missing".to_owned()),
     });
     match done {
@@ -74,77 +78,85 @@ fn wish(matches: &ArgMatches) -> Wish {
     Wish {
         revision: matches.get_one("revision").copied(),
         time: matches.get_one("time").copied(),
-        cluster: matches.get_one("cluster").cloned(),
+        ..origin(matches)
     }
 }
 
-fn list(folder: &Folder) -> Result<String, String> {
-    let all = folder.list().map_err(|error| error.to_string())?;
-    let moments = Moments::new(folder, &all).and_then(|moments| moments.ranges());
-    let moments = match moments {
-        Ok(found) => ranges(&found),
-        Err(error) => format!("\nThe changes between them cannot be read: {error}\n"),
-    };
-    Ok(table(&all) + &moments)
+fn origin(matches: &ArgMatches) -> Wish {
+    let text = |flag| matches.get_one(flag).cloned();
+    Wish { cluster: text("cluster"), history: text("history-id"), ..Wish::default() }
 }
 
-/// The moments that can be restored besides the backups themselves.
-fn ranges(ranges: &[Range<'_>]) -> String {
-    let mut text = String::new();
-    if !ranges.is_empty() {
-        text += "\nAny moment between:\n";
-    }
-    for Range { cluster_id, from, until } in ranges {
-        let ((from, first), (until, last)) = (from, until);
-        text += &format!("{from} and {until}, revisions {first} to {last}, cluster {cluster_id}\n");
-    }
-    text
-}
-
-fn table(all: &[Found]) -> String {
-    let mut text = format!(
-        "{:<20}  {:>12}  {:>8}  {:<8}  {}\n",
-        "TIME", "REVISION", "SIZE", "VERIFIED", "CLUSTER"
-    );
-    for found in all {
-        let Found { time, revision, record, problem, .. } = found;
-        let size = record.as_ref().map_or("?".to_owned(), |record| human(record.size));
-        let cluster = record.as_ref().map_or("?", |record| record.cluster_id.as_str());
-        let verified = if found.good().is_some() { "yes" } else { "no" };
-        let note = problem.as_ref().map(|problem| format!("  cannot be used: {problem}"));
-        let time = time.to_string();
-        writeln!(
-            text,
-            "{time:<20}  {revision:>12}  {size:>8}  {verified:<8}  {cluster}{}",
-            note.unwrap_or_default()
-        )
-        .expect("writing to memory cannot fail");
-    }
-    text
+/// What the place has, for the keys at hand.
+fn catalog(folder: &Folder) -> Result<Catalog, String> {
+    Ok(Catalog::read(folder).map_err(|error| error.to_string())?.with_keys(folder.place()))
 }
 
 /// Where a backup is unpacked for a short time.
 fn work_dir(folder: &Folder, matches: &ArgMatches) -> PathBuf {
     let given = matches.get_one::<String>("work-dir").map(PathBuf::from);
-    let beside = || folder.place().plain_folder().map(PathBuf::from);
+    let is_writable = |folder: &PathBuf| tempfile::tempfile_in(folder).is_ok();
+    let beside = || folder.place().plain_folder().map(PathBuf::from).filter(is_writable);
     given.or_else(beside).unwrap_or_else(std::env::temp_dir)
 }
 
 fn verify(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
-    let all = folder.list().map_err(|error| error.to_string())?;
-    let (found, record) = choose(&all, &wish(matches))?;
+    let catalog = catalog(folder)?;
+    let (backup, record) = wish(matches).choose(&catalog)?;
     let scratch =
         work_dir(folder, matches).join(format!("{}.{}.verify", record.name(), std::process::id()));
     let verified = kelson_backup::verify(folder, record, &scratch, &mut |_| Ok(()));
     verified.map_err(|error| error.to_string())?;
-    let (path, revision) = (found.path.display(), record.revision);
+    let (path, revision) = (backup.found.path.display(), record.revision);
     let mut text = format!("{path} is good: revision {revision}, hash {}\n", record.hash_kv);
-    let last = Moments::new(folder, &all).and_then(|moments| moments.verify(record));
-    let last = last.map_err(|error| {
-        format!("{path} can be restored, but not each moment after it: {error}")
-    })?;
-    if last > revision {
+    let own = || catalog.backups_of(&backup.history).map(|backup| &backup.found);
+    let ends = Moments::of(folder, &catalog, own()).verify();
+    let ends =
+        ends.map_err(|error| format!("{path} can be restored, but not each moment: {error}"))?;
+    if let Some(last) =
+        ends.iter().filter(|end| **end >= revision).min().filter(|end| **end > revision)
+    {
         text += &format!("the changes after it are good until revision {last}\n");
     }
+    for (found, problem) in own().filter_map(|found| Some((found, found.problem.as_ref()?))) {
+        if !found.is_unfinished() {
+            eprintln!("warning: {} cannot be used: {problem}", found.path.display());
+        }
+    }
     Ok(text)
+}
+
+fn prune(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
+    let count = |flag| matches.get_one(flag).copied().unwrap_or(0);
+    let keep = Keep {
+        count: count("keep"),
+        time: matches.get_one("keep-for").copied().unwrap_or_default(),
+        step: Duration::MAX,
+        hourly: count("keep-hourly"),
+        daily: count("keep-daily"),
+        weekly: count("keep-weekly"),
+    };
+    let catalog = Catalog::read(folder).map_err(|error| error.to_string())?;
+    let histories = origin(matches).histories(&catalog)?;
+    if histories.is_empty() {
+        return Err("there is no such backup: `kelson backup list` shows all".to_owned());
+    }
+    let is_dry = matches.get_flag("dry-run");
+    let verb = if is_dry { "would remove" } else { "removed" };
+    for id in histories.into_iter().map(|listed| &listed.id) {
+        let old = match matches.get_flag("all") {
+            true => Superseded::all(&catalog, id),
+            false => Superseded::of(&catalog, id, keep, UtcTime::now()),
+        };
+        if !is_dry {
+            old.remove(folder).map_err(|error| error.to_string())?;
+        }
+        old.backups.iter().for_each(|record| out(&format!("{verb} {}\n", record.name())));
+        let (backups, files, all) =
+            (old.backups.len(), old.files.len(), catalog.backups_of(id).count());
+        out(&format!(
+            "{verb} {backups} of {all} backups and {files} files of changes of history {id}\n"
+        ));
+    }
+    Ok(String::new())
 }

@@ -5,44 +5,61 @@ use std::path::Path;
 
 use clap::ArgMatches;
 use kelson_api::etcdserverpb::Member;
-use kelson_backup::changes::{Moment, Moments, Range};
-use kelson_backup::{BackupError, Folder, Found, Record, UtcTime};
+use kelson_backup::changes::{Catalog, Moment, Moments};
+use kelson_backup::{Backup, BackupError, Folder, Parent, Raise, Record, UtcTime};
 use kelson_config::Url;
 use kelson_raft::{Restore, RestoreError};
 use kelson_server::serve::quoted;
+use kelson_storage::Position;
 use kelson_storage::etcd::Database;
 
 use super::args::{CLOUD_CREDENTIALS, PLACE_FLAGS};
-use super::choose::{Wish, choose, fitting};
-use super::wish;
+use super::{catalog, wish};
 use crate::tools::snapshot::{carry_out, restore_options, warn_about_unused_flags};
 
-/// By how much a restore raises the revision. No cluster writes so much between two backups, and all
-/// members must take the same number. It is what etcd's documentation recommends.
-const RAISE: u64 = 1_000_000_000;
-
 pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
-    let all = folder.list().map_err(|error| error.to_string())?;
-    let moment = moment(folder, &all, matches)?;
-    let record = match &moment {
-        Some(moment) => moment.base,
+    let catalog = catalog(folder)?;
+    let moment = moment(folder, &catalog, matches)?;
+    let (record, id, Position { revision, entry }) = match &moment {
+        Some(moment) => (moment.base, moment.history.clone(), moment.position()),
         None => {
-            let record = choose(&all, &wish(matches))?.1;
-            hint_at_changes(folder, &all, record, &wish(matches));
-            record
+            let (backup, record) = wish(matches).choose(&catalog)?;
+            if !wish(matches).is_named() {
+                hint_at_changes(folder, &catalog, backup);
+            }
+            (record, backup.history.clone(), backup.position())
         }
     };
     if !record.verified {
         eprintln!("warning: the cluster has not verified this backup; it is checked now");
     }
+    if moment.as_ref().is_some_and(Moment::has_rough_tables) {
+        eprintln!(
+            "warning: an older Kelson has saved these changes: leases and users are those of its nearest save"
+        );
+    }
+    if let Some(listed) =
+        catalog.histories.iter().find(|it| it.id == id && catalog.histories.len() > 1)
+    {
+        eprintln!("note: it is of history {listed}");
+    }
     warn_about_unused_flags(matches);
-    let given = matches.get_one::<u64>("bump-revision").copied().filter(|by| *by > 0);
-    let is_raised = !matches.get_flag("keep-revisions");
-    let request = Restore {
-        snapshot: folder.data_file(record),
-        bump_revision: is_raised.then(|| given.unwrap_or(RAISE)),
-        ..restore_options(matches).map_err(|error| error.text)?
-    };
+    let mut request = restore_options(matches).map_err(|error| error.text)?;
+    let mut origin = Parent { id, revision, entry, raise: 0, cluster: cluster_text(&request) };
+    if !matches.get_flag("keep-revisions") {
+        let given = matches.get_one::<u64>("bump-revision").copied().filter(|by| *by > 0);
+        let names = request.initial_cluster.iter().map(|(name, _)| name.clone()).collect();
+        let joins;
+        (origin.raise, joins) =
+            Raise { origin: &origin, name: &request.name, names, given }.choose(&catalog)?;
+        if joins {
+            eprintln!(
+                "note: other members of this restore have started already, and this one joins them"
+            );
+        }
+    }
+    request.snapshot = folder.data_file(record);
+    request.bump_revision = Some(origin.raise).filter(|by| *by > 0);
     let mut former_members = Vec::new();
     // What tells the other members which moment is meant.
     let mut moment_flags: Vec<Flag> = Vec::new();
@@ -52,8 +69,8 @@ pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, S
             Some(moment) => {
                 let (path, sha256) = moment.write(folder, dir, &mut |_| Ok(())).map_err(failed)?;
                 check_digest(matches, &sha256)?;
-                let revision = moment.revision.to_string();
-                moment_flags = vec![("to-revision", revision), ("sha256", sha256)];
+                moment_flags = vec![("to-revision", revision.to_string()), ("sha256", sha256)];
+                moment_flags.extend((entry > 0).then(|| ("to-entry", entry.to_string())));
                 path
             }
             None => {
@@ -62,6 +79,7 @@ pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, S
                 path
             }
         };
+        origin.write(dir).map_err(failed)?;
         former_members = Database::open(&path)?.metadata()?.members;
         Ok(path)
     };
@@ -71,6 +89,7 @@ pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, S
     let place = place_flags(folder, matches);
     let others = others.map(|(name, urls)| {
         let flags = place.iter().chain(&moment_flags).cloned();
+        let flags = flags.chain([("history-id", origin.id.clone())]);
         restore_command(matches, record, &request, (name, urls), flags)
     });
     let others: Vec<String> = others.collect();
@@ -91,25 +110,23 @@ pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, S
 /// The moment that the user asked for, if it is not that of a backup.
 pub(super) fn moment<'a>(
     folder: &'a Folder,
-    all: &'a [Found],
+    catalog: &'a Catalog,
     matches: &ArgMatches,
 ) -> Result<Option<Moment<'a>>, String> {
     let revision = matches.get_one::<i64>("to-revision");
     let time = matches.get_one::<UtcTime>("to-time");
     let deleted = matches.get_one::<String>("before-delete");
-    if revision.is_none() && time.is_none() && deleted.is_none() {
+    if revision.is_none() && time.is_none() && deleted.is_none() && !matches.get_flag("latest") {
         return Ok(None);
     }
     let wish = wish(matches);
-    let backups = fitting(all, &wish)?;
-    if backups.iter().all(|backup| backup.good().is_none()) {
-        // None can be used, and this says why.
-        choose(all, &wish)?;
-    }
-    let moments = Moments::new(folder, backups).map_err(|error| error.to_string())?;
-    let is_named = wish.revision.is_some() || wish.time.is_some();
+    let moments = wish.moments(folder, catalog)?;
     let found = match (revision, time, deleted) {
-        (Some(revision), ..) => moments.at_revision(*revision, is_named),
+        (None, None, None) => wish.latest(folder, catalog),
+        (Some(&revision), ..) => {
+            let entry = matches.try_get_one("to-entry").ok().flatten().copied().unwrap_or(0);
+            moments.at_position(Position { revision, entry }, wish.is_named())
+        }
         (_, Some(time), _) => moments.at_time(*time),
         (.., key) => {
             let key = key.map(String::as_bytes).unwrap_or_default();
@@ -127,18 +144,28 @@ pub(super) fn moment<'a>(
 }
 
 /// Tells a user who wants the newest backup that there are newer changes.
-fn hint_at_changes(folder: &Folder, all: &[Found], record: &Record, wish: &Wish) {
-    if wish.revision.is_some() || wish.time.is_some() {
-        return;
+fn hint_at_changes(folder: &Folder, catalog: &Catalog, backup: &Backup) {
+    let own = catalog.backups_of(&backup.history).map(|backup| &backup.found);
+    match Moments::of(folder, catalog, own)
+        .ranges()
+        .map(|all| all.iter().map(|it| (it.until.1, it.until.0)).max())
+    {
+        Ok(Some((revision, time))) if revision > backup.found.revision => eprintln!(
+            "note: there are also changes until {time}: add --to-revision={revision} or --latest to restore them"
+        ),
+        Ok(_) => {}
+        Err(error) => eprintln!("warning: there are also later changes, but {error}"),
     }
-    let ranges = Moments::new(folder, all).and_then(|moments| moments.ranges());
-    let is_same = |range: &&Range<'_>| range.cluster_id == record.cluster_id;
-    let last = ranges.iter().flatten().filter(is_same).map(|range| range.until).max();
-    if let Some((time, revision)) = last.filter(|(_, revision)| *revision > record.revision) {
-        eprintln!(
-            "note: there are also changes until {time}: add --to-revision={revision} to restore them"
-        );
-    }
+}
+
+/// What the members of one restore have in common.
+fn cluster_text(request: &Restore) -> String {
+    let members = request.initial_cluster.iter();
+    let mut urls: Vec<String> = members
+        .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")))
+        .collect();
+    urls.sort();
+    format!("{} {}", urls.join(","), request.initial_cluster_token)
 }
 
 /// All members must begin with the same state. The leader may have replaced a file with changes since
@@ -207,7 +234,6 @@ fn restore_command(
     let mut words = vec!["kelson", "backup", "restore"];
     match request.bump_revision {
         None => words.push("--keep-revisions"),
-        Some(RAISE) => {}
         Some(by) => flags.push(("bump-revision", by.to_string())),
     }
     command(&words, &flags)

@@ -199,7 +199,7 @@ pub(super) fn member_flags() -> Vec<Flag> {
             "backup-key-file",
             backup_key_file,
             Full,
-            "Encrypt backups with the first key of this file, which age-keygen makes."
+            "Encrypt backups for the first key of this file of age, and for its public keys."
         ),
         flag!(
             "backup-interval",
@@ -225,6 +225,24 @@ pub(super) fn member_flags() -> Vec<Flag> {
                 "Keep backups at least for this time, however many there are."
             )
         },
+        flag!(
+            "backup-keep-hourly",
+            backup_keep_hourly,
+            Full,
+            "Also keep the last backup of so many hours."
+        ),
+        flag!(
+            "backup-keep-daily",
+            backup_keep_daily,
+            Full,
+            "Also keep the last backup of so many days in UTC."
+        ),
+        flag!(
+            "backup-keep-weekly",
+            backup_keep_weekly,
+            Full,
+            "Also keep the last backup of so many weeks."
+        ),
         flag!(
             "backup-lag",
             backup_lag,

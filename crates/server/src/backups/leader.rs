@@ -7,17 +7,17 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use kelson_backup::Cluster;
+use kelson_backup::changes::{Lineage, Member};
+use kelson_backup::{Cluster, UtcTime};
+use tokio::runtime::Handle;
 
 use crate::app::App;
 
 /// Pause after the first failure. It doubles with each further one.
-pub(super) const RETRY_MIN: Duration = Duration::from_secs(5);
-/// Longest such pause.
-const RETRY_MAX: Duration = Duration::from_secs(600);
+const RETRY_MIN: Duration = Duration::from_secs(5);
 
-/// How often a follower looks whether it has to stand in for the leader.
-const LOOK: Duration = Duration::from_secs(1);
+/// How often a member looks whether its duty or its cluster has changed.
+pub(super) const LOOK: Duration = Duration::from_secs(1);
 
 /// Whether this member makes the backups. An etcd makes none, so while one leads, the Kelson voter with
 /// the lowest id stands in.
@@ -66,13 +66,29 @@ pub(super) fn check_disk(app: &App) -> io::Result<()> {
 pub(super) fn cluster(app: &App) -> Cluster {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let own = hex(&app.node.storage_uuid());
-    let members = app.reader.members().into_iter();
-    let others = members.filter_map(|member| app.reader.storage_uuid(member.id));
+    let (status, mut members) = (app.node.status(), app.reader.members());
+    // A member publishes its client URLs when it starts. The first backup may be faster.
+    members.retain(|member| !member.client_ur_ls.is_empty() || member.id == status.member_id);
+    let others = members.iter().filter_map(|member| app.reader.storage_uuid(member.id));
     let others = others.map(|id| hex(&id)).filter(|id| *id != own);
     Cluster {
-        id: format!("{:x}", app.node.status().cluster_id),
+        id: format!("{:x}", status.cluster_id),
         data_dirs: std::iter::once(own.clone()).chain(others).collect(),
+        members: members.into_iter().map(|member| member.name).collect(),
+        epoch: kelson_raft::history_of(status.term),
     }
+}
+
+/// Returns a time once this member has everything that was acknowledged before it.
+pub(super) async fn caught_up(app: &App) -> io::Result<UtcTime> {
+    let now = UtcTime::now();
+    app.node.read_barrier().await.map(|_| now).map_err(|error| io::Error::other(error.text()))
+}
+
+/// Does blocking work as this member.
+pub(super) fn as_member<T>(app: &App, lineage: &Lineage, work: impl FnOnce(&Member<'_>) -> T) -> T {
+    let now = || Handle::current().block_on(caught_up(app));
+    work(&Member { reader: &app.reader, cluster: cluster(app), lineage, now: &now })
 }
 
 /// The failures since the last success. Each is logged once, however often it repeats.
@@ -81,11 +97,13 @@ pub(super) struct Failures {
     texts: (&'static str, &'static str),
     last: String,
     pause: Duration,
+    longest: Duration,
 }
 
 impl Failures {
-    pub(super) fn new(failed: &'static str, works: &'static str) -> Self {
-        Self { texts: (failed, works), last: String::new(), pause: Duration::ZERO }
+    /// No pause is longer than `longest`.
+    pub(super) fn new(texts: (&'static str, &'static str), longest: Duration) -> Self {
+        Self { texts, last: String::new(), pause: Duration::ZERO, longest }
     }
 
     /// Returns the pause until the next attempt.
@@ -94,7 +112,7 @@ impl Failures {
             tracing::error!(error, "{}; trying again until it works", self.texts.0);
             self.last = error;
         }
-        self.pause = (self.pause * 2).clamp(RETRY_MIN, RETRY_MAX);
+        self.pause = (self.pause * 2).max(RETRY_MIN).min(self.longest);
         self.pause
     }
 
@@ -102,6 +120,6 @@ impl Failures {
         if !self.last.is_empty() {
             tracing::info!("{}", self.texts.1);
         }
-        *self = Self::new(self.texts.0, self.texts.1);
+        *self = Self::new(self.texts, self.longest);
     }
 }

@@ -2,12 +2,11 @@
 //! removes the oldest ones. If something fails, it says so and tries again; the member goes on serving.
 //!
 //! - `leader`: which member makes the backups, and what it knows about its cluster and its failures.
-//! - `ship` saves what changes between two backups, and `task` decides when.
+//! - `task` decides when the changes between two backups are saved.
 //! - `schedule` decides when a backup is due.
 
 mod leader;
 mod schedule;
-mod ship;
 mod task;
 
 pub(crate) use leader::is_on_duty;

@@ -1,24 +1,26 @@
 //! Decides when a backup is due. The folder itself tells when the last one was made, so that a new
 //! leader makes none too early.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use kelson_backup::{
-    BackupError, BucketSettings, Cluster, Folder, Found, Keep, PART, Record, UtcTime, changes,
-    remove_file, save, superseded, verify,
-};
+use kelson_backup::changes::Lineage;
+use kelson_backup::{BackupError, BucketSettings, Cluster, Folder, Keep, Seen, Turn, UtcTime};
 use kelson_config::{Config, Interval};
 use kelson_raft::Pace;
+use kelson_storage::{Position, Upkeep};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::leader::{
-    Failures, RETRY_MIN, check_disk, cluster, is_on_duty, must_end, shares_disk, until_on_duty,
+    Failures, LOOK, as_member, check_disk, cluster, is_on_duty, must_end, shares_disk,
+    until_on_duty,
 };
-use super::task::{self, Chain};
+use super::task::{self, Saved};
 use crate::app::App;
 
 /// By how much the clocks of the members may differ without a warning.
@@ -27,8 +29,16 @@ const CLOCKS_DIFFER: Duration = Duration::from_secs(60);
 const STOP_WAIT: Duration = Duration::from_secs(3);
 /// Bytes between two pauses of the work.
 const STEP: u64 = 256 << 10;
-/// Begins the name of the file that a backup is unpacked to for its trial.
-const SCRATCH: &str = "backup-trial";
+/// Longest pause after a failure.
+const RETRY_MAX: Duration = Duration::from_secs(600);
+/// How often the leader looks whether a folder has lost something.
+const FOLDER_CHECK: Duration = Duration::from_secs(30);
+/// The same for a bucket, whose requests cost money.
+const BUCKET_CHECK: Duration = Duration::from_secs(300);
+/// From one backup to the next, this time or two intervals count as age at most.
+const AGE_STEP: Duration = Duration::from_secs(3600);
+/// Memory for the changes of leases and users that a leader may have to save: about 100,000. Unit: bytes.
+const JOURNAL_BYTES: usize = 16 << 20;
 
 /// Where backups go, and how often.
 #[derive(Clone, Debug)]
@@ -37,8 +47,8 @@ pub struct Schedule {
     to: String,
     bucket: BucketSettings,
     key_file: String,
-    /// Where a backup is unpacked for its trial, if it is encrypted or in a bucket.
-    work_dir: PathBuf,
+    /// A backup is unpacked here for its trial, if it is encrypted or in a bucket.
+    data_dir: PathBuf,
     interval: Interval,
     keep: Keep,
     /// How old a change may be before it is saved; zero: changes are not saved between backups.
@@ -59,9 +69,20 @@ impl Schedule {
                 cloud_credentials: config.backup_s3_cloud_credentials,
             },
             key_file: config.backup_key_file.clone(),
-            work_dir: config.data_dir.clone().into(),
+            data_dir: config.data_dir.clone().into(),
             interval: config.backup_interval.clone(),
-            keep: Keep { count: config.backup_keep, time: config.backup_keep_for },
+            keep: Keep {
+                count: config.backup_keep,
+                time: config.backup_keep_for,
+                step: config
+                    .backup_interval
+                    .longest(UtcTime::now().seconds())
+                    .saturating_mul(2)
+                    .max(AGE_STEP),
+                hourly: config.backup_keep_hourly,
+                daily: config.backup_keep_daily,
+                weekly: config.backup_keep_weekly,
+            },
             lag: config.backup_lag,
         })
     }
@@ -72,30 +93,63 @@ impl Schedule {
     }
 }
 
+/// Gets the name and the history of a backup that somebody has asked for, or why it has failed.
+type Order = oneshot::Sender<Result<(String, String), String>>;
+
 /// The running backups of a member.
+#[derive(Clone)]
 pub(crate) struct Backups {
     app: App,
-    chain: watch::Receiver<Chain>,
+    saved: watch::Receiver<Saved>,
     requests: mpsc::Sender<oneshot::Sender<()>>,
+    orders: mpsc::Sender<Order>,
 }
 
 impl Backups {
     /// Makes backups, and saves the changes between them, while this member leads, until `tasks` end.
     pub(crate) fn start(app: &App, schedule: Schedule, tasks: &mut JoinSet<()>) -> Self {
-        let lag = schedule.lag;
-        let (sender, chain) =
-            watch::channel(if lag.is_zero() { Chain::Missing } else { Chain::Unknown });
-        let (requests, asked) = mpsc::channel(1);
-        tasks.spawn(make_backups(app.clone(), schedule.clone(), chain.clone()));
+        let (lag, lineage) = (schedule.lag, Arc::new(Lineage::new(schedule.data_dir.clone())));
+        let (sender, saved) =
+            watch::channel(if lag.is_zero() { Saved::Nothing } else { Saved::Unknown });
+        let ((requests, asked), (orders, ordered)) = (mpsc::channel(1), mpsc::channel(1));
+        let maker =
+            Maker { app: app.clone(), schedule: schedule.clone(), lineage: Arc::clone(&lineage) };
+        tasks.spawn(maker.run(saved.clone(), ordered));
         if !lag.is_zero() {
-            tasks.spawn(task::run(app.clone(), move || schedule.folder(), lag, sender, asked));
+            Upkeep::of(&app.reader).keep_table_changes(JOURNAL_BYTES);
+            tasks.spawn(task::run(
+                (app.clone(), lineage),
+                move || schedule.folder(),
+                lag,
+                sender,
+                asked,
+            ));
         }
-        Self { app: app.clone(), chain, requests }
+        Self { app: app.clone(), saved, requests, orders }
+    }
+
+    /// Makes a backup, and returns its name and its history. `None`: another member makes the backups.
+    pub(crate) async fn make_now(&self) -> Option<Result<(String, String), String>> {
+        let (order, answer) = oneshot::channel();
+        let made = async {
+            self.orders.send(order).await.ok()?;
+            answer.await.ok()
+        };
+        let duty = async {
+            while !must_end(&self.app) {
+                tokio::time::sleep(LOOK).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = duty => None,
+            made = made => made,
+        }
     }
 
     /// Saves the changes at once, if this member is the one to do so.
     pub(crate) async fn save_changes(&self) {
-        if !is_on_duty(&self.app) || *self.chain.borrow() == Chain::Missing {
+        if !is_on_duty(&self.app) || *self.saved.borrow() == Saved::Nothing {
             return;
         }
         let (request, is_done) = oneshot::channel();
@@ -111,172 +165,131 @@ impl Backups {
     }
 }
 
-async fn make_backups(app: App, schedule: Schedule, mut chains: watch::Receiver<Chain>) {
-    let metrics = app.metrics.backups();
-    let longest = schedule.interval.longest(UtcTime::now().seconds());
-    metrics.interval.set(i64::try_from(longest.as_secs()).unwrap_or(i64::MAX));
-    let mut failures = Failures::new("the scheduled backup failed", "scheduled backups work again");
-    while until_on_duty(&app).await {
-        // The backup has to say which changes follow it.
-        let known = chains.wait_for(|chain| *chain != Chain::Unknown).await;
-        let chain = known.ok().and_then(|chain| chain.name());
-        if must_end(&app) {
-            continue;
-        }
-        // The backup has everything that was acknowledged before this time.
-        let now = UtcTime::now();
-        if app.node.read_barrier().await.is_err() {
-            tokio::time::sleep(RETRY_MIN).await;
-            continue;
-        }
-        let attempt = Attempt { app: app.clone(), schedule: schedule.clone(), now, chain };
-        let outcome = tokio::task::spawn_blocking(move || attempt.run()).await;
-        let pause = match outcome {
-            Ok(Ok(pause)) => {
-                failures.end();
-                pause
-            }
-            // Another leader goes on with the backups.
-            Ok(Err(_)) if must_end(&app) => continue,
-            Ok(Err(error)) => {
-                metrics.failures.inc();
-                failures.add(error.to_string())
-            }
-            Err(error) => {
-                metrics.failures.inc();
-                failures.add(error.to_string())
-            }
-        };
-        tokio::select! {
-            () = tokio::time::sleep(pause.min(longest)) => {}
-            () = changed(&mut chains) => {}
-        }
-    }
-}
-
-/// Waits for another chain.
-async fn changed(chains: &mut watch::Receiver<Chain>) {
-    if chains.changed().await.is_err() {
-        std::future::pending().await
-    }
-}
-
-/// One look at the folder, with a backup if one is due.
-struct Attempt {
+/// Makes the backups.
+#[derive(Clone)]
+struct Maker {
     app: App,
     schedule: Schedule,
-    now: UtcTime,
-    /// The changes that are saved between backups; `None`: none are.
-    chain: Option<String>,
+    lineage: Arc<Lineage>,
 }
 
-impl Attempt {
-    /// Returns the time until the next backup is due. Blocking.
-    fn run(&self) -> Result<Duration, BackupError> {
-        let interval = &self.schedule.interval;
-        let folder = &self.schedule.folder()?;
-        let cluster = cluster(&self.app);
-        let mut own = folder.list()?;
-        let is_own =
-            |found: &Found| found.record.as_ref().is_some_and(|record| cluster.has_made(record));
-        own.retain(is_own);
-        // The changes of a chain cannot be restored without a backup that belongs to them.
-        let is_base = |found: &&Found| {
-            let chain = found.record.as_ref().and_then(|record| record.chain.as_ref());
-            self.chain.is_none() || chain == self.chain.as_ref()
-        };
-        // A clock that jumps makes a backup due, because its distance is then large.
-        let age = |found: &Found| found.time.distance(self.now);
-        let rest = |age| interval.rest(age, self.now.seconds());
-        let good = own.iter().filter(is_base).filter(|found| found.good().is_some());
-        let recent = good.map(age).min();
-        let rest = match recent.map(rest).filter(|rest| !rest.is_zero()) {
-            Some(rest) => rest,
-            None => {
-                let latest = own.iter().map(|found| found.time).max();
-                if let Some(time) = latest.filter(|time| time.since(self.now) > CLOCKS_DIFFER) {
-                    tracing::warn!(%time, "a backup is from the future: check the members' clocks");
-                }
-                // An earlier attempt, perhaps of another leader, may have ended before the trial.
-                let is_untested = |found: &&Found| {
-                    found.good().is_none() && !found.is_unfinished() && !rest(age(found)).is_zero()
-                };
-                let untested = own.iter().filter(is_base).rfind(is_untested);
-                let untested = untested.and_then(|found| found.record.clone());
-                // The place may have room only without them. A failure is reported after the backup.
-                let _is_tried_again = self.remove_old(folder, &cluster, &own);
-                self.make(folder, &cluster, untested)?;
-                own = folder.list()?;
-                own.retain(is_own);
-                rest(Duration::ZERO)
+impl Maker {
+    async fn run(self, mut saved: watch::Receiver<Saved>, mut orders: mpsc::Receiver<Order>) {
+        let (metrics, interval) = (self.app.metrics.backups(), &self.schedule.interval);
+        let longest = interval.longest(UtcTime::now().seconds());
+        metrics.interval.set(i64::try_from(longest.as_secs()).unwrap_or(i64::MAX));
+        let texts = ("the scheduled backup failed", "scheduled backups work again");
+        let mut failures = Failures::new(texts, RETRY_MAX.min(longest));
+        let check = if self.schedule.to.starts_with("s3://") { BUCKET_CHECK } else { FOLDER_CHECK };
+        let (mut order, mut told, mut last) = (None::<Order>, BTreeSet::new(), None);
+        while until_on_duty(&self.app).await {
+            // A backup before the first saved change would not lead to it.
+            let until = match saved.wait_for(|saved| *saved != Saved::Unknown).await.as_deref() {
+                Ok(Saved::Until(position)) => Some(*position),
+                _ => None,
+            };
+            // The name of a backup has only its second and its revision.
+            if last == Some(UtcTime::now()) {
+                tokio::time::sleep(Duration::from_secs(1)).await;
             }
-        };
-        self.report(&own);
-        self.remove_old(folder, &cluster, &own)?;
-        Ok(rest)
-    }
-
-    fn remove_old(
-        &self,
-        folder: &Folder,
-        cluster: &Cluster,
-        own: &[Found],
-    ) -> Result<(), BackupError> {
-        for record in superseded(own, self.schedule.keep, self.now) {
-            folder.remove(record)?;
+            if must_end(&self.app) {
+                continue;
+            }
+            let (maker, is_ordered, members) = (self.clone(), order.is_some(), cluster(&self.app));
+            let turn = move || maker.turn(until, is_ordered).map_err(|error| error.to_string());
+            let seen = tokio::task::spawn_blocking(turn)
+                .await
+                .unwrap_or_else(|error| Err(error.to_string()));
+            if seen.is_err() && must_end(&self.app) {
+                // Another leader goes on with the backups.
+                order = None;
+                continue;
+            }
+            if let Some(order) = order.take() {
+                let made = seen.as_ref().map(|seen| (seen.newest.name(), seen.history.clone()));
+                let _nobody_waits = order.send(made.map_err(String::clone));
+            }
+            let rest = seen.and_then(|seen| {
+                last = Some(seen.newest.time);
+                self.report(&seen, &mut told);
+                seen.removal
+                    .map(|()| self.rest(seen.newest.time))
+                    .map_err(|error| error.to_string())
+            });
+            let pause = match rest {
+                Ok(rest) => {
+                    failures.end();
+                    // A backup that takes longer than the interval must not be followed by the next at once.
+                    if rest.is_zero() {
+                        interval.rest(rest, UtcTime::now().seconds())
+                    } else {
+                        rest
+                    }
+                    .min(check)
+                }
+                Err(error) => {
+                    metrics.failures.inc();
+                    failures.add(error)
+                }
+            };
+            tokio::select! {
+                () = self.pause(pause, &members) => {}
+                Ok(()) = saved.changed() => {}
+                Some(new) = orders.recv() => order = Some(new),
+            }
+            if !is_on_duty(&self.app) {
+                // This member would not see them go.
+                metrics.gaps.set(0);
+            }
         }
-        changes::remove_superseded(folder, cluster)
     }
 
-    /// Makes a backup and verifies it. `untested` is one that an earlier attempt has written.
-    fn make(
-        &self,
-        folder: &Folder,
-        cluster: &Cluster,
-        untested: Option<Record>,
-    ) -> Result<(), BackupError> {
-        let work_dir = folder.place().plain_folder().unwrap_or(&self.schedule.work_dir);
-        let mut steps = Steps::new(&self.app, work_dir);
-        let mut after = |bytes| steps.after(bytes);
-        if let Err(error) = folder.remove_parts(cluster) {
+    /// Ends early if the members change, because the newest record has to name them.
+    async fn pause(&self, pause: Duration, members: &Cluster) {
+        let until = Instant::now() + pause;
+        while Instant::now() < until && cluster(&self.app) == *members {
+            tokio::time::sleep(until.saturating_duration_since(Instant::now()).min(LOOK)).await;
+        }
+    }
+
+    /// The time until the next backup is due. A clock that jumps makes one due, because the distance is
+    /// then large.
+    fn rest(&self, last: UtcTime) -> Duration {
+        let now = UtcTime::now();
+        self.schedule.interval.rest(last.distance(now), now.seconds())
+    }
+
+    /// One look at the place, with a backup if one is due. Blocking.
+    fn turn(&self, saved: Option<Position>, is_ordered: bool) -> Result<Seen, BackupError> {
+        let folder = &self.schedule.folder()?;
+        let work_dir = folder.place().plain_folder().unwrap_or(&self.schedule.data_dir);
+        let is_recent = &|time: UtcTime| {
+            let is_recent = !is_ordered && !self.rest(time).is_zero();
+            if !is_recent && time.since(UtcTime::now()) > CLOCKS_DIFFER {
+                tracing::warn!(%time, "a backup is from the future: check the members' clocks");
+            }
+            is_recent
+        };
+        let (mut steps, keep) = (Steps::new(&self.app, work_dir), self.schedule.keep);
+        as_member(&self.app, &self.lineage, |member| {
+            Turn { folder, member, keep, saved, work_dir, is_recent }
+                .run(&mut |bytes| steps.after(bytes))
+        })
+    }
+
+    /// `told` are the gaps that the log has already.
+    fn report(&self, seen: &Seen, told: &mut BTreeSet<i64>) {
+        let metrics = self.app.metrics.backups();
+        metrics.verified_time.set(i64::try_from(seen.newest.time.seconds()).unwrap_or(i64::MAX));
+        metrics.verified_revision.set(seen.newest.revision);
+        metrics.gaps.set(i64::try_from(seen.gaps.len()).unwrap_or(i64::MAX));
+        for revision in seen.gaps.difference(told) {
             tracing::warn!(
-                %error,
-                "what an interrupted backup has left stays; a bucket needs s3:AbortMultipartUpload"
+                "not all changes after revision {revision} are saved, and those that are missing cannot be \
+                 restored; a later backup has closed the gap"
             );
         }
-        let mut record = match untested {
-            Some(record) => record,
-            None => {
-                let name = (self.now, self.chain.as_ref());
-                save(folder, cluster, name, &self.app.reader, &mut after)?
-            }
-        };
-        // Named like an unfinished file of this member, so that it is removed as one.
-        let scratch = format!("{SCRATCH}.{}{PART}", cluster.data_dirs[0]);
-        let scratch = work_dir.join(scratch);
-        remove_file(&scratch)?;
-        match verify(folder, &record, &scratch, &mut after) {
-            Ok(()) => {}
-            // This member still has the data, so the file is of no use.
-            Err(error @ BackupError::Damaged { .. }) => {
-                folder.remove(&record)?;
-                return Err(error);
-            }
-            Err(error) => return Err(error),
-        }
-        record.verified = true;
-        folder.write_record(&record)?;
-        let (revision, size) = (record.revision, record.size);
-        tracing::info!(name = record.name(), revision, size, "made and verified a backup");
-        Ok(())
-    }
-
-    fn report(&self, own: &[Found]) {
-        let good = own.iter().filter_map(Found::good);
-        let Some(newest) = good.max_by_key(|record| record.position()) else { return };
-        let metrics = self.app.metrics.backups();
-        metrics.verified_time.set(i64::try_from(newest.time.seconds()).unwrap_or(i64::MAX));
-        metrics.verified_revision.set(newest.revision);
+        told.clone_from(&seen.gaps);
     }
 }
 

@@ -1,38 +1,40 @@
 //! Decides when changes are saved, and goes on after failures.
 
+use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kelson_backup::changes::Marks;
+use kelson_backup::changes::{Hold, Lineage, Marks, Shipper};
 use kelson_backup::{BackupError, Folder, UtcTime};
+use kelson_raft::Pace;
+use kelson_storage::Position;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::leader::{Failures, is_on_duty, must_end, until_on_duty};
-use super::ship::Shipper;
+use super::leader::{
+    Failures, as_member, caught_up, check_disk, is_on_duty, must_end, shares_disk, until_on_duty,
+};
 use crate::app::App;
 
-/// Longest pause between two looks at the newest revision. A moment can be chosen as exactly as this.
-const TICK_MAX: Duration = Duration::from_secs(1);
+/// Longest pause between two looks at the position. Each second needs one.
+const TICK_MAX: Duration = Duration::from_millis(400);
+/// Longest wait for the quorum that confirms such a look. After it, the position would not be that of the time.
+const CONFIRM_MAX: Duration = Duration::from_secs(1);
 /// While nothing changes, the leader saves a mark at this interval, which proves that no change is missing.
 const QUIET: Duration = Duration::from_secs(60);
+/// How long compactions wait for changes that cannot be saved.
+const HOLD_MAX: Duration = Duration::from_secs(60);
+/// Longest pause after a failure.
+const RETRY_MAX: Duration = Duration::from_secs(20);
 
-/// The chain of changes that follows the next backup.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Chain {
+/// How far changes are saved. A backup has to lead there.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Saved {
     /// This member does not lead, or has not yet found out.
     Unknown,
     /// Changes are not saved.
-    Missing,
-    /// Its name.
-    Open(String),
-}
-
-impl Chain {
-    pub(super) fn name(&self) -> Option<String> {
-        match self {
-            Self::Open(name) => Some(name.clone()),
-            Self::Unknown | Self::Missing => None,
-        }
-    }
+    Nothing,
+    /// Up to this position. A receiver is woken only when the saving begins anew.
+    Until(Position),
 }
 
 /// Requests to save the changes at once. Each is dropped when that has been tried.
@@ -41,105 +43,166 @@ pub(super) type Requests = mpsc::Receiver<oneshot::Sender<()>>;
 /// Saves changes at most `lag` after they were made, while this member leads, until the future is
 /// dropped. `folder` opens the place of the backups.
 pub(super) async fn run<F>(
-    app: App,
+    (app, lineage): (App, Arc<Lineage>),
     folder: F,
     lag: Duration,
-    chain: watch::Sender<Chain>,
+    saved: watch::Sender<Saved>,
     requests: Requests,
 ) where
     F: Fn() -> Result<Folder, BackupError> + Clone + Send + 'static,
 {
     // An alert has to see that nothing was ever saved.
     app.metrics.backup_changes();
-    let failures = Failures::new(
+    let texts = (
         "saving the changes since the last backup failed",
         "the changes since the last backup are saved again",
     );
+    let (failures, marks) = (Failures::new(texts, RETRY_MAX), Marks::default());
     let tick = (lag / 4).min(TICK_MAX);
     let mut task =
-        Task { app, folder, lag, tick, chain, requests, failures, marks: Marks::default() };
+        Task { app, lineage, folder, lag, tick, saved, requests, failures, marks, late: None };
     while until_on_duty(&task.app).await {
-        match task.lead().await {
+        let ended = task.lead().await;
+        task.late = None;
+        task.saved.send_replace(Saved::Unknown);
+        match ended {
+            // The next backup tells whether something is missing.
+            Err(BackupError::Gap { .. }) => tokio::time::sleep(tick).await,
             Err(error) if !must_end(&task.app) => {
-                let pause = task.failed(&error);
-                tokio::time::sleep(pause).await;
+                // Backups do not wait for changes.
+                task.saved.send_replace(Saved::Nothing);
+                let until = Instant::now() + task.failures.add(error.to_string());
+                while Instant::now() < until {
+                    tokio::time::sleep(tick).await;
+                    task.note().await;
+                }
             }
-            _ => {
-                task.chain.send_replace(Chain::Unknown);
-            }
+            _ => task.marks = Marks::default(),
         }
     }
 }
 
 struct Task<F> {
     app: App,
+    lineage: Arc<Lineage>,
     folder: F,
     lag: Duration,
     tick: Duration,
-    chain: watch::Sender<Chain>,
+    saved: watch::Sender<Saved>,
     requests: Requests,
     failures: Failures,
     marks: Marks,
+    /// When the first attempt began that has not saved everything, and its hold on compactions.
+    late: Option<(Instant, Hold)>,
 }
 
 impl<F> Task<F>
 where
     F: Fn() -> Result<Folder, BackupError> + Clone + Send + 'static,
 {
-    /// Runs until this member leads no more.
+    /// Runs until this member leads no more, or has to begin anew.
     async fn lead(&mut self) -> Result<(), BackupError> {
-        if self.app.node.read_barrier().await.is_err() {
-            tokio::time::sleep(TICK_MAX).await;
-            return Ok(());
-        }
-        self.marks = Marks::default();
-        self.marks.note(&self.app.reader);
-        let (app, folder) = (self.app.clone(), self.folder.clone());
-        let mut shipper = self.work(move || Shipper::begin(app, &folder()?)).await??;
-        let mut due = Instant::now();
-        let mut is_retry = false;
-        let mut request = None;
+        self.note().await;
+        let (app, lineage, folder) =
+            (self.app.clone(), Arc::clone(&self.lineage), self.folder.clone());
+        let begin = move || as_member(&app, &lineage, |member| Shipper::begin(&folder()?, member));
+        let mut shipper = self.work(begin).await??;
+        self.saved.send_replace(Saved::Until(shipper.saved()));
+        let (mut due, mut request) = (Instant::now(), None);
         // A member that stops goes on, because calls on their way still change its data.
         while is_on_duty(&self.app) {
+            // Without a quorum, what was acknowledged is saved without its time.
+            let until =
+                if self.note().await { Position::default() } else { self.app.reader.position() };
+            if self.late.is_none() && shipper.is_behind() {
+                let delays_compaction = self.app.reader.compacted() > shipper.saved().revision;
+                due = due.min(
+                    Instant::now() + if delays_compaction { Duration::ZERO } else { self.lag / 2 },
+                );
+            }
             if Instant::now() >= due {
-                let (now, marks) = (UtcTime::now(), self.marks.all());
-                let folder = is_retry.then(|| self.folder.clone());
-                let task = self.chain.subscribe();
-                let ship = move || {
-                    let opened = folder.map(|folder| folder()).transpose();
-                    let shipped = opened.and_then(|folder| {
-                        folder.iter().for_each(|folder| shipper.reopen(folder));
-                        shipper.ship(&marks, || task.has_changed().is_ok())
-                    });
-                    (shipper, shipped)
-                };
-                let shipped;
-                (shipper, shipped) = self.work(ship).await?;
+                let pause;
+                (shipper, pause) = self.ship(shipper, until).await?;
                 drop(request.take());
-                is_retry = shipped.is_err();
-                due = Instant::now()
-                    + match shipped {
-                        Ok(()) => self.shipped(&shipper, now),
-                        // Another chain begins.
-                        Err(error @ BackupError::Gap { .. }) => return Err(error),
-                        Err(_) if must_end(&self.app) => return Ok(()),
-                        Err(error) => self.failed(&error),
-                    };
+                due = Instant::now() + pause;
             }
             tokio::select! {
                 () = tokio::time::sleep(self.tick) => {}
                 Some(asked) = self.requests.recv() => (request, due) = (Some(asked), Instant::now()),
             }
-            self.marks.note(&self.app.reader);
-            if !is_retry && shipper.is_behind() {
-                let pause = if shipper.delays_compaction() { Duration::ZERO } else { self.lag / 2 };
-                due = due.min(Instant::now() + pause);
-            }
         }
         Ok(())
     }
 
-    /// Does blocking work, and notes the newest revisions meanwhile.
+    /// Notes the position with the time, and lets compactions go on if the place has held them up for too
+    /// long. Returns whether a quorum has confirmed the position.
+    async fn note(&mut self) -> bool {
+        if let Some((_, hold)) = self.late.as_ref().filter(|(since, _)| since.elapsed() >= HOLD_MAX)
+        {
+            hold.release();
+        }
+        let began = Instant::now();
+        let confirmed = tokio::time::timeout(CONFIRM_MAX, caught_up(&self.app)).await;
+        // The process may have stood still.
+        let Some(Ok(time)) = confirmed.ok().filter(|_| began.elapsed() <= CONFIRM_MAX) else {
+            return false;
+        };
+        self.marks.note(time, &self.app.reader);
+        true
+    }
+
+    /// One attempt. Also returns the longest pause until the next one.
+    async fn ship(
+        &mut self,
+        mut shipper: Shipper,
+        until: Position,
+    ) -> Result<(Shipper, Duration), BackupError> {
+        let (app, lineage, task) =
+            (self.app.clone(), Arc::clone(&self.lineage), self.saved.subscribe());
+        let (now, mut marks) = (UtcTime::now(), std::mem::take(&mut self.marks));
+        let folder = self.late.is_some().then(|| self.folder.clone());
+        self.late.get_or_insert_with(|| (Instant::now(), shipper.hold()));
+        let ship = move || {
+            let shipped = folder.map(|folder| folder()).transpose().and_then(|folder| {
+                folder.iter().for_each(|folder| shipper.reopen(folder));
+                let path = shipper.place().path();
+                if shares_disk(&app, path) {
+                    check_disk(&app).map_err(BackupError::io("write a backup to", path))?;
+                }
+                let mut pace = Pace::new(app.node.log());
+                shipper.ship(&lineage, (&mut marks, until), &mut |bytes| {
+                    pace.after(bytes);
+                    let is_wanted = task.has_changed().is_ok() && is_on_duty(&app);
+                    is_wanted
+                        .then_some(())
+                        .ok_or_else(|| io::Error::other("this member stops or no longer leads"))
+                })
+            });
+            (shipper, marks, shipped)
+        };
+        let (shipper, marks, shipped) = self.work(ship).await?;
+        let later = std::mem::replace(&mut self.marks, marks);
+        self.marks.append(later);
+        self.saved.send_if_modified(|saved| {
+            *saved = Saved::Until(shipper.saved());
+            false
+        });
+        match shipped {
+            Ok(()) => {
+                self.failures.end();
+                self.late = None;
+                let time = i64::try_from(now.seconds()).unwrap_or(i64::MAX);
+                self.app.metrics.backup_changes().saved_time.set(time);
+                Ok((shipper, QUIET))
+            }
+            Err(error) if matches!(error, BackupError::Gap { .. }) || must_end(&self.app) => {
+                Err(error)
+            }
+            Err(error) => Ok((shipper, self.failures.add(error.to_string()))),
+        }
+    }
+
+    /// Does blocking work, and notes the positions meanwhile.
     async fn work<T: Send + 'static>(
         &mut self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -147,39 +210,9 @@ where
         let mut work = tokio::task::spawn_blocking(work);
         loop {
             tokio::select! {
-                done = &mut work => {
-                    return done.map_err(|error| BackupError::State(std::io::Error::other(error)));
-                }
-                () = tokio::time::sleep(self.tick) => self.marks.note(&self.app.reader),
+                done = &mut work => return done.map_err(|error| BackupError::State(io::Error::other(error))),
+                () = tokio::time::sleep(self.tick) => drop(self.note().await),
             }
         }
-    }
-
-    /// Returns the longest pause.
-    fn shipped(&mut self, shipper: &Shipper, now: UtcTime) -> Duration {
-        self.failures.end();
-        self.marks.saved(shipper.saved());
-        let time = i64::try_from(now.seconds()).unwrap_or(i64::MAX);
-        self.app.metrics.backup_changes().saved_time.set(time);
-        self.chain.send_if_modified(|chain| {
-            let open = Chain::Open(shipper.chain().to_owned());
-            let is_new = *chain != open;
-            *chain = open;
-            is_new
-        });
-        QUIET
-    }
-
-    /// Returns the pause until the next attempt.
-    fn failed(&mut self, error: &BackupError) -> Duration {
-        // Backups do not wait for changes.
-        self.chain.send_if_modified(|chain| {
-            let is_unknown = *chain == Chain::Unknown;
-            if is_unknown {
-                *chain = Chain::Missing;
-            }
-            is_unknown
-        });
-        self.failures.add(error.to_string())
     }
 }

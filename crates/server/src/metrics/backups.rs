@@ -15,6 +15,8 @@ pub struct BackupMetrics {
     pub verified_revision: IntGauge,
     /// `kelson_backup_failures_total`: failed attempts.
     pub failures: IntCounter,
+    /// `kelson_backup_gaps`: stretches between the backups whose changes are missing.
+    pub gaps: IntGauge,
 }
 
 impl BackupMetrics {
@@ -31,6 +33,10 @@ impl BackupMetrics {
             verified_revision: factory.gauge(
                 "kelson_backup_verified_revision",
                 "Revision of the newest backup that was read back and found good.",
+            ),
+            gaps: factory.gauge(
+                "kelson_backup_gaps",
+                "The number of stretches between the backups whose changes cannot be restored.",
             ),
             failures: factory.counter(
                 "kelson_backup_failures_total",

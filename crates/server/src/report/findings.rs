@@ -275,6 +275,20 @@ impl Findings {
         }
         let backups = state.backups.as_ref().filter(|backups| state.is_leader || backups.on_duty);
         let Some(backups) = backups else { return };
+        if backups.gaps > 0 {
+            let evidence = format!("Gaps in the changes between the backups: {}.", backups.gaps);
+            let fix = format!(
+                "`kelson backup list --from PLACE` shows what can be restored, and the log of {name} has the \
+                 trouble of that time. A gap goes with the backup before it."
+            );
+            self.add(
+                "backup-gap",
+                false,
+                "Some moments cannot be restored".to_owned(),
+                evidence,
+                &fix,
+            );
+        }
         let evidence = match backups.age_seconds {
             Some(age) if age > 3 * backups.interval_seconds => {
                 format!("The newest verified one is {} old.", duration(age as f64 * 1e3))
@@ -428,11 +442,13 @@ mod tests {
                 interval_seconds: 10,
                 age_seconds: Some(age),
                 failures: 1,
-                on_duty: false,
+                ..Backups::default()
             })
         };
         assert_eq!(codes(|_, leader| leader.backups = backups(30)), "");
         assert_eq!(codes(|_, leader| leader.backups = backups(31)), "old-backup");
+        let gap = Some(Backups { gaps: 1, ..Backups::default() });
+        assert_eq!(codes(|_, leader| leader.backups = gap), "backup-gap");
     }
 
     #[test]

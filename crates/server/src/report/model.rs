@@ -135,6 +135,8 @@ pub struct Backups {
     /// Of the newest verified one.
     pub age_seconds: Option<i64>,
     pub failures: u64,
+    /// Stretches between the backups whose changes are missing.
+    pub gaps: i64,
     /// Whether this member makes them.
     pub on_duty: bool,
 }

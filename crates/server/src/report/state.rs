@@ -60,6 +60,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
                 .filter(|time| *time > 0)
                 .map(|time| now / 1000 - time),
             failures: backups.failures.get(),
+            gaps: backups.gaps.get(),
             on_duty: crate::backups::is_on_duty(app),
         }),
         history,

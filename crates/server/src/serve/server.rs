@@ -319,6 +319,7 @@ impl Server {
         publish(app, config).await;
         let (routes, direct) = services::for_clients(app, member.background.lessor());
         let routes = routes.add_service(services::migration::server(app));
+        let routes = routes.add_service(services::backup::server(app, member.backups.clone()));
         let services = (routes.add_service(services::insight::server(&member.reporter)), direct);
         let slow = app.limits.warning_unary_request_duration;
         let metrics = Arc::clone(&self.metrics);

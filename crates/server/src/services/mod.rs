@@ -9,6 +9,7 @@ mod hashing;
 pub mod watch;
 
 mod auth;
+pub(crate) mod backup;
 mod blocking;
 pub(crate) mod caller;
 mod cluster;

@@ -1,0 +1,228 @@
+//! What a place has, sorted into histories. Listing, choosing, verifying and retention all begin here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use kelson_storage::Position;
+
+use super::file::{ChangeFile, files, reach};
+use crate::error::BackupError;
+use crate::folder::{Backup, Folder};
+use crate::history::{Cause, End, History};
+use crate::place::Place;
+
+/// Backups, changes and their histories.
+#[derive(Debug)]
+pub struct Catalog {
+    /// The oldest first.
+    pub backups: Vec<Backup>,
+    /// By their first positions.
+    pub files: Vec<ChangeFile>,
+    /// Each comes after those that it follows.
+    pub histories: Vec<Listed>,
+}
+
+/// A history that has backups in the place.
+#[derive(Debug)]
+pub struct Listed {
+    /// Its id.
+    pub id: String,
+    /// Id of its cluster.
+    pub cluster_id: String,
+    /// `None` if only f9b9dbb has made its backups.
+    pub history: Option<History>,
+    /// Ids of the data directories that its backups name.
+    pub data_dirs: BTreeSet<String>,
+    /// The members that its backups name.
+    pub members: BTreeSet<String>,
+    /// The last that the place has of it.
+    pub end: End,
+}
+
+impl Listed {
+    /// Whether another history had ended when this one began.
+    pub(crate) fn succeeds(&self, other: &Self) -> bool {
+        let noted = self.history.as_ref().and_then(|history| history.follows.get(&other.id));
+        noted.is_some_and(|noted| other.end <= *noted)
+    }
+
+    pub(crate) fn has_member(&self, cluster_id: &str, data_dirs: &[String]) -> bool {
+        self.cluster_id == cluster_id && data_dirs.iter().any(|id| self.data_dirs.contains(id))
+    }
+}
+
+impl fmt::Display for Listed {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}: cluster {}", self.id, self.cluster_id)?;
+        if let Some(History { began, cause, parent, .. }) = &self.history {
+            let members = Vec::from_iter(self.members.iter().map(String::as_str)).join(",");
+            write!(out, ", members {members}, since {began}")?;
+            let how = match cause {
+                Cause::Restore => "restored from",
+                Cause::Recover => "recovered from",
+                Cause::Start | Cause::Rollback => "rolled back from",
+            };
+            if let Some(parent) = parent {
+                write!(out, ", {how} {} at revision {}", parent.id, parent.revision)?;
+            }
+        }
+        write!(out, ", until {} and revision {}", self.end.time, self.end.revision)
+    }
+}
+
+impl Catalog {
+    /// Reads the names and the records. It needs no key.
+    ///
+    /// # Errors
+    /// The place cannot be read.
+    pub fn read(folder: &Folder) -> Result<Self, BackupError> {
+        let names = BTreeMap::from_iter(folder.place().stored_names()?);
+        Ok(Self::new(folder.backups(&names), files(names.keys())))
+    }
+
+    pub(crate) fn new(mut backups: Vec<Backup>, files: Vec<ChangeFile>) -> Self {
+        sort_in_former(&mut backups);
+        let mut catalog = Self { histories: listed(&backups), backups, files };
+        let ends = catalog.histories.iter().map(|listed| {
+            let ends = catalog.files_of(&listed.id).map(|file| End::new(file.to, file.last_time()));
+            ends.fold(listed.end, End::max)
+        });
+        let ends: Vec<End> = ends.collect();
+        catalog.histories.iter_mut().zip(ends).for_each(|(listed, end)| listed.end = end);
+        let number = |listed: &Listed| listed.history.as_ref().map_or(0, |history| history.number);
+        catalog.histories.sort_by_key(|listed| (number(listed), listed.end.time));
+        catalog
+    }
+
+    /// Makes it a problem of a backup if the place has no key for it.
+    #[must_use]
+    pub fn with_keys(mut self, place: &Place) -> Self {
+        self.backups.iter_mut().for_each(|backup| backup.check_key(place));
+        self
+    }
+
+    /// The backups of a history.
+    pub fn backups_of(&self, history: &str) -> impl Iterator<Item = &Backup> {
+        self.backups.iter().filter(move |backup| backup.history == history)
+    }
+
+    /// The files of a history, also those of f9b9dbb.
+    pub fn files_of(&self, history: &str) -> impl Iterator<Item = &ChangeFile> {
+        let records = self.backups_of(history).filter_map(|backup| backup.found.record.as_ref());
+        let chains = BTreeSet::from_iter(records.filter_map(|record| record.chain.as_ref()));
+        self.files.iter().filter(move |file| file.line == history || chains.contains(&file.line))
+    }
+
+    /// The files that name a history.
+    pub(crate) fn exact_files(&self, history: &str) -> impl Iterator<Item = &ChangeFile> {
+        self.files.iter().filter(move |file| file.line == history)
+    }
+
+    /// The file that the next leader continues.
+    pub(crate) fn last_file(&self, history: &str) -> Option<&ChangeFile> {
+        self.exact_files(history).max_by_key(|file| (file.to, file.last_time()))
+    }
+
+    /// The last position that the changes after a backup lead to.
+    pub(crate) fn reach(&self, backup: &Backup) -> Position {
+        reach(self.exact_files(&backup.history), backup.position())
+    }
+
+    /// The revisions after which changes are missing, although all until `saved` were saved.
+    pub(crate) fn gaps(&self, history: &str, saved: Position) -> BTreeSet<i64> {
+        // Earlier backups stay without their changes.
+        let first = self.exact_files(history).next().map_or(saved, |file| file.from);
+        let bases = self.backups_of(history).filter(|backup| {
+            backup.notes.is_some() && backup.found.good().is_some() && backup.position() >= first
+        });
+        let reached = bases.map(|backup| self.reach(backup).revision);
+        reached.filter(|reached| *reached < saved.revision).collect()
+    }
+
+    /// A history, those that it follows, and those that follow any of them.
+    pub(crate) fn relatives(&self, id: &str) -> impl Iterator<Item = &Listed> {
+        let follows = |listed: &Listed| {
+            let earlier = listed.history.iter().flat_map(|history| history.follows.keys().cloned());
+            BTreeSet::from_iter(earlier.chain([listed.id.clone()]))
+        };
+        let own =
+            self.histories.iter().find(|listed| listed.id == id).map(follows).unwrap_or_default();
+        self.histories.iter().filter(move |listed| !follows(listed).is_disjoint(&own))
+    }
+}
+
+/// The histories that backups name.
+fn listed(backups: &[Backup]) -> Vec<Listed> {
+    let mut all: BTreeMap<&str, Listed> = BTreeMap::new();
+    for backup in backups.iter().filter(|backup| !backup.history.is_empty()) {
+        let Some(record) = &backup.found.record else { continue };
+        let end = End::new(backup.position(), record.time);
+        let listed = all.entry(&backup.history).or_insert_with(|| Listed {
+            id: backup.history.clone(),
+            cluster_id: record.cluster_id.clone(),
+            history: None,
+            data_dirs: BTreeSet::new(),
+            members: BTreeSet::new(),
+            end,
+        });
+        listed.end = listed.end.max(end);
+        listed.data_dirs.extend(record.data_dirs.iter().cloned());
+        if let Some(notes) = &backup.notes {
+            listed.members.extend(notes.members.iter().cloned());
+            listed.history.get_or_insert_with(|| notes.history.clone());
+        }
+    }
+    all.into_values().collect()
+}
+
+/// Gives the backups of f9b9dbb a history. Those that are connected by their members have the same one. It is
+/// the one in which these members have gone on, or is named after one of them.
+fn sort_in_former(backups: &mut [Backup]) {
+    let named = listed(backups);
+    let mut groups: Vec<(String, Vec<String>, Vec<usize>)> = Vec::new();
+    for (index, backup) in backups.iter().enumerate().filter(|(_, backup)| backup.notes.is_none()) {
+        let Some(record) = &backup.found.record else { continue };
+        let (mut data_dirs, mut indexes) = (record.data_dirs.clone(), vec![index]);
+        let is_connected = |(id, others, _): &mut (String, Vec<String>, _)| {
+            *id == record.cluster_id && others.iter().any(|dir| record.data_dirs.contains(dir))
+        };
+        for (_, others, more) in groups.extract_if(.., is_connected) {
+            data_dirs.extend(others);
+            indexes.extend(more);
+        }
+        data_dirs.sort();
+        data_dirs.dedup();
+        groups.push((record.cluster_id.clone(), data_dirs, indexes));
+    }
+    for (cluster_id, data_dirs, indexes) in groups {
+        let own_id: String = data_dirs.first().unwrap_or(&cluster_id).chars().take(8).collect();
+        let own = named.iter().filter(|listed| listed.has_member(&cluster_id, &data_dirs));
+        let own: Vec<&History> = own.filter_map(|listed| listed.history.as_ref()).collect();
+        for index in indexes {
+            let time = backups[index].found.time;
+            let begun = own.iter().filter(|it| it.began <= time || it.cause == Cause::Start);
+            let last = begun.max_by_key(|history| history.number);
+            backups[index].history = last.map_or(&own_id, |history| &history.id).clone();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::folder::tests::backup;
+    use crate::record::Record;
+    use crate::record::tests::record;
+
+    #[test]
+    fn former_backups_that_share_members_are_one_history() {
+        let all = [("c1", "b c"), ("c1", "d e"), ("c1", "x"), ("c2", "1 b"), ("c1", "c d")];
+        let all = all.map(|(id, dirs)| {
+            let data_dirs = dirs.split(' ').map(str::to_owned).collect();
+            backup(Record { cluster_id: id.to_owned(), data_dirs, ..record("2026-12-24", 1, true) })
+        });
+        let catalog = Catalog::new(all.to_vec(), Vec::new());
+        let ids: Vec<&str> = catalog.backups.iter().map(|backup| backup.history.as_str()).collect();
+        assert_eq!(ids, ["b", "b", "x", "1", "b"]);
+    }
+}

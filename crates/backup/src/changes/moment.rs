@@ -1,0 +1,87 @@
+//! One moment: a backup, and the files that lead from it to a position.
+
+use std::path::{Path, PathBuf};
+
+use kelson_storage::Position;
+
+use super::block::{Block, Seal};
+use super::file::ChangeFile;
+use crate::error::BackupError;
+use crate::folder::Folder;
+use crate::record::Record;
+
+/// A moment that can be restored.
+#[derive(Debug)]
+pub struct Moment<'a> {
+    /// The backup to begin with.
+    pub base: &'a Record,
+    /// The last revision.
+    pub revision: i64,
+    /// With `revision`, its position.
+    pub entry: u64,
+    /// Id of its history.
+    pub history: String,
+    /// The position of the backup.
+    pub(super) from: Position,
+    /// The files with the changes after the backup.
+    pub(super) files: Vec<ChangeFile>,
+}
+
+impl Moment<'_> {
+    /// Whether f9b9dbb has saved its changes, which did not say when leases and users changed.
+    #[must_use]
+    pub fn has_rough_tables(&self) -> bool {
+        self.files.iter().any(|file| !file.is_exact())
+    }
+
+    /// Its position.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        Position { revision: self.revision, entry: self.entry }
+    }
+
+    /// Reads the files, and checks that they lead to the moment. `each` gets the name of a file, a block of it
+    /// that may have something new, and the position before what is new.
+    pub(super) fn for_each_block(
+        &self,
+        folder: &Folder,
+        mut each: impl FnMut(&Path, Block, Position) -> Result<(), BackupError>,
+    ) -> Result<(), BackupError> {
+        let (mut reached, target) = (self.from, self.position());
+        let mut sealed: Option<(Position, Seal)> = None;
+        let missing = |path: &Path, reached: Position| {
+            BackupError::damaged(
+                path,
+                format!("the changes after revision {} are missing", reached.revision),
+            )
+        };
+        for file in &self.files {
+            let name = PathBuf::from(file.name());
+            for block in file.blocks(folder.place())? {
+                let block = block?;
+                // Another leader may have saved the same changes. A block of f9b9dbb without new revisions
+                // may have new leases.
+                if block.to() < reached || reached >= target {
+                    continue;
+                }
+                if block.from() > reached {
+                    return Err(missing(&name, reached));
+                }
+                let before = sealed.filter(|(at, _)| *at == block.from()).zip(block.after_seal);
+                if before.is_some_and(|((_, before), own)| before.differs(&own)) {
+                    let reason = format!("it continues another state of revision {}", block.after);
+                    return Err(BackupError::damaged(&name, reason));
+                }
+                let end = block.to();
+                sealed = block.last_seal.map(|seal| (end, seal));
+                each(&name, block, reached)?;
+                reached = end.min(target);
+            }
+            // It was cut between two blocks.
+            if reached < file.to.min(target) {
+                return Err(missing(&name, reached));
+            }
+        }
+        if reached < target { Err(missing(&folder.data_file(self.base), reached)) } else { Ok(()) }
+    }
+}

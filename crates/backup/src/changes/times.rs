@@ -1,0 +1,109 @@
+//! Finds the position that a line of changes had at a time. Nothing is known about a second in which no leader
+//! noted it, and a clock that went back has shown some seconds twice.
+
+use kelson_storage::Position;
+
+use super::block::Mark;
+use super::file::ChangeFile;
+use crate::error::BackupError;
+use crate::place::Place;
+use crate::utc::UtcTime;
+
+/// f9b9dbb noted the revision about once a second, so it may have left one out.
+const FORMER_PAUSE: u64 = 2;
+
+/// A first and a last second.
+pub(super) type Span = (u64, u64);
+
+fn spans<'a>(files: impl Iterator<Item = &'a ChangeFile>) -> Vec<Span> {
+    let spans = files.filter_map(|file| Some((file.time.seconds(), file.until()?.seconds())));
+    let mut spans: Vec<Span> = spans.collect();
+    spans.sort_unstable();
+    spans
+}
+
+/// The seconds that two files cover, unless one ends there and the other begins.
+pub(super) fn twice(files: &[ChangeFile]) -> Vec<Span> {
+    let (mut doubles, mut covered) = (Vec::new(), 0);
+    for (first, last) in spans(files.iter()) {
+        if first < covered {
+            doubles.push((first, last.min(covered)));
+        }
+        covered = covered.max(last);
+    }
+    doubles
+}
+
+/// The seconds after `begin` that no file covers, before the last one that is covered.
+pub(super) fn uncovered<'a>(files: impl Iterator<Item = &'a ChangeFile>, begin: u64) -> Vec<Span> {
+    let (mut holes, mut covered) = (Vec::new(), begin);
+    for (first, last) in spans(files) {
+        if first > covered + 1 {
+            holes.push((covered + 1, first - 1));
+        }
+        covered = covered.max(last);
+    }
+    holes
+}
+
+/// The positions at a time: none if it is not known, and several if the clock has shown it twice.
+pub(super) fn positions(
+    place: &Place,
+    files: &[ChangeFile],
+    time: UtcTime,
+) -> Result<Vec<Position>, BackupError> {
+    if files.first().is_some_and(|file| !file.is_exact()) {
+        return Ok(former_position(place, files, time)?.into_iter().collect());
+    }
+    let covers =
+        |file: &&ChangeFile| file.until().is_some_and(|until| (file.time..=until).contains(&time));
+    let (mut covering, time) = (Vec::from_iter(files.iter().filter(covers)), time.seconds());
+    covering.sort_by_key(|file| file.to);
+    if !twice(files).iter().any(|(first, last)| (*first..=*last).contains(&time)) {
+        covering.drain(..covering.len().saturating_sub(1));
+    }
+    let mut found: Vec<Mark> = Vec::new();
+    for file in covering {
+        let marks = file.marks(place)?;
+        // In a quiet time, the mark at its end has the same state, and no backup of that time is after it.
+        let last_of_second = marks.iter().rfind(|mark| mark.time == time);
+        found.extend(last_of_second.or_else(|| marks.iter().find(|mark| mark.time > time)));
+    }
+    found.dedup_by_key(|mark| (mark.revision, mark.tables));
+    Ok(found.iter().map(Mark::position).collect())
+}
+
+/// The last time that files know, if it is not after `time`.
+pub(super) fn last_before(
+    place: &Place,
+    files: &[ChangeFile],
+    time: UtcTime,
+) -> Result<Option<UtcTime>, BackupError> {
+    let begun = files.iter().filter(|file| file.time <= time && file.seconds != Some(0));
+    match begun.max_by_key(|file| (file.last_time(), file.to)) {
+        Some(file) if !file.is_exact() => {
+            Ok(file.marks(place)?.iter().filter_map(Mark::utc).rfind(|it| *it <= time))
+        }
+        file => Ok(file.map(|file| file.last_time().min(time))),
+    }
+}
+
+/// The names of f9b9dbb do not tell where the times end.
+fn former_position(
+    place: &Place,
+    files: &[ChangeFile],
+    time: UtcTime,
+) -> Result<Option<Position>, BackupError> {
+    let Some(index) = files.iter().rposition(|file| file.time <= time) else { return Ok(None) };
+    let (mut marks, time) = (files[index].marks(place)?, time.seconds());
+    let next = files.get(index + 1).filter(|next| next.from <= files[index].to);
+    if let Some(next) = next.filter(|_| marks.last().is_some_and(|last| last.time < time)) {
+        marks.extend(next.first_block(place)?.marks);
+    }
+    let Some(index) = marks.iter().rposition(|mark| mark.time <= time) else { return Ok(None) };
+    let mark = marks[index];
+    let is_followed =
+        |next: &Mark| next.revision == mark.revision || next.time <= mark.time + FORMER_PAUSE;
+    Ok((mark.time == time || marks.get(index + 1).is_some_and(is_followed))
+        .then(|| mark.position()))
+}

@@ -1,0 +1,251 @@
+//! Chooses a backup or a moment. If it is not clear which one is meant, or if that one cannot be used, the answer
+//! is an error: an older one is taken only if the user asks for it.
+
+use std::collections::BTreeSet;
+
+use kelson_storage::Position;
+
+use super::changes::{Catalog, Listed, Moment, MomentError, Moments};
+use super::folder::{Backup, Folder};
+use super::record::Record;
+use super::utc::UtcTime;
+
+/// Which backups the user means.
+#[derive(Clone, Debug, Default)]
+pub struct Wish {
+    /// Not after this revision.
+    pub revision: Option<i64>,
+    /// Not after this time.
+    pub time: Option<UtcTime>,
+    /// Id of the cluster.
+    pub cluster: Option<String>,
+    /// Id of the history.
+    pub history: Option<String>,
+}
+
+impl Wish {
+    /// Whether it is about an older backup than the newest.
+    #[must_use]
+    pub fn is_named(&self) -> bool {
+        self.revision.is_some() || self.time.is_some()
+    }
+
+    fn fits(&self, backup: &Backup) -> bool {
+        let cluster = backup.found.record.as_ref().map(|record| &record.cluster_id);
+        // A record that cannot be read may be of any cluster.
+        let is_meant = cluster.is_none()
+            || (self.cluster.is_none() || self.cluster.as_ref() == cluster)
+                && self.history.as_ref().is_none_or(|history| *history == backup.history);
+        is_meant
+            && !backup.found.is_unfinished()
+            && self.revision.is_none_or(|revision| backup.found.revision <= revision)
+            && self.time.is_none_or(|time| backup.found.time <= time)
+    }
+
+    /// The histories that are meant, the oldest first. Each has ended before the next began.
+    ///
+    /// # Errors
+    /// A question: there are several clusters, or histories that ran side by side.
+    pub fn histories<'a>(&self, catalog: &'a Catalog) -> Result<Vec<&'a Listed>, String> {
+        let fitting = || catalog.backups.iter().filter(|backup| self.fits(backup));
+        let records = fitting().filter_map(|backup| backup.found.record.as_ref());
+        let clusters: BTreeSet<&str> = records.map(|record| record.cluster_id.as_str()).collect();
+        if clusters.len() > 1 {
+            let clusters = Vec::from_iter(clusters).join(", ");
+            return Err(format!(
+                "there are backups of several clusters: choose with --cluster: {clusters}"
+            ));
+        }
+        // The exact time of a backup names its history.
+        let named = fitting().filter(|backup| {
+            self.time == Some(backup.found.time)
+                && self.revision.is_none_or(|it| it == backup.found.revision)
+        });
+        let named = Vec::from_iter(BTreeSet::from_iter(named.map(|backup| &backup.history)));
+        let id = if let [id] = named[..] { Some(id) } else { self.history.as_ref() };
+        let is_meant = |listed: &&Listed| {
+            clusters.contains(listed.cluster_id.as_str()) && id.is_none_or(|id| *id == listed.id)
+        };
+        let meant: Vec<&Listed> = catalog.histories.iter().filter(is_meant).collect();
+        let succeeds_all = |(index, listed): (usize, &&Listed)| {
+            meant[..index].iter().all(|it| listed.succeeds(it))
+        };
+        if !meant.iter().enumerate().all(succeeds_all) {
+            let lines: String = meant.iter().map(|listed| format!("\n  {listed}")).collect();
+            return Err(format!(
+                "there are backups of {} histories with one cluster id, as of two clusters or of a rehearsal: \
+                 choose with --history-id:{lines}",
+                meant.len()
+            ));
+        }
+        Ok(meant)
+    }
+
+    /// The backups that fit, each with the rank of its history.
+    fn fitting<'a>(&self, catalog: &'a Catalog) -> Result<Vec<(usize, &'a Backup)>, String> {
+        let histories = self.histories(catalog)?;
+        let rank = |backup: &Backup| match backup.found.record {
+            Some(_) => histories.iter().position(|listed| listed.id == backup.history),
+            None => Some(histories.len().saturating_sub(1)),
+        };
+        let fitting = catalog.backups.iter().filter(|backup| self.fits(backup));
+        Ok(fitting.filter_map(|backup| Some((rank(backup)?, backup))).collect())
+    }
+
+    /// The last backup that fits.
+    ///
+    /// # Errors
+    /// There is none, it cannot be used, or several could be meant.
+    pub fn choose<'a>(&self, catalog: &'a Catalog) -> Result<(&'a Backup, &'a Record), String> {
+        let fitting = self.fitting(catalog)?;
+        let by_time = |backup: &Backup| (backup.found.time, backup.order());
+        // f9b9dbb knew no histories, so only the clock can tell that one of its clusters went back.
+        let is_former = fitting.iter().all(|(_, backup)| backup.notes.is_none());
+        let latest = match is_former || self.time.is_some() {
+            true => fitting.iter().max_by_key(|(_, backup)| by_time(backup)),
+            false => fitting.iter().max_by_key(|(rank, backup)| (*rank, backup.order())),
+        };
+        let highest = fitting
+            .iter()
+            .max_by_key(|(rank, backup)| (backup.found.revision, *rank, backup.order()));
+        let (Some((_, latest)), Some((_, highest))) = (latest, highest) else {
+            return Err("there is no such backup: `kelson backup list` shows all".to_owned());
+        };
+        if !self.is_named() && latest.found.path != highest.found.path {
+            return Err(format!(
+                "the latest backup has revision {}, but that of {} has the higher revision {}: choose \
+                 with --time or --revision",
+                latest.found.revision, highest.found.time, highest.found.revision
+            ));
+        }
+        let chosen = if self.time.is_some() { latest } else { highest };
+        match (&chosen.found.record, &chosen.found.problem) {
+            (Some(record), None) => Ok((chosen, record)),
+            (_, problem) => Err(format!(
+                "{} cannot be used: {}; choose an older one with --time or --revision",
+                chosen.found.path.display(),
+                problem.as_deref().unwrap_or("it has no record")
+            )),
+        }
+    }
+
+    /// The moments that follow the backups that fit.
+    ///
+    /// # Errors
+    /// No backup can be used, or it is not clear which ones are meant.
+    pub fn moments<'a>(
+        &self,
+        folder: &'a Folder,
+        catalog: &'a Catalog,
+    ) -> Result<Moments<'a>, String> {
+        let fitting = self.fitting(catalog)?;
+        if fitting.iter().all(|(_, backup)| backup.found.good().is_none()) {
+            // None can be used, and this says why.
+            self.choose(catalog)?;
+        }
+        Ok(Moments::of(folder, catalog, fitting.into_iter().map(|(_, backup)| &backup.found)))
+    }
+
+    /// The last moment that the place has.
+    ///
+    /// # Errors
+    /// It cannot be restored, or it is not clear which history is meant.
+    pub fn latest<'a>(
+        &self,
+        folder: &'a Folder,
+        catalog: &'a Catalog,
+    ) -> Result<Moment<'a>, MomentError> {
+        let end = |listed: &Listed| {
+            let verified = catalog
+                .backups_of(&listed.id)
+                .filter(|it| it.found.record.as_ref().is_some_and(|it| it.verified));
+            verified
+                .map(Backup::position)
+                .chain(catalog.files_of(&listed.id).map(|file| file.to))
+                .max()
+        };
+        let histories = self.histories(catalog).map_err(MomentError::Unknown)?;
+        let at = histories.last().and_then(|last| end(last)).unwrap_or(Position::at(1));
+        if let [.., last] = histories[..]
+            && let Some(higher) =
+                histories.iter().find(|it| it.id != last.id && it.end.revision > at.revision)
+        {
+            return Err(MomentError::Unknown(format!(
+                "an earlier history has higher revisions than the last one: choose with --history-id:\n  {higher}\n  {last}"
+            )));
+        }
+        let wish = Self {
+            history: histories.last().map(|last| last.id.clone()).or(self.history.clone()),
+            ..self.clone()
+        };
+        wish.moments(folder, catalog).map_err(MomentError::Unknown)?.at_position(at, true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::folder::tests::backup;
+    use crate::record::tests::record;
+
+    fn time(day: u32) -> UtcTime {
+        UtcTime::parse(&format!("2026-12-{day:02}")).expect("a time")
+    }
+
+    fn found(day: u32, revision: i64, cluster: &str) -> Backup {
+        let record = record(&time(day).to_string(), revision, true);
+        let data_dirs = vec![cluster.to_owned()];
+        let mut backup = backup(Record { cluster_id: cluster.to_owned(), data_dirs, ..record });
+        backup.found.path = format!("{day}-{revision}").into();
+        backup
+    }
+
+    fn chosen(all: &[Backup], wish: &Wish) -> Result<i64, String> {
+        wish.choose(&Catalog::new(all.to_vec(), Vec::new())).map(|(_, record)| record.revision)
+    }
+
+    #[test]
+    fn the_last_backup_not_after_the_wish_is_chosen() {
+        let all = [found(1, 10, "a"), found(2, 20, "a"), found(3, 30, "a")];
+        let wish = |revision, time| Wish { revision, time, ..Wish::default() };
+        assert_eq!(chosen(&all, &Wish::default()), Ok(30));
+        assert_eq!(chosen(&all, &wish(Some(29), None)), Ok(20));
+        assert_eq!(chosen(&all, &wish(Some(20), None)), Ok(20));
+        assert_eq!(chosen(&all, &wish(None, Some(time(1)))), Ok(10));
+        let none = chosen(&all, &wish(Some(9), None)).expect_err("none is so old");
+        assert!(none.contains("no such backup"), "{none}");
+    }
+
+    #[test]
+    fn in_doubt_the_user_decides() {
+        // A cluster was restored with its old revisions.
+        let all = [found(1, 10, "a"), found(2, 20, "a"), found(3, 15, "a")];
+        let doubt = chosen(&all, &Wish::default()).expect_err("two could be meant");
+        assert!(doubt.contains("--time or --revision"), "{doubt}");
+        let wish = |revision, time| Wish { revision, time, ..Wish::default() };
+        assert_eq!(chosen(&all, &wish(None, Some(time(3)))), Ok(15));
+        assert_eq!(chosen(&all, &wish(Some(100), None)), Ok(20));
+        for one in &all {
+            assert_eq!(
+                chosen(&all, &wish(Some(one.found.revision), Some(one.found.time))),
+                Ok(one.found.revision)
+            );
+        }
+
+        let all = [found(1, 10, "a"), found(2, 20, "b")];
+        let doubt = chosen(&all, &Wish::default()).expect_err("two clusters");
+        assert!(doubt.contains("--cluster: a, b"), "{doubt}");
+        assert_eq!(chosen(&all, &Wish { cluster: Some("a".into()), ..Wish::default() }), Ok(10));
+    }
+
+    #[test]
+    fn no_older_backup_stands_in_for_a_damaged_one() {
+        let mut all = [found(1, 10, "a"), found(2, 20, "a")];
+        all[1].found.problem = Some("it is short".to_owned());
+        let refused = chosen(&all, &Wish::default()).expect_err("it is damaged");
+        assert!(refused.contains("2-20 cannot be used: it is short"), "{refused}");
+        assert_eq!(chosen(&all, &Wish { revision: Some(19), ..Wish::default() }), Ok(10));
+        all[1].found.record = None;
+        assert!(chosen(&all, &Wish { cluster: Some("a".into()), ..Wish::default() }).is_err());
+    }
+}

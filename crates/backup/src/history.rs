@@ -1,0 +1,113 @@
+//! Histories, as PostgreSQL has timelines. The start of a cluster, each restore, each `recover` and each
+//! rollback that is noticed begins one. Within a history, a position has one state. The record of each backup
+//! describes its history, so no single file is needed to tell them apart.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use kelson_storage::Position;
+use serde::{Deserialize, Serialize};
+
+use super::error::BackupError;
+use super::utc::UtcTime;
+
+/// How a history began. It never changes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History {
+    /// Hexadecimal digits.
+    pub id: String,
+    /// Higher than that of each history that it follows.
+    pub number: u64,
+    /// When the place first heard of it.
+    pub began: UtcTime,
+    /// Why it began.
+    pub cause: Cause,
+    /// Changes with each `recover`, which raises the terms of Raft by a large step.
+    pub epoch: u64,
+    /// Where it left another history.
+    pub parent: Option<Parent>,
+    /// How far its relatives had come when it began. One that has gone on since then ran beside it.
+    pub follows: BTreeMap<String, End>,
+}
+
+/// Why a history began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Cause {
+    /// The place had no history of this cluster.
+    Start,
+    /// `kelson backup restore`.
+    Restore,
+    /// One member went on alone.
+    Recover,
+    /// The members lack something that the place has from them.
+    Rollback,
+}
+
+/// Where a history left another one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parent {
+    /// The other history.
+    pub id: String,
+    /// The position that was restored. Without a restore, they have parted here or earlier.
+    pub revision: i64,
+    /// See `revision`.
+    pub entry: u64,
+    /// By how much a restore has raised the revision.
+    pub raise: u64,
+    /// The members and the token that a restore was given.
+    pub cluster: String,
+}
+
+/// The last that a place has of a history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct End {
+    /// See [`Position`].
+    pub revision: i64,
+    /// See [`Position`].
+    pub entry: u64,
+    /// The last time at this position.
+    pub time: UtcTime,
+}
+
+impl End {
+    pub(super) fn new(at: Position, time: UtcTime) -> Self {
+        Self { revision: at.revision, entry: at.entry, time }
+    }
+}
+
+impl Parent {
+    fn path(data_dir: &Path) -> PathBuf {
+        data_dir.join("member").join("origin")
+    }
+
+    /// Tells a member that is being restored where it comes from. The caller syncs the directory.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn write(&self, data_dir: &Path) -> Result<(), BackupError> {
+        let path = Self::path(data_dir);
+        let write = || {
+            let mut file = File::create(&path)?;
+            file.write_all(&serde_json::to_vec_pretty(self)?)?;
+            file.sync_all()
+        };
+        write().map_err(BackupError::io("write", &path))
+    }
+
+    /// What a restore has told this member. Without it, the next restore asks which history is meant.
+    pub(super) fn read(data_dir: &Path) -> Option<Self> {
+        let path = Self::path(data_dir);
+        match fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+            Ok(parent) => Some(parent),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => {
+                let path = path.display();
+                tracing::warn!(%path, %error, "the backups cannot name the history that was restored");
+                None
+            }
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! By how much a restore raises the revision. No client may see a revision twice, so the new cluster begins above
+//! all that the place knows of. And all its members must take the same number, also one that is restored after
+//! the others have begun to write to the place.
+
+use std::collections::BTreeSet;
+
+use super::changes::{Catalog, Listed};
+use super::history::{Cause, Parent};
+
+/// A restore raises by a multiple of this. No cluster writes half as much between two backups. It is what
+/// etcd's documentation recommends.
+pub const RAISE: u64 = 1_000_000_000;
+
+/// The restore of one member.
+#[derive(Debug)]
+pub struct Raise<'a> {
+    /// What is restored, and into which cluster. Its `raise` does not count.
+    pub origin: &'a Parent,
+    /// The name of this member.
+    pub name: &'a str,
+    /// The names of all members.
+    pub names: BTreeSet<String>,
+    /// `--bump-revision`.
+    pub given: Option<u64>,
+}
+
+impl Raise<'_> {
+    /// The number, and whether this member joins others that have started already.
+    ///
+    /// # Errors
+    /// The given number would repeat revisions, or two could be right.
+    pub fn choose(&self, catalog: &Catalog) -> Result<(u64, bool), String> {
+        let Parent { id, revision, entry, .. } = self.origin;
+        let distance = |highest: Option<i64>| {
+            highest.unwrap_or(0).saturating_sub(*revision).max(0).cast_unsigned()
+        };
+        let above = |highest| ((distance(highest) + RAISE / 2) / RAISE + 1) * RAISE;
+        let backups = catalog.backups.iter().map(|backup| backup.found.revision);
+        let listed =
+            backups.chain(catalog.histories.iter().map(|listed| listed.end.revision)).max();
+        let anew = above(catalog.files.iter().map(|file| file.to.revision).chain(listed).max());
+        let begun = self.begun(catalog);
+        let joins = begun.filter(|(listed, parent)| {
+            (&parent.id, parent.revision, parent.entry) == (id, *revision, *entry)
+                && !listed.members.contains(self.name)
+        });
+        let joins = joins.map(|(_, parent)| parent.raise);
+        let seen = catalog.relatives(id).map(|listed| listed.end.revision).max();
+        match (self.given, begun) {
+            (Some(given), _) if Some(given) == joins => Ok((given, true)),
+            (Some(given), _) if given <= distance(seen) => Err(format!(
+                "clients may have seen revision {}, so --bump-revision={given} would repeat some: take {anew}",
+                seen.unwrap_or_default()
+            )),
+            (Some(given), _) => Ok((given, false)),
+            (None, Some((listed, _))) => joins.filter(|raise| *raise > 0).map(|raise| (raise, true)).ok_or(format!(
+                "not all members have started since the last restore of this cluster ({listed}): to add one, run \
+                 the command that was printed for it; to restore all anew, add --bump-revision={anew}"
+            )),
+            (None, None) if self.names.len() > 1 && anew != above(listed) => Err(format!(
+                "a cluster has just begun to write to this place: if this member belongs to it, add \
+                 --bump-revision={}; to restore all members anew, add --bump-revision={anew}",
+                above(listed)
+            )),
+            (None, None) => Ok((anew, false)),
+        }
+    }
+
+    /// The last restore of this cluster, if only some of its members have started since.
+    fn begun<'c>(&self, catalog: &'c Catalog) -> Option<(&'c Listed, &'c Parent)> {
+        let last = catalog.relatives(&self.origin.id).last()?;
+        let history = last.history.as_ref().filter(|history| history.cause == Cause::Restore)?;
+        let parent =
+            history.parent.as_ref().filter(|parent| parent.cluster == self.origin.cluster)?;
+        (last.members.is_subset(&self.names) && last.members != self.names)
+            .then_some((last, parent))
+    }
+}

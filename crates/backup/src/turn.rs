@@ -1,0 +1,193 @@
+//! One look of the leader at the place: it makes a backup if one is due or needed, and removes old ones.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use kelson_storage::Position;
+
+use super::changes::{Catalog, Member, Superseded, remove_strays};
+use super::encryption::Keys;
+use super::error::BackupError;
+use super::files::{self, PART};
+use super::folder::{Backup, Folder};
+use super::history::History;
+use super::record::{Notes, Record};
+use super::retention::Keep;
+use super::save::save;
+use super::streams::AfterBytes;
+use super::trial::verify;
+use super::utc::UtcTime;
+
+/// Begins the name of the file that a backup is unpacked to for its trial.
+const SCRATCH: &str = "backup-trial";
+
+/// What a look needs.
+pub struct Turn<'a> {
+    /// The place.
+    pub folder: &'a Folder,
+    /// The member that looks.
+    pub member: &'a Member<'a>,
+    /// Which backups stay.
+    pub keep: Keep,
+    /// Up to which position changes are saved, or from which on they will be; `None` if none are.
+    pub saved: Option<Position>,
+    /// Where a backup is unpacked for its trial.
+    pub work_dir: &'a Path,
+    /// Whether no backup is due yet, if the last one has this time.
+    pub is_recent: &'a dyn Fn(UtcTime) -> bool,
+}
+
+/// What the place has after a look.
+#[derive(Debug)]
+pub struct Seen {
+    /// The newest good backup.
+    pub newest: Record,
+    /// Id of its history.
+    pub history: String,
+    /// The revisions after which some changes are missing.
+    pub gaps: BTreeSet<i64>,
+    /// Why old backups stay.
+    pub removal: Result<(), BackupError>,
+}
+
+impl Turn<'_> {
+    /// `after` is called with the number of bytes after each step of a backup. Blocking.
+    ///
+    /// # Errors
+    /// The place cannot be read, or a backup is needed and cannot be made.
+    pub fn run(&self, after: AfterBytes<'_>) -> Result<Seen, BackupError> {
+        let mut catalog = Catalog::read(self.folder)?;
+        let history = self.member.history(self.folder, &catalog)?;
+        let is_cut_off = |catalog: &Catalog| {
+            newest(catalog, &history, true)
+                .is_some_and(|(backup, ..)| !self.leads_on(catalog, backup))
+        };
+        // A listing can miss files that are being joined.
+        if is_cut_off(&catalog) {
+            catalog = Catalog::read(self.folder)?;
+        }
+        let newest =
+            match newest(&catalog, &history, true).filter(|it| self.is_enough(&catalog, it.0)) {
+                Some((_, record, notes)) => {
+                    self.name_members(record, notes)?;
+                    record.clone()
+                }
+                None => {
+                    // The place may have room only without them. A failure is reported after the backup.
+                    let _is_tried_again = self.remove_old(&catalog, &history);
+                    let record = self.make(&catalog, &history, after)?;
+                    let (name, revision, size) = (record.name(), record.revision, record.size);
+                    tracing::info!(
+                        name,
+                        revision,
+                        size,
+                        history = history.id,
+                        "made and verified a backup"
+                    );
+                    catalog = Catalog::read(self.folder)?;
+                    record
+                }
+            };
+        let gaps = self.saved.map(|saved| catalog.gaps(&history.id, saved)).unwrap_or_default();
+        Ok(Seen { newest, gaps, removal: self.remove_old(&catalog, &history), history: history.id })
+    }
+
+    /// Whether the next changes can be restored with this backup.
+    fn leads_on(&self, catalog: &Catalog, backup: &Backup) -> bool {
+        self.saved.is_none_or(|saved| catalog.reach(backup) >= saved)
+    }
+
+    /// After a change of the key, a backup lets the new one open all that follows.
+    fn is_enough(&self, catalog: &Catalog, backup: &Backup) -> bool {
+        let keys = self.folder.place().keys().map(Keys::prints).unwrap_or_default();
+        (self.is_recent)(backup.found.time)
+            && self.leads_on(catalog, backup)
+            && backup.notes.as_ref().is_some_and(|notes| notes.keys == keys)
+    }
+
+    /// Adds new members to the newest record. They find their history by it, also once all others are gone.
+    fn name_members(&self, record: &Record, notes: &Notes) -> Result<(), BackupError> {
+        let joined = |known: &[String], present: &[String]| -> Vec<String> {
+            known.iter().chain(present.iter().filter(|one| !known.contains(one))).cloned().collect()
+        };
+        let data_dirs = joined(&record.data_dirs, &self.member.cluster.data_dirs);
+        let members = joined(&notes.members, &self.member.cluster.members);
+        if data_dirs == record.data_dirs && members == notes.members {
+            return Ok(());
+        }
+        self.folder.write_record(
+            &Record { data_dirs, ..record.clone() },
+            Some(&Notes { members, ..notes.clone() }),
+        )
+    }
+
+    fn remove_old(&self, catalog: &Catalog, history: &History) -> Result<(), BackupError> {
+        let now = (self.member.now)().map_err(BackupError::State)?;
+        Superseded::of(catalog, &history.id, self.keep, now).remove(self.folder)?;
+        remove_strays(self.folder, catalog, (&self.member.cluster, &history.id))
+    }
+
+    fn make(
+        &self,
+        catalog: &Catalog,
+        history: &History,
+        after: AfterBytes<'_>,
+    ) -> Result<Record, BackupError> {
+        let Member { reader, cluster, now, .. } = self.member;
+        if let Err(error) = self.folder.remove_parts(cluster) {
+            tracing::warn!(
+                %error,
+                "what an interrupted backup has left stays; a bucket needs s3:AbortMultipartUpload"
+            );
+        }
+        // An earlier attempt, perhaps of another leader, may have ended before the trial.
+        let last = newest(catalog, history, false);
+        if let Some((backup, record, notes)) = last
+            && !record.verified
+            && backup.found.problem.is_none()
+            && self.is_enough(catalog, backup)
+        {
+            match self.try_out(record, notes, after) {
+                Err(error) if error.is_lasting() => {}
+                tried => return tried,
+            }
+        }
+        let number = last.map_or(0, |(.., notes)| notes.number + 1);
+        let now = now().map_err(BackupError::State)?;
+        let (record, notes) = save(self.folder, (reader, cluster), (history, number, now), after)?;
+        self.try_out(&record, &notes, after)
+    }
+
+    /// Reads a backup back, and notes that it is good.
+    fn try_out(
+        &self,
+        record: &Record,
+        notes: &Notes,
+        after: AfterBytes<'_>,
+    ) -> Result<Record, BackupError> {
+        // Named like an unfinished file of this member, so that it is removed as one.
+        let scratch = format!("{SCRATCH}.{}{PART}", self.member.cluster.data_dirs[0]);
+        files::remove_in(self.work_dir, &scratch)?;
+        match verify(self.folder, record, &self.work_dir.join(scratch), after) {
+            // This member still has the data, so the file is of no use.
+            Err(error @ BackupError::Damaged { .. }) => self.folder.remove(record).and(Err(error)),
+            Err(error) => Err(error),
+            Ok(()) => {
+                let record = Record { verified: true, ..record.clone() };
+                self.folder.write_record(&record, Some(notes)).map(|()| record)
+            }
+        }
+    }
+}
+
+/// The newest backup that names a history.
+fn newest<'a>(
+    catalog: &'a Catalog,
+    history: &'a History,
+    must_be_good: bool,
+) -> Option<(&'a Backup, &'a Record, &'a Notes)> {
+    let own =
+        catalog.backups_of(&history.id).filter(|it| !must_be_good || it.found.good().is_some());
+    let named = own.filter_map(|it| Some((it, it.found.record.as_ref()?, it.notes.as_ref()?)));
+    named.max_by_key(|(backup, ..)| backup.order())
+}

@@ -1,0 +1,50 @@
+//! `kelson backup now`: finds the member that makes the backups, and asks it for one.
+
+use clap::ArgMatches;
+use kelson_api::etcdserverpb::MemberListRequest;
+use kelson_api::peer::{BackupReply, BackupRequest};
+use kelson_client::CallError;
+use tonic::Code;
+
+use crate::ctl::Failure;
+use crate::ctl::settings::Settings;
+
+pub(super) async fn now(matches: &ArgMatches) -> Result<String, Failure> {
+    let settings = Settings::read(matches).await?;
+    let client = settings.client(settings.deadline()).await?;
+    let listed = client.until(settings.deadline()).call(MemberListRequest::default()).await;
+    let listed =
+        listed.map_err(Failure::error)?.members.into_iter().flat_map(|member| member.client_ur_ls);
+    let given = &settings.options.endpoints;
+    let mut reasons = String::new();
+    for endpoint in given.iter().cloned().chain(listed.filter(|url| !given.contains(url))) {
+        let reason = match ask(&settings, &endpoint).await {
+            Ok(Ok(BackupReply { name, history })) => {
+                return Ok(format!("made and verified {name} of history {history}\n"));
+            }
+            Ok(Err(CallError::Status(status))) => match status.code() {
+                Code::Unimplemented => "it is an etcd or an older Kelson".to_owned(),
+                Code::FailedPrecondition | Code::Unavailable => status.message().to_owned(),
+                _ => return Err(Failure::error(format!("{endpoint}: {}", status.message()))),
+            },
+            Ok(Err(error)) => error.to_string(),
+            Err(failure) => failure.text,
+        };
+        reasons += &format!("\n  {endpoint}: {reason}");
+    }
+    Err(Failure::error(format!("no member makes a backup:{reasons}")))
+}
+
+/// A backup takes as long as it needs, so only the way to the member has a time limit.
+async fn ask(
+    settings: &Settings,
+    endpoint: &str,
+) -> Result<Result<BackupReply, CallError>, Failure> {
+    let client = settings.client_of(vec![endpoint.to_owned()], settings.deadline()).await?;
+    client
+        .until(settings.deadline())
+        .call(MemberListRequest::default())
+        .await
+        .map_err(Failure::error)?;
+    Ok(client.until(None).call(BackupRequest {}).await)
+}
