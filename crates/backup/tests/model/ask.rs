@@ -1,0 +1,124 @@
+//! Asks for moments, and compares the answers with the model.
+
+use std::fs;
+
+use kelson_backup::changes::{Catalog, Moment, MomentError, Moments};
+use kelson_backup::{Folder, UtcTime, Wish};
+
+use crate::cluster::{Branch, Past};
+use crate::store::State;
+use crate::world::World;
+
+#[derive(Clone, Copy, Debug)]
+enum Question {
+    Revision(i64),
+    Time(u64),
+    BeforeDelete(u8),
+    Latest,
+}
+
+/// Returns the numbers of right answers and of refusals.
+pub(crate) fn all(world: &mut World) -> (usize, usize) {
+    let (folder, catalog) = world.catalog();
+    let own = [world.left.clone(), vec![world.cluster().branch.clone()]].concat();
+    let every = [own.clone(), world.strangers.clone()].concat();
+    let mut answers = Vec::new();
+    let moments =
+        Moments::of(&folder, &catalog, catalog.backups.iter().map(|backup| &backup.found));
+    for stretch in moments.stretches().expect("the list") {
+        let (from, until) = (stretch.range.from, stretch.range.until);
+        let mut times =
+            Vec::from_iter(from.0.seconds()..=until.0.seconds().min(from.0.seconds() + 100));
+        times.push(until.0.seconds());
+        times.retain(|time| {
+            !stretch.untimed.iter().any(|it| (it.0.seconds()..=it.1.seconds()).contains(time))
+        });
+        let times = world.random.choose_multiple(times, 4).into_iter().map(Question::Time);
+        let revisions =
+            world.random.choose_multiple(from.1..=until.1, 3).into_iter().map(Question::Revision);
+        let wish = Wish { history: Some(stretch.history.clone()), ..Wish::default() };
+        for question in times.chain(revisions) {
+            let answer = ask(world, (&folder, &catalog), &wish, question, &every);
+            assert!(
+                answer.is_ok(),
+                "{question:?} of {stretch:?} is refused: {answer:?}\n{}",
+                tell(world)
+            );
+            answers.push(answer);
+        }
+    }
+    // Who names no history means the cluster, and never one beside it.
+    let meant = if world.has_lost { &every } else { &own };
+    for _ in 0..3 {
+        let branch = world.random.choice(&every).expect("a branch");
+        let past = world.random.choice(&branch.pasts).expect("a state");
+        let time = world.random.choice(&past.times).expect("a time");
+        let time = world.random.u64(*time.start()..=*time.end().min(&(time.start() + 100)));
+        let key = Question::BeforeDelete(world.random.u8(..8));
+        let question = if world.random.bool() { key } else { Question::Latest };
+        for question in [Question::Revision(past.revision), Question::Time(time), question] {
+            answers.push(ask(world, (&folder, &catalog), &Wish::default(), question, meant));
+        }
+    }
+    let right = answers.iter().flatten().count();
+    (right, answers.len() - right)
+}
+
+fn tell(world: &World) -> String {
+    let files = fs::read_dir(world.path("place")).expect("lists").flatten();
+    let mut names = Vec::from_iter(files.map(|entry| entry.file_name().display().to_string()));
+    names.sort();
+    [world.story.clone(), names].concat().join("\n")
+}
+
+/// Panics if the answer is wrong. An error is a refusal.
+fn ask(
+    world: &mut World,
+    (folder, catalog): (&Folder, &Catalog),
+    wish: &Wish,
+    question: Question,
+    branches: &[Branch],
+) -> Result<(), MomentError> {
+    let moments = wish.moments(folder, catalog).map_err(MomentError::Unknown)?;
+    let moment = match question {
+        Question::Revision(revision) => moments.at_revision(revision, false)?,
+        Question::Time(time) => moments.at_time(UtcTime::from_seconds(time).expect("a time"))?,
+        Question::BeforeDelete(key) => {
+            moments.before_delete(format!("k{key}").as_bytes(), false)?.0
+        }
+        Question::Latest => wish.latest(folder, catalog)?,
+    };
+    let dir = world.new_dir();
+    let state = State::read(&moment.write(folder, &dir, &mut |_| Ok(()))?.0);
+    fs::remove_dir_all(dir).expect("removes");
+    let fits = |branch: &Branch| {
+        let had = |(index, past): (usize, &Past)| {
+            (past.revision, &past.state) == (moment.revision, &state)
+                && is_meant(&branch.pasts, index, question, &moment)
+        };
+        branch.pasts.iter().enumerate().any(had)
+    };
+    assert!(
+        branches.iter().any(fits),
+        "{question:?} has given {moment:?} with {state:?}\n{}",
+        tell(world)
+    );
+    Ok(())
+}
+
+fn is_meant(pasts: &[Past], index: usize, question: Question, moment: &Moment<'_>) -> bool {
+    let past = &pasts[index];
+    match question {
+        Question::Revision(revision) => {
+            let is_right_after = index == 0 || pasts[index - 1].revision < revision;
+            past.revision == revision
+                && (is_right_after || past.is_saved && moment.base.revision == revision)
+        }
+        Question::Time(time) => past.times.iter().any(|times| times.contains(&time)),
+        Question::BeforeDelete(key) => {
+            let has_key = |past: &Past| past.state.keys.contains_key(format!("k{key}").as_bytes());
+            has_key(past) && pasts.get(index + 1).is_some_and(|next| !has_key(next))
+        }
+        Question::Latest => true,
+    }
+}

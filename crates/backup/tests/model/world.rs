@@ -1,0 +1,362 @@
+//! What happens to the cluster and to its place.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use age::secrecy::ExposeSecret;
+use fastrand::Rng;
+use kelson_backup::changes::Catalog;
+use kelson_backup::{BucketSettings, Folder, Keep, Parent, Raise, Wish};
+use tempfile::TempDir;
+use tokio::runtime::{Builder, Runtime};
+
+use crate::cluster::{Branch, Cluster};
+use crate::store::{Disk, State, copy};
+
+/// The state of the place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Trouble {
+    None,
+    /// No request succeeds, which is also how one ends that hangs.
+    Away,
+    Full,
+}
+
+pub(crate) struct World {
+    pub(crate) random: Rng,
+    /// What has happened, for a failure.
+    pub(crate) story: Vec<String>,
+    /// The branches that the cluster has left.
+    pub(crate) left: Vec<Branch>,
+    /// Those of other clusters with the same id.
+    pub(crate) strangers: Vec<Branch>,
+    /// Some files are lost, so that the place may no longer show which cluster is a stranger.
+    pub(crate) has_lost: bool,
+    now: u64,
+    cluster: Option<Cluster>,
+    /// A copy of the stopped member, and what it had been through.
+    copy: Option<(PathBuf, kelson_backup::Cluster, Branch)>,
+    trouble: Trouble,
+    keep: Keep,
+    /// All secret keys, the newest first. The members have only the newest, or only its public key.
+    secrets: Vec<age::x25519::Identity>,
+    runtime: Runtime,
+    dir: TempDir,
+}
+
+impl World {
+    pub(crate) fn new(seed: u64) -> Self {
+        let mut random = Rng::with_seed(seed);
+        let keep = Keep {
+            count: random.usize(1..8),
+            daily: random.usize(..3),
+            step: Duration::MAX,
+            ..Keep::default()
+        };
+        let mut world = Self {
+            random,
+            story: Vec::new(),
+            left: Vec::new(),
+            strangers: Vec::new(),
+            has_lost: false,
+            now: 1_800_000_000,
+            cluster: None,
+            copy: None,
+            trouble: Trouble::None,
+            keep,
+            secrets: Vec::new(),
+            runtime: Builder::new_current_thread().build().expect("a runtime"),
+            dir: tempfile::tempdir().expect("a directory"),
+        };
+        fs::create_dir(world.path("place")).expect("a directory");
+        world.cluster = Some(world.new_cluster());
+        world.save(true);
+        world
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    pub(crate) fn new_dir(&mut self) -> PathBuf {
+        let name = self.id();
+        fs::create_dir(self.path(&name)).expect("a directory");
+        self.path(&name)
+    }
+
+    fn id(&mut self) -> String {
+        format!("{:032x}", self.random.u128(..))
+    }
+
+    fn names(&mut self) -> kelson_backup::Cluster {
+        let data_dirs = vec![self.id(), self.id()];
+        kelson_backup::Cluster {
+            id: "c1".to_owned(),
+            data_dirs,
+            members: vec!["m".to_owned()],
+            epoch: 0,
+        }
+    }
+
+    fn new_cluster(&mut self) -> Cluster {
+        Cluster::start(
+            Disk::open(self.new_dir()),
+            self.names(),
+            Branch::new(1, State::default(), self.now),
+        )
+    }
+
+    pub(crate) fn cluster(&mut self) -> &mut Cluster {
+        self.cluster.as_mut().expect("it runs")
+    }
+
+    fn open(&self, place: &str, keys: &str) -> Folder {
+        let text = |name| self.path(name).display().to_string();
+        let keys = if self.secrets.is_empty() { String::new() } else { text(keys) };
+        Folder::open(&text(place), &BucketSettings::default(), &keys, self.runtime.handle())
+            .expect("opens")
+    }
+
+    /// The place, as the operator sees it with all keys.
+    pub(crate) fn catalog(&self) -> (Folder, Catalog) {
+        let folder = self.open("place", "all-keys");
+        let catalog = Catalog::read(&folder).expect("reads").with_keys(folder.place());
+        (folder, catalog)
+    }
+
+    pub(crate) fn step(&mut self) {
+        let (now, mut random) = (self.now, self.random.fork());
+        let (event, happen): (_, &dyn Fn(&mut Self)) = match self.random.u8(..100) {
+            0..28 => ("write", &|world| world.cluster().write(&mut random.clone(), now)),
+            28..48 => ("second", &|world| world.wait(1, false)),
+            48..62 => ("ship", &|world| world.save(false)),
+            62..66 => ("backup", &|world| world.save(true)),
+            66..69 => ("compact", &|world| world.cluster().compact(&mut random.clone())),
+            69..73 => ("stuck", &Self::be_stuck),
+            73..77 => ("elect", &|world| world.cluster = world.cluster.take().map(Cluster::elect)),
+            77..79 => ("replace a member", &Self::replace_member),
+            79..82 => ("restart", &Self::restart),
+            82..84 => ("rollback", &Self::roll_back),
+            84 => ("recover", &Self::recover),
+            85..88 => ("restore", &|world| world.restore(false)),
+            88..90 => ("clock", &Self::jump),
+            90..92 => ("key", &Self::new_key),
+            92 if random.bool() => ("stranger", &Self::add_stranger),
+            92 => ("rehearsal", &|world| world.restore(true)),
+            93 => ("lose a file", &Self::lose_file),
+            94 if random.u8(..4) == 0 => {
+                ("flood", &|world| world.cluster().flood(&mut random.clone(), now))
+            }
+            _ => ("trouble", &Self::change_trouble),
+        };
+        happen(self);
+        let (at, trouble) = (self.cluster().disk.reader.position(), self.trouble);
+        self.story.push(format!(
+            "{event}: {} {}.{} {trouble:?}",
+            self.now % 100_000,
+            at.revision,
+            at.entry
+        ));
+    }
+
+    fn wait(&mut self, seconds: u64, is_stuck: bool) {
+        let (before, now) = (self.now, self.now + seconds);
+        // The leader looks several times in a second.
+        if !is_stuck {
+            self.cluster().note(before);
+        }
+        self.cluster().wait(before..=now, is_stuck);
+        self.now = now;
+    }
+
+    /// Time passes and clients write, but no leader notes it.
+    fn be_stuck(&mut self) {
+        for _ in 0..self.random.u8(1..3) {
+            let (seconds, mut random) = (self.random.u64(1..5), self.random.fork());
+            self.wait(seconds, true);
+            let now = self.now;
+            self.cluster().write(&mut random, now);
+        }
+        self.wait(2, true);
+    }
+
+    fn jump(&mut self) {
+        let by = self.random.choice([-86_400, -7, -2, 30, 40 * 86_400]).expect("a number");
+        let (before, now) = (self.now, self.now.saturating_add_signed(by));
+        // A short jump ahead cannot be told from a pause.
+        self.cluster().wait(before.min(now)..=now, false);
+        self.now = now;
+    }
+
+    /// One round of the leader: the changes, and a backup if one is due or needed.
+    fn save(&mut self, is_due: bool) {
+        let mut cluster = self.cluster.take().expect("it runs");
+        self.save_of(&mut cluster, is_due);
+        let (at, history) = (cluster.disk.reader.revision(), Some(cluster.history.clone()));
+        self.cluster = Some(cluster);
+        if self.trouble == Trouble::None {
+            let (folder, catalog) = self.catalog();
+            let latest = Wish { history, ..Wish::default() }.latest(&folder, &catalog);
+            assert!(
+                latest.as_ref().is_ok_and(|it| it.revision == at),
+                "{latest:?} instead of {at}: {:#?}",
+                self.story
+            );
+        }
+    }
+
+    fn save_of(&mut self, cluster: &mut Cluster, is_due: bool) {
+        let (gone, is_full) = (self.open("gone", "keys"), self.trouble == Trouble::Full);
+        let folder =
+            if self.trouble == Trouble::Away { gone.clone() } else { self.open("place", "keys") };
+        let shipped = cluster.ship(&folder, is_full.then_some(&gone), self.now);
+        // The name of a backup may be taken in this second.
+        let mut has_backup = false;
+        for _ in 0..6 {
+            has_backup = cluster.turn(&folder, self.keep, self.now, (is_due, is_full));
+            if has_backup || self.trouble != Trouble::None {
+                break;
+            }
+            cluster.wait(self.now..=self.now + 1, false);
+            self.cluster.iter_mut().for_each(|own| own.wait(self.now..=self.now + 1, false));
+            self.now += 1;
+        }
+        if self.trouble == Trouble::None {
+            assert!(shipped.is_ok() && has_backup, "{shipped:?} after {:#?}", self.story);
+        } else if self.random.bool() {
+            cluster.give_way();
+        }
+    }
+
+    fn change_trouble(&mut self) {
+        let next = if self.random.bool() { Trouble::Away } else { Trouble::Full };
+        self.trouble = if self.trouble == Trouble::None { next } else { Trouble::None };
+    }
+
+    fn lose_file(&mut self) {
+        let files = fs::read_dir(self.path("place")).expect("lists").flatten();
+        // Ids of histories are drawn by the product, so only the beginning of a name follows from the seed.
+        let files = BTreeSet::from_iter(files.map(|entry| entry.path()));
+        fs::remove_file(self.random.choice(files).unwrap_or_default()).expect("removes");
+        self.has_lost = true;
+    }
+
+    #[expect(deprecated, reason = "most keys are classic ones")]
+    fn new_key(&mut self) {
+        let key = age::x25519::Identity::generate();
+        let (secret, public) =
+            (key.to_string().expose_secret().to_owned(), key.to_public().to_string());
+        self.secrets.insert(0, key);
+        let all = self.secrets.iter().map(|key| key.to_string().expose_secret().to_owned() + "\n");
+        fs::write(self.path("all-keys"), String::from_iter(all)).expect("writes");
+        let own = if self.random.bool() { secret } else { public };
+        fs::write(self.path("keys"), own).expect("writes");
+    }
+
+    fn replace_member(&mut self) {
+        self.cluster().names.data_dirs[1] = self.id();
+        self.save(false);
+    }
+
+    fn restart(&mut self) {
+        let (disk, names, branch) = self.cluster.take().expect("it runs").stop();
+        let (dir, to) = (disk.close(), self.new_dir());
+        copy(&dir, &to);
+        self.copy = Some((to, names.clone(), branch.clone()));
+        self.cluster = Some(Cluster::start(Disk::open(dir), names, branch));
+    }
+
+    fn go_on_as(&mut self, next: Cluster) {
+        let (disk, _, branch) = self.cluster.replace(next).expect("it runs").stop();
+        disk.close();
+        self.left.push(branch);
+    }
+
+    fn roll_back(&mut self) {
+        let Some((dir, names, mut branch)) = self.copy.take() else { return self.restart() };
+        branch.last().times.push(self.now..=self.now);
+        self.go_on_as(Cluster::start(Disk::open(dir), names, branch));
+    }
+
+    fn recover(&mut self) {
+        self.restart();
+        self.copy.iter_mut().for_each(|(_, names, _)| names.epoch += 1);
+        self.roll_back();
+    }
+
+    /// Another cluster with the same id writes to the place for a while, and so does this one afterwards.
+    fn run_beside(&mut self, mut other: Cluster) {
+        self.trouble = Trouble::None;
+        for _ in 0..self.random.u8(1..4) {
+            other.write(&mut self.random, self.now);
+            self.save_of(&mut other, true);
+            other.wait(self.now..=self.now + 1, false);
+            self.wait(1, false);
+        }
+        let (disk, _, branch) = other.stop();
+        disk.close();
+        self.strangers.push(branch);
+        let (mut random, now) = (self.random.fork(), self.now);
+        self.cluster().write(&mut random, now);
+        self.save(true);
+    }
+
+    fn add_stranger(&mut self) {
+        let stranger = self.new_cluster();
+        self.run_beside(stranger);
+    }
+
+    /// Restores some revision of the cluster, in its place or beside it.
+    fn restore(&mut self, is_rehearsal: bool) {
+        let (folder, catalog) = self.catalog();
+        let own = self.cluster().branch.clone();
+        let branch =
+            self.random.choice(Vec::from_iter(self.left.iter().chain([&own]))).expect("a branch");
+        let revision = self.random.choice(&branch.pasts).expect("a state").revision;
+        let mut named = catalog
+            .histories
+            .iter()
+            .map(|listed| &listed.id)
+            .filter(|id| branch.histories.contains(*id));
+        let Some(history) = named.next_back().cloned() else { return };
+        let Ok(moments) =
+            Wish { history: Some(history), ..Wish::default() }.moments(&folder, &catalog)
+        else {
+            return;
+        };
+        let Ok(moment) = moments.at_revision(revision, false) else { return };
+        let Ok((snapshot, _)) = moment.write(&folder, &self.new_dir(), &mut |_| Ok(())) else {
+            return;
+        };
+        let (id, entry) = (moment.history.clone(), moment.entry);
+        let mut origin = Parent { id, revision, entry, ..Parent::default() };
+        let names = BTreeSet::from(["m".to_owned()]);
+        let raise = Raise { origin: &origin, name: "m", names, given: None }.choose(&catalog);
+        origin.raise = raise.expect("one member needs no question").0;
+        let disk = Disk::restore(&snapshot, self.new_dir(), origin.raise);
+        origin.write(&disk.dir).expect("writes");
+        let (begin, seen) = (disk.reader.revision(), self.highest_seen(&catalog));
+        assert!(
+            begin > seen,
+            "clients have seen {seen}, and a restore begins at {begin}: {:#?}",
+            self.story
+        );
+        let restored = Cluster::start(
+            disk,
+            self.names(),
+            Branch::new(begin, State::read(&snapshot), self.now),
+        );
+        if is_rehearsal { self.run_beside(restored) } else { self.go_on_as(restored) }
+    }
+
+    /// The highest revision of each branch that has a backup in the place, also if that revision was not saved.
+    fn highest_seen(&mut self, catalog: &Catalog) -> i64 {
+        let own = self.cluster().branch.clone();
+        let is_listed =
+            |branch: &&Branch| catalog.histories.iter().any(|it| branch.histories.contains(&it.id));
+        let listed = self.left.iter().chain(&self.strangers).chain([&own]).filter(is_listed);
+        listed.flat_map(|branch| &branch.pasts).map(|past| past.revision).max().unwrap_or(0)
+    }
+}
