@@ -13,6 +13,7 @@ mod contests;
 mod crash;
 mod full_disk;
 mod golden;
+mod histories;
 mod hostile_clients;
 mod insight;
 mod lab;

@@ -1,0 +1,283 @@
+//! What real members and the commands make of a place with a past: restores, other clusters, a rollback, and the
+//! files of f9b9dbb. The model in crates/backup/tests draws many more such pasts.
+
+use std::fs;
+use std::path::Path;
+
+use kelson_api::etcdserverpb as pb;
+use kelson_testkit::cluster::Cluster;
+use kelson_testkit::eventually;
+use kelson_testkit::member::Member;
+use kelson_tests::programs::kelson_binary;
+use kelson_tests::tools::run;
+
+use crate::backup::{KEYS, put_large};
+use crate::changes::{
+    backed_up, backup, channel, flags, has_backup, has_file, put, restore, saved,
+};
+
+/// The public key of the first of [`KEYS`].
+const PUBLIC_KEY: &str = "age1xj62e50deqexhsknt49ap7km420y0hd6wc0d9d74rl55c3pu6dhs7dck7l";
+
+fn dir() -> tempfile::TempDir {
+    tempfile::tempdir().expect("a directory")
+}
+
+/// The flags for a backup each hour.
+fn hourly(folder: &Path) -> Vec<String> {
+    let mut flags = flags(folder);
+    flags[1] = "--backup-interval=1h".to_owned();
+    flags
+}
+
+fn ctl(server: &Member, line: &str) -> String {
+    run(&kelson_binary(), line.split(' ').chain(["--endpoints", &server.endpoint()])).ok()
+}
+
+/// Restores a member with raised revisions, and starts it.
+fn start_restored(folder: &Path, to: &Path, words: &[&str]) -> Member {
+    backup(
+        "restore",
+        folder,
+        &[&[format!("--data-dir={}", to.display()).as_str()], words].concat(),
+    )
+    .ok();
+    Member::start_on(&kelson_binary(), &hourly(folder), to.to_owned())
+}
+
+#[tokio::test]
+async fn a_second_restore_repeats_no_revision() {
+    let (folder, target) = (dir(), dir());
+    let folder = folder.path();
+    let mut lost = Member::start(&kelson_binary(), &hourly(folder));
+    has_backup(&lost, 1);
+    let moment = put(&channel(&lost), "wanted", 0).await;
+    put(&channel(&lost), "mistake", 0).await;
+    lost.stop();
+    let list = backup("list", folder, &[]).ok();
+    let cluster =
+        list.lines().nth(1).and_then(|line| line.split_whitespace().last()).expect("an id");
+    let mut seen = 0;
+    for (name, moment) in
+        [("first", "--latest".to_owned()), ("second", format!("--to-revision={moment}"))]
+    {
+        let mut server =
+            start_restored(folder, &target.path().join(name), &[&moment, "--cluster", cluster]);
+        eventually("a backup", || server.log().contains("made and verified"));
+        assert_eq!(ctl(&server, "get mistake").is_empty(), name == "second");
+        let first = put(&channel(&server), "new", 0).await;
+        assert!(first > seen, "{first} after {seen}");
+        seen = put(&channel(&server), "new", 0).await;
+        server.stop();
+    }
+    let low = backup(
+        "restore",
+        folder,
+        &["--cluster", cluster, "--revision=1", "--bump-revision=1000000000"],
+    );
+    assert!(low.failure(1).contains(&format!("clients may have seen revision {seen}")));
+}
+
+/// A script may restore and start one member after the other, each with the same words.
+#[tokio::test]
+async fn a_member_that_is_restored_late_gets_the_revision_of_the_others() {
+    let folder = dir();
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &hourly(folder.path()));
+    backed_up(folder.path(), "", 1).await;
+    for index in 0..3 {
+        cluster.kill(index);
+        fs::remove_dir_all(cluster.data_dir(index)).expect("loses the data");
+    }
+    let restore = |cluster: &Cluster, index: usize, choice: &[&str]| {
+        let words = [
+            format!("--name=m{index}"),
+            format!("--data-dir={}", cluster.data_dir(index).display()),
+            format!("--initial-cluster={}", cluster.initial_cluster()),
+            format!("--initial-advertise-peer-urls={}", cluster.peer_url(index)),
+        ];
+        backup("restore", folder.path(), &[&words.each_ref().map(String::as_str), choice].concat())
+    };
+    for index in 0..2 {
+        restore(&cluster, index, &["--revision=1"]).ok();
+    }
+    (0..2).for_each(|index| cluster.spawn(index));
+    backed_up(folder.path(), "", 1_000_000_001).await;
+    let newer = restore(&cluster, 2, &[]).failure(1);
+    assert!(newer.contains("not all members have started since the last restore"), "{newer}");
+    let late = restore(&cluster, 2, &["--revision=1"]);
+    assert!(late.err.contains(": revision 1000000001,"), "{late:?}");
+}
+
+#[tokio::test]
+async fn a_rollback_begins_a_history_and_costs_no_backup() {
+    let (folder, copy) = (dir(), dir());
+    let (folder, copy) = (folder.path(), copy.path().join("data"));
+    let mut flags = flags(folder);
+    flags[2] = "--backup-keep=1".to_owned();
+    let mut server = Member::start(&kelson_binary(), &flags);
+    server.stop();
+    run(Path::new("cp"), [Path::new("-a"), &server.data_dir, &copy]).ok();
+    server.spawn();
+    put(&channel(&server), "lost", 0).await;
+    let lost = put(&channel(&server), "lost", 0).await;
+    has_backup(&server, lost);
+    server.stop();
+    let mut server = Member::start_on(&kelson_binary(), &flags, copy);
+    let new = put(&channel(&server), "new", 0).await;
+    let first = backed_up(folder, "", new).await;
+    backed_up(folder, &first, new).await;
+    server.stop();
+    let list = backup("list", folder, &[]).ok();
+    assert!(list.contains("rolled back from"), "{list}");
+    has_file(folder, &format!("-revision-{lost}.db"));
+    for choice in [&[][..], &["--latest"]] {
+        assert!(backup("restore", folder, choice).failure(1).contains("higher revision"));
+    }
+}
+
+#[tokio::test]
+async fn backups_are_made_and_removed_by_command() {
+    let folder = dir();
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &hourly(folder.path()));
+    backed_up(folder.path(), "", 1).await;
+    let follower =
+        format!("--endpoints=127.0.0.1:{}", cluster.client_port((cluster.leader().await + 1) % 3));
+    let mut history = String::new();
+    for _ in 0..3 {
+        let revision = put(&cluster.channel(0), "key", 0).await;
+        let said = run(&kelson_binary(), ["backup", "now", &follower]).ok();
+        assert!(said.contains(&format!("-revision-{revision} of history ")), "{said}");
+        history = said.split_whitespace().last().expect("an id").to_owned();
+    }
+    (0..3).for_each(|index| cluster.kill(index));
+    let count = || backup("list", folder.path(), &[]).ok().matches("  yes  ").count();
+    backup("prune", folder.path(), &[]).failure(2);
+    let said = backup("prune", folder.path(), &["--keep=2", "--dry-run"]).ok();
+    assert!(said.contains("would remove 2 of 4 backups") && count() == 4, "{said}");
+    backup("prune", folder.path(), &["--keep=0"]).ok();
+    assert_eq!(count(), 1);
+    backup("verify", folder.path(), &[]).ok();
+    backup("prune", folder.path(), &["--all", "--history-id", &history]).ok();
+    assert_eq!(count(), 0);
+}
+
+#[tokio::test]
+async fn only_root_may_ask_for_a_backup() {
+    let server = Member::start(&kelson_binary(), &[]);
+    let now = |user: &str| {
+        run(&kelson_binary(), ["backup", "now", user, "--endpoints", &server.endpoint()])
+    };
+    for line in ["user add root:r", "user grant-role root root", "user add other:o", "auth enable"]
+    {
+        ctl(&server, line);
+    }
+    assert!(now("--user=other:o").failure(1).contains("permission denied"));
+    assert!(now("--user=root:r").failure(1).contains("it has no --backup-to"));
+}
+
+#[tokio::test]
+async fn members_need_no_secret_key() {
+    let (folder, target) = (dir(), dir());
+    let key_flag = |name: &str, key: &str| {
+        fs::write(target.path().join(name), key).expect("writes");
+        format!("--backup-key-file={}", target.path().join(name).display())
+    };
+    let (public, secret) = (key_flag("public", PUBLIC_KEY), key_flag("secret", KEYS[0]));
+    let flags = [hourly(folder.path()), vec![public.clone()]].concat();
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &flags);
+    eventually("a backup", || backup("list", folder.path(), &[&secret]).ok().contains("  yes  "));
+    let leader = cluster.leader().await;
+    let other = cluster.channel((leader + 1) % 3);
+    let before = put(&other, "before", 0).await;
+    cluster.kill(leader);
+    has_file(folder.path(), &format!("-until-{}-", put(&other, "after", 0).await));
+    let refused = backup("restore", folder.path(), &[&public]).failure(1);
+    assert!(refused.contains("encrypted for another key"), "{refused}");
+    backup("verify", folder.path(), &[&secret]).ok();
+    let to = format!("--data-dir={}", target.path().join("data").display());
+    backup("restore", folder.path(), &[&secret, &to, &format!("--to-revision={before}")]).ok();
+}
+
+/// The program `age` of Debian, which `.ci/run` installs.
+#[tokio::test]
+async fn age_opens_a_backup_of_many_chunks() {
+    let (folder, target) = (dir(), dir());
+    let (keys, plain) = (target.path().join("keys"), target.path().join("plain"));
+    fs::write(&keys, KEYS[0]).expect("writes");
+    let key_flag = format!("--backup-key-file={}", keys.display());
+    let mut server =
+        Member::start(&kelson_binary(), &[flags(folder.path()), vec![key_flag]].concat());
+    let revision = put_large(&server).await;
+    has_backup(&server, revision);
+    server.stop();
+    let file = has_file(folder.path(), &format!("-revision-{revision}.db.zst.age"));
+    run(
+        Path::new("age"),
+        [Path::new("-d"), Path::new("-i"), &keys, Path::new("-o"), &plain, &file],
+    )
+    .ok();
+    assert!(fs::metadata(&plain).expect("it is there").len() > 1 << 20);
+    // Without a key, `verify` now reads what age has made of it.
+    let name = file.with_extension("");
+    let alone = dir();
+    fs::copy(plain, alone.path().join(name.file_name().expect("a name"))).expect("copies");
+    let record = name.with_extension("").with_extension("json");
+    fs::copy(&record, alone.path().join(record.file_name().expect("a name"))).expect("copies");
+    backup("verify", alone.path(), &[]).ok();
+}
+
+#[tokio::test]
+async fn a_moment_has_its_users_and_a_lease_its_time() {
+    let (folder, target) = (dir(), dir());
+    let mut server = Member::start(&kelson_binary(), &hourly(folder.path()));
+    has_backup(&server, 1);
+    let request = pb::LeaseGrantRequest { ttl: 86_400, id: 7 };
+    pb::lease_client::LeaseClient::new(channel(&server))
+        .lease_grant(request)
+        .await
+        .expect("a lease");
+    ctl(&server, "user add alice:a");
+    let moment = put(&channel(&server), "key", 7).await;
+    for line in ["user delete alice", "user add bob:b", "lease revoke 7"] {
+        ctl(&server, line);
+    }
+    saved(folder.path(), moment + 1).await;
+    server.stop();
+    for (choice, user) in [
+        (format!("--to-revision={moment}"), "alice\n"),
+        ("--before-delete=key".to_owned(), "bob\n"),
+    ] {
+        let server = Member::start_on(
+            &kelson_binary(),
+            &[],
+            restore(folder.path(), target.path(), &[&choice]),
+        );
+        assert_eq!(ctl(&server, "user list"), user);
+        assert!(ctl(&server, "lease timetolive 7").contains("TTL(86400s)"));
+    }
+}
+
+/// tests/samples/README.md says what was written to them.
+#[tokio::test]
+async fn the_sample_folders_restore_to_a_moment() {
+    for name in ["backups-f9b9dbb", "backups-with-histories"] {
+        let (folder, target) = (dir(), dir());
+        let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("samples").join(name).join(".");
+        run(Path::new("cp"), [Path::new("-r"), &sample, folder.path()]).ok();
+        let keys = target.path().join("keys");
+        fs::write(&keys, KEYS[0]).expect("writes");
+        let key_flag = format!("--backup-key-file={}", keys.display());
+        backup("verify", folder.path(), &[&key_flag]).ok();
+        let data_dir = target.path().join("data");
+        let to = format!("--data-dir={}", data_dir.display());
+        backup("restore", folder.path(), &[&key_flag, &to, "--before-delete=b"]).ok();
+        let flags = [hourly(folder.path()), vec![key_flag.clone()]].concat();
+        let mut server = Member::start_on(&kelson_binary(), &flags, data_dir);
+        assert_eq!(ctl(&server, "get a z"), "a\ntwo\nb\nleased\n");
+        assert_eq!(ctl(&server, "user list"), "alice\n");
+        has_backup(&server, 1_000_000_004);
+        server.stop();
+        let list = backup("list", folder.path(), &[&key_flag]).ok();
+        assert!(list.contains("revisions 1 to 5,") && list.contains(" at revision 4, "), "{list}");
+    }
+}
