@@ -2,7 +2,7 @@
 //! go.sum files pin all sources. The results stay below target/.
 //!
 //! - `cargo xtask peers` builds etcd, etcdctl, etcdutl, benchmark, older releases of etcd and
-//!   etcdctl, and the S3 gateway versitygw in target/peers/bin.
+//!   etcdctl, and the S3 gateway versitygw in target/peers/bin, and installs SeaweedFS there.
 //! - `kube` builds kube-apiserver with the same functions.
 //!
 //! Each binary has a stamp file with module, version and Go release. If the stamp still matches,
@@ -92,8 +92,25 @@ pub(crate) fn ensure_newest() -> Result<PathBuf, String> {
 
 /// Like [`ensure`], but also builds the load generator.
 fn ensure_all() -> Result<PathBuf, String> {
-    ensure_these(&PROGRAMS)?;
+    ensure_with_seaweedfs()?;
     ensure_these(&[BENCHMARK])
+}
+
+/// Like [`ensure`], with the second S3 gateway. It comes from conda-forge, because it takes long to build.
+pub(crate) fn ensure_with_seaweedfs() -> Result<(), String> {
+    let (link, home) = (ensure()?.join("weed"), root().join("target/peers/seaweedfs"));
+    if link.exists() {
+        return Ok(());
+    }
+    let mut install = Command::new("micromamba");
+    install
+        .args(["create", "--yes", "--channel=conda-forge", "seaweedfs=4.18", "--prefix"])
+        .arg(&home);
+    capture(&mut install).map_err(|error| {
+        format!("{error}: install micromamba, or put `weed` at {}", link.display())
+    })?;
+    std::os::unix::fs::symlink(home.join("bin/weed"), &link)
+        .map_err(|e| format!("make {}: {e}", link.display()))
 }
 
 /// Builds only etcd and its load generator.

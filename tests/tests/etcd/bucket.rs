@@ -1,5 +1,6 @@
 //! Scheduled backups in a bucket. The gateway versitygw serves one, and keeps its objects as files. They
-//! survive the death of the leader and of the gateway during an upload.
+//! survive the death of the leader and of the gateway during an upload. Buckets with Object Lock are also tried
+//! on SeaweedFS.
 
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -14,6 +15,7 @@ use kelson_tests::tools::{Said, peer, run};
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use serde_json::Value;
+use sha2::{Digest, Sha256};
 use tonic::transport::Channel;
 
 const KEY_ID: &str = "tester";
@@ -45,6 +47,98 @@ impl Gateway {
         command.arg("posix").arg(self.dir.path()).stdout(Stdio::null());
         self.process = Some(command.spawn().expect("start versitygw"));
         wait("versitygw does not listen", || TcpStream::connect(&port).ok()).await;
+    }
+
+    /// Starts either gateway with a bucket that has versions, and locks each of them for a day.
+    async fn locked(program: &str) -> Gateway {
+        let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
+        let mut command = Command::new(peer(program));
+        if program == "weed" {
+            command.args([
+                "server",
+                "-s3",
+                "-dir=.",
+                "-ip=127.0.0.1",
+                "-ip.bind=127.0.0.1",
+                "-master.telemetry=false",
+            ]);
+            command.args([
+                "-master.volumeSizeLimitMB=64",
+                "-s3.port.iceberg=0",
+                &format!("-s3.port={port}"),
+            ]);
+            let ports = ["master.port", "volume.port", "filer.port"]
+                .map(|name| [name.to_owned(), format!("{name}.grpc")]);
+            let ports = ports.into_iter().flatten().chain(["s3.port.grpc".to_owned()]);
+            command.args(ports.map(|name| format!("-{name}={}", free_port())));
+            command.env("AWS_ACCESS_KEY_ID", KEY_ID).env("AWS_SECRET_ACCESS_KEY", SECRET);
+        } else {
+            let [data, versions] = ["data", "versions"].map(|name| dir.path().join(name));
+            [&data, &versions]
+                .map(std::fs::create_dir)
+                .into_iter()
+                .for_each(|made| made.expect("a directory"));
+            command.args([
+                "--quiet",
+                "--port",
+                &format!("127.0.0.1:{port}"),
+                "--access",
+                KEY_ID,
+                "--secret",
+                SECRET,
+            ]);
+            command.args(["posix", "--versioning-dir"]).args([versions, data]);
+        }
+        let process =
+            command.current_dir(dir.path()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        let gateway = Gateway { dir, port, process: Some(process.expect("start the gateway")) };
+        wait("the gateway does not listen", || TcpStream::connect(("127.0.0.1", port)).ok()).await;
+        let lock = "x-amz-bucket-object-lock-enabled: true";
+        wait("no bucket", || gateway.request("PUT", "", "", lock)).await;
+        let rule = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
+                    <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
+        // That of `rule`.
+        gateway
+            .request("PUT", "?object-lock=", rule, "Content-MD5: bAtV4GhRHjlhyrqo+OfhYg==")
+            .expect("a default retention");
+        gateway
+    }
+
+    /// Sends a signed request about the bucket. Returns the answer if it succeeds.
+    fn request(&self, method: &str, query: &str, body: &str, header: &str) -> Option<String> {
+        let digest =
+            format!("x-amz-content-sha256: {}", kelson_testkit::hex(&Sha256::digest(body)));
+        let (url, user) = (
+            format!("http://127.0.0.1:{}/backups{query}", self.port),
+            format!("{KEY_ID}:{SECRET}"),
+        );
+        let words = [
+            "-sS",
+            "--fail-with-body",
+            "--noproxy",
+            "*",
+            "--aws-sigv4",
+            "aws:amz:us-east-1:s3",
+            "-u",
+            &user,
+        ];
+        let words = words.into_iter().chain([
+            "-X",
+            method,
+            "-H",
+            &digest,
+            "-H",
+            header,
+            "--data-binary",
+            body,
+            &url,
+        ]);
+        let output = Command::new("curl").args(words).output().expect("run curl");
+        let answer = String::from_utf8_lossy(&output.stdout).into_owned();
+        if !output.status.success() {
+            println!("{method} {url}: {answer}");
+        }
+        output.status.success().then_some(answer)
     }
 
     fn kill(&mut self) {
@@ -244,5 +338,37 @@ async fn any_moment_comes_back_from_the_bucket() {
                 "{found} instead of {hash} at {revision}"
             );
         }
+    }
+}
+
+#[tokio::test]
+async fn a_bucket_with_object_lock_takes_backups_and_lets_old_ones_go() {
+    for program in ["versitygw", "weed"] {
+        let gateway = Gateway::locked(program).await;
+        let mut cluster = gateway.cluster(&["--backup-keep=1", "--backup-lag=1s"]);
+        let mut last = 0;
+        for index in 0..VALUES {
+            let value = std::iter::repeat_with(|| fastrand::u8(..)).take(VALUE_LEN).collect();
+            last = put(cluster.channel(0), &format!("key{index}"), value).await;
+        }
+        let endpoint = format!("--endpoints=127.0.0.1:{}", cluster.client_port(0));
+        run(&kelson_binary(), ["backup", "now", &endpoint]).ok();
+        let later = put(cluster.channel(0), "later", b"v".to_vec()).await;
+        let from = "--from=s3://backups/etcd";
+        let list = || gateway.kelson(SECRET, &["list", from]).ok();
+        let list = wait("no changes", || {
+            Some(list()).filter(|it| it.contains(&format!(" {last} to {later},")))
+        })
+        .await;
+        assert_eq!(list.matches("  yes  ").count(), 1, "{program}: {list}");
+        (0..3).for_each(|index| cluster.kill(index));
+        let versions =
+            gateway.request("GET", "?versions=", "", "Accept: */*").expect("the versions");
+        assert!(versions.contains("<DeleteMarker>"), "{program}: {versions}");
+        let target = tempfile::tempdir().expect("a directory");
+        let data_dir = format!("--data-dir={}", target.path().join("data").display());
+        let said = gateway.kelson(SECRET, &["restore", from, "--latest", &data_dir]);
+        assert!(said.err.contains(&format!("restoring revision {later}:")), "{program}: {said:?}");
+        said.ok();
     }
 }

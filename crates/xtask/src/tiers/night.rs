@@ -21,8 +21,9 @@ use crate::{dist, kube, operator, pasts, sabotage};
 const WITH_SHIM: &str = "test(/^(clock|cluster_disk|moments)::/) & package(kelson-tests)";
 
 /// The long forms of tests that also have short ones.
-const LONG: [(&str, &str); 4] = [
+const LONG: [(&str, &str); 5] = [
     ("CI", "1"),
+    ("KELSON_BACKUP_SEEDS", "1..1001"),
     ("KELSON_DRILLS", "all"),
     ("KELSON_FUZZ_SECONDS", "60"),
     ("KELSON_MIXED_SECONDS", "300"),
@@ -92,7 +93,7 @@ fn words(texts: &[&str]) -> Vec<String> {
 }
 
 fn tests(server: &Path, filter: &str) -> Result<(), String> {
-    peers::ensure()?;
+    peers::ensure_with_seaweedfs()?;
     run_command(nextest::command("night", server)?.args(["--filterset", filter]).envs(LONG))
 }
 
