@@ -14,7 +14,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 )
 
-// The store goes back to an earlier moment under a running apiserver. An informer has seen the later
+// The store goes back to an earlier moment under a running apiserver, twice. An informer has seen the later
 // changes, and must end with what is in the store.
 func TestKubeRestoreToAMoment(t *testing.T) {
 	const namespace = "shop"
@@ -32,7 +32,7 @@ func TestKubeRestoreToAMoment(t *testing.T) {
 		must(t, err, "create "+name)
 		return made.ResourceVersion
 	}
-	create("deleted-later")
+	earlier := create("deleted-later")
 	moment := create("changed-later")
 	create("created-later")
 	must(t, api.Delete(background(), "deleted-later", metav1.DeleteOptions{}), "delete")
@@ -40,6 +40,22 @@ func TestKubeRestoreToAMoment(t *testing.T) {
 	must(t, err, "update")
 	f.waitEqual(t, w, namespace)
 
+	// The second restore must not hand out the revisions of the first one again.
+	for round, want := range []struct {
+		moment string
+		keys   int
+	}{{moment, 3}, {earlier, 2}} {
+		restore(t, w, backups, want.moment)
+		create("new-" + strconv.Itoa(round))
+		informerEqualsStore(t, w, f, namespace, want.moment, want.keys)
+		if out, err := exec.Command(w.storeBinary, "backup", "now", "--endpoints="+w.members[0].url()).CombinedOutput(); err != nil {
+			t.Fatalf("make a backup: %v: %s", err, out)
+		}
+	}
+}
+
+// Puts the state at a revision in the place of the only member's data.
+func restore(t *testing.T, w *world, backups, moment string) {
 	m := w.members[0]
 	dataDir := filepath.Join(w.dir, m.name)
 	eventually(t, "the moment is restored", func(context.Context) error {
@@ -57,12 +73,14 @@ func TestKubeRestoreToAMoment(t *testing.T) {
 	must(t, w.startMember(m), "start on them")
 	w.waitStore(t)
 	w.waitAPIServer(t)
-	create("new")
+}
 
+// The first key of the namespace must have been written at the moment.
+func informerEqualsStore(t *testing.T, w *world, f *follower, namespace, moment string, keys int) {
 	const prefix = "/registry/configmaps/"
 	stored, err := w.etcd.Get(background(), prefix+namespace+"/", clientv3.WithPrefix())
 	must(t, err, "read the store")
-	if len(stored.Kvs) != 3 || strconv.FormatInt(stored.Kvs[0].ModRevision, 10) != moment {
+	if len(stored.Kvs) != keys || strconv.FormatInt(stored.Kvs[0].ModRevision, 10) != moment {
 		t.Fatalf("the store is not at revision %s: %v", moment, stored.Kvs)
 	}
 	eventually(t, "the informer has what the store has", func(context.Context) error {
