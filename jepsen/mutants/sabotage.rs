@@ -83,6 +83,15 @@ const VARIANTS: &[(&str, u8, &str)] = &[
     ("removal-for-kelson", 30, "while no etcd answers, a removal is written in a form that etcd cannot take"),
     ("change-forgotten", 30, "a kill makes a member forget that a change of members is committed"),
     ("leaving-unasked", 30, "a candidate does not ask the voter that an open change removes"),
+    ("history-guessed", 31, "of two clusters with one id, a restore takes the last one"),
+    ("pause-ignored", 31, "a time at which no leader noted the position gets another state"),
+    ("later-tables", 31, "a moment has the leases and users of the end of its block"),
+    ("rollback-unseen", 31, "a cluster that was rolled back goes on in its history"),
+    ("fixed-raise", 32, "each restore raises the revision by the same number"),
+    ("gap-unseen", 33, "no backup follows a gap in the changes"),
+    ("newest-by-clock", 33, "retention takes the backup with the latest time for the newest"),
+    ("plain-trial", 34, "an encrypted backup is unpacked in its folder"),
+    ("folder-waited-for", 35, "a backup waits for a folder that hangs"),
 ];
 
 static CHOSEN: OnceLock<Result<Option<&'static str>, String>> = OnceLock::new();

@@ -121,7 +121,7 @@ fn copy() -> (PathBuf, PathBuf) {
     (dir.join("source"), dir.join("build"))
 }
 
-/// Builds the integration tests, and those of the storage crate that has the variants. Returns
+/// Builds the integration tests, and those of the crates that have the variants. Returns
 /// their executables by name.
 fn executables(root: &Path) -> Result<BTreeMap<String, PathBuf>, String> {
     let mut cargo = Command::new("cargo");
@@ -129,9 +129,14 @@ fn executables(root: &Path) -> Result<BTreeMap<String, PathBuf>, String> {
     let members = ["--workspace", "--exclude=kelson-benches", "--test=members"];
     let mut found = built(cargo.current_dir(root), &members, "")?;
     let (source, target) = copy();
-    let mut cargo = Command::new("cargo");
-    cargo.current_dir(source).env("CARGO_TARGET_DIR", target);
-    found.extend(built(&mut cargo, &["--package=kelson-storage"], "storage/")?);
+    let model = ["--package=kelson-backup", "--test=model"];
+    for (selection, prefix) in
+        [(&["--package=kelson-storage"][..], "storage/"), (&model, "backup/")]
+    {
+        let mut cargo = Command::new("cargo");
+        cargo.current_dir(&source).env("CARGO_TARGET_DIR", &target);
+        found.extend(built(&mut cargo, selection, prefix)?);
+    }
     Ok(found)
 }
 
@@ -257,6 +262,11 @@ impl Runner {
                 command.current_dir(copy().0.join("crates/storage"));
                 command
             }
+            Test::Model(seeds) => {
+                let mut command = Command::new(program("backup/test/model".into())?);
+                command.env("KELSON_BACKUP_SEEDS", seeds);
+                command
+            }
             Test::Jepsen(words) => {
                 let mut command = Command::new(std::env::current_exe()?);
                 command.args(*words).arg("--bin").arg(&self.bin);
@@ -277,6 +287,7 @@ fn name(test: &Test) -> String {
         Test::Script(script) => format!("golden {script}"),
         Test::Cargo(file, name) => format!("{file} {name}"),
         Test::Storage(file, name) => format!("storage {file} {name}"),
+        Test::Model(seeds) => format!("backup model {seeds}"),
         Test::Jepsen(words) => format!("jepsen {}", words.join(" ")),
         Test::Sim(words) => format!("kelson-sim {}", words.join(" ")),
     }

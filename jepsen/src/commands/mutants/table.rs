@@ -12,6 +12,8 @@ pub(crate) enum Test {
     /// A test of the storage crate with the variants: module and name. An empty module
     /// means the crate's unit tests.
     Storage(&'static str, &'static str),
+    /// The model of backups with the variants, on these seeds.
+    Model(&'static str),
     /// A `jepsen` command.
     Jepsen(&'static [&'static str]),
     /// A command of the simulation with the variants.
@@ -38,9 +40,10 @@ const TRANSFER: Test = Test::Cargo("promises", "watches_and_leases_go_through_a_
 const FENCED: Test = Test::Cargo("promises", "a_former_holder_of_a_lock_is_fenced_off");
 const THIN: Test = Test::Jepsen(&["storm", "--only", "thin-follower", "--seconds", "10"]);
 const DELAY: Test = Test::Jepsen(&["smoke", "--only", "delay-50-ms", "--seconds", "8"]);
+const SEEDS: &str = "1..41";
 
 /// All variants, in the order of the claims.
-pub(crate) const MUTANTS: [Mutant; 66] = [
+pub(crate) const MUTANTS: [Mutant; 75] = [
     of("local-reads", ALONE),
     of("late-readers", THIN),
     // With real processes this would need a busy machine and luck.
@@ -159,4 +162,16 @@ pub(crate) const MUTANTS: [Mutant; 66] = [
     of("removal-for-kelson", Test::Sim(&["mixed", "--seeds", "3..4"])),
     of("change-forgotten", Test::Sim(&["mixed", "--seeds", "4..5"])),
     of("leaving-unasked", Test::Sim(&["mixed", "--seeds", "5..6"])),
+    of("history-guessed", Test::Model(SEEDS)),
+    of("pause-ignored", Test::Model(SEEDS)),
+    of("later-tables", Test::Model(SEEDS)),
+    of("rollback-unseen", Test::Model(SEEDS)),
+    of("fixed-raise", Test::Model(SEEDS)),
+    of("gap-unseen", Test::Model(SEEDS)),
+    of("newest-by-clock", Test::Model(SEEDS)),
+    of("plain-trial", Test::Cargo("backup", "no_plain_text_ever_lies_beside_encrypted_backups")),
+    of(
+        "folder-waited-for",
+        Test::Cargo("backup", "a_hanging_folder_is_reported_and_holds_no_compaction"),
+    ),
 ];
