@@ -239,6 +239,11 @@ impl Cluster {
         });
         self.branch.last().is_saved |= has_read;
         let Ok(seen) = seen else { return false };
+        let is_there =
+            folder.list().expect("lists").iter().any(|found| {
+                found.record.as_ref().is_some_and(|it| it.name() == seen.newest.name())
+            });
+        assert!(is_there, "the newest backup is gone: {seen:?}");
         self.branch.histories.insert(seen.history.clone());
         self.history = seen.history;
         true
