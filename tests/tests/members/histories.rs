@@ -281,3 +281,36 @@ async fn the_sample_folders_restore_to_a_moment() {
         assert!(list.contains("revisions 1 to 5,") && list.contains(" at revision 4, "), "{list}");
     }
 }
+
+/// Both lives of the member delete the same key in the last revision that is saved.
+#[tokio::test]
+async fn a_rollback_that_passes_the_saved_end_is_not_joined_to_it() {
+    for key in [KEYS[0], PUBLIC_KEY] {
+        let (top, target) = (dir(), dir());
+        let [folder, away, copy, keys] =
+            ["place", "away", "copy", "keys"].map(|name| top.path().join(name));
+        fs::create_dir(&folder).expect("a folder");
+        fs::write(&keys, key).expect("writes");
+        let flags =
+            [hourly(&folder), vec![format!("--backup-key-file={}", keys.display())]].concat();
+        let mut server = Member::start(&kelson_binary(), &flags);
+        has_backup(&server, 1);
+        ctl(&server, "put gone x");
+        server.stop();
+        run(Path::new("cp"), [Path::new("-a"), &server.data_dir, &copy]).ok();
+        server.spawn();
+        ["put lost x", "del gone"].iter().for_each(|line| drop(ctl(&server, line)));
+        server.stop();
+        fs::rename(&folder, &away).expect("takes it away");
+        let mut server = Member::start_on(&kelson_binary(), &flags, copy);
+        ["put new x", "del gone", "put later x"].iter().for_each(|line| drop(ctl(&server, line)));
+        fs::rename(&away, &folder).expect("brings it back");
+        has_backup(&server, 5);
+        server.stop();
+        fs::write(&keys, KEYS[0]).expect("writes");
+        let to = format!("--data-dir={}", target.path().display());
+        backup("restore", &folder, &["--latest", &to, &flags[flags.len() - 1]]).ok();
+        let server = Member::start_on(&kelson_binary(), &[], target.path().to_owned());
+        assert_eq!(ctl(&server, "get a z"), "later\nx\nnew\nx\n");
+    }
+}

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use kelson_api::Message;
 use kelson_api::authpb::{Role, User};
-use kelson_storage::{Position, Row, TableChange};
+use kelson_storage::{Position, Reader, Row, TableChange};
 use sha2::{Digest, Sha256};
 
 use crate::error::BackupError;
@@ -78,9 +78,20 @@ pub struct Seal {
     /// Of leases, users and roles.
     #[prost(fixed64, tag = "2")]
     pub tables: u64,
+    /// The hash chain of the log, which covers all earlier changes; `None` if the member no longer had it.
+    #[prost(fixed64, optional, tag = "3")]
+    pub log: Option<u64>,
+    /// The entry after which that chain begins.
+    #[prost(uint64, tag = "4")]
+    pub log_since: u64,
 }
 
 impl Seal {
+    pub(super) fn new(reader: &Reader, at: Position, rows: Option<u64>, tables: u64) -> Self {
+        let log = reader.chain_at(at.entry).filter(|_| at.entry > 0);
+        Self { rows, tables, log, log_since: reader.chain_since() }
+    }
+
     /// The digest of those rows that have this revision.
     pub(super) fn of_rows(rows: &[Row], revision: i64) -> u64 {
         let rows = rows.iter().filter(|row| row.key.main == revision);
@@ -88,12 +99,13 @@ impl Seal {
         digest.finalize()[..8].iter().fold(0, |number, byte| (number << 8) | u64::from(*byte))
     }
 
-    pub(super) fn has_other_rows(&self, other: &Self) -> bool {
-        self.rows.zip(other.rows).is_some_and(|(own, other)| own != other)
+    pub(super) fn has_other_past(&self, other: &Self) -> bool {
+        let logs = self.log.zip(other.log).filter(|_| self.log_since == other.log_since);
+        self.rows.zip(other.rows).into_iter().chain(logs).any(|(own, other)| own != other)
     }
 
     pub(super) fn differs(&self, other: &Self) -> bool {
-        self.has_other_rows(other) || self.tables != other.tables
+        self.has_other_past(other) || self.tables != other.tables
     }
 }
 

@@ -50,7 +50,14 @@ impl Start {
         let rows = reader.rows_after(at.revision - 1, 0).map_err(BackupError::state)?.0;
         // A compaction to exactly this revision may have removed its deletions.
         let rows = (at.revision > reader.compacted()).then(|| Seal::of_rows(&rows, at.revision));
-        Ok(Some(Self { at, seal: Seal { rows, tables }, pin, tables_from, file: None, mark: None }))
+        Ok(Some(Self {
+            at,
+            seal: Seal::new(reader, at, rows, tables),
+            pin,
+            tables_from,
+            file: None,
+            mark: None,
+        }))
     }
 }
 
@@ -67,8 +74,13 @@ pub(super) fn fit(
         file.blocks(place).and_then(|mut blocks| blocks.try_fold(None, |_, it| it.map(Some)));
     let last = match last {
         Ok(Some(block)) if block.to() == file.to => Some(block),
-        // A restore compares the seals then, because it has the secret.
-        Err(error) if error.is_other_key() && place.keys().is_some_and(|keys| keys.is_public()) => {
+        // A restore compares the seals then, because it has the secret. A member that is alone gets here only
+        // at its start, which may follow a rollback.
+        Err(error)
+            if error.is_other_key()
+                && reader.members().len() > 1
+                && place.keys().is_some_and(|keys| keys.is_public()) =>
+        {
             None
         }
         Err(error) if !error.is_lasting() => return Err(error),
@@ -77,7 +89,7 @@ pub(super) fn fit(
     let seal = last.as_ref().and_then(|block| block.last_seal);
     let is_in_journal = start.tables_from == start.at;
     if seal.is_some_and(|seal| {
-        seal.has_other_rows(&start.seal) || is_in_journal && seal.differs(&start.seal)
+        seal.has_other_past(&start.seal) || is_in_journal && seal.differs(&start.seal)
     }) {
         return Ok(Fit::Differs);
     }

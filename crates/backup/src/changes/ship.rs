@@ -169,14 +169,10 @@ impl Shipper {
         let to = if last < until.revision { Position::at(last).max(self.saved) } else { until };
         rows.retain(|row| row.key.main <= to.revision);
         let (from, end) = (self.saved.max(self.tables_from), to.max(self.tables_from));
-        let seal = Seal {
-            rows: if rows.is_empty() {
-                self.seal.rows
-            } else {
-                Some(Seal::of_rows(&rows, to.revision))
-            },
-            tables: self.reader.tables_digest(end).ok_or_else(gap)?,
-        };
+        let digest =
+            if rows.is_empty() { self.seal.rows } else { Some(Seal::of_rows(&rows, to.revision)) };
+        let seal =
+            Seal::new(&self.reader, to, digest, self.reader.tables_digest(end).ok_or_else(gap)?);
         let compacted = self.reader.compacted();
         let changed = |Row { key, tombstone, kv }| ChangedRow {
             revision: key.main,
