@@ -20,6 +20,8 @@ pub(super) struct Deletion {
     pub(super) first: (i64, Option<UtcTime>),
     /// Those at which it ended.
     pub(super) last: (i64, Option<UtcTime>),
+    /// The changes begin, or have a gap, shortly before it: it may have begun earlier.
+    pub(super) is_open: bool,
     /// The key that was deleted last, for people.
     key: String,
     count: u64,
@@ -41,11 +43,11 @@ impl Deletion {
             let blocks = file.blocks(place)?.collect::<Result<Vec<_>, _>>()?;
             for block in blocks.into_iter().rev() {
                 let ended = block.marks.last().and_then(Mark::utc);
-                if found
-                    .as_ref()
-                    .is_some_and(|found| block.last < unread || found.begins_after(ended))
-                {
+                if found.as_ref().is_some_and(|found| found.begins_after(ended)) {
                     return Ok(found);
+                }
+                if found.is_some() && block.last < unread {
+                    return Ok(found.map(|found| Self { is_open: true, ..found }));
                 }
                 // Not beyond the name, because the moments are made from the names.
                 let until = unread.min(file.to.revision);
@@ -59,7 +61,8 @@ impl Deletion {
                     match &mut found {
                         None if row.tombstone => {
                             let key = kv.key.escape_ascii().to_string();
-                            found = Some(Self { first: at, last: at, key, count: 1 });
+                            found =
+                                Some(Self { first: at, last: at, key, count: 1, is_open: false });
                         }
                         None => {}
                         Some(later) if later.begins_after(at.1) => return Ok(found),
@@ -77,7 +80,7 @@ impl Deletion {
                 unread = unread.min(block.after);
             }
         }
-        Ok(found)
+        Ok(found.map(|found| Self { is_open: true, ..found }))
     }
 
     /// Whether what happened at an earlier time is too long before it to belong to it.

@@ -377,7 +377,30 @@ impl<'a> Moments<'a> {
                      the moments that can be restored"
                 )));
             };
-            return Ok((moment, deletion.to_string()));
+            let own = self
+                .lines
+                .iter()
+                .filter(|other| other.history == line.history)
+                .flat_map(Line::runs);
+            let mut runs =
+                Vec::from_iter(own.map(|(base, reached, _)| (base.at.revision, reached.revision)));
+            runs.sort_unstable();
+            let known = runs.iter().fold(deletion.last.0, |known, run| {
+                if run.0 <= known { known.max(run.1) } else { known }
+            });
+            let doubt = if runs.iter().any(|run| run.0 > known) {
+                format!(
+                    "a later deletion may be among the changes that are missing after revision {known}"
+                )
+            } else if deletion.is_open && runs.iter().any(|run| run.1 < deletion.first.0) {
+                "the series may have begun before the changes that were read".to_owned()
+            } else {
+                return Ok((moment, deletion.to_string()));
+            };
+            let before = moment.revision;
+            return Err(MomentError::Unknown(format!(
+                "{deletion}, but {doubt}: choose --to-revision {before}, or another moment"
+            )));
         }
         let kind = if is_prefix { "a key with the prefix" } else { "the key" };
         let key = key.escape_ascii();
@@ -501,6 +524,23 @@ mod tests {
         assert!(text.contains(", and 2 more with the prefix since revision 130 at "), "{text}");
         assert_eq!(before(&[deleted(170), (175, "made"), deleted(185), deleted(195)]).0, 184);
         assert_eq!(before(&[deleted(170), deleted(185), (195, "made")]).0, 169);
+    }
+
+    #[test]
+    fn a_deletion_beside_a_gap_is_a_question() {
+        let before = |later: &[i64], is_prefix| {
+            let dir = tempfile::tempdir().expect("a directory");
+            let folder = at(dir.path());
+            save(&folder, (10, 20), X, &[19]);
+            save(&folder, (30, 40), Y, later);
+            let backups = [found(10, X), found(30, Y)];
+            let moments = Moments::new(&folder, &backups).expect("reads");
+            let found = moments.before_delete(b"k", is_prefix);
+            found.map(|(moment, _)| moment.revision).map_err(|error| error.to_string())
+        };
+        assert!(before(&[], false).expect_err("a doubt").contains("missing after revision 20"));
+        assert!(before(&[31, 32], true).expect_err("a doubt").contains("may have begun before"));
+        assert_eq!((before(&[31, 32], false), before(&[35], true)), (Ok(31), Ok(34)));
     }
 
     #[test]
