@@ -13,6 +13,10 @@ use serde::{Deserialize, Serialize};
 use super::error::BackupError;
 use super::utc::UtcTime;
 
+/// A restore raises by a multiple of this. No cluster writes half as much between two backups. It is what
+/// etcd's documentation recommends.
+pub const RAISE: u64 = 1_000_000_000;
+
 /// How a history began. It never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {

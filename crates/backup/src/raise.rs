@@ -5,11 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::changes::{Catalog, Listed};
-use super::history::{Cause, Parent};
-
-/// A restore raises by a multiple of this. No cluster writes half as much between two backups. It is what
-/// etcd's documentation recommends.
-pub const RAISE: u64 = 1_000_000_000;
+use super::history::{Cause, Parent, RAISE};
 
 /// The restore of one member.
 #[derive(Debug)]
@@ -45,7 +41,12 @@ impl Raise<'_> {
                 && !listed.members.contains(self.name)
         });
         let joins = joins.map(|(_, parent)| parent.raise);
-        let seen = catalog.relatives(id).map(|listed| listed.end.revision).max();
+        let own = catalog.histories.iter().find(|listed| listed.id == *id);
+        let twins = catalog
+            .histories
+            .iter()
+            .filter(|it| own.is_some_and(|own| own.cluster_id == it.cluster_id));
+        let seen = catalog.relatives(id).chain(twins).map(|listed| listed.end.revision).max();
         match (self.given, begun) {
             (Some(given), _) if Some(given) == joins => Ok((given, true)),
             (Some(given), _) if given <= distance(seen) => Err(format!(

@@ -8,7 +8,7 @@ use kelson_storage::Position;
 use super::file::{ChangeFile, files, reach};
 use crate::error::BackupError;
 use crate::folder::{Backup, Folder};
-use crate::history::{Cause, End, History};
+use crate::history::{Cause, End, History, RAISE};
 use crate::place::Place;
 
 /// Backups, changes and their histories.
@@ -35,6 +35,8 @@ pub struct Listed {
     pub data_dirs: BTreeSet<String>,
     /// The members that its backups name.
     pub members: BTreeSet<String>,
+    /// Its first revision and its first time, as far as the place knows.
+    pub begin: End,
     /// The last that the place has of it.
     pub end: End,
 }
@@ -43,7 +45,10 @@ impl Listed {
     /// Whether another history had ended when this one began.
     pub(crate) fn succeeds(&self, other: &Self) -> bool {
         let noted = self.history.as_ref().and_then(|history| history.follows.get(&other.id));
-        noted.is_some_and(|noted| other.end <= *noted)
+        // f9b9dbb and `snapshot restore` name no parent. Only their raised revisions tell of the restore.
+        let is_raised =
+            self.begin.revision.saturating_sub(other.end.revision) > (RAISE / 2).cast_signed();
+        noted.map_or(is_raised && other.end.time <= self.begin.time, |noted| other.end <= *noted)
     }
 
     pub(crate) fn has_member(&self, cluster_id: &str, data_dirs: &[String]) -> bool {
@@ -163,9 +168,12 @@ fn listed(backups: &[Backup]) -> Vec<Listed> {
             history: None,
             data_dirs: BTreeSet::new(),
             members: BTreeSet::new(),
+            begin: end,
             end,
         });
         listed.end = listed.end.max(end);
+        let began = backup.notes.as_ref().map_or(record.time, |notes| notes.history.began);
+        listed.begin = End { time: listed.begin.time.min(began), ..listed.begin.min(end) };
         listed.data_dirs.extend(record.data_dirs.iter().cloned());
         if let Some(notes) = &backup.notes {
             listed.members.extend(notes.members.iter().cloned());
@@ -213,6 +221,22 @@ mod tests {
     use crate::folder::tests::backup;
     use crate::record::Record;
     use crate::record::tests::record;
+
+    #[test]
+    fn a_former_restore_succeeds_only_what_had_ended() {
+        let succeeds = |time: &str, revision| {
+            let later = Record { data_dirs: vec!["x".to_owned()], ..record(time, revision, true) };
+            let catalog = Catalog::new(
+                [record("2026-12-02", 9, true), later].map(backup).to_vec(),
+                Vec::new(),
+            );
+            let of =
+                |id| catalog.histories.iter().find(|listed| listed.id == id).expect("a history");
+            of("x").succeeds(of("a"))
+        };
+        assert!(succeeds("2026-12-03", 1_000_000_005));
+        assert!(!succeeds("2026-12-01", 1_000_000_005) && !succeeds("2026-12-03", 99));
+    }
 
     #[test]
     fn former_backups_that_share_members_are_one_history() {
