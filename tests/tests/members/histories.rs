@@ -154,6 +154,13 @@ async fn backups_are_made_and_removed_by_command() {
     backup("prune", folder.path(), &[]).failure(2);
     let said = backup("prune", folder.path(), &["--keep=2", "--dry-run"]).ok();
     assert!(said.contains("would remove 2 of 4 backups") && count() == 4, "{said}");
+    let newest = has_file(folder.path(), "-revision-4.db.zst");
+    let whole = fs::read(&newest).expect("reads");
+    fs::write(&newest, vec![0; whole.len()]).expect("writes");
+    assert!(
+        backup("prune", folder.path(), &["--keep=1"]).failure(1).contains("the older backups stay")
+    );
+    fs::write(&newest, whole).expect("writes");
     backup("prune", folder.path(), &["--keep=0"]).ok();
     assert_eq!(count(), 1);
     backup("verify", folder.path(), &[]).ok();

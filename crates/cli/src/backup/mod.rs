@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use kelson_backup::changes::{Catalog, Moments, Superseded};
-use kelson_backup::{BucketSettings, Folder, Keep, UtcTime, Wish};
+use kelson_backup::{BackupError, BucketSettings, Folder, Keep, UtcTime, Wish};
 use tokio::runtime::Runtime;
 
 use crate::tools::{out, report_io};
@@ -126,6 +126,26 @@ fn verify(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
     Ok(text)
 }
 
+/// Fails if the backup that replaces the others was damaged after the cluster had checked it.
+fn check_newest(folder: &Folder, history: &str) -> Result<(), String> {
+    let (catalog, wish) =
+        (catalog(folder)?, Wish { history: Some(history.to_owned()), ..Wish::default() });
+    let checked = wish.choose(&catalog).and_then(|(_, record)| {
+        let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
+        Ok(kelson_backup::verify(folder, record, &dir.path().join("backup"), &mut |_| Ok(())))
+    });
+    let reason = match checked {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(error @ BackupError::Damaged { .. })) => {
+            return Err(format!("{error}; the older backups stay"));
+        }
+        Ok(Err(error)) => error.to_string(),
+        Err(reason) => reason,
+    };
+    eprintln!("warning: the newest backup is not checked again: {reason}");
+    Ok(())
+}
+
 fn prune(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
     let count = |flag| matches.get_one(flag).copied().unwrap_or(0);
     let keep = Keep {
@@ -149,6 +169,9 @@ fn prune(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
             false => Superseded::of(&catalog, id, keep, UtcTime::now()),
         };
         if !is_dry {
+            if !old.backups.is_empty() && !matches.get_flag("all") {
+                check_newest(folder, id)?;
+            }
             old.remove(folder).map_err(|error| error.to_string())?;
         }
         old.backups.iter().for_each(|record| out(&format!("{verb} {}\n", record.name())));
