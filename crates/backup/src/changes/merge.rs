@@ -57,6 +57,10 @@ impl Moment<'_> {
                 if is_rough {
                     tables.follow(row).map_err(|reason| BackupError::damaged(name, reason))?;
                 }
+                if !row.tombstone {
+                    // No alarm lets a put through, so they had all ended.
+                    tables.metadata.alarms.clear();
+                }
                 writer.add(stored(row)).map_err(|error| BackupError::content(name, error))?;
                 after(row.kv.len() as u64).map_err(BackupError::io("read", name))?;
             }
