@@ -237,7 +237,7 @@ impl<'a> Moments<'a> {
             let mut end = Position::default();
             for (base, reached, _) in line.runs() {
                 let (Position { revision, entry }, history) = (reached, line.history.clone());
-                let needed = |file: &&ChangeFile| base.at <= file.to && file.to <= reached;
+                let needed = |file: &&ChangeFile| base.at < file.to && file.to <= reached;
                 let files = line.files.iter().filter(needed).cloned().collect();
                 let all =
                     Moment { base: base.record, revision, entry, history, from: base.at, files };
