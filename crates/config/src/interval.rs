@@ -226,10 +226,6 @@ mod tests {
         }
         assert_eq!(Interval::parse("@every 90m"), Interval::parse("1h30m"));
         assert_eq!(Interval::parse("1w1d12h"), Interval::parse("204h"));
-        let keep_for = crate::FLAGS.iter().find(|flag| flag.name == "backup-keep-for");
-        let (parse, mut config) = (keep_for.expect("a flag").parse, crate::Config::default());
-        assert!(parse(&mut config, "1mo").is_err() && parse(&mut config, "30d").is_ok());
-        assert_eq!(config.backup_keep_for, Duration::from_secs(30 * DAY));
     }
 
     #[test]

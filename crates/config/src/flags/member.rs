@@ -284,3 +284,17 @@ pub(super) fn member_flags() -> Vec<Flag> {
         ),
     ]
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::config::Config;
+    use crate::flags::FLAGS;
+
+    #[test]
+    fn backups_are_kept_for_days() {
+        let keep_for = FLAGS.iter().find(|flag| flag.name == "backup-keep-for");
+        let (parse, mut config) = (keep_for.expect("a flag").parse, Config::default());
+        assert!(parse(&mut config, "1mo").is_err() && parse(&mut config, "30d").is_ok());
+        assert_eq!(config.backup_keep_for.as_secs(), 30 * 24 * 3600);
+    }
+}
