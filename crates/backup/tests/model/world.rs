@@ -276,7 +276,9 @@ impl World {
 
     fn roll_back(&mut self) {
         let Some((dir, names, mut branch)) = self.copy.take() else { return self.restart() };
-        branch.last().times.push(self.now..=self.now);
+        // A copy that has all that is saved cannot be told from a cluster that was stopped meanwhile.
+        let copied = branch.last().times.last().map_or(self.now, |times| *times.end());
+        branch.last().times.push(copied.min(self.now)..=self.now);
         self.go_on_as(Cluster::start(Disk::open(dir), names, branch));
     }
 
