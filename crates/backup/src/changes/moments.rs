@@ -109,7 +109,8 @@ impl<'a> Line<'a> {
 
     /// The states at a time: several if the clock has shown it twice.
     fn at_time(&self, folder: &Folder, time: UtcTime) -> Result<Vec<Moment<'a>>, BackupError> {
-        let positions = times::positions(folder.place(), &self.files, time)?;
+        let positions =
+            times::positions(folder.place(), &self.files, time, |at| self.moment(at).is_some())?;
         let mut found: Vec<_> = positions.iter().filter_map(|at| self.moment(*at)).collect();
         // A backup tells its own second, and the time until the next one if nothing has changed.
         let next = self.bases.iter().skip(1).map(Some).chain([None]);

@@ -51,6 +51,7 @@ pub(super) fn positions(
     place: &Place,
     files: &[ChangeFile],
     time: UtcTime,
+    is_reached: impl Fn(Position) -> bool,
 ) -> Result<Vec<Position>, BackupError> {
     if files.first().is_some_and(|file| !file.is_exact()) {
         return Ok(former_position(place, files, time)?.into_iter().collect());
@@ -60,6 +61,7 @@ pub(super) fn positions(
     let (mut covering, time) = (Vec::from_iter(files.iter().filter(covers)), time.seconds());
     covering.sort_by_key(|file| file.to);
     if !twice(files).iter().any(|(first, last)| (*first..=*last).contains(&time)) {
+        covering.retain(|file| is_reached(file.to));
         covering.drain(..covering.len().saturating_sub(1));
     }
     let mut found: Vec<Mark> = Vec::new();
