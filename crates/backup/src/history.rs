@@ -63,6 +63,8 @@ pub struct Parent {
     pub raise: u64,
     /// The members and the token that a restore was given.
     pub cluster: String,
+    /// The related histories that the place had at a restore.
+    pub known: Vec<String>,
 }
 
 /// The last that a place has of a history.

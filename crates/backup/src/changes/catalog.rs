@@ -8,7 +8,7 @@ use kelson_storage::Position;
 use super::file::{ChangeFile, files, reach};
 use crate::error::BackupError;
 use crate::folder::{Backup, Folder};
-use crate::history::{Cause, End, History, RAISE};
+use crate::history::{Cause, End, History, Parent, RAISE};
 use crate::place::Place;
 
 /// Backups, changes and their histories.
@@ -116,6 +116,13 @@ impl Catalog {
         let records = self.backups_of(history).filter_map(|backup| backup.found.record.as_ref());
         let chains = BTreeSet::from_iter(records.filter_map(|record| record.chain.as_ref()));
         self.files.iter().filter(move |file| file.line == history || chains.contains(&file.line))
+    }
+
+    /// What a restore of a position tells the new cluster, without its raise and its members.
+    #[must_use]
+    pub fn parent(&self, id: String, Position { revision, entry }: Position) -> Parent {
+        let known = self.relatives(&id).map(|listed| listed.id.clone()).collect();
+        Parent { id, revision, entry, known, ..Parent::default() }
     }
 
     /// The files that name a history.

@@ -98,7 +98,21 @@ impl Member<'_> {
             let numbers =
                 relatives.iter().map(|it| it.history.as_ref().map_or(0, |it| it.number) + 1);
             let number = numbers.max().unwrap_or(0);
-            let follows = relatives.iter().map(|listed| (listed.id.clone(), listed.end)).collect();
+            // A rehearsal may have begun since the restore, or while these members were in their last history.
+            let is_before = |listed: &&&Listed| {
+                parent.as_ref().is_some_and(|parent| match cause {
+                    Cause::Restore => parent.known.contains(&listed.id),
+                    _ => listed
+                        .history
+                        .as_ref()
+                        .is_none_or(|it| !it.follows.contains_key(&parent.id)),
+                })
+            };
+            let follows = relatives
+                .iter()
+                .filter(is_before)
+                .map(|listed| (listed.id.clone(), listed.end))
+                .collect();
             History { id, number, began: now, cause, epoch: *epoch, parent, follows }
         };
         for listed in &open {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use age::secrecy::ExposeSecret;
 use fastrand::Rng;
 use kelson_backup::changes::Catalog;
-use kelson_backup::{BucketSettings, Folder, Keep, Parent, Raise, Wish};
+use kelson_backup::{BucketSettings, Folder, Keep, Raise, Wish};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
@@ -332,8 +332,7 @@ impl World {
         let Ok((snapshot, _)) = moment.write(&folder, &self.new_dir(), &mut |_| Ok(())) else {
             return;
         };
-        let (id, entry) = (moment.history.clone(), moment.entry);
-        let mut origin = Parent { id, revision, entry, ..Parent::default() };
+        let mut origin = catalog.parent(moment.history.clone(), moment.position());
         let names = BTreeSet::from(["m".to_owned()]);
         let raise = Raise { origin: &origin, name: "m", names, given: None }.choose(&catalog);
         origin.raise = raise.expect("one member needs no question").0;

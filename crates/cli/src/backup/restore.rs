@@ -45,7 +45,10 @@ pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, S
     }
     warn_about_unused_flags(matches);
     let mut request = restore_options(matches).map_err(|error| error.text)?;
-    let mut origin = Parent { id, revision, entry, raise: 0, cluster: cluster_text(&request) };
+    let mut origin = Parent {
+        cluster: cluster_text(&request),
+        ..catalog.parent(id, Position { revision, entry })
+    };
     if !matches.get_flag("keep-revisions") {
         let given = matches.get_one::<u64>("bump-revision").copied().filter(|by| *by > 0);
         let names = request.initial_cluster.iter().map(|(name, _)| name.clone()).collect();
