@@ -78,7 +78,7 @@ pub struct Seal {
     /// Of leases, users and roles.
     #[prost(fixed64, tag = "2")]
     pub tables: u64,
-    /// The hash chain of the log, which covers all earlier changes; `None` if the member no longer had it.
+    /// The hash chain of the log, which covers all earlier changes; `None` if the writer lacks it for this entry.
     #[prost(fixed64, optional, tag = "3")]
     pub log: Option<u64>,
     /// The entry after which that chain begins.
