@@ -186,8 +186,8 @@ fn installed(install: Install) -> Result<Command, String> {
 
 fn install_go(client: &str) -> Result<Command, String> {
     let output = clients_target()?.join(format!("{client}-client"));
-    let mut build = Command::new("go");
-    build.args(["build", "-p", "2", "-trimpath", "-buildvcs=false", "-o"]).arg(&output).arg(".");
+    let mut build = peers::go("build");
+    build.arg("-o").arg(&output).arg(".");
     peers::capture(build.current_dir(source(client)))?;
     Ok(Command::new(output))
 }

@@ -3,7 +3,6 @@
 //! nothing, and fail if a program is missing.
 
 use std::path::Path;
-use std::process::Command;
 
 use crate::peers::{self, Program};
 use crate::programs::root;
@@ -17,8 +16,9 @@ pub(crate) fn test(server: &Path, pattern: &str) -> Result<(), String> {
     let apiserver = apiserver()?;
     peers::ensure_newest()?;
     println!("kube-apiserver on {}", server.display());
-    let status = Command::new("nice")
-        .args(["go", "test", "-p", "2", "-trimpath", "-buildvcs=false", "-count=1", "-v"])
+    let status = peers::go("test")
+        // vet would read all of client-go once more. The apiserver runs with Go's usual collector.
+        .args(["-vet=off", "-exec=env -u GOGC", "-count=1", "-v"])
         .args([
             "-timeout",
             if pattern.starts_with(EVERYDAY) { "20m" } else { "2h" },

@@ -152,9 +152,7 @@ pub(crate) fn build(program: &Program, bin: &Path) -> Result<PathBuf, String> {
     }
     fs::create_dir_all(bin).map_err(|e| format!("make {}: {e}", bin.display()))?;
     println!("building {} {version}", program.name);
-    // Use `nice` and two compilers, because kube-apiserver alone would occupy the whole machine.
-    let status = Command::new("nice")
-        .args(["go", "build", "-p", "2", "-buildvcs=false", "-trimpath"])
+    let status = go("build")
         .args(&program.build_args)
         .arg("-o")
         .arg(&output)
@@ -167,6 +165,16 @@ pub(crate) fn build(program: &Program, bin: &Path) -> Result<PathBuf, String> {
     }
     fs::write(&stamp_file, stamp).map_err(|e| format!("write {}: {e}", stamp_file.display()))?;
     Ok(output)
+}
+
+/// `go build` or `go test`. All of them have the same flags, so that they share Go's build cache.
+pub(crate) fn go(verb: &str) -> Command {
+    // With `nice` and two compilers, because kube-apiserver alone would occupy the whole machine.
+    let mut go = Command::new("nice");
+    go.args(["go", verb, "-p", "2", "-buildvcs=false", "-trimpath"]);
+    // The compiler is faster without debug information and with fewer collections of its garbage.
+    go.arg("-gcflags=all=-dwarf=false").env("GOGC", "400");
+    go
 }
 
 /// Returns the version of `module` that go.mod in `module_dir` requires.
