@@ -20,8 +20,8 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         ("members", &|| tests("ci")),
         ("faults", &|| smoke_run(&programs::build_all()?, &[])),
         ("swap", &|| peers::ensure_newest().and_then(|_| tests("swap"))),
-        ("clients", &|| interop::test(&programs::build_all()?, "", Extent::Once)),
         ("kube", &|| kube::test(&programs::build_all()?, "^TestKube$")),
+        ("clients", &|| interop::test(&programs::build_all()?, "", Extent::Once)),
     ];
     let chosen = steps::chosen(&all, args)?;
     if args.is_empty() {
@@ -29,8 +29,8 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         // report what cannot be built.
         std::thread::spawn(|| {
             let _reported_later = peers::ensure_newest();
-            interop::prepare();
             let _reported_later = kube::apiserver();
+            interop::prepare();
         });
     }
     steps::run(&chosen, |_, _| true)
