@@ -292,7 +292,8 @@ async fn the_sample_folders_restore_to_a_moment() {
 /// Both lives of the member delete the same key in the last revision that is saved.
 #[tokio::test]
 async fn a_rollback_that_passes_the_saved_end_is_not_joined_to_it() {
-    for key in [KEYS[0], PUBLIC_KEY] {
+    // After a restart, the member no longer has the hash of its log at the saved end.
+    for (key, restarts) in [(KEYS[0], false), (KEYS[0], true), (PUBLIC_KEY, false)] {
         let (top, target) = (dir(), dir());
         let [folder, away, copy, keys] =
             ["place", "away", "copy", "keys"].map(|name| top.path().join(name));
@@ -311,7 +312,13 @@ async fn a_rollback_that_passes_the_saved_end_is_not_joined_to_it() {
         fs::rename(&folder, &away).expect("takes it away");
         let mut server = Member::start_on(&kelson_binary(), &flags, copy);
         ["put new x", "del gone", "put later x"].iter().for_each(|line| drop(ctl(&server, line)));
+        if restarts {
+            server.stop();
+        }
         fs::rename(&away, &folder).expect("brings it back");
+        if restarts {
+            server.spawn();
+        }
         has_backup(&server, 5);
         server.stop();
         fs::write(&keys, KEYS[0]).expect("writes");
@@ -320,4 +327,43 @@ async fn a_rollback_that_passes_the_saved_end_is_not_joined_to_it() {
         let server = Member::start_on(&kelson_binary(), &[], target.path().to_owned());
         assert_eq!(ctl(&server, "get a z"), "later\nx\nnew\nx\n");
     }
+}
+
+#[tokio::test]
+async fn an_alarm_that_has_ended_does_not_come_back() {
+    let (folder, target) = (dir(), dir());
+    let mut server = Member::start(&kelson_binary(), &hourly(folder.path()));
+    let mut maintenance = pb::maintenance_client::MaintenanceClient::new(channel(&server));
+    let status = maintenance.status(pb::StatusRequest {}).await.expect("a status").into_inner();
+    let request = pb::AlarmRequest {
+        action: pb::alarm_request::AlarmAction::Activate.into(),
+        member_id: status.leader,
+        alarm: pb::AlarmType::Nospace.into(),
+    };
+    maintenance.alarm(request).await.expect("an alarm");
+    run(&kelson_binary(), ["backup", "now", "--endpoints", &server.endpoint()]).ok();
+    assert!(ctl(&server, "alarm disarm").contains("NOSPACE"));
+    saved(folder.path(), put(&channel(&server), "key", 0).await).await;
+    server.stop();
+    let server = start_restored(folder.path(), target.path(), &["--latest"]);
+    assert_eq!(ctl(&server, "alarm list"), "");
+}
+
+#[tokio::test]
+async fn the_old_key_is_not_needed_once_its_backups_are_gone() {
+    let (folder, target) = (dir(), dir());
+    let keys = target.path().join("keys");
+    fs::write(&keys, KEYS[0]).expect("writes");
+    let key_flag = format!("--backup-key-file={}", keys.display());
+    let mut flags = [hourly(folder.path()), vec![key_flag.clone()]].concat();
+    flags[2] = "--backup-keep=1".to_owned();
+    let mut server = Member::start(&kelson_binary(), &flags);
+    has_backup(&server, 1);
+    has_file(folder.path(), &format!("-until-{}-", put(&channel(&server), "old", 0).await));
+    fs::write(&keys, [KEYS[1], KEYS[0]].join("\n")).expect("writes");
+    run(&kelson_binary(), ["backup", "now", "--endpoints", &server.endpoint()]).ok();
+    put(&channel(&server), "new", 0).await;
+    server.stop();
+    fs::write(&keys, KEYS[1]).expect("writes");
+    backup("verify", folder.path(), &[&key_flag]).ok();
 }

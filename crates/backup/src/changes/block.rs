@@ -99,9 +99,16 @@ impl Seal {
         digest.finalize()[..8].iter().fold(0, |number, byte| (number << 8) | u64::from(*byte))
     }
 
+    /// The hashes of both logs, if they can be compared.
+    pub(super) fn logs(&self, other: &Self) -> Option<(u64, u64)> {
+        self.log.zip(other.log).filter(|_| self.log_since == other.log_since)
+    }
+
     pub(super) fn has_other_past(&self, other: &Self) -> bool {
-        let logs = self.log.zip(other.log).filter(|_| self.log_since == other.log_since);
-        self.rows.zip(other.rows).into_iter().chain(logs).any(|(own, other)| own != other)
+        [self.rows.zip(other.rows), self.logs(other)]
+            .into_iter()
+            .flatten()
+            .any(|(own, other)| own != other)
     }
 
     pub(super) fn differs(&self, other: &Self) -> bool {

@@ -5,17 +5,21 @@ use std::collections::BTreeSet;
 
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
-use kelson_storage::{Position, Reader, RevisionPin, TableOp};
+use kelson_storage::{Position, Reader, RevisionPin, Row, TableOp};
 
-use super::block::{Mark, Seal};
+use super::block::{Block, Mark, Seal};
 use super::catalog::Catalog;
-use super::file::ChangeFile;
+use super::file::{ChangeFile, distinct};
 use crate::error::BackupError;
 use crate::folder::Backup;
 use crate::place::Place;
 
 /// Rows that are read in one step. Unit: bytes.
 const STEP: usize = 4 << 20;
+/// Most files that are compared row by row. No change is saved meanwhile.
+const COMPARED_FILES: usize = 40;
+/// The comparison also ends after so many rows. Unit: bytes.
+const COMPARED_BYTES: usize = 16 << 20;
 
 /// How a member fits a history.
 pub(super) enum Fit {
@@ -93,6 +97,14 @@ pub(super) fn fit(
     }) {
         return Ok(Fit::Differs);
     }
+    if seal.is_some_and(|seal| seal.logs(&start.seal).is_none()) {
+        match has_other_rows(place, &distinct(catalog.exact_files(history)), reader) {
+            Ok(true) => return Ok(Fit::Differs),
+            Err(error) if !error.is_lasting() => return Err(error),
+            // The comparison ends at a file that is damaged or has a former key.
+            Ok(false) | Err(_) => {}
+        }
+    }
     // The member has started since. The tables must be as they were, and must have been so in between.
     let has_same_tables = seal.is_some_and(|seal| seal.tables == start.seal.tables);
     if !(is_in_journal || has_same_tables && knows_leases(reader, start.at, start.tables_from)?) {
@@ -114,6 +126,35 @@ pub(super) fn fit(
     (start.file, start.mark) =
         (Some(file.clone()), last.and_then(|block| block.marks.last().copied()));
     Ok(Fit::Continues(Box::new(start)))
+}
+
+/// Whether the last of these files have other rows than this member, as far as no compaction has passed them.
+fn has_other_rows(
+    place: &Place,
+    files: &[ChangeFile],
+    reader: &Reader,
+) -> Result<bool, BackupError> {
+    let with_rows = files.iter().rev().filter(|file| file.from.revision < file.to.revision);
+    let mut compared = 0;
+    for file in with_rows.take(COMPARED_FILES) {
+        if compared >= COMPARED_BYTES || file.to.revision <= reader.compacted() {
+            break;
+        }
+        for block in file.blocks(place)? {
+            let Block { after, mut rows, .. } = block?;
+            let after = after.max(reader.compacted());
+            let Ok(_pin) = reader.pin(after) else { continue };
+            rows.retain(|row| after < row.revision && row.revision <= file.to.revision);
+            let bytes = rows.iter().map(|row| row.kv.len() + size_of::<Row>()).sum();
+            let own = reader.rows_after(after, bytes).map_err(BackupError::state)?.0;
+            let own = own.iter().take(rows.len()).map(|row| (row.key.main, &row.kv));
+            if !own.eq(rows.iter().map(|row| (row.revision, &row.kv))) {
+                return Ok(true);
+            }
+            compared += bytes;
+        }
+    }
+    Ok(false)
 }
 
 /// Whether this member had the state of a backup; `None` if it cannot tell.
