@@ -17,7 +17,7 @@ use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path as Key;
 use object_store::{
     Certificate, ClientOptions, GetOptions, GetRange, MultipartId, ObjectStore, ObjectStoreExt,
-    RetryConfig,
+    PutMode, RetryConfig,
 };
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -174,6 +174,17 @@ impl Bucket {
     pub(super) fn write(&self, name: &str, content: Vec<u8>) -> Result<(), BackupError> {
         let (key, content) = (self.key(name)?, Bytes::from(content));
         self.upload(async |store| store.put(&key, content.clone().into()).await).map(drop)
+    }
+
+    /// Writes an object unless its name is taken, and tells whether it did. Not every store has this request.
+    pub(super) fn write_new(&self, name: &str, content: Vec<u8>) -> Result<bool, BackupError> {
+        let key = self.key(name)?;
+        let put = self.uploader().put_opts(&key, content.into(), PutMode::Create.into());
+        match self.runtime.block_on(put) {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+            Err(error) => Err(failed(WRITE, &self.url, &error)),
+        }
     }
 
     pub(super) fn remove(&self, name: &str) -> Result<(), BackupError> {

@@ -88,11 +88,32 @@ impl Read for OpenFile {
 
 /// Writes a small file.
 pub(super) fn write(folder: &Path, name: &str, content: &[u8]) -> Result<(), BackupError> {
+    small(folder, name, content)?.finish()
+}
+
+/// Writes a small file unless its name is taken, and tells whether it did. It needs hard links.
+pub(super) fn write_new(folder: &Path, name: &str, content: &[u8]) -> Result<bool, BackupError> {
+    let new = small(folder, name, content)?;
+    let (part, name) = (new.part.clone(), new.name.clone());
+    let linked = new.step(move |file, folder| {
+        file.sync()?;
+        fs::hard_link(folder.join(part), folder.join(name))?;
+        File::open(folder)?.sync_all()
+    });
+    match linked {
+        Err(BackupError::Io { source, .. }) if source.kind() == io::ErrorKind::AlreadyExists => {
+            Ok(false)
+        }
+        linked => linked.map(|()| true),
+    }
+}
+
+fn small(folder: &Path, name: &str, content: &[u8]) -> Result<NewFile, BackupError> {
     let failed = BackupError::io("write a backup to", folder);
     let random = getrandom::u64().map_err(|error| failed(io::Error::other(error.to_string())))?;
     let mut new = NewFile::create(folder, name, &format!("{SMALL}{random:016x}"))?;
     new.write_all(content).map_err(failed)?;
-    new.finish()
+    Ok(new)
 }
 
 /// Removes a file, unless it is gone already.

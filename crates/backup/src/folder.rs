@@ -208,10 +208,23 @@ impl Folder {
     pub(super) fn create(&self, record: &Record, owner: &str) -> Result<NewBackup, BackupError> {
         let names = [record.name() + DATA, record.name() + RECORD];
         if self.place.has(&names[0])? || self.place.has(&names[1])? {
-            let taken = io::ErrorKind::AlreadyExists.into();
-            return Err(BackupError::io("write a backup to", self.place.path())(taken));
+            return Err(self.taken());
         }
         self.place.create(&names[0], owner)
+    }
+
+    /// Writes the first record of a backup, which makes the name its own. Another cluster may have taken the
+    /// name since the data were begun.
+    pub(super) fn claim(&self, record: &Record, notes: Option<&Notes>) -> Result<(), BackupError> {
+        let is_written =
+            self.place.write_new(&(record.name() + RECORD), &self.text(record, notes)?)?;
+        if is_written { Ok(()) } else { Err(self.taken()) }
+    }
+
+    fn taken(&self) -> BackupError {
+        let text = "another backup has the same second and revision";
+        let taken = io::Error::new(io::ErrorKind::AlreadyExists, text);
+        BackupError::io("write a backup to", self.place.path())(taken)
     }
 
     /// Writes or replaces the record of a backup.
@@ -220,10 +233,14 @@ impl Folder {
         record: &Record,
         notes: Option<&Notes>,
     ) -> Result<(), BackupError> {
+        self.place.write(&(record.name() + RECORD), &self.text(record, notes)?)
+    }
+
+    fn text(&self, record: &Record, notes: Option<&Notes>) -> Result<Vec<u8>, BackupError> {
         let stored = Stored { record: record.clone(), notes: notes.cloned() };
         let text = serde_json::to_string_pretty(&stored).map_err(io::Error::other);
         let text = text.map_err(BackupError::io("write a backup to", self.place.path()))? + "\n";
-        self.place.write(&(record.name() + RECORD), text.as_bytes())
+        Ok(text.into_bytes())
     }
 
     /// Removes a backup: first the data, so that what is left still names its cluster.
@@ -282,6 +299,20 @@ pub(super) mod tests {
         assert!(folder.list().expect("lists").is_empty());
         assert!(foreign.iter().all(|name| dir.path().join(name).exists()));
         assert!(!dir.path().join("x.a.part").exists());
+    }
+
+    #[test]
+    fn of_two_backups_with_one_name_the_first_stays() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let folder = at(dir.path());
+        let first = record("2026-12-01", 1, true);
+        let second = Record { cluster_id: "other".to_owned(), ..first.clone() };
+        let data = [(&first, "a"), (&second, "b")].map(|(it, owner)| folder.create(it, owner));
+        assert!(data.iter().all(Result::is_ok));
+        folder.claim(&first, None).expect("the name is free");
+        let refused = folder.claim(&second, None).expect_err("the name is taken");
+        assert!(refused.to_string().contains("same second and revision"), "{refused}");
+        assert_eq!(folder.list().expect("lists")[0].record, Some(first));
     }
 
     #[test]

@@ -172,6 +172,19 @@ impl Place {
         }
     }
 
+    /// Writes a small file without encryption unless its name is taken, and tells whether it did.
+    pub(super) fn write_new(&self, name: &str, content: &[u8]) -> Result<bool, BackupError> {
+        let written = match self {
+            Self::Folder(folder) => files::write_new(folder, name, content),
+            Self::Bucket(bucket) => bucket.write_new(name, content.to_vec()),
+            Self::Encrypted(place, _) => return place.write_new(name, content),
+        };
+        // Some places cannot do both in one step. Any other failure shows again here.
+        written.or_else(|_| {
+            if self.has(name)? { Ok(false) } else { self.write(name, content).map(|()| true) }
+        })
+    }
+
     /// Begins a large file. It appears when it is finished.
     pub(super) fn create(&self, name: &str, owner: &str) -> Result<NewBackup, BackupError> {
         match self {

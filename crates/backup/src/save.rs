@@ -70,7 +70,7 @@ pub(super) fn save(
         encrypted_size,
     };
     // The record comes first: whatever a crash leaves then names its cluster.
-    folder.write_record(&record, Some(&notes))?;
+    folder.claim(&record, Some(&notes))?;
     new.finish()?;
     Ok((record, notes))
 }
