@@ -36,6 +36,14 @@ pub struct History {
     pub follows: BTreeMap<String, End>,
 }
 
+impl History {
+    /// The revision at which it began. Only a restore notes that; for the others, it is that of an empty store.
+    pub(super) fn first_revision(&self) -> i64 {
+        let restored = self.parent.as_ref().filter(|_| self.cause == Cause::Restore);
+        restored.map_or(1, |parent| parent.revision.saturating_add_unsigned(parent.raise))
+    }
+}
+
 /// Why a history began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -367,3 +367,35 @@ async fn the_old_key_is_not_needed_once_its_backups_are_gone() {
     fs::write(&keys, KEYS[1]).expect("writes");
     backup("verify", folder.path(), &[&key_flag]).ok();
 }
+
+#[tokio::test]
+async fn a_deletion_of_an_earlier_history_counts_only_if_the_later_ones_are_whole() {
+    let (folder, target) = (dir(), dir());
+    let folder = folder.path();
+    let mut server = Member::start(&kelson_binary(), &hourly(folder));
+    has_backup(&server, 1);
+    server.stop();
+    // Restored members have this id.
+    let cluster = "--cluster=cdf818194e3a8c32";
+    let mut server = start_restored(folder, &target.path().join("first"), &[]);
+    has_backup(&server, 1_000_000_001);
+    ["put key ancient", "del key"].iter().for_each(|line| drop(ctl(&server, line)));
+    server.stop();
+    let mut server = start_restored(folder, &target.path().join("second"), &["--latest", cluster]);
+    has_backup(&server, 2_000_000_003);
+    let before_delete = |name: &str| {
+        let to = format!("--data-dir={}", target.path().join(name).display());
+        backup("restore", folder, &[&to, cluster, "--before-delete=key"])
+    };
+    before_delete("whole").ok();
+    ["put key wanted", "del key", "put other x"].iter().for_each(|line| drop(ctl(&server, line)));
+    saved(folder, 2_000_000_006).await;
+    run(&kelson_binary(), ["backup", "now", "--endpoints", &server.endpoint()]).ok();
+    server.stop();
+    for file in fs::read_dir(folder).expect("lists").map(|entry| entry.expect("a file").path()) {
+        if file.to_string_lossy().contains("-after-2000000") {
+            fs::remove_file(file).expect("loses it");
+        }
+    }
+    assert!(before_delete("cut").failure(1).contains("a later deletion may be among"));
+}

@@ -108,3 +108,11 @@ impl std::fmt::Display for Deletion {
         Ok(())
     }
 }
+
+/// Where the first gap after a revision begins, if these ranges go on beyond it.
+pub(super) fn missing_after(runs: &[(i64, i64)], revision: i64) -> Option<i64> {
+    let known = runs
+        .iter()
+        .fold(revision, |known, run| if run.0 <= known { known.max(run.1) } else { known });
+    runs.iter().any(|run| run.0 > known).then_some(known)
+}

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kelson_storage::Position;
 
 use super::catalog::Catalog;
-use super::deletion::Deletion;
+use super::deletion::{Deletion, missing_after};
 use super::file::{ChangeFile, distinct, reach};
 use super::moment::Moment;
 use super::times::{self, Span};
@@ -69,6 +69,8 @@ struct Base<'a> {
 struct Line<'a> {
     history: String,
     is_exact: bool,
+    /// The revision at which its history began, or one before that. f9b9dbb has not noted it.
+    begins: Option<i64>,
     /// By ascending position.
     bases: Vec<Base<'a>>,
     /// By their first positions.
@@ -170,6 +172,7 @@ impl<'a> Moments<'a> {
             let line = lines.entry(name.cloned().unwrap_or_else(|| record.name())).or_default();
             line.history = backup.map(|backup| backup.history.clone()).unwrap_or_default();
             line.is_exact = notes.is_some();
+            line.begins = notes.map(|notes| notes.history.first_revision());
             let at = backup.map_or(Position::at(record.revision), |backup| backup.position());
             line.bases.push(Base {
                 record,
@@ -367,7 +370,7 @@ impl<'a> Moments<'a> {
         key: &[u8],
         is_prefix: bool,
     ) -> Result<(Moment<'a>, String), MomentError> {
-        for line in self.lines.iter().rev() {
+        for (index, line) in self.lines.iter().enumerate().rev() {
             let found = Deletion::find(self.folder.place(), &line.files, (key, is_prefix))?;
             let Some(deletion) = found else { continue };
             let entry = if line.is_exact { u64::MAX } else { 0 };
@@ -378,20 +381,20 @@ impl<'a> Moments<'a> {
                      the moments that can be restored"
                 )));
             };
-            let own = self
-                .lines
-                .iter()
-                .filter(|other| other.history == line.history)
-                .flat_map(Line::runs);
-            let mut runs =
-                Vec::from_iter(own.map(|(base, reached, _)| (base.at.revision, reached.revision)));
-            runs.sort_unstable();
-            let known = runs.iter().fold(deletion.last.0, |known, run| {
-                if run.0 <= known { known.max(run.1) } else { known }
-            });
-            let doubt = if runs.iter().any(|run| run.0 > known) {
+            let runs = self.revisions(&line.history);
+            let has_gap = |later: &&Line<'a>| {
+                let begins = later.begins.or(later.bases.first().map(|base| base.at.revision));
+                later.history != line.history
+                    && missing_after(&self.revisions(&later.history), begins.unwrap_or(0)).is_some()
+            };
+            let doubt = if let Some(known) = missing_after(&runs, deletion.last.0) {
                 format!(
                     "a later deletion may be among the changes that are missing after revision {known}"
+                )
+            } else if let Some(later) = self.lines[index + 1..].iter().find(has_gap) {
+                format!(
+                    "a later deletion may be among the changes that history {} lacks",
+                    later.history
                 )
             } else if deletion.is_open && runs.iter().any(|run| run.1 < deletion.first.0) {
                 "the series may have begun before the changes that were read".to_owned()
@@ -406,6 +409,15 @@ impl<'a> Moments<'a> {
         let kind = if is_prefix { "a key with the prefix" } else { "the key" };
         let key = key.escape_ascii();
         Err(MomentError::Unknown(format!("no deletion of {kind} {key} is known")))
+    }
+
+    /// The first and the last revision of each range of a history, in their order.
+    fn revisions(&self, history: &str) -> Vec<(i64, i64)> {
+        let own = self.lines.iter().filter(|line| line.history == history).flat_map(Line::runs);
+        let mut runs =
+            Vec::from_iter(own.map(|(base, reached, _)| (base.at.revision, reached.revision)));
+        runs.sort_unstable();
+        runs
     }
 }
 
