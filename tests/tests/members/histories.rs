@@ -399,3 +399,19 @@ async fn a_deletion_of_an_earlier_history_counts_only_if_the_later_ones_are_whol
     }
     assert!(before_delete("cut").failure(1).contains("a later deletion may be among"));
 }
+
+#[tokio::test]
+async fn members_without_the_secret_make_a_backup_after_all_have_stopped() {
+    let (folder, target) = (dir(), dir());
+    let keys = target.path().join("keys");
+    fs::write(&keys, PUBLIC_KEY).expect("writes");
+    let key_flag = format!("--backup-key-file={}", keys.display());
+    let flags = [hourly(folder.path()), vec![key_flag.clone()]].concat();
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &flags);
+    has_file(folder.path(), "-revision-1.db");
+    let revision = put(&cluster.channel(0), "key", 0).await;
+    has_file(folder.path(), &format!("-until-{revision}-"));
+    (0..3).for_each(|index| cluster.kill(index));
+    (0..3).for_each(|index| cluster.spawn(index));
+    has_file(folder.path(), &format!("-revision-{revision}.db"));
+}

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use kelson_storage::Reader;
@@ -30,13 +31,24 @@ pub struct Member<'a> {
 pub struct Lineage {
     data_dir: PathBuf,
     last: Mutex<Option<History>>,
+    has_followed: AtomicBool,
 }
 
 impl Lineage {
     /// The history is not known yet.
     #[must_use]
     pub fn new(data_dir: PathBuf) -> Self {
-        Self { data_dir, last: Mutex::default() }
+        Self { data_dir, last: Mutex::default(), has_followed: AtomicBool::new(false) }
+    }
+
+    /// Notes that the cluster has served under another leader while this process ran.
+    pub fn note_other_leader(&self) {
+        self.has_followed.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether that was noted. If not, this member is the first to lead since its start, and all members may have been rolled back.
+    pub fn has_followed(&self) -> bool {
+        self.has_followed.load(Ordering::Relaxed)
     }
 
     /// Whether the member is known to have left a history.
@@ -115,15 +127,14 @@ impl Member<'_> {
                 .collect();
             History { id, number, began: now, cause, epoch: *epoch, parent, follows }
         };
+        let fit = |id| fit(folder.place(), catalog, id, self.reader, self.lineage.has_followed());
         for listed in &open {
             let is_behind = at.revision < listed.end.revision || at.entry < listed.end.entry;
             if is_behind || listed.history.as_ref().is_some_and(|history| history.epoch != *epoch) {
                 continue;
             }
             // Nothing goes back while a process runs.
-            if is_last(listed)
-                || !matches!(fit(folder.place(), catalog, &listed.id, self.reader)?, Fit::Differs)
-            {
+            if is_last(listed) || !matches!(fit(&listed.id)?, Fit::Differs) {
                 let former = || last.filter(|_| is_last(listed)).cloned();
                 let history = listed.history.clone().or_else(former);
                 return Ok(history.unwrap_or_else(|| begin(listed.id.clone(), Cause::Start, None)));

@@ -65,12 +65,14 @@ impl Start {
     }
 }
 
-/// The caller has made sure that the member is not behind the end of the history.
+/// The caller has made sure that the member is not behind the end of the history. `has_followed` says that
+/// the cluster has served under another leader since this member started.
 pub(super) fn fit(
     place: &Place,
     catalog: &Catalog,
     history: &str,
     reader: &Reader,
+    has_followed: bool,
 ) -> Result<Fit, BackupError> {
     let Some(file) = catalog.last_file(history) else { return Ok(Fit::Later) };
     let Some(mut start) = Start::new(reader, file.to)? else { return Ok(Fit::Later) };
@@ -78,13 +80,13 @@ pub(super) fn fit(
         file.blocks(place).and_then(|mut blocks| blocks.try_fold(None, |_, it| it.map(Some)));
     let last = match last {
         Ok(Some(block)) if block.to() == file.to => Some(block),
-        // A restore compares the seals then, because it has the secret. A member that is alone gets here only
-        // at its start, which may follow a rollback.
-        Err(error)
-            if error.is_other_key()
-                && reader.members().len() > 1
-                && place.keys().is_some_and(|keys| keys.is_public()) =>
-        {
+        Err(error) if error.is_other_key() && place.keys().is_some_and(|keys| keys.is_public()) => {
+            if !has_followed {
+                // Its election has added an entry, which no earlier leader can have saved.
+                let is_behind = reader.position().entry <= file.to.entry;
+                return Ok(if is_behind { Fit::Differs } else { Fit::Later });
+            }
+            // A restore compares the seals then, because it has the secret.
             None
         }
         Err(error) if !error.is_lasting() => return Err(error),

@@ -67,7 +67,7 @@ impl Shipper {
         let (place, reader) = (folder.place().clone(), member.reader.clone());
         let catalog = Catalog::read(folder)?;
         let history = member.history(folder, &catalog)?.id;
-        let start = match fit(&place, &catalog, &history, &reader)? {
+        let start = match fit(&place, &catalog, &history, &reader, member.lineage.has_followed())? {
             Fit::Continues(start) => *start,
             Fit::Later | Fit::Differs => {
                 let at = reader.position();

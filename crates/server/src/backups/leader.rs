@@ -5,6 +5,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kelson_backup::changes::{Lineage, Member};
@@ -85,9 +86,32 @@ pub(super) async fn caught_up(app: &App) -> io::Result<UtcTime> {
     app.node.read_barrier().await.map(|_| now).map_err(|error| io::Error::other(error.text()))
 }
 
+/// Like [`caught_up`], and tells the lineage if another member leads.
+async fn confirm(app: &App, lineage: &Lineage) -> io::Result<UtcTime> {
+    let term = app.node.status().term;
+    let now = caught_up(app).await?;
+    let status = app.node.status();
+    if !status.is_leader && status.term == term {
+        lineage.note_other_leader();
+    }
+    Ok(now)
+}
+
+/// Ends once the lineage knows of another leader.
+pub(super) async fn await_other_leader(app: App, lineage: Arc<Lineage>) {
+    let mut status = app.node.watch_status();
+    while !lineage.has_followed()
+        && status.wait_for(|status| !status.is_leader && status.leader.is_some()).await.is_ok()
+    {
+        if confirm(&app, &lineage).await.is_err() {
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+}
+
 /// Does blocking work as this member.
 pub(super) fn as_member<T>(app: &App, lineage: &Lineage, work: impl FnOnce(&Member<'_>) -> T) -> T {
-    let now = || Handle::current().block_on(caught_up(app));
+    let now = || Handle::current().block_on(confirm(app, lineage));
     work(&Member { reader: &app.reader, cluster: cluster(app), lineage, now: &now })
 }
 

@@ -17,8 +17,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::leader::{
-    Failures, LOOK, as_member, check_disk, cluster, is_on_duty, must_end, shares_disk,
-    until_on_duty,
+    Failures, LOOK, as_member, await_other_leader, check_disk, cluster, is_on_duty, must_end,
+    shares_disk, until_on_duty,
 };
 use super::task::{self, Saved};
 use crate::app::App;
@@ -117,6 +117,7 @@ impl Backups {
         tasks.spawn(maker.run(saved.clone(), ordered));
         if !lag.is_zero() {
             Upkeep::of(&app.reader).keep_table_changes(JOURNAL_BYTES);
+            tasks.spawn(await_other_leader(app.clone(), Arc::clone(&lineage)));
             tasks.spawn(task::run(
                 (app.clone(), lineage),
                 move || schedule.folder(),
