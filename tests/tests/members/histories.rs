@@ -415,3 +415,20 @@ async fn members_without_the_secret_make_a_backup_after_all_have_stopped() {
     (0..3).for_each(|index| cluster.spawn(index));
     has_file(folder.path(), &format!("-revision-{revision}.db"));
 }
+
+#[tokio::test]
+async fn a_leader_that_is_stopped_last_has_saved_its_changes() {
+    let folder = dir();
+    let mut flags = hourly(folder.path());
+    flags[3] = "--backup-lag=5m".to_owned();
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &flags);
+    backed_up(folder.path(), "", 1).await;
+    let leader = cluster.leader().await;
+    let revision = put(&cluster.channel(leader), "key", 0).await;
+    (1..3).for_each(|step| cluster.stop((leader + step) % 3));
+    // It steps down before the signal.
+    let status = ["endpoint", "status", "-w=json", "--endpoints", &cluster.endpoint(leader)];
+    eventually("no leader", || !run(&kelson_binary(), status).out.contains("\"leader\":"));
+    cluster.stop(leader);
+    has_file(folder.path(), &format!("-until-{revision}-"));
+}

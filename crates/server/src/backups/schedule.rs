@@ -150,13 +150,23 @@ impl Backups {
 
     /// Saves the changes at once, if this member is the one to do so.
     pub(crate) async fn save_changes(&self) {
-        if !is_on_duty(&self.app) || *self.saved.borrow() == Saved::Nothing {
-            return;
-        }
-        let (request, is_done) = oneshot::channel();
-        let saving = async {
+        let is_needless = |saved: &Saved| match saved {
+            Saved::Unknown => !is_on_duty(&self.app),
+            Saved::Nothing => true,
+            // A leader that has just lost its quorum may still be saving.
+            Saved::Until(_) => false,
+        };
+        let (mut saved, (request, is_done)) = (self.saved.clone(), oneshot::channel());
+        let asked = async {
             drop(self.requests.send(request).await);
             drop(is_done.await);
+        };
+        let saving = async {
+            tokio::select! {
+                biased;
+                () = async { drop(saved.wait_for(is_needless).await) } => {}
+                () = asked => {}
+            }
         };
         if tokio::time::timeout(STOP_WAIT, saving).await.is_err() {
             tracing::warn!(

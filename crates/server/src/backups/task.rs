@@ -110,15 +110,20 @@ where
         self.saved.send_replace(Saved::Until(shipper.saved()));
         let (mut due, mut request) = (Instant::now(), None);
         // A member that stops goes on, because calls on their way still change its data.
-        while is_on_duty(&self.app) {
-            // Without a quorum, what was acknowledged is saved without its time.
-            let until =
-                if self.note().await { Position::default() } else { self.app.reader.position() };
+        loop {
+            let is_confirmed = self.note().await;
+            let has_duty = is_on_duty(&self.app);
+            if is_confirmed && !has_duty {
+                return Ok(());
+            }
+            // Without a quorum, what was acknowledged is saved at once and without its time: no other leader
+            // may follow.
+            let until = if is_confirmed { Position::default() } else { self.app.reader.position() };
             if self.late.is_none() && shipper.is_behind() {
                 let delays_compaction = self.app.reader.compacted() > shipper.saved().revision;
-                due = due.min(
-                    Instant::now() + if delays_compaction { Duration::ZERO } else { self.lag / 2 },
-                );
+                let is_urgent = delays_compaction || !is_confirmed;
+                due =
+                    due.min(Instant::now() + if is_urgent { Duration::ZERO } else { self.lag / 2 });
             }
             if Instant::now() >= due {
                 let pause;
@@ -126,12 +131,14 @@ where
                 drop(request.take());
                 due = Instant::now() + pause;
             }
+            if !has_duty {
+                return Ok(());
+            }
             tokio::select! {
                 () = tokio::time::sleep(self.tick) => {}
                 Some(asked) = self.requests.recv() => (request, due) = (Some(asked), Instant::now()),
             }
         }
-        Ok(())
     }
 
     /// Notes the position with the time, and lets compactions go on if the place has held them up for too
@@ -172,7 +179,8 @@ where
                 let mut pace = Pace::new(app.node.log());
                 shipper.ship(&lineage, (&mut marks, until), &mut |bytes| {
                     pace.after(bytes);
-                    let is_wanted = task.has_changed().is_ok() && is_on_duty(&app);
+                    let is_wanted = task.has_changed().is_ok()
+                        && (is_on_duty(&app) || app.node.status().leader.is_none());
                     is_wanted
                         .then_some(())
                         .ok_or_else(|| io::Error::other("this member stops or no longer leads"))
