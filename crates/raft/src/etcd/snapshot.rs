@@ -156,20 +156,24 @@ fn convert(
 ) -> Result<(ReceivedState, Membership), Status> {
     let database = file.into_database().map_err(failed)?;
     let (content, metadata) = (database.metadata().map_err(failed)?, &sent.metadata);
-    let roster = Roster::of_snapshot(sent, &content).map_err(failed)?;
-    let mut applied = LogId { term: metadata.term, index: metadata.index };
     // After a kill, etcd's database may have entries that its log does not yet call committed. They are, and
     // the leader may need this member to find that out again.
-    if content.applied.index > applied.index {
-        if !(applied.term..=term).contains(&content.applied.term) || !roster.holds_for(&content) {
-            return Err(failed(format!(
+    let (roster, applied) = if content.applied.index > metadata.index {
+        let roster =
+            Roster::of_later_database(sent, &content, database.conf_state().map_err(failed)?);
+        let roster = roster.filter(|_| (metadata.term..=term).contains(&content.applied.term));
+        let unknown = || {
+            failed(format!(
                 "the database of the leader has entry {}, but its snapshot names entry {}, and the members \
                  may have changed in between: start the other members, or move leadership to another etcd",
-                content.applied.index, applied.index
-            )));
-        }
-        applied = content.applied;
-    }
+                content.applied.index, metadata.index
+            ))
+        };
+        (roster.ok_or_else(unknown)?, content.applied)
+    } else {
+        let applied = LogId { term: metadata.term, index: metadata.index };
+        (Roster::of_snapshot(sent, &content).map_err(failed)?, applied)
+    };
     let (plan, membership) = roster.plan(applied).map_err(failed)?;
     Ok((Upkeep::of(reader).receive_database(&database, &plan, own).map_err(failed)?, membership))
 }

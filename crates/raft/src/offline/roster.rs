@@ -6,7 +6,7 @@
 //! | up to 3.5 | the same snapshot and log | etcd never reads the table in its database. 3.5.1 to 3.5.19 update no row there, and a restore by 3.4 leaves the rows of the lost cluster |
 //! | from 3.6 | the table in the database | etcd reads it, and takes promotions and publications from the log |
 //!
-//! The key `confState` of the database is of no use: a restore leaves that of the lost cluster.
+//! The key `confState` of the database does not count by itself: a restore leaves that of the lost cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -76,12 +76,38 @@ impl Roster {
         Ok(roster)
     }
 
-    /// Whether a database that has later entries proves that these have changed no member.
-    pub(crate) fn holds_for(&self, database: &DatabaseMetadata) -> bool {
-        let facts = |row: &Member| (row.id, row.is_learner, row.peer_ur_ls.clone());
-        let shows_promotions = Release::of(&database.cluster_version) >= Some(READS_TABLE);
-        self.at.members.values().map(facts).eq(database.members.iter().map(facts))
-            && (shows_promotions || database.members.iter().all(|row| !row.is_learner))
+    /// The cluster at the last entry of a database that is ahead of the snapshot with which it was sent.
+    /// `noted` is its key `confState`. `None`: the records do not tell.
+    pub(crate) fn of_later_database(
+        snapshot: &RaftSnapshot,
+        database: &DatabaseMetadata,
+        noted: Option<ConfState>,
+    ) -> Option<Self> {
+        let sent = &snapshot.metadata.conf_state;
+        let ids = |raft: &ConfState| BTreeSet::from_iter(roles(raft).map(|(id, _)| id));
+        let in_table = BTreeSet::from_iter(database.members.iter().map(|row| row.id));
+        // Each change rewrites the key. If it is missing or from before a restore, there has been none.
+        let noted = noted.filter(|noted| [&ids(sent), &in_table].contains(&&ids(noted)));
+        let mut raft = noted.or_else(|| (ids(sent) == in_table).then(|| sent.clone()))?;
+        // No voter becomes a learner again.
+        raft.voters.extend(raft.learners.extract_if(.., |id| sent.voters.contains(id)));
+        let mut listed = table(database);
+        let is_table_right = Release::of(&database.cluster_version) >= Some(READS_TABLE);
+        if let Some(earlier) = snapshot.cluster().filter(|_| !is_table_right) {
+            // Either the table is stale, or the member was updated in between.
+            let has_moved = |old: &Member| {
+                listed
+                    .members
+                    .iter()
+                    .any(|row| row.id == old.id && row.peer_ur_ls != old.peer_ur_ls)
+            };
+            if earlier.members.iter().any(has_moved) {
+                return None;
+            }
+            listed.members.splice(..0, earlier.members);
+            listed.removed.extend(earlier.removed);
+        }
+        Self::new(listed, &raft).ok()
     }
 
     /// The plan for a state with this cluster, and its membership.

@@ -17,6 +17,7 @@ use sha2::Digest as _;
 use super::EtcdFileError;
 use super::bolt::{Bolt, BucketLocation};
 use super::hash::{HashKv, append_row, is_hashed};
+use super::record::ConfState;
 use crate::backend::keys::{decode_lease, parse_revision};
 use crate::base::timeout::Timeout;
 use crate::base::types::{AuthRows, LeaseRow, LogId, RevisionKey, Row};
@@ -423,6 +424,31 @@ impl Database {
             Ok(())
         })?;
         Ok((applied, compactions))
+    }
+
+    /// The members that Raft counted after the last change that etcd 3.5 or later has applied. A restore leaves
+    /// those of the lost cluster.
+    ///
+    /// # Errors
+    /// The file is damaged.
+    pub fn conf_state(&self) -> Result<Option<ConfState>, EtcdFileError> {
+        #[derive(Default, serde::Deserialize)]
+        #[serde(default)]
+        struct Json {
+            voters: Vec<u64>,
+            learners: Vec<u64>,
+        }
+        let mut found = None;
+        self.pairs("meta", |key, value| {
+            if key == b"confState" {
+                let read = serde_json::from_slice(value);
+                let Json { voters, learners } =
+                    read.map_err(|error| self.invalid("meta", key, error.to_string()))?;
+                found = Some(ConfState { voters, learners });
+            }
+            Ok(())
+        })?;
+        Ok(found)
     }
 
     /// Reads everything except the rows into memory.

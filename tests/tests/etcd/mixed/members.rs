@@ -370,21 +370,44 @@ fn a_member_that_has_missed_one_move_makes_the_next() {
 /// The kill leaves etcd's database ahead of the commit index in its log.
 #[test]
 fn a_killed_etcd_and_a_member_that_needs_its_snapshot_are_a_majority() {
-    let mut mixed =
-        Mixed::start("3.7", 3, &["--snapshot-count=20", "--snapshot-catchup-entries=5"]);
-    mixed.swap_in(0);
-    mixed.lead(1);
-    mixed.cluster.kill(0);
-    (0..30).for_each(|_| drop(mixed.ctl(1, &["put", "ahead", "x"])));
-    // etcd writes its database every 100 ms.
-    std::thread::sleep(std::time::Duration::from_secs(1));
-    (1..3).for_each(|member| mixed.cluster.kill(member));
-    mixed.cluster.spawn(0);
-    mixed.cluster.become_of(&etcd(mixed.release));
-    mixed.cluster.spawn(1);
-    mixed.ctl(0, &["put", "served", "x"]);
-    mixed.cluster.spawn(2);
-    mixed.assert_same();
+    for (release, has_learner, removes) in
+        [("3.7", false, false), ("3.5", true, false), ("3.6", false, true)]
+    {
+        let mut mixed =
+            Mixed::start(release, 3, &["--snapshot-count=20", "--strict-reconfig-check=false"]);
+        if has_learner {
+            let learner = mixed.cluster.reserve();
+            mixed.ctl(
+                1,
+                &[
+                    "member",
+                    "add",
+                    "new",
+                    "--learner",
+                    "--peer-urls",
+                    &mixed.cluster.peer_url(learner),
+                ],
+            );
+        }
+        mixed.swap_in(0);
+        mixed.lead(1);
+        mixed.cluster.kill(0);
+        (0..30).for_each(|_| drop(mixed.ctl(1, &["put", "ahead", "x"])));
+        if removes {
+            mixed.ctl(1, &["member", "remove", &mixed.id(2)]);
+        }
+        // etcd writes its database every 100 ms.
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        (1..3).for_each(|member| mixed.cluster.kill(member));
+        mixed.cluster.spawn(0);
+        // After a start, etcd has only the entries behind its last snapshot.
+        mixed.cluster.become_of(&etcd(mixed.release));
+        mixed.cluster.spawn(1);
+        mixed.ctl(0, &["put", "served", "x"]);
+        assert_eq!(mixed.ctl(0, &["member", "list"]), mixed.ctl(1, &["member", "list"]));
+        mixed.members.pop();
+        mixed.assert_same();
+    }
 }
 
 /// etcd's files do not say that the dead member runs Kelson.
