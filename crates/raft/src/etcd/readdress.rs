@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http::Method;
@@ -70,6 +71,7 @@ async fn propose(etcd: &EtcdLink, peer_urls: &PeerUrls) -> Result<(), tonic::Sta
         return Ok(());
     }
     let Some(change) = next_change(&rows, peer_urls, own) else { return Ok(()) };
+    local.peers.moved().has_asked.fetch_or(is_cut_off, Ordering::Relaxed);
     etcd.send(Message {
         entries: vec![conf_change(change).entry()],
         ..Message::new(Kind::Propose, 0)

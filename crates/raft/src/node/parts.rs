@@ -133,6 +133,7 @@ impl<'a> Base<'a> {
             addresses: Mutex::new(files.addresses),
             data_dir: Arc::downgrade(&data_dir),
             reader: reader.clone(),
+            has_asked: false.into(),
         };
         let peers = Peers::new(
             identity,

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use kelson_api::command::MembersChange;
 use kelson_api::etcdserverpb::Member;
@@ -23,6 +24,8 @@ pub(crate) struct Moved {
     /// Weak, because it holds the lock of the directory.
     pub(crate) data_dir: Weak<DataDir>,
     pub(crate) reader: Reader,
+    /// This member has asked an etcd to write its new URLs, before it knew the rest of the log.
+    pub(crate) has_asked: AtomicBool,
 }
 
 impl Moved {
@@ -75,12 +78,13 @@ impl Moved {
         let before = self.reader.members();
         self.keep(addresses.clone())?;
         install();
-        // Unless it shows this move for several members, the snapshot may be from an earlier one. One member
-        // proves nothing: this one has written its own URLs to get the snapshot.
+        // Unless it shows that another member has written this move, the snapshot may be from an earlier one.
+        let own = usize::from(self.has_asked.load(Ordering::Relaxed));
         let after = self.reader.members();
         let is_unwritten =
             |id| unwritten(&after, &addresses.peer_urls).any(|(other, _)| other == id);
-        if unwritten(&before, &addresses.peer_urls).filter(|(id, _)| !is_unwritten(*id)).count() > 1
+        if unwritten(&before, &addresses.peer_urls).filter(|(id, _)| !is_unwritten(*id)).count()
+            > own
         {
             take_updates(&mut addresses.peer_urls, &before, &after);
         }

@@ -367,6 +367,39 @@ fn a_member_that_has_missed_one_move_makes_the_next() {
     readdress(&mixed, &[1]);
 }
 
+#[test]
+fn updates_after_a_move_count_for_a_member_that_gets_them_in_a_snapshot() {
+    let mut mixed =
+        Mixed::start("3.7", 3, &["--snapshot-count=20", "--snapshot-catchup-entries=5"]);
+    (0..2).for_each(|member| mixed.swap_in(member));
+    (0..3).for_each(|member| mixed.cluster.kill(member));
+    mixed.cluster.renew_addresses();
+    readdress(&mixed, &[0, 1]);
+    mixed.cluster.spawn(0);
+    mixed.cluster.become_of(&etcd(mixed.release));
+    mixed.cluster.spawn(2);
+    wait_for_new_addresses(&mixed, 2);
+    // A second URL leaves both within reach.
+    for member in [0, 2] {
+        let urls = format!(
+            "--peer-urls={},http://127.0.0.1:{}",
+            mixed.cluster.peer_url(member),
+            kelson_testkit::free_port()
+        );
+        mixed.ctl(2, &["member", "update", &mixed.id(member), &urls]);
+    }
+    mixed.members = vec![0, 2];
+    mixed.lead(2);
+    (0..50).for_each(|_| drop(mixed.ctl(2, &["put", "ahead", "x"])));
+    let updated = mixed.ctl(2, &["member", "list"]);
+    mixed.start_kelson(1);
+    mixed.members.push(1);
+    mixed.lead(1);
+    // It would write former URLs within an election timeout.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    assert_eq!(mixed.ctl(2, &["member", "list"]), updated);
+}
+
 /// The kill leaves etcd's database ahead of the commit index in its log.
 #[test]
 fn a_killed_etcd_and_a_member_that_needs_its_snapshot_are_a_majority() {
