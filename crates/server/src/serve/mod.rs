@@ -1,6 +1,7 @@
 //! Runs the server process: binds the listeners, starts the member, connects the services to the
 //! sockets, waits for a signal, and shuts everything down in order. It handles no requests itself.
 
+mod again;
 mod heal;
 mod memory;
 mod node_config;
@@ -8,7 +9,6 @@ mod notify;
 mod replace;
 mod server;
 
-use std::os::unix::process::CommandExt;
 use std::path::Path;
 
 use kelson_config::{ByteSize, Config, InvalidValue, Url};
@@ -134,25 +134,12 @@ pub async fn run(mut config: Config) -> Result<ExitReason, ServeError> {
                 log_replacement_commands(&config, &error);
                 Err(error.into())
             }
-            Ending::Restart => start_again(),
+            Ending::Restart => again::start_again(),
         },
     };
     log_exit_reason(&served);
     server.stop(Some(member)).await;
     served
-}
-
-/// Replaces the process by a new one with the same id and arguments, so that no file stays open.
-fn start_again() -> ! {
-    tracing::info!("this member takes part in its cluster; starting again with the data of etcd");
-    let mut arguments = std::env::args_os();
-    // The program may be installed as `etcd`, and recognizes that by this name.
-    let name = arguments.next().unwrap_or_default();
-    let program = std::env::current_exe().ok().filter(|path| path.exists());
-    let program = program.unwrap_or_else(|| "/proc/self/exe".into());
-    let error = std::process::Command::new(program).arg0(name).args(arguments).exec();
-    tracing::error!(%error, "cannot start again; the next start completes the takeover");
-    std::process::abort()
 }
 
 /// Logs why the member shuts down.
