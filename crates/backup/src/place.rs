@@ -179,9 +179,9 @@ impl Place {
             Self::Bucket(bucket) => bucket.write_new(name, content.to_vec()),
             Self::Encrypted(place, _) => return place.write_new(name, content),
         };
-        // Some places cannot do both in one step. Any other failure shows again here.
-        written.or_else(|_| {
-            if self.has(name)? { Ok(false) } else { self.write(name, content).map(|()| true) }
+        // Some places cannot do both in one step. A file that is there now may be that of the failed attempt.
+        written.or_else(|error| {
+            if self.has(name)? { Err(error) } else { self.write(name, content).map(|()| true) }
         })
     }
 
