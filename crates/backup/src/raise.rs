@@ -77,3 +77,35 @@ impl Raise<'_> {
             .then_some((last, parent))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::folder::tests::backup;
+    use crate::record::Record;
+    use crate::record::tests::record;
+
+    /// A restore by f9b9dbb names no parent, but keeps the id of the cluster.
+    #[test]
+    fn a_given_number_may_not_repeat_the_revisions_of_a_former_restore() {
+        let later = record("2026-12-03", 1_000_000_050, true);
+        let later = Record { data_dirs: vec!["x".to_owned()], ..later };
+        let backups = [record("2026-12-02", 9, true), later].map(backup);
+        let catalog = Catalog::new(backups.to_vec(), Vec::new());
+        let origin = Parent {
+            id: "a".to_owned(),
+            revision: 9,
+            entry: 0,
+            raise: 0,
+            cluster: String::new(),
+            known: Vec::new(),
+        };
+        let choose = |given| {
+            let names = BTreeSet::from(["m".to_owned()]);
+            Raise { origin: &origin, name: "m", names, given: Some(given) }.choose(&catalog)
+        };
+        let refused = choose(RAISE).expect_err("it repeats revisions");
+        assert!(refused.contains("may have seen revision 1000000050"), "{refused}");
+        assert_eq!(choose(2 * RAISE), Ok((2 * RAISE, false)));
+    }
+}
