@@ -46,7 +46,8 @@ impl Lineage {
         self.has_followed.store(true, Ordering::Relaxed);
     }
 
-    /// Whether that was noted. If not, this member is the first to lead since its start, and all members may have been rolled back.
+    /// Whether that was noted. If not, this member is the first to lead since its start, and all members may
+    /// have been rolled back.
     pub fn has_followed(&self) -> bool {
         self.has_followed.load(Ordering::Relaxed)
     }
