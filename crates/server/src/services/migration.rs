@@ -54,30 +54,59 @@ impl Migration for MigrationService {
         let rule = QuotaRule { flag: quota_bytes, is_ignored: ignores_quota };
         let quota = super::etcd_quota::check(app, row.id, rule).await?.to_string();
         let cluster = app.reader.cluster_version();
-        let is_lower = Version::parse(&etcd_version) < cluster.as_deref().and_then(Version::parse);
+        let is_lower = needs_version(cluster.as_deref(), &etcd_version);
         check_members(app, &members, row.id, is_lower).await?;
         if is_lower && members.iter().any(|other| app.node.runs_etcd(other.id)) {
-            let text = format!("etcd of version {} runs here already", cluster.unwrap_or_default());
-            return Err(Status::failed_precondition(text));
+            return Err(Status::failed_precondition(match cluster {
+                Some(version) => format!("etcd of version {version} runs here already"),
+                None => "the cluster has no version yet: run this command again".to_owned(),
+            }));
         }
         let (id, name, client_urls) = (row.id, row.name.clone(), row.client_ur_ls);
         let publish = MemberPublish { id, name, client_urls, storage_uuid: Default::default() };
-        app.node.propose(Op::MemberPublish(publish.clone())).await?.result?;
-        // Second, because a leader raises the version as long as it expects no etcd.
-        if is_lower {
-            let set = ClusterVersionSet { version: format!("{etcd_version}.0") };
-            app.node.propose(Op::ClusterVersionSet(set)).await?.result?;
-        }
-        // Writes beside the announcement have no form for etcd yet. This entry comes after them.
-        let announced = app.reader.applied().index + 1;
-        app.node.propose(Op::MemberPublish(publish)).await?.result?;
-        wait_until_saved(app, &members, id, announced).await?;
+        announce(app, &members, publish, &etcd_version).await?;
         tracing::info!(
             "member-id" = format!("{id:x}"),
             etcd_version,
             "the cluster expects an etcd"
         );
         Ok(Response::new(HandBackReply { name: row.name, quota }))
+    }
+}
+
+/// Whether the cluster must be given this version. If it has none, the leader is about to set Kelson's.
+fn needs_version(cluster: Option<&str>, etcd_version: &str) -> bool {
+    cluster.is_none_or(|cluster| Version::parse(etcd_version) < Version::parse(cluster))
+}
+
+/// Makes all members expect an etcd of this version.
+async fn announce(
+    app: &App,
+    members: &[Member],
+    chosen: MemberPublish,
+    etcd_version: &str,
+) -> Result<(), Status> {
+    let publish = async || -> Result<(), Status> {
+        app.node.propose(Op::MemberPublish(chosen.clone())).await?.result?;
+        Ok(())
+    };
+    let is_lower = || needs_version(app.reader.cluster_version().as_deref(), etcd_version);
+    publish().await?;
+    loop {
+        // Second, because a leader raises the version as long as it expects no etcd.
+        if is_lower() {
+            let set = ClusterVersionSet { version: format!("{etcd_version}.0") };
+            app.node.propose(Op::ClusterVersionSet(set)).await?.result?;
+        }
+        // Writes beside the announcement have no form for etcd yet. This entry comes after them.
+        let announced = app.reader.applied().index + 1;
+        publish().await?;
+        wait_until_saved(app, members, chosen.id, announced).await?;
+        // The leader may have raised the version before it applied all this. That entry comes first.
+        publish().await?;
+        if !is_lower() {
+            return Ok(());
+        }
     }
 }
 

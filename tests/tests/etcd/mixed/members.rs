@@ -142,15 +142,15 @@ fn a_member_that_is_killed_right_behind_a_hand_back_accepts_the_etcd() {
     mixed.ctl(2, &["put", "a", "b"]);
 }
 
-/// No member has published itself after a restore, so nothing but the restore tells that etcd may run.
-#[test]
-fn a_restored_cluster_has_both_kinds() {
+/// Restores three members, so many of them for Kelson and the rest for etcd. Returns them unstarted, with
+/// their flag `--initial-cluster`.
+fn restored(release: &'static str, kelsons: usize) -> (Mixed, String) {
     let source = Mixed::start("3.7", 1, &[]);
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("backup.db").display().to_string();
     source.ctl(0, &["put", "a", "b"]);
     source.ctl(0, &["snapshot", "save", &file]);
-    let mut mixed = Mixed::of(Cluster::reserved(&kelson_binary(), 3), "3.7", 3);
+    let mixed = Mixed::of(Cluster::reserved(&kelson_binary(), 3), release, 3);
     let list = format!("--initial-cluster={}", mixed.cluster.initial_cluster());
     for member in 0..3 {
         let flags = [
@@ -159,9 +159,36 @@ fn a_restored_cluster_has_both_kinds() {
             format!("--initial-advertise-peer-urls={}", mixed.cluster.peer_url(member)),
         ];
         let words = ["snapshot", "restore", &file, &list].into_iter();
-        let tool = if member < 2 { kelson_binary() } else { peer("etcdutl") };
+        let tool = if member < kelsons { kelson_binary() } else { peer("etcdutl") };
         run(&tool, words.chain(flags.iter().map(String::as_str))).ok();
     }
+    (mixed, list)
+}
+
+/// The leader sets the first version within a second after the last member has answered.
+#[test]
+fn a_member_is_handed_back_before_the_cluster_has_a_version() {
+    let (mut mixed, list) = restored(super::actual("3.6"), 3);
+    (0..2).for_each(|member| mixed.cluster.spawn_finding(member, std::slice::from_ref(&list)));
+    mixed.wait_healthy(0);
+    mixed.cluster.spawn_finding(2, &[list]);
+    retry(|| match mixed.kelson(0, &["hand-back", "m0", "--etcd-version", mixed.release]) {
+        said if said.code == Some(0) => Ok(()),
+        said => Err(format!("{said:?}")),
+    });
+    let version = retry(|| match http_get(mixed.cluster.client_port(0), "/version") {
+        Some((_, text)) if !text.contains("not_decided") => Ok(text),
+        other => Err(format!("{other:?}")),
+    });
+    assert!(version.contains(&format!("\"etcdcluster\":\"{}.", mixed.release)), "{version}");
+    mixed.swap_out(0);
+    mixed.assert_same();
+}
+
+/// No member has published itself after a restore, so nothing but the restore tells that etcd may run.
+#[test]
+fn a_restored_cluster_has_both_kinds() {
+    let (mut mixed, list) = restored("3.7", 2);
     (0..2).for_each(|member| mixed.cluster.spawn_finding(member, std::slice::from_ref(&list)));
     mixed.wait_healthy(0);
     mixed.ctl(0, &["put", "a", "before etcd starts"]);
