@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use http::Method;
 use kelson_api::etcdserverpb::Member;
+use kelson_api::peer::UpdateMember;
 use kelson_api::peer::change_members_request::Change;
-use kelson_api::peer::{ChangeMembersRequest, UpdateMember};
 
 use super::link::{EtcdLink, SILENCE, in_time};
 use super::member::Local;
@@ -30,7 +30,7 @@ pub(super) async fn run(local: Arc<Local>, links: impl Fn() -> Vec<Arc<EtcdLink>
         };
         let Status { leader, is_leader, .. } = *local.status.borrow();
         let made = match links().iter().find(|link| Some(link.id) == leader) {
-            _ if is_leader => write(&local, &peer_urls).await.map_err(|error| error.to_string()),
+            _ if is_leader => write(&local).await.map_err(|error| error.to_string()),
             Some(etcd) => {
                 propose(etcd, &peer_urls).await.map_err(|error| error.message().to_owned())
             }
@@ -44,12 +44,12 @@ pub(super) async fn run(local: Arc<Local>, links: impl Fn() -> Vec<Arc<EtcdLink>
 }
 
 /// Makes the next change as the leader.
-async fn write(local: &Local, peer_urls: &PeerUrls) -> Result<(), kelson_api::Error> {
-    let change = next_change(&local.reader.members(), peer_urls, local.identity.member_id);
-    if change.is_some() {
-        local.membership_changer.change(ChangeMembersRequest { change }).await?;
-    }
-    Ok(())
+async fn write(local: &Local) -> Result<(), kelson_api::Error> {
+    let choose = || {
+        let peer_urls = local.peers.moved().peer_urls()?;
+        next_change(&local.reader.members(), &peer_urls, local.identity.member_id)
+    };
+    Ok(local.membership_changer.change_chosen(choose).await?)
 }
 
 /// Proposes the next change to the etcd that leads. It goes by the rows of the leader: this member may need

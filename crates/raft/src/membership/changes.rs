@@ -117,6 +117,14 @@ enum RaftChange {
     AtOnce(Membership),
 }
 
+/// What a change of members is based on.
+struct Turn {
+    /// The id of the change before it.
+    newest: Option<RaftLogId>,
+    /// Whether it needs etcd's form.
+    is_mixed: bool,
+}
+
 /// How much of the leader's log a member has.
 struct ReplicatedLog {
     /// Last index that is replicated to the member.
@@ -167,38 +175,52 @@ impl MembershipChanger {
     /// `NotProposed` with `NotLeader`: the next leader may make the change.
     pub(crate) async fn change(&self, request: ChangeMembersRequest) -> Result<u64, ProposeError> {
         let change = request.change.ok_or(ProposeError::NotProposed(Error::MemberNotFound))?;
-        self.in_turn(|newest| async move {
-            let planned = self.plan(change.clone());
-            let (table_change, raft_change) = planned.map_err(ProposeError::NotProposed)?;
-            match self.peers.programs().is_mixed() {
-                true => self.write_for_etcd(newest, conf_change(change).entry()).await,
-                false => self.write(newest, raft_change, &table_change).await,
+        self.in_turn(|turn| self.make(turn, change)).await
+    }
+
+    /// Like [`MembershipChanger::change`], for a change that is chosen once the earlier ones are applied.
+    pub(crate) async fn change_chosen(
+        &self,
+        choose: impl FnOnce() -> Option<Change>,
+    ) -> Result<(), ProposeError> {
+        self.in_turn(|turn| async move {
+            match choose() {
+                Some(change) => self.make(turn, change).await.map(drop),
+                None => Ok(()),
             }
         })
         .await
     }
 
-    /// Like [`MembershipChanger::change`], for the entry that an etcd proposes.
-    pub(crate) async fn change_as_proposed(&self, entry: RaftEntry) -> Result<u64, ProposeError> {
-        self.in_turn(|newest| self.write_for_etcd(newest, entry)).await
+    async fn make(&self, turn: Turn, change: Change) -> Result<u64, ProposeError> {
+        let planned = self.plan(change.clone());
+        let (table_change, raft_change) = planned.map_err(ProposeError::NotProposed)?;
+        match turn.is_mixed {
+            true => self.write_for_etcd(turn.newest, conf_change(change).entry()).await,
+            false => self.write(turn.newest, raft_change, &table_change).await,
+        }
     }
 
-    /// Runs a change when all earlier ones are finished and applied. It gets the id of the last one.
-    async fn in_turn<F: Future<Output = Result<u64, ProposeError>>>(
+    /// Like [`MembershipChanger::change`], for the entry that an etcd proposes.
+    pub(crate) async fn change_as_proposed(&self, entry: RaftEntry) -> Result<u64, ProposeError> {
+        self.in_turn(|turn| self.write_for_etcd(turn.newest, entry)).await
+    }
+
+    /// Runs a change when all earlier ones are finished and applied.
+    async fn in_turn<T, F: Future<Output = Result<T, ProposeError>>>(
         &self,
-        change: impl FnOnce(Option<RaftLogId>) -> F,
-    ) -> Result<u64, ProposeError> {
+        change: impl FnOnce(Turn) -> F,
+    ) -> Result<T, ProposeError> {
         let changing = async {
             let _change_guard = self.change_lock.lock().await;
             change(self.settle().await.map_err(ProposeError::NotProposed)?).await
         };
-        let late = Err(ProposeError::Unknown(Error::Timeout));
-        tokio::time::timeout(self.timeout, changing).await.unwrap_or(late)
+        let late = ProposeError::Unknown(Error::Timeout);
+        tokio::time::timeout(self.timeout, changing).await.unwrap_or(Err(late))
     }
 
-    /// Completes an unfinished change, and returns the id of the newest membership. The caller must
-    /// hold `change_lock`.
-    async fn settle(&self) -> Result<Option<RaftLogId>, Error> {
+    /// Completes an unfinished change. The caller must hold `change_lock`.
+    async fn settle(&self) -> Result<Turn, Error> {
         // The change is based on the members table, so first apply everything committed before.
         let index = self.leadership_check.read_index(&self.raft, None).await;
         let index = index.map_err(|ConsensusStopped| Error::Stopped)?.ok_or(Error::NotLeader)?;
@@ -209,13 +231,20 @@ impl MembershipChanger {
             WaitError::Timeout(..) => Error::NotLeader,
             WaitError::ShuttingDown => Error::Stopped,
         })?;
-        self.finish_change().await.map_err(|error| match error {
-            ProposeError::Unknown(Error::Stopped) => Error::Stopped,
-            // Only the outcome of the unfinished change is unknown, so the caller may ask again.
-            ProposeError::Unknown(_) => Error::NotLeader,
-            ProposeError::NotProposed(reason) => reason,
-        })?;
-        self.applied_membership_id().await
+        loop {
+            let is_mixed = self.peers.programs().is_mixed();
+            self.finish_change().await.map_err(|error| match error {
+                ProposeError::Unknown(Error::Stopped) => Error::Stopped,
+                // Only the outcome of the unfinished change is unknown, so the caller may ask again.
+                ProposeError::Unknown(_) => Error::NotLeader,
+                ProposeError::NotProposed(reason) => reason,
+            })?;
+            let newest = self.applied_membership_id().await?;
+            // If the last etcd has gone meanwhile, the addresses of `kelson readdress` are due now.
+            if is_mixed == self.peers.programs().is_mixed() {
+                return Ok(Turn { newest, is_mixed });
+            }
+        }
     }
 
     /// Writes a change as one entry that etcd can apply.
@@ -474,11 +503,11 @@ impl MembershipChanger {
             return Ok(());
         }
         let newest = self.applied_membership_id().await.map_err(ProposeError::NotProposed)?;
-        if !self.is_unfinished() {
+        let (unfinished, addresses) = (self.unfinished_change(), self.addresses());
+        if unfinished.is_none() && addresses.is_none() {
             return Ok(());
         }
-        let (old, new) = self.unfinished_change().unwrap_or_default();
-        let addresses = self.addresses();
+        let (old, new) = unfinished.unwrap_or_default();
         let mut table_change =
             MembersChange { put: Vec::new(), remove: old.difference(&new).copied().collect() };
         let mut nodes = BTreeMap::new();

@@ -394,6 +394,20 @@ fn a_member_that_has_missed_one_move_makes_the_next() {
     readdress(&mixed, &[1]);
 }
 
+/// The cluster stops being mixed when the announced member starts as Kelson, in the middle of the move.
+#[test]
+fn a_move_is_finished_after_a_hand_back_was_given_up() {
+    let mut mixed = Mixed::of(Cluster::start(&kelson_binary(), 3, "http", &[]), "3.7", 3);
+    mixed.kelson(0, &["hand-back", "m0"]).ok();
+    (0..3).for_each(|member| mixed.cluster.kill(member));
+    mixed.cluster.renew_addresses();
+    readdress(&mixed, &[0, 1, 2]);
+    (1..3).for_each(|member| mixed.cluster.spawn(member));
+    mixed.wait_healthy(1);
+    mixed.start_kelson(0);
+    wait_for_new_addresses(&mixed, 0);
+}
+
 #[test]
 fn updates_after_a_move_count_for_a_member_that_gets_them_in_a_snapshot() {
     let mut mixed =
