@@ -47,15 +47,23 @@ impl Moved {
     }
 
     /// Lets the addresses count after the change in etcd's form that is applied next, unless it leaves
-    /// none to write. Blocks.
-    pub(crate) fn outlive(&self, id: LogId, change: &MembersChange) -> Result<(), OpenError> {
+    /// none to write. `term` is the present one of this member. Blocks.
+    pub(crate) fn outlive(
+        &self,
+        id: LogId,
+        change: &MembersChange,
+        term: u64,
+    ) -> Result<(), OpenError> {
         let Some(mut addresses) = self.renewed(id) else { return Ok(()) };
         let before = self.reader.members();
         let kept = before.iter().filter(|row| !change.remove.contains(&row.id));
         let after = kept.map(|row| change.put.iter().find(|new| new.id == row.id).unwrap_or(row));
         let after: Vec<Member> = after.cloned().collect();
         // A row that did not have its new URLs yet may be changed by an earlier move, which this member missed.
-        let had_moved = |row: &&Member| addresses.peer_urls.get(&row.id) == Some(&row.peer_ur_ls);
+        // No term outlasts a move, so an entry of the present one is later.
+        let had_moved = |row: &&Member| {
+            id.term == term || addresses.peer_urls.get(&row.id) == Some(&row.peer_ur_ls)
+        };
         let moved: Vec<Member> = before.iter().filter(had_moved).cloned().collect();
         take_updates(&mut addresses.peer_urls, &moved, &after);
         if unwritten(&after, &addresses.peer_urls).next().is_none() {

@@ -74,9 +74,9 @@ impl StateMachine {
         {
             self.peers.replace_urls(&change);
             if original_in(rows).is_some() {
-                let peers = self.peers.clone();
+                let (peers, term) = (self.peers.clone(), self.progress.voted_term());
                 let writing =
-                    blocking(self.is_simulated, move || peers.moved().outlive(id, &change));
+                    blocking(self.is_simulated, move || peers.moved().outlive(id, &change, term));
                 writing.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
             }
         }

@@ -409,6 +409,27 @@ fn a_move_is_finished_after_a_hand_back_was_given_up() {
 }
 
 #[test]
+fn an_update_counts_more_than_a_move_that_is_not_yet_written() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    mixed.swap_in(0);
+    (0..3).for_each(|member| mixed.cluster.kill(member));
+    // Only a second URL is new, so the members that run etcd need no Kelson to find each other.
+    let second = || format!("http://127.0.0.1:{}", kelson_testkit::free_port());
+    let moved = format!("{},m2={}", mixed.cluster.initial_cluster(), second());
+    let dir = mixed.cluster.data_dir(0).display().to_string();
+    run(&kelson_binary(), ["readdress", "--data-dir", &dir, &moved]).ok();
+    mixed.cluster.become_of(&etcd(mixed.release));
+    (1..3).for_each(|member| mixed.cluster.spawn(member));
+    let urls = format!("--peer-urls={},{}", mixed.cluster.peer_url(2), second());
+    mixed.ctl(2, &["member", "update", &mixed.id(2), &urls]);
+    let updated = mixed.ctl(2, &["member", "list"]);
+    mixed.start_kelson(0);
+    // It would write its own URLs within an election timeout.
+    std::thread::sleep(Duration::from_secs(3));
+    assert_eq!(mixed.ctl(2, &["member", "list"]), updated);
+}
+
+#[test]
 fn updates_after_a_move_count_for_a_member_that_gets_them_in_a_snapshot() {
     let mut mixed =
         Mixed::start("3.7", 3, &["--snapshot-count=20", "--snapshot-catchup-entries=5"]);
