@@ -98,7 +98,10 @@ pub(crate) fn build(dir: &Path, version: &str) -> Result<PathBuf, String> {
         let needs =
             own.split("\nreplace").next().unwrap_or_default().replacen(MODULE, "release", 1);
         // So a preview may name older versions of these modules than it was built with.
-        let siblings = needs.split_whitespace().filter(|word| word.starts_with("go.etcd.io/etcd/"));
+        // The client of API v2 in etcd 3.5 has version numbers of its own.
+        let is_sibling =
+            |word: &&str| word.starts_with("go.etcd.io/etcd/") && word.ends_with("/v3");
+        let siblings = needs.split_whitespace().filter(is_sibling);
         let own = siblings.chain([MODULE]).map(|module| format!("require {module} {version}\n"));
         fs::write(dir.join("go.mod"), format!("{needs}\n{}", String::from_iter(own)))
             .map_err(|e| format!("write in {}: {e}", dir.display()))?;
