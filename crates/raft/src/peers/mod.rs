@@ -37,7 +37,7 @@ use crate::core::programs::Programs;
 use crate::core::progress::Progress;
 use crate::peers::link::{Link, PeerCounters};
 use crate::peers::moved::Moved;
-use crate::peers::route::{Route, StandIn};
+use crate::peers::route::{MISDIALED, Route, StandIn};
 
 /// Metadata keys of the calls between members. Ids are lower-case hex.
 const CLUSTER: &str = "kelson-cluster";
@@ -285,14 +285,19 @@ impl Peers {
         };
         let (cluster, from, to) = (id(CLUSTER)?, id(SENDER)?, id(RECEIVER)?);
         let Identity { cluster_id, member_id } = inner.identity;
+        let misdialed = |text| {
+            let mut refusal = Status::failed_precondition(text);
+            refusal.metadata_mut().insert(MISDIALED, ascii("1"));
+            refusal
+        };
         if cluster != cluster_id {
-            return Err(Status::failed_precondition(format!(
+            return Err(misdialed(format!(
                 "cluster ID mismatch: member {from:x} belongs to cluster {cluster:x}, this one to \
                  {cluster_id:x}"
             )));
         }
         if to != member_id {
-            return Err(Status::failed_precondition(format!(
+            return Err(misdialed(format!(
                 "member {from:x} looks for member {to:x} here, but this is {member_id:x}: check the \
                  peer URLs"
             )));
@@ -470,7 +475,8 @@ impl Inner {
             Credentials::new(self.identity, self.storage_uuid, id, reader, self.progress.clone());
         let stand_in = StandIn::default();
         Link::new(id, stand_in.clone(), || {
-            let route = Route { channel: self.clone().channel(id), stand_in: stand_in.clone() };
+            let inner = self.clone();
+            let route = Route::new(move || inner.clone().channel(id), stand_in.clone());
             InterceptedService::new(route, credentials.clone())
         })
     }

@@ -15,11 +15,35 @@ use tower::{Service, ServiceExt};
 /// The services that stand for a member while it runs etcd.
 pub(crate) type StandIn = Arc<RwLock<Option<Routes>>>;
 
+/// Metadata of a refusal: another member than the wanted one has this address.
+pub(crate) const MISDIALED: &str = "kelson-misdialed";
+
 /// One connection to a member, or its stand-in.
 #[derive(Clone)]
 pub struct Route {
-    pub(crate) channel: Channel,
-    pub(crate) stand_in: StandIn,
+    channel: Arc<RwLock<Channel>>,
+    open: Arc<dyn Fn() -> Channel + Send + Sync>,
+    stand_in: StandIn,
+}
+
+impl Route {
+    /// `open` makes a channel that dials the member's URLs of that time.
+    pub(crate) fn new(
+        open: impl Fn() -> Channel + Send + Sync + 'static,
+        stand_in: StandIn,
+    ) -> Self {
+        Route { channel: Arc::new(RwLock::new(open())), open: Arc::new(open), stand_in }
+    }
+
+    async fn send(self, request: Request<Body>) -> Result<Response<Body>, tonic::transport::Error> {
+        let channel = self.channel.read().clone();
+        let response = channel.oneshot(request).await?;
+        // The connection is sound, so the channel would keep it after the right URL has become known.
+        if response.headers().contains_key(MISDIALED) {
+            *self.channel.write() = (self.open)();
+        }
+        Ok(response)
+    }
 }
 
 impl Service<Request<Body>> for Route {
@@ -27,13 +51,13 @@ impl Service<Request<Body>> for Route {
     type Error = tonic::transport::Error;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.channel.poll_ready(context)
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let Some(routes) = self.stand_in.read().clone() else {
-            return Box::pin(self.channel.call(request));
+            return Box::pin(self.clone().send(request));
         };
         Box::pin(async { routes.oneshot(request).await.map_err(|never| match never {}) })
     }

@@ -302,6 +302,25 @@ fn members_of_both_kinds_exchange_their_addresses() {
     mixed.assert_same();
 }
 
+/// The new Kelson member dials the former URLs first, and another member answers at each.
+#[test]
+fn a_member_is_swapped_before_it_has_learned_the_exchanged_addresses() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    (0..2).for_each(|member| mixed.swap_in(member));
+    (0..3).for_each(|member| mixed.cluster.kill(member));
+    mixed.cluster.exchange_addresses();
+    readdress(&mixed, &[0, 1]);
+    (0..2).for_each(|member| mixed.cluster.spawn(member));
+    wait_for_new_addresses(&mixed, 0);
+    mixed.start_kelson(2);
+    // One of the two has the former URL of the other.
+    for leader in 0..2 {
+        mixed.lead(leader);
+        mixed.ctl(2, &["put", "forwarded", "x"]);
+    }
+    mixed.assert_same();
+}
+
 /// The member that has gone back cannot call the others, and their state says that it runs Kelson.
 #[test]
 fn an_etcd_that_nobody_expects_is_found_at_its_new_address() {
