@@ -3,6 +3,7 @@
 //! answers.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -18,6 +19,8 @@ pub struct Probes {
     members: Mutex<BTreeMap<u64, PeerState>>,
     /// Notified when a member calls that is not known to be connected.
     pub(crate) unexpected_call: Notify,
+    /// This member has published itself since its start. It tells that to those who ask.
+    pub(crate) has_published: AtomicBool,
 }
 
 #[derive(Clone, Debug, Default)]

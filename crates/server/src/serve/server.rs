@@ -1,5 +1,6 @@
 //! The listeners of the process, and the member that they serve.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -413,6 +414,7 @@ async fn publish(app: &App, config: &Config) {
         }
         tokio::time::sleep(PUBLISH_RETRY).await;
     }
+    app.probes.has_published.store(true, Ordering::Relaxed);
     tracing::info!(
         "local-member-id" = format!("{id:x}"),
         "local-member-name" = config.name,

@@ -3,6 +3,7 @@
 //! from a member of this cluster, except that for a replacement, whose sender has lost its identity.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use kelson_api::etcdserverpb::{
@@ -14,6 +15,7 @@ use kelson_api::peer::{
     ReportReply, ReportRequest, VersionReply, VersionRequest,
 };
 use kelson_storage::Reader;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 use super::blocking::BlockingPool;
@@ -23,6 +25,9 @@ use crate::background::key_hashes::AS_ETCD;
 use crate::lease::Lessor;
 use crate::report::Reporter;
 use crate::version::{ETCD_VERSION, KELSON_VERSION};
+
+/// Metadata of the reply with the version: the member has yet to publish itself.
+pub(super) const STARTING: &str = "kelson-starting";
 
 /// Serves the other members.
 pub(crate) struct MemberQueryService {
@@ -126,11 +131,15 @@ impl Side for MemberQueryService {
     ) -> Result<Response<VersionReply>, Status> {
         let caller = self.app.node.check_peer(request.metadata())?;
         self.app.probes.record_call(caller, Instant::now());
-        Ok(Response::new(VersionReply {
+        let mut response = Response::new(VersionReply {
             etcd_version: ETCD_VERSION.to_owned(),
             kelson_version: KELSON_VERSION.to_owned(),
             speaks_etcd: true,
             takes_caller_for_etcd: self.app.node.may_run_etcd(caller),
-        }))
+        });
+        if !self.app.probes.has_published.load(Ordering::Relaxed) {
+            response.metadata_mut().insert(STARTING, MetadataValue::from(1));
+        }
+        Ok(response)
     }
 }

@@ -12,6 +12,7 @@ use kelson_storage::etcd::QuotaRule;
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
+use super::member_query::STARTING;
 use crate::app::App;
 use crate::background::version::Version;
 
@@ -180,6 +181,10 @@ async fn check_members(
         match tokio::time::timeout(app.limits.election_timeout, client.version(VersionRequest {}))
             .await
         {
+            // It would take the announcement back when it publishes itself.
+            Ok(Ok(answer)) if member.id == chosen && answer.metadata().contains_key(STARTING) => {
+                return refuse("is still starting: wait until it is healthy");
+            }
             Ok(Ok(answer)) if answer.get_ref().speaks_etcd => {}
             Ok(Ok(_)) => return refuse("runs a Kelson that cannot talk to etcd: upgrade it first"),
             // It may be an etcd of the present version, which would not start with a lower one.

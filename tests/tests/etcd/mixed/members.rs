@@ -185,6 +185,23 @@ fn a_member_is_handed_back_before_the_cluster_has_a_version() {
     mixed.assert_same();
 }
 
+#[test]
+fn a_member_that_has_yet_to_publish_itself_is_not_handed_back() {
+    let mut mixed = Mixed::of(Cluster::start(&kelson_binary(), 3, "http", &[]), "3.7", 3);
+    mixed.cluster.stop(2);
+    mixed.ctl(0, &["put", "ahead", "x"]);
+    // With these URLs it answers the others, but cannot call them.
+    let nowhere = |name| format!("{name}=http://127.0.0.1:{}", kelson_testkit::free_port());
+    let urls = format!("{},{},m2={}", nowhere("m0"), nowhere("m1"), mixed.cluster.peer_url(2));
+    let dir = mixed.cluster.data_dir(2).display().to_string();
+    run(&kelson_binary(), ["readdress", "--data-dir", &dir, &urls]).ok();
+    mixed.cluster.spawn(2);
+    retry(|| match format!("{:?}", mixed.kelson(0, &["hand-back", "m2"])) {
+        said if said.contains("is still starting") => Ok(()),
+        said => Err(said),
+    });
+}
+
 /// No member has published itself after a restore, so nothing but the restore tells that etcd may run.
 #[test]
 fn a_restored_cluster_has_both_kinds() {
