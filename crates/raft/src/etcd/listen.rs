@@ -263,8 +263,8 @@ impl EtcdPeers {
             tracing::warn!(
                 "remote-peer-id" = format!("{id:x}"),
                 "this member runs etcd, but the cluster expects Kelson there and ignores it. If its data \
-                 come from `kelson export --in-place`, run `kelson hand-back {id:x}`, or start \
-                 Kelson there"
+                 come from `kelson export --in-place`, run `kelson hand-back {id:x}` with the same \
+                 --etcd-version, or start Kelson there"
             );
         }
     }
