@@ -2,6 +2,7 @@ package kube
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -32,6 +33,14 @@ func TestKubeRestoreToAMoment(t *testing.T) {
 		must(t, err, "create "+name)
 		return made.ResourceVersion
 	}
+	// An apiserver that has written this key panics if a restore takes it away.
+	eventually(t, "the apiserver has written its compaction key", func(ctx context.Context) error {
+		found, err := w.etcd.Get(ctx, "compact_rev_key")
+		if err == nil && found.Count == 0 {
+			return errors.New("it is missing")
+		}
+		return err
+	})
 	earlier := create("deleted-later")
 	moment := create("changed-later")
 	create("created-later")
