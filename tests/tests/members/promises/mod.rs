@@ -27,7 +27,7 @@ use requests::{
     all_equal, get, grant, move_leader, nothing_is_agreed, open_watch, put, put_of, put_once,
     range_of, term, term_alone,
 };
-use transfer::{LITTLE_LOG, logged, outrun, received};
+use transfer::{LITTLE_LOG, bytes_below, generations, logged, outrun, received};
 
 fn three(flags: &[&str]) -> Cluster {
     let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
@@ -284,8 +284,10 @@ fn a_member_killed_while_it_receives_a_state_comes_back() {
         let mut cluster = three(&LITTLE_LOG);
         let leader = cluster.leader().await;
         let away = (leader + 1) % 3;
-        let value = "v".repeat(100_000);
+        let mut random = fastrand::Rng::with_seed(1);
         for number in 0..40 {
+            // The files of the state grow only with values that do not compress.
+            let value: String = (0..100_000).map(|_| random.alphanumeric()).collect();
             put(&cluster, leader, &format!("large/{number}"), &value).await;
         }
         let mut written = Written::new();
@@ -295,13 +297,23 @@ fn a_member_killed_while_it_receives_a_state_comes_back() {
             outrun(&cluster, away, &mut written).await;
             let (begun, before) =
                 (logged(&cluster, away, "receiving database snapshot"), received(&cluster, away));
+            let former = generations(&cluster, away);
             cluster.resume(away);
             let deadline = Instant::now() + PATIENCE;
             while logged(&cluster, away, "receiving database snapshot") == begun {
                 assert!(Instant::now() < deadline, "no state came: {}", cluster.log_tail(away));
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            tokio::time::sleep(Duration::from_millis(100 * round)).await;
+            // The kill comes after a part of the state, however fast the machine is.
+            let written_part = || -> u64 {
+                let mut made = generations(&cluster, away);
+                made.retain(|dir| !former.contains(dir));
+                made.iter().map(|dir| bytes_below(dir)).sum()
+            };
+            while written_part() < 600_000 * round && received(&cluster, away) == before {
+                assert!(Instant::now() < deadline, "no part came: {}", cluster.log_tail(away));
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
             cluster.kill(away);
             kills += usize::from(received(&cluster, away) == before);
             cluster.spawn(away);

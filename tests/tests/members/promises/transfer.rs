@@ -1,6 +1,7 @@
 //! Lets a paused member fall so far behind that it needs a snapshot, and reads in its log whether
 //! it has received one.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
@@ -60,4 +61,19 @@ pub(crate) fn received(cluster: &Cluster, member: usize) -> usize {
 pub(crate) fn logged(cluster: &Cluster, member: usize, text: &str) -> usize {
     let log = std::fs::read_to_string(cluster.log_path(member)).expect("a log");
     log.lines().filter(|line| line.contains(text)).count()
+}
+
+/// The directories of the member's state: the one in force, and one that it is receiving.
+pub(crate) fn generations(cluster: &Cluster, member: usize) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(cluster.data_dir(member).join("member/state"));
+    let paths = entries.expect("a state").flatten().map(|entry| entry.path());
+    paths.filter(|path| path.is_dir()).collect()
+}
+
+/// Files that the member removes meanwhile count as empty.
+pub(crate) fn bytes_below(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| bytes_below(&entry.path())).sum(),
+        Err(_) => path.metadata().map_or(0, |file| file.len()),
+    }
 }
