@@ -307,6 +307,11 @@ fn clients_that_do_not_read_lose_their_memory_to_others() {
 }
 
 #[test]
+fn a_limit_of_zero_streams_is_no_limit() {
+    script(&start("--max-concurrent-streams=0"), "put a b");
+}
+
+#[test]
 fn what_cannot_be_examined_is_not_taken_for_healthy() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("server.pem");

@@ -59,7 +59,10 @@ impl ConnectionRules {
         let min_time = config.grpc_keepalive_min_time;
         let min_time = if min_time.is_zero() { PING_MIN_TIME_DEFAULT } else { min_time };
         Self {
-            max_concurrent_streams: config.max_concurrent_streams,
+            max_concurrent_streams: match config.max_concurrent_streams {
+                0 => u32::MAX,
+                most => most,
+            },
             keepalive_interval: is_on.then_some(interval),
             keepalive_timeout: timeout,
             ping_min_time: Some(min_time),
