@@ -160,6 +160,8 @@ pub struct Config {
     pub audit_log_keep: u32,
     pub status_on_client_urls: bool,
     pub status_public: bool,
+    pub status_page: bool,
+    pub status_plain_login: bool,
 }
 
 /// Parses a default URL from a constant of this file.
@@ -291,6 +293,8 @@ impl Default for Config {
             audit_log_keep: 10,
             status_on_client_urls: false,
             status_public: false,
+            status_page: true,
+            status_plain_login: false,
         }
     }
 }

@@ -132,6 +132,15 @@ fn who_may_not_read_a_key_does_not_see_it() {
 }
 
 #[test]
+fn the_status_page_can_be_switched_off() {
+    let port = free_port();
+    let _server =
+        start(&format!("--status-page=false --listen-metrics-urls=http://127.0.0.1:{port}"));
+    let code = |path| http_get(port, path).expect("an answer").0;
+    assert_eq!(["/status/", "/status/report.json", "/metrics"].map(code), [404, 404, 200]);
+}
+
+#[test]
 fn history_shows_differences_across_deletions_and_compactions() {
     let server = start("");
     script(&server, "put k a\nb; put k a\nc; put other 1; del k; put k d; del k; put other 2");

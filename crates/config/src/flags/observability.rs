@@ -41,6 +41,13 @@ pub(super) fn observability_flags() -> Vec<Flag> {
             Full,
             "Show names of keys and clients on /status and /metrics without login or certificate."
         ),
+        flag!("status-page", status_page, Full, "Serve the page /status."),
+        flag!(
+            "status-plain-login",
+            status_plain_login,
+            Full,
+            "Let other machines log in to /status without TLS."
+        ),
         flag!("logger", logger, Full, "zap is the only one."),
         flag!("log-outputs", log_outputs, Full, "stdout, stderr, default or file names."),
         flag!("log-level", log_level, Full, "debug, info, warn, error, panic or fatal."),

@@ -23,6 +23,11 @@ impl Remote {
         Self { address, common_name, client: OnceLock::new() }
     }
 
+    /// Whether it comes by loopback or a Unix socket.
+    pub(crate) fn is_local(&self) -> bool {
+        self.address.is_none_or(|address| address.ip().to_canonical().is_loopback())
+    }
+
     pub(super) fn name(&self, agent: &[u8]) -> ClientName {
         ClientName {
             address: self.address.map(|address| address.ip().to_canonical()),

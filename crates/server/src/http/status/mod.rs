@@ -1,14 +1,17 @@
 //! The page `/status`. It only reads, and shows a key only to those who could read it as clients: the
-//! metrics listener often has no TLS, and must not be a way around certificates or users.
+//! metrics listener often has no TLS, and must not be a way around certificates, users, or client URLs
+//! that only this machine can reach.
 
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use http::header::{self, HeaderValue};
 use http::{Method, Request, StatusCode, Uri};
-use kelson_config::Config;
+use kelson_config::{Config, Url};
 use tonic::body::Body;
 
 use super::{ListenerKind, error, method_not_allowed, not_found, redirect, with_type};
+use crate::activity::client::Remote;
 use crate::auth::authenticator::Credentials;
 use crate::gateway::Gateway;
 use crate::net::listen::{ClientCommonName, HttpResponse, OverTls};
@@ -24,20 +27,29 @@ pub(super) struct StatusPage {
     pub(super) reporter: OnceLock<Arc<Reporter>>,
     /// Checks passwords.
     gateway: Gateway,
+    is_on: bool,
     is_on_client_urls: bool,
     is_public: bool,
     needs_certificate: bool,
+    takes_plain_logins: bool,
+    /// Whether only this machine can reach the client URLs.
+    has_local_clients: bool,
 }
 
 impl StatusPage {
     pub(super) fn new(config: &Config, gateway: Gateway) -> Self {
         let tls = &config.client_tls;
+        let mut client_urls =
+            config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
         Self {
             reporter: OnceLock::new(),
             gateway,
+            is_on: config.status_page,
             is_on_client_urls: config.status_on_client_urls,
             is_public: config.status_public,
             needs_certificate: tls.client_cert_auth || !tls.trusted_ca_file.is_empty(),
+            takes_plain_logins: config.status_plain_login,
+            has_local_clients: client_urls.all(is_local_url),
         }
     }
 
@@ -47,7 +59,7 @@ impl StatusPage {
             ListenerKind::Client { .. } => self.is_on_client_urls,
             ListenerKind::Peer => false,
         };
-        is_here && (path == "/status" || path.starts_with("/status/"))
+        self.is_on && is_here && (path == "/status" || path.starts_with("/status/"))
     }
 
     /// All listeners with TLS check certificates in the same way.
@@ -55,18 +67,24 @@ impl StatusPage {
         self.needs_certificate && request.extensions().get::<OverTls>().is_none()
     }
 
+    /// Whether the sender may name a user, by password or token.
+    fn may_log_in<B>(&self, request: &Request<B>) -> bool {
+        let is_protected = is_local(request) || request.extensions().get::<OverTls>().is_some();
+        !self.lacks_certificate(request) && (is_protected || self.takes_plain_logins)
+    }
+
     /// Whether the sender may see all keys without naming a user.
     pub(super) fn is_open_to<B>(&self, request: &Request<B>) -> bool {
         let has_users =
             self.reporter.get().is_none_or(|reporter| reporter.app.reader.is_auth_enabled());
-        self.is_public || !has_users && !self.lacks_certificate(request)
+        let is_client =
+            !self.lacks_certificate(request) && (is_local(request) || !self.has_local_clients);
+        self.is_public || !has_users && is_client
     }
 
     pub(super) async fn answer(&self, mut request: Request<Body>) -> HttpResponse {
         let mut response = match request.uri().path() {
-            "/status/login"
-                if request.method() == Method::POST && !self.lacks_certificate(&request) =>
-            {
+            "/status/login" if request.method() == Method::POST && self.may_log_in(&request) => {
                 *request.uri_mut() = Uri::from_static("/v3/auth/authenticate");
                 self.gateway.call(request).await
             }
@@ -91,7 +109,7 @@ impl StatusPage {
         if self.is_open_to(request) {
             return Viewer::Root;
         }
-        if self.lacks_certificate(request) {
+        if !self.may_log_in(request) || !reporter.app.reader.is_auth_enabled() {
             return Viewer::Stranger;
         }
         let name = request.extensions().get::<ClientCommonName>().map(|name| &*name.0);
@@ -111,12 +129,47 @@ impl StatusPage {
         };
         let json = match request.uri().path() {
             "/status/report.json" => serde_json::to_vec(&report),
-            _ => serde_json::to_vec(&(
-                &report,
-                tables::of_report(&report),
-                self.lacks_certificate(request),
-            )),
+            _ => {
+                let has_login = self.may_log_in(request) && reporter.app.reader.is_auth_enabled();
+                serde_json::to_vec(&(&report, tables::of_report(&report), !has_login))
+            }
         };
         with_type("application/json", json.expect("numbers and texts always serialize"))
+    }
+}
+
+fn is_local<B>(request: &Request<B>) -> bool {
+    request.extensions().get::<Arc<Remote>>().is_some_and(|remote| remote.is_local())
+}
+
+fn is_local_url(url: &Url) -> bool {
+    let address = url.host().trim_matches(['[', ']']).parse::<IpAddr>();
+    url.is_unix()
+        || url.host() == "localhost"
+        || address.is_ok_and(|address| address.to_canonical().is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_machine_logs_in_only_over_tls_or_with_the_flag() {
+        let may_log_in = |address: &str, is_tls: bool, status_plain_login: bool| {
+            let gateway = Gateway::new(tokio::sync::watch::channel(None).1, 0);
+            let page =
+                StatusPage::new(&Config { status_plain_login, ..Config::default() }, gateway);
+            let mut request = Request::new(());
+            let address = address.parse().expect("an address");
+            request.extensions_mut().insert(Arc::new(Remote::new(Some(address), None)));
+            if is_tls {
+                request.extensions_mut().insert(OverTls);
+            }
+            page.may_log_in(&request)
+        };
+        assert!(!may_log_in("192.0.2.1:1", false, false));
+        assert!(may_log_in("192.0.2.1:1", true, false));
+        assert!(may_log_in("192.0.2.1:1", false, true));
+        assert!(may_log_in("[::ffff:127.0.0.1]:1", false, false));
     }
 }

@@ -81,12 +81,12 @@ function chart([title, field, unit], members) {
 
 function draw() {
   if (!latest) return;
-  const [report, tables, lacksCertificate] = latest;
+  const [report, tables, lacksLogin] = latest;
   const view = tables.find((each) => each.view === choices().view)?.view ?? "overview";
   for (const link of find("nav").children) link.setAttribute("aria-current", link.hash === `#view=${view}`);
   find("#filter").value = choices().filter ?? "";
-  find("#certificate").hidden = !(report.is_restricted && lacksCertificate);
-  find("#login").hidden = !report.is_restricted || lacksCertificate;
+  find("#certificate").hidden = !(report.is_restricted && lacksLogin);
+  find("#login").hidden = !report.is_restricted || lacksLogin;
   const parts = tables.filter((each) => each.view === view).map(table);
   if (view === "overview") {
     parts.unshift(...(report.findings.length ? report.findings.map(finding) : [card("good", "No problem found")]));
