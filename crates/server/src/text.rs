@@ -23,8 +23,11 @@ pub fn shown(bytes: &[u8]) -> String {
 /// As [`shown`], for at most 256 bytes. `…` stands for the rest.
 #[must_use]
 pub fn shortened(bytes: &[u8]) -> String {
-    const BYTES_MAX: usize = 256;
-    if bytes.len() <= BYTES_MAX { shown(bytes) } else { shown(&bytes[..BYTES_MAX]) + "…" }
+    shown_up_to(bytes, 256)
+}
+
+pub(crate) fn shown_up_to(bytes: &[u8], most: usize) -> String {
+    if bytes.len() <= most { shown(bytes) } else { shown(&bytes[..most]) + "…" }
 }
 
 /// Control characters, and those that have no width or change the direction of writing.

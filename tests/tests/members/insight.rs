@@ -221,6 +221,49 @@ fn the_audit_log_says_who_has_changed_what() {
 }
 
 #[test]
+fn refusals_have_short_lines_and_push_no_change_out() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("audit");
+    let mut server = start(&format!(
+        "--bcrypt-cost=4 --audit-log={} --audit-log-max-size=40KiB --audit-log-keep=0",
+        path.display()
+    ));
+    script(&server, "user add u:hush; user add root:hush; user grant-role root root; auth enable");
+    script(&server, "get k --user=root:hush; ctl defrag --user=root:hush");
+    for line in ["user add x:hush --user=u:hush", "get k --user=u:hush"] {
+        kelson(&server, line).failure(1);
+    }
+    kelson(&server, "get k --user=u:wrong").failure(2);
+    kelson_tests::run(async {
+        let mut client = KvClient::connect(server.endpoint()).await.expect("connects");
+        let put = pb::PutRequest { key: vec![0xff; 1 << 20].into(), ..Default::default() };
+        for _ in 0..20 {
+            client.put(put.clone()).await.expect_err("it has no login");
+        }
+    });
+    server.stop();
+
+    let lines = audit_lines(&path);
+    let short = |line: &Value| {
+        ["user", "operation", "target", "result"]
+            .map(|name| line[name].as_str().unwrap_or("-"))
+            .join("|")
+    };
+    assert_eq!(
+        lines[3..8].iter().map(short).collect::<Vec<_>>(),
+        [
+            "|auth enable|-|ok",
+            "root|defragment|-|ok",
+            "u|user add|x|etcdserver: permission denied",
+            "u|range|-|etcdserver: permission denied",
+            "|authenticate|u|etcdserver: authentication failed, invalid user ID or password",
+        ]
+    );
+    assert!(lines.iter().all(|line| line.to_string().len() < 6000));
+    assert!(["audit.refused", "audit.refused.1"].iter().any(|name| dir.path().join(name).exists()));
+}
+
+#[test]
 fn without_a_majority_the_doctor_answers_and_an_open_write_is_logged() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("audit");

@@ -39,11 +39,24 @@ pub struct Notes {
     pub apply: Duration,
     /// Set for a watch stream.
     pub watch: Option<Arc<WatchGauges>>,
+    /// What it is about, if that is not a key.
+    pub(crate) target: String,
+    pub(crate) audited: Audited,
     pub(crate) reservation: Option<Reservation>,
     stream_place: Option<StreamPlace>,
     pub(super) flow: Flow,
     /// Set if the call is traced.
     pub(super) trace: Option<TraceParent>,
+}
+
+/// Whether a call has its lines in the audit log.
+#[derive(Clone, Copy, Default)]
+pub(crate) enum Audited {
+    #[default]
+    No,
+    /// Its method may write, but this call does not.
+    OnlyReads,
+    Yes,
 }
 
 /// The trace that a call belongs to, and the client's span in it.

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use kelson_config::show_duration;
 use prometheus::IntCounter;
-use tonic::Code;
+use tonic::{Code, Status};
 
 use crate::activity::Activity;
 use crate::activity::call::Call;
 use crate::activity::window::Sum;
 use crate::metrics::Metrics;
-use crate::metrics::grpc::{CANCELED, CODES, MethodMetrics};
+use crate::metrics::grpc::{CODES, MethodMetrics};
 use crate::net::shutdown::{RequestGuard, Shutdown};
 
 /// Where calls are counted.
@@ -75,11 +75,12 @@ impl CountedCall {
         self.method.sent.inc_by(messages);
     }
 
-    /// Counts the end of the call.
-    pub(crate) fn finish(&mut self, code: usize) {
+    /// Counts and logs the end of the call. `error` is `None` if it has succeeded.
+    pub(crate) fn finish(&mut self, error: Option<&Status>) {
         if std::mem::replace(&mut self.is_finished, true) {
             return;
         }
+        let code = error.map_or(Code::Ok, Status::code) as usize;
         let method = &self.method;
         method.handled[code].inc();
         if let Some(duration) = &method.duration {
@@ -90,6 +91,9 @@ impl CountedCall {
         }
         let took = self.started.elapsed();
         let name = method.path.rsplit('/').next().unwrap_or_default();
+        if let Some(audit) = &self.counters.activity.audit {
+            audit.end(&self.call, name, error);
+        }
         // Streams and contenders last as long as their clients want.
         let is_timed = method.kind == "unary" && !matches!(name, "Lock" | "Campaign");
         let sum = Sum {
@@ -116,6 +120,8 @@ impl CountedCall {
 
 impl Drop for CountedCall {
     fn drop(&mut self) {
-        self.finish(CANCELED);
+        if !self.is_finished {
+            self.finish(Some(&Status::cancelled("")));
+        }
     }
 }

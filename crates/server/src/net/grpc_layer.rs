@@ -19,7 +19,6 @@ use crate::activity::Activity;
 use crate::activity::call::Call;
 use crate::activity::client::Remote;
 use crate::metrics::Metrics;
-use crate::metrics::grpc::CODES;
 use crate::net::counted_call::{CountedCall, Counters};
 use crate::net::direct::DirectService;
 use crate::net::shutdown::Shutdown;
@@ -97,10 +96,13 @@ impl GrpcService {
             .activity()
             .begin(&remote, |name| request.headers().get(name).map(HeaderValue::as_bytes));
         request.extensions_mut().insert(Arc::clone(&call));
-        let Some(call) = self.count(&path, call) else {
-            // Unknown method: the services answer with an error, and nothing is counted.
+        let Some(call) = self.count(&path, Arc::clone(&call)) else {
+            let status = Some(Status::cancelled(""));
+            let mut end = UncountedCall { activity: self.activity(), call, path, status };
             let answer = self.routes.clone().oneshot(request.map(tonic::body::Body::new)).await;
-            return answer.unwrap_or_else(|never| match never {});
+            let response = answer.unwrap_or_else(|never| match never {});
+            end.status = Status::from_header_map(response.headers());
+            return response;
         };
         let version = request.headers().get("client-api-version").map(HeaderValue::as_bytes);
         self.client_counter(call.method.kind, version).inc();
@@ -129,10 +131,10 @@ impl GrpcService {
         let mut response = answer.unwrap_or_else(|never| match never {});
         response.extensions_mut().insert(Arc::clone(&call.call));
         // A response without messages has its code in the headers and no trailers.
-        let code = code_of(response.headers());
+        let end = end_in(response.headers());
         let mut body = CountedResponse { body: None, counter: MessageCounter::default(), call };
-        if let Some(code) = code {
-            body.call.finish(code);
+        if let Some(end) = end {
+            body.call.finish(end.err().as_ref());
         }
         response.map(|inner| {
             body.body = Some(inner);
@@ -164,11 +166,28 @@ fn deadline_exceeded() -> Response<tonic::body::Body> {
     Status::deadline_exceeded("context deadline exceeded").into_http()
 }
 
-/// Returns the code in `grpc-status`. A number out of range counts as Unknown.
-fn code_of(headers: &HeaderMap) -> Option<usize> {
-    let text = headers.get("grpc-status")?.to_str().ok()?;
-    let code = text.parse::<usize>().ok().filter(|code| *code < CODES.len());
-    Some(code.unwrap_or(Code::Unknown as usize))
+/// How a call has ended, if the headers say so. A code out of range counts as Unknown.
+fn end_in(headers: &HeaderMap) -> Option<Result<(), Status>> {
+    let status = Status::from_header_map(headers)?;
+    Some(if status.code() == Code::Ok { Ok(()) } else { Err(status) })
+}
+
+/// A call without metrics: of one of Kelson's own methods, or of an unknown one. The audit log hears
+/// of its end all the same.
+struct UncountedCall<'a> {
+    activity: &'a Activity,
+    call: Arc<Call>,
+    path: String,
+    status: Option<Status>,
+}
+
+impl Drop for UncountedCall<'_> {
+    fn drop(&mut self) {
+        if let Some(audit) = &self.activity.audit {
+            let method = self.path.rsplit('/').next().unwrap_or_default();
+            audit.end(&self.call, method, self.status.as_ref());
+        }
+    }
 }
 
 /// Returns the caller's timeout: up to eight digits and a unit. A malformed one is ignored.
@@ -280,11 +299,11 @@ impl Body for CountedResponse {
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
                     this.call.sent(this.counter.count(data), data.len());
-                } else if let Some(code) = frame.trailers_ref().and_then(code_of) {
-                    this.call.finish(code);
+                } else if let Some(end) = frame.trailers_ref().and_then(end_in) {
+                    this.call.finish(end.err().as_ref());
                 }
             }
-            Some(Err(status)) => this.call.finish(status.code() as usize),
+            Some(Err(status)) => this.call.finish(Some(status)),
             None => {}
         }
         Poll::Ready(frame)
@@ -333,6 +352,7 @@ mod tests {
     #[test]
     fn codes_out_of_range_are_unknown() {
         let mut headers = HeaderMap::new();
+        let code_of = |headers: &HeaderMap| Some(end_in(headers)?.err()?.code() as usize);
         assert_eq!(code_of(&headers), None);
         headers.insert("grpc-status", HeaderValue::from_static("14"));
         assert_eq!(code_of(&headers), Some(14));
@@ -350,7 +370,7 @@ mod tests {
         let path = "/etcdserverpb.Watch/Watch";
         drop(CountedCall::start(&counters, path, Arc::default()).expect("a known path"));
         let mut call = CountedCall::start(&counters, path, Arc::default()).expect("a known path");
-        call.finish(0);
+        call.finish(None);
         drop(call);
         let method = metrics.grpc.method(path).expect("a known path");
         assert_eq!(method.started.get(), 2);

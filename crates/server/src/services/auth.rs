@@ -108,8 +108,9 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
-        let (_caller, request) = self.admission.admit(request)?;
+        let (caller, request) = self.admission.admit(request)?;
         let AuthenticateRequest { name, password } = request;
+        caller.call.notes().target.clone_from(&name);
         let password = significant(&password);
         self.app.node.read_barrier().await?;
         let token = loop {
@@ -130,6 +131,7 @@ impl Auth for AuthService {
         request: Request<AuthUserAddRequest>,
     ) -> Result<Response<AuthUserAddResponse>, Status> {
         let (caller, mut request) = self.admission.admit(request)?;
+        caller.call.notes().target.clone_from(&request.name);
         // Hashing is expensive, so only an administrator may cause it.
         caller.require_admin().await?;
         let password = std::mem::take(&mut request.password);
@@ -179,6 +181,7 @@ impl Auth for AuthService {
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
         let (caller, mut request) = self.admission.admit(request)?;
+        caller.call.notes().target.clone_from(&request.name);
         caller.require_admin().await?;
         let password = std::mem::take(&mut request.password);
         if !password.is_empty() {

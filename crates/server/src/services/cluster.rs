@@ -17,6 +17,7 @@ use kelson_raft::MemberChange;
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
+use super::commands::change_members;
 use super::peer_urls;
 use crate::app::App;
 use crate::background::probe;
@@ -78,12 +79,12 @@ impl ClusterService {
                 return Err(Status::failed_precondition(text));
             }
             view.check_remove(old_id)?;
-            self.app.node.change_members(MemberChange::Remove(old_id)).await?;
+            change_members(&self.app, None, MemberChange::Remove(old_id)).await?;
             tracing::warn!(member = format!("{old_id:x}"), "removed a member with damaged data");
         }
         let addition = MemberAddRequest { peer_ur_ls: peer_urls.clone(), is_learner };
         strict_view().check_add(&addition, self.app.limits.max_learners)?;
-        Ok(self.app.node.change_members(MemberChange::Add { peer_urls, is_learner }).await?)
+        Ok(change_members(&self.app, None, MemberChange::Add { peer_urls, is_learner }).await?)
     }
 
     /// The members after a change, by ascending id.
@@ -224,6 +225,7 @@ impl Cluster for ClusterService {
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
         let (caller, request) = self.admission.admit(request)?;
+        caller.call.notes().target = request.peer_ur_ls.join(",");
         // As in etcd, every caller learns about invalid URLs, even without permission.
         peer_urls::parse(&request.peer_ur_ls)?;
         caller.require_admin().await?;
@@ -242,6 +244,7 @@ impl Cluster for ClusterService {
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
         let (caller, request) = self.admission.admit(request)?;
+        caller.call.notes().target = format!("{:x}", request.id);
         caller.require_admin().await?;
         let id = request.id;
         self.cluster_view().check_remove(id)?;
@@ -257,6 +260,7 @@ impl Cluster for ClusterService {
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
         let (caller, request) = self.admission.admit(request)?;
+        caller.call.notes().target = format!("{:x}", request.id);
         caller.require_admin().await?;
         self.cluster_view().check_update(&request)?;
         // The check ignores spaces around a URL, but no member could connect to one with spaces. As
@@ -286,6 +290,7 @@ impl Cluster for ClusterService {
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
         let (caller, request) = self.admission.admit(request)?;
+        caller.call.notes().target = format!("{:x}", request.id);
         caller.require_admin().await?;
         let id = request.id;
         let promoting = async {

@@ -13,6 +13,8 @@ use kelson_storage::{CompactionTicket, Outcome, Reply};
 use tonic::Status;
 
 use super::caller::Caller;
+use crate::activity::call::Call;
+use crate::app::App;
 
 /// Takes a response out of the outcome of its command, with the store revision.
 macro_rules! response {
@@ -88,13 +90,7 @@ impl Caller {
 
     /// Changes the members on behalf of the caller, whose permission the service has checked.
     pub(super) async fn change_members(&self, change: MemberChange) -> Result<u64, ProposeError> {
-        let pending =
-            self.app.activity.audit.as_ref().map(|audit| audit.members(&self.call, &change));
-        let result = self.app.node.change_members(change).await;
-        if let Some(pending) = pending {
-            pending.finish(result.as_ref().map(|_| None));
-        }
-        result
+        change_members(&self.app, Some(&self.call), change).await
     }
 
     async fn propose(&self, op: Op) -> Result<Outcome, Error> {
@@ -107,8 +103,14 @@ impl Caller {
     }
 
     async fn replicate(&self, op: Op, is_urgent: bool) -> Result<Outcome, Error> {
-        let auth_info = self.auth_info().await?;
         let pending = self.app.activity.audit.as_ref().map(|audit| audit.command(&self.call, &op));
+        let auth_info = match self.auth_info().await {
+            Ok(auth_info) => auth_info,
+            Err(error) => {
+                pending.into_iter().for_each(|pending| pending.refuse(error));
+                return Err(error);
+            }
+        };
         let result = self.app.node.propose_timed(auth_info, op, is_urgent).await;
         if let Some(pending) = pending {
             pending.finish(result.as_ref().map(|(outcome, _)| Some(outcome)));
@@ -118,6 +120,20 @@ impl Caller {
         (notes.replication, notes.apply) = (times.replication, times.apply);
         Ok(outcome)
     }
+}
+
+/// Changes the members, with a line in the audit log.
+pub(super) async fn change_members(
+    app: &App,
+    call: Option<&Call>,
+    change: MemberChange,
+) -> Result<u64, ProposeError> {
+    let pending = app.activity.audit.as_ref().map(|audit| audit.members(call, &change));
+    let result = app.node.change_members(change).await;
+    if let Some(pending) = pending {
+        pending.finish(result.as_ref().map(|_| None));
+    }
+    result
 }
 
 async fn wait_for_compaction(ticket: CompactionTicket) -> Result<(), Error> {

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 use super::admission::{Admission, CallInfo};
 use super::blocking::BlockingPool;
 use super::{range_stream, reads, validate};
-use crate::activity::call::Call;
+use crate::activity::call::{Audited, Call};
 use crate::app::App;
 use crate::quota::{self, Quota};
 
@@ -120,10 +120,13 @@ impl KvService {
         if let Some(key) = first_key(&request) {
             caller.call.note_range(key, &Bytes::new());
         }
+        let is_read_only = validate::is_read_only(&request);
+        if is_read_only {
+            caller.call.notes().audited = Audited::OnlyReads;
+        }
         let cost = quota::txn_cost(&request);
         self.quota.admit(cost).await?;
         validate::txn(&request, self.app.limits.max_txn_ops)?;
-        let is_read_only = validate::is_read_only(&request);
         let durations = &self.app.metrics.grpc;
         let durations = if is_read_only { &durations.read_only_txn } else { &durations.txn };
         let running = durations.start();

@@ -35,6 +35,7 @@ impl Migration for MigrationService {
     ) -> Result<Response<HandBackReply>, Status> {
         let Self(app) = self;
         let (caller, request) = Admission::new(app).admit(request)?;
+        caller.call.notes().target.clone_from(&request.member);
         caller.require_admin().await?;
         let HandBackRequest { member, etcd_version, quota_bytes, ignores_quota } = request;
         if !RELEASES.contains(&etcd_version.as_str()) {

@@ -9,7 +9,7 @@ use kelson_storage::Reply;
 /// The subject of one line.
 #[derive(Default)]
 pub(super) struct Change<'a> {
-    pub(super) operation: &'static str,
+    pub(super) operation: &'a str,
     pub(super) key: &'a [u8],
     pub(super) range_end: &'a [u8],
     pub(super) lease: i64,

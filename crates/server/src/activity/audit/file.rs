@@ -17,6 +17,9 @@ const WRITE_EVERY: Duration = Duration::from_millis(100);
 /// Most bytes that wait, beside those of a write that has failed.
 const WAITING_MAX: usize = 32 << 20;
 
+/// Refusals may take the size of a file divided by this.
+const REFUSALS_PART: u64 = 10;
+
 pub(super) struct AuditFile {
     path: String,
     size_max: u64,
@@ -26,20 +29,45 @@ pub(super) struct AuditFile {
     /// What the file has not taken yet. It may begin within a line.
     unwritten: Mutex<Vec<u8>>,
     pub(super) lost: AtomicU64,
+    /// Bytes of the refusals in the present file, and its length after the last write.
+    refusals: AtomicU64,
+    len: AtomicU64,
 }
 
 impl AuditFile {
     /// Checks that the file can be written, and starts the thread. It ends with the last handle.
     pub(super) fn start(config: &Config) -> io::Result<Arc<Self>> {
+        let file = Self::run(
+            config.audit_log.clone(),
+            config.audit_log_max_size.0,
+            config.audit_log_keep,
+        )?;
+        file.open()?;
+        Ok(file)
+    }
+
+    /// The file for further refusals; `None` if this one never rotates, so that they push nothing out.
+    pub(super) fn start_for_refusals(&self) -> io::Result<Option<Arc<Self>>> {
+        let rotates = self.size_max > 0 && fs::symlink_metadata(&self.path)?.is_file();
+        rotates.then(|| Self::run(format!("{}.refused", self.path), self.size_max, 1)).transpose()
+    }
+
+    /// Counts the line of a refusal. Returns false if refusals have had their part of the file.
+    pub(super) fn admit_refusal(&self, len: usize) -> bool {
+        self.refusals.fetch_add(len as u64, Ordering::Relaxed) < self.size_max / REFUSALS_PART
+    }
+
+    fn run(path: String, size_max: u64, keep: u32) -> io::Result<Arc<Self>> {
         let file = Arc::new(Self {
-            path: config.audit_log.clone(),
-            size_max: config.audit_log_max_size.0,
-            keep: config.audit_log_keep,
+            path,
+            size_max,
+            keep,
             waiting: Mutex::default(),
             unwritten: Mutex::default(),
             lost: AtomicU64::new(0),
+            refusals: AtomicU64::new(0),
+            len: AtomicU64::new(0),
         });
-        file.open()?;
         let handle = Arc::downgrade(&file);
         std::thread::Builder::new().name("audit".to_owned()).spawn(move || {
             let mut was_failing = false;
@@ -90,6 +118,9 @@ impl AuditFile {
             return Ok(());
         }
         let mut file = self.open()?;
+        if file.metadata()?.len() < self.len.load(Ordering::Relaxed) {
+            self.refusals.store(0, Ordering::Relaxed);
+        }
         while !bytes.is_empty() {
             match file.write(bytes)? {
                 0 => return Err(io::ErrorKind::WriteZero.into()),
@@ -98,6 +129,7 @@ impl AuditFile {
         }
         // A link such as /dev/stdout must stay where it is.
         let found = fs::symlink_metadata(&self.path)?;
+        self.len.store(found.len(), Ordering::Relaxed);
         if found.is_file() && self.size_max > 0 && found.len() >= self.size_max {
             self.rotate()?;
         }

@@ -1,8 +1,11 @@
-//! `--audit-log`: one line of JSON for each change that a client asks this member for. Only this
-//! member knows the client's address, so the logs of all members together tell the whole story.
+//! `--audit-log`: one line of JSON for each change that a client asks this member for, and for each
+//! call that it denies. Only this member knows the client's address, so the logs of all members
+//! together tell the whole story. Every call ends in `Audit::end`, which writes the line unless the
+//! call has proposed something: a proposal has more exact lines.
 
 mod change;
 mod file;
+mod methods;
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,15 +17,19 @@ use kelson_api::command::command::Op;
 use kelson_config::Config;
 use kelson_raft::{MemberChange, ProposeError};
 use kelson_storage::{Outcome, Reply};
+use tonic::{Code, Status};
 
-use crate::activity::call::Call;
+use crate::activity::call::{Audited, Call};
 use crate::logging::timestamp;
-use crate::text::shown;
+use crate::text::shown_up_to;
 use change::{Change, changes};
 use file::AuditFile;
 
 /// The result of a change that may still be made, because its call has ended before the answer.
 const UNKNOWN: &str = "unknown";
+
+/// Most bytes of a key or another text of the client in a line.
+const TEXT_MAX: usize = 1024;
 
 /// How long a member that stops waits for the file.
 const FLUSH_MAX: Duration = Duration::from_secs(5);
@@ -30,6 +37,8 @@ const FLUSH_MAX: Duration = Duration::from_secs(5);
 /// The audit log of a member.
 pub struct Audit {
     file: Arc<AuditFile>,
+    /// Takes the refusals for which `file` has no room.
+    refused: Option<Arc<AuditFile>>,
     include: Vec<String>,
     exclude: Vec<String>,
 }
@@ -52,7 +61,7 @@ struct Line<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     deleted: Option<i64>,
     revision: Option<i64>,
-    result: &'a str,
+    result: String,
 }
 
 impl Audit {
@@ -65,20 +74,23 @@ impl Audit {
             |given: &[String]| given.iter().filter(|prefix| !prefix.is_empty()).cloned().collect();
         let (include, exclude) =
             (prefixes(&config.audit_log_include), prefixes(&config.audit_log_exclude));
-        Ok(Some(Self { file: AuditFile::start(config)?, include, exclude }))
+        let file = AuditFile::start(config)?;
+        Ok(Some(Self { refused: file.start_for_refusals()?, file, include, exclude }))
     }
 
     /// Number of lines that found no room.
     #[must_use]
     pub fn lost(&self) -> u64 {
-        self.file.lost.load(Ordering::Relaxed)
+        self.refused.iter().chain([&self.file]).map(|file| file.lost.load(Ordering::Relaxed)).sum()
     }
 
     /// Writes the lines that wait. A volume that hangs must not keep the member from stopping.
     pub(crate) async fn flush(&self) {
         let (file, (done, flushed)) = (Arc::clone(&self.file), tokio::sync::oneshot::channel());
+        let refused = self.refused.clone();
+        let flush = move || file.flush().and(refused.map_or(Ok(()), |file| file.flush()));
         // The runtime would wait for a thread of its own pool.
-        let started = std::thread::Builder::new().spawn(move || done.send(file.flush()));
+        let started = std::thread::Builder::new().spawn(move || done.send(flush()));
         let result = match tokio::time::timeout(FLUSH_MAX, flushed).await {
             Ok(Ok(result)) => result,
             _ => started.and(Err(io::ErrorKind::TimedOut.into())),
@@ -88,13 +100,44 @@ impl Audit {
         }
     }
 
-    /// Begins the lines of a command.
-    pub(crate) fn command<'a>(&'a self, call: &'a Call, op: &Op) -> Pending<'a> {
-        Pending { audit: self, call, subject: Some(Box::new(Subject::Command(op.clone()))) }
+    /// Logs the end of a call, unless it has its lines or has only read. `status` is `None` if it
+    /// has succeeded.
+    pub(crate) fn end(&self, call: &Call, method: &str, status: Option<&Status>) {
+        let notes = call.notes();
+        let needs_line = match notes.audited {
+            Audited::Yes => false,
+            Audited::No if !methods::only_reads(method) => {
+                status.is_none_or(|status| status.code() != Code::Unimplemented)
+            }
+            Audited::No | Audited::OnlyReads => status.is_some_and(methods::is_denial),
+        };
+        if !needs_line {
+            return;
+        }
+        let (key, range_end, target) =
+            (notes.key.clone(), notes.range_end.clone(), notes.target.clone());
+        drop(notes);
+        let result = status.map_or("ok", |status| match status.code() {
+            Code::Cancelled | Code::DeadlineExceeded => UNKNOWN,
+            _ => status.message(),
+        });
+        let operation = &methods::operation(method);
+        let change =
+            Change { operation, key: &key, range_end: &range_end, target, ..Change::default() };
+        self.write(Some(call), &change, None, result);
     }
 
-    /// Begins the line of a change of members.
-    pub(crate) fn members<'a>(&'a self, call: &'a Call, change: &MemberChange) -> Pending<'a> {
+    /// Begins the lines of a command.
+    pub(crate) fn command<'a>(&'a self, call: &'a Call, op: &Op) -> Pending<'a> {
+        self.pending(Some(call), Subject::Command(op.clone()))
+    }
+
+    /// Begins the line of a change of members. Healing makes one without a call of a client.
+    pub(crate) fn members<'a>(
+        &'a self,
+        call: Option<&'a Call>,
+        change: &MemberChange,
+    ) -> Pending<'a> {
         let subject = match change {
             MemberChange::Add { peer_urls, .. } => {
                 Subject::Members("member add", peer_urls.join(","))
@@ -103,6 +146,13 @@ impl Audit {
             MemberChange::Update { id, .. } => Subject::Members("member update", format!("{id:x}")),
             MemberChange::Remove(id) => Subject::Members("member remove", format!("{id:x}")),
         };
+        self.pending(call, subject)
+    }
+
+    fn pending<'a>(&'a self, call: Option<&'a Call>, subject: Subject) -> Pending<'a> {
+        if let Some(call) = call {
+            call.notes().audited = Audited::Yes;
+        }
         Pending { audit: self, call, subject: Some(Box::new(subject)) }
     }
 
@@ -136,6 +186,7 @@ impl Audit {
         if !self.is_wanted(change) {
             return;
         }
+        let shown = |bytes: &[u8]| shown_up_to(bytes, TEXT_MAX);
         let line = Line {
             time: timestamp(SystemTime::now()),
             user: call.map(|call| shown(call.notes().user.as_bytes())).unwrap_or_default(),
@@ -148,9 +199,15 @@ impl Audit {
             lease: (change.lease != 0).then(|| format!("{:016x}", change.lease)),
             deleted: change.deleted,
             revision,
-            result,
+            result: shown(result.as_bytes()),
         };
-        self.file.push(&serde_json::to_vec(&line).expect("numbers and texts always serialize"));
+        let line = serde_json::to_vec(&line).expect("numbers and texts always serialize");
+        // A caller without a login can hang up, too, so unknown results count as refusals.
+        let is_refusal = result != "ok";
+        match &self.refused {
+            Some(other) if is_refusal && !self.file.admit_refusal(line.len()) => other.push(&line),
+            _ => self.file.push(&line),
+        }
     }
 }
 
@@ -163,7 +220,7 @@ enum Subject {
 /// hide a change by hanging up.
 pub(crate) struct Pending<'a> {
     audit: &'a Audit,
-    call: &'a Call,
+    call: Option<&'a Call>,
     subject: Option<Box<Subject>>,
 }
 
@@ -181,9 +238,13 @@ impl Pending<'_> {
         }
     }
 
+    /// Logs that the change was refused before it was proposed.
+    pub(crate) fn refuse(mut self, error: kelson_api::Error) {
+        self.write(None, None, error.text());
+    }
+
     fn write(&mut self, reply: Option<&Reply>, revision: Option<i64>, result: &str) {
-        let write =
-            |change: &Change<'_>| self.audit.write(Some(self.call), change, revision, result);
+        let write = |change: &Change<'_>| self.audit.write(self.call, change, revision, result);
         match self.subject.take().map(|subject| *subject) {
             Some(Subject::Command(op)) => changes(&op, reply).iter().for_each(write),
             Some(Subject::Members(operation, target)) => {

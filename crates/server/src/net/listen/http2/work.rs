@@ -198,7 +198,7 @@ fn answer(
                 connection.send_head(stream, 200, HEAD, false);
                 return Some(Work::Large { reply: Box::new(LargeReply::new(reply, len)), counted });
             }
-            counted.finish(0);
+            counted.finish(None);
             connection.respond(stream, HEAD, len, |out| reply.write(out), OK);
         }
         Err(status) => send_error(connection, stream, &mut counted, status),
@@ -213,7 +213,7 @@ fn send_error(
     counted: &mut CountedCall,
     status: Status,
 ) {
-    counted.finish(status.code() as usize);
+    counted.finish(Some(&status));
     let response = status.into_http::<()>();
     connection.send_head(stream, 200, &fields(response.headers()), true);
 }
@@ -226,10 +226,10 @@ fn end_stream(
     result: Result<(), Status>,
 ) {
     let Err(status) = result else {
-        counted.finish(0);
+        counted.finish(None);
         return connection.send_end(stream, OK);
     };
-    counted.finish(status.code() as usize);
+    counted.finish(Some(&status));
     let mut response = status.into_http::<()>();
     response.headers_mut().remove(header::CONTENT_TYPE);
     connection.send_end(stream, &fields(response.headers()));
