@@ -41,6 +41,7 @@ pub use etcd::snapshot::{SnapshotFile, storage_version};
 pub use mvcc::compact::RevisionPin;
 pub use mvcc::feed::Feed;
 pub use mvcc::journal::{LeaseTimes, TableChange, TableOp};
+pub use mvcc::listing::Listing;
 pub use mvcc::reader::{Reader, StreamChunk, StreamedRange};
 pub use mvcc::store::Store;
 pub use mvcc::upkeep::Upkeep;

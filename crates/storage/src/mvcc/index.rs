@@ -62,8 +62,8 @@ pub(crate) enum Visible {
     Absent,
     /// The newest row.
     Newest,
-    /// An older row: its revision key, and that of the change that replaced it.
-    Older { at: RevisionKey, successor: RevisionKey },
+    /// An older row: its revision key, that of the change that replaced it, and its size.
+    Older { at: RevisionKey, successor: RevisionKey, size: u32 },
 }
 
 /// Position of a key, or as an error the position where it belongs.
@@ -198,7 +198,7 @@ impl Index {
             return Visible::Absent;
         }
         let successor = history.get(first_newer).map_or(entry.at(), |next| next.at());
-        Visible::Older { at: old.at(), successor }
+        Visible::Older { at: old.at(), successor, size: old.size() }
     }
 
     /// The revision up to which values have to leave memory to free this many bytes, judged by a

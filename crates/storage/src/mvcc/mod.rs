@@ -12,6 +12,7 @@ mod history;
 pub(crate) mod index;
 pub(crate) mod journal;
 pub(crate) mod lease;
+pub(crate) mod listing;
 pub(crate) mod load;
 pub(crate) mod memory;
 mod pages;

@@ -9,6 +9,7 @@ use kelson_api::etcdserverpb::{RangeRequest, TxnRequest};
 use super::range;
 use super::reader::Reader;
 use super::span::KeySpan;
+use super::walk::STEP;
 use crate::base::types::RecentRevisions;
 
 /// Reading this many keys takes about 100 us. A read that visits more, deleted ones included, runs
@@ -38,18 +39,20 @@ impl Reader {
         compares.chain(ranges).try_fold(QUICK_KEYS, usize::checked_sub).is_some()
     }
 
-    /// About how many keys a range returns, and their bytes, judged by the mean of the store.
+    /// About how many keys a range returns, and their bytes, judged by its first keys.
     pub fn estimate(&self, request: &RangeRequest) -> (u64, u64) {
         if request.count_only {
             return (0, 0);
         }
         let index = self.state.index.read();
         let limit = u64::try_from(request.limit).ok().filter(|limit| *limit > 0);
-        let keys = index.count(&KeySpan::new(&request.key, &request.range_end));
-        let keys = keys.min(limit.unwrap_or(u64::MAX));
-        let total = index.usage().total();
-        let mean = if range::needs_values(request) { total.bytes / total.keys.max(1) } else { 0 };
-        (keys, keys * mean.unsigned_abs())
+        let span = KeySpan::new(&request.key, &request.range_end);
+        let keys = index.count(&span).min(limit.unwrap_or(u64::MAX));
+        let bounds = span.bounds(None).filter(|_| range::needs_values(request));
+        let first = bounds.into_iter().flat_map(|bounds| index.range(bounds).take(STEP));
+        let sizes = first.filter(|entry| entry.is_live()).map(|entry| u64::from(entry.size()));
+        let (seen, bytes) = sizes.fold((0, 0), |(seen, bytes), size| (seen + 1, bytes + size));
+        (keys, keys * (bytes / u64::max(seen, 1)))
     }
 
     /// Number of keys that a range visits, deleted ones included. `usize::MAX` if it may read the

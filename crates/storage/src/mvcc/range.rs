@@ -18,19 +18,31 @@ pub(crate) fn range(
     request: &RangeRequest,
     current: i64,
 ) -> Result<RangeResponse, RequestError> {
+    let response = range_within(state, request, current, &mut { usize::MAX })?;
+    Ok(response.expect("no range has that many bytes"))
+}
+
+/// As [`range`], but gives up before it reads more bytes of rows than `room`, which it reduces.
+pub(super) fn range_within(
+    state: &State,
+    request: &RangeRequest,
+    current: i64,
+    room: &mut usize,
+) -> Result<Option<RangeResponse>, RequestError> {
     let revision = revision_to_read(state, request, current)?;
     let span = KeySpan::new(&request.key, &request.range_end);
     if request.count_only {
         let count = count_keys(state, &span, revision)?;
         state.compaction.check_readable(revision)?;
-        return Ok(RangeResponse { count, ..RangeResponse::default() });
+        return Ok(Some(RangeResponse { count, ..RangeResponse::default() }));
     }
     let limit = usize::try_from(request.limit).unwrap_or(0);
     let is_limited_before_sort =
         !has_filters(request) && request.sort_order == SortOrder::None as i32;
     let reads_all = limit == 0 || !(is_limited_before_sort || is_key_order(request));
     let wanted = if reads_all { usize::MAX } else { limit.saturating_add(1) };
-    let (mut kvs, key_count) = collect(state, request, span.clone(), revision, wanted)?;
+    let collected = collect(state, request, span.clone(), revision, wanted, room)?;
+    let Some(Collected { mut kvs, key_count }) = collected else { return Ok(None) };
     let count = match key_count {
         Some(count) => count,
         None => count_keys(state, &span, revision)?,
@@ -42,7 +54,7 @@ pub(crate) fn range(
     }
     kvs.iter_mut().for_each(|kv| clear_unrequested(request, kv));
     state.compaction.check_readable(revision)?;
-    Ok(RangeResponse { header: None, kvs, more, count })
+    Ok(Some(RangeResponse { header: None, kvs, more, count }))
 }
 
 /// The revision to read. Fails if the requested one is compacted or later than `current`.
@@ -59,34 +71,44 @@ pub(crate) fn revision_to_read(
     Ok(revision)
 }
 
-/// Reads up to `wanted` rows that pass the filters. Also returns the number of keys in the span, if
-/// the walk reached its end.
+struct Collected {
+    kvs: Vec<KeyValue>,
+    /// Number of keys in the span, if the walk reached its end.
+    key_count: Option<i64>,
+}
+
+/// Reads up to `wanted` rows that pass the filters; `None` if they exceed `room`.
 fn collect(
     state: &State,
     request: &RangeRequest,
     span: KeySpan,
     revision: i64,
     wanted: usize,
-) -> Result<(Vec<KeyValue>, Option<i64>), RequestError> {
+    room: &mut usize,
+) -> Result<Option<Collected>, RequestError> {
     let mut kvs = Vec::new();
     if let Some(key) = span.single() {
         let found = find_row(state, key, revision)?;
         let key_count = i64::from(found.is_some());
         resolve(state, request, revision, found, &mut kvs)?;
-        return Ok((kvs, Some(key_count)));
+        return Ok(Some(Collected { kvs, key_count: Some(key_count) }));
     }
     let mut walk = KeyWalk::new(span, revision);
     let mut found = Vec::with_capacity(STEP.min(wanted));
     let mut key_count = 0;
     while !walk.is_done() {
         if kvs.len() >= wanted {
-            return Ok((kvs, None));
+            return Ok(Some(Collected { kvs, key_count: None }));
         }
         walk.step(state, wanted - kvs.len(), &mut found)?;
+        let Some(left) = room.checked_sub(found.iter().map(FoundRow::size).sum()) else {
+            return Ok(None);
+        };
+        *room = left;
         key_count += i64::try_from(found.len()).expect("one step");
         resolve(state, request, revision, found.drain(..), &mut kvs)?;
     }
-    Ok((kvs, Some(key_count)))
+    Ok(Some(Collected { kvs, key_count: Some(key_count) }))
 }
 
 /// Adds found rows that pass the filters to `kvs`. Values that are only on disk are read together.
@@ -142,7 +164,7 @@ pub(crate) fn has_filters(request: &RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-fn passes_filters(request: &RangeRequest, kv: &KeyValue) -> bool {
+pub(super) fn passes_filters(request: &RangeRequest, kv: &KeyValue) -> bool {
     let within = |low: i64, high: i64, revision: i64| {
         (low == 0 || revision >= low) && (high == 0 || revision <= high)
     };
@@ -151,7 +173,7 @@ fn passes_filters(request: &RangeRequest, kv: &KeyValue) -> bool {
 }
 
 /// Whether keys are requested in the order of the walk, so that a limit can end the walk early.
-fn is_key_order(request: &RangeRequest) -> bool {
+pub(super) fn is_key_order(request: &RangeRequest) -> bool {
     request.sort_target == SortTarget::Key as i32 && request.sort_order != SortOrder::Descend as i32
 }
 

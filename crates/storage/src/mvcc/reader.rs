@@ -106,7 +106,7 @@ impl Reader {
     /// Runs a read at the newest revision. A compaction may overtake it. If the client asked for no
     /// specific revision, the read then starts again, because the client could not have avoided the
     /// error.
-    fn at_newest<T>(
+    pub(super) fn at_newest<T>(
         &self,
         requested: i64,
         read: impl Fn(i64) -> Result<T, RequestError>,
@@ -434,7 +434,7 @@ impl Reader {
 
 /// The error that a client gets when a read fails. A failing member answers that it is stopping, so
 /// that the client tries another member.
-fn client_error(failure: RequestError) -> Error {
+pub(super) fn client_error(failure: RequestError) -> Error {
     match failure {
         RequestError::Refused(error) => error,
         RequestError::Storage(fatal) => {

@@ -11,6 +11,8 @@ use parking_lot::{Condvar, Mutex};
 /// The compaction revision, the remaining work, and the pins that delay it.
 pub(crate) struct CompactionSchedule {
     compacted: AtomicI64,
+    /// The compaction whose removal of rows has begun. A pin keeps it behind `compacted`.
+    removed: AtomicI64,
     work: Mutex<PendingCompaction>,
     changed: Condvar,
 }
@@ -47,6 +49,7 @@ impl CompactionSchedule {
         };
         Self {
             compacted: AtomicI64::new(scheduled),
+            removed: AtomicI64::new(scheduled),
             work: Mutex::new(work),
             changed: Condvar::new(),
         }
@@ -62,6 +65,11 @@ impl CompactionSchedule {
         if revision < self.compacted() { Err(Error::Compacted) } else { Ok(()) }
     }
 
+    /// Fails if rows of a revision may be gone. Call it after they were read.
+    pub(crate) fn check_present(&self, revision: i64) -> Result<(), Error> {
+        if revision < self.removed.load(Ordering::Acquire) { Err(Error::Compacted) } else { Ok(()) }
+    }
+
     /// Puts a compaction into force for readers and wakes the compaction thread.
     pub(crate) fn schedule(&self, revision: i64) {
         let mut work = self.work.lock();
@@ -75,6 +83,7 @@ impl CompactionSchedule {
     pub(crate) fn restart(&self, scheduled: i64, finished: i64) {
         let mut work = self.work.lock();
         self.compacted.store(scheduled, Ordering::Release);
+        self.removed.store(scheduled, Ordering::Release);
         (work.wanted, work.done) = (scheduled, finished);
         work.epoch += 1;
         self.changed.notify_all();
@@ -104,7 +113,9 @@ impl CompactionSchedule {
             *holders -= 1;
             if *holders == 0 {
                 work.pins.remove(&revision);
-                self.changed.notify_all();
+                if work.is_due() {
+                    self.changed.notify_all();
+                }
             }
         }
     }
@@ -117,6 +128,7 @@ impl CompactionSchedule {
                 return None;
             }
             if work.is_due() {
+                self.removed.store(work.wanted, Ordering::Release);
                 return Some((work.wanted, work.epoch));
             }
             self.changed.wait(&mut work);

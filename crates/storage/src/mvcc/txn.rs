@@ -20,12 +20,12 @@ use super::write::{CommandWriter, Put};
 
 /// The selected branch, and the choices of the transactions nested in it, in order.
 pub(crate) struct SelectedBranch {
-    succeeded: bool,
+    pub(super) succeeded: bool,
     nested: Vec<SelectedBranch>,
 }
 
 impl SelectedBranch {
-    fn operations<'a>(&self, txn: &'a TxnRequest) -> &'a [RequestOp] {
+    pub(super) fn operations<'a>(&self, txn: &'a TxnRequest) -> &'a [RequestOp] {
         if self.succeeded { &txn.success } else { &txn.failure }
     }
 }
@@ -251,7 +251,7 @@ pub(crate) fn run(
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "the field it fills is an Option")]
-fn header(revision: i64) -> Option<ResponseHeader> {
+pub(super) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }
 

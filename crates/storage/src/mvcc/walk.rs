@@ -20,7 +20,7 @@ pub(crate) enum FoundRow {
     /// Its row is still the newest one.
     Newest(IndexEntry),
     /// Its row has been replaced since then.
-    Older { at: RevisionKey, successor: RevisionKey },
+    Older { at: RevisionKey, successor: RevisionKey, size: u32 },
 }
 
 impl FoundRow {
@@ -29,7 +29,15 @@ impl FoundRow {
         match index.visible(entry, revision) {
             Visible::Absent => None,
             Visible::Newest => Some(Self::Newest(entry.clone())),
-            Visible::Older { at, successor } => Some(Self::Older { at, successor }),
+            Visible::Older { at, successor, size } => Some(Self::Older { at, successor, size }),
+        }
+    }
+
+    /// Length of the encoded `KeyValue`, also if it is only on disk.
+    pub(super) fn size(&self) -> usize {
+        match self {
+            Self::Newest(entry) => entry.size() as usize,
+            Self::Older { size, .. } => *size as usize,
         }
     }
 
@@ -52,7 +60,7 @@ impl FoundRow {
             Self::Newest(entry) => {
                 Ok((entry.key_value(), (!entry.is_loaded()).then(|| entry.at())))
             }
-            Self::Older { at, successor } => match state.feed.replaced_by(*successor) {
+            Self::Older { at, successor, .. } => match state.feed.replaced_by(*successor) {
                 Some(kv) => Ok((kv, None)),
                 None => Ok((read_row(state, *at, revision)?, None)),
             },
@@ -91,7 +99,7 @@ pub(crate) fn read_rows(
         }
         rows.iter_mut().filter(|row| row.is_none()).zip(read).for_each(|(to, row)| *to = row);
     }
-    state.compaction.check_readable(revision)?;
+    state.compaction.check_present(revision)?;
     let decoded = wanted.into_iter().zip(rows).map(|(at, row)| {
         row.as_ref().and_then(row::key_value_of).ok_or_else(|| {
             let text = format!("revision {}.{} is missing or damaged on disk", at.main, at.sub);
@@ -133,7 +141,7 @@ impl KeyWalk {
             let index = state.index.read();
             let Some(bounds) = self.span.bounds(self.last.as_ref().map(IndexEntry::key)) else {
                 self.done = true;
-                return state.compaction.check_readable(self.revision);
+                return state.compaction.check_present(self.revision);
             };
             let mut entries = index.range(bounds);
             let mut visited = 0;
@@ -152,7 +160,7 @@ impl KeyWalk {
         if last.is_some() {
             self.last = last;
         }
-        state.compaction.check_readable(self.revision)
+        state.compaction.check_present(self.revision)
     }
 }
 

@@ -18,6 +18,7 @@ mod recovery_damage;
 mod snapshot_etcd;
 mod state_auth;
 mod state_concurrent;
+mod state_listing;
 mod state_memory;
 mod state_model;
 mod state_quirks;

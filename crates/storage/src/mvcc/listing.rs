@@ -1,0 +1,218 @@
+//! Large ranges that are read while they are sent. A listing holds a position at a pinned revision,
+//! not the rows. It measures them first, because a gRPC message begins with its length.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use kelson_api::etcdserverpb::request_op::Request;
+use kelson_api::etcdserverpb::response_op::Response;
+use kelson_api::etcdserverpb::{RangeRequest, RangeResponse, ResponseOp, TxnRequest, TxnResponse};
+use kelson_api::mvccpb::KeyValue;
+use kelson_api::{Error, Message};
+use prost::length_delimiter_len;
+
+use super::compact::RevisionPin;
+use super::range::{self, range, range_within};
+use super::reader::{Reader, client_error};
+use super::span::KeySpan;
+use super::state::{RequestError, State, count};
+use super::txn;
+use super::walk::{FoundRow, KeyWalk, count_keys};
+
+/// A chunk ends with the row that makes it this long. Unit: bytes.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// The keys that a response lacks. No compaction removes them until the listing is dropped.
+pub struct Listing {
+    state: Arc<State>,
+    pin: RevisionPin,
+    request: RangeRequest,
+    walk: KeyWalk,
+    found: VecDeque<FoundRow>,
+    /// Number of keys that are still to come.
+    remaining: usize,
+    encoded_len: usize,
+    longest: usize,
+}
+
+impl Reader {
+    /// As [`Reader::range`], but a [`Listing`] has the keys if their rows exceed `room` bytes and
+    /// [`Listing::is_possible`].
+    ///
+    /// # Errors
+    /// As `range`.
+    pub fn list(
+        &self,
+        request: &RangeRequest,
+        room: usize,
+    ) -> Result<((RangeResponse, Option<Listing>), i64), Error> {
+        count(&self.state.counters.ranges, 1);
+        self.at_newest(request.revision, |current| {
+            list(&self.state, request, current, &mut { room })
+        })
+    }
+
+    /// As [`Reader::list`], for a transaction that has only ranges. Each response has its place among
+    /// the listings.
+    ///
+    /// # Errors
+    /// As `range`.
+    #[expect(clippy::type_complexity, reason = "it has the shape of `list`")]
+    pub fn list_txn(
+        &self,
+        request: &TxnRequest,
+        room: usize,
+    ) -> Result<((TxnResponse, Vec<Option<Listing>>), i64), Error> {
+        let state = &self.state;
+        count(&state.counters.txns, 1);
+        self.at_newest(0, |revision| {
+            let branch = txn::select_branch(state, request, revision)?;
+            txn::check(state, request, &branch, revision)?;
+            let (mut responses, mut listings, mut room) = (Vec::new(), Vec::new(), room);
+            for operation in branch.operations(request) {
+                let Some(Request::RequestRange(range)) = &operation.request else { continue };
+                count(&state.counters.ranges, 1);
+                let (mut response, listing) = list(state, range, revision, &mut room)?;
+                response.header = txn::header(revision);
+                responses.push(ResponseOp { response: Some(Response::ResponseRange(response)) });
+                listings.push(listing);
+            }
+            Ok((TxnResponse { header: None, succeeded: branch.succeeded, responses }, listings))
+        })
+    }
+}
+
+fn list(
+    state: &Arc<State>,
+    request: &RangeRequest,
+    current: i64,
+    room: &mut usize,
+) -> Result<(RangeResponse, Option<Listing>), RequestError> {
+    if !Listing::is_possible(request) {
+        return Ok((range(state, request, current)?, None));
+    }
+    if let Some(whole) = range_within(state, request, current, room)? {
+        return Ok((whole, None));
+    }
+    let revision = range::revision_to_read(state, request, current)?;
+    let span = KeySpan::new(&request.key, &request.range_end);
+    let mut listing = Listing {
+        state: Arc::clone(state),
+        pin: RevisionPin::new(Arc::clone(state), revision)?,
+        request: request.clone(),
+        walk: KeyWalk::new(span.clone(), revision),
+        found: VecDeque::new(),
+        remaining: 0,
+        encoded_len: 0,
+        longest: 0,
+    };
+    let more = listing.measure(KeyWalk::new(span.clone(), revision))?;
+    let count = count_keys(state, &span, revision)?;
+    Ok((RangeResponse { more, count, ..RangeResponse::default() }, Some(listing)))
+}
+
+impl Listing {
+    /// Whether a request wants several keys in their order. Any other order needs all of them first.
+    #[must_use]
+    pub fn is_possible(request: &RangeRequest) -> bool {
+        !request.range_end.is_empty() && range::is_key_order(request)
+    }
+
+    /// The revision that it keeps from being removed.
+    #[must_use]
+    pub fn revision(&self) -> i64 {
+        self.pin.revision()
+    }
+
+    /// What the keys add to the length of their response. Unit: bytes.
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
+        self.encoded_len
+    }
+
+    /// No chunk has more bytes than this.
+    #[must_use]
+    pub fn chunk_bytes_max(&self) -> usize {
+        self.encoded_len.min(CHUNK_BYTES + self.longest)
+    }
+
+    /// Whether all keys were taken.
+    #[must_use]
+    pub fn is_done(&self) -> bool {
+        self.remaining == 0 || self.found.is_empty() && self.walk.is_done()
+    }
+
+    /// Finds the next rows. Returns whether [`Listing::take_chunk`] has them in memory.
+    ///
+    /// # Errors
+    /// `Compacted` if the state was replaced by one without the revision.
+    pub fn advance(&mut self) -> Result<bool, Error> {
+        if self.found.is_empty() {
+            let mut found = Vec::from(std::mem::take(&mut self.found));
+            self.walk.step(&self.state, usize::MAX, &mut found)?;
+            self.found = found.into();
+        }
+        let is_in_memory = |row: &FoundRow| match row {
+            FoundRow::Newest(entry) => entry.is_loaded() || self.request.keys_only,
+            FoundRow::Older { .. } => false,
+        };
+        Ok(self.found.iter().take(self.chunk_rows()).all(is_in_memory))
+    }
+
+    /// The next keys of those that [`Listing::advance`] has found; there may be none.
+    ///
+    /// # Errors
+    /// As `advance`; `Stopped` if this member is failing.
+    pub fn take_chunk(&mut self) -> Result<Vec<KeyValue>, Error> {
+        let (rows, revision) = (self.chunk_rows(), self.revision());
+        let mut kvs = Vec::with_capacity(rows);
+        range::resolve(&self.state, &self.request, revision, self.found.drain(..rows), &mut kvs)
+            .map_err(client_error)?;
+        kvs.truncate(self.remaining);
+        self.remaining -= kvs.len();
+        kvs.iter_mut().for_each(|kv| range::clear_unrequested(&self.request, kv));
+        Ok(kvs)
+    }
+
+    fn chunk_rows(&self) -> usize {
+        let mut bytes = 0;
+        let fits = |row: &&FoundRow| {
+            let has_room = bytes < CHUNK_BYTES;
+            bytes += row.size();
+            has_room
+        };
+        self.found.iter().take_while(fits).count()
+    }
+
+    /// Counts the keys and their bytes. Returns whether the limit cuts the range.
+    fn measure(&mut self, mut walk: KeyWalk) -> Result<bool, RequestError> {
+        let limit = usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0);
+        let mut found = Vec::new();
+        while !walk.is_done() {
+            walk.step(&self.state, usize::MAX, &mut found)?;
+            for row in found.drain(..) {
+                let Some(len) = self.len_of(&row)? else { continue };
+                if Some(self.remaining) == limit {
+                    return Ok(true);
+                }
+                self.remaining += 1;
+                // The number of the field takes one byte.
+                self.encoded_len += 1 + length_delimiter_len(len) + len;
+                self.longest = self.longest.max(len);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The length of a row in the response; `None` if a filter leaves it out.
+    fn len_of(&self, row: &FoundRow) -> Result<Option<usize>, RequestError> {
+        let request = &self.request;
+        if !request.keys_only && !range::has_filters(request) {
+            return Ok(Some(row.size()));
+        }
+        let (mut kv, _) = row.resolve_fields(&self.state, self.revision())?;
+        range::clear_unrequested(request, &mut kv);
+        let len = if request.keys_only { kv.encoded_len() } else { row.size() };
+        Ok(range::passes_filters(request, &kv).then_some(len))
+    }
+}
