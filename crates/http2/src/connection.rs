@@ -131,7 +131,9 @@ pub struct Connection<T> {
     pub(crate) ending_streams: VecDeque<u32>,
     /// Bytes in the queues of all streams.
     pub(crate) queued: usize,
-    /// Streams whose queue has become short.
+    /// Bytes of bodies that have gone to the output.
+    pub(crate) sent: u64,
+    /// Awaited streams whose queue has become shorter.
     pub(crate) drained: Vec<u32>,
     /// What the client accepts on all streams together.
     pub(crate) window: i64,
@@ -179,6 +181,7 @@ impl<T: Default> Connection<T> {
             ready: VecDeque::new(),
             ending_streams: VecDeque::new(),
             queued: 0,
+            sent: 0,
             drained: Vec::new(),
             window: i64::from(frame::WINDOW_DEFAULT),
             window_initial: i64::from(frame::WINDOW_DEFAULT),

@@ -13,7 +13,7 @@ const OUTPUT_MAX: usize = 256 * 1024;
 const OUTPUT_KEPT: usize = 16 * 1024;
 
 /// A stream takes more data only while fewer bytes than this wait in its queue.
-const QUEUE_MAX: usize = 64 * 1024;
+const QUEUE_MAX: usize = 16 * 1024;
 
 /// Names and values of header fields.
 pub type Fields<'a> = &'a [(&'a [u8], &'a [u8])];
@@ -41,22 +41,26 @@ impl<T: Default> Connection<T> {
 
     /// As [`Connection::send_data`]. Bytes that the client accepts at once go directly into the
     /// output.
-    pub fn send_slice(&mut self, stream: u32, bytes: &[u8]) {
-        let Some(known) = self.streams.get_mut(&stream) else { return };
-        let window = self.window.min(self.window_initial + known.credit);
-        let is_direct = !known.is_scheduled
-            && known.queue.len() == 0
-            && bytes.len() <= self.payload_max
-            && bytes.len() as i64 <= window
-            && self.output.len() - self.written < OUTPUT_MAX;
-        if !is_direct {
-            return self.send_data(stream, Bytes::copy_from_slice(bytes));
+    pub fn send_slice(&mut self, stream: u32, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            let Some(known) = self.streams.get_mut(&stream) else { return };
+            let window = self.window.min(self.window_initial + known.credit);
+            let (part, rest) = bytes.split_at(bytes.len().min(self.payload_max).min(QUEUE_MAX));
+            let is_direct = !known.is_scheduled
+                && known.queue.len() == 0
+                && part.len() as i64 <= window
+                && self.output.len() - self.written < OUTPUT_MAX;
+            if !is_direct {
+                return self.send_data(stream, Bytes::copy_from_slice(bytes));
+            }
+            known.credit -= part.len() as i64;
+            self.window -= part.len() as i64;
+            self.sent += part.len() as u64;
+            frame::put_header(&mut self.output, part.len(), kind::DATA, 0, stream);
+            self.output.extend_from_slice(part);
+            self.has_sent();
+            bytes = rest;
         }
-        known.credit -= bytes.len() as i64;
-        self.window -= bytes.len() as i64;
-        frame::put_header(&mut self.output, bytes.len(), kind::DATA, 0, stream);
-        self.output.extend_from_slice(bytes);
-        self.has_sent();
     }
 
     /// Ends a response after all its data, with trailers or, if there are none, without.
@@ -98,12 +102,13 @@ impl<T: Default> Connection<T> {
         write(&mut self.output);
         frame::set_len(&mut self.output, start);
         self.window -= (self.output.len() - start - HEADER_LEN) as i64;
+        self.sent += len as u64;
         self.put_headers(stream, None, trailers, true);
         self.finish(stream);
     }
 
     /// Whether enough data wait to be sent on the stream. If so, [`Connection::next_drained`] names it
-    /// when it needs more.
+    /// when the client has taken some.
     pub fn must_wait(&mut self, stream: u32) -> bool {
         let Some(known) = self.streams.get_mut(&stream) else { return false };
         known.is_awaited = known.queue.len() >= QUEUE_MAX;
@@ -122,7 +127,19 @@ impl<T: Default> Connection<T> {
         self.streams.get(&stream).map_or(0, |known| known.queue.len())
     }
 
-    /// The next stream that needs more data.
+    /// Whether the client keeps the window of this very stream closed.
+    #[must_use]
+    pub fn is_shut(&self, stream: u32) -> bool {
+        self.streams.get(&stream).is_some_and(|known| self.window_initial + known.credit <= 0)
+    }
+
+    /// Bytes of bodies that the client has accepted so far.
+    #[must_use]
+    pub fn sent(&self) -> u64 {
+        self.sent
+    }
+
+    /// The next stream that may need more data.
     pub fn next_drained(&mut self) -> Option<u32> {
         self.drained.pop()
     }
@@ -199,8 +216,8 @@ impl<T: Default> Connection<T> {
                 self.queued -= len;
                 stream.credit -= len as i64;
                 self.window -= len as i64;
-                if stream.is_awaited && stream.queue.len() < QUEUE_MAX {
-                    stream.is_awaited = false;
+                self.sent += len as u64;
+                if std::mem::take(&mut stream.is_awaited) {
                     self.drained.push(id);
                 }
                 self.has_sent();
