@@ -4,7 +4,10 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use kelson_http2::frame::{FrameHeader, HEADER_LEN, PREFACE, flag, kind, put_header, put_settings};
+use kelson_api::Message;
+use kelson_http2::frame::{
+    FrameHeader, HEADER_LEN, PREFACE, flag, kind, put_header, put_settings, setting,
+};
 use kelson_http2::hpack::Encoder;
 use kelson_testkit::member::Member;
 
@@ -113,4 +116,23 @@ pub fn put_call(out: &mut Vec<u8>, stream: u32, path: &str, message: &[u8]) {
     let len = u32::try_from(message.len()).expect("a short message").to_be_bytes();
     let body = [&[0][..], &len, message].concat();
     put(out, kind::DATA, flag::END_STREAM, stream, &body);
+}
+
+/// Makes the same call on many streams of a new connection, each of which accepts `window` bytes.
+///
+/// # Panics
+///
+/// If the member closes the connection.
+pub fn call_often(
+    server: &Member,
+    window: u32,
+    count: u32,
+    path: &str,
+    request: &impl Message,
+) -> RawClient {
+    let mut client = RawClient::connect(server, &[(setting::INITIAL_WINDOW_SIZE, window)]);
+    let mut frames = Vec::new();
+    (0..count).for_each(|call| put_call(&mut frames, 2 * call + 1, path, &request.encode_to_vec()));
+    assert!(client.send(&frames));
+    client
 }

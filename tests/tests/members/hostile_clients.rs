@@ -10,7 +10,7 @@ use kelson_http2::frame::{flag, kind, setting};
 use kelson_testkit::eventually;
 use kelson_testkit::member::Member;
 use kelson_tests::frames::{RawClient, head, put, put_call};
-use kelson_tests::metrics::{memory, open_files};
+use kelson_tests::metrics::{memory, metrics, open_files};
 use kelson_tests::programs::kelson_binary;
 
 const MIB: u64 = 1024 * 1024;
@@ -171,9 +171,10 @@ fn canceled_calls_leave_nothing() {
 
 #[test]
 fn responses_that_nobody_accepts_are_dropped_with_their_connection() {
-    const CALLS: u32 = 200;
+    const CALLS: u32 = 100;
     let server = server_with_value(MIB as usize, &[]);
-    let before = memory(&server);
+    let (before, held) =
+        (memory(&server), || metrics(&server)["kelson_clients_memory_bytes"] as u64);
     for (what, window) in [("a window of zero", 0), ("no reading", 1 << 30)] {
         let mut client = RawClient::connect(&server, &[(setting::INITIAL_WINDOW_SIZE, window)]);
         let mut frames = Vec::new();
@@ -183,34 +184,29 @@ fn responses_that_nobody_accepts_are_dropped_with_their_connection() {
         }
         assert!(client.send(&frames));
         let responses = u64::from(CALLS) * MIB;
-        eventually("the calls are done", || memory(&server) > before + responses * 9 / 10);
-        // The allocator gives memory back while it is used.
-        let others_are_served = || assert!(answers(&server, RANGE, &get("key")), "{what}");
-        others_are_served();
-        let grown = memory(&server) - before;
-        assert!(grown < responses * 3 / 2, "{what}: {} MiB", grown / MIB);
+        eventually("the calls are done", || held() > responses * 8 / 10);
+        assert!(answers(&server, RANGE, &get("key")), "{what}");
+        let grown = memory(&server).saturating_sub(before);
+        assert!(grown < responses / 2, "{what}: the value is copied: {} MiB", grown / MIB);
         drop(client);
-        eventually("the memory is free again", || {
-            others_are_served();
-            memory(&server) < before + responses / 2
-        });
+        eventually("the memory is free again", || held() == 0);
     }
 }
 
-/// The server stops reading while more than 64 MiB wait. It must read again when the socket has taken
+/// The server stops reading while more than 16 MiB wait. It must read again when the socket has taken
 /// all that the windows allow, or it never sees them open.
 #[test]
 fn a_connection_with_a_long_backlog_goes_on_when_its_client_reads() {
     const WINDOW: u32 = 16 << 20;
-    for (calls, len) in [(500, 200 << 10), (120, MIB as usize)] {
+    for (calls, len) in [(5000, 15 << 10), (500, 200 << 10), (120, MIB as usize)] {
         let server = server_with_value(len, &[]);
-        let before = memory(&server);
         let mut client = RawClient::connect(&server, &[(setting::INITIAL_WINDOW_SIZE, WINDOW)]);
         let mut frames = Vec::new();
         put(&mut frames, kind::WINDOW_UPDATE, 0, 0, &WINDOW.to_be_bytes());
         (0..calls).for_each(|call| put_call(&mut frames, 2 * call + 1, RANGE, &get("key")));
         assert!(client.send(&frames));
-        eventually("the responses wait", || memory(&server) > before + 90 * MIB);
+        let held = || metrics(&server)["kelson_clients_memory_bytes"];
+        eventually("the responses wait", || held() >= f64::from(WINDOW));
         let (mut answered, mut received, mut returned) = (0, 0, 0);
         while answered < calls {
             let (header, payload) = client.read().expect("the connection goes on");

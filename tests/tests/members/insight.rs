@@ -1,17 +1,16 @@
-//! `kelson top`, `doctor`, `diagnose`, `inspect` and `history`, the audit log, and the limits that
-//! protect clients from each other. tests/kube has the page in a browser, and the traces.
+//! `kelson top`, `doctor`, `diagnose`, `inspect` and `history`, and the audit log.
+//! tests/kube has the page in a browser, and the traces.
 
 use std::path::Path;
 use std::time::Duration;
 
-use kelson_api::{Message, etcdserverpb as pb};
-use kelson_http2::frame::{ErrorCode, flag, kind, setting};
+use kelson_api::etcdserverpb as pb;
+use kelson_http2::frame::kind;
 use kelson_testkit::cluster::Cluster;
 use kelson_testkit::http::http_get;
 use kelson_testkit::member::Member;
 use kelson_testkit::{eventually, free_port};
-use kelson_tests::frames::{RawClient, put_call};
-use kelson_tests::metrics::metrics;
+use kelson_tests::frames::call_often;
 use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::{Said, run};
 use kelson_tests::watch::all_from;
@@ -21,7 +20,6 @@ use serde_json::Value;
 const ODD_KEY: &str = "=<b>\"ä\x1b[2J\n/+x";
 const ODD_SHOWN: &str = r#"=<b>"ä\x1b[2J\n/+x"#;
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
-const RANGE: &str = "/etcdserverpb.KV/Range";
 
 fn start(flags: &str) -> Member {
     Member::start(
@@ -301,61 +299,6 @@ fn cuts_of_idle_streams_are_recognized() {
     eventually("the doctor knows", || {
         kelson(&server, "doctor").out.contains("cuts the idle streams")
     });
-}
-
-/// Makes the same call on many streams, each of which accepts `window` bytes.
-fn call_often(
-    server: &Member,
-    window: u32,
-    count: u32,
-    path: &str,
-    request: &impl Message,
-) -> RawClient {
-    let mut client = RawClient::connect(server, &[(setting::INITIAL_WINDOW_SIZE, window)]);
-    let mut frames = Vec::new();
-    (0..count).for_each(|call| put_call(&mut frames, 2 * call + 1, path, &request.encode_to_vec()));
-    assert!(client.send(&frames));
-    client
-}
-
-#[test]
-fn clients_that_do_not_read_lose_their_memory_to_others() {
-    const BUDGET: f64 = (64 << 20) as f64;
-    let server = start("--memory-limit=512MiB");
-    let value = "v".repeat(100_000);
-    (0..20).for_each(|key| script(&server, &format!("put k{key} {value}")));
-    let reset_code =
-        |client: &mut RawClient| client.read_until(kind::RST_STREAM).expect("a reset").1[3];
-
-    let list = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
-    let mut lists = call_often(&server, 0, 200, RANGE, &list);
-    eventually("most lists wait", || metrics(&server)["kelson_responses_waiting"] > 100.0);
-    assert!(metrics(&server)["kelson_responses_reserved_bytes"] <= BUDGET / 2.0);
-    assert_eq!(kelson(&server, "get k l").ok().matches(&value).count(), 20, "others need not wait");
-
-    let mut watches = call_often(&server, 0, 50, WATCH, &all_from(1));
-    assert_eq!(reset_code(&mut watches), ErrorCode::RefusedStream as u8);
-    assert!(
-        metrics(&server)["etcd_debugging_mvcc_watch_stream_total"] > 10.0,
-        "those that fit stay"
-    );
-    assert_eq!(reset_code(&mut lists), ErrorCode::EnhanceYourCalm as u8);
-    drop((lists, watches));
-    eventually("nothing is reserved", || {
-        metrics(&server)["kelson_responses_reserved_bytes"] == 0.0
-    });
-
-    let mut gets = call_often(
-        &server,
-        0,
-        1000,
-        RANGE,
-        &pb::RangeRequest { key: "k1".into(), ..Default::default() },
-    );
-    let heads = std::iter::from_fn(|| gets.read_until(kind::HEADERS)).take(1000);
-    let queued = heads.filter(|(head, _)| !head.has(flag::END_STREAM)).count();
-    assert!(queued > 0 && ((queued - 1) * value.len()) as f64 <= BUDGET, "{queued}");
-    assert!(kelson(&server, "get k1").ok().contains(&value));
 }
 
 #[test]

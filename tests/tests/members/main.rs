@@ -13,6 +13,7 @@ mod contests;
 mod crash;
 mod full_disk;
 mod golden;
+mod heavy_clients;
 mod histories;
 mod hostile_clients;
 mod insight;

@@ -1,63 +1,85 @@
-//! Limits on what is expensive: memory for large responses, open streams, and the speed of a client
-//! that reads the store over and over. One client gets at most half of the memory and of the streams.
-//! Small calls never wait for any of this.
+//! The one account of the memory that clients cause: requests, streams, queues and responses. Each
+//! connection is a `Holder`, and each piece of memory has a `Hold` for as long as it exists.
+//!
+//! Nobody waits while there is room. Each `Use` has a ceiling, so that what can wait leaves room for
+//! what cannot. Above it, only holders with less than an even share get more.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kelson_api::Error;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
+use tokio::sync::Notify;
 use tonic::Status;
 
-/// A response is large from this size on. Unit: bytes.
+pub use super::client::Share;
+
+/// A response is large from this size on, and so is a holder. Unit: bytes.
 pub const LARGE: usize = 256 << 10;
+/// Responses are sent in pieces of this size. One that fits into a piece needs no hold. Unit: bytes.
+pub(crate) const PIECE: usize = 16 << 10;
+/// A holder may always have this much. Unit: bytes.
+pub(crate) const SMALL: usize = 64 << 10;
 
 /// The budget is `--memory-limit` divided by this, within the two sizes below.
 const MEMORY_PART: u64 = 8;
 const BYTES_MIN: u64 = 64 << 20;
 const BYTES_MAX: u64 = 16 << 30;
-/// The budget allows one stream for this many of its bytes, but no fewer than the second number.
-const STREAM_BYTES: usize = 8 << 10;
-const STREAMS_MIN: usize = 32_768;
-/// Longest wait for memory.
+
+/// Longest wait for memory, and how often the first waiter of each holder looks for room.
 const WAIT_MAX: Duration = Duration::from_secs(60);
+const WAIT_STEP: Duration = Duration::from_millis(5);
 
-/// A client may read the store this many times per minute at full speed, and at least the size below.
-/// A kube-apiserver that starts reads it once.
-const FREE_READS: u64 = 2;
-const FREE_BYTES_MIN: u64 = 512 << 20;
-const TICKS_PER_MINUTE: u64 = 60;
-/// What all clients beyond that get together, per processor. Unit: bytes per second.
-const SLOW_RATE: f64 = (8 << 20) as f64;
-/// All clients are slowed down while they ask for this many times that size at once, as in the first
-/// moment of a loop. Three kube-apiservers that start together ask for less.
-const CROWD_FACTOR: u64 = 2;
+/// What memory is held for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Use {
+    /// Rows and events on their way to a client. They can be read later instead.
+    Response,
+    /// Streams and watchers. They stay however long their client is silent.
+    Stream,
+    /// A stream of renewals.
+    Lease,
+    /// What has arrived, and the queues of a connection.
+    Transfer,
+}
 
-/// What all clients share.
+impl Use {
+    /// How full the account may be. Unit: quarters of the budget.
+    fn ceiling(self) -> usize {
+        match self {
+            Self::Response => 8,
+            Self::Stream | Self::Lease => 9,
+            Self::Transfer => 10,
+        }
+    }
+}
+
+/// What all responses may hold, and what is shared evenly. Unit: quarters of the budget.
+const RESPONSES: usize = 6;
+
+/// What is held, in bytes.
+#[derive(Default)]
+struct Sums {
+    all: AtomicUsize,
+    responses: AtomicUsize,
+    leases: AtomicUsize,
+    without_login: AtomicUsize,
+}
+
+/// The account. It has three times [`Budget::bytes`].
 pub struct Budget {
-    /// Memory for large responses. Responses that nobody reads get the same again.
+    /// The unit of all limits. No single response counts for more, so that none is impossible.
     pub bytes: usize,
-    /// One permit per KiB.
-    memory: Arc<Semaphore>,
-    /// The share of all greedy clients together. They are slow, so they hold memory for long.
-    greedy_memory: Arc<Semaphore>,
+    sums: Sums,
     /// One handle for each call that waits for memory, and this one.
     waiting: Arc<()>,
-    streams: AtomicUsize,
-    /// Bytes in the send queues of all connections.
-    pub(crate) queued: AtomicUsize,
-    free_bytes: AtomicU64,
-    /// Expected size of the large responses that wait for memory or have it.
-    demand: AtomicU64,
-    /// Without writes there is nobody to make way for.
-    is_written: AtomicBool,
-    slow_rate: f64,
-    /// When the next bytes of a slowed client may leave.
-    slow_turn: Mutex<Instant>,
+    /// The holders that have been large since the last tick.
+    large: Mutex<Vec<Weak<Holder>>>,
+    /// Somebody has found no room since the last tick.
+    is_short: AtomicBool,
+    pub(crate) needs_login: AtomicBool,
     /// Calls that were refused or ended.
     pub refusals: AtomicU64,
 }
@@ -69,33 +91,26 @@ impl Default for Budget {
 }
 
 impl Budget {
-    pub(super) fn new(memory_limit: u64) -> Self {
-        let bytes = (memory_limit / MEMORY_PART).clamp(BYTES_MIN, BYTES_MAX) as usize;
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    pub(crate) fn new(memory_limit: u64) -> Self {
         Self {
-            bytes,
-            memory: Arc::new(Semaphore::new(bytes >> 10)),
-            greedy_memory: Arc::new(Semaphore::new((bytes / 2) >> 10)),
+            bytes: (memory_limit / MEMORY_PART).clamp(BYTES_MIN, BYTES_MAX) as usize,
+            sums: Sums::default(),
             waiting: Arc::default(),
-            streams: AtomicUsize::new(0),
-            queued: AtomicUsize::new(0),
-            free_bytes: AtomicU64::new(FREE_BYTES_MIN),
-            demand: AtomicU64::new(0),
-            is_written: AtomicBool::new(false),
-            slow_rate: SLOW_RATE * processors as f64,
-            slow_turn: Mutex::new(Instant::now()),
+            large: Mutex::default(),
+            is_short: AtomicBool::new(false),
+            needs_login: AtomicBool::new(false),
             refusals: AtomicU64::new(0),
         }
     }
 
-    pub(super) fn tick(&self, store_bytes: u64, is_written: bool) {
-        self.free_bytes.store((FREE_READS * store_bytes).max(FREE_BYTES_MIN), Relaxed);
-        self.is_written.store(is_written, Relaxed);
+    /// Memory that responses hold. Unit: bytes.
+    pub fn reserved(&self) -> usize {
+        self.sums.responses.load(Relaxed)
     }
 
-    /// Memory that large responses have reserved. Unit: bytes.
-    pub fn reserved(&self) -> usize {
-        ((self.bytes >> 10) - self.memory.available_permits()) << 10
+    /// All memory in the account. Unit: bytes.
+    pub(crate) fn held(&self) -> usize {
+        self.sums.all.load(Relaxed)
     }
 
     /// Number of calls that wait for memory.
@@ -108,138 +123,193 @@ impl Budget {
         self.refusals.fetch_add(1, Relaxed);
         Status::resource_exhausted(Error::TooManyRequests.text())
     }
+
+    fn quarters(&self, number: usize) -> usize {
+        self.bytes / 4 * number
+    }
+
+    /// Whether memory was lacking since the last call.
+    pub(super) fn take_shortage(&self) -> bool {
+        self.is_short.swap(false, Relaxed) || self.held() > self.quarters(Use::Transfer.ceiling())
+    }
+
+    /// Forgets the holders that are no longer large, and returns the others.
+    pub(super) fn large_holders(&self) -> Vec<Arc<Holder>> {
+        let mut large = self.large.lock();
+        let mut holders: Vec<_> = large.iter().filter_map(Weak::upgrade).collect();
+        holders.retain(|holder| {
+            let is_large = holder.held.load(Relaxed) >= LARGE;
+            holder.is_listed.store(is_large, Relaxed);
+            is_large
+        });
+        *large = holders.iter().map(Arc::downgrade).collect();
+        holders
+    }
 }
 
-/// What one client holds of the budget.
-pub struct Share {
+/// The part of one connection in the account.
+#[derive(Default)]
+pub(crate) struct Holder {
     pub(crate) budget: Arc<Budget>,
-    memory: Arc<Semaphore>,
-    streams: AtomicUsize,
-    /// Bytes of large responses that time has not paid off yet.
-    debt: AtomicU64,
+    held: AtomicUsize,
+    /// The part of `held` that is only needed until the client has sent or taken it.
+    pub(super) in_transit: AtomicUsize,
+    is_listed: AtomicBool,
+    /// A call of the connection has named a user.
+    pub(crate) has_login: AtomicBool,
+    /// The client has sent or taken a part of a message since the last tick.
+    pub(super) has_moved: AtomicBool,
+    pub(super) silent_ticks: AtomicU64,
+    /// Closes the connection; `None` if there is none.
+    pub(super) closing: Option<Arc<Notify>>,
+    /// Its calls wait for memory in the order of their arrival.
+    line: tokio::sync::Mutex<()>,
 }
 
-/// Memory for one response, until it is dropped.
-pub(crate) struct Reservation([OwnedSemaphorePermit; 2], Option<Demand>);
-
-/// The part of one response in the demand of all, until it is dropped.
-struct Demand(Arc<Budget>, u64);
-
-impl Drop for Demand {
-    fn drop(&mut self) {
-        self.0.demand.fetch_sub(self.1, Relaxed);
-    }
-}
-
-/// The place of one stream, until it is dropped.
-pub(crate) struct StreamPlace(Arc<Share>);
-
-impl Drop for StreamPlace {
-    fn drop(&mut self) {
-        self.0.streams.fetch_sub(1, Relaxed);
-        self.0.budget.streams.fetch_sub(1, Relaxed);
-    }
-}
-
-impl Share {
-    pub(super) fn new(budget: Arc<Budget>) -> Self {
-        let memory = Arc::new(Semaphore::new((budget.bytes / 2) >> 10));
-        Self { budget, memory, streams: AtomicUsize::new(0), debt: AtomicU64::new(0) }
+impl Holder {
+    pub(crate) fn new(budget: &Arc<Budget>, closing: Option<Arc<Notify>>) -> Arc<Self> {
+        Arc::new(Self { budget: Arc::clone(budget), closing, ..Self::default() })
     }
 
-    /// A response that is larger than the share takes all of it, so that no list is impossible.
-    fn permits(&self, bytes: usize) -> u32 {
-        (bytes.min(self.budget.bytes / 2) >> 10) as u32
+    /// Notes that the client has sent or taken a part of a message.
+    pub(crate) fn note_progress(&self) {
+        self.has_moved.store(true, Relaxed);
     }
 
-    fn own_memory(&self) -> &Arc<Semaphore> {
-        if self.is_greedy() { &self.budget.greedy_memory } else { &self.memory }
+    /// Whether the connection holds more than any may.
+    pub(crate) fn exceeds_minimum(&self) -> bool {
+        self.held.load(Relaxed) > SMALL
     }
 
-    /// Waits for memory: first behind the client's own calls, then behind those of all.
-    pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reservation, Status> {
-        let _waiting = Arc::clone(&self.budget.waiting);
-        let take = |from| Arc::<Semaphore>::clone(from).acquire_many_owned(self.permits(bytes));
-        let both = async {
-            self.budget.demand.fetch_add(bytes as u64, Relaxed);
-            let demand = Demand(Arc::clone(&self.budget), bytes as u64);
-            let own = take(self.own_memory()).await.ok()?;
-            Some(Reservation([own, take(&self.budget.memory).await.ok()?], Some(demand)))
-        };
-        tokio::time::timeout(WAIT_MAX, both)
-            .await
-            .ok()
-            .flatten()
-            .ok_or_else(|| self.budget.refuse())
+    /// A hold of no bytes.
+    pub(crate) fn hold(self: &Arc<Self>, purpose: Use) -> Hold {
+        self.hold_for(purpose, self.has_login.load(Relaxed))
     }
 
-    /// Makes a reservation cover `bytes`, if that needs no waiting.
-    pub(crate) fn try_extend(
-        &self,
-        held: Option<Reservation>,
+    /// As [`Holder::hold`], for a call that has a login or not, whatever the other calls of its
+    /// connection have.
+    pub(crate) fn hold_for(self: &Arc<Self>, purpose: Use, has_login: bool) -> Hold {
+        let lacks_login = !has_login && self.budget.needs_login.load(Relaxed);
+        Hold { holder: Arc::clone(self), purpose, lacks_login, bytes: 0 }
+    }
+
+    /// A hold of `bytes`, if there is room.
+    pub(crate) fn try_hold(self: &Arc<Self>, purpose: Use, bytes: usize) -> Option<Hold> {
+        let mut hold = self.hold(purpose);
+        hold.try_set(bytes).then_some(hold)
+    }
+
+    /// Waits until there is room for `bytes`.
+    ///
+    /// # Errors
+    /// A refusal, after [`WAIT_MAX`].
+    pub(crate) async fn wait_for(
+        self: &Arc<Self>,
+        purpose: Use,
         bytes: usize,
-    ) -> Option<Reservation> {
-        let has = held.as_ref().map_or(0, |held| held.0[0].num_permits() as u32);
-        let missing = self.permits(bytes).saturating_sub(has);
-        let take = |from| Arc::<Semaphore>::clone(from).try_acquire_many_owned(missing).ok();
-        let own = held.as_ref().map_or(self.own_memory(), |held| held.0[0].semaphore());
-        let mut both = [take(own)?, take(&self.budget.memory)?];
-        let Some(Reservation(old, demand)) = held else { return Some(Reservation(both, None)) };
-        for (new, old) in both.iter_mut().zip(old) {
-            new.merge(old);
+    ) -> Result<Hold, Status> {
+        let mut hold = self.hold(purpose);
+        if hold.try_set(bytes) {
+            return Ok(hold);
         }
-        Some(Reservation(both, demand))
-    }
-
-    pub(crate) fn open_stream(self: &Arc<Self>) -> Result<StreamPlace, Status> {
-        let most = (self.budget.bytes / STREAM_BYTES).max(STREAMS_MIN);
-        let (own, all) =
-            (self.streams.fetch_add(1, Relaxed), self.budget.streams.fetch_add(1, Relaxed));
-        let place = StreamPlace(Arc::clone(self));
-        if own < most / 2 && all < most { Ok(place) } else { Err(self.budget.refuse()) }
-    }
-
-    /// Number of the client's open streams.
-    pub fn streams(&self) -> usize {
-        self.streams.load(Relaxed)
-    }
-
-    /// Whether the client has read more than it may at full speed.
-    pub fn is_greedy(&self) -> bool {
-        self.debt.load(Relaxed) > self.budget.free_bytes.load(Relaxed)
-    }
-
-    /// Counts a large response before it is sent.
-    pub(crate) fn charge(&self, bytes: usize) {
-        self.debt.fetch_add(bytes as u64, Relaxed);
-    }
-
-    /// Whether the client's large responses have to make way for writes.
-    pub(crate) fn is_slowed(&self) -> bool {
-        let Budget { demand, free_bytes, is_written, .. } = &*self.budget;
-        let is_crowded = demand.load(Relaxed) > CROWD_FACTOR * free_bytes.load(Relaxed);
-        is_written.load(Relaxed) && (is_crowded || self.is_greedy())
-    }
-
-    /// When the next `bytes` of a large response may leave; `None` = now.
-    pub(crate) fn turn(&self, bytes: usize) -> Option<Instant> {
-        if !self.is_slowed() {
-            return None;
-        }
-        let mut next = self.budget.slow_turn.lock();
-        let turn = Instant::now().max(*next);
-        *next = turn + Duration::from_secs_f64(bytes as f64 / self.budget.slow_rate);
-        Some(turn)
-    }
-
-    /// Pays off debt, so that a client has its full speed again within a minute. Returns whether any
-    /// is left.
-    pub(super) fn tick(&self) -> bool {
-        let free = self.budget.free_bytes.load(Relaxed);
-        let pay = |debt: u64| {
-            (debt > 0).then(|| debt.min(2 * free).saturating_sub(free / TICKS_PER_MINUTE))
+        let _waiting = Arc::clone(&self.budget.waiting);
+        let room = async {
+            let _turn = self.line.lock().await;
+            while !hold.try_set(bytes) {
+                tokio::time::sleep(WAIT_STEP).await;
+            }
+            hold
         };
-        self.debt.fetch_update(Relaxed, Relaxed, pay).is_ok()
+        // The box keeps the futures of small calls small.
+        Box::pin(tokio::time::timeout(WAIT_MAX, room)).await.map_err(|_| self.budget.refuse())
+    }
+}
+
+/// Memory in the account, until it is dropped.
+pub(crate) struct Hold {
+    holder: Arc<Holder>,
+    purpose: Use,
+    lacks_login: bool,
+    bytes: usize,
+}
+
+impl Hold {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Changes the size, whether there is room or not. This is for memory that exists already.
+    pub(crate) fn set(&mut self, bytes: usize) {
+        let Self { holder, purpose, .. } = &*self;
+        let most = if *purpose == Use::Response { holder.budget.bytes } else { usize::MAX };
+        let (sums, bytes) = (&holder.budget.sums, bytes.min(most));
+        let change = bytes.wrapping_sub(self.bytes);
+        if change == 0 {
+            return;
+        }
+        for (is_part, sum) in [
+            (true, &sums.all),
+            (true, &holder.held),
+            (*purpose == Use::Response, &sums.responses),
+            (*purpose == Use::Lease, &sums.leases),
+            (self.lacks_login, &sums.without_login),
+            (matches!(purpose, Use::Response | Use::Transfer), &holder.in_transit),
+        ] {
+            if is_part {
+                sum.fetch_add(change, Relaxed);
+            }
+        }
+        if holder.held.load(Relaxed) >= LARGE && !holder.is_listed.swap(true, Relaxed) {
+            holder.budget.large.lock().push(Arc::downgrade(holder));
+        }
+        self.bytes = bytes;
+    }
+
+    /// Changes the size if there is room. Returns whether there was.
+    #[must_use]
+    pub(crate) fn try_set(&mut self, bytes: usize) -> bool {
+        let before = self.bytes;
+        // Counted first, so that two threads cannot both take the last room.
+        self.set(bytes);
+        let fits = self.bytes <= before || self.is_within_limits();
+        if !fits {
+            self.set(before);
+        }
+        fits
+    }
+
+    /// Whether the account, as it is, has room for this kind of hold.
+    pub(crate) fn is_within_limits(&self) -> bool {
+        let Holder { budget, held, closing, .. } = &*self.holder;
+        let (sums, own) = (&budget.sums, held.load(Relaxed));
+        let is_below = |sum: &AtomicUsize, quarters| sum.load(Relaxed) <= budget.quarters(quarters);
+        if own <= SMALL {
+            return true;
+        }
+        if self.lacks_login && !is_below(&sums.without_login, 4) {
+            return false;
+        }
+        let ceiling = self.purpose.ceiling();
+        let has_room = is_below(&sums.all, ceiling)
+            && (self.purpose != Use::Response || is_below(&sums.responses, RESPONSES));
+        if has_room || self.purpose == Use::Lease && is_below(&sums.leases, 1) {
+            return true;
+        }
+        budget.is_short.store(true, Relaxed);
+        let even_share = budget.quarters(RESPONSES) / budget.large.lock().len().max(1);
+        closing.is_some() && own <= even_share && is_below(&sums.all, ceiling + 1)
+    }
+}
+
+impl std::fmt::Debug for Hold {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "a hold of {} bytes", self.bytes)
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        self.set(0);
     }
 }
 
@@ -247,62 +317,57 @@ impl Share {
 mod tests {
     use super::*;
 
-    fn shares() -> [Arc<Share>; 3] {
+    const MIB: usize = 1 << 20;
+
+    fn holders<const N: usize>() -> [Arc<Holder>; N] {
         let budget = Arc::new(Budget::new(0));
-        std::array::from_fn(|_| Arc::new(Share::new(Arc::clone(&budget))))
+        std::array::from_fn(|_| Holder::new(&budget, Some(Arc::default())))
+    }
+
+    fn all_it_gets(holder: &Arc<Holder>, purpose: Use) -> Vec<Hold> {
+        std::iter::from_fn(|| holder.try_hold(purpose, MIB)).collect()
     }
 
     #[test]
-    fn a_client_gets_half_of_the_memory_and_of_the_streams() {
-        let [greedy, other, third] = shares();
-        let held =
-            greedy.try_extend(greedy.try_extend(None, LARGE), usize::MAX).expect("its share");
-        assert!(greedy.try_extend(None, LARGE).is_none());
-        let _rest = other.try_extend(None, usize::MAX).expect("the other half");
-        assert!(third.try_extend(None, LARGE).is_none());
+    fn one_holder_may_use_all_room_and_is_refused_first() {
+        let [large, modest] = holders();
+        let held = all_it_gets(&large, Use::Response);
+        assert_eq!(held.len(), 96);
+        assert!(modest.try_hold(Use::Response, 20 * MIB).is_some());
+        assert!(large.try_hold(Use::Transfer, 20 * MIB).is_some(), "its writes go on");
         drop(held);
-        assert!(third.try_extend(None, LARGE).is_some());
-
-        let streams: Vec<_> = std::iter::from_fn(|| greedy.open_stream().ok()).collect();
-        assert_eq!((streams.len(), greedy.streams()), (STREAMS_MIN / 2, STREAMS_MIN / 2));
-        assert!(other.open_stream().is_ok());
+        assert!(large.try_hold(Use::Response, usize::MAX).is_some(), "no size is impossible");
+        assert_eq!(large.budget.held(), 0);
     }
 
     #[test]
-    fn greedy_clients_leave_half_of_the_memory() {
-        let [one, other, modest] = shares();
-        one.charge(100 << 30);
-        other.charge(100 << 30);
-        let _held = one.try_extend(None, usize::MAX).expect("one half");
-        assert!(other.try_extend(None, LARGE).is_none());
-        assert!(modest.try_extend(None, usize::MAX).is_some());
-    }
-
-    #[tokio::test]
-    async fn a_crowd_is_slowed_before_it_has_read_anything() {
-        let [one, other, third] = shares();
-        one.budget.tick(1 << 30, true);
-        let _first = one.reserve(2 << 30).await.expect("its share");
-        let _second = other.reserve(2 << 30).await.expect("the other half");
-        assert!(!one.is_slowed());
-        let mut waiting = Box::pin(third.reserve(1 << 30));
-        assert!(futures::poll!(&mut waiting).is_pending());
-        assert!(one.is_slowed() && !one.is_greedy());
-        drop(waiting);
-        assert!(!one.is_slowed());
+    fn no_mix_of_holders_exceeds_the_account_or_stops_leases() {
+        for seed in 0..50 {
+            let (mut random, holders) = (fastrand::Rng::with_seed(seed), holders::<40>());
+            let (mut holds, budget) = (Vec::new(), &holders[0].budget);
+            for _ in 0..3000 {
+                let purpose = [Use::Response, Use::Stream, Use::Transfer][random.usize(..3)];
+                let (holder, bytes) = (&holders[random.usize(..40)], 1 << random.u32(12..24));
+                holds.extend(holder.try_hold(purpose, bytes));
+                if random.u8(..4) == 0 && !holds.is_empty() {
+                    holds.swap_remove(random.usize(..holds.len()));
+                }
+                assert!(budget.held() <= budget.quarters(11) + 40 * SMALL, "seed {seed}");
+                assert!(holder.try_hold(Use::Lease, 4096).is_some(), "seed {seed}");
+            }
+            assert!(budget.held() > 2 * budget.bytes, "seed {seed} has not filled the account");
+        }
     }
 
     #[test]
-    fn only_a_greedy_client_makes_way_and_only_for_writes() {
-        let [greedy, modest, _] = shares();
-        greedy.budget.tick(1 << 30, false);
-        greedy.charge(100 << 30);
-        modest.charge(2 << 30);
-        assert_eq!(greedy.turn(LARGE), None);
-        greedy.budget.tick(1 << 30, true);
-        assert!(greedy.turn(LARGE) < greedy.turn(LARGE));
-        assert_eq!(modest.turn(LARGE), None);
-        (0..=TICKS_PER_MINUTE).for_each(|_| assert!(greedy.tick()));
-        assert_eq!(greedy.turn(LARGE), None);
+    fn callers_without_a_login_get_a_third() {
+        let [stranger, other, user] = holders();
+        user.budget.needs_login.store(true, Relaxed);
+        user.has_login.store(true, Relaxed);
+        let held = all_it_gets(&stranger, Use::Stream);
+        assert_eq!(held.len(), 64);
+        assert!(other.try_hold(Use::Transfer, MIB).is_none());
+        assert!(other.try_hold(Use::Transfer, SMALL).is_some(), "it can still log in");
+        assert_eq!(all_it_gets(&user, Use::Transfer).len(), 96);
     }
 }

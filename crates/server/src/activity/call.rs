@@ -3,16 +3,22 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicUsize};
-use std::task::Waker;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::stream::BoxStream;
+use kelson_api::mvccpb::KeyValue;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 
-use super::budget::{Reservation, StreamPlace};
-use super::client::Client;
+use super::budget::{Hold, Holder, Use};
+use super::client::{Client, OpenStream};
+use super::stalls::Blockage;
+
+/// Memory of an idle stream, beside what its connection counts for each call.
+const STREAM_BYTES: usize = 3 << 10;
 
 /// A call. Requests and responses have it among their extensions.
 #[derive(Default)]
@@ -21,6 +27,9 @@ pub struct Call {
     pub client: Arc<Client>,
     /// Where its connection comes from.
     pub address: Option<SocketAddr>,
+    pub(crate) holder: Arc<Holder>,
+    /// The connection encodes the response piece by piece, and takes [`Notes::listed`].
+    pub(crate) takes_pieces: AtomicBool,
     notes: Mutex<Notes>,
 }
 
@@ -42,11 +51,26 @@ pub struct Notes {
     /// What it is about, if that is not a key.
     pub(crate) target: String,
     pub(crate) audited: Audited,
-    pub(crate) reservation: Option<Reservation>,
-    stream_place: Option<StreamPlace>,
+    /// The gateway makes JSON of its response.
+    pub(crate) is_json: bool,
+    pub(crate) headers: Option<Hold>,
+    pub(crate) request: Option<Hold>,
+    pub(crate) response: Option<Hold>,
+    /// The keys that the ranges of its response lack, in the order of the ranges.
+    pub(crate) listed: Vec<Option<Listed>>,
+    /// The revision that its response keeps from being removed.
+    pub(crate) pinned: Option<i64>,
+    stream: Option<(OpenStream, Hold)>,
     pub(super) flow: Flow,
     /// Set if the call is traced.
     pub(super) trace: Option<TraceParent>,
+}
+
+/// Keys that are read while they are sent.
+pub(crate) struct Listed {
+    /// What they add to the length of their response.
+    pub(crate) len: usize,
+    pub(crate) chunks: BoxStream<'static, Result<Vec<KeyValue>, Status>>,
 }
 
 /// Whether a call has its lines in the audit log.
@@ -69,12 +93,14 @@ pub(super) struct TraceParent {
 /// How the response gets on.
 #[derive(Default)]
 pub(super) struct Flow {
-    /// Set while the client accepts nothing: the task, and the bytes in its send queue.
-    pub(super) blocked: Option<(Waker, usize)>,
+    /// Set while the client accepts nothing.
+    pub(super) blocked: Option<Blockage>,
     /// Ticks since the client last accepted something.
     pub(super) silent_ticks: u32,
     /// Ticks in a row at which the response was blocked; `None` while `Stalls` does not list it.
     pub(super) blocked_ticks: Option<u32>,
+    /// Ticks for which it has delayed a compaction.
+    pub(super) pinned_ticks: u32,
     pub(super) must_end: bool,
 }
 
@@ -92,8 +118,18 @@ pub struct WatchGauges {
 }
 
 impl Call {
-    pub(super) fn new(client: Arc<Client>, address: Option<SocketAddr>) -> Self {
-        Self { client, address, notes: Mutex::default() }
+    pub(super) fn new(
+        client: Arc<Client>,
+        address: Option<SocketAddr>,
+        holder: Arc<Holder>,
+    ) -> Self {
+        Self {
+            client,
+            address,
+            holder,
+            takes_pieces: AtomicBool::new(false),
+            notes: Mutex::default(),
+        }
     }
 
     /// Locks the notes.
@@ -109,9 +145,34 @@ impl Call {
         }
     }
 
-    /// Counts the call among the open streams of its client.
-    pub(crate) fn open_stream(&self) -> Result<(), Status> {
-        self.notes().stream_place = Some(self.client.share.open_stream()?);
+    /// Counts the call among the open streams, if there is room.
+    pub(crate) fn open_stream(&self, purpose: Use, has_login: bool) -> Result<(), Status> {
+        let mut hold = self.holder.hold_for(purpose, has_login);
+        if !hold.try_set(STREAM_BYTES) {
+            return Err(self.holder.budget.refuse());
+        }
+        self.notes().stream = Some((self.client.share.open_stream(), hold));
         Ok(())
+    }
+
+    /// Counts what has arrived of a request, if there is room.
+    pub(crate) fn hold_request(&self, bytes: usize) -> Result<(), Status> {
+        let mut notes = self.notes();
+        let hold = notes.request.get_or_insert_with(|| self.holder.hold(Use::Transfer));
+        if hold.try_set(bytes) { Ok(()) } else { Err(self.holder.budget.refuse()) }
+    }
+
+    /// Counts a response that exists already.
+    pub(crate) fn hold_response(&self, bytes: usize) {
+        self.notes().response.get_or_insert_with(|| self.holder.hold(Use::Response)).set(bytes);
+    }
+
+    /// How often the bytes of its response are in memory at once: as rows, encoded, and twice for JSON.
+    pub(crate) fn copies(&self) -> usize {
+        match self.takes_pieces.load(Relaxed) {
+            true => 1,
+            false if self.notes().is_json => 4,
+            false => 2,
+        }
     }
 }

@@ -1,27 +1,31 @@
 //! Who calls this member and what that costs. `call` follows one call through the layers, and `window`
-//! sums up the calls of the last minutes. `budget` limits what one `client` can take from the others,
-//! and `stalls` ends responses that nobody reads when their memory is needed. `audit` logs who has
-//! changed what.
+//! sums up the calls of the last minutes. `budget` is the account of the memory that each `client`
+//! causes, and `stalls` ends responses that nobody reads when their memory is needed. `pace` makes large
+//! responses give way. `audit` logs who has changed what.
 
 pub mod audit;
 pub mod budget;
 pub mod call;
 pub mod client;
+pub(crate) mod pace;
 pub mod stalls;
 mod traces;
 pub mod window;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use kelson_config::Config;
 use parking_lot::Mutex;
 
 use audit::Audit;
-use budget::Budget;
+use budget::{Budget, Holder};
 use call::Call;
 use client::{Client, ClientName, Remote};
+use pace::Pace;
 use stalls::Stalls;
 use traces::Tracer;
 use window::Window;
@@ -41,6 +45,9 @@ pub struct Activity {
     pub window: Window,
     /// The responses that wait for their clients.
     pub stalls: Stalls,
+    pub(crate) pace: Pace,
+    /// Whether the data have changed during the last tick.
+    pub(crate) is_written: AtomicBool,
     /// Where the changes of callers are logged.
     pub(crate) audit: Option<Audit>,
     pub(crate) tracer: Option<Tracer>,
@@ -65,20 +72,25 @@ impl Activity {
             let agent = header("user-agent").or_else(|| header("grpcgateway-user-agent"));
             self.client(remote.name(agent.unwrap_or_default()))
         });
-        let call = Call::new(Arc::clone(client), remote.address);
+        let call = Call::new(Arc::clone(client), remote.address, Arc::clone(self.holder(remote)));
         if let Some(tracer) = &self.tracer {
             call.notes().trace = tracer.choose(header("traceparent"));
         }
         Arc::new(call)
     }
 
+    /// The part of a connection in the account.
+    pub(crate) fn holder<'a>(&self, remote: &'a Remote) -> &'a Arc<Holder> {
+        remote.holder.get_or_init(|| Holder::new(&self.budget, Some(Arc::clone(&remote.closing))))
+    }
+
     fn client(&self, name: ClientName) -> Arc<Client> {
         let mut clients = self.clients.lock();
         let has_room = clients.len() < CLIENTS_MAX || clients.contains_key(&name);
         let entry = clients.entry(if has_room { name } else { ClientName::default() });
-        Arc::clone(
-            entry.or_insert_with_key(|name| Arc::new(Client::new(name.clone(), &self.budget))),
-        )
+        Arc::clone(entry.or_insert_with_key(|name| {
+            Arc::new(Client { name: name.clone(), share: Arc::default() })
+        }))
     }
 
     /// The clients that are connected or were so lately.
@@ -89,11 +101,11 @@ impl Activity {
     /// Lets time pass. `store_bytes` is the size of the data, and `is_written` says whether they have
     /// changed since the last call.
     pub fn tick(&self, store_bytes: u64, is_written: bool) {
-        self.budget.tick(store_bytes, is_written);
+        self.is_written.store(is_written, Relaxed);
         self.window.tick();
         self.stalls.tick(&self.budget);
         self.clients
             .lock()
-            .retain(|_, client| client.share.tick() || Arc::strong_count(client) > 1);
+            .retain(|_, client| client.share.tick(store_bytes) || Arc::strong_count(client) > 1);
     }
 }

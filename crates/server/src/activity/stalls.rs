@@ -1,25 +1,35 @@
-//! Responses whose clients accept nothing. They may wait as long as they like, until others need
-//! their memory. A watcher whose stream is ended continues at its revision, as after a lost connection.
+//! Clients that take nothing. They may wait as long as they like, until others need their memory or a
+//! compaction waits for them. A watcher whose stream is ended continues at its revision, as after a
+//! lost connection.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI64, AtomicU32};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
 use parking_lot::Mutex;
 
-use super::budget::Budget;
-use super::call::Call;
+use super::budget::{Budget, Holder, LARGE, SMALL};
+use super::call::{Call, Flow};
 
-/// A response that is blocked at this many ticks in a row has stalled.
+/// A response that is blocked at this many ticks in a row is reported.
 const STALLED_TICKS: u32 = 2;
-/// A large response keeps its reservation for this many ticks of silence while other calls wait.
-const RESERVED_TICKS: u32 = 10;
+/// Ticks of silence after which a response, and a whole connection, may lose its memory.
+const SILENT_TICKS: u32 = 10;
+const SILENT_CONNECTION_TICKS: u64 = 15;
+/// A response delays a compaction for this many ticks of silence, and for the second number in all.
+const PINNED_SILENT_TICKS: u32 = 60;
+const PINNED_TICKS: u32 = 3600;
 
 /// The responses that are blocked.
 #[derive(Default)]
 pub struct Stalls {
     calls: Mutex<Vec<Weak<Call>>>,
+    /// The revision up to which the store is compacted.
+    pub(crate) compacted: AtomicI64,
+    /// Ticks in a row at which memory was lacking.
+    short_ticks: AtomicU32,
 }
 
 /// A response that has waited for its client for some time.
@@ -32,12 +42,25 @@ pub struct Stall {
     pub bytes: usize,
 }
 
+/// Why a response has to wait.
+pub(crate) struct Blockage {
+    pub(crate) task: Waker,
+    /// Bytes in its send queue.
+    pub(crate) queued: usize,
+    /// The client has closed the window of this stream. Otherwise the stream only waits for its turn,
+    /// and is not silent as long as its connection moves.
+    pub(crate) is_shut: bool,
+}
+
 impl Stalls {
-    /// Notes that a response with `queued` bytes has to wait. Returns whether it must end instead.
-    pub(crate) fn block(&self, call: &Arc<Call>, queued: usize, task: &Waker) -> bool {
+    /// Notes that a response has to wait. Returns whether it must end instead.
+    pub(crate) fn block(&self, call: &Arc<Call>, blockage: Blockage) -> bool {
         let mut notes = call.notes();
         let flow = &mut notes.flow;
-        flow.blocked = Some((task.clone(), queued));
+        if flow.blocked.as_ref().is_some_and(|before| blockage.queued < before.queued) {
+            flow.note_progress();
+        }
+        flow.blocked = Some(blockage);
         let (is_new, must_end) = (flow.blocked_ticks.is_none(), flow.must_end);
         flow.blocked_ticks.get_or_insert(0);
         drop(notes);
@@ -50,7 +73,8 @@ impl Stalls {
     /// Notes that the client accepts more.
     pub(crate) fn unblock(call: &Call) {
         let flow = &mut call.notes().flow;
-        (flow.blocked, flow.silent_ticks, flow.must_end) = (None, 0, false);
+        flow.blocked = None;
+        flow.note_progress();
     }
 
     /// The stalled responses, the most expensive first.
@@ -62,11 +86,9 @@ impl Stalls {
             let events = notes.watch.as_ref().map_or(0, |watch| {
                 watch.ready_bytes.load(Relaxed) + watch.queued_bytes.lock().load(Relaxed)
             });
-            Some(Stall {
-                call: Arc::clone(call),
-                ticks,
-                bytes: events + notes.flow.blocked.as_ref()?.1,
-            })
+            let response = notes.response.as_ref().map_or(0, |hold| hold.bytes());
+            let bytes = events + response + notes.flow.blocked.as_ref()?.queued;
+            Some(Stall { call: Arc::clone(call), ticks, bytes })
         };
         let mut stalls: Vec<_> = calls.iter().filter_map(stall).collect();
         stalls.sort_by_key(|stall| Reverse(stall.bytes));
@@ -74,29 +96,134 @@ impl Stalls {
     }
 
     pub(super) fn tick(&self, budget: &Budget) {
-        self.calls.lock().retain(|call| {
-            let Some(call) = call.upgrade() else { return false };
-            let flow = &mut call.notes().flow;
-            flow.blocked_ticks =
-                flow.blocked.as_ref().and(flow.blocked_ticks).map(|ticks| ticks + 1);
-            flow.silent_ticks += 1;
-            flow.blocked_ticks.is_some()
+        self.calls.lock().retain(|call| call.upgrade().is_some_and(|call| self.age(&call, budget)));
+        let mut silent = budget.large_holders();
+        silent.retain(|holder| {
+            let has_moved = holder.has_moved.swap(false, Relaxed);
+            let is_silent = !has_moved && holder.in_transit.load(Relaxed) >= LARGE;
+            let ticks = if is_silent { holder.silent_ticks.load(Relaxed) + 1 } else { 0 };
+            holder.silent_ticks.store(ticks, Relaxed);
+            ticks >= SILENT_CONNECTION_TICKS
         });
-        let stalls = self.list();
-        let mut held: usize = stalls.iter().map(|stall| stall.bytes).sum();
-        for stall in stalls {
-            let mut notes = stall.call.notes();
-            let silence = notes.flow.silent_ticks;
-            let is_in_the_way = match notes.reservation {
-                Some(_) => budget.waiting() > 0 && silence >= RESERVED_TICKS,
-                None => held > budget.bytes && silence >= STALLED_TICKS,
-            };
-            if is_in_the_way && let Some((task, _)) = notes.flow.blocked.take() {
-                held -= stall.bytes;
-                notes.flow.must_end = true;
-                budget.refusals.fetch_add(1, Relaxed);
-                task.wake();
+        if !budget.take_shortage() {
+            return self.short_ticks.store(0, Relaxed);
+        }
+        // Streams share events, so that ending one may free less than it seems. The goal doubles until
+        // the shortage is over.
+        let goal = (budget.bytes / 4) << self.short_ticks.load(Relaxed).min(20);
+        let has_ended = self.end_streams(budget, goal) || close_connections(budget, silent, goal);
+        let ticks = if has_ended { self.short_ticks.load(Relaxed) + 1 } else { 0 };
+        self.short_ticks.store(ticks, Relaxed);
+    }
+
+    /// Lets a tick pass for a call. Returns whether it is still blocked.
+    fn age(&self, call: &Call, budget: &Budget) -> bool {
+        let mut notes = call.notes();
+        let delays = notes.pinned.is_some_and(|revision| revision < self.compacted.load(Relaxed));
+        let flow = &mut notes.flow;
+        flow.blocked_ticks = flow.blocked.as_ref().and(flow.blocked_ticks).map(|ticks| ticks + 1);
+        let is_shut = flow.blocked.as_ref().is_some_and(|blocked| blocked.is_shut);
+        let is_silent = is_shut || !call.holder.has_moved.load(Relaxed);
+        flow.silent_ticks = if is_silent { flow.silent_ticks + 1 } else { 0 };
+        flow.pinned_ticks += u32::from(delays);
+        if flow.silent_ticks.min(flow.pinned_ticks) >= PINNED_SILENT_TICKS || flow.is_overdue() {
+            flow.end(budget);
+        }
+        flow.blocked_ticks.is_some()
+    }
+
+    /// Ends silent responses, the largest first. Returns whether there were any.
+    fn end_streams(&self, budget: &Budget, goal: usize) -> bool {
+        let mut freed = 0;
+        for stall in self.list().iter().filter(|stall| stall.bytes > SMALL) {
+            let flow = &mut stall.call.notes().flow;
+            if freed < goal && flow.silent_ticks >= SILENT_TICKS {
+                flow.end(budget);
+                freed += stall.bytes;
             }
         }
+        freed > 0
+    }
+}
+
+/// Closes silent connections, the largest first. They hold what no single response can give back:
+/// half a request, many small responses, or one over HTTP/1.
+fn close_connections(budget: &Budget, mut silent: Vec<Arc<Holder>>, goal: usize) -> bool {
+    silent.sort_by_cached_key(|holder| Reverse(holder.in_transit.load(Relaxed)));
+    let mut freed = 0;
+    for holder in silent {
+        if let Some(closing) = holder.closing.as_ref().filter(|_| freed < goal) {
+            closing.notify_one();
+            budget.refusals.fetch_add(1, Relaxed);
+            freed += holder.in_transit.load(Relaxed);
+        }
+    }
+    freed > 0
+}
+
+impl Flow {
+    fn is_overdue(&self) -> bool {
+        self.pinned_ticks >= PINNED_TICKS
+    }
+
+    fn note_progress(&mut self) {
+        (self.silent_ticks, self.must_end) = (0, self.is_overdue());
+    }
+
+    fn end(&mut self, budget: &Budget) {
+        if let Some(blocked) = self.blocked.take() {
+            self.must_end = true;
+            budget.refusals.fetch_add(1, Relaxed);
+            blocked.task.wake();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::activity::Activity;
+    use crate::activity::budget::Use;
+
+    /// The tick at which a response ends whose client takes a piece at every `interval`.
+    fn ends_at(is_shut: bool, interval: u32, prepare: impl Fn(&Activity, &Call)) -> Option<u32> {
+        let activity = Activity { budget: Arc::new(Budget::new(0)), ..Activity::default() };
+        let call = activity.begin(&Arc::default(), |_| None);
+        call.notes().response = call.holder.try_hold(Use::Response, 50 << 20);
+        let blockage = || Blockage { task: Waker::noop().clone(), queued: 1, is_shut };
+        (1..5000).find(|tick| {
+            prepare(&activity, &call);
+            if tick % interval == 0 {
+                Stalls::unblock(&call);
+            }
+            activity.stalls.block(&call, blockage());
+            activity.tick(0, false);
+            activity.stalls.block(&call, blockage())
+        })
+    }
+
+    fn shortage(_: &Activity, call: &Call) {
+        call.holder.note_progress();
+        assert!(call.holder.try_hold(Use::Response, 60 << 20).is_none());
+    }
+
+    fn compaction(activity: &Activity, call: &Call) {
+        call.notes().pinned = Some(5);
+        activity.stalls.compacted.store(6, Relaxed);
+    }
+
+    #[test]
+    fn only_a_silent_response_ends_and_only_if_memory_is_lacking() {
+        assert_eq!(ends_at(true, u32::MAX, |_, _| ()), None);
+        assert_eq!(ends_at(true, u32::MAX, shortage), Some(SILENT_TICKS));
+        assert_eq!(ends_at(true, SILENT_TICKS - 1, shortage), None);
+        assert_eq!(ends_at(false, u32::MAX, shortage), None, "it waits for its turn");
+    }
+
+    #[test]
+    fn a_response_delays_a_compaction_for_a_limited_time() {
+        assert_eq!(ends_at(true, u32::MAX, compaction), Some(PINNED_SILENT_TICKS));
+        assert_eq!(ends_at(true, 2, compaction), Some(PINNED_TICKS));
+        assert_eq!(ends_at(true, u32::MAX, |_, call| call.notes().pinned = Some(5)), None);
     }
 }

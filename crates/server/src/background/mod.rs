@@ -15,6 +15,7 @@ mod space;
 pub mod version;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use kelson_config::Config;
@@ -82,6 +83,8 @@ pub fn start(app: &App, checks: &CorruptionChecks) -> Tasks {
 async fn tick_activity(app: App) {
     loop {
         let before = app.reader.revision();
+        app.activity.budget.needs_login.store(app.reader.is_auth_enabled(), Relaxed);
+        app.activity.stalls.compacted.store(app.reader.compacted(), Relaxed);
         tokio::time::sleep(TICK).await;
         app.activity
             .tick(app.reader.sizes().in_use.unsigned_abs(), app.reader.revision() != before);

@@ -12,6 +12,8 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use tonic::{Code, Status};
 
+use crate::activity::budget::{Hold, PIECE, Use};
+use crate::activity::call::Call;
 use crate::activity::client::Remote;
 use crate::net::grpc_layer::GrpcService;
 
@@ -40,7 +42,8 @@ pub(super) async fn call(
     request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
     let (parts, body) = service.call(request).await.into_parts();
     let status = Status::from_header_map(&parts.headers);
-    CallReplies { body, bytes: BytesMut::new(), status }
+    let call = parts.extensions.get().cloned().unwrap_or_default();
+    CallReplies { body, bytes: BytesMut::new(), status, call, hold: None }
 }
 
 fn framed(message: &Bytes) -> Bytes {
@@ -58,6 +61,9 @@ pub(super) struct CallReplies {
     bytes: BytesMut,
     /// The final status of the call, once it is known.
     status: Option<Status>,
+    call: Arc<Call>,
+    /// Counts the newest message, if it is long, and the JSON that is made of it.
+    pub(super) hold: Option<Hold>,
 }
 
 impl CallReplies {
@@ -76,8 +82,10 @@ impl CallReplies {
             if let Some(status) = &self.status {
                 return if status.code() == Code::Ok { Ok(None) } else { Err(status.clone()) };
             }
+            self.make_room().await?;
             match self.body.frame().await {
                 Some(Ok(frame)) => match frame.into_data() {
+                    Ok(data) if self.bytes.is_empty() => self.bytes = data.into(),
                     Ok(data) => self.bytes.extend_from_slice(&data),
                     Err(frame) => {
                         self.status = frame.trailers_ref().and_then(Status::from_header_map);
@@ -89,15 +97,32 @@ impl CallReplies {
         }
     }
 
-    fn take(&mut self) -> Option<Bytes> {
-        let mut header = self.bytes.get(..FRAME_HEADER)?;
-        header.advance(1);
-        let len = header.get_u32() as usize;
-        if self.bytes.len() < FRAME_HEADER + len {
-            return None;
+    /// Waits until there is memory for the message that has begun.
+    async fn make_room(&mut self) -> Result<(), Status> {
+        if let Some(len) = self.announced().filter(|len| *len > PIECE && self.hold.is_none()) {
+            let Call { holder, .. } = &*self.call;
+            // Its events hold memory for responses meanwhile, so it must not wait for that kind.
+            let bytes = (len * self.call.copies()).min(holder.budget.bytes / 4);
+            self.hold = Some(holder.wait_for(Use::Transfer, bytes).await?);
+            self.bytes.reserve(len);
         }
+        Ok(())
+    }
+
+    fn announced(&self) -> Option<usize> {
+        Some(self.bytes.get(1..FRAME_HEADER)?.get_u32() as usize)
+    }
+
+    fn take(&mut self) -> Option<Bytes> {
+        let len = self.announced().filter(|len| self.bytes.len() >= FRAME_HEADER + len)?;
         self.bytes.advance(FRAME_HEADER);
-        Some(self.bytes.split_to(len).freeze())
+        let message = self.bytes.split_to(len).freeze();
+        if len > PIECE {
+            self.bytes = BytesMut::from(&self.bytes[..]);
+            // A message that arrives whole was counted when it was read.
+            self.hold = self.hold.take().or_else(|| self.call.notes().response.take());
+        }
+        Some(message)
     }
 }
 
@@ -286,8 +311,13 @@ mod tests {
 
     #[test]
     fn frames_are_put_together_however_they_come() {
-        let mut replies =
-            CallReplies { body: tonic::body::Body::empty(), bytes: BytesMut::new(), status: None };
+        let mut replies = CallReplies {
+            body: tonic::body::Body::empty(),
+            bytes: BytesMut::new(),
+            status: None,
+            call: Arc::default(),
+            hold: None,
+        };
         let bytes = [framed(&Bytes::from_static(b"one")), framed(&Bytes::new())].concat();
         let mut found = Vec::new();
         for byte in bytes {

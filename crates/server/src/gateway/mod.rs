@@ -11,6 +11,7 @@ pub(crate) mod json;
 pub(crate) mod read;
 pub(crate) mod routes;
 mod socket;
+mod text;
 pub(crate) mod values;
 
 use std::sync::Arc;
@@ -21,13 +22,14 @@ use futures::stream::{self, BoxStream};
 use futures::{FutureExt, Stream, StreamExt};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, StreamBody};
-use hyper::body::Frame;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tonic::{Code, Status};
 
 use self::call::CallReplies;
 use self::routes::Route;
+use self::text::Text;
 use self::values::{JsonError, JsonSplitter};
+use crate::activity::budget::{Hold, Holder, Use};
 use crate::activity::client::Remote;
 use crate::net::grpc_layer::GrpcService;
 use crate::net::listen::HttpResponse;
@@ -108,12 +110,15 @@ impl Gateway {
         match response {
             Err(status) => error_response(&status),
             Ok(CallResponse::Empty) => Response::new(tonic::body::Body::empty()),
-            Ok(CallResponse::Single(text)) => {
-                json_response(StatusCode::OK, Full::new(Bytes::from(text)))
+            Ok(CallResponse::Single(text, holder)) => {
+                let len = text.json.len();
+                let frames = text::frames(stream::iter([text]), holder);
+                let mut response = json_response(StatusCode::OK, StreamBody::new(frames));
+                response.headers_mut().insert(header::CONTENT_LENGTH, len.into());
+                response
             }
-            Ok(CallResponse::Stream(lines)) => {
-                let lines = lines.take_until(disconnected);
-                let frames = lines.map(|line| Ok::<_, Status>(Frame::data(Bytes::from(line))));
+            Ok(CallResponse::Stream(lines, holder)) => {
+                let frames = text::frames(lines.take_until(disconnected), holder);
                 json_response(StatusCode::OK, StreamBody::new(frames))
             }
         }
@@ -127,9 +132,10 @@ impl Gateway {
         chunks: BodyChunks,
     ) -> Result<CallResponse, Status> {
         let metadata = call::metadata(headers)?;
-        let mut reader =
-            RequestReader { route, chunks, values: JsonSplitter::new(self.value_bytes_max) };
         let service = self.service().await?;
+        let holder = Arc::clone(service.activity().holder(&self.remote));
+        let (values, hold) = (JsonSplitter::new(self.value_bytes_max), holder.hold(Use::Transfer));
+        let mut reader = RequestReader { route, chunks, values, hold, holder: Arc::clone(&holder) };
         let path = &route.grpc_path;
         let mut replies = if route.takes_stream {
             call::call(&service, path, metadata, &self.remote, reader.messages()).await
@@ -138,14 +144,18 @@ impl Gateway {
             call::call(&service, path, metadata, &self.remote, stream::iter([message])).await
         };
         let Some(first) = replies.next().await? else { return Ok(CallResponse::Empty) };
-        let first = json::to_json(&route.output, first)?;
+        let (first, room) = (json::to_json(&route.output, first)?, replies.hold.take());
         if !route.gives_stream {
+            let first = Text::new(first, room, &holder);
             // The status follows the message, so the call has not ended yet.
             while replies.next().await?.is_some() {}
-            return Ok(CallResponse::Single(first));
+            return Ok(CallResponse::Single(first, holder));
         }
-        let first = stream::iter([json::line("result", &first)]);
-        Ok(CallResponse::Stream(first.chain(lines(route, replies)).boxed()))
+        let first = stream::iter([Text::new(json::line("result", &first), room, &holder)]);
+        Ok(CallResponse::Stream(
+            first.chain(lines(route, replies, Arc::clone(&holder))).boxed(),
+            holder,
+        ))
     }
 
     /// Waits until the member serves clients.
@@ -182,8 +192,8 @@ impl Gateway {
             .flat_map(|response| match response {
                 Err(status) => one_line(json::of_status(&status)),
                 Ok(CallResponse::Empty) => stream::empty().boxed(),
-                Ok(CallResponse::Single(text)) => one_line(text),
-                Ok(CallResponse::Stream(lines)) => lines,
+                Ok(CallResponse::Single(text, _)) => one_line(text.json),
+                Ok(CallResponse::Stream(lines, _)) => lines.map(|line| line.json).boxed(),
             })
             .boxed()
     }
@@ -198,9 +208,9 @@ enum CallResponse {
     /// It ended without a message.
     Empty,
     /// The only message, as JSON.
-    Single(String),
+    Single(Text, Arc<Holder>),
     /// All lines of the response.
-    Stream(ResponseLines),
+    Stream(BoxStream<'static, Text>, Arc<Holder>),
 }
 
 /// Reads protobuf messages from a JSON request body.
@@ -208,6 +218,9 @@ struct RequestReader {
     route: &'static Route,
     chunks: BodyChunks,
     values: JsonSplitter,
+    /// Counts the memory of `values`.
+    hold: Hold,
+    holder: Arc<Holder>,
 }
 
 impl RequestReader {
@@ -218,13 +231,20 @@ impl RequestReader {
                 break value;
             }
             match self.chunks.next().await {
-                Some(chunk) => self.values.push(&chunk),
+                Some(chunk) => {
+                    self.holder.note_progress();
+                    self.values.push(&chunk);
+                    if !self.hold.try_set(self.values.memory()) {
+                        return Err(self.holder.budget.refuse());
+                    }
+                }
                 None => match self.values.end().map_err(malformed)? {
                     Some(value) => break value,
                     None => return Ok(None),
                 },
             }
         };
+        self.hold.set(self.values.memory());
         read::to_protobuf(&self.route.input, &value).map(Some)
     }
 
@@ -277,17 +297,23 @@ fn body_chunks(body: tonic::body::Body) -> (BodyChunks, BoxFuture<'static, ()>) 
 fn lines(
     route: &'static Route,
     replies: CallReplies,
-) -> impl Stream<Item = String> + Send + 'static {
-    stream::unfold(Some(replies), move |replies| async move {
-        let mut replies = replies?;
+    holder: Arc<Holder>,
+) -> impl Stream<Item = Text> + Send + 'static {
+    stream::unfold(Some((replies, holder)), move |state| async move {
+        let (mut replies, holder) = state?;
         let next = match replies.next().await {
             Ok(None) => return None,
             Ok(Some(message)) => json::to_json(&route.output, message),
             Err(status) => Err(status),
         };
         Some(match next {
-            Ok(text) => (json::line("result", &text), Some(replies)),
-            Err(status) => (json::line("error", &json::of_status(&status)), None),
+            Ok(text) => {
+                let line = Text::new(json::line("result", &text), replies.hold.take(), &holder);
+                (line, Some((replies, holder)))
+            }
+            Err(status) => {
+                (Text::new(json::line("error", &json::of_status(&status)), None, &holder), None)
+            }
         })
     })
 }

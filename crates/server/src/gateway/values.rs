@@ -113,6 +113,11 @@ impl JsonSplitter {
         }
     }
 
+    /// Memory of the bytes that are not yet part of a value.
+    pub(super) fn memory(&self) -> usize {
+        self.bytes.capacity()
+    }
+
     /// Appends the next bytes of the stream.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
@@ -169,6 +174,10 @@ impl JsonSplitter {
 
     fn take_value(&mut self) -> Bytes {
         let value = self.bytes.split_to(self.checked).freeze();
+        if self.bytes.len() < value.len() {
+            // A stream does not keep the buffer of its longest value.
+            self.bytes = BytesMut::from(&self.bytes[..]);
+        }
         (self.checked, self.next, self.is_started) = (0, Next::Value, false);
         value
     }

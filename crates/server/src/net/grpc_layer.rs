@@ -11,16 +11,19 @@ use bytes::{Buf, Bytes};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use hyper::body::{Body, Frame, SizeHint};
 use prometheus::IntCounter;
+use tokio::time::Sleep;
+use tonic::codegen::StdError;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use crate::activity::Activity;
+use crate::activity::budget::PIECE;
 use crate::activity::call::Call;
 use crate::activity::client::Remote;
 use crate::metrics::Metrics;
 use crate::net::counted_call::{CountedCall, Counters};
-use crate::net::direct::DirectService;
+use crate::net::direct::{DirectService, trailers};
 use crate::net::shutdown::Shutdown;
 
 /// Most values of `client-api-version` that get their own label. Others are counted as `unknown`,
@@ -88,13 +91,14 @@ impl GrpcService {
     pub async fn call<B>(&self, mut request: Request<B>) -> Response<tonic::body::Body>
     where
         B: Body<Data = Bytes> + Send + Unpin + 'static,
-        B::Error: Into<tonic::codegen::StdError>,
+        B::Error: Into<StdError>,
     {
         let path = request.uri().path().to_owned();
         let remote = request.extensions().get::<Arc<Remote>>().cloned().unwrap_or_default();
         let call = self
             .activity()
             .begin(&remote, |name| request.headers().get(name).map(HeaderValue::as_bytes));
+        call.notes().is_json = request.headers().contains_key("grpcgateway-accept");
         request.extensions_mut().insert(Arc::clone(&call));
         let Some(call) = self.count(&path, Arc::clone(&call)) else {
             let status = Some(Status::cancelled(""));
@@ -116,23 +120,27 @@ impl GrpcService {
                 counter: MessageCounter::default(),
                 messages,
                 bytes: received,
+                call: Arc::clone(&call.call),
+                arrived: 0,
             })
         });
         let response = self.routes.clone().oneshot(request);
+        let timer = deadline.map(|limit| Box::pin(tokio::time::sleep(limit)));
         let answer = match deadline {
             None => response.await,
             // The caller has already given up, so the call is not started.
-            Some(Duration::ZERO) => Ok(deadline_exceeded()),
+            Some(Duration::ZERO) => Ok(deadline_exceeded().into_http()),
             Some(limit) => match tokio::time::timeout(limit, response).await {
                 Ok(answer) => answer,
-                Err(_) => Ok(deadline_exceeded()),
+                Err(_) => Ok(deadline_exceeded().into_http()),
             },
         };
         let mut response = answer.unwrap_or_else(|never| match never {});
         response.extensions_mut().insert(Arc::clone(&call.call));
         // A response without messages has its code in the headers and no trailers.
         let end = end_in(response.headers());
-        let mut body = CountedResponse { body: None, counter: MessageCounter::default(), call };
+        let mut body =
+            CountedResponse { body: None, counter: MessageCounter::default(), call, timer };
         if let Some(end) = end {
             body.call.finish(end.err().as_ref());
         }
@@ -162,8 +170,8 @@ impl GrpcService {
     }
 }
 
-fn deadline_exceeded() -> Response<tonic::body::Body> {
-    Status::deadline_exceeded("context deadline exceeded").into_http()
+pub(crate) fn deadline_exceeded() -> Status {
+    Status::deadline_exceeded("context deadline exceeded")
 }
 
 /// How a call has ended, if the headers say so. A code out of range counts as Unknown.
@@ -216,6 +224,16 @@ struct MessageCounter {
 }
 
 impl MessageCounter {
+    /// Bytes of the last message that it has seen.
+    fn arrived(&self) -> usize {
+        let [_, a, b, c, d] = self.header;
+        if self.header_len > 0 {
+            0
+        } else {
+            u32::from_be_bytes([a, b, c, d]) as usize - self.body_left
+        }
+    }
+
     /// Returns the number of messages whose header ends in these bytes.
     fn count(&mut self, mut bytes: &[u8]) -> u64 {
         let mut messages = 0;
@@ -247,16 +265,19 @@ struct CountedRequest<B> {
     counter: MessageCounter,
     messages: IntCounter,
     bytes: IntCounter,
+    call: Arc<Call>,
+    /// The most bytes that one message has had so far. tonic keeps a buffer of that size.
+    arrived: usize,
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Body for CountedRequest<B> {
+impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for CountedRequest<B> {
     type Data = Bytes;
-    type Error = B::Error;
+    type Error = StdError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
@@ -264,8 +285,13 @@ impl<B: Body<Data = Bytes> + Unpin> Body for CountedRequest<B> {
             self.bytes.inc_by(data.len() as u64);
             let messages = self.counter.count(data);
             self.messages.inc_by(messages);
+            let arrived = self.counter.arrived().max(data.len());
+            if arrived > self.arrived.max(PIECE) {
+                self.arrived = arrived;
+                self.call.hold_request(arrived)?;
+            }
         }
-        Poll::Ready(frame)
+        Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -282,6 +308,8 @@ struct CountedResponse {
     body: Option<tonic::body::Body>,
     counter: MessageCounter,
     call: CountedCall,
+    /// Ends the call at its deadline.
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Body for CountedResponse {
@@ -294,12 +322,20 @@ impl Body for CountedResponse {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         let Some(body) = &mut this.body else { return Poll::Ready(None) };
-        let frame = ready!(Pin::new(body).poll_frame(context));
+        let is_late = !body.is_end_stream()
+            && this.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(context).is_ready());
+        let frame = if is_late {
+            this.body = None;
+            Some(Ok(trailers(deadline_exceeded())))
+        } else {
+            ready!(Pin::new(body).poll_frame(context))
+        };
         match &frame {
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
                     this.call.sent(this.counter.count(data), data.len());
                 } else if let Some(end) = frame.trailers_ref().and_then(end_in) {
+                    this.timer = None;
                     this.call.finish(end.err().as_ref());
                 }
             }

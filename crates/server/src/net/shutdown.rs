@@ -2,7 +2,7 @@
 //! how the process finally ends by that signal, so that a shell or a supervisor sees the cause.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -106,6 +106,7 @@ pub struct Shutdown {
     stopping: watch::Sender<bool>,
     in_flight: Arc<InFlight>,
     connections: Arc<InFlight>,
+    has_traffic: Arc<AtomicBool>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -135,6 +136,7 @@ impl Default for Shutdown {
             stopping: watch::Sender::new(false),
             in_flight: Arc::default(),
             connections: Arc::default(),
+            has_traffic: Arc::default(),
         }
     }
 }
@@ -192,16 +194,26 @@ impl Shutdown {
         RequestGuard::new(&self.connections)
     }
 
+    /// Notes that a client still takes what was sent to it.
+    pub(crate) fn note_traffic(&self) {
+        self.has_traffic.store(true, Ordering::Relaxed);
+    }
+
     /// Waits until no unary request is in flight, for `request_timeout` at most: what still runs
-    /// then is stuck. Then gives clients a moment to close the connections that were told to end.
+    /// then is stuck. Then gives clients a moment to close the connections that were told to end, and
+    /// the rest of that time while answers are still on their way.
     /// If the server cut a connection instead, a request could be on its way, and the client could
     /// not know whether it may send it again.
     pub async fn drained(&self, request_timeout: Duration) {
+        let start = tokio::time::Instant::now();
         if tokio::time::timeout(request_timeout, self.in_flight.idle()).await.is_err() {
             tracing::warn!("closing connections although requests are in flight");
         }
         // Clients that do not react in time are cut off.
-        let _silent = tokio::time::timeout(CLOSE_TIMEOUT, self.connections.idle()).await;
+        while tokio::time::timeout(CLOSE_TIMEOUT, self.connections.idle()).await.is_err()
+            && self.has_traffic.swap(false, Ordering::Relaxed)
+            && start.elapsed() < request_timeout
+        {}
     }
 }
 

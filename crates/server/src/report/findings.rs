@@ -332,8 +332,9 @@ impl Findings {
             }
         }
         for client in load.clients.iter().filter(|client| client.is_slowed) {
-            let evidence =
-                format!("It reads more than twice the store per minute, so {name} slows it down.");
+            let evidence = format!(
+                "It reads more than twice the store per minute. {name} slows it down for writes."
+            );
             self.add("list-loop", false, format!("{} lists in a loop", client.name), evidence, fix);
         }
     }

@@ -18,7 +18,7 @@ pub(super) fn load(app: &App) -> Load {
     let clients = app.activity.clients().into_iter().map(|client| Client {
         name: client.name.to_string(),
         streams: client.share.streams(),
-        is_slowed: client.share.is_greedy(),
+        is_slowed: client.share.is_greedy() && app.activity.is_written.load(Relaxed),
     });
     let mut clients: Vec<_> =
         clients.filter(|client| client.is_slowed || client.streams > 0).collect();

@@ -30,6 +30,8 @@ pub(super) fn kinds(families: &mut MetricFamilies, app: &App) {
 
 pub(super) fn budget(families: &mut MetricFamilies, app: &App) {
     let budget = &app.activity.budget;
+    let help = "Memory of the requests, streams, queues and responses of clients.";
+    families.gauge("kelson_clients_memory_bytes", help, budget.held() as f64);
     families.gauge(
         "kelson_responses_reserved_bytes",
         "Memory of large responses.",

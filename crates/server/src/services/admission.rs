@@ -10,6 +10,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 
 use super::caller::Caller;
+use crate::activity::budget::Use;
 use crate::activity::call::Call;
 use crate::app::App;
 use crate::auth::authenticator::Credentials;
@@ -74,7 +75,7 @@ impl Admission {
     ///
     /// # Errors
     /// As [`Admission::admit_unary`], and `Stopped` if the server stops while the stream waits.
-    /// `ResourceExhausted` if the client has too many streams.
+    /// `ResourceExhausted` if there is no memory for the stream.
     ///
     /// # Cancel safety
     /// Dropping the future has no effect.
@@ -84,7 +85,8 @@ impl Admission {
         extensions: &Extensions,
         learner_serves: bool,
     ) -> Result<(Caller, LeaderWatch), Status> {
-        self.admit_stream_call(CallInfo::new(metadata, extensions), learner_serves).await
+        self.admit_stream_call(CallInfo::new(metadata, extensions), learner_serves, Use::Stream)
+            .await
     }
 
     /// As [`Admission::admit_stream`], for a call whose headers were read before.
@@ -98,15 +100,17 @@ impl Admission {
         &self,
         info: CallInfo,
         learner_serves: bool,
+        purpose: Use,
     ) -> Result<(Caller, LeaderWatch), Status> {
         self.check_call(&info, learner_serves)?;
-        info.call.open_stream()?;
+        let caller = Caller::new(Arc::clone(&self.app), info.credentials, info.call);
+        caller.call.open_stream(purpose, caller.has_login().await)?;
         let required = info.requires_leader;
         let leader_watch = LeaderWatch { admission: self.clone(), required, misses: 0 };
         if required {
             self.wait_for_leader(leader_watch.clone()).await?;
         }
-        Ok((Caller::new(Arc::clone(&self.app), info.credentials, info.call), leader_watch))
+        Ok((caller, leader_watch))
     }
 
     /// Returns once the member knows a leader.

@@ -1,6 +1,7 @@
 //! The caller of a request, and the checks of its permissions. `commands` sends its writes to Raft.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use kelson_api::Error;
 use kelson_api::command::AuthInfo;
@@ -36,11 +37,20 @@ impl Caller {
         if let Some(token) = self.token.as_ref().filter(|_| reader.is_auth_enabled()) {
             let auth_info = self.app.authenticator.recognize(token).await?;
             self.call.notes().user.clone_from(&auth_info.user);
+            self.call.holder.has_login.store(true, Relaxed);
             return Ok(Some(auth_info));
+        }
+        if self.name.is_some() {
+            self.call.holder.has_login.store(true, Relaxed);
         }
         let auth_info =
             |name: &String| AuthInfo { user: name.clone(), auth_revision: reader.auth_revision() };
         Ok(self.name.as_ref().map(auth_info))
+    }
+
+    /// Whether the request names a user in a valid way.
+    pub(super) async fn has_login(&self) -> bool {
+        matches!(self.identify().await, Ok(Some(_)))
     }
 
     /// The user for a command or for a permission check of the store. Empty if the request names

@@ -111,6 +111,7 @@ impl Caller {
                 return Err(error);
             }
         };
+        let _urgent = self.app.activity.pace.urgent();
         let result = self.app.node.propose_timed(auth_info, op, is_urgent).await;
         if let Some(pending) = pending {
             pending.finish(result.as_ref().map(|(outcome, _)| Some(outcome)));

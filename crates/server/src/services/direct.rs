@@ -1,10 +1,11 @@
 //! The direct way to the services: decodes the requests of a call, starts it, and writes the
 //! responses of streams.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures::{Stream, StreamExt};
 use kelson_api::Message;
 use tonic::Status;
@@ -13,13 +14,11 @@ use super::admission::CallInfo;
 use super::kv::KvService;
 use super::lease::LeaseService;
 use super::watch::WatchService;
+use crate::activity::budget::PIECE;
 use crate::net::direct::{
     DirectFuture, DirectMethod, DirectReply, DirectRequest, DirectService, OpenFuture, Progress,
-    ReplyStream, RequestSource, Requests, decode, put_message,
+    ReplyStream, RequestSource, Requests, decode, message_header,
 };
-
-/// Responses of a stream that are ready at the same time are sent together, up to this size.
-const BATCH_BYTES: usize = 32 * 1024;
 
 /// The methods that clients call most.
 pub(super) struct DirectCalls {
@@ -69,15 +68,13 @@ impl DirectService for DirectCalls {
             let service = Arc::clone(&self.watch);
             return Box::pin(async move {
                 let replies = service.watch(info, Requests::new(source, bytes_max)).await?;
-                Ok(writer(replies, |reply, out| reply.encode(out)))
+                Ok(writer(replies, |reply| (reply.head, reply.events)))
             });
         }
         let service = Arc::clone(&self.lease);
         Box::pin(async move {
             let replies = service.renewals(info, Requests::new(source, bytes_max)).await?;
-            Ok(writer(replies, |reply, out| {
-                reply.encode(out).expect("a vector grows as needed");
-            }))
+            Ok(writer(replies, |reply| (reply, Vec::new())))
         })
     }
 }
@@ -87,32 +84,54 @@ fn call_info<T>(request: &DirectRequest<'_, T>) -> CallInfo {
     CallInfo::read(|name| head.get(name).map(|value| &value[..]), common_name, Arc::clone(call))
 }
 
-/// Writes the responses of a stream as bytes.
+/// Writes the responses of a stream as bytes, about one piece at a time.
 struct Writer<S, W> {
     replies: S,
-    write: W,
+    split: W,
+    /// What is missing of the last message.
+    rest: VecDeque<Bytes>,
 }
 
-fn writer<S, T, W>(replies: S, write: W) -> Box<dyn ReplyStream>
+/// `split` divides a response into a message and the encoded fields that follow it.
+pub(super) fn writer<S, T, M, W>(replies: S, split: W) -> Box<dyn ReplyStream>
 where
     S: Stream<Item = Result<T, Status>> + Send + 'static,
-    W: Fn(&T, &mut Vec<u8>) + Send + 'static,
+    M: Message,
+    W: Fn(T) -> (M, Vec<Bytes>) + Send + 'static,
 {
-    Box::new(Writer { replies: Box::pin(replies), write })
+    Box::new(Writer { replies: Box::pin(replies), split, rest: VecDeque::new() })
 }
 
-impl<S, T, W> ReplyStream for Writer<S, W>
+impl<S, T, M, W> ReplyStream for Writer<S, W>
 where
     S: Stream<Item = Result<T, Status>> + Send + Unpin,
-    W: Fn(&T, &mut Vec<u8>) + Send,
+    M: Message,
+    W: Fn(T) -> (M, Vec<Bytes>) + Send,
 {
     fn write(&mut self, context: &mut Context<'_>, out: &mut Vec<u8>) -> (u64, Progress) {
         let mut messages = 0;
-        while out.len() < BATCH_BYTES {
+        while out.len() < PIECE {
+            if let Some(bytes) = self.rest.front_mut() {
+                let len = bytes.len().min(PIECE - out.len());
+                out.extend_from_slice(&bytes[..len]);
+                bytes.advance(len);
+                if bytes.is_empty() {
+                    self.rest.pop_front();
+                }
+                continue;
+            }
+            // An idle stream keeps no buffer.
+            self.rest = VecDeque::new();
             match self.replies.poll_next_unpin(context) {
                 Poll::Ready(Some(Ok(reply))) => {
-                    put_message(out, |out| (self.write)(&reply, out));
-                    messages += 1;
+                    let (first, rest) = (self.split)(reply);
+                    let len = first.encoded_len() + rest.iter().map(Bytes::len).sum::<usize>();
+                    match message_header(len) {
+                        Ok(header) => out.extend_from_slice(&header),
+                        Err(status) => return (messages, Progress::Ended(Err(status))),
+                    }
+                    first.encode(out).expect("a vector grows as needed");
+                    (self.rest, messages) = (rest.into(), messages + 1);
                 }
                 Poll::Ready(Some(Err(status))) => return (messages, Progress::Ended(Err(status))),
                 Poll::Ready(None) => return (messages, Progress::Ended(Ok(()))),

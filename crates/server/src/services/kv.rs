@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::admission::{Admission, CallInfo};
 use super::blocking::BlockingPool;
-use super::{range_stream, reads, validate};
+use super::{range_stream, reads, sizes, validate};
 use crate::activity::call::{Audited, Call};
 use crate::app::App;
 use crate::quota::{self, Quota};
@@ -40,6 +40,7 @@ impl KvService {
     async fn catch_up(&self, call: &Call, serializable: bool) -> Result<(), Error> {
         if !serializable {
             let start = Instant::now();
+            let _urgent = self.app.activity.pace.urgent();
             let passed = self.app.node.read_barrier().await;
             call.notes().replication = start.elapsed();
             passed?;
@@ -94,6 +95,7 @@ impl KvService {
         validate::put(&request)?;
         let (mut response, revision) = caller.put(request).await?;
         self.quota.admit_applied(cost).await?;
+        sizes::keep(&caller.call, sizes::of_keys(response.prev_kv.as_slice()));
         response.header = self.app.header(revision);
         Ok(response)
     }
@@ -106,7 +108,9 @@ impl KvService {
         let caller = self.admission.admit_call(info, false)?;
         caller.call.note_range(&request.key, &request.range_end);
         validate::delete_range(&request)?;
+        sizes::make_room(&caller, sizes::expected_of_deletion(&self.app.reader, &request)).await?;
         let (mut response, revision) = caller.delete_range(request).await?;
+        sizes::keep(&caller.call, sizes::of_keys(&response.prev_kvs));
         response.header = self.app.header(revision);
         Ok(response)
     }
@@ -138,7 +142,10 @@ impl KvService {
             permit.recheck()?;
             answer
         } else {
+            let expected = sizes::expected_of_txn(&self.app.reader, &request, false);
+            sizes::make_room(&caller, expected).await?;
             let answer = caller.txn(request).await?;
+            sizes::keep(&caller.call, sizes::of_txn(&answer.0));
             self.quota.admit_applied(cost).await?;
             answer
         };
@@ -190,8 +197,7 @@ impl Kv for KvService {
         validate::range_stream(&request)?;
         self.catch_up(&caller.call, request.serializable).await?;
         let permit = caller.authorize_range(&request.key, &request.range_end).await?;
-        let share = Arc::clone(&caller.call.client.share);
-        let conditions = range_stream::StreamConditions { leader_watch, permit, share };
+        let conditions = range_stream::StreamConditions { leader_watch, permit, call: caller.call };
         let chunks = range_stream::start(&self.app, &self.blocking, request, conditions);
         Ok(Response::new(chunks.await?))
     }

@@ -18,6 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::admission::{Admission, CallInfo, LeaderWatch};
 use super::caller::Caller;
 use super::error_texts;
+use crate::activity::budget::Use;
 use crate::app::App;
 use crate::lease::Lessor;
 use crate::quota::{LEASE_COST, Quota};
@@ -48,7 +49,8 @@ impl LeaseService {
     where
         R: Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Send + Unpin + 'static,
     {
-        let (caller, leader_watch) = self.admission.admit_stream_call(info, false).await?;
+        let (caller, leader_watch) =
+            self.admission.admit_stream_call(info, false, Use::Lease).await?;
         let (app, lessor) = (self.app.clone(), Arc::clone(&self.lessor));
         let stream = KeepAlive { app, lessor, caller, leader_watch, requests };
         Ok(futures::stream::try_unfold(stream, |mut stream| async move {

@@ -170,8 +170,10 @@ impl Maintenance for MaintenanceService {
         let version = self.storage_version();
         let reader = self.app.reader.clone();
         let messages =
-            snapshot::start(&self.snapshot_limit, reader, &self.app.metrics, version, leader_watch);
-        Ok(Response::new(messages.await))
+            snapshot::start(&self.snapshot_limit, reader, &self.app.metrics, version, leader_watch)
+                .await;
+        caller.call.notes().pinned = Some(self.app.reader.revision());
+        Ok(Response::new(messages))
     }
 
     async fn move_leader(

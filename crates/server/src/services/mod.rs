@@ -29,6 +29,7 @@ pub(crate) mod migration;
 pub mod peer_urls;
 mod range_stream;
 mod reads;
+mod sizes;
 mod snapshot;
 pub mod validate;
 

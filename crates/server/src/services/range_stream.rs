@@ -13,7 +13,9 @@ use tonic::Status;
 use super::admission::LeaderWatch;
 use super::blocking::BlockingPool;
 use super::caller::ReadPermit;
-use crate::activity::budget::{LARGE, Share};
+use super::sizes;
+use crate::activity::budget::Use;
+use crate::activity::call::Call;
 use crate::app::App;
 
 /// The responses of one call.
@@ -37,6 +39,9 @@ pub(super) async fn start(
     request: RangeRequest,
     conditions: StreamConditions,
 ) -> Result<Chunks, Status> {
+    let size = ChunkSize { keys: KEYS_FIRST, bytes: app.limits.max_request_bytes / 2 };
+    let first_keys = RangeRequest { limit: KEYS_FIRST as i64, ..request.clone() };
+    conditions.make_room(sizes::expected_of_range(&app.reader, &first_keys, false)).await?;
     let reader = app.reader.clone();
     let (range, first) = blocking
         .run(move || {
@@ -45,7 +50,6 @@ pub(super) async fn start(
             Ok::<_, Error>((range, first))
         })
         .await??;
-    let size = ChunkSize { keys: KEYS_FIRST, bytes: app.limits.max_request_bytes / 2 };
     let (app, blocking) = (app.clone(), blocking.clone());
     let chunks =
         RangeChunks { app, blocking, conditions, range: Some(range), next: Some(first), size };
@@ -58,7 +62,17 @@ pub(super) async fn start(
 pub(super) struct StreamConditions {
     pub(super) leader_watch: LeaderWatch,
     pub(super) permit: ReadPermit,
-    pub(super) share: Arc<Share>,
+    pub(super) call: Arc<Call>,
+}
+
+impl StreamConditions {
+    /// Gives back the memory of the last chunk, and waits for that of the next one.
+    async fn make_room(&self, bytes: usize) -> Result<(), Status> {
+        self.call.notes().response = None;
+        let hold = self.call.holder.wait_for(Use::Response, bytes * self.call.copies()).await?;
+        self.call.notes().response = Some(hold);
+        Ok(())
+    }
 }
 
 /// A range that is being sent.
@@ -82,6 +96,7 @@ impl RangeChunks {
         let chunk = match self.next.take() {
             Some(first) => first,
             None => {
+                self.conditions.make_room(self.size.bytes).await?;
                 let keys = self.size.keys;
                 let read = self.blocking.run(move || {
                     let chunk = range.next_chunk(keys);
@@ -99,12 +114,7 @@ impl RangeChunks {
         };
         let mut response = RangeResponse { kvs: chunk.kvs, ..Default::default() };
         let len = response.encoded_len();
-        if len >= LARGE {
-            self.conditions.share.charge(len);
-            if let Some(turn) = self.conditions.share.turn(len) {
-                tokio::time::sleep_until(turn).await;
-            }
-        }
+        sizes::keep(&self.conditions.call, len);
         if chunk.is_last {
             response.header = self.app.header(range.started_revision());
             response.more = range.more();

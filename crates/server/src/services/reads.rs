@@ -1,49 +1,38 @@
-//! Runs the reads of the KV service: small ones in place, long ones on other threads, and those with
-//! large responses only when the client's share of the budget has room for them.
+//! Runs the reads of the KV service: small ones in place, long ones on other threads. A large range
+//! becomes a listing, whose keys are read while they are sent. Any other large response is read when
+//! there is memory for it.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
+use futures::StreamExt;
 use kelson_api::Error;
-use kelson_api::etcdserverpb::{
-    RangeRequest, RangeResponse, TxnRequest, TxnResponse, request_op, response_op,
-};
-use kelson_storage::Reader;
+use kelson_api::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use kelson_storage::{Listing, Reader};
 use tonic::Status;
 
 use super::blocking::BlockingPool;
-use crate::activity::budget::LARGE;
-use crate::activity::call::Call;
-
-/// Memory of a key in a response, beside its bytes.
-const KEY_BYTES: usize = 160;
+use super::sizes;
+use crate::activity::budget::{LARGE, PIECE, Use};
+use crate::activity::call::{Call, Listed};
 
 /// A request that only reads.
 pub(super) trait Read: Send + Sync + 'static {
     type Response: Send + 'static;
 
     fn is_quick(&self, reader: &Reader) -> bool;
-    fn run(&self, reader: &Reader) -> Result<(Self::Response, i64), Error>;
-    /// The keys and bytes that the response will probably have.
-    fn expected(&self, reader: &Reader) -> Size;
-    fn size(response: &Self::Response) -> Size;
+    /// Rows beyond `room` bytes go into listings where that is possible.
+    fn run(&self, reader: &Reader, room: usize) -> Result<Answer<Self::Response>, Error>;
+    /// The memory that the response will probably take.
+    fn expected(&self, reader: &Reader, may_list: bool) -> usize;
 }
 
-/// The size of a response.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Size {
-    keys: usize,
+pub(super) struct Answer<T> {
+    response: T,
+    revision: i64,
     bytes: usize,
-}
-
-impl Size {
-    fn plus(self, other: Self) -> Self {
-        Self { keys: self.keys + other.keys, bytes: self.bytes + other.bytes }
-    }
-
-    fn memory(self) -> usize {
-        self.keys * KEY_BYTES + self.bytes
-    }
+    listings: Vec<Option<Listing>>,
 }
 
 impl Read for RangeRequest {
@@ -53,18 +42,14 @@ impl Read for RangeRequest {
         reader.is_quick(self)
     }
 
-    fn run(&self, reader: &Reader) -> Result<(RangeResponse, i64), Error> {
-        reader.range(self)
+    fn run(&self, reader: &Reader, room: usize) -> Result<Answer<RangeResponse>, Error> {
+        let ((response, listing), revision) = reader.list(self, room)?;
+        let listings = listing.into_iter().map(Some).collect();
+        Ok(Answer { bytes: sizes::of_keys(&response.kvs), response, revision, listings })
     }
 
-    fn expected(&self, reader: &Reader) -> Size {
-        let (keys, bytes) = reader.estimate(self);
-        Size { keys: keys as usize, bytes: bytes as usize }
-    }
-
-    fn size(response: &RangeResponse) -> Size {
-        let bytes = response.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
-        Size { keys: response.kvs.len(), bytes }
+    fn expected(&self, reader: &Reader, may_list: bool) -> usize {
+        sizes::expected_of_range(reader, self, may_list)
     }
 }
 
@@ -75,24 +60,13 @@ impl Read for TxnRequest {
         reader.is_quick_txn(self)
     }
 
-    fn run(&self, reader: &Reader) -> Result<(TxnResponse, i64), Error> {
-        reader.txn_read_only(self)
+    fn run(&self, reader: &Reader, room: usize) -> Result<Answer<TxnResponse>, Error> {
+        let ((response, listings), revision) = reader.list_txn(self, room)?;
+        Ok(Answer { bytes: sizes::of_txn(&response), response, revision, listings })
     }
 
-    fn expected(&self, reader: &Reader) -> Size {
-        let sizes = self.success.iter().chain(&self.failure).map(|op| match &op.request {
-            Some(request_op::Request::RequestRange(range)) => range.expected(reader),
-            _ => Size::default(),
-        });
-        sizes.fold(Size::default(), Size::plus)
-    }
-
-    fn size(response: &TxnResponse) -> Size {
-        let sizes = response.responses.iter().map(|op| match &op.response {
-            Some(response_op::Response::ResponseRange(range)) => RangeRequest::size(range),
-            _ => Size::default(),
-        });
-        sizes.fold(Size::default(), Size::plus)
+    fn expected(&self, reader: &Reader, may_list: bool) -> usize {
+        sizes::expected_of_txn(reader, self, may_list)
     }
 }
 
@@ -103,35 +77,59 @@ pub(super) async fn run<R: Read>(
     call: &Call,
     request: R,
 ) -> Result<(R::Response, i64), Status> {
-    let share = &call.client.share;
+    let (may_list, copies) = (call.takes_pieces.load(Relaxed), call.copies());
+    let room = if may_list { LARGE } else { usize::MAX };
     let mut is_quick = request.is_quick(reader);
-    let mut wanted = if is_quick { 0 } else { request.expected(reader).memory() };
+    let mut wanted = if is_quick { 0 } else { request.expected(reader, may_list) * copies };
     let request = Arc::new(request);
-    let timed = |request: &R, reader: &Reader| {
+    let timed = move |request: &R, reader: &Reader| {
         let start = Instant::now();
-        request.run(reader).map(|answer| (R::size(&answer.0), answer, start.elapsed()))
+        request.run(reader, room).map(|answer| (answer, start.elapsed()))
     };
     loop {
-        // The box keeps the future of a small read small.
-        let held = if wanted < LARGE { None } else { Some(Box::pin(share.reserve(wanted)).await?) };
-        let (result, held) = if is_quick {
-            (timed(&request, reader), held)
+        let mut hold = None;
+        if wanted > PIECE {
+            hold = Some(call.holder.wait_for(Use::Response, wanted).await?);
+            is_quick = request.is_quick(reader);
+        }
+        let (result, hold) = if is_quick {
+            (timed(&request, reader), hold)
         } else {
             let (request, reader) = (Arc::clone(&request), reader.clone());
             // A canceled read runs to its end, and needs its memory until then.
-            blocking.run(move || (timed(&request, &reader), held)).await?
+            blocking.run(move || (timed(&request, &reader), hold)).await?
         };
-        let (size, answer, time) = result?;
+        let (Answer { response, revision, bytes, listings }, time) = result?;
         call.notes().apply = time;
-        if size.memory() < LARGE {
-            return Ok(answer);
+        let pinned = listings.iter().flatten().map(Listing::revision).min();
+        if bytes <= PIECE && pinned.is_none() {
+            return Ok((response, revision));
         }
-        if let Some(reservation) = share.try_extend(held, size.memory()) {
-            share.charge(size.bytes);
-            call.notes().reservation = Some(reservation);
-            return Ok(answer);
+        let chunk = listings.iter().flatten().map(Listing::chunk_bytes_max).max();
+        let needed = bytes * copies + chunk.unwrap_or(0);
+        let mut hold = hold.unwrap_or_else(|| call.holder.hold(Use::Response));
+        if hold.try_set(needed) {
+            let listed = listings.into_iter().map(|listing| Some(listed(listing?, blocking)));
+            let mut notes = call.notes();
+            (notes.response, notes.listed, notes.pinned) = (Some(hold), listed.collect(), pinned);
+            return Ok((response, revision));
         }
         // The response must not wait in memory, so it is read again. The range may grow until then.
-        (wanted, is_quick) = (size.memory() + size.memory() / 8, false);
+        wanted = (needed + needed / 8).max(PIECE + 1);
     }
+}
+
+fn listed(listing: Listing, blocking: &BlockingPool) -> Listed {
+    let (len, state) = (listing.encoded_len(), (Box::new(listing), blocking.clone()));
+    let chunks = futures::stream::try_unfold(state, |(mut listing, blocking)| async move {
+        if listing.is_done() {
+            return Ok(None);
+        }
+        let (chunk, listing) = match listing.advance()? {
+            true => (listing.take_chunk(), listing),
+            false => blocking.run(move || (listing.take_chunk(), listing)).await?,
+        };
+        Ok(Some((chunk?, (listing, blocking))))
+    });
+    Listed { len, chunks: chunks.boxed() }
 }

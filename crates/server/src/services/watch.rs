@@ -1,9 +1,8 @@
 //! The gRPC service `etcdserverpb.Watch`: admits a stream, passes it to `watch::WatchStream`, and
 //! decides with which status it ends. It is registered by hand instead of through the generated
-//! stub, because its codec sends events that are already encoded.
+//! stub, because it sends events that are already encoded.
 
 use std::convert::Infallible;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -12,7 +11,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
 use kelson_api::Error;
 use kelson_api::etcdserverpb::WatchRequest;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
 use tonic::server::{Grpc, NamedService, StreamingService};
@@ -21,9 +20,12 @@ use tower::Service;
 
 use super::admission::{Admission, CallInfo, LeaderWatch};
 use super::caller::Caller;
+use super::direct::writer;
 use super::error_texts::translate;
+use crate::activity::budget::Use;
 use crate::app::App;
 use crate::metrics::Metrics;
+use crate::net::direct::into_body;
 use crate::watch::{
     EndSignal, Hub, HubHandle, MemberSource, RangeAuthorizer, StreamOptions, Tuning, WatchCodec,
     WatchReply, WatchStats, WatchStream,
@@ -32,8 +34,8 @@ use crate::watch::{
 /// How often the metrics are updated.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Responses of one stream.
-type WatchReplyStream = Pin<Box<dyn Stream<Item = Result<WatchReply, Status>> + Send>>;
+/// What tonic gets to encode: nothing. Its encoder would copy each response whole, and keep the buffer.
+type NoReplies = futures::stream::Empty<Result<WatchReply, Status>>;
 
 /// Creates the Watch service for the member of `app`. Call it once per process, inside the runtime:
 /// it starts the hub, which runs until the server stops.
@@ -41,6 +43,7 @@ type WatchReplyStream = Pin<Box<dyn Stream<Item = Result<WatchReply, Status>> + 
 pub fn server(app: &App) -> WatchServer {
     let member = MemberSource { node: app.node.clone(), reader: app.reader.clone() };
     let (hub, handle) = Hub::new(member.clone(), Tuning::default());
+    let hub = hub.counting_in(&app.activity.budget);
     tokio::spawn(run_hub(hub, app.stopping.clone()));
     tokio::spawn(export_stats(handle.stats().clone(), app.metrics.clone(), app.stopping.clone()));
     let options = StreamOptions {
@@ -85,7 +88,8 @@ impl WatchService {
     where
         R: Stream<Item = Result<WatchRequest, Status>> + Send + Unpin + 'static,
     {
-        let (caller, leader_watch) = self.admission.admit_stream_call(info, false).await?;
+        let (caller, leader_watch) =
+            self.admission.admit_stream_call(info, false, Use::Stream).await?;
         let end_signal = end_signal(leader_watch, self.stopping.clone());
         let metrics = Arc::clone(&self.metrics);
         let requests = requests.map(move |request| {
@@ -95,7 +99,8 @@ impl WatchService {
             })
         });
         let (member, hub) = (self.member.clone(), self.hub.clone());
-        let stream = WatchStream::new(member, hub, self.options, requests, end_signal);
+        let stream = WatchStream::new(member, hub, self.options, requests, end_signal)
+            .counting_for(Arc::clone(&caller.call.holder));
         caller.call.notes().watch = Some(stream.gauges());
         Ok(stream.with_authorizer(range_authorizer(caller)).responses())
     }
@@ -179,20 +184,22 @@ impl NamedService for WatchServer {
     const NAME: &'static str = "etcdserverpb.Watch";
 }
 
-/// The only method.
-struct WatchMethod(Arc<WatchService>);
+/// The only method, and where it leaves the body of its response.
+struct WatchMethod(Arc<WatchService>, Option<oneshot::Sender<Body>>);
 
 impl StreamingService<WatchRequest> for WatchMethod {
     type Response = WatchReply;
-    type ResponseStream = WatchReplyStream;
-    type Future = BoxFuture<'static, Result<Response<WatchReplyStream>, Status>>;
+    type ResponseStream = NoReplies;
+    type Future = BoxFuture<'static, Result<Response<NoReplies>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<WatchRequest>>) -> Self::Future {
-        let service = Arc::clone(&self.0);
+        let (service, body) = (Arc::clone(&self.0), self.1.take());
         async move {
             let info = CallInfo::new(request.metadata(), request.extensions());
             let responses = service.watch(info, request.into_inner()).await?;
-            Ok(Response::new(Box::pin(responses) as WatchReplyStream))
+            let replies = writer(responses, |reply| (reply.head, reply.events));
+            body.map(|body| body.send(into_body(replies)));
+            Ok(Response::new(futures::stream::empty()))
         }
         .boxed()
     }
@@ -216,13 +223,14 @@ where
             // The layer around all services adds the method's name to the text.
             return async { Ok(Status::unimplemented("").into_http()) }.boxed();
         }
-        let method = WatchMethod(self.service.clone());
+        let (sender, mut body) = oneshot::channel();
+        let method = WatchMethod(self.service.clone(), Some(sender));
         let max_decoding_bytes = self.max_decoding_bytes;
         async move {
             let mut grpc = Grpc::new(WatchCodec)
                 .max_decoding_message_size(max_decoding_bytes)
                 .accept_compressed(CompressionEncoding::Gzip);
-            Ok(grpc.streaming(method, request).await)
+            Ok(grpc.streaming(method, request).await.map(|empty| body.try_recv().unwrap_or(empty)))
         }
         .boxed()
     }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use kelson_api::Error;
 use kelson_storage::{FeedEvent, RevisionEvents};
 
@@ -19,6 +20,8 @@ pub(super) enum HistorySlice {
         found: BTreeMap<WatcherKey, Vec<FoundEvent>>,
         /// First revision that was not read.
         next: i64,
+        /// Memory of the events.
+        bytes: usize,
     },
     /// The requested revisions are compacted. The value is the compaction revision.
     Compacted(i64),
@@ -67,6 +70,7 @@ pub(super) struct Picker {
     found: BTreeMap<WatcherKey, Vec<FoundEvent>>,
     selected: usize,
     bytes: usize,
+    memory: usize,
     compacted: i64,
 }
 
@@ -82,7 +86,7 @@ impl Picker {
             let Interest { watcher_key, filter, prev_kv, next, .. } = *interest;
             index.insert(&interest.range, HistoryWatcher { watcher_key, filter, prev_kv, next });
         }
-        Picker { index, found: BTreeMap::new(), selected: 0, bytes: 0, compacted }
+        Picker { index, found: BTreeMap::new(), selected: 0, bytes: 0, memory: 0, compacted }
     }
 
     /// Adds the events of one revision that the watchers want. If watchers want previous key-value
@@ -120,6 +124,7 @@ impl Picker {
         self.selected += matches.len();
         let revision = Arc::new(SharedRevision::new(complete));
         self.bytes += revision.bytes();
+        self.memory += revision.memory() + matches.len() * size_of::<Bytes>();
         for (watcher_key, event_index) in matches {
             let found = FoundEvent { revision: revision.clone(), event_index };
             self.found.entry(watcher_key).or_default().push(found);
@@ -130,6 +135,11 @@ impl Picker {
     /// Whether one read has selected enough.
     pub(super) fn is_full(&self, tuning: &Tuning) -> bool {
         self.selected >= tuning.slice_events || self.bytes >= tuning.slice_bytes
+    }
+
+    /// Memory of the selected events. Unit: bytes.
+    pub(super) fn memory(&self) -> usize {
+        self.memory
     }
 
     pub(super) fn finish(self) -> BTreeMap<WatcherKey, Vec<FoundEvent>> {
@@ -173,7 +183,7 @@ pub(super) fn read_slice<S: WatchSource>(
         tracing::error!(from, next, "reading history for a watch does not get on");
         return HistorySlice::Failed(Error::Corrupt);
     }
-    HistorySlice::Read { found: picker.finish(), next }
+    HistorySlice::Read { bytes: picker.memory(), found: picker.finish(), next }
 }
 
 /// Removes previous key-value pairs up to the compaction revision, even if they are still in

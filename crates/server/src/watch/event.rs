@@ -11,6 +11,7 @@ use tokio::sync::{OnceCell, Semaphore};
 
 use super::WatchSource;
 use super::hub::HubGone;
+use crate::activity::budget::Hold;
 
 /// First byte of an event inside a `WatchResponse`: field 11, length-delimited.
 const EVENT_TAG: u8 = 11 << 3 | 2;
@@ -24,6 +25,8 @@ pub struct SharedRevision {
     is_incomplete: bool,
     /// These pairs by event, once a stream has read them for all others.
     from_disk: OnceCell<Vec<Option<KeyValue>>>,
+    /// Set if the hub counts its memory, once for all streams.
+    pub(super) hold: Option<Hold>,
 }
 
 /// The encoded bytes of one event, created on first use.
@@ -39,7 +42,14 @@ impl SharedRevision {
         let encoded = revised.events.iter().map(|_| EncodedEvent::default()).collect();
         let bytes = revised.events.iter().map(event_bytes).sum();
         let is_incomplete = revised.events.iter().any(FeedEvent::lacks_prev_kv);
-        SharedRevision { revised, encoded, bytes, is_incomplete, from_disk: OnceCell::new() }
+        SharedRevision {
+            revised,
+            encoded,
+            bytes,
+            is_incomplete,
+            from_disk: OnceCell::new(),
+            hold: None,
+        }
     }
 
     /// Whether `complete` must come before `frame` with `prev_kv`.
@@ -77,6 +87,11 @@ impl SharedRevision {
     /// Rough size of the events. Unit: bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Rough memory of the events, without their encoded form. Unit: bytes.
+    pub(super) fn memory(&self) -> usize {
+        self.bytes + self.encoded.len() * (size_of::<FeedEvent>() + size_of::<EncodedEvent>())
     }
 
     /// Field 11 of a `WatchResponse` with event number `event_index` of the revision. It includes

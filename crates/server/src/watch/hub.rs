@@ -17,6 +17,7 @@ use super::{
     IdMap, IntervalIndex, KeyRange, SharedRevision, StreamId, Tuning, WatchSource, WatchStats,
     WatcherKey,
 };
+use crate::activity::budget::{Budget, Holder, PIECE, Use};
 
 /// Most requests that wait for the hub; when the inbox is full, streams have to wait.
 const INBOX_LEN: usize = 1024;
@@ -194,6 +195,8 @@ impl Drop for Subscription {
 /// The state of the hub's task.
 pub struct Hub<S> {
     source: S,
+    /// Holds the revisions that wait in queues.
+    holder: Arc<Holder>,
     inbox: mpsc::Receiver<HubRequest>,
     /// Every revision up to this one has been routed.
     position: i64,
@@ -264,6 +267,7 @@ impl<S: WatchSource> Hub<S> {
         let position = *source.feed().borrow();
         let hub = Hub {
             source,
+            holder: Arc::default(),
             inbox,
             position,
             index: IntervalIndex::new(),
@@ -273,6 +277,11 @@ impl<S: WatchSource> Hub<S> {
             matches: Vec::new(),
         };
         (hub, handle)
+    }
+
+    /// Counts the events in the queues in this account.
+    pub(crate) fn counting_in(self, budget: &Arc<Budget>) -> Self {
+        Self { holder: Holder::new(budget, None), ..self }
     }
 
     /// Runs until the store is gone or all handles are dropped. Streams that are still subscribed
@@ -384,8 +393,20 @@ impl<S: WatchSource> Hub<S> {
             matches.sort_unstable_by_key(|(stream, matched)| {
                 (*stream, matched.watcher_key, matched.event_index)
             });
-            let shared = Arc::new(SharedRevision::new(revised.clone()));
+            let mut shared = SharedRevision::new(revised.clone());
+            // Its events are in memory once more when they are encoded.
+            let mut hold = self.holder.hold_for(Use::Response, true);
+            hold.set(shared.memory() + shared.bytes());
+            let has_room = hold.is_within_limits();
+            shared.hold = Some(hold);
+            let shared = Arc::new(shared);
             for group in matches.chunk_by(|left, right| left.0 == right.0) {
+                // Without room, a stream that is not prompt keeps a position instead of events.
+                if !has_room && self.queued_bytes(group[0].0) + shared.bytes() > PIECE {
+                    self.stats.count_overflow();
+                    self.unsubscribe(group[0].0, revised.revision);
+                    continue;
+                }
                 let matches = match group {
                     [(_, matched)] => Matches::One(*matched),
                     group => Matches::Many(group.iter().map(|(_, matched)| *matched).collect()),
@@ -398,6 +419,12 @@ impl<S: WatchSource> Hub<S> {
         matches.clear();
         self.matches = matches;
         streams
+    }
+
+    fn queued_bytes(&self, stream: StreamId) -> usize {
+        let subscriber = self.streams.get(&stream);
+        subscriber
+            .map_or(0, |subscriber| subscriber.queue_state.queued_bytes.load(Ordering::Relaxed))
     }
 
     /// Puts a delivery into a stream's queue. If it does not fit, the subscription ends, and the

@@ -9,6 +9,7 @@ use kelson_api::etcdserverpb::watch_create_request::FilterType;
 use kelson_api::mvccpb::event::EventType;
 
 use super::{IdMap, KeyRange, WatcherKey};
+use crate::activity::budget::Hold;
 
 /// Most watchers on one stream; a further one is canceled at once, with a reason. This limits how
 /// much memory a client can use, and is far above what any known client needs.
@@ -76,6 +77,7 @@ pub(super) struct Watcher {
     pub(super) is_active: bool,
     /// It was idle at the last tick, so the answer to that tick may be sent to its client.
     pub(super) was_idle: bool,
+    pub(super) hold: Option<Hold>,
 }
 
 impl Watcher {
@@ -148,6 +150,7 @@ impl Watchers {
             fragment: request.fragment,
             progress_notify: request.progress_notify,
             is_active: false,
+            hold: None,
             was_idle: false,
         };
         self.progress_notify_count += usize::from(request.progress_notify);

@@ -13,6 +13,11 @@ pub(crate) struct PartialMessage {
 }
 
 impl PartialMessage {
+    /// Memory of what has arrived.
+    pub(crate) fn memory(&self) -> usize {
+        self.bytes.capacity()
+    }
+
     /// Adds received bytes. Returns the message at the end of the request, and `None` before.
     ///
     /// # Errors
@@ -25,6 +30,14 @@ impl PartialMessage {
     ) -> Option<Result<Bytes, Status>> {
         if self.bytes.is_empty() && is_end {
             return Some(message_in(received, bytes_max));
+        }
+        // Grows like any vector, but not far beyond the announced length.
+        if let Some(&[_, a, b, c, d]) = self.bytes.first_chunk()
+            && self.bytes.capacity() < self.bytes.len() + received.len()
+        {
+            let whole = MESSAGE_HEADER + u32::from_be_bytes([a, b, c, d]) as usize;
+            let missing = whole.saturating_sub(self.bytes.len());
+            self.bytes.reserve_exact(missing.min(self.bytes.len()).max(received.len()));
         }
         self.bytes.extend_from_slice(received);
         let is_wrong = self.bytes.first_chunk().is_some_and(|&[flag, a, b, c, d]| {

@@ -4,22 +4,25 @@
 //! `message` puts the message of a unary call together. `request_body` brings the body of any other
 //! call to its service, and `requests` reads the messages in it.
 
-mod large;
 mod message;
+mod pieces;
 mod request_body;
 mod requests;
 
 use std::sync::Arc;
-use std::task::Context;
+use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
+use http_body_util::StreamBody;
+use hyper::body::Frame;
 use kelson_api::Message;
 use kelson_api::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse, TxnResponse};
 use kelson_http2::Head;
 use tonic::Status;
+use tonic::body::Body;
 
-pub(crate) use self::large::LargeReply;
 pub(crate) use self::message::{NOT_PROTOBUF, PartialMessage, decode};
+pub(crate) use self::pieces::Pieces;
 use self::request_body::RequestBody;
 pub(crate) use self::request_body::{BodySender, channel};
 pub use self::requests::{RequestSource, Requests};
@@ -92,18 +95,14 @@ pub enum DirectReply {
 
 impl DirectReply {
     /// Length of the message with its header.
-    pub(crate) fn len(&self) -> Result<usize, Status> {
-        let len = match self {
-            Self::Range(reply) => reply.encoded_len(),
-            Self::Put(reply) => reply.encoded_len(),
-            Self::DeleteRange(reply) => reply.encoded_len(),
-            Self::Txn(reply) => reply.encoded_len(),
-        };
-        if len > SEND_MAX {
-            let text = format!("trying to send message larger than max ({len} vs. {SEND_MAX})");
-            return Err(Status::resource_exhausted(text));
-        }
-        Ok(MESSAGE_HEADER + len)
+    pub(crate) fn len(&self) -> usize {
+        MESSAGE_HEADER
+            + match self {
+                Self::Range(reply) => reply.encoded_len(),
+                Self::Put(reply) => reply.encoded_len(),
+                Self::DeleteRange(reply) => reply.encoded_len(),
+                Self::Txn(reply) => reply.encoded_len(),
+            }
     }
 
     /// Appends the message with its header.
@@ -118,6 +117,16 @@ impl DirectReply {
     }
 }
 
+/// The header of a response of `len` bytes.
+pub(crate) fn message_header(len: usize) -> Result<[u8; MESSAGE_HEADER], Status> {
+    if len > SEND_MAX {
+        let text = format!("trying to send message larger than max ({len} vs. {SEND_MAX})");
+        return Err(Status::resource_exhausted(text));
+    }
+    let [a, b, c, d] = (len as u32).to_be_bytes();
+    Ok([0, a, b, c, d])
+}
+
 /// Appends a message with its header.
 pub fn put_message(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
@@ -129,9 +138,34 @@ pub fn put_message(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
 
 /// The responses of a stream.
 pub trait ReplyStream: Send {
-    /// Appends messages that are ready, with their headers, up to some size. Returns their number,
-    /// and how the stream goes on.
+    /// Appends messages that are ready, with their headers, up to some size; the next call continues
+    /// a long one. Returns how many it has begun, and how the stream goes on.
     fn write(&mut self, context: &mut Context<'_>, out: &mut Vec<u8>) -> (u64, Progress);
+}
+
+/// The responses as the body of a call that takes the way through all layers.
+pub(crate) fn into_body(replies: Box<dyn ReplyStream>) -> Body {
+    let (mut replies, mut end) = (Some(replies), None);
+    let frames = futures::stream::poll_fn(move |context| {
+        let mut out = Vec::new();
+        match replies.as_mut().map(|replies| replies.write(context, &mut out).1) {
+            Some(Progress::Ended(result)) => (replies, end) = (None, Some(result)),
+            Some(Progress::Waiting) if out.is_empty() => return Poll::Pending,
+            _ => {}
+        }
+        if !out.is_empty() {
+            return Poll::Ready(Some(Ok::<_, Status>(Frame::data(bytes::Bytes::from(out)))));
+        }
+        Poll::Ready(end.take().map(|result| Ok(trailers(result.err().unwrap_or(Status::ok(""))))))
+    });
+    Body::new(StreamBody::new(frames))
+}
+
+/// The last frame of a call.
+pub(crate) fn trailers(status: Status) -> Frame<bytes::Bytes> {
+    let mut fields = status.into_http::<()>().into_parts().0.headers;
+    fields.remove(http::header::CONTENT_TYPE);
+    Frame::trailers(fields)
 }
 
 /// How a stream goes on.

@@ -91,7 +91,7 @@ impl Body for RequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let mut state = self.0.lock();
         if !state.bytes.is_empty() {
-            let chunk = state.bytes.split().freeze();
+            let chunk = std::mem::take(&mut state.bytes).freeze();
             state.consumed += chunk.len();
             if state.consumed > REPORTED_BYTES {
                 state.connection.wake_by_ref();

@@ -2,6 +2,7 @@
 
 use std::marker::PhantomData;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -12,6 +13,8 @@ use prometheus::IntCounter;
 use tonic::Status;
 
 use super::{MESSAGE_HEADER, RequestBody};
+use crate::activity::budget::PIECE;
+use crate::activity::call::Call;
 
 /// Where the requests of a stream come from.
 pub struct RequestSource {
@@ -19,6 +22,8 @@ pub struct RequestSource {
     pub(crate) body: RequestBody,
     /// Counts the messages.
     pub(crate) received: IntCounter,
+    /// Holds the memory of a message that is arriving.
+    pub(crate) call: Arc<Call>,
 }
 
 /// The requests of a stream. It ends after the first error.
@@ -27,14 +32,22 @@ pub struct Requests<T> {
     bytes: BytesMut,
     bytes_max: usize,
     received: IntCounter,
+    call: Arc<Call>,
     message: PhantomData<fn() -> T>,
 }
 
 impl<T> Requests<T> {
     /// Reads messages of up to `bytes_max` bytes.
     pub(crate) fn new(source: RequestSource, bytes_max: usize) -> Self {
-        let RequestSource { body, received } = source;
-        Self { body: Some(body), bytes: BytesMut::new(), bytes_max, received, message: PhantomData }
+        let RequestSource { body, received, call } = source;
+        Self {
+            body: Some(body),
+            bytes: BytesMut::new(),
+            bytes_max,
+            received,
+            call,
+            message: PhantomData,
+        }
     }
 
     /// The next message in the received bytes.
@@ -48,7 +61,14 @@ impl<T> Requests<T> {
             return None;
         }
         self.bytes.advance(MESSAGE_HEADER);
-        Some(Ok(self.bytes.split_to(len).freeze()))
+        // A copy, so that neither a watcher nor an idle stream keeps the whole buffer.
+        let message = Bytes::copy_from_slice(&self.bytes[..len]);
+        self.bytes.advance(len);
+        if self.bytes.is_empty() {
+            self.bytes = BytesMut::new();
+            self.call.notes().request = None;
+        }
+        Some(Ok(message))
     }
 }
 
@@ -77,12 +97,17 @@ impl<T: Message + Default> Stream for Requests<T> {
                     if let Ok(data) = frame.into_data() {
                         this.bytes.extend_from_slice(&data);
                     }
+                    if this.bytes.len() > PIECE
+                        && let Err(status) = this.call.hold_request(this.bytes.capacity())
+                    {
+                        break Err(status);
+                    }
                 }
             }
         };
         if result.is_err() {
             this.body = None;
-            this.bytes.clear();
+            this.bytes = BytesMut::new();
         }
         Poll::Ready(Some(result))
     }
@@ -103,7 +128,7 @@ mod tests {
         bytes.chunks(size).for_each(|part| sender.push(part, false));
         sender.push(&[], true);
         let received = IntCounter::new("received", "for the test").expect("a name");
-        Requests::new(RequestSource { body, received }, 16)
+        Requests::new(RequestSource { body, received, call: Arc::default() }, 16)
     }
 
     #[tokio::test]

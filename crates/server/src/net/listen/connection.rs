@@ -156,24 +156,32 @@ where
     {
         let limits = self.rules.http2_limits(client.is_tls);
         let (grpc, handler) = (self.grpc.clone(), self.handler.clone());
+        let closing = Arc::clone(&client.remote.closing);
         let mut server = Http2Server::new(stream, received, limits, client, grpc, handler);
         tokio::select! {
             () = unconstrained(&mut server) => {}
+            () = closing.notified() => return,
             () = self.shutdown.begun() => {
-                server.shut_down();
+                server.shut_down(self.shutdown.clone());
                 tokio::select! {
                     () = unconstrained(&mut server) => {}
-                    () = self.shutdown.closed() => {}
+                    () = self.shutdown.closed() => return,
                 }
             }
         }
-        // If the socket closed while the client still sends, the client could miss the reason.
-        if let Some(mut stream) = server.into_told() {
-            let read_rest = async {
-                stream.shutdown().await?;
-                tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
-            };
-            let _too_late = tokio::time::timeout(FAREWELL_TIMEOUT, read_rest).await;
+        // A socket that is closed while the client still sends drops what the client has yet to read.
+        let Some((mut stream, is_told)) = server.into_unread() else { return };
+        let read_rest = async {
+            stream.shutdown().await?;
+            while stream.read(&mut vec![0; 4096]).await? > 0 {
+                self.shutdown.note_traffic();
+            }
+            std::io::Result::Ok(())
+        };
+        tokio::select! {
+            _ = read_rest => {}
+            () = tokio::time::sleep(FAREWELL_TIMEOUT), if is_told => {}
+            () = self.shutdown.closed() => {}
         }
     }
 
@@ -181,7 +189,7 @@ where
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let handler = self.handler.clone();
+        let (handler, closing) = (self.handler.clone(), Arc::clone(&client.remote.closing));
         let service = service_fn(move |request: Request<Incoming>| {
             let mut request = request.map(Body::new);
             client.describe(request.extensions_mut());
@@ -192,6 +200,7 @@ where
         let mut connection = std::pin::pin!(connection);
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
+            () = closing.notified() => Ok(()),
             () = self.shutdown.begun() => {
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {

@@ -3,6 +3,7 @@
 use kelson_storage::RecentRevisions;
 
 use super::WatchStream;
+use crate::activity::budget::Use;
 use crate::watch::catch_up::Picker;
 use crate::watch::hub::{Delivery, HubGone, JoinReply, Match, ProgressOrigin};
 use crate::watch::watchers::WatcherState;
@@ -22,7 +23,9 @@ impl<S: WatchSource, R> WatchStream<S, R> {
                     revision.complete(&self.source, &self.hub.slice_permits).await?;
                 }
                 self.handle_events(&revision, matches);
-                return Ok(revision.bytes());
+                let bytes = revision.bytes();
+                self.ready_revisions.push(revision);
+                return Ok(bytes);
             }
             Delivery::JoinReply(joined) => self.handle_join_reply(joined).await?,
             Delivery::Progress(position, ProgressOrigin::Client) => {
@@ -91,7 +94,7 @@ impl<S: WatchSource, R> WatchStream<S, R> {
 
     /// Sends the events in the feed up to `position` to watchers that have just joined there.
     /// Returns false if the feed does not reach back far enough or has too many events for one
-    /// step. The watchers' `next` then says how far they got.
+    /// step or for the memory that is free. The watchers' `next` then says how far they got.
     async fn fill_gap(
         &mut self,
         watcher_keys: &[WatcherKey],
@@ -116,6 +119,10 @@ impl<S: WatchSource, R> WatchStream<S, R> {
             let _complete = picker.pick(revised, |revised, _| Some(revised.clone()));
             next += 1;
         }
+        let Some(hold) = self.holder.try_hold(Use::Response, picker.memory()) else {
+            return Ok(false);
+        };
+        self.ready_holds.push(hold);
         let found = picker.finish();
         for found in found.values().flatten().filter(|found| found.revision.is_incomplete()) {
             found.revision.complete(&self.source, &self.hub.slice_permits).await?;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kelson_api::Error;
@@ -9,16 +10,20 @@ use kelson_api::etcdserverpb::ResponseHeader;
 use tokio::task::JoinHandle;
 
 use super::WatchStream;
+use crate::activity::budget::{Hold, Holder, SMALL, Use};
 use crate::watch::catch_up::{FoundEvent, HistorySlice, read_slice};
 use crate::watch::hub::HubHandle;
 use crate::watch::watchers::{Interest, WatcherState};
 use crate::watch::{WatchSource, WatcherKey};
 
+/// A slice, and the hold on its memory.
+type CountedSlice = (HistorySlice, Option<Hold>);
+
 /// A read of history in progress. It is a separate task: a stream whose client accepts nothing is
 /// not polled, and must not hold a permit that other streams need for their reads.
 pub(super) struct RunningSlice {
     members: Vec<WatcherKey>,
-    read: JoinHandle<HistorySlice>,
+    read: JoinHandle<CountedSlice>,
 }
 
 impl Drop for RunningSlice {
@@ -46,7 +51,9 @@ impl<S: WatchSource, R> WatchStream<S, R> {
             let before = next_group.map_or(i64::MAX, |(from, _)| *from);
             let watchers = members.iter().filter_map(|watcher_key| self.watchers.get(*watcher_key));
             let interests = watchers.map(|watcher| watcher.interest.clone()).collect();
-            let read = run_slice(self.source.clone(), &self.hub, interests, from, before);
+            let (source, hub, holder) =
+                (self.source.clone(), self.hub.clone(), self.holder.clone());
+            let read = tokio::spawn(run_slice(source, hub, holder, interests, (from, before)));
             self.slice = Some(RunningSlice { members, read });
             self.rare_inputs.recheck();
         }
@@ -56,7 +63,7 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         let Some(mut running) = self.slice.take() else { return };
         let members = std::mem::take(&mut running.members);
         match slice {
-            HistorySlice::Read { found, next } => {
+            HistorySlice::Read { found, next, .. } => {
                 self.send_found(found, &members, next);
                 let revision = self.source.revision();
                 for watcher_key in members {
@@ -112,31 +119,49 @@ impl<S: WatchSource, R> WatchStream<S, R> {
     }
 }
 
-/// Reads history on a blocking thread, once there is a permit.
-fn run_slice<S: WatchSource>(
+/// Reads history on a blocking thread, once there is a permit. Events do not wait in memory for room:
+/// fewer are read, and if even these do not fit, they are read again later.
+async fn run_slice<S: WatchSource>(
     source: S,
-    hub: &HubHandle,
-    interests: Vec<Interest>,
-    from: i64,
-    before: i64,
-) -> JoinHandle<HistorySlice> {
-    let permits = hub.slice_permits.clone();
-    let tuning = hub.tuning;
-    tokio::spawn(async move {
-        let permit = permits.acquire_owned().await;
+    hub: HubHandle,
+    holder: Arc<Holder>,
+    interests: Arc<[Interest]>,
+    (from, before): (i64, i64),
+) -> CountedSlice {
+    let (mut tuning, mut hold) = (hub.tuning, holder.hold(Use::Response));
+    loop {
+        let permit = Arc::clone(&hub.slice_permits).acquire_owned().await;
+        // A slice ends with the revision that fills it, so it may be larger than its limit.
+        if hold.bytes() == 0 && !hold.try_set(2 * tuning.slice_bytes) {
+            tuning.slice_bytes = tuning.slice_bytes.min(SMALL);
+        }
+        let (source, interests) = (source.clone(), Arc::clone(&interests));
         let read = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             read_slice(&source, &interests, from, before, &tuning)
         });
-        read.await.unwrap_or(HistorySlice::Failed(Error::Stopped))
-    })
+        let slice = read.await.unwrap_or(HistorySlice::Failed(Error::Stopped));
+        let HistorySlice::Read { bytes, .. } = slice else { return (slice, None) };
+        if hold.try_set(bytes) {
+            return (slice, Some(hold));
+        }
+        drop((slice, hold));
+        // A watcher has no deadline, and its client would take a refusal for the end.
+        hold = loop {
+            if let Ok(hold) = holder.wait_for(Use::Response, bytes).await {
+                break hold;
+            }
+        };
+    }
 }
 
 /// Waits for the running read. Cancel safe: the read continues.
-pub(super) async fn finished_slice(slice: &mut Option<RunningSlice>) -> HistorySlice {
+pub(super) async fn finished_slice(slice: &mut Option<RunningSlice>) -> CountedSlice {
     match slice {
         // A join error means that the read panicked or the runtime ends.
-        Some(slice) => (&mut slice.read).await.unwrap_or(HistorySlice::Failed(Error::Stopped)),
+        Some(slice) => {
+            (&mut slice.read).await.unwrap_or((HistorySlice::Failed(Error::Stopped), None))
+        }
         None => std::future::pending().await,
     }
 }

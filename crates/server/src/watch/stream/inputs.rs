@@ -14,13 +14,14 @@ use tonic::Status;
 use super::WatchStream;
 use super::history::finished_slice;
 use super::progress::progress_tick;
+use crate::activity::budget::Hold;
 use crate::watch::WatchSource;
 use crate::watch::catch_up::HistorySlice;
 use crate::watch::hub::{Delivery, Subscription};
 
 /// What can happen to a stream.
 pub(super) enum StreamInput {
-    SliceRead(HistorySlice),
+    SliceRead(HistorySlice, Option<Hold>),
     MustEnd(Status),
     Request(Option<Result<WatchRequest, Status>>),
     ProgressTick,
@@ -79,8 +80,8 @@ where
     fn poll_rare_inputs(&mut self) -> Option<StreamInput> {
         let waker = Waker::from(Arc::clone(&self.rare_inputs));
         let context = &mut Context::from_waker(&waker);
-        if let Poll::Ready(slice) = pin!(finished_slice(&mut self.slice)).poll(context) {
-            return Some(StreamInput::SliceRead(slice));
+        if let Poll::Ready((slice, hold)) = pin!(finished_slice(&mut self.slice)).poll(context) {
+            return Some(StreamInput::SliceRead(slice, hold));
         }
         if let Poll::Ready(status) = self.end_signal.as_mut().poll(context) {
             return Some(StreamInput::MustEnd(status));

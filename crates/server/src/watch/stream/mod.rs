@@ -28,7 +28,8 @@ use self::inputs::{RareInputs, StreamInput};
 use self::progress::progress_timer;
 use super::hub::{Delivery, HubGone, HubHandle, Subscription};
 use super::watchers::{Interest, WatcherState, Watchers};
-use super::{WatchReply, WatchSource, WatcherKey};
+use super::{SharedRevision, WatchReply, WatchSource, WatcherKey};
+use crate::activity::budget::{Hold, Holder};
 use crate::activity::call::WatchGauges;
 
 /// The watch id in responses about the whole stream or about a watcher that was not created.
@@ -80,6 +81,11 @@ pub struct WatchStream<S: WatchSource, R> {
     /// Responses in order. Limited by what one step can add: a batch of deliveries or a read of
     /// history.
     ready: VecDeque<WatchReply>,
+    /// Counts the responses in `ready` that only this stream has.
+    ready_holds: Vec<Hold>,
+    /// Keeps those counted that it shares with other streams.
+    ready_revisions: Vec<Arc<SharedRevision>>,
+    holder: Arc<Holder>,
     progress_timer: Interval,
     rare_inputs: Arc<RareInputs>,
     state: StreamState,
@@ -124,6 +130,9 @@ where
             last_read_group: 0,
             slice: None,
             ready: VecDeque::new(),
+            ready_holds: Vec::new(),
+            ready_revisions: Vec::new(),
+            holder: Arc::default(),
             progress_timer: progress_timer(options.progress_interval),
             rare_inputs: Arc::default(),
             state: StreamState::Running,
@@ -136,6 +145,12 @@ where
     #[must_use]
     pub fn with_authorizer(mut self, authorizer: RangeAuthorizer) -> Self {
         self.authorizer = Some(authorizer);
+        self
+    }
+
+    /// Counts the memory of the stream for this connection.
+    pub(crate) fn counting_for(mut self, holder: Arc<Holder>) -> Self {
+        self.holder = holder;
         self
     }
 
@@ -175,6 +190,8 @@ where
                 return None;
             }
             self.gauges.ready_bytes.store(0, Relaxed);
+            self.ready_holds.clear();
+            self.ready_revisions.clear();
             self.start_slice();
             let input = self.next_input().await;
             if self.handle_input(input).await.is_err() {
@@ -189,7 +206,10 @@ where
 impl<S: WatchSource, R> WatchStream<S, R> {
     async fn handle_input(&mut self, input: StreamInput) -> Result<(), HubGone> {
         match input {
-            StreamInput::SliceRead(slice) => self.handle_slice(slice),
+            StreamInput::SliceRead(slice, hold) => {
+                self.ready_holds.extend(hold);
+                self.handle_slice(slice);
+            }
             StreamInput::MustEnd(status) => self.end(Err(status)),
             StreamInput::Request(Some(Ok(request))) => self.answer(request).await?,
             StreamInput::Request(Some(Err(status))) => self.end(Err(status)),

@@ -6,8 +6,13 @@ use kelson_api::etcdserverpb::watch_request::RequestUnion;
 use kelson_api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 
 use super::{NO_WATCH_ID, WatchStream};
+use crate::activity::budget::Use;
 use crate::watch::hub::{HubGone, ProgressOrigin};
+use crate::watch::watchers::CreateError;
 use crate::watch::{WatchReply, WatchSource, WatcherKey};
+
+/// Memory of a watcher in its stream and in the hub, beside its keys.
+const WATCHER_BYTES: usize = 512;
 
 impl<S: WatchSource, R> WatchStream<S, R> {
     pub(super) async fn answer(&mut self, request: WatchRequest) -> Result<(), HubGone> {
@@ -45,7 +50,7 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         let created = WatchResponse { header, created: true, ..Default::default() };
         let watcher_key = match forbidden {
             Some(error) => Err(denial(error)),
-            None => self.watchers.create(request, revision).map_err(|error| error.to_string()),
+            None => self.add_watcher(request, revision).map_err(|error| error.to_string()),
         };
         let watcher_key = match watcher_key {
             Ok(watcher_key) => watcher_key,
@@ -72,6 +77,23 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         } else {
             self.resume_watcher(watcher_key, revision);
         }
+    }
+
+    fn add_watcher(
+        &mut self,
+        request: &WatchCreateRequest,
+        revision: i64,
+    ) -> Result<WatcherKey, CreateError> {
+        let bytes = WATCHER_BYTES + request.key.len() + request.range_end.len();
+        let Some(hold) = self.holder.try_hold(Use::Stream, bytes) else {
+            self.holder.budget.refuse();
+            return Err(CreateError::TooMany);
+        };
+        let watcher_key = self.watchers.create(request, revision)?;
+        if let Some(watcher) = self.watchers.get_mut(watcher_key) {
+            watcher.hold = Some(hold);
+        }
+        Ok(watcher_key)
     }
 
     async fn cancel(&mut self, watch_id: i64) -> Result<(), HubGone> {

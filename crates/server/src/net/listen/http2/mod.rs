@@ -4,6 +4,9 @@
 
 mod calls;
 mod meter;
+#[cfg(test)]
+mod tests;
+mod turns;
 mod work;
 
 use std::future::Future;
@@ -11,40 +14,47 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::FutureExt;
 use http::Request;
 use kelson_http2::{ErrorCode, Event, Head, Limits};
 use prometheus::IntCounter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::{Sleep, sleep, sleep_until};
+use tonic::Status;
 use tonic::body::Body;
 
 use self::calls::{CallKey, Calls};
-use self::meter::Meter;
-use self::work::{Deadline, Work, deadline_exceeded};
+use self::meter::{CALL_BYTES, Meter};
+use self::work::{Deadline, Work, fields};
 use super::{ClientCommonName, HttpResponse, OverTls};
+use crate::activity::budget::Hold;
 use crate::activity::client::Remote;
 use crate::net::counted_call::CountedCall;
 use crate::net::direct::{
     self, BodySender, DirectMethod, DirectRequest, PartialMessage, RequestSource,
 };
-use crate::net::grpc_layer::GrpcService;
+use crate::net::grpc_layer::{GrpcService, deadline_exceeded};
+use crate::net::shutdown::Shutdown;
 
 /// Most bytes that are read at a time. All connections of a thread share the buffer.
 const READ_BYTES: usize = 64 * 1024;
 
-/// Turns of reading, running and writing before other tasks get the thread.
-const TURNS_MAX: usize = 8;
+/// Rounds of reading, running and writing before other tasks get the thread.
+const ROUNDS_MAX: usize = 8;
 
 /// While a client reads nothing and more bytes than this wait for it, its requests wait, too.
-const QUEUED_MAX: usize = 64 * 1024 * 1024;
+const QUEUED_MAX: usize = 16 * 1024 * 1024;
 
 /// How long a client that broke the protocol may take to read why its connection ends.
 pub(super) const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
+
+const TOO_MANY_REQUESTS: u16 = 429;
 
 /// The headers and the trailers of a successful gRPC response.
 const GRPC_HEAD: (&str, &str) = ("content-type", "application/grpc");
@@ -56,6 +66,8 @@ pub(super) const FREQUENT_FIELDS: &[(&str, &str)] = &[GRPC_HEAD, GRPC_OK];
 thread_local! {
     /// Empty while a connection of the thread uses it.
     static READ_BUFFER: std::cell::Cell<Vec<u8>> = const { std::cell::Cell::new(Vec::new()) };
+    /// The same for a piece of a response, on its way to the output.
+    static PIECE_BUFFER: std::cell::Cell<Vec<u8>> = const { std::cell::Cell::new(Vec::new()) };
 }
 
 /// The gRPC services; `None` until the member can serve clients.
@@ -128,8 +140,8 @@ pub(super) struct Http2Server<S, H> {
     woken: Vec<u32>,
     /// Received bytes of a frame that is not complete.
     rest: Vec<u8>,
-    /// Messages on their way to the output; empty between two calls.
-    messages: Vec<u8>,
+    /// Set once the member stops.
+    shutdown: Option<Shutdown>,
     timer: Option<Pin<Box<Sleep>>>,
     is_blocked: bool,
     has_written: bool,
@@ -164,7 +176,7 @@ where
             calls: Calls::new(),
             woken: Vec::new(),
             rest: Vec::new(),
-            messages: Vec::new(),
+            shutdown: None,
             timer: None,
             is_blocked: false,
             has_written: false,
@@ -175,14 +187,15 @@ where
     }
 
     /// Answers the open requests and accepts no others. The connection then ends.
-    pub(super) fn shut_down(&mut self) {
+    pub(super) fn shut_down(&mut self, shutdown: Shutdown) {
+        self.shutdown = Some(shutdown);
         self.connection.shut_down();
     }
 
-    /// Gives back the stream of a connection that has ended, if the client still has to read the
-    /// reason.
-    pub(super) fn into_told(self) -> Option<S> {
-        matches!(self.end, Some(End::Told)).then_some(self.stream)
+    /// Gives back the stream of a connection that has ended, if the client may still have to read
+    /// something, and whether that is why it broke the protocol.
+    pub(super) fn into_unread(self) -> Option<(S, bool)> {
+        (!matches!(self.end, Some(End::Gone))).then_some((self.stream, self.end.is_some()))
     }
 
     /// Whether requests wait because the client reads nothing. The socket then wakes this task once it
@@ -235,9 +248,14 @@ where
     fn handle(&mut self, event: Event<'_, Slot>) {
         match event {
             Event::Request { stream, head, is_end } => {
-                match (self.is_serving(), DirectMethod::of(&head)) {
-                    (true, Some(method)) if !is_end => self.begin(stream, method, head),
-                    _ => self.serve(stream, &head, is_end),
+                let is_serving = self.is_serving();
+                let hold = match self.meter.admit(&self.connection, &head) {
+                    Ok(hold) => hold,
+                    Err(status) => return self.refuse(stream, &head, status),
+                };
+                match (is_serving, DirectMethod::of(&head)) {
+                    (true, Some(method)) if !is_end => self.begin(stream, method, head, hold),
+                    _ => self.serve(stream, &head, is_end, hold),
                 }
             }
             Event::Data { stream, bytes, is_end } => self.data(stream, bytes, is_end),
@@ -249,16 +267,32 @@ where
         }
     }
 
+    /// Refuses a call that has not begun.
+    fn refuse(&mut self, stream: u32, head: &Head, status: Status) {
+        let is_grpc =
+            head.get("content-type").is_some_and(|it| it.starts_with(b"application/grpc"));
+        let Some(grpc) = self.grpc.as_ref().filter(|_| is_grpc) else {
+            return self.connection.send_head(stream, TOO_MANY_REQUESTS, &[], true);
+        };
+        let call = grpc.activity().begin(&self.client.remote, |name| Some(&head.get(name)?[..]));
+        if let Some(mut counted) = grpc.count(&String::from_utf8_lossy(&head.path), call) {
+            counted.finish(Some(&status));
+        }
+        self.connection.send_head(stream, 200, &fields(status.into_http::<()>().headers()), true);
+    }
+
     /// Whether the gRPC services can be called directly.
     fn is_serving(&mut self) -> bool {
         if let (None, Some(source)) = (&self.grpc, &self.grpc_source) {
             self.grpc = source.borrow().clone();
-            self.meter.activity = self.grpc.as_ref().map(|grpc| Arc::clone(grpc.activity()));
+            self.grpc
+                .iter()
+                .for_each(|grpc| self.meter.begin(grpc.activity(), &self.client.remote));
         }
         self.grpc.is_some()
     }
 
-    fn begin(&mut self, stream: u32, method: DirectMethod, head: Arc<Head>) {
+    fn begin(&mut self, stream: u32, method: DirectMethod, head: Arc<Head>, hold: Option<Hold>) {
         let Some(grpc) = &self.grpc else { return };
         let (kind, counter) = match method.is_stream() {
             true => ("stream", &mut self.client_counters[1]),
@@ -274,7 +308,11 @@ where
         }
         let call = grpc.activity().begin(&self.client.remote, |name| Some(&head.get(name)?[..]));
         let Some(counted) = grpc.count(&String::from_utf8_lossy(&head.path), call) else { return };
+        if hold.is_some() {
+            counted.call.notes().headers = hold;
+        }
         if !method.is_stream() {
+            counted.call.takes_pieces.store(true, Relaxed);
             let message = PartialMessage::default();
             if let Some(slot) = self.connection.slot(stream) {
                 *slot = Slot::Direct(Box::new(ArrivingCall { method, head, counted, message }));
@@ -286,7 +324,11 @@ where
         if let Some(slot) = self.connection.slot(stream) {
             *slot = Slot::Running { call, body: Some(sender) };
         }
-        let input = RequestSource { body, received: counted.received_counter() };
+        let input = RequestSource {
+            body,
+            received: counted.received_counter(),
+            call: Arc::clone(&counted.call),
+        };
         let common_name = self.client.common_name.as_ref().map(|name| &*name.0);
         let request =
             DirectRequest { method, head: &head, common_name, call: &counted.call, input };
@@ -296,6 +338,9 @@ where
     }
 
     fn data(&mut self, stream: u32, bytes: &[u8], is_end: bool) {
+        if !bytes.is_empty() {
+            self.meter.note_progress();
+        }
         let Some(slot) = self.connection.slot(stream) else { return };
         let arriving = match slot {
             Slot::Idle => return self.connection.consume(stream, bytes.len()),
@@ -307,9 +352,16 @@ where
         let service = grpc.direct();
         arriving.counted.received_bytes(bytes.len());
         let message = arriving.message.add(bytes, is_end, service.message_bytes_max());
-        let message = match message {
-            Some(message) => message,
-            None => return self.connection.consume(stream, bytes.len()),
+        let memory = arriving.message.memory();
+        // The connection counts each call as if it had a short message.
+        let held = match memory > CALL_BYTES {
+            true => arriving.counted.call.hold_request(memory),
+            false => Ok(()),
+        };
+        let message = match (held, message) {
+            (Err(status), _) => Err(status),
+            (Ok(()), Some(message)) => message,
+            (Ok(()), None) => return self.connection.consume(stream, bytes.len()),
         };
         let Slot::Direct(arrived) = std::mem::take(slot) else { return };
         let ArrivingCall { method, head, counted, .. } = *arrived;
@@ -337,7 +389,7 @@ where
     }
 
     /// Passes a request to the handler of the listener.
-    fn serve(&mut self, stream: u32, head: &Head, is_end: bool) {
+    fn serve(&mut self, stream: u32, head: &Head, is_end: bool, hold: Option<Hold>) {
         let Ok(request) = head.to_request() else {
             self.connection.reset(stream, ErrorCode::ProtocolError);
             return;
@@ -352,25 +404,27 @@ where
         let mut request = request.map(|()| body);
         self.client.describe(request.extensions_mut());
         let is_head = request.method() == http::Method::HEAD;
-        let response = Box::pin((self.handler)(request));
+        let response = Box::pin((self.handler)(request).inspect(move |_| drop(hold)));
         if let Some(slot) = self.connection.slot(stream) {
             *slot = Slot::Running { call, body: sender };
         }
-        self.run(call, stream, Work::Response { response, is_head });
+        self.run(call, stream, Work::Response { response, is_head, deadline: Deadline::of(head) });
     }
 
     /// Polls a call, and keeps what is left of it.
     fn run(&mut self, call: CallKey, stream: u32, work: Work) {
         let waker = self.calls.waker(call);
         let mut context = Context::from_waker(&waker);
-        let (connection, messages) = (&mut self.connection, &mut self.messages);
+        let (connection, meter, mut piece) =
+            (&mut self.connection, &mut self.meter, PIECE_BUFFER.take());
         let polled =
-            AssertUnwindSafe(|| work.poll(connection, stream, &mut context, messages, &self.meter));
+            AssertUnwindSafe(|| work.poll(connection, stream, &mut context, &mut piece, meter));
         // The panic hook has logged the reason.
         let left = catch_unwind(polled).unwrap_or_else(|_| {
             self.connection.reset(stream, ErrorCode::InternalError);
             None
         });
+        PIECE_BUFFER.set(piece);
         let slot = self.connection.slot(stream);
         let Some(left) = left else {
             if let Some(slot) = slot {
@@ -470,7 +524,7 @@ where
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         let this = self.get_mut();
-        for _ in 0..TURNS_MAX {
+        for _ in 0..ROUNDS_MAX {
             let now = Instant::now();
             if !this.check_silence(context, now) {
                 this.end = Some(End::Gone);
@@ -479,7 +533,6 @@ where
             let has_read =
                 this.end.is_none() && !was_backed_up && this.poll_read(context, now).is_ready();
             let has_run = this.end.is_none() && this.run_woken();
-            let has_sent = this.connection.queued() > 0;
             let is_written = match this.poll_write(context) {
                 Poll::Ready(Ok(())) => true,
                 Poll::Ready(Err(_)) => {
@@ -488,7 +541,10 @@ where
                 }
                 Poll::Pending => false,
             };
-            this.meter.note_turn(this.connection.queued(), has_read || has_sent, now);
+            if this.meter.note_round(&this.connection, has_read, now) {
+                this.shutdown.iter().for_each(Shutdown::note_traffic);
+            }
+            this.meter.turns.poll_pause(context);
             if matches!(this.end, Some(End::Gone)) {
                 return Poll::Ready(());
             }

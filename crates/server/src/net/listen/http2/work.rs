@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, header};
 use hyper::body::{Body as _, Frame};
@@ -16,13 +17,11 @@ use tonic::body::Body;
 
 use super::meter::{Meter, Turn};
 use super::{GRPC_HEAD, GRPC_OK, Slot};
-use crate::activity::budget::LARGE;
+use crate::activity::budget::{LARGE, PIECE};
 use crate::activity::call::Call;
 use crate::net::counted_call::CountedCall;
-use crate::net::direct::{
-    DirectFuture, DirectReply, LargeReply, OpenFuture, Progress, ReplyStream,
-};
-use crate::net::grpc_layer::timeout_in;
+use crate::net::direct::{DirectFuture, DirectReply, OpenFuture, Pieces, Progress, ReplyStream};
+use crate::net::grpc_layer::{deadline_exceeded, timeout_in};
 use crate::net::listen::HttpResponse;
 
 const HEAD: Fields<'_> = &[field(GRPC_HEAD)];
@@ -34,12 +33,44 @@ const fn field(field: (&'static str, &'static str)) -> (&'static [u8], &'static 
 
 /// What is left of a running call.
 pub(super) enum Work {
-    Direct { reply: DirectFuture, counted: CountedCall, deadline: Option<Deadline> },
-    Open { opening: OpenFuture, counted: CountedCall, deadline: Option<Deadline> },
-    Stream { replies: Box<dyn ReplyStream>, counted: CountedCall },
-    Response { response: BoxFuture<'static, HttpResponse>, is_head: bool },
-    Large { reply: Box<LargeReply>, counted: CountedCall },
-    Body(Body, Option<Arc<Call>>),
+    Direct {
+        reply: DirectFuture,
+        counted: CountedCall,
+        deadline: Option<Deadline>,
+    },
+    Open {
+        opening: OpenFuture,
+        counted: CountedCall,
+        deadline: Option<Deadline>,
+    },
+    Stream {
+        replies: Box<dyn ReplyStream>,
+        counted: CountedCall,
+        deadline: Option<Deadline>,
+    },
+    Response {
+        response: BoxFuture<'static, HttpResponse>,
+        is_head: bool,
+        deadline: Option<Deadline>,
+    },
+    Pieces {
+        pieces: Box<Pieces>,
+        is_large: bool,
+        counted: CountedCall,
+        deadline: Option<Deadline>,
+    },
+    Body(Box<SentBody>),
+}
+
+/// The response of a call that takes the way through all layers.
+pub(super) struct SentBody {
+    body: Body,
+    call: Option<Arc<Call>>,
+    /// What is left of its last frame.
+    rest: Bytes,
+    is_large: bool,
+    /// The body ends by itself at the deadline, but only if it is asked for more.
+    deadline: Option<Deadline>,
 }
 
 /// When a call ends without an answer. The timer starts only if the call has to wait.
@@ -68,7 +99,7 @@ impl Work {
         stream: u32,
         context: &mut Context<'_>,
         messages: &mut Vec<u8>,
-        meter: &Meter,
+        meter: &mut Meter,
     ) -> Option<Self> {
         loop {
             self = match self {
@@ -80,23 +111,44 @@ impl Work {
                         }
                         Poll::Pending => return Some(Self::Direct { reply, counted, deadline }),
                     };
-                    answer(connection, stream, counted, result, meter)?
+                    answer(connection, stream, counted, deadline, result)?
                 }
-                Self::Large { mut reply, mut counted } => {
-                    match meter.turn(connection, stream, Some(&counted.call), context.waker()) {
-                        Turn::Send => {}
-                        Turn::Wait => return Some(Self::Large { reply, counted }),
-                        Turn::End => return None,
-                    }
-                    match reply.poll_piece(&counted.call.client.share, context) {
-                        Poll::Pending => return Some(Self::Large { reply, counted }),
-                        Poll::Ready(Some(piece)) => connection.send_data(stream, piece),
-                        Poll::Ready(None) => {
-                            end_stream(connection, stream, &mut counted, Ok(()));
+                Self::Pieces { mut pieces, is_large, mut counted, mut deadline } => {
+                    loop {
+                        let may_send = match meter.turn(
+                            connection,
+                            stream,
+                            Some(&counted.call),
+                            context.waker(),
+                        ) {
+                            Turn::Send => !is_large || meter.turns.allow_piece(context.waker()),
+                            Turn::Wait => false,
+                            Turn::End => return None,
+                        };
+                        messages.clear();
+                        let piece = if may_send {
+                            pieces.poll_piece(context, messages)
+                        } else {
+                            Poll::Pending
+                        };
+                        let Poll::Ready(result) = piece else { break };
+                        if result.is_ok() {
+                            counted.sent(0, messages.len());
+                            connection.send_slice(stream, messages);
+                        }
+                        if is_large {
+                            counted.call.client.share.count_sent(messages.len());
+                        }
+                        if result.is_err() || pieces.left() == 0 {
+                            end_stream(connection, stream, &mut counted, result);
                             return None;
                         }
                     }
-                    Self::Large { reply, counted }
+                    if has_passed(&mut deadline, context) {
+                        end_late(connection, stream, &mut counted);
+                        return None;
+                    }
+                    return Some(Self::Pieces { pieces, is_large, counted, deadline });
                 }
                 Self::Open { mut opening, mut counted, mut deadline } => {
                     let opened = match opening.as_mut().poll(context) {
@@ -109,7 +161,7 @@ impl Work {
                     match opened {
                         Ok(replies) => {
                             connection.send_head(stream, 200, HEAD, false);
-                            Self::Stream { replies, counted }
+                            Self::Stream { replies, counted, deadline }
                         }
                         Err(status) => {
                             send_error(connection, stream, &mut counted, status);
@@ -117,45 +169,76 @@ impl Work {
                         }
                     }
                 }
-                Self::Stream { mut replies, mut counted } => {
-                    match meter.turn(connection, stream, Some(&counted.call), context.waker()) {
-                        Turn::Send => {}
-                        Turn::Wait => return Some(Self::Stream { replies, counted }),
-                        Turn::End => return None,
-                    }
-                    messages.clear();
-                    let (number, progress) = replies.write(context, messages);
-                    if number > 0 {
-                        counted.sent(number, messages.len());
-                        connection.send_slice(stream, messages);
-                    }
-                    match progress {
-                        Progress::Ready => Self::Stream { replies, counted },
-                        Progress::Waiting => return Some(Self::Stream { replies, counted }),
-                        Progress::Ended(result) => {
-                            end_stream(connection, stream, &mut counted, result);
-                            return None;
+                Self::Stream { mut replies, mut counted, mut deadline } => {
+                    loop {
+                        match meter.turn(connection, stream, Some(&counted.call), context.waker()) {
+                            Turn::Send => {}
+                            Turn::Wait => break,
+                            Turn::End => return None,
+                        }
+                        messages.clear();
+                        let (number, progress) = replies.write(context, messages);
+                        if !messages.is_empty() {
+                            counted.sent(number, messages.len());
+                            connection.send_slice(stream, messages);
+                        }
+                        match progress {
+                            Progress::Ready => {}
+                            Progress::Waiting => break,
+                            Progress::Ended(result) => {
+                                end_stream(connection, stream, &mut counted, result);
+                                return None;
+                            }
                         }
                     }
+                    if has_passed(&mut deadline, context) {
+                        end_late(connection, stream, &mut counted);
+                        return None;
+                    }
+                    return Some(Self::Stream { replies, counted, deadline });
                 }
-                Self::Response { mut response, is_head } => {
+                Self::Response { mut response, is_head, deadline } => {
                     let Poll::Ready(response) = response.as_mut().poll(context) else {
-                        return Some(Self::Response { response, is_head });
+                        return Some(Self::Response { response, is_head, deadline });
                     };
                     let call = response.extensions().get().cloned();
-                    Self::Body(send_head(connection, stream, response, is_head)?, call)
+                    let body = send_head(connection, stream, response, is_head)?;
+                    Self::Body(Box::new(SentBody {
+                        body,
+                        call,
+                        rest: Bytes::new(),
+                        is_large: false,
+                        deadline,
+                    }))
                 }
-                Self::Body(mut body, call) => {
-                    let sent = match meter.turn(connection, stream, call.as_ref(), context.waker())
-                    {
-                        Turn::Send => send_frame(connection, stream, &mut body, context),
-                        Turn::Wait => Poll::Pending,
+                Self::Body(mut sent) => {
+                    match meter.turn(connection, stream, sent.call.as_ref(), context.waker()) {
+                        Turn::Send => {}
+                        Turn::Wait if has_passed(&mut sent.deadline, context) => {
+                            connection.reset(stream, ErrorCode::Cancel);
+                            return None;
+                        }
+                        Turn::Wait => return Some(Self::Body(sent)),
                         Turn::End => return None,
-                    };
-                    match sent {
-                        Poll::Pending => return Some(Self::Body(body, call)),
-                        Poll::Ready(has_more) => has_more.then_some(Self::Body(body, call))?,
                     }
+                    if sent.rest.is_empty() {
+                        let Poll::Ready(data) =
+                            next_data(connection, stream, &mut sent.body, context)
+                        else {
+                            return Some(Self::Body(sent));
+                        };
+                        sent.rest = data?;
+                        sent.is_large = sent.rest.len() >= LARGE;
+                        if let Some(call) = sent.call.as_ref().filter(|_| sent.is_large) {
+                            call.client.share.count_sent(sent.rest.len());
+                        }
+                    }
+                    if sent.is_large && !meter.turns.allow_piece(context.waker()) {
+                        return Some(Self::Body(sent));
+                    }
+                    let piece = sent.rest.split_to(sent.rest.len().min(PIECE));
+                    connection.send_slice(stream, &piece);
+                    Self::Body(sent)
                 }
             }
         }
@@ -173,41 +256,50 @@ fn has_passed(deadline: &mut Option<Deadline>, context: &mut Context<'_>) -> boo
     }
 }
 
-pub(super) fn deadline_exceeded() -> Status {
-    Status::deadline_exceeded("context deadline exceeded")
+/// Ends a response that has begun, at its deadline.
+fn end_late(connection: &mut Connection<Slot>, stream: u32, counted: &mut CountedCall) {
+    if connection.queued_on(stream) == 0 {
+        return end_stream(connection, stream, counted, Err(deadline_exceeded()));
+    }
+    // Trailers would wait behind what the client does not take.
+    counted.finish(Some(&deadline_exceeded()));
+    connection.reset(stream, ErrorCode::Cancel);
 }
 
-/// Sends the answer of a direct call. Returns what is left to do for a large one.
+/// Sends the answer of a direct call. Returns what is left to do for a long one.
 fn answer(
     connection: &mut Connection<Slot>,
     stream: u32,
     mut counted: CountedCall,
+    deadline: Option<Deadline>,
     result: Result<DirectReply, Status>,
-    meter: &Meter,
 ) -> Option<Work> {
-    let result = result.and_then(|reply| {
-        if matches!(reply, DirectReply::Range(_)) {
-            meter.admit_read(connection.queued())?;
-        }
-        Ok((reply.len()?, reply))
-    });
-    match result {
-        Ok((len, reply)) => {
+    let listed = std::mem::take(&mut counted.call.notes().listed);
+    let pieces = match result.map(|reply| (reply.len(), reply)) {
+        Ok((len, reply)) if len <= PIECE && listed.is_empty() => {
             counted.sent(1, len);
-            if len >= LARGE {
-                connection.send_head(stream, 200, HEAD, false);
-                return Some(Work::Large { reply: Box::new(LargeReply::new(reply, len)), counted });
-            }
             counted.finish(None);
             connection.respond(stream, HEAD, len, |out| reply.write(out), OK);
+            return None;
         }
-        Err(status) => send_error(connection, stream, &mut counted, status),
+        long => long.and_then(|(_, reply)| Pieces::new(reply, listed)),
+    };
+    match pieces {
+        Ok(pieces) => {
+            let is_large = pieces.left() >= LARGE || counted.call.notes().pinned.is_some();
+            counted.sent(1, 0);
+            connection.send_head(stream, 200, HEAD, false);
+            Some(Work::Pieces { pieces: Box::new(pieces), is_large, counted, deadline })
+        }
+        Err(status) => {
+            send_error(connection, stream, &mut counted, status);
+            None
+        }
     }
-    None
 }
 
 /// Sends a response that consists of an error only.
-fn send_error(
+pub(super) fn send_error(
     connection: &mut Connection<Slot>,
     stream: u32,
     counted: &mut CountedCall,
@@ -261,27 +353,24 @@ fn send_head(
     (!is_end).then_some(body)
 }
 
-/// Sends the next frame of a body. Returns whether more may follow.
-fn send_frame(
+/// The next bytes of a body. At its end, it ends the stream instead.
+fn next_data(
     connection: &mut Connection<Slot>,
     stream: u32,
     body: &mut Body,
     context: &mut Context<'_>,
-) -> Poll<bool> {
+) -> Poll<Option<Bytes>> {
     match ready!(Pin::new(body).poll_frame(context)).map(|frame| frame.map(Frame::into_data)) {
-        Some(Ok(Ok(data))) => {
-            connection.send_data(stream, data);
-            return Poll::Ready(true);
-        }
+        Some(Ok(Ok(data))) => return Poll::Ready(Some(data)),
         Some(Ok(Err(frame))) => {
             connection.send_end(stream, &fields(&frame.into_trailers().unwrap_or_default()))
         }
         Some(Err(_)) => drop(connection.reset(stream, ErrorCode::InternalError)),
         None => connection.send_end(stream, &[]),
     }
-    Poll::Ready(false)
+    Poll::Ready(None)
 }
 
-fn fields(headers: &HeaderMap) -> Vec<(&[u8], &[u8])> {
+pub(super) fn fields(headers: &HeaderMap) -> Vec<(&[u8], &[u8])> {
     headers.iter().map(|(name, value)| (name.as_str().as_bytes(), value.as_bytes())).collect()
 }

@@ -1,0 +1,247 @@
+//! Encodes a response piece by piece, as its client takes it. Values are copied only into the piece
+//! that carries them, and listed keys are read only then.
+
+use std::collections::VecDeque;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes};
+use futures::StreamExt;
+use kelson_api::Message;
+use kelson_api::etcdserverpb::response_op::Response;
+use kelson_api::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse, TxnResponse};
+use kelson_api::mvccpb::KeyValue;
+use prost::encoding::{WireType, encode_key, encode_varint, message};
+use tonic::Status;
+
+use super::{DirectReply, message_header};
+use crate::activity::budget::PIECE;
+use crate::activity::call::Listed;
+
+// Field numbers.
+const RANGE_KVS: u32 = 2;
+const PUT_PREV_KV: u32 = 2;
+const DELETION_PREV_KVS: u32 = 3;
+const TXN_RESPONSES: u32 = 3;
+const KV_VALUE: u32 = 5;
+
+/// What is left of a message.
+#[derive(Default)]
+pub(crate) struct Pieces {
+    parts: VecDeque<Part>,
+    /// Their length.
+    left: usize,
+}
+
+enum Part {
+    Encoded(Bytes),
+    /// The number of a repeated field, and its items.
+    Keys(u32, std::vec::IntoIter<KeyValue>),
+    Listed(Listed),
+}
+
+impl Pieces {
+    /// The reply with its header. `listed` has the keys that its ranges lack.
+    pub(crate) fn new(reply: DirectReply, listed: Vec<Option<Listed>>) -> Result<Self, Status> {
+        let response = match reply {
+            DirectReply::Range(reply) => Response::ResponseRange(reply),
+            DirectReply::Put(reply) => Response::ResponsePut(reply),
+            DirectReply::DeleteRange(reply) => Response::ResponseDeleteRange(reply),
+            DirectReply::Txn(reply) => Response::ResponseTxn(reply),
+        };
+        let (_, message) = Self::of(response, &mut listed.into_iter());
+        Ok(Self::default().bytes(message_header(message.left)?.to_vec()).then(message))
+    }
+
+    /// Bytes that are still to come.
+    pub(crate) fn left(&self) -> usize {
+        self.left
+    }
+
+    /// Also returns the number of the response's field in a `ResponseOp`.
+    fn of(response: Response, listed: &mut impl Iterator<Item = Option<Listed>>) -> (u32, Self) {
+        match response {
+            Response::ResponseRange(RangeResponse { header, kvs, more, count }) => {
+                let mut all = Self::fields(&RangeResponse { header, ..Default::default() })
+                    .keys(RANGE_KVS, kvs);
+                if let Some(listed) = listed.next().flatten() {
+                    all.left += listed.len;
+                    all.parts.push_back(Part::Listed(listed));
+                }
+                (1, all.then(Self::fields(&RangeResponse { more, count, ..Default::default() })))
+            }
+            Response::ResponsePut(PutResponse { header, prev_kv }) => {
+                let first = Self::fields(&PutResponse { header, prev_kv: None });
+                (2, first.keys(PUT_PREV_KV, Vec::from_iter(prev_kv)))
+            }
+            Response::ResponseDeleteRange(DeleteRangeResponse { header, deleted, prev_kvs }) => {
+                let first = DeleteRangeResponse { header, deleted, prev_kvs: Vec::new() };
+                (3, Self::fields(&first).keys(DELETION_PREV_KVS, prev_kvs))
+            }
+            Response::ResponseTxn(TxnResponse { header, succeeded, responses }) => {
+                let mut all =
+                    Self::fields(&TxnResponse { header, succeeded, responses: Vec::new() });
+                for operation in responses {
+                    let inner = operation.response.map(|response| Self::of(response, listed));
+                    let inner = inner.map(|(field, inner)| Self::default().nest(field, inner));
+                    all = all.nest(TXN_RESPONSES, inner.unwrap_or_default());
+                }
+                (4, all)
+            }
+        }
+    }
+
+    fn fields(message: &impl Message) -> Self {
+        Self::default().bytes(message.encode_to_vec())
+    }
+
+    fn bytes(mut self, bytes: Vec<u8>) -> Self {
+        self.left += bytes.len();
+        self.parts.push_back(Part::Encoded(bytes.into()));
+        self
+    }
+
+    fn keys(mut self, field: u32, kvs: Vec<KeyValue>) -> Self {
+        self.left += message::encoded_len_repeated(field, &kvs);
+        self.parts.push_back(Part::Keys(field, kvs.into_iter()));
+        self
+    }
+
+    fn then(mut self, mut next: Self) -> Self {
+        self.left += next.left;
+        self.parts.append(&mut next.parts);
+        self
+    }
+
+    fn nest(self, field: u32, inner: Self) -> Self {
+        let mut start = Vec::new();
+        put_start(&mut start, field, inner.left);
+        self.bytes(start).then(inner)
+    }
+
+    /// Appends the next piece to `out`, which is empty. It may have no bytes, although more follow.
+    pub(crate) fn poll_piece(
+        &mut self,
+        context: &mut Context<'_>,
+        out: &mut Vec<u8>,
+    ) -> Poll<Result<(), Status>> {
+        let mut has_read = false;
+        while out.len() < PIECE {
+            match self.parts.front_mut() {
+                None => break,
+                Some(Part::Encoded(bytes)) if !bytes.is_empty() => {
+                    let len = bytes.len().min(PIECE - out.len());
+                    out.extend_from_slice(&bytes[..len]);
+                    bytes.advance(len);
+                }
+                Some(Part::Keys(field, kvs)) if kvs.len() > 0 => {
+                    let (field, kv) = (*field, kvs.next().expect("there is one"));
+                    self.put_key(field, kv, out);
+                }
+                // One read for each piece, because a range of deleted keys gives no bytes.
+                Some(Part::Listed(_)) if has_read || !out.is_empty() => break,
+                Some(Part::Listed(listed)) => {
+                    match ready!(listed.chunks.poll_next_unpin(context)) {
+                        Some(kvs) => {
+                            self.parts.push_front(Part::Keys(RANGE_KVS, kvs?.into_iter()));
+                            has_read = true;
+                        }
+                        None => drop(self.parts.pop_front()),
+                    }
+                }
+                Some(_) => drop(self.parts.pop_front()),
+            }
+        }
+        let left =
+            self.left.checked_sub(out.len()).filter(|left| *left == 0 || !self.parts.is_empty());
+        self.left =
+            left.ok_or_else(|| Status::internal("a range has changed while it was sent"))?;
+        Poll::Ready(Ok(()))
+    }
+
+    /// Encodes a key, and leaves a long value for the next pieces.
+    fn put_key(&mut self, field: u32, kv: KeyValue, out: &mut Vec<u8>) {
+        if kv.value.len() < PIECE {
+            return message::encode(field, &kv, out);
+        }
+        put_start(out, field, kv.encoded_len());
+        let last = KeyValue { lease: kv.lease, ..Default::default() }.encode_to_vec();
+        let first = KeyValue { value: Bytes::new(), lease: 0, ..kv };
+        first.encode(out).expect("a vector grows as needed");
+        put_start(out, KV_VALUE, kv.value.len());
+        self.parts.push_front(Part::Encoded(last.into()));
+        self.parts.push_front(Part::Encoded(kv.value));
+    }
+}
+
+/// Appends what comes before the `len` bytes of a field.
+fn put_start(out: &mut Vec<u8>, field: u32, len: usize) {
+    encode_key(field, WireType::LengthDelimited, out);
+    encode_varint(len as u64, out);
+}
+
+#[cfg(test)]
+mod tests {
+    use fastrand::Rng;
+    use kelson_api::etcdserverpb::{ResponseHeader, ResponseOp};
+
+    use super::*;
+
+    fn keys(random: &mut Rng, most: usize) -> Vec<KeyValue> {
+        let count = random.usize(..=most);
+        let kv = |_| {
+            let bits = random.u32(..19);
+            let value = vec![random.u8(..); random.usize(..1 << bits)].into();
+            KeyValue {
+                key: "k".into(),
+                value,
+                lease: random.i64(-1..2),
+                version: 1,
+                ..Default::default()
+            }
+        };
+        (0..count).map(kv).collect()
+    }
+
+    fn txn(random: &mut Rng, depth: u32) -> TxnResponse {
+        let header = Some(ResponseHeader { revision: random.i64(..), ..Default::default() });
+        let (count, succeeded) = (random.u32(..5), random.bool());
+        let response = |_| match random.u32(..4 + depth.min(1)) {
+            0 => None,
+            1 => {
+                Some(Response::ResponsePut(PutResponse { header, prev_kv: keys(random, 1).pop() }))
+            }
+            2 => Some(Response::ResponseRange(RangeResponse {
+                header,
+                kvs: keys(random, 20),
+                more: succeeded,
+                count: 7,
+            })),
+            3 => Some(Response::ResponseDeleteRange(DeleteRangeResponse {
+                header,
+                deleted: 3,
+                prev_kvs: keys(random, 5),
+            })),
+            _ => Some(Response::ResponseTxn(txn(random, depth - 1))),
+        };
+        let responses = (0..count).map(response).map(|response| ResponseOp { response }).collect();
+        TxnResponse { header, succeeded, responses }
+    }
+
+    #[test]
+    fn the_pieces_are_the_bytes_of_the_whole() {
+        let mut context = Context::from_waker(std::task::Waker::noop());
+        for seed in 0..200 {
+            let reply = DirectReply::Txn(txn(&mut Rng::with_seed(seed), 3));
+            let (mut whole, mut sent) = (Vec::new(), Vec::new());
+            reply.write(&mut whole);
+            let mut pieces = Pieces::new(reply, Vec::new()).expect("not too long");
+            while pieces.left() > 0 {
+                let mut piece = Vec::new();
+                assert!(matches!(pieces.poll_piece(&mut context, &mut piece), Poll::Ready(Ok(()))));
+                assert!(piece.len() < 2 * PIECE + 100, "seed {seed}");
+                sent.extend(piece);
+            }
+            assert!(sent == whole, "seed {seed}");
+        }
+    }
+}

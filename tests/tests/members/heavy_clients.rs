@@ -1,0 +1,260 @@
+//! Clients that ask for much, read slowly or not at all, on a member with little memory. Their memory
+//! has a bound, and nobody else is held up.
+
+use std::any::Any;
+use std::io::Write;
+use std::net::TcpStream;
+
+use kelson_api::{Message, etcdserverpb as pb};
+use kelson_http2::frame::{ErrorCode, flag, kind, put_number, setting};
+use kelson_testkit::eventually;
+use kelson_testkit::member::Member;
+use kelson_tests::frames::{RawClient, call_often, head, put};
+use kelson_tests::metrics::{memory, metrics};
+use kelson_tests::programs::kelson_binary;
+use kelson_tests::run;
+use kelson_tests::tools;
+use kelson_tests::watch::all_from;
+use pb::kv_client::KvClient;
+use pb::range_request::SortOrder;
+use pb::request_op::Request;
+use rustix::process::Signal;
+
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const TXN: &str = "/etcdserverpb.KV/Txn";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+/// What docs/LIMITS.md promises with this memory limit.
+const FLAGS: [&str; 2] = ["--memory-limit=512MiB", "--bcrypt-cost=4"];
+const BOUND: u64 = 192 << 20;
+const KEYS: usize = 20;
+const VALUE: usize = 500_000;
+
+fn fill(server: &Member, byte: u8) {
+    run(async {
+        let mut client = KvClient::connect(server.endpoint()).await.expect("a connection");
+        for key in 0..KEYS {
+            let (key, value) = (format!("k{key}").into(), vec![byte; VALUE].into());
+            client.put(pb::PutRequest { key, value, ..Default::default() }).await.expect("a put");
+        }
+    });
+}
+
+fn start() -> Member {
+    let server = Member::start(&kelson_binary(), &FLAGS.map(str::to_owned));
+    fill(&server, b'v');
+    server
+}
+
+fn kelson(server: &Member, line: &str) -> String {
+    let endpoint = format!("--endpoints={}", server.endpoint());
+    let flags = [&endpoint, "--dial-timeout=1m", "--command-timeout=1m"];
+    tools::run(&kelson_binary(), line.split(' ').chain(flags)).ok()
+}
+
+fn list() -> pb::RangeRequest {
+    pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
+}
+
+fn txn(request: Request) -> pb::TxnRequest {
+    pb::TxnRequest { success: vec![pb::RequestOp { request: Some(request) }], ..Default::default() }
+}
+
+/// Begins calls whose clients accept nothing, with further headers and these bytes of a body.
+fn begin(
+    server: &Member,
+    count: u32,
+    path: &str,
+    fields: &[(&str, &str)],
+    body: &[u8],
+    is_end: bool,
+) -> RawClient {
+    let mut client = RawClient::connect(server, &[(setting::INITIAL_WINDOW_SIZE, 0)]);
+    let mut frames = Vec::new();
+    for stream in (0..count).map(|call| 2 * call + 1) {
+        put(&mut frames, kind::HEADERS, flag::END_HEADERS, stream, &head(path, fields));
+        body.chunks(16_384).for_each(|part| put(&mut frames, kind::DATA, 0, stream, part));
+        if is_end {
+            put(&mut frames, kind::DATA, flag::END_STREAM, stream, &[]);
+        }
+    }
+    assert!(client.send(&frames));
+    client
+}
+
+fn framed(message: &impl Message) -> Vec<u8> {
+    let len = u32::try_from(message.encoded_len()).expect("a short message");
+    [&[0][..], &len.to_be_bytes(), &message.encode_to_vec()].concat()
+}
+
+/// Opens the windows, and reads the body of the first call to its end.
+fn read_first(client: &mut RawClient) -> Vec<u8> {
+    let (mut frames, mut body) = (Vec::new(), Vec::new());
+    [0, 1]
+        .into_iter()
+        .for_each(|stream| put_number(&mut frames, kind::WINDOW_UPDATE, stream, 1 << 30));
+    assert!(client.send(&frames));
+    loop {
+        let (header, payload) = client.read().expect("the whole response");
+        assert_ne!(header.kind, kind::RST_STREAM);
+        if header.kind == kind::DATA && header.stream == 1 {
+            body.extend(payload);
+        } else if header.stream == 1 && header.has(flag::END_STREAM) {
+            return body;
+        }
+    }
+}
+
+fn assert_others_are_served(server: &Member, user: &str) {
+    let granted = kelson(server, &format!("lease grant 600{user}"));
+    let lease = granted.split(' ').nth(1).expect("an id");
+    kelson(server, &format!("lease keep-alive --once {lease}{user}"));
+    assert!(kelson(server, &format!("get k l{user}")).len() > KEYS * VALUE);
+}
+
+#[test]
+fn the_memory_of_clients_has_a_bound_and_others_are_served() {
+    type Load = fn(&Member) -> Box<dyn Any>;
+    let loads: [(&str, Load); 7] = [
+        ("watchers that catch up", |server| {
+            Box::new(call_often(server, 100, 300, WATCH, &all_from(1)))
+        }),
+        ("sorted lists", |server| {
+            let sorted = pb::RangeRequest { sort_order: SortOrder::Descend as i32, ..list() };
+            Box::new(call_often(server, 0, 100, RANGE, &sorted))
+        }),
+        ("nested transactions", |server| {
+            let nested = txn(Request::RequestTxn(txn(Request::RequestRange(list()))));
+            Box::new(call_often(server, 0, 100, TXN, &nested))
+        }),
+        ("lists that take the way of compressed calls", |server| {
+            Box::new(begin(
+                server,
+                100,
+                RANGE,
+                &[("grpc-encoding", "gzip")],
+                &framed(&list()),
+                true,
+            ))
+        }),
+        ("lists through the gateway", |server| {
+            let body = r#"{"key":"aw==","range_end":"bA=="}"#;
+            let ask = |_| {
+                let mut stream =
+                    TcpStream::connect(("127.0.0.1", server.client_port)).expect("a connection");
+                let start = "POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length";
+                write!(stream, "{start}: {}\r\n\r\n{body}", body.len()).expect("a request");
+                stream
+            };
+            Box::new(Vec::from_iter((0..40).map(ask)))
+        }),
+        ("half requests", |server| Box::new(half_requests(server, TXN))),
+        ("half requests of streams", |server| Box::new(half_requests(server, WATCH))),
+    ];
+    for (what, load) in loads {
+        let server = start();
+        let before = memory(&server);
+        let grown = || memory(&server).saturating_sub(before);
+        let clients = load(&server);
+        eventually(what, || {
+            let now = metrics(&server);
+            let has_met_limit =
+                now["kelson_responses_waiting"] + now["kelson_overload_refusals_total"] > 0.0;
+            has_met_limit || grown() > BOUND
+        });
+        assert_others_are_served(&server, "");
+        assert!(grown() <= BOUND, "{what}: {} MiB", grown() >> 20);
+        drop(clients);
+        eventually("nothing is held", || metrics(&server)["kelson_clients_memory_bytes"] == 0.0);
+    }
+}
+
+fn half_requests(server: &Member, path: &str) -> Vec<RawClient> {
+    let body = framed(&pb::PutRequest { value: vec![0; 1_500_000].into(), ..Default::default() });
+    (0..30).map(|_| begin(server, 10, path, &[], &body[..1_400_000], false)).collect()
+}
+
+#[test]
+fn silent_clients_lose_their_memory_only_when_it_is_needed() {
+    let server = start();
+    let mut watches = call_often(&server, 100, 300, WATCH, &all_from(1));
+    let (_, code) = watches.read_until(kind::RST_STREAM).expect("a reset");
+    assert_eq!(code[3], ErrorCode::RefusedStream as u8, "its client resumes after this code");
+    let streams = metrics(&server)["etcd_debugging_mvcc_watch_stream_total"];
+    assert!(streams > 10.0, "those that fit stay");
+}
+
+#[test]
+fn a_list_that_is_not_read_holds_a_position_and_keeps_its_revision() {
+    let server = start();
+    let mut lists = call_often(&server, 0, 50, RANGE, &list());
+    let mut txns = call_often(&server, 0, 50, TXN, &txn(Request::RequestRange(list())));
+    for client in [&mut lists, &mut txns] {
+        let begun = std::iter::from_fn(|| client.read_until(kind::HEADERS)).take(50);
+        assert_eq!(begun.filter(|(header, _)| !header.has(flag::END_STREAM)).count(), 50);
+    }
+    fill(&server, b'w');
+    kelson(&server, &format!("compaction {}", 2 * KEYS + 1));
+    let range = pb::RangeResponse::decode(&read_first(&mut lists)[5..]).expect("a response");
+    assert_eq!(range.kvs.iter().filter(|kv| kv.value == vec![b'v'; VALUE]).count(), KEYS);
+    let mut answer = pb::TxnResponse::decode(&read_first(&mut txns)[5..]).expect("a response");
+    let Some(pb::response_op::Response::ResponseRange(inner)) = answer.responses.remove(0).response
+    else {
+        panic!("no range");
+    };
+    assert!(inner.kvs == range.kvs && inner.count == KEYS as i64);
+}
+
+#[test]
+fn streams_without_a_login_leave_room_for_users() {
+    let server = start();
+    for line in ["user add root:r00t", "user grant-role root root", "auth enable"] {
+        kelson(&server, line);
+    }
+    let mut strangers = Vec::new();
+    eventually("strangers are refused", || {
+        strangers.push(begin(&server, 2000, WATCH, &[], &[], false));
+        metrics(&server)["kelson_overload_refusals_total"] > 0.0
+    });
+    assert_others_are_served(&server, " --user=root:r00t");
+}
+
+#[test]
+fn streams_and_long_responses_end_at_their_deadline() {
+    let server = start();
+    for (path, body) in [(WATCH, framed(&all_from(0))), (RANGE, framed(&list()))] {
+        for encoding in ["identity", "gzip"] {
+            let fields = [("grpc-timeout", "500m"), ("grpc-encoding", encoding)];
+            let mut client = begin(&server, 1, path, &fields, &body, path == RANGE);
+            if path == WATCH {
+                read_first(&mut client);
+            } else {
+                let is_end = |(header, _): (kelson_http2::frame::FrameHeader, _)| {
+                    header.kind == kind::RST_STREAM
+                        || header.kind == kind::HEADERS && header.has(flag::END_STREAM)
+                };
+                assert!(std::iter::from_fn(|| client.read()).any(is_end));
+            }
+        }
+    }
+    let late = metrics(&server).into_iter().filter(|(name, _)| name.contains("DeadlineExceeded"));
+    assert!(late.map(|(_, count)| count).sum::<f64>() >= 3.0);
+}
+
+#[test]
+fn an_orderly_stop_finishes_the_answers_on_their_way() {
+    let server = Member::start(&kelson_binary(), &[]);
+    kelson(&server, &format!("put k {}", "v".repeat(10_000)));
+    let mut client = call_often(&server, 0, 1, RANGE, &list());
+    client.read_until(kind::HEADERS).expect("the answer begins");
+    server.signal(Signal::TERM);
+    client.read_until(kind::GOAWAY).expect("the member stops");
+    // It takes longer than the member waits for a silent client.
+    for _ in 0..20 {
+        let mut frames = Vec::new();
+        put_number(&mut frames, kind::WINDOW_UPDATE, 1, 100);
+        assert!(client.send(&frames));
+        client.read_until(kind::DATA).expect("the next bytes");
+        std::thread::sleep(std::time::Duration::from_millis(100));
+    }
+    assert!(read_first(&mut client).len() > 8000);
+}
