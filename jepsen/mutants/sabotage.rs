@@ -92,6 +92,9 @@ const VARIANTS: &[(&str, u8, &str)] = &[
     ("newest-by-clock", 33, "retention takes the backup with the latest time for the newest"),
     ("plain-trial", 34, "an encrypted backup is unpacked in its folder"),
     ("folder-waited-for", 35, "a backup waits for a folder that hangs"),
+    ("wake-up-lost", 36, "a connection that has stopped reading does not begin again"),
+    ("memory-unbounded", 37, "the account of memory always has room"),
+    ("listing-unpinned", 38, "a compaction removes the rows of a list that is being sent"),
 ];
 
 static CHOSEN: OnceLock<Result<Option<&'static str>, String>> = OnceLock::new();

@@ -130,9 +130,11 @@ fn executables(root: &Path) -> Result<BTreeMap<String, PathBuf>, String> {
     let mut found = built(cargo.current_dir(root), &members, "")?;
     let (source, target) = copy();
     let model = ["--package=kelson-backup", "--test=model"];
-    for (selection, prefix) in
-        [(&["--package=kelson-storage"][..], "storage/"), (&model, "backup/")]
-    {
+    for (selection, prefix) in [
+        (&["--package=kelson-storage"][..], "storage/"),
+        (&model, "backup/"),
+        (&["--package=kelson-server", "--lib"], "server/"),
+    ] {
         let mut cargo = Command::new("cargo");
         cargo.current_dir(&source).env("CARGO_TARGET_DIR", &target);
         found.extend(built(&mut cargo, selection, prefix)?);
@@ -262,6 +264,11 @@ impl Runner {
                 command.current_dir(copy().0.join("crates/storage"));
                 command
             }
+            Test::Server(name) => {
+                let mut command = Command::new(program("server/own/kelson_server".into())?);
+                command.args(["--exact", name]);
+                command
+            }
             Test::Model(seeds) => {
                 let mut command = Command::new(program("backup/test/model".into())?);
                 command.env("KELSON_BACKUP_SEEDS", seeds);
@@ -287,6 +294,7 @@ fn name(test: &Test) -> String {
         Test::Script(script) => format!("golden {script}"),
         Test::Cargo(file, name) => format!("{file} {name}"),
         Test::Storage(file, name) => format!("storage {file} {name}"),
+        Test::Server(name) => format!("server {name}"),
         Test::Model(seeds) => format!("backup model {seeds}"),
         Test::Jepsen(words) => format!("jepsen {}", words.join(" ")),
         Test::Sim(words) => format!("kelson-sim {}", words.join(" ")),

@@ -12,6 +12,8 @@ pub(crate) enum Test {
     /// A test of the storage crate with the variants: module and name. An empty module
     /// means the crate's unit tests.
     Storage(&'static str, &'static str),
+    /// A unit test of the server crate with the variants.
+    Server(&'static str),
     /// The model of backups with the variants, on these seeds.
     Model(&'static str),
     /// A `jepsen` command.
@@ -43,7 +45,7 @@ const DELAY: Test = Test::Jepsen(&["smoke", "--only", "delay-50-ms", "--seconds"
 const SEEDS: &str = "1..41";
 
 /// All variants, in the order of the claims.
-pub(crate) const MUTANTS: [Mutant; 75] = [
+pub(crate) const MUTANTS: [Mutant; 78] = [
     of("local-reads", ALONE),
     of("late-readers", THIN),
     // With real processes this would need a busy machine and luck.
@@ -173,5 +175,19 @@ pub(crate) const MUTANTS: [Mutant; 75] = [
     of(
         "folder-waited-for",
         Test::Cargo("backup", "a_hanging_folder_is_reported_and_holds_no_compaction"),
+    ),
+    of(
+        "wake-up-lost",
+        Test::Server(
+            "net::listen::http2::tests::every_call_ends_and_no_connection_sleeps_with_work_to_do",
+        ),
+    ),
+    of(
+        "memory-unbounded",
+        Test::Cargo("heavy_clients", "the_memory_of_clients_has_a_bound_and_others_are_served"),
+    ),
+    of(
+        "listing-unpinned",
+        Test::Storage("state_listing", "a_listing_equals_its_range_beside_writes_and_compactions"),
     ),
 ];
