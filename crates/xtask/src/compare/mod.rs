@@ -7,6 +7,7 @@
 //! The load comes from `kelson bench`, and for two rows from etcd's `benchmark`. The command holds
 //! cargo's build locks, so that no build disturbs the measurement.
 
+mod clients;
 mod million;
 mod overload;
 mod plots;
@@ -31,8 +32,8 @@ const KEYS: u64 = 100_000;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The works. `load` and `size` draw the plots in docs/img, and `scale` and `overload` print tables
-    /// of their own
+    /// The works. `load` and `size` draw the plots in docs/img, and `scale`, `overload` and `clients`
+    /// print tables of their own
     #[arg(value_parser = PossibleValuesParser::new(names_all()))]
     names: Vec<String>,
     /// Rounds are repeated until the next one would not end within this time
@@ -41,6 +42,12 @@ pub(crate) struct Args {
     /// Length of one measurement
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
+    /// Number of mixes for `clients`
+    #[arg(long, default_value_t = 12)]
+    seeds: u64,
+    /// The first of them
+    #[arg(long, default_value_t = 1)]
+    first_seed: u64,
     /// This Kelson, instead of a new build
     #[arg(long, value_name = "PATH")]
     bin: Option<PathBuf>,
@@ -55,6 +62,7 @@ struct Options {
     budget: Duration,
     /// Length of one measurement.
     seconds: u64,
+    seeds: std::ops::Range<u64>,
     pair: [Peer; 2],
     benchmark: PathBuf,
 }
@@ -103,6 +111,9 @@ pub(crate) fn run(args: Args) -> Result<(), String> {
     }
     if options.names.iter().any(|name| name == overload::NAME) {
         overload::measure(&options).map_err(|error| error.to_string())?;
+    }
+    if options.names.iter().any(|name| name == clients::NAME) {
+        clients::compare(&options)?;
     }
     let is_wanted =
         |name: &str| options.names.is_empty() || options.names.iter().any(|n| n == name);
@@ -160,13 +171,16 @@ fn measure(
 }
 
 impl Options {
-    fn new(Args { names, minutes, seconds, bin, peers }: Args) -> Result<Options, String> {
+    fn new(
+        Args { names, minutes, seconds, seeds, first_seed, bin, peers }: Args,
+    ) -> Result<Options, String> {
         let folder = peers.map_or_else(peers::ensure_measured, Ok)?;
         let binary = bin.map_or_else(build, Ok)?;
         Ok(Options {
             names,
             budget: Duration::from_secs(60 * minutes),
             seconds,
+            seeds: first_seed..first_seed + seeds,
             pair: [
                 Peer { name: "etcd", binary: folder.join("etcd") },
                 Peer { name: "Kelson", binary },
@@ -185,7 +199,7 @@ fn names_all() -> impl Iterator<Item = &'static str> {
     WORKS
         .iter()
         .map(|work| work.name)
-        .chain([million::NAME, scale::NAME, overload::NAME])
+        .chain([million::NAME, scale::NAME, overload::NAME, clients::NAME])
         .chain(plots::NAMES)
 }
 
