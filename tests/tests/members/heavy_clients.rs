@@ -55,6 +55,11 @@ fn list() -> pb::RangeRequest {
     pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
 }
 
+/// Its rows may be copies from disk, so they count in full.
+fn old_list() -> pb::RangeRequest {
+    pb::RangeRequest { revision: KEYS as i64, ..list() }
+}
+
 fn txn(request: Request) -> pb::TxnRequest {
     pb::TxnRequest { success: vec![pb::RequestOp { request: Some(request) }], ..Default::default() }
 }
@@ -119,11 +124,11 @@ fn the_memory_of_clients_has_a_bound_and_others_are_served() {
             Box::new(call_often(server, 100, 300, WATCH, &all_from(1)))
         }),
         ("sorted lists", |server| {
-            let sorted = pb::RangeRequest { sort_order: SortOrder::Descend as i32, ..list() };
+            let sorted = pb::RangeRequest { sort_order: SortOrder::Descend as i32, ..old_list() };
             Box::new(call_often(server, 0, 100, RANGE, &sorted))
         }),
         ("nested transactions", |server| {
-            let nested = txn(Request::RequestTxn(txn(Request::RequestRange(list()))));
+            let nested = txn(Request::RequestTxn(txn(Request::RequestRange(old_list()))));
             Box::new(call_often(server, 0, 100, TXN, &nested))
         }),
         ("lists that take the way of compressed calls", |server| {
@@ -202,6 +207,18 @@ fn a_list_that_is_not_read_holds_a_position_and_keeps_its_revision() {
         panic!("no range");
     };
     assert!(inner.kvs == range.kvs && inner.count == KEYS as i64);
+}
+
+#[test]
+fn responses_that_share_their_values_with_the_store_need_not_wait() {
+    let server = start();
+    let before = memory(&server);
+    let nested = txn(Request::RequestTxn(txn(Request::RequestRange(list()))));
+    let mut client = call_often(&server, 0, 100, TXN, &nested);
+    let begun = std::iter::from_fn(|| client.read_until(kind::HEADERS)).take(100);
+    assert_eq!(begun.filter(|(header, _)| !header.has(flag::END_STREAM)).count(), 100);
+    assert_eq!(metrics(&server)["kelson_overload_refusals_total"], 0.0);
+    assert!(memory(&server) < before + BOUND / 3);
 }
 
 #[test]

@@ -184,7 +184,7 @@ fn responses_that_nobody_accepts_are_dropped_with_their_connection() {
         }
         assert!(client.send(&frames));
         let responses = u64::from(CALLS) * MIB;
-        eventually("the calls are done", || held() > responses * 8 / 10);
+        eventually("the calls are done", || held() > u64::from(CALLS) * 8192);
         assert!(answers(&server, RANGE, &get("key")), "{what}");
         let grown = memory(&server).saturating_sub(before);
         assert!(grown < responses / 2, "{what}: the value is copied: {} MiB", grown / MIB);
@@ -206,7 +206,7 @@ fn a_connection_with_a_long_backlog_goes_on_when_its_client_reads() {
         (0..calls).for_each(|call| put_call(&mut frames, 2 * call + 1, RANGE, &get("key")));
         assert!(client.send(&frames));
         let held = || metrics(&server)["kelson_clients_memory_bytes"];
-        eventually("the responses wait", || held() >= f64::from(WINDOW));
+        eventually("the responses wait", || held() >= f64::from(calls.min(1000)) * 8192.0);
         let (mut answered, mut received, mut returned) = (0, 0, 0);
         while answered < calls {
             let (header, payload) = client.read().expect("the connection goes on");

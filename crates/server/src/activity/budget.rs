@@ -68,6 +68,9 @@ struct Sums {
     without_login: AtomicUsize,
 }
 
+/// Lets a response leave the values uncounted that it shares with the store, until it is dropped.
+pub(crate) type Sharing = Arc<u64>;
+
 /// The account. It has three times [`Budget::bytes`].
 pub struct Budget {
     /// The unit of all limits. No single response counts for more, so that none is impossible.
@@ -77,6 +80,8 @@ pub struct Budget {
     waiting: Arc<()>,
     /// The holders that have been large since the last tick.
     large: Mutex<Vec<Weak<Holder>>>,
+    /// The bytes that had been written to the store when the oldest [`Sharing`] began.
+    sharing: Mutex<Weak<u64>>,
     /// Somebody has found no room since the last tick.
     is_short: AtomicBool,
     pub(crate) needs_login: AtomicBool,
@@ -97,6 +102,7 @@ impl Budget {
             sums: Sums::default(),
             waiting: Arc::default(),
             large: Mutex::default(),
+            sharing: Mutex::default(),
             is_short: AtomicBool::new(false),
             needs_login: AtomicBool::new(false),
             refusals: AtomicU64::new(0),
@@ -122,6 +128,15 @@ impl Budget {
     pub(crate) fn refuse(&self) -> Status {
         self.refusals.fetch_add(1, Relaxed);
         Status::resource_exhausted(Error::TooManyRequests.text())
+    }
+
+    /// Lets a response share values, unless much was written since the oldest such response began. All
+    /// of them together then keep no more than the store had at that time, and half a budget.
+    pub(crate) fn share_values(&self, written: u64) -> Option<Sharing> {
+        let mut oldest = self.sharing.lock();
+        let sharing = oldest.upgrade().unwrap_or_else(|| Arc::new(written));
+        *oldest = Arc::downgrade(&sharing);
+        (written.saturating_sub(*sharing) <= self.quarters(2) as u64).then_some(sharing)
     }
 
     fn quarters(&self, number: usize) -> usize {
@@ -357,6 +372,17 @@ mod tests {
             }
             assert!(budget.held() > 2 * budget.bytes, "seed {seed} has not filled the account");
         }
+    }
+
+    #[test]
+    fn values_are_shared_only_while_little_was_written_beside_a_response() {
+        let budget = Budget::new(0);
+        let oldest = budget.share_values(5 << 30).expect("the first");
+        let later = budget.share_values((5 << 30) + (32 << 20)).expect("half a budget later");
+        drop(oldest);
+        assert!(budget.share_values((5 << 30) + (33 << 20)).is_none());
+        drop(later);
+        assert!(budget.share_values(6 << 30).is_some());
     }
 
     #[test]

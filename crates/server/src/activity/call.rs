@@ -13,7 +13,7 @@ use kelson_api::mvccpb::KeyValue;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 
-use super::budget::{Hold, Holder, Use};
+use super::budget::{Hold, Holder, Sharing, Use};
 use super::client::{Client, OpenStream};
 use super::stalls::Blockage;
 
@@ -56,6 +56,8 @@ pub struct Notes {
     pub(crate) headers: Option<Hold>,
     pub(crate) request: Option<Hold>,
     pub(crate) response: Option<Hold>,
+    /// The bytes that its response shares with the store, and that `response` leaves out.
+    pub(crate) shared: Option<(Sharing, usize)>,
     /// The keys that the ranges of its response lack, in the order of the ranges.
     pub(crate) listed: Vec<Option<Listed>>,
     /// The revision that its response keeps from being removed.

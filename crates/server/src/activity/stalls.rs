@@ -87,7 +87,8 @@ impl Stalls {
                 watch.ready_bytes.load(Relaxed) + watch.queued_bytes.lock().load(Relaxed)
             });
             let response = notes.response.as_ref().map_or(0, |hold| hold.bytes());
-            let bytes = events + response + notes.flow.blocked.as_ref()?.queued;
+            let shared = notes.shared.as_ref().map_or(0, |(_, bytes)| *bytes);
+            let bytes = events + response + shared + notes.flow.blocked.as_ref()?.queued;
             Some(Stall { call: Arc::clone(call), ticks, bytes })
         };
         let mut stalls: Vec<_> = calls.iter().filter_map(stall).collect();

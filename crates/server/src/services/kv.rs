@@ -95,7 +95,7 @@ impl KvService {
         validate::put(&request)?;
         let (mut response, revision) = caller.put(request).await?;
         self.quota.admit_applied(cost).await?;
-        sizes::keep(&caller.call, sizes::of_keys(response.prev_kv.as_slice()));
+        caller.keep(sizes::of_keys(response.prev_kv.as_slice()), false);
         response.header = self.app.header(revision);
         Ok(response)
     }
@@ -108,9 +108,9 @@ impl KvService {
         let caller = self.admission.admit_call(info, false)?;
         caller.call.note_range(&request.key, &request.range_end);
         validate::delete_range(&request)?;
-        sizes::make_room(&caller, sizes::expected_of_deletion(&self.app.reader, &request)).await?;
+        caller.make_room(sizes::expected_of_deletion(&self.app.reader, &request), false).await?;
         let (mut response, revision) = caller.delete_range(request).await?;
-        sizes::keep(&caller.call, sizes::of_keys(&response.prev_kvs));
+        caller.keep(sizes::of_keys(&response.prev_kvs), false);
         response.header = self.app.header(revision);
         Ok(response)
     }
@@ -143,9 +143,10 @@ impl KvService {
             answer
         } else {
             let expected = sizes::expected_of_txn(&self.app.reader, &request, false);
-            sizes::make_room(&caller, expected).await?;
+            let has_old_rows = sizes::reads_old_rows(&request);
+            caller.make_room(expected, has_old_rows).await?;
             let answer = caller.txn(request).await?;
-            sizes::keep(&caller.call, sizes::of_txn(&answer.0));
+            caller.keep(sizes::of_txn(&answer.0), has_old_rows);
             self.quota.admit_applied(cost).await?;
             answer
         };

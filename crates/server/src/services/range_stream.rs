@@ -41,7 +41,8 @@ pub(super) async fn start(
 ) -> Result<Chunks, Status> {
     let size = ChunkSize { keys: KEYS_FIRST, bytes: app.limits.max_request_bytes / 2 };
     let first_keys = RangeRequest { limit: KEYS_FIRST as i64, ..request.clone() };
-    conditions.make_room(sizes::expected_of_range(&app.reader, &first_keys, false)).await?;
+    let expected = sizes::expected_of_range(&app.reader, &first_keys, false);
+    conditions.make_room(expected.memory(&app.reader, &conditions.call, true)).await?;
     let reader = app.reader.clone();
     let (range, first) = blocking
         .run(move || {
@@ -69,7 +70,7 @@ impl StreamConditions {
     /// Gives back the memory of the last chunk, and waits for that of the next one.
     async fn make_room(&self, bytes: usize) -> Result<(), Status> {
         self.call.notes().response = None;
-        let hold = self.call.holder.wait_for(Use::Response, bytes * self.call.copies()).await?;
+        let hold = self.call.holder.wait_for(Use::Response, bytes).await?;
         self.call.notes().response = Some(hold);
         Ok(())
     }
@@ -96,7 +97,7 @@ impl RangeChunks {
         let chunk = match self.next.take() {
             Some(first) => first,
             None => {
-                self.conditions.make_room(self.size.bytes).await?;
+                self.conditions.make_room(self.size.bytes * self.conditions.call.copies()).await?;
                 let keys = self.size.keys;
                 let read = self.blocking.run(move || {
                     let chunk = range.next_chunk(keys);
@@ -114,7 +115,7 @@ impl RangeChunks {
         };
         let mut response = RangeResponse { kvs: chunk.kvs, ..Default::default() };
         let len = response.encoded_len();
-        sizes::keep(&self.conditions.call, len);
+        self.conditions.call.hold_response(len * self.conditions.call.copies());
         if chunk.is_last {
             response.header = self.app.header(range.started_revision());
             response.more = range.more();

@@ -13,7 +13,7 @@ use kelson_storage::{Listing, Reader};
 use tonic::Status;
 
 use super::blocking::BlockingPool;
-use super::sizes;
+use super::sizes::{self, Size};
 use crate::activity::budget::{LARGE, PIECE, Use};
 use crate::activity::call::{Call, Listed};
 
@@ -24,14 +24,15 @@ pub(super) trait Read: Send + Sync + 'static {
     fn is_quick(&self, reader: &Reader) -> bool;
     /// Rows beyond `room` bytes go into listings where that is possible.
     fn run(&self, reader: &Reader, room: usize) -> Result<Answer<Self::Response>, Error>;
-    /// The memory that the response will probably take.
-    fn expected(&self, reader: &Reader, may_list: bool) -> usize;
+    /// What the response will probably have.
+    fn expected(&self, reader: &Reader, may_list: bool) -> Size;
+    fn reads_old_rows(&self) -> bool;
 }
 
 pub(super) struct Answer<T> {
     response: T,
     revision: i64,
-    bytes: usize,
+    size: Size,
     listings: Vec<Option<Listing>>,
 }
 
@@ -45,11 +46,15 @@ impl Read for RangeRequest {
     fn run(&self, reader: &Reader, room: usize) -> Result<Answer<RangeResponse>, Error> {
         let ((response, listing), revision) = reader.list(self, room)?;
         let listings = listing.into_iter().map(Some).collect();
-        Ok(Answer { bytes: sizes::of_keys(&response.kvs), response, revision, listings })
+        Ok(Answer { size: sizes::of_keys(&response.kvs), response, revision, listings })
     }
 
-    fn expected(&self, reader: &Reader, may_list: bool) -> usize {
+    fn expected(&self, reader: &Reader, may_list: bool) -> Size {
         sizes::expected_of_range(reader, self, may_list)
+    }
+
+    fn reads_old_rows(&self) -> bool {
+        self.revision > 0
     }
 }
 
@@ -62,11 +67,15 @@ impl Read for TxnRequest {
 
     fn run(&self, reader: &Reader, room: usize) -> Result<Answer<TxnResponse>, Error> {
         let ((response, listings), revision) = reader.list_txn(self, room)?;
-        Ok(Answer { bytes: sizes::of_txn(&response), response, revision, listings })
+        Ok(Answer { size: sizes::of_txn(&response), response, revision, listings })
     }
 
-    fn expected(&self, reader: &Reader, may_list: bool) -> usize {
+    fn expected(&self, reader: &Reader, may_list: bool) -> Size {
         sizes::expected_of_txn(reader, self, may_list)
+    }
+
+    fn reads_old_rows(&self) -> bool {
+        sizes::reads_old_rows(self)
     }
 }
 
@@ -77,10 +86,11 @@ pub(super) async fn run<R: Read>(
     call: &Call,
     request: R,
 ) -> Result<(R::Response, i64), Status> {
-    let (may_list, copies) = (call.takes_pieces.load(Relaxed), call.copies());
+    let (may_list, has_old_rows) = (call.takes_pieces.load(Relaxed), request.reads_old_rows());
+    let memory = |size: Size| size.memory(reader, call, has_old_rows);
     let room = if may_list { LARGE } else { usize::MAX };
     let mut is_quick = request.is_quick(reader);
-    let mut wanted = if is_quick { 0 } else { request.expected(reader, may_list) * copies };
+    let mut wanted = if is_quick { 0 } else { memory(request.expected(reader, may_list)) };
     let request = Arc::new(request);
     let timed = move |request: &R, reader: &Reader| {
         let start = Instant::now();
@@ -99,14 +109,15 @@ pub(super) async fn run<R: Read>(
             // A canceled read runs to its end, and needs its memory until then.
             blocking.run(move || (timed(&request, &reader), hold)).await?
         };
-        let (Answer { response, revision, bytes, listings }, time) = result?;
+        let (Answer { response, revision, size, listings }, time) = result?;
         call.notes().apply = time;
         let pinned = listings.iter().flatten().map(Listing::revision).min();
+        let bytes = memory(size);
         if bytes <= PIECE && pinned.is_none() {
             return Ok((response, revision));
         }
         let chunk = listings.iter().flatten().map(Listing::chunk_bytes_max).max();
-        let needed = bytes * copies + chunk.unwrap_or(0);
+        let needed = bytes + chunk.unwrap_or(0);
         let mut hold = hold.unwrap_or_else(|| call.holder.hold(Use::Response));
         if hold.try_set(needed) {
             let listed = listings.into_iter().map(|listing| Some(listed(listing?, blocking)));

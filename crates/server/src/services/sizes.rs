@@ -1,6 +1,8 @@
 //! How much memory the responses of the KV service take. A read that finds no room is repeated later.
 //! A write cannot be, so it waits beforehand for what its response will probably need.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::etcdserverpb::response_op::Response;
 use kelson_api::etcdserverpb::{DeleteRangeRequest, RangeRequest, TxnRequest, TxnResponse};
@@ -15,12 +17,42 @@ use crate::activity::call::Call;
 /// Memory of a key in a response, beside its bytes.
 const KEY_BYTES: usize = 160;
 
-/// Values count although the store shares them, because it may drop them at any time.
-pub(super) fn of_keys(kvs: &[KeyValue]) -> usize {
-    kvs.iter().map(|kv| KEY_BYTES + kv.key.len() + kv.value.len()).sum()
+/// The keys of a response, and the bytes of their rows.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Size {
+    keys: usize,
+    bytes: usize,
 }
 
-pub(super) fn of_txn(response: &TxnResponse) -> usize {
+impl Size {
+    fn plus(self, other: Self) -> Self {
+        Self { keys: self.keys + other.keys, bytes: self.bytes + other.bytes }
+    }
+
+    fn total(&self) -> usize {
+        self.keys * KEY_BYTES + self.bytes
+    }
+
+    /// The memory that the call has to hold for it. Rows of older revisions may be copies from disk.
+    pub(super) fn memory(self, reader: &Reader, call: &Call, has_old_rows: bool) -> usize {
+        if self.total() <= PIECE {
+            return self.total();
+        }
+        let may_share = !has_old_rows && call.takes_pieces.load(Relaxed) && reader.has_all_values();
+        let sharing = may_share.then(|| call.holder.budget.share_values(reader.stats().put_bytes));
+        let shared = sharing.flatten().map(|sharing| (sharing, self.bytes));
+        let memory =
+            if shared.is_some() { self.keys * KEY_BYTES } else { self.total() * call.copies() };
+        call.notes().shared = shared;
+        memory
+    }
+}
+
+pub(super) fn of_keys(kvs: &[KeyValue]) -> Size {
+    Size { keys: kvs.len(), bytes: kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum() }
+}
+
+pub(super) fn of_txn(response: &TxnResponse) -> Size {
     let sizes =
         response.responses.iter().flat_map(|op| &op.response).map(|response| match response {
             Response::ResponseRange(range) => of_keys(&range.kvs),
@@ -28,53 +60,67 @@ pub(super) fn of_txn(response: &TxnResponse) -> usize {
             Response::ResponseDeleteRange(deletion) => of_keys(&deletion.prev_kvs),
             Response::ResponseTxn(nested) => of_txn(nested),
         });
-    sizes.sum()
+    sizes.fold(Size::default(), Size::plus)
+}
+
+/// Whether a range in a transaction names a revision.
+pub(super) fn reads_old_rows(request: &TxnRequest) -> bool {
+    request.success.iter().chain(&request.failure).any(|op| match &op.request {
+        Some(Request::RequestRange(range)) => range.revision > 0,
+        Some(Request::RequestTxn(nested)) => reads_old_rows(nested),
+        _ => false,
+    })
 }
 
 /// `may_list` says whether a [`Listing`] takes the place of many keys. Single keys count as nothing, so
 /// that the usual calls need no look into the store.
-pub(super) fn expected_of_range(reader: &Reader, request: &RangeRequest, may_list: bool) -> usize {
+pub(super) fn expected_of_range(reader: &Reader, request: &RangeRequest, may_list: bool) -> Size {
     if request.range_end.is_empty() || may_list && Listing::is_possible(request) {
-        return 0;
+        return Size::default();
     }
     let (keys, bytes) = reader.estimate(request);
-    keys as usize * KEY_BYTES + bytes as usize
+    Size { keys: keys as usize, bytes: bytes as usize }
 }
 
-pub(super) fn expected_of_deletion(reader: &Reader, request: &DeleteRangeRequest) -> usize {
+pub(super) fn expected_of_deletion(reader: &Reader, request: &DeleteRangeRequest) -> Size {
     if !request.prev_kv {
-        return 0;
+        return Size::default();
     }
     let (key, range_end) = (request.key.clone(), request.range_end.clone());
     expected_of_range(reader, &RangeRequest { key, range_end, ..Default::default() }, false)
 }
 
-pub(super) fn expected_of_txn(reader: &Reader, request: &TxnRequest, may_list: bool) -> usize {
+pub(super) fn expected_of_txn(reader: &Reader, request: &TxnRequest, may_list: bool) -> Size {
     let of_operation = |operation: &Request| match operation {
         Request::RequestRange(range) => expected_of_range(reader, range, may_list),
-        Request::RequestPut(_) => 0,
+        Request::RequestPut(_) => Size::default(),
         Request::RequestDeleteRange(deletion) => expected_of_deletion(reader, deletion),
         Request::RequestTxn(nested) => expected_of_txn(reader, nested, false),
     };
-    let [success, failure] = [&request.success, &request.failure]
-        .map(|branch| branch.iter().flat_map(|op| &op.request).map(of_operation).sum::<usize>());
-    success.max(failure)
+    let [success, failure] = [&request.success, &request.failure].map(|branch| {
+        branch.iter().flat_map(|op| &op.request).map(of_operation).fold(Size::default(), Size::plus)
+    });
+    std::cmp::max_by_key(success, failure, Size::total)
 }
 
-/// Waits until there is room for the response to a write.
-pub(super) async fn make_room(caller: &Caller, expected: usize) -> Result<(), Status> {
-    if expected > PIECE {
-        let call = &caller.call;
-        let _known_to_the_holder = caller.has_login().await;
-        let hold = call.holder.wait_for(Use::Response, expected * call.copies()).await?;
-        call.notes().response = Some(hold);
+impl Caller {
+    /// Waits until there is room for the response to a write.
+    pub(super) async fn make_room(&self, expected: Size, has_old_rows: bool) -> Result<(), Status> {
+        let memory = expected.memory(&self.app.reader, &self.call, has_old_rows);
+        if memory > PIECE {
+            // The account has to know of the login before the write shows it.
+            self.has_login().await;
+            let hold = self.call.holder.wait_for(Use::Response, memory).await?;
+            self.call.notes().response = Some(hold);
+        }
+        Ok(())
     }
-    Ok(())
-}
 
-/// Counts a response that exists, until its call ends.
-pub(super) fn keep(call: &Call, bytes: usize) {
-    if bytes > PIECE {
-        call.hold_response(bytes * call.copies());
+    /// Counts the response to a write, until its call ends.
+    pub(super) fn keep(&self, size: Size, has_old_rows: bool) {
+        let memory = size.memory(&self.app.reader, &self.call, has_old_rows);
+        if memory > PIECE {
+            self.call.hold_response(memory);
+        }
     }
 }

@@ -371,6 +371,11 @@ impl Reader {
         self.state.index.read().memory()
     }
 
+    /// Whether all newest values are in memory, so that responses share them with the store.
+    pub fn has_all_values(&self) -> bool {
+        !self.state.memory.is_exceeded()
+    }
+
     /// Free space on the file system of the state; `None` if the file system does not report it.
     pub fn disk_space(&self) -> Option<DiskSpace> {
         self.state.persister().disk_space()
