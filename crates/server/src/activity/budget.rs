@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tonic::Status;
 
-pub use super::client::Share;
+pub use super::share::Share;
 
 /// A response is large from this size on, and so is a holder. Unit: bytes.
 pub const LARGE: usize = 256 << 10;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize};
+use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,8 +15,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 
 use super::budget::{Hold, Holder, Sharing, Use};
-use super::client::{Client, OpenStream};
-use super::stalls::Blockage;
+use super::client::Client;
+use super::share::OpenStream;
 
 /// Memory of an idle stream, beside what its connection counts for each call.
 const STREAM_BYTES: usize = 3 << 10;
@@ -90,6 +91,16 @@ pub(crate) enum Audited {
 pub(super) struct TraceParent {
     pub(super) trace: u128,
     pub(super) span: Option<u64>,
+}
+
+/// Why a response has to wait.
+pub(crate) struct Blockage {
+    pub(crate) task: Waker,
+    /// Bytes in its send queue.
+    pub(crate) queued: usize,
+    /// The client has closed the window of this stream. Otherwise the stream only waits for its turn,
+    /// and is not silent as long as its connection moves.
+    pub(crate) is_shut: bool,
 }
 
 /// How the response gets on.

@@ -2,20 +2,13 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Notify;
 
 use super::budget::Holder;
+use super::share::Share;
 use crate::text::shortened;
-
-/// A client is reported if it reads the store more often than this in a minute, and more than the size
-/// below. A kube-apiserver that starts reads it once.
-const USUAL_READS: u64 = 2;
-const USUAL_BYTES_MIN: u64 = 512 << 20;
-const TICKS_PER_MINUTE: u64 = 60;
 
 /// The other end of a connection. Requests have it among their extensions.
 #[derive(Default)]
@@ -79,54 +72,4 @@ pub struct Client {
     pub name: ClientName,
     /// Its part of the load.
     pub share: Arc<Share>,
-}
-
-/// The load of one client, for reports. No limit depends on it.
-#[derive(Default)]
-pub struct Share {
-    streams: AtomicUsize,
-    /// Bytes of large responses beyond the usual.
-    excess: AtomicU64,
-    is_greedy: AtomicBool,
-}
-
-/// One open stream of a client, until it is dropped.
-pub(super) struct OpenStream(Arc<Share>);
-
-impl Drop for OpenStream {
-    fn drop(&mut self) {
-        self.0.streams.fetch_sub(1, Relaxed);
-    }
-}
-
-impl Share {
-    pub(super) fn open_stream(self: &Arc<Self>) -> OpenStream {
-        self.streams.fetch_add(1, Relaxed);
-        OpenStream(Arc::clone(self))
-    }
-
-    /// Number of the client's open streams.
-    pub fn streams(&self) -> usize {
-        self.streams.load(Relaxed)
-    }
-
-    /// Whether the client reads the store over and over.
-    pub fn is_greedy(&self) -> bool {
-        self.is_greedy.load(Relaxed)
-    }
-
-    /// Counts bytes of a large response that were sent.
-    pub(crate) fn count_sent(&self, bytes: usize) {
-        self.excess.fetch_add(bytes as u64, Relaxed);
-    }
-
-    /// Forgets what was sent within a minute. Returns whether anything is left.
-    pub(super) fn tick(&self, store_bytes: u64) -> bool {
-        let usual = (USUAL_READS * store_bytes).max(USUAL_BYTES_MIN);
-        let forget =
-            |excess: u64| Some(excess.min(2 * usual).saturating_sub(usual / TICKS_PER_MINUTE));
-        let before = self.excess.fetch_update(Relaxed, Relaxed, forget).unwrap_or_default();
-        self.is_greedy.store(before > usual, Relaxed);
-        before > 0
-    }
 }

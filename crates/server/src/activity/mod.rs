@@ -8,6 +8,7 @@ pub mod budget;
 pub mod call;
 pub mod client;
 pub(crate) mod pace;
+mod share;
 pub mod stalls;
 mod traces;
 pub mod window;

@@ -6,12 +6,11 @@ use std::cmp::Reverse;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU32};
 use std::sync::{Arc, Weak};
-use std::task::Waker;
 
 use parking_lot::Mutex;
 
 use super::budget::{Budget, Holder, LARGE, SMALL};
-use super::call::{Call, Flow};
+use super::call::{Blockage, Call, Flow};
 
 /// A response that is blocked at this many ticks in a row is reported.
 const STALLED_TICKS: u32 = 2;
@@ -40,16 +39,6 @@ pub struct Stall {
     pub ticks: u32,
     /// What it holds. Events that several streams share count for each.
     pub bytes: usize,
-}
-
-/// Why a response has to wait.
-pub(crate) struct Blockage {
-    pub(crate) task: Waker,
-    /// Bytes in its send queue.
-    pub(crate) queued: usize,
-    /// The client has closed the window of this stream. Otherwise the stream only waits for its turn,
-    /// and is not silent as long as its connection moves.
-    pub(crate) is_shut: bool,
 }
 
 impl Stalls {
@@ -182,6 +171,8 @@ impl Flow {
 
 #[cfg(test)]
 mod tests {
+    use std::task::Waker;
+
     use super::*;
     use crate::activity::Activity;
     use crate::activity::budget::Use;

@@ -12,9 +12,9 @@ use tonic::Status;
 use super::turns::Turns;
 use crate::activity::Activity;
 use crate::activity::budget::{Hold, Holder, PIECE, Use};
-use crate::activity::call::Call;
+use crate::activity::call::{Blockage, Call};
 use crate::activity::client::Remote;
-use crate::activity::stalls::{Blockage, Stalls};
+use crate::activity::stalls::Stalls;
 
 /// No proxy takes a shorter silence for an idle connection.
 const IDLE_MIN: Duration = Duration::from_secs(4);
