@@ -49,21 +49,25 @@ impl Use {
     /// How full the account may be. Unit: quarters of the budget.
     fn ceiling(self) -> usize {
         match self {
-            Self::Response => 8,
-            Self::Stream | Self::Lease => 9,
+            Self::Response | Self::Stream | Self::Lease => 9,
             Self::Transfer => 10,
         }
     }
 }
 
-/// What all responses may hold, and what is shared evenly. Unit: quarters of the budget.
-const RESPONSES: usize = 6;
+/// What all responses may hold, and all streams. Idle streams never give their memory back, so they
+/// must leave room for responses. Unit: quarters of the budget.
+const RESPONSES: usize = 7;
+const STREAMS: usize = 6;
+/// What is shared evenly.
+const SHARED: usize = 6;
 
 /// What is held, in bytes.
 #[derive(Default)]
 struct Sums {
     all: AtomicUsize,
     responses: AtomicUsize,
+    streams: AtomicUsize,
     leases: AtomicUsize,
     without_login: AtomicUsize,
 }
@@ -266,6 +270,7 @@ impl Hold {
             (true, &sums.all),
             (true, &holder.held),
             (*purpose == Use::Response, &sums.responses),
+            (*purpose == Use::Stream, &sums.streams),
             (*purpose == Use::Lease, &sums.leases),
             (self.lacks_login, &sums.without_login),
             (matches!(purpose, Use::Response | Use::Transfer), &holder.in_transit),
@@ -301,18 +306,30 @@ impl Hold {
         if own <= SMALL {
             return true;
         }
-        if self.lacks_login && !is_below(&sums.without_login, 4) {
-            return false;
+        // Holders with no more than an even share get a quarter more of each limit.
+        let extra = || {
+            let even_share = budget.quarters(SHARED) / budget.large.lock().len().max(1);
+            usize::from(closing.is_some() && own <= even_share.min(budget.bytes))
+        };
+        if self.lacks_login && !is_below(&sums.without_login, 3) {
+            let is_modest = own <= budget.bytes / 16;
+            if !is_modest || !is_below(&sums.without_login, 4) {
+                return false;
+            }
         }
-        let ceiling = self.purpose.ceiling();
-        let has_room = is_below(&sums.all, ceiling)
-            && (self.purpose != Use::Response || is_below(&sums.responses, RESPONSES));
-        if has_room || self.purpose == Use::Lease && is_below(&sums.leases, 1) {
+        let has_room = |extra: usize| match self.purpose {
+            // One response is always possible.
+            Use::Response if sums.responses.load(Relaxed) <= self.bytes => true,
+            Use::Lease if is_below(&sums.leases, 1) => true,
+            Use::Response if !is_below(&sums.responses, RESPONSES + extra) => false,
+            Use::Stream if !is_below(&sums.streams, STREAMS + extra) => false,
+            purpose => is_below(&sums.all, purpose.ceiling() + extra),
+        };
+        if has_room(0) {
             return true;
         }
         budget.is_short.store(true, Relaxed);
-        let even_share = budget.quarters(RESPONSES) / budget.large.lock().len().max(1);
-        closing.is_some() && own <= even_share && is_below(&sums.all, ceiling + 1)
+        has_room(extra())
     }
 }
 
@@ -347,8 +364,8 @@ mod tests {
     fn one_holder_may_use_all_room_and_is_refused_first() {
         let [large, modest] = holders();
         let held = all_it_gets(&large, Use::Response);
-        assert_eq!(held.len(), 96);
-        assert!(modest.try_hold(Use::Response, 20 * MIB).is_some());
+        assert_eq!(held.len(), 112);
+        assert!(modest.try_hold(Use::Response, 16 * MIB).is_some());
         assert!(large.try_hold(Use::Transfer, 20 * MIB).is_some(), "its writes go on");
         drop(held);
         assert!(large.try_hold(Use::Response, usize::MAX).is_some(), "no size is impossible");
@@ -367,11 +384,21 @@ mod tests {
                 if random.u8(..4) == 0 && !holds.is_empty() {
                     holds.swap_remove(random.usize(..holds.len()));
                 }
-                assert!(budget.held() <= budget.quarters(11) + 40 * SMALL, "seed {seed}");
+                assert!(budget.held() <= budget.quarters(12) + 40 * SMALL, "seed {seed}");
                 assert!(holder.try_hold(Use::Lease, 4096).is_some(), "seed {seed}");
             }
             assert!(budget.held() > 2 * budget.bytes, "seed {seed} has not filled the account");
         }
+    }
+
+    #[test]
+    fn idle_streams_leave_room_for_responses() {
+        let [proxy, other] = holders();
+        let _streams = all_it_gets(&proxy, Use::Stream);
+        assert!(proxy.try_hold(Use::Response, usize::MAX).is_some());
+        let responses = all_it_gets(&proxy, Use::Response);
+        assert_eq!(responses.len(), 48);
+        assert!(other.try_hold(Use::Response, 2 * MIB).is_some());
     }
 
     #[test]
@@ -391,9 +418,12 @@ mod tests {
         user.budget.needs_login.store(true, Relaxed);
         user.has_login.store(true, Relaxed);
         let held = all_it_gets(&stranger, Use::Stream);
-        assert_eq!(held.len(), 64);
-        assert!(other.try_hold(Use::Transfer, MIB).is_none());
-        assert!(other.try_hold(Use::Transfer, SMALL).is_some(), "it can still log in");
-        assert_eq!(all_it_gets(&user, Use::Transfer).len(), 96);
+        assert_eq!(held.len(), 48);
+        assert!(other.try_hold(Use::Transfer, 5 * MIB).is_none());
+        assert!(
+            other.try_hold(Use::Transfer, 2 * MIB).is_some(),
+            "its first call may be a long put"
+        );
+        assert_eq!(all_it_gets(&user, Use::Transfer).len(), 112);
     }
 }

@@ -196,7 +196,7 @@ mod tests {
 
     fn shortage(_: &Activity, call: &Call) {
         call.holder.note_progress();
-        assert!(call.holder.try_hold(Use::Response, 60 << 20).is_none());
+        assert!(call.holder.try_hold(Use::Response, 64 << 20).is_none());
     }
 
     fn compaction(activity: &Activity, call: &Call) {

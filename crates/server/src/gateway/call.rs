@@ -102,7 +102,7 @@ impl CallReplies {
         if let Some(len) = self.announced().filter(|len| *len > PIECE && self.hold.is_none()) {
             let Call { holder, .. } = &*self.call;
             // Its events hold memory for responses meanwhile, so it must not wait for that kind.
-            let bytes = (len * self.call.copies()).min(holder.budget.bytes / 4);
+            let bytes = (len * self.call.copies()).min(holder.budget.bytes / 4 * 3);
             self.hold = Some(holder.wait_for(Use::Transfer, bytes).await?);
             self.bytes.reserve(len);
         }

@@ -122,6 +122,7 @@ impl Auth for AuthService {
                 break token;
             }
         };
+        caller.call.holder.has_login.store(true, std::sync::atomic::Ordering::Relaxed);
         let header = self.app.header(self.app.reader.revision());
         Ok(Response::new(AuthenticateResponse { header, token }))
     }
