@@ -1,7 +1,6 @@
 //! Large ranges that are read while they are sent. A listing holds a position at a pinned revision,
 //! not the rows. It measures them first, because a gRPC message begins with its length.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use kelson_api::etcdserverpb::request_op::Request;
@@ -28,7 +27,7 @@ pub struct Listing {
     pin: RevisionPin,
     request: RangeRequest,
     walk: KeyWalk,
-    found: VecDeque<FoundRow>,
+    found: Vec<FoundRow>,
     /// Number of keys that are still to come.
     remaining: usize,
     encoded_len: usize,
@@ -101,7 +100,7 @@ fn list(
         pin: RevisionPin::new(Arc::clone(state), revision)?,
         request: request.clone(),
         walk: KeyWalk::new(span.clone(), revision),
-        found: VecDeque::new(),
+        found: Vec::new(),
         remaining: 0,
         encoded_len: 0,
         longest: 0,
@@ -148,40 +147,28 @@ impl Listing {
     /// `Compacted` if the state was replaced by one without the revision.
     pub fn advance(&mut self) -> Result<bool, Error> {
         if self.found.is_empty() {
-            let mut found = Vec::from(std::mem::take(&mut self.found));
-            self.walk.step(&self.state, usize::MAX, &mut found)?;
-            self.found = found.into();
+            self.walk.step_within(&self.state, usize::MAX, CHUNK_BYTES, &mut self.found)?;
         }
         let is_in_memory = |row: &FoundRow| match row {
             FoundRow::Newest(entry) => entry.is_loaded() || self.request.keys_only,
             FoundRow::Older { .. } => false,
         };
-        Ok(self.found.iter().take(self.chunk_rows()).all(is_in_memory))
+        Ok(self.found.iter().all(is_in_memory))
     }
 
-    /// The next keys of those that [`Listing::advance`] has found; there may be none.
+    /// The keys that [`Listing::advance`] has found; there may be none.
     ///
     /// # Errors
     /// As `advance`; `Stopped` if this member is failing.
     pub fn take_chunk(&mut self) -> Result<Vec<KeyValue>, Error> {
-        let (rows, revision) = (self.chunk_rows(), self.revision());
+        let (rows, revision) = (self.found.len(), self.revision());
         let mut kvs = Vec::with_capacity(rows);
-        range::resolve(&self.state, &self.request, revision, self.found.drain(..rows), &mut kvs)
+        range::resolve(&self.state, &self.request, revision, self.found.drain(..), &mut kvs)
             .map_err(client_error)?;
         kvs.truncate(self.remaining);
         self.remaining -= kvs.len();
         kvs.iter_mut().for_each(|kv| range::clear_unrequested(&self.request, kv));
         Ok(kvs)
-    }
-
-    fn chunk_rows(&self) -> usize {
-        let mut bytes = 0;
-        let fits = |row: &&FoundRow| {
-            let has_room = bytes < CHUNK_BYTES;
-            bytes += row.size();
-            has_room
-        };
-        self.found.iter().take_while(fits).count()
     }
 
     /// Counts the keys and their bytes. Returns whether the limit cuts the range.

@@ -136,6 +136,17 @@ impl KeyWalk {
         wanted: usize,
         found: &mut Vec<FoundRow>,
     ) -> Result<(), Error> {
+        self.step_within(state, wanted, usize::MAX, found)
+    }
+
+    /// As [`KeyWalk::step`], but it also ends with the row that uses up `room` bytes.
+    pub(super) fn step_within(
+        &mut self,
+        state: &State,
+        wanted: usize,
+        mut room: usize,
+        found: &mut Vec<FoundRow>,
+    ) -> Result<(), Error> {
         let found_max = found.len().saturating_add(wanted);
         let last = {
             let index = state.index.read();
@@ -146,14 +157,17 @@ impl KeyWalk {
             let mut entries = index.range(bounds);
             let mut visited = 0;
             let mut last = None;
-            while visited < STEP && found.len() < found_max {
+            while visited < STEP && found.len() < found_max && room > 0 {
                 let Some(entry) = entries.next() else {
                     self.done = true;
                     break;
                 };
                 visited += 1;
                 last = Some(entry);
-                found.extend(FoundRow::of(&index, entry, self.revision));
+                if let Some(row) = FoundRow::of(&index, entry, self.revision) {
+                    room = room.saturating_sub(row.size());
+                    found.push(row);
+                }
             }
             last.cloned()
         };
