@@ -1,12 +1,15 @@
 //! Which compaction is in force for readers, which one still has rows to remove, and what delays
 //! it. `compact` does the work.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use kelson_api::Error;
 use parking_lot::{Condvar, Mutex};
+
+/// Most earlier compactions that are remembered while pins delay them.
+const EARLIER_MAX: usize = 1024;
 
 /// The compaction revision, the remaining work, and the pins that delay it.
 pub(crate) struct CompactionSchedule {
@@ -20,6 +23,9 @@ pub(crate) struct CompactionSchedule {
 struct PendingCompaction {
     /// Revision of the compaction to carry out; never above `compacted`.
     wanted: i64,
+    /// Compactions before `wanted` that are not done. Pins that overlap could delay the newest one for
+    /// ever, so these run meanwhile.
+    earlier: BTreeSet<i64>,
     /// Revision of the last compaction whose rows were all passed to the persister.
     done: i64,
     /// Number of pins by revision.
@@ -30,10 +36,19 @@ struct PendingCompaction {
 }
 
 impl PendingCompaction {
-    /// Whether a compaction is pending and no pin delays it.
+    /// The newest pending compaction that no pin delays.
+    fn due(&self) -> Option<i64> {
+        let pin = self.pins.first_key_value().map_or(i64::MAX, |(pin, _)| *pin);
+        let free = if self.wanted <= pin {
+            Some(&self.wanted)
+        } else {
+            self.earlier.range(..=pin).next_back()
+        };
+        free.copied().filter(|revision| *revision > self.done)
+    }
+
     fn is_due(&self) -> bool {
-        let is_free = self.pins.first_key_value().is_none_or(|(&pin, _)| pin >= self.wanted);
-        self.wanted > self.done && is_free
+        self.due().is_some()
     }
 }
 
@@ -42,6 +57,7 @@ impl CompactionSchedule {
     pub(crate) fn new(scheduled: i64, finished: i64) -> Self {
         let work = PendingCompaction {
             wanted: scheduled,
+            earlier: BTreeSet::new(),
             done: finished,
             pins: BTreeMap::new(),
             stop: false,
@@ -74,7 +90,10 @@ impl CompactionSchedule {
     pub(crate) fn schedule(&self, revision: i64) {
         let mut work = self.work.lock();
         self.compacted.store(revision, Ordering::Release);
-        work.wanted = revision;
+        let before = std::mem::replace(&mut work.wanted, revision);
+        if before > work.done && work.earlier.len() < EARLIER_MAX {
+            work.earlier.insert(before);
+        }
         self.changed.notify_all();
     }
 
@@ -85,6 +104,7 @@ impl CompactionSchedule {
         self.compacted.store(scheduled, Ordering::Release);
         self.removed.store(scheduled, Ordering::Release);
         (work.wanted, work.done) = (scheduled, finished);
+        work.earlier.clear();
         work.epoch += 1;
         self.changed.notify_all();
     }
@@ -127,9 +147,9 @@ impl CompactionSchedule {
             if work.stop {
                 return None;
             }
-            if work.is_due() {
-                self.removed.store(work.wanted, Ordering::Release);
-                return Some((work.wanted, work.epoch));
+            if let Some(revision) = work.due() {
+                self.removed.fetch_max(revision, Ordering::AcqRel);
+                return Some((revision, work.epoch));
             }
             self.changed.wait(&mut work);
         }
@@ -139,6 +159,7 @@ impl CompactionSchedule {
         let mut work = self.work.lock();
         if work.epoch == epoch {
             work.done = work.done.max(revision);
+            work.earlier.retain(|earlier| *earlier > revision);
             self.changed.notify_all();
         }
     }

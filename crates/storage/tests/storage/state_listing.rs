@@ -74,3 +74,16 @@ fn a_listing_equals_its_range_beside_writes_and_compactions() {
         fixture.wait_for_compaction();
     }
 }
+
+#[test]
+fn pins_that_overlap_do_not_stop_compactions() {
+    let mut fixture = Fixture::new();
+    let mut pin = None;
+    for _ in 0..3 {
+        let pinned = fixture.ok(put_op("key", "old"));
+        drop(pin.replace(fixture.reader.pin(pinned).unwrap()));
+        let newest = fixture.ok(put_op("key", "new"));
+        fixture.ok(compact_op(newest));
+    }
+    kelson_testkit::eventually("rows are removed", || fixture.reader.stats().compacted_rows == 3);
+}
