@@ -32,6 +32,7 @@ mod reads;
 mod sizes;
 mod snapshot;
 pub mod validate;
+mod writer;
 
 use std::sync::Arc;
 

@@ -20,8 +20,8 @@ use tower::Service;
 
 use super::admission::{Admission, CallInfo, LeaderWatch};
 use super::caller::Caller;
-use super::direct::writer;
 use super::error_texts::translate;
+use super::writer::writer;
 use crate::activity::budget::Use;
 use crate::app::App;
 use crate::metrics::Metrics;
