@@ -69,7 +69,8 @@ impl StatusPage {
 
     /// Whether the sender may name a user, by password or token.
     fn may_log_in<B>(&self, request: &Request<B>) -> bool {
-        let is_protected = is_local(request) || request.extensions().get::<OverTls>().is_some();
+        let is_tls = request.extensions().get::<OverTls>().is_some();
+        let is_protected = is_local(request) || is_tls && !self.has_local_clients;
         !self.lacks_certificate(request) && (is_protected || self.takes_plain_logins)
     }
 
@@ -157,8 +158,10 @@ mod tests {
     fn another_machine_logs_in_only_over_tls_or_with_the_flag() {
         let may_log_in = |address: &str, is_tls: bool, status_plain_login: bool| {
             let gateway = Gateway::new(tokio::sync::watch::channel(None).1, 0);
-            let page =
+            let mut page =
                 StatusPage::new(&Config { status_plain_login, ..Config::default() }, gateway);
+            // The second test address stands for a member whose client URLs are all local.
+            page.has_local_clients = address.starts_with("192.0.2.2");
             let mut request = Request::new(());
             let address = address.parse().expect("an address");
             request.extensions_mut().insert(Arc::new(Remote::new(Some(address), None)));
@@ -169,6 +172,7 @@ mod tests {
         };
         assert!(!may_log_in("192.0.2.1:1", false, false));
         assert!(may_log_in("192.0.2.1:1", true, false));
+        assert!(!may_log_in("192.0.2.2:1", true, false));
         assert!(may_log_in("192.0.2.1:1", false, true));
         assert!(may_log_in("[::ffff:127.0.0.1]:1", false, false));
     }
