@@ -233,6 +233,11 @@ fn refusals_have_short_lines_and_push_no_change_out() {
     }
     kelson(&server, "get k --user=u:wrong").failure(2);
     kelson_tests::run(async {
+        let mut watch =
+            pb::watch_client::WatchClient::connect(server.endpoint()).await.expect("connects");
+        let mut responses =
+            watch.watch(tokio_stream::once(all_from(0))).await.expect("opens").into_inner();
+        assert!(responses.message().await.expect("a response").is_some_and(|it| it.canceled));
         let mut client = KvClient::connect(server.endpoint()).await.expect("connects");
         let put = pb::PutRequest { key: vec![0xff; 1 << 20].into(), ..Default::default() };
         for _ in 0..20 {
@@ -248,13 +253,14 @@ fn refusals_have_short_lines_and_push_no_change_out() {
             .join("|")
     };
     assert_eq!(
-        lines[3..8].iter().map(short).collect::<Vec<_>>(),
+        lines[3..9].iter().map(short).collect::<Vec<_>>(),
         [
             "|auth enable|-|ok",
             "root|defragment|-|ok",
             "u|user add|x|etcdserver: permission denied",
             "u|range|-|etcdserver: permission denied",
             "|authenticate|u|etcdserver: authentication failed, invalid user ID or password",
+            "|watch|-|etcdserver: user name is empty",
         ]
     );
     assert!(lines.iter().all(|line| line.to_string().len() < 6000));

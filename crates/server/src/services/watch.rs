@@ -112,7 +112,18 @@ fn range_authorizer(caller: Caller) -> RangeAuthorizer {
     Box::new(move |key, range_end| {
         caller.call.note_range(&key, &range_end);
         let caller = Arc::clone(&caller);
-        async move { caller.authorize_range(&key, &range_end).await.map(drop) }.boxed()
+        async move {
+            let result = caller.authorize_range(&key, &range_end).await.map(drop);
+            // A denial is a response here, not the status of the call.
+            if let (Err(error), Some(audit)) = (result, &caller.app.activity.audit) {
+                let mut notes = caller.call.notes();
+                (notes.key, notes.range_end) = (key, range_end);
+                drop(notes);
+                audit.end(&caller.call, "Watch", Some(&error.into()));
+            }
+            result
+        }
+        .boxed()
     })
 }
 

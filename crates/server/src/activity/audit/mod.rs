@@ -179,7 +179,8 @@ impl Audit {
         let is_included =
             self.include.is_empty() || self.include.iter().map(String::as_bytes).any(touches);
         let is_excluded = self.exclude.iter().map(String::as_bytes).any(lies_in);
-        !matches!(operation, "put" | "delete") || is_included && !is_excluded
+        // A call that is refused before it is decoded names no key.
+        !matches!(operation, "put" | "delete") || key.is_empty() || is_included && !is_excluded
     }
 
     fn write(&self, call: Option<&Call>, change: &Change<'_>, revision: Option<i64>, result: &str) {
