@@ -152,7 +152,7 @@ impl Budget {
         self.is_short.swap(false, Relaxed) || self.held() > self.quarters(Use::Transfer.ceiling())
     }
 
-    /// Forgets the holders that are no longer large, and returns the others.
+    /// Returns the large holders, and takes the small ones off the list.
     pub(super) fn large_holders(&self) -> Vec<Arc<Holder>> {
         let mut large = self.large.lock();
         let mut holders: Vec<_> = large.iter().filter_map(Weak::upgrade).collect();

@@ -113,7 +113,7 @@ impl JsonSplitter {
         }
     }
 
-    /// Memory of the bytes that are not yet part of a value.
+    /// Memory of the buffer in which the next value arrives.
     pub(super) fn memory(&self) -> usize {
         self.bytes.capacity()
     }

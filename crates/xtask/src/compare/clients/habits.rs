@@ -110,7 +110,7 @@ async fn slow_link(listener: TcpListener, port: u16, rate: usize) -> std::io::Re
         let (mut buffer, mut due) = (vec![0; 64 << 10], Instant::now());
         while let len @ 1.. = answers.read(&mut buffer).await? {
             to_client.write_all(&buffer[..len]).await?;
-            // The link saves up for no longer than a timer is late.
+            // The link makes up for a late timer, but for at most 20 ms.
             due = due.max(Instant::now() - Duration::from_millis(20))
                 + Duration::from_secs_f64(len as f64 / rate as f64);
             if due > Instant::now() {
