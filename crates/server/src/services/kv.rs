@@ -54,7 +54,9 @@ impl KvService {
         request: RangeRequest,
     ) -> Result<(RangeResponse, i64), Status> {
         let start = Instant::now();
-        let answer = reads::run(&self.app.reader, &self.blocking, call, request).await;
+        let answer =
+            reads::run(&self.app.reader, (&self.blocking, &self.app.activity.pace), call, request)
+                .await;
         self.app.metrics.server_range_duration.observe(answer.is_ok(), start);
         let took = call.notes().apply;
         let expected = self.app.limits.warning_apply_duration;
@@ -137,8 +139,13 @@ impl KvService {
         let (mut response, revision) = if is_read_only {
             self.catch_up(&caller.call, validate::is_serializable(&request)).await?;
             let permit = caller.authorize_txn(&request).await?;
-            let answer =
-                reads::run(&self.app.reader, &self.blocking, &caller.call, request).await?;
+            let answer = reads::run(
+                &self.app.reader,
+                (&self.blocking, &self.app.activity.pace),
+                &caller.call,
+                request,
+            )
+            .await?;
             permit.recheck()?;
             answer
         } else {

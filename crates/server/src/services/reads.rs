@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use futures::StreamExt;
 use kelson_api::Error;
+use kelson_api::etcdserverpb::response_op::Response;
 use kelson_api::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use kelson_storage::{Listing, Reader};
 use tonic::Status;
@@ -16,6 +17,7 @@ use super::blocking::BlockingPool;
 use super::sizes::{self, Size};
 use crate::activity::budget::{LARGE, PIECE, Use};
 use crate::activity::call::{Call, Listed};
+use crate::activity::pace::Pace;
 
 /// A request that only reads.
 pub(super) trait Read: Send + Sync + 'static {
@@ -27,6 +29,8 @@ pub(super) trait Read: Send + Sync + 'static {
     /// What the response will probably have.
     fn expected(&self, reader: &Reader, may_list: bool) -> Size;
     fn reads_old_rows(&self) -> bool;
+    /// The range of a response that has this place among the listings.
+    fn range_at(response: &mut Self::Response, at: usize) -> Option<&mut RangeResponse>;
 }
 
 pub(super) struct Answer<T> {
@@ -56,6 +60,10 @@ impl Read for RangeRequest {
     fn reads_old_rows(&self) -> bool {
         self.revision > 0
     }
+
+    fn range_at(response: &mut RangeResponse, _: usize) -> Option<&mut RangeResponse> {
+        Some(response)
+    }
 }
 
 impl Read for TxnRequest {
@@ -77,12 +85,19 @@ impl Read for TxnRequest {
     fn reads_old_rows(&self) -> bool {
         sizes::reads_old_rows(self)
     }
+
+    fn range_at(response: &mut TxnResponse, at: usize) -> Option<&mut RangeResponse> {
+        match &mut response.responses.get_mut(at)?.response {
+            Some(Response::ResponseRange(range)) => Some(range),
+            _ => None,
+        }
+    }
 }
 
 /// Returns the response and the store revision. The call keeps the memory until it ends.
 pub(super) async fn run<R: Read>(
     reader: &Reader,
-    blocking: &BlockingPool,
+    (blocking, pace): (&BlockingPool, &Pace),
     call: &Call,
     request: R,
 ) -> Result<(R::Response, i64), Status> {
@@ -109,8 +124,13 @@ pub(super) async fn run<R: Read>(
             // A canceled read runs to its end, and needs its memory until then.
             blocking.run(move || (timed(&request, &reader), hold)).await?
         };
-        let (Answer { response, revision, size, listings }, time) = result?;
+        let (Answer { mut response, revision, size, mut listings }, time) = result?;
         call.notes().apply = time;
+        for (at, place) in listings.iter_mut().enumerate() {
+            if let Some((listing, range)) = place.take().zip(R::range_at(&mut response, at)) {
+                range.more = place.insert(measured(listing, blocking, pace).await?).is_cut();
+            }
+        }
         let pinned = listings.iter().flatten().map(Listing::revision).min();
         let bytes = memory(size);
         if bytes <= PIECE && pinned.is_none() {
@@ -128,6 +148,26 @@ pub(super) async fn run<R: Read>(
         // The response must not wait in memory, so it is read again. The range may grow until then.
         wanted = (needed + needed / 8).max(PIECE + 1);
     }
+}
+
+/// Measures a listing in turns, like those in which it is sent.
+async fn measured(
+    mut listing: Listing,
+    blocking: &BlockingPool,
+    pace: &Pace,
+) -> Result<Listing, Status> {
+    while !listing.is_measured() {
+        let turn = move || {
+            let start = Instant::now();
+            listing.measure().map(|()| (listing, start.elapsed()))
+        };
+        let time;
+        (listing, time) = blocking.run(turn).await??;
+        if let Some(next) = pace.next_turn(time) {
+            tokio::time::sleep_until(next.into()).await;
+        }
+    }
+    Ok(listing)
 }
 
 fn listed(listing: Listing, blocking: &BlockingPool) -> Listed {

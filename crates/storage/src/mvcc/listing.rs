@@ -21,13 +21,19 @@ use super::walk::{FoundRow, KeyWalk, count_keys};
 /// A chunk ends with the row that makes it this long. Unit: bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The keys that a response lacks. No compaction removes them until the listing is dropped.
+/// One call measures so many steps of a walk, which takes about half a millisecond.
+const MEASURED_STEPS: usize = 8;
+
+/// The keys that a response lacks. It is of no use before [`Listing::is_measured`]. No compaction removes them until the listing is dropped.
 pub struct Listing {
     state: Arc<State>,
     pin: RevisionPin,
     request: RangeRequest,
     walk: KeyWalk,
     found: Vec<FoundRow>,
+    /// The walk that measures, until it has ended.
+    measuring: Option<KeyWalk>,
+    is_cut: bool,
     /// Number of keys that are still to come.
     remaining: usize,
     encoded_len: usize,
@@ -101,13 +107,15 @@ fn list(
         request: request.clone(),
         walk: KeyWalk::new(span.clone(), revision),
         found: Vec::new(),
+        measuring: Some(KeyWalk::new(span.clone(), revision)),
+        is_cut: false,
         remaining: 0,
         encoded_len: 0,
         longest: 0,
     };
-    let more = listing.measure(KeyWalk::new(span.clone(), revision))?;
+    listing.measure_some()?;
     let count = count_keys(state, &span, revision)?;
-    Ok((RangeResponse { more, count, ..RangeResponse::default() }, Some(listing)))
+    Ok((RangeResponse { count, ..RangeResponse::default() }, Some(listing)))
 }
 
 impl Listing {
@@ -121,6 +129,26 @@ impl Listing {
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.pin.revision()
+    }
+
+    /// Whether its lengths and [`Listing::is_cut`] are known.
+    #[must_use]
+    pub fn is_measured(&self) -> bool {
+        self.measuring.is_none()
+    }
+
+    /// Measures some more keys. May read the disk.
+    ///
+    /// # Errors
+    /// As [`Listing::take_chunk`].
+    pub fn measure(&mut self) -> Result<(), Error> {
+        self.measure_some().map_err(client_error)
+    }
+
+    /// The field `more` of the response.
+    #[must_use]
+    pub fn is_cut(&self) -> bool {
+        self.is_cut
     }
 
     /// What the keys add to the length of their response. Unit: bytes.
@@ -171,24 +199,30 @@ impl Listing {
         Ok(kvs)
     }
 
-    /// Counts the keys and their bytes. Returns whether the limit cuts the range.
-    fn measure(&mut self, mut walk: KeyWalk) -> Result<bool, RequestError> {
+    /// Counts the next keys and their bytes.
+    fn measure_some(&mut self) -> Result<(), RequestError> {
+        let Some(mut walk) = self.measuring.take() else { return Ok(()) };
         let limit = usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0);
         let mut found = Vec::new();
-        while !walk.is_done() {
+        for _ in 0..MEASURED_STEPS {
             walk.step(&self.state, usize::MAX, &mut found)?;
             for row in found.drain(..) {
                 let Some(len) = self.len_of(&row)? else { continue };
                 if Some(self.remaining) == limit {
-                    return Ok(true);
+                    self.is_cut = true;
+                    return Ok(());
                 }
                 self.remaining += 1;
                 // The number of the field takes one byte.
                 self.encoded_len += 1 + length_delimiter_len(len) + len;
                 self.longest = self.longest.max(len);
             }
+            if walk.is_done() {
+                return Ok(());
+            }
         }
-        Ok(false)
+        self.measuring = Some(walk);
+        Ok(())
     }
 
     /// The length of a row in the response; `None` if a filter leaves it out.

@@ -4,7 +4,7 @@
 
 use fastrand::Rng;
 use kelson_api::Message;
-use kelson_api::etcdserverpb::RangeRequest;
+use kelson_api::etcdserverpb::{RangeRequest, RangeResponse};
 
 use crate::support::{Fixture, compact_op, delete_op, get, put_op};
 
@@ -49,6 +49,10 @@ fn a_listing_equals_its_range_beside_writes_and_compactions() {
                 assert_eq!(whole.count, 0, "{request:?}");
                 continue;
             };
+            while !listing.is_measured() {
+                listing.measure().unwrap();
+            }
+            response.more = listing.is_cut();
             assert_eq!(
                 response.encoded_len() + listing.encoded_len(),
                 whole.encoded_len(),
@@ -86,4 +90,21 @@ fn pins_that_overlap_do_not_stop_compactions() {
         fixture.ok(compact_op(newest));
     }
     kelson_testkit::eventually("rows are removed", || fixture.reader.stats().compacted_rows == 3);
+}
+
+#[test]
+fn a_long_listing_is_measured_in_steps_while_keys_change() {
+    let mut fixture = Fixture::new();
+    fixture.entry((0..9000).map(|number| put_op(&format!("k{number:04}"), "value")).collect());
+    for (limit, is_cut) in [(8000, true), (0, false)] {
+        let request = RangeRequest { limit, ..get("k", "l") };
+        let whole = RangeResponse { kvs: fixture.range(request.clone()).kvs, ..Default::default() };
+        let mut listing = fixture.reader.list(&request, 0).unwrap().0.1.unwrap();
+        assert!(!listing.is_measured());
+        while !listing.is_measured() {
+            fixture.ok(put_op(&format!("k7000-{}", fixture.index), "new"));
+            listing.measure().unwrap();
+        }
+        assert_eq!((listing.encoded_len(), listing.is_cut()), (whole.encoded_len(), is_cut));
+    }
 }

@@ -10,9 +10,6 @@ use tokio::task::JoinHandle;
 use crate::activity::budget::{LARGE, PIECE};
 use crate::activity::pace::Pace;
 
-/// A turn counts for at most this long. A longer one was interrupted.
-const TURN_TIME_MAX: Duration = Duration::from_millis(1);
-
 #[derive(Default)]
 pub(super) struct Turns {
     /// Bytes and time of this turn.
@@ -54,7 +51,7 @@ impl Turns {
         }
         self.time += start.elapsed();
         if self.bytes >= LARGE {
-            let end = pace.and_then(|pace| pace.next_turn(self.time.min(TURN_TIME_MAX)));
+            let end = pace.and_then(|pace| pace.next_turn(self.time));
             self.pause = Some(tokio::spawn(async move {
                 match end {
                     Some(end) => tokio::time::sleep_until(end.into()).await,
