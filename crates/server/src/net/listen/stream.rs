@@ -18,6 +18,10 @@ pub(super) const TLS_HANDSHAKE: u8 = 0x16;
 /// A quiet TCP connection is probed after this time, and then at this interval.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
+/// Most bytes that wait in the kernel for a client. Otherwise megabytes do, and a client that reads
+/// slowly but steadily seems silent for many seconds.
+const UNSENT_MAX: u32 = 256 << 10;
+
 /// An accepted stream.
 pub(super) enum AcceptedStream {
     Tcp(TcpStream),
@@ -29,6 +33,7 @@ impl AcceptedStream {
         let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE);
         let options = stream
             .set_nodelay(true)
+            .and_then(|()| SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_MAX))
             .and_then(|()| SockRef::from(&stream).set_tcp_keepalive(&keepalive));
         if let Err(error) = options {
             tracing::debug!(%error, "cannot set options of a connection");
