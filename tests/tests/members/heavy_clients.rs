@@ -275,3 +275,15 @@ fn an_orderly_stop_finishes_the_answers_on_their_way() {
     }
     assert!(read_first(&mut client).len() > 8000);
 }
+
+#[test]
+fn an_orderly_stop_finishes_streams_that_have_an_end() {
+    for path in ["/etcdserverpb.KV/RangeStream", "/etcdserverpb.Maintenance/Snapshot"] {
+        let server = start();
+        let mut client = call_often(&server, 0, 1, path, &list());
+        client.read_until(kind::HEADERS).expect("the answer begins");
+        server.signal(Signal::TERM);
+        client.read_until(kind::GOAWAY).expect("the member stops");
+        assert!(read_first(&mut client).len() > KEYS * VALUE, "{path}");
+    }
+}

@@ -107,7 +107,7 @@ impl RangeChunks {
                     // Send a chunk that has been read, even if the leader is lost at the same time.
                     biased;
                     read = read => read?,
-                    error = self.conditions.leader_watch.ended() => return Err(error.into()),
+                    () = self.conditions.leader_watch.lost() => return Err(Error::NoLeader.into()),
                 };
                 range = back;
                 chunk?

@@ -106,7 +106,10 @@ pub(super) async fn start(
     SnapshotMessages {
         messages,
         thread,
-        ended: Some(Box::pin(async move { leader_watch.ended().await })),
+        ended: Some(Box::pin(async move {
+            leader_watch.lost().await;
+            Error::NoLeader
+        })),
     }
 }
 
