@@ -219,6 +219,22 @@ fn the_audit_log_says_who_has_changed_what() {
 }
 
 #[test]
+fn denied_calls_that_would_change_nothing_have_lines_too() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("audit");
+    let mut server = start(&format!("--bcrypt-cost=4 --audit-log={}", path.display()));
+    script(&server, "user add root:hush; user grant-role root root; auth enable");
+    // An empty request lists the alarms, or asks for the leader of an election.
+    for method in ["/etcdserverpb.Maintenance/Alarm", "/v3electionpb.Election/Leader"] {
+        let mut client = call_often(&server, 1 << 20, 1, method, &pb::StatusRequest {});
+        client.read_until(kind::HEADERS).expect("a refusal");
+    }
+    server.stop();
+    let operations: Vec<_> = audit_lines(&path).iter().map(|it| it["operation"].clone()).collect();
+    assert_eq!(operations[3..], ["alarm", "leader"]);
+}
+
+#[test]
 fn refusals_have_short_lines_and_push_no_change_out() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("audit");

@@ -45,10 +45,10 @@ pub(super) fn only_reads(method: &str) -> bool {
     READS.contains(&method)
 }
 
-/// Whether a call has failed for want of a login or a permission.
+/// Whether a call has failed for want of a login or a permission. Elections tell that only by the text.
 pub(super) fn is_denial(status: &Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
-        || [Error::UserEmpty, Error::AuthFailed]
+        || [Error::UserEmpty, Error::AuthFailed, Error::PermissionDenied, Error::InvalidAuthToken]
             .iter()
             .any(|error| error.text() == status.message())
 }

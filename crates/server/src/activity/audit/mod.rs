@@ -247,7 +247,13 @@ impl Pending<'_> {
     fn write(&mut self, reply: Option<&Reply>, revision: Option<i64>, result: &str) {
         let write = |change: &Change<'_>| self.audit.write(self.call, change, revision, result);
         match self.subject.take().map(|subject| *subject) {
-            Some(Subject::Command(op)) => changes(&op, reply).iter().for_each(write),
+            Some(Subject::Command(op)) => {
+                let changes = changes(&op, reply);
+                changes.iter().for_each(write);
+                if let Some(call) = self.call.filter(|_| changes.is_empty()) {
+                    call.notes().audited = Audited::OnlyReads;
+                }
+            }
             Some(Subject::Members(operation, target)) => {
                 write(&Change { operation, target, ..Change::default() })
             }
