@@ -77,7 +77,7 @@ pub(crate) type Sharing = Arc<u64>;
 
 /// The account. It has three times [`Budget::bytes`].
 pub struct Budget {
-    /// The unit of all limits. No single response counts for more, so that none is impossible.
+    /// The unit of all limits.
     pub bytes: usize,
     sums: Sums,
     /// One handle for each call that waits for memory, and this one.
@@ -260,7 +260,10 @@ impl Hold {
     /// Changes the size, whether there is room or not. This is for memory that exists already.
     pub(crate) fn set(&mut self, bytes: usize) {
         let Self { holder, purpose, .. } = &*self;
-        let most = if *purpose == Use::Response { holder.budget.bytes } else { usize::MAX };
+        // A response counts for at most half of what all may hold. So none is impossible, and no single
+        // slow reader makes another one wait.
+        let half = holder.budget.quarters(RESPONSES) / 2;
+        let most = if *purpose == Use::Response { half } else { usize::MAX };
         let (sums, bytes) = (&holder.budget.sums, bytes.min(most));
         let change = bytes.wrapping_sub(self.bytes);
         if change == 0 {

@@ -196,6 +196,8 @@ mod tests {
 
     fn shortage(_: &Activity, call: &Call) {
         call.holder.note_progress();
+        let second = call.holder.try_hold(Use::Response, usize::MAX);
+        assert!(second.is_some(), "one response makes no other one wait");
         assert!(call.holder.try_hold(Use::Response, 64 << 20).is_none());
     }
 
