@@ -4,7 +4,7 @@
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicI64, AtomicU32};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -27,6 +27,8 @@ pub struct Stalls {
     calls: Mutex<Vec<Weak<Call>>>,
     /// The revision up to which the store is compacted.
     pub(crate) compacted: AtomicI64,
+    /// The NOSPACE alarm stops all writes, perhaps until that compaction has run.
+    pub(crate) is_out_of_space: AtomicBool,
     /// Ticks in a row at which memory was lacking.
     short_ticks: AtomicU32,
 }
@@ -116,6 +118,10 @@ impl Stalls {
         let is_silent = is_shut || !call.holder.has_moved.load(Relaxed);
         flow.silent_ticks = if is_silent { flow.silent_ticks + 1 } else { 0 };
         flow.pinned_ticks += u32::from(delays);
+        // A list holds back the whole compaction, a snapshot only its own rows.
+        if delays && call.takes_pieces.load(Relaxed) && self.is_out_of_space.load(Relaxed) {
+            flow.pinned_ticks = PINNED_TICKS;
+        }
         if flow.silent_ticks.min(flow.pinned_ticks) >= PINNED_SILENT_TICKS || flow.is_overdue() {
             flow.end(budget);
         }
@@ -219,5 +225,11 @@ mod tests {
         assert_eq!(ends_at(true, u32::MAX, compaction), Some(PINNED_SILENT_TICKS));
         assert_eq!(ends_at(true, 2, compaction), Some(PINNED_TICKS));
         assert_eq!(ends_at(true, u32::MAX, |_, call| call.notes().pinned = Some(5)), None);
+        let without_space = |activity: &Activity, call: &Call| {
+            compaction(activity, call);
+            call.takes_pieces.store(true, Relaxed);
+            activity.stalls.is_out_of_space.store(true, Relaxed);
+        };
+        assert_eq!(ends_at(true, 2, without_space), Some(1));
     }
 }

@@ -21,6 +21,8 @@ use std::time::Duration;
 use kelson_config::Config;
 use tokio::task::JoinSet;
 
+use kelson_api::etcdserverpb::AlarmType;
+
 use crate::activity::TICK;
 use crate::app::App;
 use crate::lease::Lessor;
@@ -84,8 +86,12 @@ async fn tick_activity(app: App) {
     loop {
         let before = app.reader.revision();
         app.activity.budget.needs_login.store(app.reader.is_auth_enabled(), Relaxed);
-        app.activity.stalls.compacted.store(app.reader.compacted(), Relaxed);
         tokio::time::sleep(TICK).await;
+        let (stalls, alarms) = (&app.activity.stalls, app.reader.alarms());
+        stalls.compacted.store(app.reader.compacted(), Relaxed);
+        stalls
+            .is_out_of_space
+            .store(alarms.iter().any(|on| on.alarm() == AlarmType::Nospace), Relaxed);
         app.activity
             .tick(app.reader.sizes().in_use.unsigned_abs(), app.reader.revision() != before);
     }
