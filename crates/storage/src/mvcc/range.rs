@@ -10,7 +10,7 @@ use kelson_api::mvccpb::KeyValue;
 
 use super::span::KeySpan;
 use super::state::{RequestError, State};
-use super::walk::{FoundRow, KeyWalk, STEP, count_keys, find_row, read_rows};
+use super::walk::{FoundRow, KeyWalk, STEP, count_keys, find, find_row, read_rows};
 
 /// Answers a request. `current` is the newest revision that the caller may see.
 pub(crate) fn range(
@@ -41,7 +41,11 @@ pub(super) fn range_within(
         !has_filters(request) && request.sort_order == SortOrder::None as i32;
     let reads_all = limit == 0 || !(is_limited_before_sort || is_key_order(request));
     let wanted = if reads_all { usize::MAX } else { limit.saturating_add(1) };
-    let collected = collect(state, request, span.clone(), revision, wanted, room)?;
+    // If the limit comes after a sort, most values are not needed.
+    let defers_values = reads_all && limit > 0 && request.sort_target != SortTarget::Value as i32;
+    let fields = defers_values.then(|| RangeRequest { keys_only: true, ..request.clone() });
+    let first = fields.as_ref().unwrap_or(request);
+    let collected = collect(state, first, span.clone(), revision, wanted, room)?;
     let Some(Collected { mut kvs, key_count }) = collected else { return Ok(None) };
     let count = match key_count {
         Some(count) => count,
@@ -51,6 +55,11 @@ pub(super) fn range_within(
     let more = limit > 0 && kvs.len() > limit;
     if more {
         kvs.truncate(limit);
+    }
+    if defers_values && !request.keys_only {
+        for kv in kvs.iter_mut().filter(|kv| kv.value.is_empty()) {
+            kv.value = find(state, &kv.key, revision)?.unwrap_or_default().value;
+        }
     }
     kvs.iter_mut().for_each(|kv| clear_unrequested(request, kv));
     state.compaction.check_readable(revision)?;
