@@ -16,6 +16,7 @@ const VARIANTS: &[(&str, u8, &str)] = &[
     ("skip-fsync", 3, "the log is written and never synced"),
     ("ack-before-commit", 3, "a put is answered before it is committed"),
     ("start-unsynced", 3, "a start relies on data that is only in the page cache"),
+    ("values-unsynced", 3, "a checkpoint names values that are only in the page cache"),
     ("vote-not-synced", 4, "a member votes before its vote is on disk"),
     ("vote-forgotten", 4, "only the first vote of a process is written"),
     ("lost-log-votes", 4, "a member that has lost its log votes like a new one"),

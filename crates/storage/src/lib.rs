@@ -61,6 +61,12 @@ pub fn fuzz_row(data: &[u8]) {
     backend::keys::fuzz(data);
 }
 
+/// Fuzz target: decodes arbitrary bytes as a pointer and as a value file.
+#[doc(hidden)]
+pub fn fuzz_values(data: &[u8]) {
+    backend::values::fuzz(data);
+}
+
 /// Fuzz target: decodes arbitrary bytes as a chunk of a state transfer.
 #[doc(hidden)]
 pub fn fuzz_chunk(data: &[u8]) {

@@ -19,7 +19,7 @@ use crate::base::types::LogId;
 use crate::mvcc::load::{Loader, RowRun};
 use crate::mvcc::reader::Reader;
 use crate::mvcc::store::Store;
-use crate::open::open;
+use crate::open::{Use, open_for};
 use crate::wal::{DurableIndex, DurableIndexPublisher};
 
 /// A state that has applied no entry uses less disk space. Unit: bytes.
@@ -63,7 +63,7 @@ pub fn open_stopped(data_dir: &Path) -> Result<StoppedMember, OpenError> {
     let log_purged = if is_empty { LogId::default() } else { LogId { term: 1, index: 1 } };
     let options = Options { log_purged, keys_bytes: KEYS_BYTES, ..Options::new(data_dir) };
     let (durable, publisher) = DurableIndex::manual(u64::MAX);
-    let (store, reader) = open(&options, durable)?;
+    let (store, reader) = open_for(Use::Tool, &options, durable)?;
     Ok(StoppedMember { reader, store: Some(store), data_dir: dir, _log: publisher })
 }
 
@@ -132,7 +132,7 @@ mod tests {
         let temp = tempfile::tempdir().expect("a directory");
         drop(DataDir::open(temp.path()).expect("creates"));
         let (durable, _publisher) = DurableIndex::manual(u64::MAX);
-        let (store, _) = open(&Options::new(temp.path()), durable).expect("creates");
+        let (store, _) = crate::open(&Options::new(temp.path()), durable).expect("creates");
         store.shutdown();
         let stopped = open_stopped(temp.path()).expect("opens");
         assert_eq!((stopped.reader.applied(), stopped.reader.revision()), (LogId::default(), 1));

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::backend::engine::Values;
 use crate::backend::generation::StateDir;
 use crate::backend::persist::{PersistConfig, PersistProgress, Persister};
 use crate::backend::recover::recover;
@@ -14,12 +15,30 @@ use crate::mvcc::store::{self, Store};
 use crate::wal::DurableIndex;
 
 /// Opens the state of a member, or creates an empty one in a new directory. The data directory must
-/// be locked and the log open. All data is read and checked, which takes seconds per million keys.
+/// be locked and the log open. All keys are read and checked, which takes seconds per million. The
+/// values of a large state follow in the background; damage in them ends the process, and the next
+/// call finds it.
 ///
 /// # Errors
 /// See `OpenError`. After an error the directory is unchanged, with one exception: a damaged state
 /// that the log can rebuild has been moved to `member/state.bad-N`.
 pub fn open(options: &Options, durable: DurableIndex) -> Result<(Store, Reader), OpenError> {
+    open_for(Use::Member, options, durable)
+}
+
+/// Who opens a state.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Use {
+    Member,
+    /// A tool reports damage before it begins, and converts nothing.
+    Tool,
+}
+
+pub(crate) fn open_for(
+    user: Use,
+    options: &Options,
+    durable: DurableIndex,
+) -> Result<(Store, Reader), OpenError> {
     let state_dir = StateDir {
         path: options.data_dir.join("member").join("state"),
         cache_bytes: options.sled_cache_bytes,
@@ -33,7 +52,12 @@ pub fn open(options: &Options, durable: DurableIndex) -> Result<(Store, Reader),
         synchronous: options.synchronous,
     };
     let new_loader = || Loader::new(options.keys_bytes);
-    let recovered = recover(&state_dir, options.log_purged, new_loader, RowRun::new, Loader::add)?;
+    let values = if user == Use::Member { Values::Skip } else { Values::Read };
+    let mut recovered =
+        recover(&state_dir, (options.log_purged, values), new_loader, RowRun::new, Loader::add)?;
+    if user == Use::Member {
+        recovered = recovered.convert(&state_dir)?;
+    }
     let loaded = recovered.loader.finish(recovered.tables);
     let progress =
         PersistProgress::new(loaded.applied(), loaded.revision(), loaded.finished_compaction());

@@ -219,7 +219,7 @@ pub(super) fn defrag(matches: &ArgMatches) -> Result<(), ToolError> {
         begun.elapsed()
     );
     if !is_rewritten {
-        eprintln!("the files were not rewritten: that is done only if it frees at least a quarter");
+        eprintln!("the files were not rewritten: that would free no space");
     }
     Ok(())
 }

@@ -65,6 +65,7 @@ pub(super) fn divide(limit: u64, storage: &mut Options) {
     let working = WORKING_BYTES.clamp(limit / 4, limit / 2);
     storage.keys_bytes = i64::try_from(limit - working).unwrap_or(i64::MAX);
     storage.written_bytes = (limit / 16).max(storage.sled_cache_bytes);
+    storage.checkpoint_bytes = storage.checkpoint_bytes.min(storage.written_bytes);
     let recent = usize::try_from(limit / 16).unwrap_or(usize::MAX);
     storage.recent_bytes = storage.recent_bytes.min(recent);
 }

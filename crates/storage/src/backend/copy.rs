@@ -2,8 +2,9 @@
 //! until the database is closed. So the copy is closed and reopened from time to time, which limits
 //! its memory use. The copy has no effect until the caller makes it the current generation.
 
-use super::engine::{Backend, EngineError, Pair};
+use super::engine::{Backend, EngineError, Pair, Values};
 use super::keys::{self, Tally};
+use super::values::len_in_tree;
 
 /// Limits for one write, in pairs and bytes.
 const STEP_PAIRS: usize = 4096;
@@ -12,7 +13,7 @@ const STEP_BYTES: usize = 4 << 20;
 /// leaves as a whole, and every size of a leaf leaves an unused slot in the files.
 const FLUSH_PAIRS: usize = 128;
 /// A flush with fewer pairs writes at least this many bytes, which limits the memory for them.
-const FLUSH_BYTES: u64 = 128 << 20;
+const FLUSH_BYTES: u64 = 8 << 20;
 /// Memory that a pair uses in a leaf in addition to its bytes. Unit: bytes.
 const PAIR_COST: u64 = 64;
 /// Before the copy is reopened, the size of all written data divided by this may stay in memory.
@@ -76,11 +77,12 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
 
     /// Writes pairs. They are on disk after one of the next calls, or when the copy is closed.
     pub(crate) fn put(&mut self, pairs: Vec<Pair>) -> Result<(), EngineError> {
-        let bytes: u64 =
-            pairs.iter().map(|(key, value)| (key.len() + value.len()) as u64 + PAIR_COST).sum();
+        let in_tree =
+            |(key, value): &Pair| (key.len() + len_in_tree(value.len())) as u64 + PAIR_COST;
+        let bytes: u64 = pairs.iter().map(in_tree).sum();
         pairs.iter().for_each(|(key, value)| self.content.add(key, value));
         self.unflushed_pairs += pairs.len();
-        self.unflushed_bytes += bytes;
+        self.unflushed_bytes += pairs.iter().map(|(_, value)| value.len() as u64).sum::<u64>();
         let backend = self.backend.as_mut().expect("only reopening takes the handle");
         backend.write(pairs)?;
         self.unevicted_bytes += bytes;
@@ -99,7 +101,7 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
     pub(crate) fn put_all(&mut self, old: &mut dyn Backend) -> Result<(), EngineError> {
         let mut from = Vec::new();
         loop {
-            let pairs = old.scan(from..vec![u8::MAX; 64], STEP_PAIRS, STEP_BYTES)?;
+            let pairs = old.scan(from..vec![u8::MAX; 64], STEP_PAIRS, STEP_BYTES, Values::Read)?;
             let Some((last, _)) = pairs.last() else { return Ok(()) };
             from = [last.as_ref(), &[0]].concat();
             self.put(pairs.iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect())?;
@@ -138,7 +140,7 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         self.reopen()?;
         let mut backend = self.backend.expect("it was just opened");
         let mut found = ContentChecksums::default();
-        backend.scan_all(&mut |key, value| {
+        backend.scan_all(Values::Read, &mut |key, value| {
             found.add(&key, &value);
             true
         })?;

@@ -13,6 +13,7 @@ use kelson_api::authpb::{Role, User};
 use kelson_api::etcdserverpb::{AlarmMember, Member};
 
 use super::engine::Pair;
+use super::pointer::{self, Pointer};
 use crate::base::types::{AuthRows, HashChain, LeaseRow, LogId, MetaChange, RevisionKey, Row};
 
 /// History: one row for each change of a key.
@@ -33,6 +34,8 @@ const REMOVED: u8 = b'r';
 const UUID: u8 = b'u';
 /// Active alarms.
 const ALARM: u8 = b'x';
+/// Value files by number. Only `values` sees these pairs.
+const FILE: u8 = b'z';
 
 const APPLIED: &[u8] = b"mapplied";
 const MEMBERSHIP: &[u8] = b"mmembership";
@@ -47,8 +50,10 @@ const AUTH_ENABLED: &[u8] = b"mauth_enabled";
 const AUTH_REVISION: &[u8] = b"mauth_revision";
 
 /// Version of the layout in this file. A state with a higher version is not opened. Version 1 had
-/// no hash chain, version 2 no users and roles.
-pub(crate) const SCHEMA_VERSION: u32 = 3;
+/// no hash chain, version 2 no users and roles, version 3 no value files.
+pub(crate) const SCHEMA_VERSION: u32 = 4;
+/// Version of the pairs that members send each other. These contain their values.
+pub(crate) const TRANSFER_VERSION: u32 = 3;
 
 /// Length of the checksum after each payload.
 const CHECKSUM_LEN: usize = 4;
@@ -131,18 +136,33 @@ pub(crate) struct RowRef<'a> {
     pub(crate) tombstone: bool,
     /// An encoded `KeyValue`.
     pub(crate) kv: &'a [u8],
+    /// If `kv` lacks its value: the length that it has with it.
+    pub(crate) whole_len: Option<usize>,
 }
 
 /// Checks and decodes a pair of the row table.
 pub(crate) fn check_row<'a>(key: &[u8], value: &'a [u8]) -> Result<RowRef<'a>, Malformed> {
-    let revision = key.strip_prefix(&[ROW]).ok_or(Malformed::Key)?;
-    let (revision, tombstone) = parse_revision(revision).ok_or(Malformed::Key)?;
-    Ok(RowRef { key: revision, tombstone, kv: verified_payload(key, value)? })
+    let (revision, tombstone) = parse_row_key(key)?;
+    Ok(RowRef { key: revision, tombstone, kv: verified_payload(key, value)?, whole_len: None })
+}
+
+/// As `check_row`, for a scan that may have skipped the value.
+pub(crate) fn check_scanned<'a>(key: &[u8], value: &'a [u8]) -> Result<RowRef<'a>, Malformed> {
+    if !pointer::is_pointer(value) {
+        return check_row(key, value);
+    }
+    let (revision, tombstone) = parse_row_key(key)?;
+    let pointer = Pointer::decode(key, value).ok_or(Malformed::Checksum)?;
+    Ok(RowRef { key: revision, tombstone, kv: pointer.kept, whole_len: Some(pointer.row_len()) })
+}
+
+fn parse_row_key(key: &[u8]) -> Result<(RevisionKey, bool), Malformed> {
+    key.strip_prefix(&[ROW]).and_then(parse_revision).ok_or(Malformed::Key)
 }
 
 /// As `check_row`. The result shares the memory of `value`.
 pub(crate) fn decode_row(key: &[u8], value: Bytes) -> Result<Row, Malformed> {
-    let RowRef { key, tombstone, kv } = check_row(key, &value)?;
+    let RowRef { key, tombstone, kv, .. } = check_row(key, &value)?;
     let payload_len = kv.len();
     Ok(Row { key, tombstone, kv: value.slice(..payload_len) })
 }
@@ -165,11 +185,43 @@ fn checksum(key: &[u8], payload: &[u8]) -> u32 {
 }
 
 /// Returns the payload if the checksum matches.
-fn verified_payload<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], Malformed> {
+pub(super) fn verified_payload<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], Malformed> {
     let payload_len = value.len().checked_sub(CHECKSUM_LEN).ok_or(Malformed::Checksum)?;
     let (payload, sum) = value.split_at(payload_len);
     let is_intact = sum == checksum(key, payload).to_le_bytes();
     is_intact.then_some(payload).ok_or(Malformed::Checksum)
+}
+
+/// What the tree knows of a value file. Unit: bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct FileRecord {
+    pub(super) len: u64,
+    /// Length of the entries that rows point to.
+    pub(super) used: u64,
+    /// Length of their values, unpacked.
+    pub(super) unpacked: u64,
+}
+
+/// The key range of all records of value files. It comes after all other pairs.
+pub(super) fn files_range() -> Range<Vec<u8>> {
+    vec![FILE]..vec![FILE + 1]
+}
+
+pub(super) fn is_file(key: &[u8]) -> bool {
+    key.first() == Some(&FILE)
+}
+
+pub(super) fn encode_file(number: u64, FileRecord { len, used, unpacked }: FileRecord) -> Pair {
+    let key = id_key(FILE, number);
+    let value = with_checksum(&key, [len, used, unpacked].map(u64::to_be_bytes).as_flattened());
+    (key, value)
+}
+
+pub(super) fn decode_file(key: &[u8], value: &[u8]) -> Result<(u64, FileRecord), Malformed> {
+    let (len, rest) = verified_payload(key, value)?.split_first_chunk().ok_or(Malformed::Value)?;
+    let [used, unpacked] = decode_two(rest)?;
+    let number = id_of(key.strip_prefix(&[FILE]).ok_or(Malformed::Key)?)?;
+    Ok((number, FileRecord { len: u64::from_be_bytes(*len), used, unpacked }))
 }
 
 /// The puts and removals that one `MetaChange` causes.
@@ -320,6 +372,8 @@ pub(crate) struct Tables {
     pub(crate) chain: Option<HashChain>,
     /// Position at which the state was last received from another member; (0, 0) = never.
     pub(crate) installed: LogId,
+    /// Length of the rows that layout 3 has left in the tree, but that belong in value files.
+    pub(crate) long_bytes: u64,
 }
 
 impl Tables {
@@ -490,7 +544,7 @@ pub(crate) fn fuzz(data: &[u8]) {
         if let Ok(row) = decode_row(key, Bytes::from(value.clone())) {
             assert_eq!(encode_row(&row), (key.to_vec(), value.clone()));
         }
-        let _ = Tables::default().add_pair(key, &value);
+        let _ = (Tables::default().add_pair(key, &value), decode_file(key, &value));
     }
 }
 

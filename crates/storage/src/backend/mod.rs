@@ -11,6 +11,8 @@ pub(crate) mod exchange;
 pub(crate) mod generation;
 pub(crate) mod keys;
 pub(crate) mod persist;
+mod pointer;
 pub(crate) mod recover;
 mod rewrite;
 mod state_error;
+pub(crate) mod values;

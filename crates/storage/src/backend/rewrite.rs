@@ -5,15 +5,14 @@ use std::path::{Path, PathBuf};
 
 use super::copy::DatabaseCopy;
 use super::disk_space::{free_bytes, used_bytes};
-use super::engine::sled::open_waiting_for_lock;
 use super::engine::watchdog::Watchdog;
 use super::engine::{Backend, EngineError};
 use super::generation::{StateDir, failed, make_current, next_generation, sync_tree};
 use super::keys::Tally;
+use super::values::Database;
 use crate::base::failpoint;
 
-/// A rewrite must free at least this many bytes (two blocks), and a quarter of the files. Unit:
-/// bytes.
+/// A rewrite must free at least this many bytes (two blocks). Unit: bytes.
 const REWRITE_GAIN_MIN: u64 = 8 << 10;
 /// Free space that a rewrite needs in addition to a second copy of the state, because the log keeps
 /// growing during the rewrite. If the disk became full, the database would return an error, which
@@ -29,22 +28,23 @@ pub(crate) fn open_watched(
     cache_bytes: u64,
     watchdog: &Watchdog,
 ) -> Result<Box<dyn Backend>, EngineError> {
-    let opened = watchdog.watch("call to open", || open_waiting_for_lock(dir, cache_bytes))?;
-    Ok(watchdog.wrap(Box::new(opened)))
+    let opened = watchdog.watch("call to open", || Database::open(dir, cache_bytes))?;
+    Ok(watchdog.wrap(opened))
 }
 
-/// Copies all pairs into a new generation and makes it the current one, if the copy is much smaller
-/// than the old files.
+/// Copies all pairs into a new generation and makes it the current one, if the copy is smaller than
+/// the old files. `long_bytes` is the length of the rows that an older layout has in its tree; if there
+/// are any, the copy is kept whatever its size.
 ///
 /// `current` is the directory of the current generation, `old` is its handle, and `rows` is the
 /// tally that the copy must have. Returns the directory and the handle of the new generation, which
-/// `watchdog` checks.
+/// comes from `open`.
 pub(crate) fn rewrite(
     state_dir: &StateDir,
     current: &Path,
     old: &mut dyn Backend,
-    rows: Tally,
-    watchdog: &Watchdog,
+    (rows, long_bytes): (Tally, u64),
+    open: impl Fn(&Path) -> Result<Box<dyn Backend>, EngineError>,
 ) -> Result<Rewritten, EngineError> {
     let dir = match next_generation(state_dir, current) {
         Ok(dir) => dir,
@@ -54,16 +54,19 @@ pub(crate) fn rewrite(
         }
     };
     let before = used_bytes(current);
-    if free_bytes(&state_dir.path) < before + REWRITE_FREE_BYTES {
+    // Values in a leaf pack beside their neighbors, which may be better than each on its own.
+    let needed = before + long_bytes.min(before) + REWRITE_FREE_BYTES;
+    let free = free_bytes(&state_dir.path);
+    if free < needed {
         tracing::warn!(
-            before,
+            free,
+            needed,
             "the disk has no space for a second copy of the state; not rewritten"
         );
         return Ok(None);
     }
     failpoint::hit("defragBeforeCopy");
-    let open = || open_watched(&dir, state_dir.cache_bytes, watchdog);
-    let mut copy = DatabaseCopy::begin(open, state_dir.cache_bytes)?;
+    let mut copy = DatabaseCopy::begin(|| open(&dir), state_dir.cache_bytes)?;
     copy.put_all(old)?;
     let (new_backend, copied) = copy.finish()?;
     if copied.rows != rows {
@@ -71,7 +74,7 @@ pub(crate) fn rewrite(
     }
     failpoint::hit("defragBeforeRename");
     let after = used_bytes(&dir);
-    if before.saturating_sub(after) < REWRITE_GAIN_MIN.max(before / 4) {
+    if long_bytes == 0 && before.saturating_sub(after) < REWRITE_GAIN_MIN {
         new_backend.close();
         fs::remove_dir_all(&dir).map_err(|error| failed(&error))?;
         return Ok(None);

@@ -1,9 +1,10 @@
-//! What all other modules use: data types, options, errors, time limits, histograms, and
+//! What all other modules use: data types, rows, options, errors, time limits, histograms, and
 //! failpoints.
 
 pub(crate) mod error;
 pub mod failpoint;
 pub(crate) mod options;
+pub(crate) mod row;
 pub(crate) mod timeout;
 pub(crate) mod times;
 pub(crate) mod types;

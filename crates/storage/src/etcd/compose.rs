@@ -12,8 +12,8 @@ use super::EtcdFileError;
 use super::database::DatabaseMetadata;
 use super::snapshot::{Buckets, FIRST_PAGE, PAGE, RowPages};
 use crate::backend::keys::Tables;
+use crate::base::row;
 use crate::base::types::{RevisionKey, Row};
-use crate::mvcc::row;
 
 /// A snapshot file that is being written.
 pub struct SnapshotWriter {

@@ -19,10 +19,10 @@ use super::bolt::{Bolt, BucketLocation};
 use super::hash::{HashKv, append_row, is_hashed};
 use super::record::ConfState;
 use crate::backend::keys::{decode_lease, parse_revision};
+use crate::base::row;
 use crate::base::timeout::Timeout;
 use crate::base::types::{AuthRows, LeaseRow, LogId, RevisionKey, Row};
 use crate::mvcc::apply::TTL_MAX;
-use crate::mvcc::row;
 
 /// Length of the digest at the end of a snapshot file.
 const DIGEST_LEN: u64 = 32;

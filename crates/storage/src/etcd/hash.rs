@@ -12,10 +12,10 @@ use super::marker;
 use super::snapshot::{Buckets, KEY_BUCKET, SnapshotFile, is_left_out_of_hash};
 use crate::backend::keys::revision_bytes;
 use crate::backend::persist::Persister;
+use crate::base::row;
 use crate::base::types::{Fatal, Position, RevisionKey, Row};
 use crate::mvcc::index::{Index, Visible};
 use crate::mvcc::reader::Reader;
-use crate::mvcc::row;
 use crate::mvcc::view::{StateView, ViewRows};
 
 /// Longest wait until the persister has received the rows of a visible revision.

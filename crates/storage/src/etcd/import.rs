@@ -17,16 +17,16 @@ use super::{EtcdFileError, marker};
 use crate::backend::copy::DatabaseCopy;
 use crate::backend::dir::{DataDir, is_there, make_dir};
 use crate::backend::disk_space;
-use crate::backend::engine::sled::open_waiting_for_lock;
 use crate::backend::engine::{Backend, EngineError, Pair};
 use crate::backend::generation::{self, StateDir};
 use crate::backend::keys::{self, Tables, Tally};
 use crate::backend::recover::read_unfinished;
+use crate::backend::values;
 use crate::base::error::OpenError;
 use crate::base::options::Options;
+use crate::base::row;
 use crate::base::types::{HashChain, LogId, Row};
 use crate::mvcc::index::IndexEntry;
-use crate::mvcc::row;
 
 /// Limits, in pairs and bytes, of what is written and flushed together.
 const STEP_PAIRS: usize = 4096;
@@ -137,8 +137,7 @@ pub fn import(
     let state_dir = StateDir { path, cache_bytes, claimed: Default::default() };
     let dir = generation::first_generation(&state_dir);
     let kept = KeptRows::read(&dir, cache_bytes, progress)?;
-    let open =
-        || open_waiting_for_lock(&dir, cache_bytes).map(|open| Box::new(open) as Box<dyn Backend>);
+    let open = || values::Database::open(&dir, cache_bytes);
     let mut copy = DatabaseCopy::begin(open, cache_bytes).map_err(|error| failed(&dir, &error))?;
     copy.count_existing(kept.done.bytes);
     let mut state_import = StateImport {

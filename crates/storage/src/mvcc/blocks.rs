@@ -209,6 +209,11 @@ impl Blocks {
         self.blocks.get_mut(number).map(|block| block.entries.as_mut_slice())
     }
 
+    /// The entries of one block; none if there is no such block.
+    pub(super) fn block(&self, number: usize) -> &[IndexEntry] {
+        self.blocks.get(number).map_or(&[], |block| &block.entries)
+    }
+
     pub(super) fn block_count(&self) -> usize {
         self.blocks.len()
     }
@@ -349,8 +354,8 @@ fn live(entries: &[IndexEntry]) -> u32 {
 mod tests {
     use std::collections::BTreeMap;
 
-    use super::super::row;
     use super::*;
+    use crate::base::row;
 
     type Model = BTreeMap<Vec<u8>, (i64, bool)>;
 

@@ -3,7 +3,7 @@
 
 use kelson_api::mvccpb::KeyValue;
 
-use super::row::{self, ParsedRow, SharedRow};
+use crate::base::row::{self, ParsedRow, SharedRow};
 use crate::base::types::RevisionKey;
 
 /// History slot of an entry that has no history.
@@ -42,6 +42,13 @@ impl IndexEntry {
         let sub = u32::try_from(sub).expect("a revision has fewer than 2^30 changes");
         let flags = if tombstone { TOMBSTONE } else { 0 };
         Self { row, history: NO_HISTORY, sub_and_flags: sub << FLAGS | flags }
+    }
+
+    /// An entry whose value is only on disk. `row` comes from `row::with_size`.
+    pub(super) fn unloaded(row: SharedRow, sub: i64, tombstone: bool) -> Self {
+        let mut entry = Self::new(row, sub, tombstone);
+        entry.sub_and_flags |= UNLOADED;
+        entry
     }
 
     pub(crate) fn key(&self) -> &[u8] {
@@ -100,6 +107,17 @@ impl IndexEntry {
         }
         let value = self.fields().value.len();
         (value * VALUE_PART >= self.row.len()).then_some(value)
+    }
+
+    /// What [`Self::load`] would add to the memory. Unit: bytes.
+    pub(super) fn unloaded_bytes(&self) -> i64 {
+        if self.is_loaded() { 0 } else { memory(self.size()) - self.memory() }
+    }
+
+    /// Takes the value back into memory. `row` is the whole row, and starts with its key.
+    pub(super) fn load(&mut self, row: &[u8]) {
+        self.row = SharedRow::new(self.main(), row);
+        self.sub_and_flags &= !UNLOADED;
     }
 
     /// Takes the value out of memory, if that is worth it. A checkpoint must have the row.

@@ -13,6 +13,7 @@ pub(crate) use super::entry::IndexEntry;
 use super::entry::{self, NO_HISTORY};
 use super::span::KeySpan;
 use super::usage::Usage;
+use crate::base::row;
 use crate::base::types::RevisionKey;
 
 /// Memory of a superseded revision. Lists of them have unused space. Unit: bytes.
@@ -82,6 +83,8 @@ pub(crate) struct Index {
     free_slots: Vec<u32>,
     in_use: i64,
     memory: i64,
+    /// What the values that are only on disk would add to `memory`.
+    unloaded: i64,
     usage: Usage,
 }
 
@@ -103,6 +106,11 @@ impl Index {
     /// Memory of keys, revisions and the values that are loaded. Unit: bytes.
     pub(crate) fn memory(&self) -> i64 {
         self.memory
+    }
+
+    /// Memory that the newest values need which are only on disk. Unit: bytes.
+    pub(crate) fn unloaded(&self) -> i64 {
+        self.unloaded
     }
 
     pub(crate) fn usage(&self) -> &Usage {
@@ -131,7 +139,9 @@ impl Index {
 
     fn put(&mut self, place: Place, key: &[u8], mut entry: IndexEntry, row_size: u32) {
         self.in_use += cost(row_size);
-        self.memory += entry::memory(row_size);
+        let unloaded = entry.unloaded_bytes();
+        self.memory += entry::memory(row_size) - unloaded;
+        self.unloaded += unloaded;
         let position = match place {
             Ok(position) => position,
             Err(position) => {
@@ -143,6 +153,7 @@ impl Index {
         let old = OldRevision::of(previous);
         self.usage.record(key, row_size, entry.is_live(), previous.is_live().then(|| old.size()));
         self.memory += OLD_REVISION_BYTES - previous.memory();
+        self.unloaded -= previous.unloaded_bytes();
         entry.history = previous.history;
         if entry.history == NO_HISTORY {
             entry.history = self.new_history();
@@ -238,8 +249,34 @@ impl Index {
             let before = entry.memory();
             entry.unload(scratch);
             self.memory -= before - entry.memory();
+            self.unloaded += before - entry.memory();
         }
         true
+    }
+
+    /// Memory of one block of entries and their revisions, without the values that can leave it.
+    pub(crate) fn keys_memory(&self, block: usize) -> i64 {
+        let of = |entry: &IndexEntry| {
+            let value = entry.unloadable_bytes().unwrap_or(0) as i64;
+            entry.memory() - value + OLD_REVISION_BYTES * self.history(entry).len() as i64
+        };
+        self.entries.block(block).iter().map(of).sum()
+    }
+
+    /// Offers a row from disk. If it is the newest of its key and its value is not in memory, `wants`
+    /// gets the memory that it needs, and decides.
+    pub(crate) fn load(&mut self, at: RevisionKey, row: &[u8], wants: impl FnOnce(i64) -> bool) {
+        let Ok(position) = self.entries.find(row::leading_key(row)) else { return };
+        let entry = self.entries.entry_at(position);
+        let bytes = entry.unloaded_bytes();
+        if entry.is_loaded() || entry.at() != at || !wants(bytes) {
+            return;
+        }
+        let mut entry = entry.clone();
+        entry.load(row);
+        self.memory += entry.memory() - self.entries.entry_at(position).memory();
+        self.unloaded -= bytes;
+        self.entries.replace(position, entry);
     }
 
     fn history(&self, entry: &IndexEntry) -> &[OldRevision] {
@@ -288,6 +325,7 @@ impl Index {
         let entry = self.entries.remove(key).expect("found in this walk, under the same lock");
         self.in_use -= cost(entry.size());
         self.memory -= entry.memory();
+        self.unloaded -= entry.unloaded_bytes();
         self.usage.forget(key, 1, entry.size().into());
         removed_rows.push((entry.at(), true));
         if entry.history != NO_HISTORY {
@@ -329,7 +367,6 @@ mod tests {
 
     use bytes::Bytes;
 
-    use super::super::row;
     use super::*;
 
     fn key(number: u32) -> Vec<u8> {

@@ -16,11 +16,11 @@ use super::auth::Auth;
 use super::entry::IndexEntry;
 use super::index::Index;
 use super::lease::Leases;
-use super::row::{self, ParsedRow, SharedRow};
 use super::state::ClusterState;
 use crate::backend::keys::{RowRef, Tables, Tally};
 use crate::backend::persist::{PersistProgress, PersisterStart};
-use crate::base::types::{Fatal, HashChain, LogId};
+use crate::base::row::{self, ParsedRow, SharedRow};
+use crate::base::types::{Fatal, HashChain, LogId, RevisionKey};
 
 /// Runs with this many bytes of rows are merged at once. Until then, rows of which there are newer
 /// ones take memory.
@@ -39,6 +39,8 @@ pub(crate) struct RowRun {
     bytes: i64,
     /// Some row has a lease.
     has_leases: bool,
+    /// Some row lacks its value.
+    has_skipped: bool,
 }
 
 /// The keys of a run once more, side by side. The merge reads them here, because reading them in
@@ -82,15 +84,22 @@ impl RowRun {
             last: revision(rows.last()),
             bytes: rows.iter().map(|row| i64::from(row::size(row.kv))).sum(),
             has_leases: parsed.iter().any(|parsed| parsed.lease != 0),
+            has_skipped: rows.iter().any(|row| row.whole_len.is_some()),
         };
         // Equal keys stay in the order of their revisions.
         let mut order: Vec<u32> = (0..rows.len() as u32).collect();
         order.sort_by_key(|number| key(*number));
         for number in order {
             let (row, parsed) = (&rows[number as usize], &parsed[number as usize]);
-            let shared = share(row, parsed);
-            run.keys.push(key(number), row::size(&shared));
-            run.entries.push(IndexEntry::new(shared, row.key.sub, row.tombstone));
+            let RevisionKey { main, sub } = row.key;
+            let entry = match row.whole_len {
+                Some(len) => {
+                    IndexEntry::unloaded(row::with_size(main, row.kv, len), sub, row.tombstone)
+                }
+                None => IndexEntry::new(share(row, parsed), sub, row.tombstone),
+            };
+            run.keys.push(key(number), entry.size());
+            run.entries.push(entry);
         }
         Ok(run)
     }
@@ -131,6 +140,7 @@ pub(crate) struct Loader {
     /// Values leave memory when the index has grown to this.
     unload_above: i64,
     is_unloaded: bool,
+    has_skipped: bool,
     /// Runs that are not in the index, from old to new, and the size of their rows.
     runs: Vec<RowRun>,
     waiting_bytes: i64,
@@ -143,6 +153,8 @@ pub(crate) struct LoadedState {
     pub(super) index: Index,
     /// Some values are only on disk.
     pub(super) is_unloaded: bool,
+    /// Some values were not read, and so not checked.
+    pub(super) has_skipped: bool,
     pub(super) leases: Leases,
     pub(super) cluster: ClusterState,
     pub(super) auth: Auth,
@@ -209,6 +221,7 @@ impl Loader {
             memory_max,
             unload_above: memory_max,
             is_unloaded: false,
+            has_skipped: false,
             runs: Vec::new(),
             waiting_bytes: 0,
             newest_revision: 0,
@@ -229,6 +242,7 @@ impl Loader {
         }
         self.newest_revision = run.last;
         self.has_leases |= run.has_leases;
+        self.has_skipped |= run.has_skipped;
         self.waiting_bytes += run.bytes;
         self.runs.push(run);
         let part = (self.memory_max / MERGE_PART).max(MERGE_BYTES_MIN);
@@ -307,7 +321,8 @@ impl Loader {
         };
         LoadedState {
             index: self.index,
-            is_unloaded: self.is_unloaded,
+            is_unloaded: self.is_unloaded || self.has_skipped,
+            has_skipped: self.has_skipped,
             leases,
             cluster,
             auth: Auth::new(tables.auth),
@@ -348,6 +363,7 @@ mod tests {
         let rows: Vec<_> =
             rows.iter().map(|(key, main, live)| (row(key, *main, *live), *main, *live)).collect();
         let refs = rows.iter().map(|(kv, main, is_live)| RowRef {
+            whole_len: None,
             key: RevisionKey { main: *main, sub: 0 },
             tombstone: !is_live,
             kv,

@@ -1,6 +1,6 @@
 //! The memory for keys and values. `unload` keeps it within its limit.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
@@ -9,6 +9,8 @@ use super::cache::RowCache;
 
 /// The part of the limit that the cache gets in addition.
 const CACHE_PART: i64 = 16;
+/// Keys alone may take a quarter more than the limit, so at the limit they fill this. Unit: percent.
+const KEYS_FILL_AT_MAX: i64 = 80;
 
 /// The limit, and whether it has ever mattered.
 pub(crate) struct MemoryLimit {
@@ -18,6 +20,10 @@ pub(crate) struct MemoryLimit {
     cache: RowCache,
     /// Some value may be only on disk.
     is_exceeded: AtomicBool,
+    /// A state was loaded whose values are still to be read.
+    wants_reload: AtomicBool,
+    /// The memory that no unloading frees, if that keeps the index above `max`; else 0. Unit: bytes.
+    keys: AtomicI64,
     is_stopping: Mutex<bool>,
     stop: Condvar,
 }
@@ -28,6 +34,8 @@ impl MemoryLimit {
             max,
             cache: RowCache::new(usize::try_from(max / CACHE_PART).unwrap_or(0)),
             is_exceeded: AtomicBool::new(false),
+            wants_reload: AtomicBool::new(false),
+            keys: AtomicI64::new(0),
             is_stopping: Mutex::new(false),
             stop: Condvar::new(),
         }
@@ -42,6 +50,23 @@ impl MemoryLimit {
     /// Must come before the first value leaves memory.
     pub(crate) fn set_exceeded(&self) {
         self.is_exceeded.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn ask_for_reload(&self) {
+        self.wants_reload.store(true, Ordering::Release);
+    }
+
+    pub(super) fn take_reload(&self) -> bool {
+        self.wants_reload.swap(false, Ordering::AcqRel)
+    }
+
+    pub(super) fn set_keys(&self, bytes: i64) {
+        self.keys.store(bytes, Ordering::Relaxed);
+    }
+
+    /// See [`Reader::keys_fill`](crate::Reader::keys_fill).
+    pub(super) fn keys_fill(&self) -> i64 {
+        self.keys.load(Ordering::Relaxed).saturating_mul(KEYS_FILL_AT_MAX) / self.max.max(1)
     }
 
     /// The cache for values beyond the limit; `None` as long as all data fits.

@@ -19,7 +19,7 @@ mod pages;
 mod quick;
 pub(crate) mod range;
 pub(crate) mod reader;
-pub(crate) mod row;
+mod reload;
 mod schedule;
 pub(crate) mod span;
 pub(crate) mod state;

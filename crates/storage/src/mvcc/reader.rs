@@ -2,6 +2,7 @@
 //! for consensus, and sees each revision either completely or not at all. Methods that may read the
 //! disk say so; call them on a blocking thread.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,14 +19,15 @@ use tokio::sync::watch;
 use super::compact::{RevisionPin, ticket};
 use super::feed::{Feed, deletion};
 use super::range::{self, range};
-use super::row;
 use super::span::KeySpan;
 use super::state::{RequestError, State, count};
 use super::txn::{self, TxnTarget};
 use super::usage::Usage;
 use super::view::next_revision_key;
-use super::walk::{KeyWalk, count_keys, find};
+use super::walk::{KeyWalk, count_keys, find, read_row};
 use crate::backend::disk_space::DiskSpace;
+use crate::backend::engine::Values;
+use crate::base::row;
 use crate::base::times::StoreTimes;
 use crate::base::types::{
     Changes, CompactionTicket, Fatal, FeedEvent, GrantedLease, LeaseRow, LogId, RevisionEvents,
@@ -172,27 +174,43 @@ impl Reader {
         max_revisions: usize,
         max_bytes: usize,
     ) -> Result<Changes, Error> {
-        let store_revision = self.revision();
-        if let Some(mut batches) = self.state.feed.slice(from, max_revisions, max_bytes) {
-            if self.state.memory.is_exceeded() {
-                batches
-                    .iter_mut()
-                    .try_for_each(|batch| self.complete(batch))
-                    .map_err(client_error)?;
-            }
-            self.state.compaction.check_readable(from)?;
-            let next = batches.last().map_or(from, |last| last.revision + 1);
-            return Ok(Changes { batches, next, store_revision });
-        }
+        let mut changes = self.changes_of(from, max_revisions, max_bytes, &|_| true)?;
+        let completed = changes.batches.iter_mut().try_for_each(|batch| self.complete(batch));
+        completed.map_err(client_error)?;
         self.state.compaction.check_readable(from)?;
-        let until = self.state.feed.first();
-        let (batches, next) =
-            self.history(from, until, max_revisions.max(1), max_bytes).map_err(client_error)?;
+        Ok(changes)
+    }
+
+    /// As [`Reader::changes`], but the disk is read only for the events whose keys are `wanted`. Other
+    /// events may be left out, and any event may lack its `prev_kv`.
+    ///
+    /// # Errors
+    /// As [`Reader::changes`].
+    pub fn changes_of(
+        &self,
+        from: i64,
+        max_revisions: usize,
+        max_bytes: usize,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Changes, Error> {
+        let store_revision = self.revision();
+        self.state.compaction.check_readable(from)?;
+        let (batches, next) = match self.state.feed.slice(from, max_revisions, max_bytes) {
+            Some(batches) => {
+                let next = batches.last().map_or(from, |last| last.revision + 1);
+                (batches, next)
+            }
+            None => {
+                let span = i64::try_from(max_revisions.max(1)).unwrap_or(i64::MAX);
+                let until = self.state.feed.first().min(from.max(2).saturating_add(span));
+                self.history(from..until, max_bytes, wanted).map_err(client_error)?
+            }
+        };
         self.state.compaction.check_readable(from)?;
         Ok(Changes { batches, next, store_revision })
     }
 
-    /// Adds the previous values that the feed lacks.
+    /// Adds the previous values that are missing.
     fn complete(&self, batch: &mut Arc<RevisionEvents>) -> Result<(), RequestError> {
         let revision = batch.revision;
         if !batch.events.iter().any(FeedEvent::lacks_prev_kv) {
@@ -204,61 +222,59 @@ impl Reader {
         Ok(())
     }
 
-    /// Reads the revisions from `from` up to but excluding `until`. The persister has all of them.
+    /// Reads the events of these revisions whose keys are wanted, and tells where the next read begins.
+    /// The persister has all of them.
     fn history(
         &self,
-        from: i64,
-        until: i64,
-        max_revisions: usize,
+        revisions: Range<i64>,
         max_bytes: usize,
+        wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Result<(Vec<Arc<RevisionEvents>>, i64), RequestError> {
         let persister = self.state.persister();
         count(&self.state.counters.disk_reads, 1);
-        let mut batches: Vec<Arc<RevisionEvents>> = Vec::new();
-        // The revision whose rows are being read.
-        let mut current: Option<RevisionEvents> = None;
-        let mut next_key = RevisionKey { main: from.max(0), sub: 0 };
+        let mut batches: Vec<RevisionEvents> = Vec::new();
+        let mut next_key = RevisionKey { main: revisions.start.max(0), sub: 0 };
         let mut bytes = 0;
-        loop {
-            let rows = persister.scan(next_key, SCAN_ROWS, max_bytes)?;
-            let Some(last) = rows.last() else { break };
+        let next = 'reading: loop {
+            let rows = persister.scan_with(Values::Skip, next_key, SCAN_ROWS, max_bytes)?;
+            let Some(last) = rows.last() else { break revisions.end };
             next_key = next_revision_key(last.key);
-            let is_past_end = last.key.main >= until;
-            for row in rows.iter().filter(|row| row.key.main < until) {
-                if current.as_ref().is_some_and(|batch| batch.revision != row.key.main) {
-                    batches.extend(current.take().map(Arc::new));
-                    if batches.len() >= max_revisions || bytes >= max_bytes {
-                        return Ok((batches, row.key.main));
-                    }
+            for row in &rows {
+                let revision = row.key.main;
+                let is_next = batches.last().is_some_and(|batch| batch.revision != revision);
+                if revision >= revisions.end || is_next && bytes >= max_bytes {
+                    break 'reading revision.min(revisions.end);
                 }
-                bytes += row.kv.len();
-                let event = self.event(row)?;
-                let new_batch = || RevisionEvents { revision: row.key.main, events: Vec::new() };
-                current.get_or_insert_with(new_batch).events.push(event);
+                let Some(event) = self.event(row, revisions.start, wanted)? else { continue };
+                bytes += event.kv.encoded_len();
+                match batches.last_mut() {
+                    Some(batch) if !is_next => batch.events.push(event),
+                    _ => batches.push(RevisionEvents { revision, events: vec![event] }),
+                }
             }
-            if is_past_end {
-                break;
-            }
-        }
-        batches.extend(current.map(Arc::new));
-        Ok((batches, until))
+        };
+        Ok((batches.into_iter().map(Arc::new).collect(), next))
     }
 
-    fn event(&self, row: &Row) -> Result<FeedEvent, RequestError> {
+    /// The event of a row that may lack its value, for a read that begins at `from`.
+    fn event(
+        &self,
+        row: &Row,
+        from: i64,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Option<FeedEvent>, RequestError> {
         let revision = row.key.main;
         let damaged = || Fatal(format!("row {revision}.{} is damaged on disk", row.key.sub));
         let kv = row::key_value_of(&row.kv).ok_or_else(damaged)?;
-        if row.tombstone {
-            let prev_kv = self.previous_value(&kv.key, revision)?;
-            return Ok(FeedEvent {
-                kind: EventType::Delete,
-                kv: deletion(kv.key, revision),
-                prev_kv,
-            });
+        if !wanted(&kv.key) {
+            return Ok(None);
         }
-        let is_new = kv.version == 1;
-        let prev_kv = if is_new { None } else { self.previous_value(&kv.key, revision)? };
-        Ok(FeedEvent { kind: EventType::Put, kv, prev_kv })
+        let (kind, kv) = match row.tombstone {
+            true => (EventType::Delete, deletion(kv.key, revision)),
+            false if kv.value.is_empty() => (EventType::Put, read_row(&self.state, row.key, from)?),
+            false => (EventType::Put, kv),
+        };
+        Ok(Some(FeedEvent { kind, kv, prev_kv: None }))
     }
 
     fn previous_value(&self, key: &[u8], revision: i64) -> Result<Option<KeyValue>, RequestError> {
@@ -373,7 +389,13 @@ impl Reader {
 
     /// Whether all newest values are in memory, so that responses share them with the store.
     pub fn has_all_values(&self) -> bool {
-        !self.state.memory.is_exceeded()
+        !self.state.memory.is_exceeded() || self.state.index.read().unloaded() == 0
+    }
+
+    /// How much of their room the keys and their revisions take, which cannot leave memory. At 100, the
+    /// store must not grow. Below 80 the answer may be 0. Unit: percent.
+    pub fn keys_fill(&self) -> i64 {
+        self.state.memory.keys_fill()
     }
 
     /// Free space on the file system of the state; `None` if the file system does not report it.

@@ -194,7 +194,7 @@ impl Store {
         }
         self.state.wait_until_idle();
         if let Unloading::Here(unloader) = &mut self.unloading {
-            unloader.unload(&self.state);
+            unloader.work(&self.state);
         }
         Ok(())
     }
@@ -226,6 +226,7 @@ impl Store {
             let mut index = state.index.write();
             if loaded.is_unloaded {
                 state.memory.set_exceeded();
+                state.memory.ask_for_reload();
             }
             std::mem::swap(&mut *index, &mut loaded.index);
             std::mem::swap(&mut *state.leases.write(), &mut leases);
@@ -335,6 +336,9 @@ pub(crate) fn assemble(
     let memory = MemoryLimit::new(options.keys_bytes);
     if loaded.is_unloaded {
         memory.set_exceeded();
+    }
+    if loaded.has_skipped {
+        memory.ask_for_reload();
     }
     let state = Arc::new(State {
         index: RwLock::new(loaded.index),

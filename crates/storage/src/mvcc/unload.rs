@@ -1,8 +1,9 @@
 //! Takes the oldest values out of memory while keys and values need more than their limit. Only the
 //! values of rows that a checkpoint has can go; they are read from disk when they are needed.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use super::reload::Reload;
 use super::state::State;
 
 /// Time between two looks at the memory. At full speed, a member writes some megabytes meanwhile.
@@ -29,24 +30,44 @@ pub(crate) struct Unloader {
 impl Unloader {
     /// Runs until told to stop.
     pub(crate) fn run(mut self, state: &State) {
-        while state.memory.pause(CHECK_EVERY) {
-            self.unload(state);
+        let (mut reload, mut looked) = (None, Instant::now());
+        loop {
+            let start = Instant::now();
+            reload = next_reload(state).or(reload).and_then(|reload| reload.step(state));
+            // Half of the time is left to the reads of clients.
+            let pause = if reload.is_some() { start.elapsed() } else { CHECK_EVERY };
+            if !state.memory.pause(pause) {
+                return;
+            }
+            if looked.elapsed() >= CHECK_EVERY {
+                self.unload(state);
+                looked = Instant::now();
+            }
         }
     }
 
+    /// Does all that is due, for a simulation.
+    pub(crate) fn work(&mut self, state: &State) {
+        let mut reload = next_reload(state);
+        while let Some(next) = reload {
+            reload = next.step(state);
+        }
+        self.unload(state);
+    }
+
     /// Frees memory if keys and values need too much.
-    pub(crate) fn unload(&mut self, state: &State) {
+    fn unload(&mut self, state: &State) {
         let max = state.memory.max;
         let memory = state.index.read().memory();
         if memory <= max {
             self.skips = 0;
-            return;
+            return state.memory.set_keys(0);
         }
         if self.skips > 0 && memory <= self.skip_up_to {
             self.skips -= 1;
             return;
         }
-        let target = max - max / FREED_PART;
+        let target = target(state);
         let (newest, blocks) = {
             let index = state.index.read();
             (index.revision_to_free(memory - target), index.block_count())
@@ -61,10 +82,20 @@ impl Unloader {
             let is_block = index.unload_block(self.next_block, until, &mut self.scratch);
             self.next_block = if is_block { self.next_block + 1 } else { 0 };
             if index.memory() <= target {
-                return;
+                return state.memory.set_keys(0);
             }
         }
+        state.memory.set_keys((0..blocks).map(|block| state.index.read().keys_memory(block)).sum());
         self.skips = LOOKS_SKIPPED;
         self.skip_up_to = memory + max / FREED_PART;
     }
+}
+
+/// The memory that the index has after unloading.
+fn target(state: &State) -> i64 {
+    state.memory.max - state.memory.max / FREED_PART
+}
+
+fn next_reload(state: &State) -> Option<Reload> {
+    state.memory.take_reload().then(|| Reload::begin(state, target(state)))
 }

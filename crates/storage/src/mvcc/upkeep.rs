@@ -24,7 +24,7 @@ impl Upkeep {
         Reader::new(Arc::clone(&self.state))
     }
 
-    /// Rewrites the files of the state if that frees a substantial part of them, and returns whether it
+    /// Rewrites the files of the state if that makes them smaller, and returns whether it
     /// did. Blocking. Reads of old revisions wait until it is done.
     ///
     /// # Errors

@@ -46,8 +46,9 @@ impl StateView {
     }
 
     fn take(persister: Arc<Persister>) -> Result<Self, Fatal> {
-        let hold = Arc::new(persister.hold_removals());
+        let hold = persister.hold_removals();
         let (tables, revision) = persister.tables()?;
+        let hold = Arc::new(hold.up_to(revision));
         let rows = ViewRows { persister, revision, marker: None, _hold: hold };
         Ok(Self { tables, revision, rows })
     }
@@ -57,7 +58,7 @@ impl ViewRows {
     /// The rows of a persister up to a revision. The caller has checked that the persister has all
     /// of them.
     pub(crate) fn new(persister: Arc<Persister>, revision: i64) -> Self {
-        let hold = Arc::new(persister.hold_removals());
+        let hold = Arc::new(persister.hold_removals().up_to(revision));
         Self { persister, revision, marker: None, _hold: hold }
     }
 

@@ -7,9 +7,9 @@ use kelson_api::Error;
 use kelson_api::mvccpb::KeyValue;
 
 use super::index::{Index, IndexEntry, Visible};
-use super::row;
 use super::span::KeySpan;
 use super::state::{RequestError, State, count};
+use crate::base::row;
 use crate::base::types::{Fatal, RevisionKey};
 
 /// Keys per step: enough to amortize the lock, and few enough that the writer does not wait long.

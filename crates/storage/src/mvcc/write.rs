@@ -9,10 +9,10 @@ use parking_lot::RwLockWriteGuard;
 
 use super::feed::deletion;
 use super::index::{Index, IndexEntry, Place};
-use super::row::{self, RowFields};
 use super::span::KeySpan;
 use super::state::{RequestError, State, count};
 use super::walk::{FoundRow, KeyWalk, read_row};
+use crate::base::row::{self, RowFields};
 use crate::base::types::{Delta, FeedEvent, RevisionKey, Row};
 
 /// Memory of a queued row without its bytes. Unit: bytes.

@@ -12,16 +12,16 @@ use super::TransferError;
 use super::wire::{Chunk, ChunkContent, Head, Totals, next_pair};
 use crate::backend::copy::DatabaseCopy;
 use crate::backend::disk_space;
-use crate::backend::engine::sled::open_waiting_for_lock;
 use crate::backend::engine::{Backend, EngineError, Pair};
 use crate::backend::generation::{self, GenerationClaim, StateDir};
-use crate::backend::keys::{self, SCHEMA_VERSION, Tables, Tally};
+use crate::backend::keys::{self, TRANSFER_VERSION, Tables, Tally};
 use crate::backend::persist::{PersistProgress, PersisterStart};
 use crate::backend::recover;
+use crate::backend::values::Database;
 use crate::base::failpoint;
+use crate::base::row;
 use crate::base::types::{HashChain, LogId};
 use crate::mvcc::load::{LoadedState, Loader, RowRun};
-use crate::mvcc::row;
 use crate::mvcc::upkeep::Upkeep;
 
 /// Limits, in pairs and bytes, of what is written and flushed together. They are small, because
@@ -29,7 +29,7 @@ use crate::mvcc::upkeep::Upkeep;
 const STEP_PAIRS: usize = 4096;
 const STEP_BYTES: usize = 1 << 20;
 
-/// Part of the memory for keys and values that a received state may use. Until it is installed, the
+/// Part of the memory for keys and values that a received state may use in any case. Until it is installed, the
 /// old one needs memory, too.
 const MEMORY_PART: i64 = 4;
 
@@ -66,8 +66,7 @@ impl GenerationDraft {
         let dir = generation::next_generation(state_dir, &current)?;
         let path = dir.clone();
         let cache_bytes = state_dir.cache_bytes;
-        let open: OpenDatabase =
-            Box::new(move || Ok(Box::new(open_waiting_for_lock(&path, cache_bytes)?)));
+        let open: OpenDatabase = Box::new(move || Database::open(&path, cache_bytes));
         Ok(Self {
             copy: DatabaseCopy::begin(open, cache_bytes)?,
             state_dir: state_dir.clone(),
@@ -163,10 +162,8 @@ impl Upkeep {
     pub fn receive(&self) -> Result<StateReceiver, TransferError> {
         let current = || self.state.persister().generation_dir();
         let draft = GenerationDraft::new(&self.state.storage.state_dir, current)?;
-        let memory_max = match self.state.memory.max {
-            i64::MAX => i64::MAX,
-            max => max / MEMORY_PART,
-        };
+        let max = self.state.memory.max;
+        let memory_max = (max - self.state.index.read().memory()).max(max / MEMORY_PART);
         Ok(StateReceiver { draft, memory_max, stage: ReceiveStage::Head, number: 0 })
     }
 }
@@ -227,8 +224,8 @@ impl StateReceiver {
     }
 
     fn begin(&self, head: Head, transfer_id: u64) -> Result<ReceiveStage, TransferError> {
-        if head.schema > SCHEMA_VERSION {
-            let (found, known) = (head.schema, SCHEMA_VERSION);
+        if head.schema > TRANSFER_VERSION {
+            let (found, known) = (head.schema, TRANSFER_VERSION);
             return Err(TransferError::NewerVersion { found, known });
         }
         if head.revision < 1 {

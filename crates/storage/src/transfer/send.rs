@@ -7,13 +7,13 @@ use bytes::Bytes;
 
 use super::wire::{Chunk, ChunkContent, Head, Packer, Totals};
 use crate::backend::engine::Pair;
-use crate::backend::keys::{self, SCHEMA_VERSION};
+use crate::backend::keys::{self, TRANSFER_VERSION};
 use crate::base::types::{Fatal, LogId, RevisionKey};
 use crate::mvcc::reader::Reader;
 use crate::mvcc::view::{StateView, ViewRows, next_revision_key};
 
 /// A consistent view of the whole state for another member. Until it is dropped, compactions cannot
-/// remove rows.
+/// remove its rows.
 pub struct StateSender {
     head: Head,
     membership: Option<(LogId, Bytes)>,
@@ -41,7 +41,7 @@ impl Reader {
         getrandom::fill(&mut id).map_err(|error| Fatal(format!("no random name: {error}")))?;
         let view = StateView::of(&self.state)?;
         let head = Head {
-            schema: SCHEMA_VERSION,
+            schema: TRANSFER_VERSION,
             applied: view.tables.applied,
             chain: view.tables.chain.unwrap_or_default(),
             revision: view.revision,

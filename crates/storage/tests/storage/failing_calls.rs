@@ -45,7 +45,10 @@ struct Member {
 
 /// The operation in entry `index` of the log.
 fn entry(index: u64) -> Op {
-    put_op(&format!("key{}", index % 40), &format!("{index} ").repeat(100))
+    put_op(
+        &format!("key{}", index % 40),
+        &format!("{index} ").repeat(100 + 500 * (index % 2) as usize),
+    )
 }
 
 fn apply(store: &mut Store, index: u64, op: Op) {

@@ -121,9 +121,27 @@ fn arbitrary_bytes_never_make_the_state_panic() {
         // Most inputs get a key in an existing table. Otherwise few would reach the decoders.
         if data.len() > 1 && random.usize(..8) > 0 {
             data[0] = (random.usize(..20) + 1) as u8;
-            data[1] = b"klmprux"[random.usize(..7)];
+            data[1] = b"klmpruxz"[random.usize(..8)];
         }
         kelson_storage::fuzz_row(&data);
+    });
+}
+
+#[test]
+fn rows_come_back_from_pointers_and_no_value_file_causes_a_panic() {
+    run(|random| {
+        let mut part = |most| {
+            let count = random.usize(..most);
+            Bytes::from(noise(random, count))
+        };
+        let (key, value, stored) = (part(600), part(900), part(60));
+        let row = kelson_api::mvccpb::KeyValue { key, value, lease: 7, ..Default::default() };
+        let lengths = [stored.len() as u32, random.u32(..90)].map(u32::to_le_bytes).concat();
+        let file = [[1, 1].as_slice(), &lengths, b"k", &stored].concat();
+        for mut data in [[row.encode_to_vec(), vec![0; 4]].concat(), file] {
+            (0..random.usize(..3)).for_each(|_| mutate(&mut data, random));
+            kelson_storage::fuzz_values(&data);
+        }
     });
 }
 

@@ -164,7 +164,7 @@ fn an_import_that_is_killed_anywhere_goes_on() {
                 break;
             }
             cuts += 1;
-            nth += 1 + nth / 5;
+            nth += 1 + nth / if call == "sync" { 10 } else { 5 };
         }
     }
     println!("{cuts} cuts, after {kept_at:?} rows");

@@ -25,4 +25,5 @@ mod state_quirks;
 mod state_reopening;
 mod state_transfer;
 mod state_usage;
+mod state_values;
 mod support;

@@ -20,6 +20,7 @@ fn entry(index: u64) -> Op {
     match index % 10 {
         3 => delete_op(&format!("key{}", index % 7), ""),
         5 => Op::LeaseGrant(LeaseGrantRequest { ttl: 60, id: index.cast_signed() }),
+        7 => put_op(&format!("key{}", index % 50), &format!("{index} is long ").repeat(500)),
         _ => put_op(&format!("key{}", index % 50), &"value ".repeat((index % 40) as usize)),
     }
 }

@@ -32,9 +32,9 @@ fn lease() -> impl Strategy<Value = i64> {
     prop_oneof![3 => Just(0_i64), 1 => Just(7), 1 => Just(-8), 1 => Just(9)]
 }
 
-/// Either empty or longer than most keys, so that it can leave memory.
+/// Either empty or longer than most keys, so that it can leave memory. Some are too long for the tree.
 fn value() -> impl Strategy<Value = bytes::Bytes> {
-    "[xyz]{0,2}".prop_map(|value| bytes(value.repeat(10)))
+    "[xyz]{0,2}".prop_map(|value| bytes(value.repeat(if value.contains('z') { 600 } else { 10 })))
 }
 
 fn put() -> impl Strategy<Value = PutRequest> {

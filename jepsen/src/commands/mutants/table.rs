@@ -45,7 +45,7 @@ const DELAY: Test = Test::Jepsen(&["smoke", "--only", "delay-50-ms", "--seconds"
 const SEEDS: &str = "1..41";
 
 /// All variants, in the order of the claims.
-pub(crate) const MUTANTS: [Mutant; 78] = [
+pub(crate) const MUTANTS: [Mutant; 79] = [
     of("local-reads", ALONE),
     of("late-readers", THIN),
     // With real processes this would need a busy machine and luck.
@@ -57,6 +57,7 @@ pub(crate) const MUTANTS: [Mutant; 78] = [
     ),
     of("ack-before-commit", ALONE),
     of("start-unsynced", Test::Storage("log_crash", "what_a_start_finds_survives_a_power_cut")),
+    of("values-unsynced", Test::Sim(&["crash-points", "--operations=150", "--only=power"])),
     of(
         "vote-not-synced",
         Test::Cargo("cluster_disk", "nobody_is_elected_by_votes_that_are_not_on_disk"),

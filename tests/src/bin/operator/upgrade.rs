@@ -38,6 +38,10 @@ fn play(site: &Site, etcds: usize) -> Option<()> {
     stage(site, rng)?;
     for program in [Program::Kelson, Program::Old] {
         for machine in changing.clone() {
+            if program == Program::Old {
+                // It cannot open the newer layout of the state, but it takes over etcd's files.
+                calmly(site, "export", rng, |job| members::hand_back(job, machine, true))?;
+            }
             calmly(site, "change", rng, |job| members::swap(job, machine, program))?;
             count(DONE, format!("a member changes to {program:?}"), 1);
             stage(site, rng)?;

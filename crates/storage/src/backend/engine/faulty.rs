@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Backend, EngineError, Pair, Pairs, Stored};
+use super::{Backend, EngineError, Pair, Pairs, Stored, Values};
 
 /// The contents of the simulated disk.
 pub(crate) type DurableImage = Arc<BTreeMap<Vec<u8>, Bytes>>;
@@ -113,6 +113,7 @@ impl Backend for FaultyBackend {
         range: Range<Vec<u8>>,
         limit: usize,
         limit_bytes: usize,
+        _: Values,
     ) -> Result<Pairs, EngineError> {
         let disk = self.disk.lock();
         let mut pairs = Pairs::new();
@@ -129,6 +130,7 @@ impl Backend for FaultyBackend {
 
     fn scan_all(
         &mut self,
+        _: Values,
         each: &mut dyn FnMut(Stored, Stored) -> bool,
     ) -> Result<(), EngineError> {
         for (key, value) in &self.live() {

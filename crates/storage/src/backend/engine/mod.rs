@@ -55,12 +55,26 @@ pub(crate) type Stored = ::sled::InlineArray;
 /// Key-value pairs in key order.
 pub(crate) type Pairs = Vec<(Bytes, Bytes)>;
 
+/// Whether a scan reads the values that lie outside the tree.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Values {
+    Read,
+    /// Rows may come as pointers; `keys::check_scanned` takes both forms.
+    Skip,
+}
+
+/// What one step of [`Backend::collect`] has written again.
+pub(crate) struct Moved {
+    pub(crate) rows: usize,
+    pub(crate) bytes: usize,
+}
+
 /// An ordered map on disk. Only one thread at a time uses a handle.
 pub(crate) trait Backend: Send {
     /// Writes all pairs atomically. They become durable at the next `flush`.
     fn write(&mut self, puts: Vec<Pair>) -> Result<(), EngineError>;
 
-    /// Removes a key and returns its value. The removal becomes durable at the next `flush`.
+    /// Removes a key and returns its value, perhaps as a pointer. The removal becomes durable at the next `flush`.
     fn remove(&mut self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
     /// Makes all earlier writes durable, either all of them or none. Returns the number of bytes
@@ -77,11 +91,21 @@ pub(crate) trait Backend: Send {
         range: Range<Vec<u8>>,
         limit: usize,
         limit_bytes: usize,
+        values: Values,
     ) -> Result<Pairs, EngineError>;
 
     /// Calls `each` on every pair in key order until it returns false.
-    fn scan_all(&mut self, each: &mut dyn FnMut(Stored, Stored) -> bool)
-    -> Result<(), EngineError>;
+    fn scan_all(
+        &mut self,
+        values: Values,
+        each: &mut dyn FnMut(Stored, Stored) -> bool,
+    ) -> Result<(), EngineError>;
+
+    /// Does one step to free the space of removed pairs, which a later `flush` completes. Returns
+    /// `None` if there is nothing to do.
+    fn collect(&mut self) -> Result<Option<Moved>, EngineError> {
+        Ok(None)
+    }
 
     /// Returns a read-only handle for another thread.
     fn reader(&self) -> Box<dyn Backend>;

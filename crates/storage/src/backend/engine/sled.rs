@@ -27,7 +27,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sled::{Config, Db};
 
-use super::{Backend, EngineError, Pair, Pairs, Stored};
+use super::{Backend, EngineError, Pair, Pairs, Stored, Values};
 use crate::base::timeout::Timeout;
 
 /// Number of slab files, one for each size class. sled creates all of them with the database.
@@ -212,6 +212,7 @@ impl Backend for SledBackend {
         range: Range<Vec<u8>>,
         limit: usize,
         limit_bytes: usize,
+        _: Values,
     ) -> Result<Pairs, EngineError> {
         self.run("scan", |db| {
             let mut pairs = Pairs::new();
@@ -238,6 +239,7 @@ impl Backend for SledBackend {
 
     fn scan_all(
         &mut self,
+        _: Values,
         each: &mut dyn FnMut(Stored, Stored) -> bool,
     ) -> Result<(), EngineError> {
         self.run("scan", |db| {
@@ -306,7 +308,7 @@ mod tests {
 
     fn count(backend: &mut SledBackend) -> u32 {
         let mut found = 0;
-        let counted = backend.scan_all(&mut |_, _| {
+        let counted = backend.scan_all(Values::Read, &mut |_, _| {
             found += 1;
             true
         });

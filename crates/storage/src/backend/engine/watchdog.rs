@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Backend, EngineError, Pair, Pairs, Stored};
+use super::{Backend, EngineError, Moved, Pair, Pairs, Stored, Values};
 use crate::base::timeout::StepTimer;
 
 /// Longest duration of a call. The largest call writes and syncs 32 MiB; a disk that needs longer
@@ -136,23 +136,29 @@ impl Backend for Watched {
         range: Range<Vec<u8>>,
         limit: usize,
         limit_bytes: usize,
+        values: Values,
     ) -> Result<Pairs, EngineError> {
-        self.record_call("scan", |inner| inner.scan(range, limit, limit_bytes))
+        self.record_call("scan", |inner| inner.scan(range, limit, limit_bytes, values))
     }
 
     fn scan_all(
         &mut self,
+        values: Values,
         each: &mut dyn FnMut(Stored, Stored) -> bool,
     ) -> Result<(), EngineError> {
         let current = self.current.clone();
         self.record_call("scan", |inner| {
-            inner.scan_all(&mut |key, value| {
+            inner.scan_all(values, &mut |key, value| {
                 let should_continue = each(key, value);
                 // The time starts again after each pair, because there may be any number of them.
                 *current.lock() = Some(("scan", Duration::ZERO));
                 should_continue
             })
         })
+    }
+
+    fn collect(&mut self) -> Result<Option<Moved>, EngineError> {
+        self.record_call("step that frees space", |inner| inner.collect())
     }
 
     fn reader(&self) -> Box<dyn Backend> {
@@ -206,7 +212,7 @@ mod tests {
         let mut handle = watchdog.wrap(Box::new(FaultyBackend::default()));
         handle.write(vec![(b"a".to_vec(), b"1".to_vec())]).expect("writes");
         let mut doing = None;
-        let scanned = handle.scan_all(&mut |_, _| {
+        let scanned = handle.scan_all(Values::Read, &mut |_, _| {
             doing = overdue.recv_timeout(PATIENCE).ok();
             true
         });
@@ -223,7 +229,7 @@ mod tests {
         handle.write(vec![(b"a".to_vec(), b"1".to_vec())]).expect("writes");
         handle.flush().expect("flushes");
         assert_eq!(reader.get(b"a").expect("reads"), Some(Bytes::from_static(b"1")));
-        assert_eq!(reader.scan(vec![]..vec![255], 9, 99).expect("reads").len(), 1);
+        assert_eq!(reader.scan(vec![]..vec![255], 9, 99, Values::Read).expect("reads").len(), 1);
         assert_eq!(handle.remove(b"a").expect("removes"), Some(Bytes::from_static(b"1")));
         assert_eq!(backend.calls().len(), 3);
         let idle =

@@ -26,8 +26,8 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use tokio::sync::watch;
 
 use crate::backend::disk_space::{self, DiskSpace};
-use crate::backend::engine::Backend;
 use crate::backend::engine::watchdog::{CALL_MAX, Watchdog};
+use crate::backend::engine::{Backend, Values};
 use crate::backend::generation::{self, StateDir};
 use crate::backend::keys::{Tables, Tally};
 use crate::base::types::{Delta, Fatal, HashChain, LogId, RevisionKey, Row};
@@ -36,8 +36,8 @@ use queue::{CompactionSlice, GATHER_BYTES, Queue, TablesRequest, cost, row_cost}
 use reads::ReadQueue;
 
 /// Limit for deltas that wait to be written. At the limit `push` blocks, which slows down the apply
-/// loop. Unit: bytes.
-const QUEUE_BYTES: usize = 256 << 20;
+/// loop. Unit: bytes. If memory is short, the limit is twice `written_bytes`.
+const QUEUE_BYTES: u64 = 256 << 20;
 /// Limit for compaction slices that wait for removal. At the limit `remove_rows` blocks, which
 /// slows down the compaction thread.
 const QUEUE_SLICES: usize = 4;
@@ -103,6 +103,8 @@ struct PersisterShared {
     checkpoints: Mutex<CheckpointStats>,
     /// Directory of the current generation. It changes when the database is rewritten.
     generation_dir: Mutex<Option<PathBuf>>,
+    /// See `QUEUE_BYTES`.
+    queue_bytes: usize,
     synchronous: bool,
 }
 
@@ -155,6 +157,7 @@ impl Persister {
             progress: start.progress.clone(),
             checkpoints: Mutex::default(),
             generation_dir: Mutex::new(start.generation_dir.clone()),
+            queue_bytes: QUEUE_BYTES.min(config.written_bytes.saturating_mul(2)) as usize,
             synchronous: config.synchronous,
         });
         // Only tests use an in-memory database, which has no path.
@@ -185,7 +188,7 @@ impl Persister {
     /// The persister was shut down.
     pub(crate) fn push(&self, delta: Delta) -> Result<(), Fatal> {
         let mut queue = self.shared.queue.lock();
-        while queue.bytes > QUEUE_BYTES && !queue.is_closed() {
+        while queue.bytes > self.shared.queue_bytes && !queue.is_closed() {
             self.shared.changed.wait(&mut queue);
         }
         if queue.is_closed() {
@@ -220,7 +223,7 @@ impl Persister {
     /// Whether `push` blocks. Only the caller of `push` can make that true.
     pub(crate) fn is_full(&self) -> bool {
         let queue = self.shared.queue.lock();
-        queue.bytes > QUEUE_BYTES && !queue.is_closed()
+        queue.bytes > self.shared.queue_bytes && !queue.is_closed()
     }
 
     /// Blocks until the writer is idle.
@@ -237,7 +240,7 @@ impl Persister {
     pub(crate) fn remove_rows(&self, rows: Vec<(RevisionKey, bool)>, revision: i64, last: bool) {
         let mut queue = self.shared.queue.lock();
         loop {
-            let slices_max = if queue.removal_holds > 0 { QUEUE_SLICES_HELD } else { QUEUE_SLICES };
+            let slices_max = if queue.holds.is_empty() { QUEUE_SLICES } else { QUEUE_SLICES_HELD };
             if queue.is_retired {
                 return;
             }
@@ -247,7 +250,7 @@ impl Persister {
             self.shared.changed.wait(&mut queue);
         }
         let after = queue.pushed;
-        queue.slices.push_back(CompactionSlice { rows, revision, last, after });
+        queue.slices.push_back(CompactionSlice { rows, revision, last, after, sifted: i64::MAX });
         queue.is_idle = false;
         self.shared.work.notify_one();
     }
@@ -284,6 +287,17 @@ impl Persister {
         limit_rows: usize,
         limit_bytes: usize,
     ) -> Result<Vec<Row>, Fatal> {
+        self.scan_with(Values::Read, from, limit_rows, limit_bytes)
+    }
+
+    /// As [`Self::scan`]. With `Skip`, any row may lack its value.
+    pub(crate) fn scan_with(
+        &self,
+        values: Values,
+        from: RevisionKey,
+        limit_rows: usize,
+        limit_bytes: usize,
+    ) -> Result<Vec<Row>, Fatal> {
         // The queue is read first. A row leaves it only after it is in the database, so no row is
         // missed.
         let mut queued = Vec::new();
@@ -299,7 +313,7 @@ impl Persister {
                 }
             }
         }
-        let stored = self.shared.reads.scan(from, limit_rows, limit_bytes)?;
+        let stored = self.shared.reads.scan(from, limit_rows, limit_bytes, values)?;
         Ok(merge(stored, queued, limit_rows.max(1), limit_bytes))
     }
 
@@ -358,12 +372,12 @@ impl Persister {
     /// started.
     pub(crate) fn hold_removals(&self) -> RemovalHold {
         let mut queue = self.shared.queue.lock();
-        queue.removal_holds += 1;
+        queue.holds.push(i64::MAX);
         while queue.is_removing {
             self.shared.changed.wait(&mut queue);
         }
         drop(queue);
-        RemovalHold { shared: self.shared.clone() }
+        RemovalHold { shared: self.shared.clone(), revision: i64::MAX }
     }
 
     /// Directory of the current generation; `None` for an in-memory database. It cannot change
@@ -382,7 +396,7 @@ impl Persister {
         self.generation_dir().and_then(|dir| DiskSpace::of(&dir))
     }
 
-    /// Rewrites the database into new files if that saves enough space. Returns whether it did.
+    /// Rewrites the database into new files if that saves space. Returns whether it did.
     /// Blocks, and delays reads and writes of the database.
     ///
     /// # Errors
@@ -483,14 +497,26 @@ impl PersisterStart {
     }
 }
 
-/// While this guard exists, no row is removed from disk.
+/// While this guard exists, no row up to its revision is removed from disk.
 pub(crate) struct RemovalHold {
     shared: Arc<PersisterShared>,
+    revision: i64,
+}
+
+impl RemovalHold {
+    /// Lets compactions remove the rows after a revision, so that the files do not grow with each
+    /// write until the guard is dropped.
+    pub(crate) fn up_to(self, revision: i64) -> Self {
+        self.shared.queue.lock().holds.push(revision);
+        Self { shared: self.shared.clone(), revision }
+    }
 }
 
 impl Drop for RemovalHold {
     fn drop(&mut self) {
-        self.shared.queue.lock().removal_holds -= 1;
+        let mut queue = self.shared.queue.lock();
+        let own = queue.holds.iter().position(|revision| *revision == self.revision);
+        queue.holds.swap_remove(own.expect("each guard has added its revision"));
         self.shared.work.notify_one();
     }
 }

@@ -30,8 +30,8 @@ pub(super) struct Queue {
     /// Number of deltas pushed and written since the start. A slice waits for the deltas before it.
     pub(super) pushed: u64,
     pub(super) written: u64,
-    /// Number of scans that need all rows to stay on disk.
-    pub(super) removal_holds: usize,
+    /// For each scan that needs rows to stay on disk, the newest revision of these.
+    pub(super) holds: Vec<i64>,
     pub(super) is_removing: bool,
     pub(super) rewrites: Vec<SyncSender<Result<bool, Fatal>>>,
     pub(super) tables_requests: VecDeque<TablesRequest>,
@@ -56,6 +56,8 @@ pub(super) struct CompactionSlice {
     pub(super) last: bool,
     /// May be removed when this many deltas have been written.
     pub(super) after: u64,
+    /// Of the rows after this revision, only deletions are left.
+    pub(super) sifted: i64,
 }
 
 impl Queue {
@@ -87,14 +89,28 @@ impl Queue {
     /// Takes the next slice, if its rows may be removed. `scheduled` is the newest compaction whose
     /// entry was written. Without that entry, the state would still offer these rows to clients.
     pub(super) fn take_slice(&mut self, scheduled: i64) -> Option<CompactionSlice> {
-        if self.removal_holds > 0 || self.is_stopping {
+        if self.is_stopping {
             return None;
         }
         let is_written =
-            |slice: &&CompactionSlice| slice.after <= self.written && slice.revision <= scheduled;
-        self.slices.front().filter(is_written)?;
+            |slice: &CompactionSlice| slice.after <= self.written && slice.revision <= scheduled;
+        let Some(&held) = self.holds.iter().max() else {
+            self.slices.front().filter(|slice| is_written(slice))?;
+            self.is_removing = true;
+            return self.slices.pop_front();
+        };
+        let at = self.slices.iter().position(|slice| is_written(slice) && slice.sifted > held)?;
+        let slice = &mut self.slices[at];
+        // A deletion stays, because without it a start would take a held row for the key's newest.
+        let rows = slice.rows.extract_if(.., |(key, tombstone)| key.main > held && !*tombstone);
+        let taken = CompactionSlice { rows: rows.collect(), last: false, ..*slice };
+        slice.rows.shrink_to_fit();
+        slice.sifted = held;
+        if slice.rows.is_empty() && !slice.last {
+            self.slices.remove(at);
+        }
         self.is_removing = true;
-        self.slices.pop_front()
+        Some(taken)
     }
 
     /// Until when the writer leaves the deltas in the queue to gather more. `None` if there are
@@ -103,7 +119,7 @@ impl Queue {
         let until = self.first_pushed.filter(|_| !self.deltas.is_empty())? + GATHER_TIME;
         let is_awaited = self.is_stopping
             || self.bytes >= GATHER_BYTES
-            || !self.slices.is_empty()
+            || !self.slices.is_empty() && self.holds.is_empty()
             || !self.tables_requests.is_empty();
         (!is_awaited && Instant::now() < until).then_some(until)
     }
@@ -152,7 +168,13 @@ mod tests {
         let gathering =
             || Queue { deltas: [delta.clone()].into(), first_pushed, ..Queue::default() };
         assert!(gathering().gathers_until().is_some());
-        let slice = CompactionSlice { rows: Vec::new(), revision: 1, last: true, after: 1 };
+        let slice = CompactionSlice {
+            rows: Vec::new(),
+            revision: 1,
+            last: true,
+            after: 1,
+            sifted: i64::MAX,
+        };
         let (answer, _wait) = std::sync::mpsc::sync_channel(1);
         let request = TablesRequest { after: 1, answer };
         for queue in [

@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use bytes::Bytes;
 
 use super::{die, stopped};
-use crate::backend::engine::{Backend, EngineError};
+use crate::backend::engine::{Backend, EngineError, Values};
 use crate::backend::keys;
 use crate::base::types::{Fatal, RevisionKey, Row};
 
@@ -21,6 +21,7 @@ pub(super) enum ReadRequest {
         from: RevisionKey,
         rows: usize,
         bytes: usize,
+        values: Values,
         answer: SyncSender<Vec<Row>>,
     },
     /// Close the handle and wait for a new one. `None` ends the thread.
@@ -52,9 +53,10 @@ impl ReadQueue {
         from: RevisionKey,
         rows: usize,
         bytes: usize,
+        values: Values,
     ) -> Result<Vec<Row>, Fatal> {
         let (answer, wait) = sync_channel(1);
-        let request = ReadRequest::Scan { from, rows: rows.max(1), bytes, answer };
+        let request = ReadRequest::Scan { from, rows: rows.max(1), bytes, values, answer };
         self.requests.send(request).map_err(|_| stopped())?;
         wait.recv().map_err(|_| stopped())
     }
@@ -82,8 +84,8 @@ pub(super) fn serve(mut backend: Box<dyn Backend>, requests: &Receiver<ReadReque
                 let rows: Result<_, _> = rows.collect();
                 let _ = answer.send(rows.unwrap_or_else(|error| die(path, &error)));
             }
-            ReadRequest::Scan { from, rows, bytes, answer } => {
-                let rows = scan(backend.as_mut(), from, rows, bytes);
+            ReadRequest::Scan { from, rows, bytes, values, answer } => {
+                let rows = scan(backend.as_mut(), from, rows, bytes, values);
                 let _ = answer.send(rows.unwrap_or_else(|error| die(path, &error)));
             }
             ReadRequest::Pause { closed, next } => {
@@ -114,14 +116,16 @@ fn scan(
     from: RevisionKey,
     rows: usize,
     bytes: usize,
+    values: Values,
 ) -> Result<Vec<Row>, EngineError> {
-    let pairs = backend.scan(keys::rows_from(from), rows, bytes)?;
+    let pairs = backend.scan(keys::rows_from(from), rows, bytes, values)?;
     pairs.into_iter().map(|(key, value)| decode(&key, value)).collect()
 }
 
 fn decode(key: &[u8], value: Bytes) -> Result<Row, EngineError> {
-    keys::decode_row(key, value).map_err(|malformed| EngineError {
+    let row = keys::check_scanned(key, &value).map_err(|malformed| EngineError {
         doing: "read a row",
         cause: format!("{malformed} at {key:02x?}"),
-    })
+    })?;
+    Ok(Row { key: row.key, tombstone: row.tombstone, kv: value.slice_ref(row.kv) })
 }

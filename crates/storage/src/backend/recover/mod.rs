@@ -16,14 +16,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::backend::dir::{make_dir, sync_dir};
-use crate::backend::engine::sled::SledBackend;
-use crate::backend::engine::{Backend, EngineError};
+use crate::backend::engine::{Backend, EngineError, Values};
 use crate::backend::generation::{
     StateDir, current_generation, current_path, first_generation, generations, make_current,
     remove_superseded, sync_tree,
 };
 use crate::backend::keys::{self, Tables, Tally};
+use crate::backend::rewrite::rewrite;
 use crate::backend::state_error::{StateError, damaged};
+use crate::backend::values::Database;
 use crate::base::error::OpenError;
 use crate::base::types::{Fatal, HashChain, LogId};
 pub(crate) use reading::{Advance, Prepare, load};
@@ -39,6 +40,37 @@ pub(crate) struct RecoveredState<L> {
     pub(crate) loader: L,
 }
 
+impl<L> RecoveredState<L> {
+    /// Moves the long rows of layout 3 out of the tree, by a rewrite. If the disk has no room for that,
+    /// the state serves as it is, and the next start tries again.
+    ///
+    /// # Errors
+    /// The rewrite has failed. `CURRENT` names one of two whole generations.
+    pub(crate) fn convert(mut self, state_dir: &StateDir) -> Result<Self, OpenError> {
+        let bytes = self.tables.long_bytes;
+        if bytes == 0 {
+            return Ok(self);
+        }
+        tracing::info!(bytes, "converting the state: long values move into files of their own");
+        let failed = |error| OpenError::io("convert", &state_dir.path, io::Error::other(error));
+        let open = |dir: &Path| Database::open(dir, state_dir.cache_bytes);
+        let rows = (self.tables.tally, bytes);
+        let rewritten = rewrite(state_dir, &self.dir, self.backend.as_mut(), rows, open);
+        match rewritten.map_err(failed)? {
+            Some((dir, backend)) => {
+                std::mem::replace(&mut self.backend, backend).close();
+                remove_superseded(state_dir, &dir);
+                self.dir = dir;
+            }
+            None => tracing::warn!(
+                "the state is not converted, so this member may exceed its memory limit; free disk \
+                 space and start it again"
+            ),
+        }
+        Ok(self)
+    }
+}
+
 /// Opens the state in `state_dir`, or creates it if there is none. `log_purged` is the purge mark of
 /// the log: entries up to there are gone.
 ///
@@ -51,14 +83,14 @@ pub(crate) struct RecoveredState<L> {
 /// left in place.
 pub(crate) fn recover<L, P: Send + 'static>(
     state_dir: &StateDir,
-    log_purged: LogId,
+    (log_purged, values): (LogId, Values),
     new_loader: impl Fn() -> L,
     prepare: Prepare<P>,
     add: impl Fn(&mut L, P) -> Result<(), Fatal>,
 ) -> Result<RecoveredState<L>, OpenError> {
     make_dir(&state_dir.path)?;
     let mut loader = new_loader();
-    let opened = open_current(state_dir, prepare, |_, part| add(&mut loader, part));
+    let opened = open_current(state_dir, values, prepare, |_, part| add(&mut loader, part));
     let (dir, backend, tables) = match opened {
         Ok(Some(opened)) => opened,
         Ok(None) if log_purged.index > 0 => {
@@ -92,6 +124,7 @@ pub(crate) fn recover<L, P: Send + 'static>(
 /// Opens and reads the current generation. Returns `None` if no generation was ever completed.
 fn open_current<P: Send + 'static>(
     state_dir: &StateDir,
+    values: Values,
     prepare: Prepare<P>,
     take: impl FnMut(Advance, P) -> Result<(), Fatal>,
 ) -> Result<Option<OpenedGeneration>, StateError> {
@@ -102,7 +135,7 @@ fn open_current<P: Send + 'static>(
     fs::File::open(&state_dir.path)
         .and_then(|state_dir| state_dir.sync_all())
         .map_err(|error| StateError::unread(&state_dir.path, error))?;
-    read_back(&dir, state_dir.cache_bytes, prepare, take).map(Some)
+    read_back(&dir, (state_dir.cache_bytes, values), prepare, take).map(Some)
 }
 
 /// Reads the current generation and closes it again. Returns `None` if there is none. Never sets
@@ -116,7 +149,8 @@ pub(crate) fn examine<P: Send + 'static>(
     take: impl FnMut(Advance, P) -> Result<(), Fatal>,
 ) -> Result<Option<(PathBuf, Tables)>, OpenError> {
     let Some(dir) = current_generation(state_dir)? else { return Ok(None) };
-    let (dir, backend, tables) = read_back(&dir, state_dir.cache_bytes, prepare, take)?;
+    let (dir, backend, tables) =
+        read_back(&dir, (state_dir.cache_bytes, Values::Read), prepare, take)?;
     backend.close();
     Ok(Some((dir, tables)))
 }
@@ -135,7 +169,7 @@ pub(crate) fn read_unfinished(
         progress(advance);
         Ok(())
     };
-    match read_back(dir, cache_bytes, |_| Ok(()), count) {
+    match read_back(dir, (cache_bytes, Values::Read), |_| Ok(()), count) {
         Ok((_, backend, tables)) => {
             backend.close();
             Ok(Some(tables.tally))
@@ -172,7 +206,7 @@ fn clear_unfinished(state_dir: &StateDir) -> Result<(), OpenError> {
     let all = generations(state_dir);
     let all = all.map_err(|error| OpenError::unread("list", &state_dir.path, error))?;
     for dir in &all {
-        match read_back(dir, state_dir.cache_bytes, |_| Ok(()), |_, ()| Ok(())) {
+        match read_back(dir, (state_dir.cache_bytes, Values::Read), |_| Ok(()), |_, ()| Ok(())) {
             Ok((_, backend, tables)) => {
                 backend.close();
                 if tables.applied.index > 0 {
@@ -205,12 +239,12 @@ fn unused_path(member_dir: &Path) -> Result<PathBuf, OpenError> {
 fn create_empty(state_dir: &StateDir) -> Result<OpenedGeneration, OpenError> {
     let dir = first_generation(state_dir);
     let failed = |error: EngineError| OpenError::io("create", &dir, io::Error::other(error));
-    let mut backend = SledBackend::open(&dir, state_dir.cache_bytes).map_err(failed)?;
+    let mut backend = Database::open(&dir, state_dir.cache_bytes).map_err(failed)?;
     let checkpoint =
         keys::encode_checkpoint(LogId::default(), HashChain::default(), Tally::default());
     backend.write(checkpoint.to_vec()).and_then(|()| backend.flush()).map_err(failed)?;
     sync_tree(&dir).map_err(|error| OpenError::io("sync", &dir, error))?;
     make_current(state_dir, &dir)?;
     let tables = Tables { chain: Some(HashChain::default()), ..Tables::default() };
-    Ok((dir, Box::new(backend), tables))
+    Ok((dir, backend, tables))
 }

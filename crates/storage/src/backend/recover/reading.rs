@@ -13,21 +13,25 @@ use procfs::process::Process;
 use rustix::thread::Pid;
 
 use crate::backend::engine::sled::{check_files, open_waiting_for_lock};
-use crate::backend::engine::{Backend, EngineError, Stored};
+use crate::backend::engine::{Backend, EngineError, Stored, Values};
 use crate::backend::keys::{self, RowRef, SCHEMA_VERSION, Tables, Tally};
 use crate::backend::state_error::StateError;
+use crate::backend::values::Database;
 use crate::base::timeout::Timeout;
 use crate::base::types::Fatal;
 
 /// Number of pairs after which the reading thread sends the rows among them ...
 const CHUNK_PAIRS: usize = 1024;
 /// ... or bytes of rows, so that large rows do not fill the memory.
-const CHUNK_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 256 << 10;
 /// Limit for chunks that wait between the reading thread and those that prepare rows.
 const CHUNKS_AHEAD: usize = 8;
 /// Limit for prepared chunks that wait for the caller. They are many, so that the reading goes on
 /// while the caller is busy with what it has.
 const PARTS_AHEAD: usize = 128;
+/// Values are not skipped unless they take this many times the size of sled's cache. Fewer are read in
+/// a fraction of a second.
+const SKIPPED_CACHES: u64 = 4;
 /// Most threads that prepare rows. The reading thread is not faster than that.
 const PREPARING_MAX: usize = 4;
 /// Longest time without a message, because a disk may hang.
@@ -86,25 +90,26 @@ pub(crate) fn load<P: Send + 'static>(
     take: impl FnMut(Advance, P) -> Result<(), Fatal>,
 ) -> Result<OpenedGeneration, EngineError> {
     let failed = |error: StateError| EngineError { doing: "read back", cause: error.to_string() };
-    read_with(1, dir, cache_bytes, prepare, take).map_err(failed)
+    read_with(1, dir, (cache_bytes, Values::Skip), prepare, take).map_err(failed)
 }
 
 /// Reads a whole generation on separate threads. They are abandoned if they do not finish. `take`
-/// gets what `prepare` has made, in revision order.
+/// gets what `prepare` has made, in revision order. Values are read despite `Skip` if they are few or
+/// suspect; the caller must check those that were skipped.
 pub(super) fn read_back<P: Send + 'static>(
     dir: &Path,
-    cache_bytes: u64,
+    (cache_bytes, values): (u64, Values),
     prepare: Prepare<P>,
     take: impl FnMut(Advance, P) -> Result<(), Fatal>,
 ) -> Result<OpenedGeneration, StateError> {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    read_with(processors.min(PREPARING_MAX), dir, cache_bytes, prepare, take)
+    read_with(processors.min(PREPARING_MAX), dir, (cache_bytes, values), prepare, take)
 }
 
 fn read_with<P: Send + 'static>(
     preparing_threads: usize,
     dir: &Path,
-    cache_bytes: u64,
+    (cache_bytes, values): (u64, Values),
     prepare: Prepare<P>,
     mut take: impl FnMut(Advance, P) -> Result<(), Fatal>,
 ) -> Result<OpenedGeneration, StateError> {
@@ -128,7 +133,7 @@ fn read_with<P: Send + 'static>(
         let message = match opened {
             Ok(backend) => {
                 let _ = out.send(Message::Started(rustix::thread::gettid()));
-                let read = read_all(&path, Box::new(backend), &chunks_out);
+                let read = read_all(&path, Box::new(backend), (cache_bytes, values), &chunks_out);
                 read.map_or_else(Message::Failed, |(backend, tables, chunks)| {
                     Message::Read(backend, Box::new(tables), chunks)
                 })
@@ -249,7 +254,7 @@ fn prepare_rows<P>(
     let mut advance = Advance::default();
     let mut rows = Vec::with_capacity(pairs.len());
     for (key, value) in pairs {
-        let row = keys::check_row(key, value)
+        let row = keys::check_scanned(key, value)
             .map_err(|malformed| format!("{malformed} at key {:02x?}", key.as_ref()))?;
         advance.rows += 1;
         advance.bytes += row.kv.len() as u64;
@@ -263,10 +268,16 @@ fn prepare_rows<P>(
 /// Reads every pair. Sends the rows, and returns the other tables and the number of chunks.
 fn read_all(
     dir: &Path,
-    mut backend: Box<dyn Backend>,
+    mut tree: Box<dyn Backend>,
+    (cache_bytes, values): (u64, Values),
     out: &SyncSender<Chunk>,
 ) -> Result<(Box<dyn Backend>, Tables, usize), StateError> {
     let failed = |error| StateError::of_engine(dir, &error);
+    let schema = schema_of(tree.as_mut()).map_err(failed)?;
+    check_schema(dir, schema)?;
+    let mut backend = Box::new(Database::on(tree, dir, cache_bytes).map_err(failed)?);
+    let are_few = backend.value_bytes() < cache_bytes.saturating_mul(SKIPPED_CACHES);
+    let values = if are_few || backend.is_suspect() { Values::Read } else { values };
     let mut tables = Tables::default();
     let mut rows = Vec::with_capacity(CHUNK_PAIRS);
     // The number of chunks so far, and what was read since the last one.
@@ -276,7 +287,7 @@ fn read_all(
         number += 1;
         out.send(Chunk { number: number - 1, rows }).is_ok()
     };
-    let scanned = backend.scan_all(&mut |key, value| {
+    let scanned = backend.scan_all(values, &mut |key, value| {
         pairs += 1;
         if keys::is_row(&key) {
             bytes += value.len();
@@ -296,12 +307,8 @@ fn read_all(
     if is_abandoned || !send(rows) {
         return Err(StateError::refused(dir, "the opening was abandoned"));
     }
-    if damage.is_some() {
-        // The scan may have ended before it reached the version.
-        tables.schema = schema_of(backend.as_mut()).map_err(failed)?;
-    }
-    check_schema(dir, tables.schema)?;
-    if tables.schema.is_none() {
+    tables.long_bytes = backend.long_bytes();
+    if schema.is_none() {
         damage = damage.or(Some("it holds no checkpoint".to_owned()));
     }
     match damage {
@@ -351,7 +358,8 @@ mod tests {
     fn write(dir: &Path, round: i64) {
         let mut backend = Box::new(open_waiting_for_lock(dir, CACHE).expect("opens"));
         // sled rewrites whole leaves, so new leaves reuse the file positions of old ones.
-        for part in 0..20 {
+        // The last leaves stay, because the tables are read from there first.
+        for part in 0..if round == 1 { 21 } else { 20 } {
             let pair = |n: i64| {
                 let kv = Bytes::from(format!("{}", n ^ round));
                 let key = RevisionKey { main: n, sub: 0 };
@@ -394,7 +402,8 @@ mod tests {
             keys::encode_checkpoint(LogId::default(), HashChain::default(), Tally::default());
         backend.write(closing.to_vec()).expect("writes");
         let (out, messages) = sync_channel(64);
-        let Ok((_, tables, chunks)) = read_all(temp.path(), backend, &out) else {
+        let Ok((_, tables, chunks)) = read_all(temp.path(), backend, (CACHE, Values::Read), &out)
+        else {
             panic!("it is whole")
         };
         assert_eq!(tables.leases.len() as i64, leases);
@@ -417,7 +426,7 @@ mod tests {
             let schema = sealed(keys::SCHEMA, &version.to_be_bytes());
             backend.write(vec![sealed(unknown.as_bytes(), b"?"), schema]).expect("writes");
             let (out, _messages) = sync_channel(1);
-            let Err(error) = read_all(temp.path(), backend, &out) else {
+            let Err(error) = read_all(temp.path(), backend, (CACHE, Values::Read), &out) else {
                 panic!("{unknown} is unknown")
             };
             let is_refused = matches!(error, StateError::Newer { .. });

@@ -247,7 +247,7 @@ fn a_full_queue_blocks_until_there_is_room() {
     let backend = FaultyBackend::default();
     let (log, publisher) = durable(0);
     let persister = Arc::new(start(&backend, config(1 << 20), log));
-    let huge = |index| Delta { bytes: QUEUE_BYTES / 2, ..delta(index) };
+    let huge = |index| Delta { bytes: QUEUE_BYTES as usize / 2, ..delta(index) };
     for index in 1..=2 {
         assert!(!persister.is_full(), "below the bound");
         persister.push(huge(index)).expect("open");

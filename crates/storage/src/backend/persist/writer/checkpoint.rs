@@ -9,8 +9,7 @@ use crate::backend::{disk_space, keys};
 use crate::base::failpoint;
 
 /// Limit for the extra bytes of a cheap checkpoint, which may be made at every interval. A
-/// checkpoint writes whole leaves, so next to large values a single new byte can cost a hundred
-/// megabytes. Unit: bytes.
+/// checkpoint writes whole leaves, however little has changed in them. Unit: bytes.
 const CHEAP_BYTES: u64 = 1 << 20;
 /// Most intervals between two checkpoints, however expensive they are. Waiting is safe, because the
 /// log has all entries.
@@ -65,6 +64,12 @@ impl<D: DurableLog> StateWriter<D> {
     /// Free space that the next checkpoint may need. Unit: bytes.
     pub(super) fn needed_bytes(&self) -> u64 {
         self.last_checkpoint_bytes + self.dirty_bytes + ROOM_BYTES
+    }
+
+    /// Whether a checkpoint would not have to wait for space, even if it were as large as it gets.
+    pub(super) fn has_room_to_collect(&self) -> bool {
+        let needed = self.needed_bytes().saturating_add(self.config.checkpoint_bytes);
+        self.config.state_dir.as_ref().is_none_or(|dir| disk_space::free_bytes(&dir.path) >= needed)
     }
 
     /// Waits while the disk is too full. Waiting is safe, because the log has all entries, whereas

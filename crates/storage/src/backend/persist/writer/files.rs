@@ -5,6 +5,7 @@
 //! history would stay in memory. Therefore the writer closes and reopens the database right after a
 //! checkpoint, once enough has been written.
 
+use std::path::Path;
 use std::time::Instant;
 
 use super::{EngineError, StateWriter};
@@ -87,7 +88,7 @@ impl<D: DurableLog> StateWriter<D> {
         Ok(())
     }
 
-    /// Copies the database into a new generation if that saves enough space.
+    /// Copies the database into a new generation if that saves space.
     pub(in super::super) fn rewrite(&mut self) -> Result<bool, EngineError> {
         let state_dir = self.config.state_dir.clone();
         let free = state_dir
@@ -110,8 +111,8 @@ impl<D: DurableLog> StateWriter<D> {
         let Some(current) = current else { return Ok(false) };
         let backend =
             self.backend.as_mut().expect("only a rewrite or a reopening takes the handle");
-        let watchdog = &self.watchdog;
-        let rewritten = rewrite(&state_dir, &current, backend.as_mut(), self.tally, watchdog)?;
+        let open = |dir: &Path| open_watched(dir, state_dir.cache_bytes, &self.watchdog);
+        let rewritten = rewrite(&state_dir, &current, backend.as_mut(), (self.tally, 0), open)?;
         let Some((dir, new_backend)) = rewritten else { return Ok(false) };
         let send_handle = self.shared.reads.pause();
         if let Some(old) = self.backend.replace(new_backend) {

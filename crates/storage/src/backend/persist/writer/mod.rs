@@ -14,8 +14,9 @@ use bytes::Bytes;
 use super::queue::{BATCH_BYTES, BATCH_ROWS, CompactionSlice, TablesRequest, cost};
 use super::{DurableLog, PersistConfig, PersisterShared, PersisterStart, die};
 use crate::backend::engine::watchdog::Watchdog;
-use crate::backend::engine::{Backend, EngineError, Pair};
+use crate::backend::engine::{Backend, EngineError, Moved, Pair, Values};
 use crate::backend::keys::{self, Tables, Tally};
+use crate::backend::values::len_in_tree;
 use crate::base::failpoint;
 use crate::base::types::{Delta, Fatal, HashChain, LogId, MetaChange};
 
@@ -55,12 +56,15 @@ pub(super) struct StateWriter<D> {
     unevicted_bytes: u64,
     /// An idle writer considers reopening again once `unevicted_bytes` reaches this value.
     free_memory_from: u64,
+    /// Removed rows may have left files that are worth freeing.
+    may_collect: bool,
 }
 
 /// The next thing to do.
 enum Task {
     Deltas(Vec<Delta>),
     Slice(CompactionSlice),
+    Collect,
     /// The writer has been idle for a while.
     FreeMemory,
     ReadTables(TablesRequest),
@@ -95,6 +99,7 @@ impl<D: DurableLog> StateWriter<D> {
             dirty_since: None,
             unevicted_bytes: 0,
             free_memory_from: 0,
+            may_collect: true,
         }
     }
 
@@ -124,8 +129,11 @@ impl<D: DurableLog> StateWriter<D> {
                     }
                     self.write(deltas)?;
                     self.checkpoint_if_due()?;
+                    // A busy writer has no other time for it.
+                    self.collect()?;
                 }
                 Task::Slice(slice) => self.remove(slice)?,
+                Task::Collect => self.collect()?,
                 Task::ReadTables(request) => {
                     let tables = self.tables_after(&[])?;
                     // Sending fails if the caller has given up, which is fine.
@@ -153,6 +161,7 @@ impl<D: DurableLog> StateWriter<D> {
     /// 5. The removal of compacted rows. If newer deltas came first, a busy member would never
     ///    remove any.
     /// 6. Deltas.
+    /// 7. Freeing the space of removed values.
     ///
     /// A persister that another one has replaced only waits for its end.
     fn next_task(&self) -> Task {
@@ -181,11 +190,13 @@ impl<D: DurableLog> StateWriter<D> {
             }
             // In a simulation, somebody waits for each delta.
             let gathers_until = queue.gathers_until().filter(|_| !self.config.synchronous);
+            if gathers_until.is_none() && !queue.deltas.is_empty() {
+                return Task::Deltas(queue.take_deltas());
+            }
+            if self.may_collect {
+                return Task::Collect;
+            }
             if gathers_until.is_none() {
-                let deltas = queue.take_deltas();
-                if !deltas.is_empty() {
-                    return Task::Deltas(deltas);
-                }
                 queue.is_idle = true;
                 self.shared.changed.notify_all();
             }
@@ -233,7 +244,8 @@ impl<D: DurableLog> StateWriter<D> {
         }
         self.revision = newest_revision(&deltas).unwrap_or(self.revision);
         let bytes: usize = deltas.iter().map(cost).sum();
-        self.add_dirty_bytes(bytes);
+        let lens = deltas.iter().flat_map(|delta| &delta.rows).map(|row| row.kv.len());
+        self.add_dirty_bytes(bytes, lens.map(|len| len - len_in_tree(len)).sum());
         let written_rows: usize = deltas.iter().map(|delta| delta.rows.len()).sum();
         let mut queued_rows = self.shared.queued_rows.write();
         queued_rows.drain(..written_rows);
@@ -269,9 +281,10 @@ impl<D: DurableLog> StateWriter<D> {
         if puts.is_empty() { Ok(()) } else { self.backend().write(puts) }
     }
 
-    fn add_dirty_bytes(&mut self, bytes: usize) {
+    /// `in_files` is the part of the bytes that leaves memory with the next checkpoint.
+    fn add_dirty_bytes(&mut self, bytes: usize, in_files: usize) {
         self.dirty_bytes += bytes as u64;
-        self.unevicted_bytes += bytes as u64;
+        self.unevicted_bytes += (bytes - in_files) as u64;
         self.dirty_since.get_or_insert_with(Instant::now);
     }
 
@@ -281,7 +294,8 @@ impl<D: DurableLog> StateWriter<D> {
         let mut table_pairs: BTreeMap<Vec<u8>, Bytes> = BTreeMap::new();
         let mut range = keys::tables_range();
         loop {
-            let pairs = self.backend().scan(range.clone(), BATCH_ROWS, BATCH_BYTES)?;
+            let pairs =
+                self.backend().scan(range.clone(), BATCH_ROWS, BATCH_BYTES, Values::Read)?;
             let Some((last, _)) = pairs.last() else { break };
             range.start = [last.as_ref(), &[0]].concat();
             table_pairs.extend(pairs.into_iter().map(|(key, value)| (key.to_vec(), value)));
@@ -336,12 +350,16 @@ impl<D: DurableLog> StateWriter<D> {
         }
         // A snapshot waits for the removal. It must not also wait for the checkpoint below, which
         // may wait for disk space.
-        self.shared.queue.lock().is_removing = false;
+        let mut queue = self.shared.queue.lock();
+        queue.is_removing = false;
+        // Earlier, it would move rows that the next slices remove. While rows are held, no slice is the last.
+        self.may_collect |= slice.last || !queue.holds.is_empty();
+        drop(queue);
         self.shared.changed.notify_all();
         // Each removed row loads its neighbors in the same leaf.
         let loaded_rows = revisions.clamp(count, count * LEAF_ROWS);
         let average_bytes = removed_bytes / count.max(1);
-        self.add_dirty_bytes(usize::try_from(average_bytes * loaded_rows).unwrap_or(usize::MAX));
+        self.add_dirty_bytes(usize::try_from(average_bytes * loaded_rows).unwrap_or(usize::MAX), 0);
         self.unevicted_bytes = self.unevicted_bytes.saturating_sub(removed_bytes);
         if slice.last {
             if !self.checkpoint()? {
@@ -352,6 +370,23 @@ impl<D: DurableLog> StateWriter<D> {
         } else {
             failpoint::hit("compactAfterCommitBatch");
             self.checkpoint_if_due()?;
+        }
+        Ok(())
+    }
+
+    /// Does one step to free the space of removed values.
+    fn collect(&mut self) -> Result<(), EngineError> {
+        // It needs space before it frees any.
+        self.may_collect = self.may_collect && self.has_room_to_collect();
+        if !self.may_collect {
+            return Ok(());
+        }
+        match self.backend().collect()? {
+            Some(Moved { rows, bytes }) => {
+                self.add_dirty_bytes(bytes + rows * len_in_tree(usize::MAX), bytes);
+                self.checkpoint_if_due()?;
+            }
+            None => self.may_collect = false,
         }
         Ok(())
     }

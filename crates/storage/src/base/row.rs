@@ -63,7 +63,7 @@ const KEY: u8 = 0x0a;
 const CREATE: u8 = 0x10;
 const MOD: u8 = 0x18;
 const VERSION: u8 = 0x20;
-const VALUE: u8 = 0x2a;
+pub(crate) const VALUE: u8 = 0x2a;
 const LEASE: u8 = 0x30;
 
 /// The fields of a row to be encoded.
@@ -101,6 +101,12 @@ pub(crate) fn without_value(
     put_fields(scratch, &fields);
     scratch.extend_from_slice(&size(row).to_le_bytes());
     SharedRow::new(row.revision(), scratch)
+}
+
+/// What [`without_value`] makes, from a row that lacks its value already. `size` is that of the whole row.
+pub(crate) fn with_size(revision: i64, row: &[u8], size: usize) -> SharedRow {
+    let size = u32::try_from(size).unwrap_or(SIZE_MAX).min(SIZE_MAX);
+    SharedRow::new(revision, &[row, &size.to_le_bytes()].concat())
 }
 
 /// Splits what `without_value` has made into the row and the size of the whole row.

@@ -1,0 +1,240 @@
+//! One value file: a head with a dictionary, then entries. Like the tree, it changes on disk only at
+//! a flush; until then new entries are in memory.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use zstd::zstd_safe::{DCtx, DDict};
+
+use crate::backend::pointer::Location;
+
+const MAGIC: &[u8; 8] = b"KELSONV1";
+/// The magic, and the length and the checksum of the dictionary.
+const HEAD_LEN: usize = 16;
+/// Longest dictionary. Unit: bytes.
+pub(super) const DICTIONARY_MAX: usize = 64 << 10;
+/// An entry begins with the length of its key, and the stored and the unpacked length of its value.
+const ENTRY_HEAD_LEN: usize = 9;
+/// A row's key has at most this length.
+const KEY_MAX: usize = 19;
+
+/// A file that any number of threads read.
+pub(super) struct ValueFile {
+    number: u64,
+    path: PathBuf,
+    /// `None` before the first flush.
+    file: Option<File>,
+    /// Number of bytes on disk; `tail` follows them.
+    written: u64,
+    tail: Vec<u8>,
+    dictionary: OnceLock<DDict<'static>>,
+}
+
+/// An entry of a file, whether or not a row still points to it.
+pub(super) struct Entry {
+    pub(super) key: Vec<u8>,
+    pub(super) location: Location,
+}
+
+impl Entry {
+    /// Position of the next entry.
+    pub(super) fn end(&self) -> u64 {
+        self.location.offset + u64::from(self.location.stored_len)
+    }
+}
+
+/// Number of bytes that an entry takes in its file.
+pub(super) fn entry_len(key: &[u8], location: Location) -> u64 {
+    (ENTRY_HEAD_LEN + key.len()) as u64 + u64::from(location.stored_len)
+}
+
+pub(super) fn path_of(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("{number:016x}"))
+}
+
+impl ValueFile {
+    /// A file that the next flush creates.
+    pub(super) fn new(dir: &Path, number: u64, dictionary: &[u8]) -> Self {
+        let (len, sum) = (dictionary.len() as u32, crc32c::crc32c(dictionary));
+        let tail = [MAGIC.as_slice(), &len.to_le_bytes(), &sum.to_le_bytes(), dictionary].concat();
+        let path = path_of(dir, number);
+        Self { number, path, file: None, written: 0, tail, dictionary: OnceLock::new() }
+    }
+
+    /// Opens a file of which the last flush has written `len` bytes.
+    pub(super) fn open(dir: &Path, number: u64, len: u64) -> io::Result<Self> {
+        let path = path_of(dir, number);
+        let file = File::options().read(true).write(true).open(&path)?;
+        let found = file.metadata()?.len();
+        if found < len {
+            return Err(damaged(&format!("it has {found} of {len} bytes")));
+        }
+        let (tail, dictionary) = (Vec::new(), OnceLock::new());
+        Ok(Self { number, path, file: Some(file), written: len, tail, dictionary })
+    }
+
+    pub(super) fn len(&self) -> u64 {
+        self.written + self.tail.len() as u64
+    }
+
+    /// Adds an entry whose value has `len` bytes when it is unpacked.
+    pub(super) fn append(&mut self, key: &[u8], stored: &[u8], len: usize) -> Location {
+        let number = |len: usize| u32::try_from(len).expect("no row has 4 GiB");
+        let (stored_len, len) = (number(stored.len()), number(len));
+        self.tail.push(u8::try_from(key.len()).expect("the key of a row is short"));
+        self.tail.extend_from_slice(&stored_len.to_le_bytes());
+        self.tail.extend_from_slice(&len.to_le_bytes());
+        self.tail.extend_from_slice(key);
+        let offset = self.len();
+        self.tail.extend_from_slice(stored);
+        Location { file: self.number, offset, stored_len, len }
+    }
+
+    /// Writes and syncs the new entries, while others read. Returns the file if it is new; its name
+    /// is not synced. [`Self::mark_written`] must follow.
+    pub(super) fn write_tail(&self) -> io::Result<Option<File>> {
+        let write = |file: &File| {
+            file.write_all_at(&self.tail, self.written)?;
+            file.sync_data()
+        };
+        if let Some(file) = &self.file {
+            return write(file).map(|()| None);
+        }
+        let mut options = File::options();
+        let file = options.read(true).write(true).create_new(true).mode(0o600).open(&self.path)?;
+        write(&file).map(|()| Some(file))
+    }
+
+    /// Whether no flush has created it yet.
+    pub(super) fn is_new(&self) -> bool {
+        self.file.is_none()
+    }
+
+    pub(super) fn has_tail(&self) -> bool {
+        !self.tail.is_empty()
+    }
+
+    /// Forgets the new entries, which are on disk. Returns their length.
+    pub(super) fn mark_written(&mut self, created: Option<File>) -> u64 {
+        self.file = self.file.take().or(created);
+        let len = std::mem::take(&mut self.tail).len() as u64;
+        self.written += len;
+        len
+    }
+
+    /// Removes what an interrupted flush has appended.
+    pub(super) fn cut(&self) -> io::Result<()> {
+        match &self.file {
+            Some(file) if file.metadata()?.len() > self.written => file.set_len(self.written),
+            _ => Ok(()),
+        }
+    }
+
+    /// Appends `len` bytes from a position to `out`. No entry lies partly on disk.
+    fn read(&self, offset: u64, len: usize, out: &mut Vec<u8>) -> io::Result<()> {
+        let end = offset.saturating_add(len as u64);
+        match &self.file {
+            Some(file) if end <= self.written => {
+                let start = out.len();
+                out.resize(start + len, 0);
+                file.read_exact_at(&mut out[start..], offset)
+            }
+            _ if offset >= self.written && end <= self.len() => {
+                out.extend_from_slice(&self.tail[(offset - self.written) as usize..][..len]);
+                Ok(())
+            }
+            _ => Err(damaged(&format!("it has no {len} bytes at {offset}"))),
+        }
+    }
+
+    /// The dictionary; empty if there is none.
+    pub(super) fn dictionary(&self) -> io::Result<Vec<u8>> {
+        let (mut head, mut dictionary) = (Vec::new(), Vec::new());
+        self.read(0, HEAD_LEN, &mut head)?;
+        let len = (number_at(&head, 8) as usize).min(DICTIONARY_MAX);
+        self.read(HEAD_LEN as u64, len, &mut dictionary)?;
+        if !head.starts_with(MAGIC) || number_at(&head, 12) != crc32c::crc32c(&dictionary) {
+            return Err(damaged("its head has a wrong checksum"));
+        }
+        Ok(dictionary)
+    }
+
+    /// Position of the first entry.
+    pub(super) fn first_entry(&self) -> io::Result<u64> {
+        Ok((HEAD_LEN + self.dictionary()?.len()) as u64)
+    }
+
+    /// The entry at a position; `None` at the end, or if these bytes are no entry. They have no
+    /// checksum, so only a pointer to the entry shows that it is right.
+    pub(super) fn entry(&self, at: u64) -> io::Result<Option<Entry>> {
+        let end = if at < self.written { self.written } else { self.len() };
+        let len = end.saturating_sub(at).min((ENTRY_HEAD_LEN + KEY_MAX) as u64) as usize;
+        if len <= ENTRY_HEAD_LEN {
+            return Ok(None);
+        }
+        let mut head = Vec::new();
+        self.read(at, len, &mut head)?;
+        let Some(key) = head[ENTRY_HEAD_LEN..].get(..usize::from(head[0])) else { return Ok(None) };
+        let (stored_len, len) = (number_at(&head, 1), number_at(&head, 5));
+        let offset = at + (ENTRY_HEAD_LEN + key.len()) as u64;
+        let location = Location { file: self.number, offset, stored_len, len };
+        Ok(Some(Entry { key: key.to_vec(), location }).filter(|entry| entry.end() <= end))
+    }
+
+    /// Appends the unpacked value to `out`.
+    pub(super) fn read_value(
+        &self,
+        location: Location,
+        context: &mut DCtx<'static>,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        let Location { offset, stored_len, len, .. } = location;
+        if stored_len >= len {
+            return self.read(offset, len as usize, out);
+        }
+        let mut packed = Vec::new();
+        self.read(offset, stored_len as usize, &mut packed)?;
+        let dictionary = match self.dictionary.get() {
+            Some(dictionary) => dictionary,
+            None => {
+                let made = DDict::try_create(&self.dictionary()?);
+                let made = made.ok_or_else(|| damaged("its dictionary cannot be used"))?;
+                self.dictionary.get_or_init(|| made)
+            }
+        };
+        let start = out.len();
+        out.resize(start + len as usize, 0);
+        match context.decompress_using_ddict(&mut out[start..], &packed, dictionary) {
+            Ok(unpacked) if unpacked == len as usize => Ok(()),
+            _ => Err(damaged(&format!("the value at {offset} cannot be unpacked"))),
+        }
+    }
+}
+
+fn number_at(bytes: &[u8], at: usize) -> u32 {
+    u32::from_le_bytes(*bytes[at..].first_chunk().expect("the caller has read the whole head"))
+}
+
+pub(super) fn damaged(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
+}
+
+/// Body of the fuzz target: reads any bytes as the entries of a file.
+pub(super) fn fuzz(data: &[u8]) {
+    let (dictionary, entries) =
+        data.split_at(data.first().map_or(0, |len| *len as usize).min(data.len()));
+    let mut file = ValueFile::new(Path::new(""), 1, dictionary);
+    file.tail.extend_from_slice(entries);
+    let mut at = file.first_entry().expect("the head is right");
+    let mut context = DCtx::create();
+    while let Some(entry) = file.entry(at).expect("it is in memory") {
+        assert!(entry.end() > at);
+        at = entry.end();
+        if entry.location.len < 1 << 20 {
+            let _ = file.read_value(entry.location, &mut context, &mut Vec::new());
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! The value files of one database, as its writer keeps them: which one takes new values, how much of
+//! each is in use, and when one is made and removed.
+//!
+//! The tree names each file in a record, with its length. A flush syncs the files before the tree, and
+//! removes a file after the tree has ceased to name it. So the tree of any flush finds its values.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+use zstd::zstd_safe::DCtx;
+
+use super::file::{ValueFile, damaged, entry_len, path_of};
+use super::pack::{Packer, learn};
+use crate::backend::dir::{make_dir, sync_dir};
+use crate::backend::engine::{Backend, EngineError, Pair, Values};
+use crate::backend::keys::{self, FileRecord};
+use crate::backend::pointer::{Location, SplitRow};
+
+/// A file is full at this part of all files, so that their number stays small ...
+const FULL_PART: u64 = 32;
+/// ... or at this length, so that freeing one does not take long. Unit: bytes.
+const FULL_MAX: u64 = 128 << 20;
+
+/// The files by number. A reader holds the lock from before it finds a pointer until it has the
+/// value, so that the file is not removed in between.
+pub(super) type OpenFiles = Arc<RwLock<BTreeMap<u64, ValueFile>>>;
+
+pub(super) struct Files {
+    dir: PathBuf,
+    pub(super) open: OpenFiles,
+    /// The last one is that of the file for new values.
+    pub(super) records: BTreeMap<u64, FileRecord>,
+    /// Files whose records differ from those in the tree.
+    changed: BTreeSet<u64>,
+    /// For the last file; `None` until it is needed.
+    packer: Option<Packer>,
+    /// No file is full below this length. Unit: bytes.
+    full_min: u64,
+    /// What an interrupted flush has left is gone.
+    is_tidy: bool,
+}
+
+impl Files {
+    /// Opens the files that the tree names. Changes nothing.
+    pub(super) fn open(
+        dir: PathBuf,
+        tree: &mut dyn Backend,
+        full_min: u64,
+    ) -> Result<Self, EngineError> {
+        let (mut records, mut open) = (BTreeMap::new(), BTreeMap::new());
+        for (key, value) in tree.scan(keys::files_range(), usize::MAX, usize::MAX, Values::Read)? {
+            let (number, record) = keys::decode_file(&key, &value).map_err(|malformed| {
+                EngineError { doing: "open", cause: format!("{malformed} at key {key:02x?}") }
+            })?;
+            let file = ValueFile::open(&dir, number, record.len);
+            open.insert(number, file.map_err(failure("open", &dir, number))?);
+            records.insert(number, record);
+        }
+        let (open, changed) = (Arc::new(RwLock::new(open)), BTreeSet::new());
+        Ok(Self { dir, open, records, changed, packer: None, full_min, is_tidy: false })
+    }
+
+    /// Moves the values of these rows to a file, and leaves pointers in their place.
+    pub(super) fn store(
+        &mut self,
+        rows: &mut [&mut Pair],
+        context: &mut DCtx<'static>,
+    ) -> Result<(), EngineError> {
+        let number = match self.records.last_key_value() {
+            Some((number, record)) if record.len < self.full_len() => *number,
+            _ => self.begin_file(context)?,
+        };
+        let packer = match &mut self.packer {
+            Some(packer) => packer,
+            none => {
+                let made = self.open.read()[&number].dictionary().and_then(|it| Packer::new(&it));
+                none.insert(made.map_err(failure("write", &self.dir, number))?)
+            }
+        };
+        let split: Vec<_> = rows.iter().map(|(key, value)| (key, SplitRow::of(value))).collect();
+        // Packed first, so that readers wait only for the copying.
+        let packed: Vec<_> = split.iter().map(|(_, row)| packer.pack(row.moved())).collect();
+        let record = self.records.get_mut(&number).expect("it is the last one");
+        let mut open = self.open.write();
+        let file = open.get_mut(&number).expect("each record has its file");
+        let pointers = split.iter().zip(packed).map(|((key, row), packed)| {
+            let location = file.append(key, &packed, row.moved().len());
+            add(record, key, location);
+            row.pointer(key, location)
+        });
+        let pointers: Vec<_> = pointers.collect();
+        record.len = file.len();
+        self.changed.insert(number);
+        rows.iter_mut().zip(pointers).for_each(|((_, value), pointer)| *value = pointer);
+        Ok(())
+    }
+
+    fn full_len(&self) -> u64 {
+        // The first file has no dictionary, so it ends early.
+        if self.records.len() == 1 && self.records.contains_key(&1) {
+            return self.full_min / 4;
+        }
+        let all: u64 = self.records.values().map(|record| record.len).sum();
+        (all / FULL_PART).min(FULL_MAX).max(self.full_min)
+    }
+
+    /// Begins the file that takes new values from now on. Returns its number.
+    pub(super) fn begin_file(&mut self, context: &mut DCtx<'static>) -> Result<u64, EngineError> {
+        let (number, dictionary) = match self.records.last_key_value() {
+            Some((&last, record)) => {
+                let learned = learn(&self.open.read()[&last], record.unpacked, context);
+                (last + 1, learned.map_err(failure("write", &self.dir, last))?)
+            }
+            None => (1, Vec::new()),
+        };
+        let file = ValueFile::new(&self.dir, number, &dictionary);
+        self.records.insert(number, FileRecord { len: file.len(), ..FileRecord::default() });
+        self.open.write().insert(number, file);
+        self.changed.insert(number);
+        self.packer = None;
+        Ok(number)
+    }
+
+    /// Notes that the tree no longer has this pointer.
+    pub(super) fn release(&mut self, key: &[u8], location: Location) -> Result<(), EngineError> {
+        let released = self.records.get_mut(&location.file).and_then(|record| {
+            record.used = record.used.checked_sub(entry_len(key, location))?;
+            record.unpacked = record.unpacked.checked_sub(location.len.into())?;
+            Some(())
+        });
+        self.changed.insert(location.file);
+        let failed = failure("remove", &self.dir, location.file);
+        released.ok_or_else(|| failed(damaged("its record does not count a row")))
+    }
+
+    /// Whether moving the values out of a file frees more than it writes.
+    pub(super) fn is_sparse(&self, number: u64) -> bool {
+        let FileRecord { len, used, .. } = self.records[&number];
+        let unused = len.saturating_sub(used);
+        used > 0 && unused > used.max(self.full_min / 4)
+    }
+
+    /// Flushes the files and the tree. Returns the number of bytes written.
+    pub(super) fn flush(&mut self, tree: &mut dyn Backend) -> Result<u64, EngineError> {
+        if !std::mem::replace(&mut self.is_tidy, true) {
+            self.tidy().map_err(|error| failed("flush", &self.dir, &error))?;
+        }
+        let (unused, used): (Vec<u64>, _) = std::mem::take(&mut self.changed)
+            .into_iter()
+            .partition(|number| self.records[number].used == 0);
+        let mut written = 0;
+        for &number in &used {
+            written += self.write(number)?;
+        }
+        if !used.is_empty() {
+            tree.write(used.iter().map(|n| keys::encode_file(*n, self.records[n])).collect())?;
+        }
+        for &number in &unused {
+            tree.remove(&keys::encode_file(number, FileRecord::default()).0)?;
+        }
+        written += tree.flush()?;
+        unused.into_iter().for_each(|number| self.remove(number));
+        Ok(written)
+    }
+
+    /// Makes the new entries of a file durable, and its name. Returns their length.
+    fn write(&mut self, number: u64) -> Result<u64, EngineError> {
+        let unnamed = |error| failed("flush", &self.dir, &error);
+        let open = self.open.read();
+        if !open[&number].has_tail() {
+            return Ok(0);
+        }
+        if open[&number].is_new() {
+            make_dir(&self.dir).map_err(unnamed)?;
+        }
+        let created = open[&number].write_tail().map_err(failure("flush", &self.dir, number))?;
+        drop(open);
+        if created.is_some() {
+            sync_dir(&self.dir).map_err(unnamed)?;
+        }
+        let mut open = self.open.write();
+        Ok(open.get_mut(&number).expect("each record has its file").mark_written(created))
+    }
+
+    /// Removes a file that the tree on disk does not name.
+    fn remove(&mut self, number: u64) {
+        if self.records.last_key_value().is_some_and(|(last, _)| *last == number) {
+            self.packer = None;
+        }
+        self.records.remove(&number);
+        let file = self.open.write().remove(&number);
+        let path = path_of(&self.dir, number);
+        if file.is_some_and(|file| !file.is_new())
+            && let Err(error) = fs::remove_file(&path)
+        {
+            tracing::warn!(path = %path.display(), %error, "cannot remove an unused file");
+            self.is_tidy = false;
+        }
+    }
+
+    /// Removes what lies beyond the records. This waits for the first flush, because a database that
+    /// turns out to be damaged or outdated must stay as it is.
+    fn tidy(&self) -> io::Result<()> {
+        let entries = match fs::read_dir(&self.dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            other => other?,
+        };
+        let open = self.open.read();
+        for entry in entries {
+            let path = entry?.path();
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            let number = u64::from_str_radix(&name, 16).ok();
+            let Some(number) = number.filter(|n| path_of(&self.dir, *n) == path) else { continue };
+            match open.get(&number).filter(|file| !file.is_new()) {
+                Some(file) => file.cut()?,
+                None => fs::remove_file(&path)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Counts a pointer in the record of its file.
+pub(super) fn add(record: &mut FileRecord, key: &[u8], location: Location) {
+    record.used += entry_len(key, location);
+    record.unpacked += u64::from(location.len);
+}
+
+fn failed(doing: &'static str, path: &Path, error: &dyn std::fmt::Display) -> EngineError {
+    EngineError { doing, cause: format!("{}: {error}", path.display()) }
+}
+
+/// Makes the error for a file.
+pub(super) fn failure(
+    doing: &'static str,
+    dir: &Path,
+    number: u64,
+) -> impl Fn(io::Error) -> EngineError {
+    move |error| failed(doing, &path_of(dir, number), &error)
+}

@@ -1,0 +1,217 @@
+//! The database of a generation: sled's tree, and beside it files with the values of long rows.
+//!
+//! sled reads, writes and caches whole leaves of up to 128 pairs, whatever their size. With long
+//! values in them, no memory limit holds, and a small change writes megabytes. So the tree has only
+//! a pointer for such a row. Callers get the pairs that they wrote.
+
+mod collect;
+mod file;
+mod files;
+mod pack;
+mod reader;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::engine::sled::open_waiting_for_lock;
+use super::engine::{Backend, EngineError, Moved, Pair, Pairs, Stored, Values};
+use super::keys::{self, FileRecord};
+use super::pointer::{self, INLINE_MAX, Pointer};
+use collect::Collector;
+use file::damaged;
+use files::{Files, failure};
+use reader::{ValueReader, pointer_in};
+
+/// Name of the directory with the files.
+const DIR: &str = "values";
+/// The least length of a full file is the size of sled's cache divided by this.
+const FILE_CACHE_PART: u64 = 4;
+
+/// A handle to the database.
+pub(crate) struct Database {
+    tree: Box<dyn Backend>,
+    values: ValueReader,
+    /// `None` in a handle for reading.
+    files: Option<Files>,
+    collector: Collector,
+    long_bytes: u64,
+}
+
+/// About how much of a pair's value of this length stays in the tree. Unit: bytes.
+pub(crate) fn len_in_tree(len: usize) -> usize {
+    if len > INLINE_MAX { INLINE_MAX / 2 } else { len }
+}
+
+impl Database {
+    /// Opens or creates the database in `path`. `cache_bytes` is for sled's clean pages.
+    pub(crate) fn open(path: &Path, cache_bytes: u64) -> Result<Box<dyn Backend>, EngineError> {
+        let tree = Box::new(open_waiting_for_lock(path, cache_bytes)?);
+        Ok(Box::new(Self::on(tree, path, cache_bytes)?))
+    }
+
+    /// As [`Self::open`], with the tree in `path` already open.
+    pub(crate) fn on(
+        mut tree: Box<dyn Backend>,
+        path: &Path,
+        cache_bytes: u64,
+    ) -> Result<Self, EngineError> {
+        let dir = path.join(DIR);
+        let files = Files::open(dir.clone(), tree.as_mut(), cache_bytes / FILE_CACHE_PART)?;
+        let values = ValueReader::new(dir, files.open.clone());
+        Ok(Self {
+            tree,
+            values,
+            files: Some(files),
+            collector: Collector::default(),
+            long_bytes: 0,
+        })
+    }
+
+    /// Length of all values in files, unpacked. Unit: bytes.
+    pub(crate) fn value_bytes(&self) -> u64 {
+        self.files.iter().flat_map(|files| files.records.values()).map(|it| it.unpacked).sum()
+    }
+
+    /// Length of the long rows that `scan_all` has found in the tree itself. Unit: bytes.
+    pub(crate) fn long_bytes(&self) -> u64 {
+        self.long_bytes
+    }
+
+    /// Whether reading a value has failed since all of them were last read.
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.values.is_suspect()
+    }
+}
+
+/// The files of the handle that writes.
+fn writable(files: &mut Option<Files>) -> &mut Files {
+    files.as_mut().expect("a handle for reading does not write")
+}
+
+impl Backend for Database {
+    fn write(&mut self, mut puts: Vec<Pair>) -> Result<(), EngineError> {
+        let is_long = |(key, value): &&mut Pair| keys::is_row(key) && pointer::is_long(value);
+        let mut long: Vec<_> = puts.iter_mut().filter(is_long).collect();
+        if !long.is_empty() {
+            let stored = writable(&mut self.files).store(&mut long, &mut self.values.context);
+            self.values.watch(stored)?;
+        }
+        self.tree.write(puts)
+    }
+
+    fn remove(&mut self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let stored = self.tree.remove(key)?;
+        if let Some(pointer) = pointer_in(key, stored.as_deref().unwrap_or_default())? {
+            writable(&mut self.files).release(key, pointer.location)?;
+        }
+        Ok(stored)
+    }
+
+    fn flush(&mut self) -> Result<u64, EngineError> {
+        writable(&mut self.files).flush(self.tree.as_mut())
+    }
+
+    fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let open = self.values.open.clone();
+        let open = open.read();
+        let Some(stored) = self.tree.get(key)? else { return Ok(None) };
+        let restored = self.values.restore(&open, (key, &stored), Values::Read);
+        Ok(Some(self.values.watch(restored)?.map_or(stored, Bytes::from)))
+    }
+
+    fn scan(
+        &mut self,
+        range: Range<Vec<u8>>,
+        limit: usize,
+        limit_bytes: usize,
+        values: Values,
+    ) -> Result<Pairs, EngineError> {
+        let open = self.values.open.clone();
+        let open = open.read();
+        let range = range.start..range.end.min(keys::files_range().start);
+        let mut pairs = self.tree.scan(range, limit, limit_bytes, values)?;
+        let (mut count, mut bytes) = (0, 0);
+        for (key, value) in &mut pairs {
+            let restored = self.values.restore(&open, (key, value), values);
+            if let Some(restored) = self.values.watch(restored)? {
+                *value = restored.into();
+            }
+            count += 1;
+            bytes += key.len() + value.len();
+            if bytes >= limit_bytes {
+                break;
+            }
+        }
+        pairs.truncate(count);
+        Ok(pairs)
+    }
+
+    /// Also checks that the records count exactly the pointers, because they decide when a file is
+    /// removed.
+    fn scan_all(
+        &mut self,
+        values: Values,
+        each: &mut dyn FnMut(Stored, Stored) -> bool,
+    ) -> Result<(), EngineError> {
+        let open = self.values.open.clone();
+        let open = open.read();
+        let records = &writable(&mut self.files).records;
+        let unused = |(n, record): (&u64, &FileRecord)| {
+            (*n, FileRecord { len: record.len, ..FileRecord::default() })
+        };
+        let mut counted: BTreeMap<_, _> = records.iter().map(unused).collect();
+        let mut visit = |key: Stored, stored: Stored| {
+            if let Some(Pointer { location, .. }) = pointer_in(&key, &stored)? {
+                files::add(counted.entry(location.file).or_default(), &key, location);
+            } else if keys::is_row(&key) && pointer::is_long(&stored) {
+                self.long_bytes += stored.len() as u64;
+            }
+            let restored = self.values.restore(&open, (&key, &stored), values)?;
+            Ok(keys::is_file(&key) || each(key, restored.map_or(stored, Stored::from)))
+        };
+        let mut goes_on = Ok(true);
+        self.tree.scan_all(values, &mut |key, stored| {
+            goes_on = visit(key, stored);
+            matches!(goes_on, Ok(true))
+        })?;
+        if !goes_on? {
+            return Ok(());
+        }
+        if let Some((number, _)) = counted.iter().find(|(n, found)| records.get(n) != Some(found)) {
+            let failed = failure("scan", &self.values.dir, *number);
+            return Err(failed(damaged("its record does not match the rows")));
+        }
+        if values == Values::Read {
+            self.values.clear_suspicion();
+        }
+        Ok(())
+    }
+
+    fn collect(&mut self) -> Result<Option<Moved>, EngineError> {
+        let files = writable(&mut self.files);
+        let taken = self.collector.take(files, self.tree.as_mut(), &mut self.values);
+        let Some(rows) = self.values.watch(taken)? else { return Ok(None) };
+        let moved = Moved { rows: rows.len(), bytes: rows.iter().map(|(_, row)| row.len()).sum() };
+        self.write(rows)?;
+        Ok(Some(moved))
+    }
+
+    fn reader(&self) -> Box<dyn Backend> {
+        let values = ValueReader::new(self.values.dir.clone(), self.values.open.clone());
+        let (tree, collector) = (self.tree.reader(), Collector::default());
+        Box::new(Self { tree, values, files: None, collector, long_bytes: 0 })
+    }
+
+    fn close(self: Box<Self>) {
+        self.tree.close();
+    }
+}
+
+/// Body of the fuzz target for pointers and files.
+pub(crate) fn fuzz(data: &[u8]) {
+    pointer::fuzz(data);
+    file::fuzz(data);
+}

@@ -1,0 +1,82 @@
+//! Packs values one by one, so that a read unpacks only what it returns. What values have in common
+//! is in the dictionary of their file, which is learned from the file before it.
+
+use std::borrow::Cow;
+use std::io;
+
+use zstd::zstd_safe::{self, CCtx, CDict, DCtx};
+
+use super::file::{DICTIONARY_MAX, ValueFile, damaged};
+
+/// zstd level: the fastest, because each member packs each value.
+const LEVEL: i32 = 1;
+/// A value stays as it is unless packing saves this part of it.
+const GAIN_PART: usize = 16;
+/// About so many bytes of values make a dictionary. Learning takes time in proportion to them.
+const SAMPLE_BYTES: u64 = 1 << 20;
+/// Longer values gain little from a dictionary, and are no samples. Unit: bytes.
+const SAMPLE_MAX: u32 = 128 << 10;
+
+/// Packs the values for one file.
+pub(super) struct Packer {
+    context: CCtx<'static>,
+    /// `None` packs faster than an empty dictionary.
+    dictionary: Option<CDict<'static>>,
+}
+
+impl Packer {
+    pub(super) fn new(dictionary: &[u8]) -> io::Result<Self> {
+        let prepare = || {
+            CDict::try_create(dictionary, LEVEL)
+                .ok_or_else(|| damaged("its dictionary cannot be used"))
+        };
+        let dictionary = (!dictionary.is_empty()).then(prepare).transpose()?;
+        Ok(Self { context: CCtx::create(), dictionary })
+    }
+
+    /// The bytes for the file: fewer than those of the value, or the value itself.
+    pub(super) fn pack<'a>(&mut self, value: &'a [u8]) -> Cow<'a, [u8]> {
+        let mut packed = Vec::with_capacity(zstd_safe::compress_bound(value.len()));
+        let result = match &self.dictionary {
+            Some(dictionary) => self.context.compress_using_cdict(&mut packed, value, dictionary),
+            None => self.context.compress(&mut packed, value, LEVEL),
+        };
+        if result.is_err() || packed.len() >= value.len() - value.len() / GAIN_PART {
+            return Cow::Borrowed(value);
+        }
+        packed.shrink_to_fit();
+        Cow::Owned(packed)
+    }
+}
+
+/// Learns a dictionary from the values of a file, which has about `unpacked_bytes` of them. It is
+/// empty if too few of them pack.
+pub(super) fn learn(
+    file: &ValueFile,
+    unpacked_bytes: u64,
+    context: &mut DCtx<'static>,
+) -> io::Result<Vec<u8>> {
+    let stride = (unpacked_bytes.max(file.len()) / SAMPLE_BYTES).max(1);
+    let (mut samples, mut sizes) = (Vec::new(), Vec::new());
+    let (mut at, mut passed) = (file.first_entry()?, 0);
+    while let Some(entry) = file.entry(at)?
+        && (samples.len() as u64) < 2 * SAMPLE_BYTES
+    {
+        let (location, start) = (entry.location, samples.len());
+        at = entry.end();
+        passed += u64::from(location.len);
+        let packs = location.stored_len < location.len && location.len <= SAMPLE_MAX;
+        if !packs || start as u64 * stride > passed {
+            continue;
+        }
+        match file.read_value(location, context, &mut samples) {
+            Ok(()) => sizes.push(location.len as usize),
+            // Perhaps no row needs this entry any more. If one does, reading that row fails.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => samples.truncate(start),
+            Err(error) => return Err(error),
+        }
+    }
+    // Each file has a copy, which must stay small beside its values.
+    let len = DICTIONARY_MAX.min(samples.len() / 16);
+    Ok(zstd::dict::from_continuous(&samples, &sizes, len).unwrap_or_default())
+}

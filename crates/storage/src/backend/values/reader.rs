@@ -1,0 +1,87 @@
+//! Reads and checks the values that pointers name.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use zstd::zstd_safe::DCtx;
+
+use super::file::{ValueFile, damaged};
+use super::files::{OpenFiles, failure};
+use crate::backend::engine::{EngineError, Values};
+use crate::backend::keys;
+use crate::backend::pointer::{self, Pointer};
+
+/// Name of an empty file that asks the next start to check all values.
+const SUSPECT: &str = "suspect";
+
+/// Turns pointers into rows.
+pub(super) struct ValueReader {
+    pub(super) dir: PathBuf,
+    pub(super) open: OpenFiles,
+    pub(super) context: DCtx<'static>,
+}
+
+/// The pointer in a pair of the tree, if it has one.
+pub(super) fn pointer_in<'a>(
+    key: &[u8],
+    stored: &'a [u8],
+) -> Result<Option<Pointer<'a>>, EngineError> {
+    if !keys::is_row(key) || !pointer::is_pointer(stored) {
+        return Ok(None);
+    }
+    let cause = || format!("checksum mismatch at key {key:02x?}");
+    let pointer = Pointer::decode(key, stored);
+    pointer.map(Some).ok_or_else(|| EngineError { doing: "read a row", cause: cause() })
+}
+
+impl ValueReader {
+    pub(super) fn new(dir: PathBuf, open: OpenFiles) -> Self {
+        Self { dir, open, context: DCtx::create() }
+    }
+
+    pub(super) fn is_suspect(&self) -> bool {
+        !matches!(self.dir.join(SUSPECT).try_exists(), Ok(false))
+    }
+
+    /// Notes that all values were read. If the mark stays, the next start only takes longer.
+    pub(super) fn clear_suspicion(&self) {
+        if self.is_suspect() {
+            let _ = std::fs::remove_file(self.dir.join(SUSPECT));
+        }
+    }
+
+    /// The row that a pair of the tree points to. `None` if the pair is what the caller wants.
+    pub(super) fn restore(
+        &mut self,
+        open: &BTreeMap<u64, ValueFile>,
+        (key, stored): (&[u8], &[u8]),
+        values: Values,
+    ) -> Result<Option<Vec<u8>>, EngineError> {
+        let pointer = pointer_in(key, stored)?;
+        let Some(pointer) = pointer.filter(|it| values == Values::Read || !it.has_fields()) else {
+            return Ok(None);
+        };
+        let location = pointer.location;
+        let restored = pointer.restore(|out| {
+            let file = open.get(&location.file).ok_or_else(|| damaged("it has no record"))?;
+            file.read_value(location, &mut self.context, out)
+        });
+        let checked = restored.and_then(|value| match keys::verified_payload(key, &value) {
+            Ok(_) => Ok(Some(value)),
+            Err(malformed) => Err(damaged(&format!("{malformed} at {}", location.offset))),
+        });
+        checked.map_err(failure("read a row", &self.dir, location.file))
+    }
+
+    /// Passes on the result of work on the files. After an error the process ends, and without the mark
+    /// the next start would serve until it meets the same damage.
+    pub(super) fn watch<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
+        let path = || self.dir.join(SUSPECT);
+        if result.is_err()
+            && let Err(error) = std::fs::write(path(), "")
+        {
+            tracing::warn!(path = %path().display(), %error, "cannot ask the next start for a check");
+        }
+        result
+    }
+}
