@@ -132,6 +132,12 @@ impl Picker {
         Some(())
     }
 
+    fn is_watched(&self, key: &[u8]) -> bool {
+        let mut is_watched = false;
+        self.index.visit(key, |_| is_watched = true);
+        is_watched
+    }
+
     /// Whether one read has selected enough.
     pub(super) fn is_full(&self, tuning: &Tuning) -> bool {
         self.selected >= tuning.slice_events || self.bytes >= tuning.slice_bytes
@@ -158,12 +164,14 @@ pub(super) fn read_slice<S: WatchSource>(
 ) -> HistorySlice {
     let span = usize::try_from(before.saturating_sub(from)).unwrap_or(0).max(1);
     let max_revisions = tuning.slice_revisions.min(span);
-    let changes = match source.changes(from, max_revisions, tuning.slice_bytes) {
+    let mut picker = Picker::new(interests, source.compacted());
+    let wanted = |key: &[u8]| picker.is_watched(key);
+    let changes = match source.changes_of(from, max_revisions, tuning.slice_bytes, &wanted) {
         Ok(changes) => changes,
         Err(Error::Compacted) => return HistorySlice::Compacted(source.compacted()),
         Err(error) => return HistorySlice::Failed(error),
     };
-    let mut picker = Picker::new(interests, source.compacted());
+    picker.compacted = source.compacted();
     let mut next = changes.next.min(before);
     for revised in changes.batches.iter().filter(|revised| revised.revision < before) {
         let revised = &without_compacted_prev_kv(revised, source.compacted());

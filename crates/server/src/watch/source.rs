@@ -30,6 +30,21 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
     /// cannot be read.
     fn changes(&self, from: i64, max_revisions: usize, max_bytes: usize) -> Result<Changes, Error>;
 
+    /// As [`Self::changes`], but events of keys that are not `wanted` may be left out, and any event
+    /// may lack its `prev_kv`.
+    ///
+    /// # Errors
+    /// As [`Self::changes`].
+    fn changes_of(
+        &self,
+        from: i64,
+        max_revisions: usize,
+        max_bytes: usize,
+        _wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Changes, Error> {
+        self.changes(from, max_revisions, max_bytes)
+    }
+
     /// State of `key` just before `revision`, if it existed and is not compacted. May block.
     fn kv_before(&self, key: &[u8], revision: i64) -> Option<KeyValue>;
 
@@ -65,6 +80,16 @@ impl WatchSource for MemberSource {
 
     fn changes(&self, from: i64, max_revisions: usize, max_bytes: usize) -> Result<Changes, Error> {
         self.reader.changes(from, max_revisions, max_bytes)
+    }
+
+    fn changes_of(
+        &self,
+        from: i64,
+        max_revisions: usize,
+        max_bytes: usize,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Changes, Error> {
+        self.reader.changes_of(from, max_revisions, max_bytes, wanted)
     }
 
     fn kv_before(&self, key: &[u8], revision: i64) -> Option<KeyValue> {

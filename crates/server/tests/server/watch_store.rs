@@ -48,6 +48,16 @@ impl WatchSource for Plain {
         self.0.changes(from, max_revisions, max_bytes)
     }
 
+    fn changes_of(
+        &self,
+        from: i64,
+        max_revisions: usize,
+        max_bytes: usize,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Changes, Error> {
+        self.0.changes_of(from, max_revisions, max_bytes, wanted)
+    }
+
     fn kv_before(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
         self.0.kv_before(key, revision)
     }
