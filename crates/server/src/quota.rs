@@ -71,11 +71,12 @@ impl Quota {
         // 0 or less means no quota.
         let limit = self.app.limits.quota_backend_bytes;
         let measure = || self.app.reader.sizes().total;
-        if limit <= 0 || fits(limit, self.size.get(measure), cost) {
-            return Ok(());
-        }
+        let has_memory = cost == 0 || self.app.reader.keys_fill() < 100;
         // A defragmentation may have freed space since the last measurement.
-        if !is_raised(&self.app) && fits(limit, self.size.remeasure(measure), cost) {
+        let has_disk = limit <= 0
+            || fits(limit, self.size.get(measure), cost)
+            || !is_raised(&self.app) && fits(limit, self.size.remeasure(measure), cost);
+        if has_memory && has_disk {
             return Ok(());
         }
         self.app.alarm_causes.quota.store(true, Ordering::Relaxed);
@@ -146,9 +147,10 @@ pub(super) async fn raise(app: &App) -> Result<(), ProposeError> {
         return Ok(());
     }
     tracing::warn!(
-        "raising the NOSPACE alarm, which refuses writes: the database has reached its quota, or too \
-         many members have a full disk. Delete keys and compact, or free disk space; the alarm then \
-         ends by itself"
+        keys_percent_of_memory = app.reader.keys_fill(),
+        "raising the NOSPACE alarm, which refuses writes: the database has reached its quota, its keys \
+         fill --memory-limit, or too many members have a full disk. Delete keys and compact, or free \
+         disk space; the alarm then ends by itself"
     );
     set(app, AlarmAction::Activate).await
 }

@@ -64,6 +64,7 @@ pub(super) async fn run(app: App) {
         let causes = &app.alarm_causes;
         let is_own = is_from_before || causes.quota.load(Ordering::Relaxed);
         let could_end = is_raised && is_own && !causes.disks.load(Ordering::Relaxed);
+        let could_end = could_end && app.reader.keys_fill() < ROOM_AGAIN;
         if space.should_end_alarm(app.reader.sizes().total, could_end) {
             // Cleared first: a write that is refused from now on raises the alarm again.
             causes.quota.store(false, Ordering::Relaxed);
