@@ -179,6 +179,11 @@ fn store(families: &mut MetricFamilies, app: &App) {
         sizes.in_use_of_total() as f64,
     );
     families.gauge(
+        "kelson_db_unpacked_bytes",
+        "Size of all retained revisions without compression. etcd needs at least this much.",
+        sizes.in_use as f64,
+    );
+    families.gauge(
         "kelson_keys_memory_bytes",
         "Memory of the keys, their revisions and the values that are in memory.",
         reader.keys_memory() as f64,
