@@ -20,6 +20,7 @@ Examples:
   $ kelson bench put --clients=1000 --conns=100 --total=100000 --val-size=256 --key-space-size=100000
   $ kelson bench range foo --consistency=s --duration=10s
   $ kelson bench kube --clients=100 --conns=10 --duration=30s -w json >> results
+  $ kelson bench kube --nodes=5000 --duration=2m --cycle=1m
   $ kelson bench plot results > latency.svg";
 
 /// The common flags of the client that the help shows.
@@ -42,6 +43,23 @@ const WITHOUT_EFFECT: [&str; 6] = [
     "keepalive-timeout",
     "max-request-bytes",
     "max-recv-bytes",
+];
+
+/// Flags of `kube` in whose place a replay has its model.
+const NOT_OF_REPLAY: [&str; 13] = [
+    "clients",
+    "conns",
+    "threads",
+    "target-leader",
+    "settle",
+    "total",
+    "rate",
+    "objects",
+    "val-size",
+    "watchers",
+    "list-rate",
+    "list-limit",
+    "event-rate",
 ];
 
 /// The whole command line.
@@ -180,8 +198,17 @@ fn lease_keepalive() -> Command {
 fn kube() -> Command {
     let command = Command::new("kube").about(
         "Does what kube-apiservers do: updates objects if their revision is the known one, beside \
-         watchers of all objects, lists, and events with a lease.",
+         watchers of all objects, lists, and events with a lease. With --nodes, it replays a whole \
+         cluster of that size on a fixed schedule, for 11 minutes or --duration, and checks all that \
+         it reads.",
     );
+    let replay = [
+        text("values", "KIND", "random ones do not pack, as with encryption at rest")
+            .value_parser(["real", "random"])
+            .default_value("real"),
+        duration("cycle", "5m", "time between two compactions; checks of caches follow it"),
+        text("plot", "FILE", "where the plot goes; empty: nowhere").default_value("replay.svg"),
+    ];
     amount(command, ("total", "10000"), "rate")
         .arg(number("objects", "number of objects").default_value("10000"))
         .arg(number("val-size", "bytes of an object").default_value("1024"))
@@ -190,6 +217,8 @@ fn kube() -> Command {
         .arg(number("list-limit", "most objects per list").default_value("500"))
         .arg(number("event-rate", "events per second").default_value("10"))
         .arg(text("prefix", "PREFIX", "where to write").default_value("/kelson-bench/"))
+        .arg(number("nodes", "replay a cluster with so many nodes"))
+        .args(replay.map(|flag| flag.requires("nodes")))
 }
 
 fn plot() -> Command {
@@ -243,7 +272,7 @@ impl Flags<'_> {
         self.number(flag, 1).map(|total| Some(total).filter(|_| is_given))
     }
 
-    fn is_given(&self, flag: &str) -> bool {
+    pub(super) fn is_given(&self, flag: &str) -> bool {
         self.matches.value_source(flag) == Some(ValueSource::CommandLine)
     }
 
@@ -254,6 +283,12 @@ impl Flags<'_> {
             Some(flag) => Err(format!("--{flag} has no effect on `kelson bench`")),
             None => Ok(()),
         }
+    }
+
+    /// As [`Self::check`], for `kube --nodes`.
+    pub(super) fn check_replay(&self) -> Result<(), String> {
+        let given = NOT_OF_REPLAY.into_iter().find(|flag| self.is_given(flag));
+        given.map_or(Ok(()), |flag| Err(format!("--{flag} has no effect beside --nodes")))
     }
 }
 

@@ -81,7 +81,7 @@ impl Engine {
                     break;
                 }
             } else if run.ready.load(Ordering::Relaxed) == self.connections {
-                let (client_cpu, server_cpu) = (own_cpu(), self.server_cpu()?);
+                let (client_cpu, server_cpu) = (own_cpu(), cpu_of_all(&self.pids)?);
                 running = Some(Running::new(run.start(), client_cpu, server_cpu));
                 progress.restart();
                 phase.send_replace(Phase::Running);
@@ -108,7 +108,7 @@ impl Engine {
             tokio::time::sleep(self.settle).await;
         }
         // A server that has ended meanwhile leaves the other figures valid.
-        let server_cpu = self.server_cpu().ok().filter(|_| !self.pids.is_empty());
+        let server_cpu = cpu_of_all(&self.pids).ok().filter(|_| !self.pids.is_empty());
         Ok(Outcome {
             run,
             tally,
@@ -134,14 +134,6 @@ impl Engine {
         };
         let threads: Result<_, _> = (0..self.threads).map(start).collect();
         threads.map_err(|error| format!("cannot start a thread: {error}"))
-    }
-
-    fn server_cpu(&self) -> Result<f64, String> {
-        let cpu = |pid: &i32| {
-            let process = Process::new(*pid).and_then(|process| cpu_of(&process));
-            process.map_err(|error| format!("cannot measure the process {pid}: {error}"))
-        };
-        self.pids.iter().map(cpu).sum()
     }
 }
 
@@ -207,6 +199,15 @@ fn drive(
 }
 
 /// User and system time. Unit: seconds.
+/// Processor time of these processes so far. Unit: seconds.
+pub(super) fn cpu_of_all(pids: &[i32]) -> Result<f64, String> {
+    let cpu = |pid: &i32| {
+        let process = Process::new(*pid).and_then(|process| cpu_of(&process));
+        process.map_err(|error| format!("cannot measure the process {pid}: {error}"))
+    };
+    pids.iter().map(cpu).sum()
+}
+
 fn cpu_of(process: &Process) -> procfs::ProcResult<f64> {
     let stat = process.stat()?;
     Ok((stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64)

@@ -4,7 +4,8 @@
 //!
 //! `args` has the flags, and `plans` turns a command into the calls and watchers of a `run`. `engine`
 //! runs them on `connection`s over `http2`; `work` knows the requests and what their responses must
-//! say. `report`, `plot` and `chart` show the result.
+//! say. `report`, `plot` and `chart` show the result. `replay` is `kube --nodes`, which uses the
+//! ordinary client.
 
 mod args;
 mod chart;
@@ -14,6 +15,7 @@ mod histogram;
 mod http2;
 mod plans;
 mod plot;
+mod replay;
 mod report;
 mod run;
 mod work;
@@ -93,7 +95,17 @@ fn measure(command: &str, flags: Flags<'_>) -> Result<String, Failure> {
         other => return Err(Failure::error(format!("--write-out={other}: it is simple or json"))),
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let outcome = runtime.map_err(Failure::error)?.block_on(async {
+    let runtime = runtime.map_err(Failure::error)?;
+    if command == "kube" && flags.is_given("nodes") {
+        let played = runtime.block_on(replay::run(flags, &pids(flags)?))?;
+        let text = if is_json { format!("{}\n", played.json) } else { played.text };
+        if !played.has_failed {
+            return Ok(text);
+        }
+        print(&text);
+        return Err(Failure::error("calls have failed, or answers were wrong"));
+    }
+    let outcome = runtime.block_on(async {
         let mut bench = open(flags).await?;
         bench.run(command).await.map_err(Failure::error)
     })?;
@@ -124,14 +136,18 @@ fn head(command: &str, flags: Flags<'_>) -> Map<String, Value> {
     fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-async fn open(flags: Flags<'_>) -> Result<Bench<'_>, Failure> {
-    let settings = Settings::read(flags.matches).await?;
-    let connections = flags.size("conns", 1).map_err(Failure::error)?;
-    let threads = flags.size("threads", 1).map_err(Failure::error)?;
+fn pids(flags: Flags<'_>) -> Result<Vec<i32>, Failure> {
     let pids = flags.text("pids");
     let pids = pids.split(',').filter(|pid| !pid.is_empty()).map(|pid| {
         pid.trim().parse().map_err(|_| Failure::error(format!("--pids: {pid:?} is no number")))
     });
+    pids.collect()
+}
+
+async fn open(flags: Flags<'_>) -> Result<Bench<'_>, Failure> {
+    let settings = Settings::read(flags.matches).await?;
+    let connections = flags.size("conns", 1).map_err(Failure::error)?;
+    let threads = flags.size("threads", 1).map_err(Failure::error)?;
     let client = settings.client(None).await?;
     let mut endpoints = settings.options.endpoints.clone();
     if flags.is_on("target-leader") {
@@ -151,7 +167,7 @@ async fn open(flags: Flags<'_>) -> Result<Bench<'_>, Failure> {
         endpoints: Endpoints { connector: settings.connector.clone(), list: list.collect() },
         connections,
         threads: threads.min(connections),
-        pids: pids.collect::<Result<_, _>>()?,
+        pids: pids(flags)?,
         settle: flags.time("settle").unwrap_or_default(),
         signals: StopSignals::listen()?,
     };

@@ -101,16 +101,18 @@ fn summary(histogram: &Histogram, total: f64) -> String {
     text
 }
 
-/// One line of JSON. `head` says what was run.
-pub(super) fn json(mut head: Map<String, Value>, outcome: &Outcome) -> Value {
-    let (calls, tally) = (calls(outcome), &outcome.tally);
-    let kinds = kinds(outcome).into_iter().map(|(name, histogram)| {
+/// The durations of each kind of call in a run of so many seconds.
+pub(super) fn times<'a>(
+    kinds: impl IntoIterator<Item = (&'a str, &'a Histogram)>,
+    seconds: f64,
+) -> Value {
+    let kinds = kinds.into_iter().map(|(name, histogram)| {
         let ms = |share| histogram.quantile(share) * 1e3;
         let buckets: Vec<_> =
             histogram.buckets().map(|(seconds, count)| json!([seconds * 1e3, count])).collect();
         let kind = json!({
             "count": histogram.count(),
-            "per_second": histogram.count() as f64 / outcome.seconds.max(1e-9),
+            "per_second": histogram.count() as f64 / seconds.max(1e-9),
             "average_ms": histogram.average() * 1e3,
             "p50_ms": ms(0.5),
             "p90_ms": ms(0.9),
@@ -121,6 +123,12 @@ pub(super) fn json(mut head: Map<String, Value>, outcome: &Outcome) -> Value {
         });
         (name.to_owned(), kind)
     });
+    Value::Object(kinds.collect())
+}
+
+/// One line of JSON. `head` says what was run.
+pub(super) fn json(mut head: Map<String, Value>, outcome: &Outcome) -> Value {
+    let (calls, tally) = (calls(outcome), &outcome.tally);
     let body = json!({
         "seconds": outcome.seconds,
         "calls": calls,
@@ -132,7 +140,7 @@ pub(super) fn json(mut head: Map<String, Value>, outcome: &Outcome) -> Value {
         "client_cpu_us": microseconds(outcome.client_cpu, calls),
         "server_cpu_us": outcome.server_cpu.map(|cpu| microseconds(cpu, calls)),
         "rates": outcome.rates,
-        "kinds": kinds.collect::<Map<_, _>>(),
+        "kinds": times(kinds(outcome), outcome.seconds),
     });
     if let Value::Object(body) = body {
         head.extend(body);

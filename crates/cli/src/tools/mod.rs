@@ -11,7 +11,7 @@ pub(crate) mod completion;
 mod import;
 mod offline;
 mod order;
-mod print;
+pub(crate) mod print;
 pub(crate) mod progress;
 pub(crate) mod snapshot;
 

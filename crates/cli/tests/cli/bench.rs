@@ -152,3 +152,29 @@ fn a_cluster_that_is_not_there_is_told() {
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output).contains("refused"), "{}", text(&output));
 }
+
+#[test]
+fn a_replay_plays_its_whole_schedule_and_notices_a_changed_value() {
+    let server = process::start(&[]);
+    let endpoint = format!("127.0.0.1:{}", server.client_port);
+    let dir = tempfile::tempdir().expect("a directory");
+    let plot = dir.path().join("plot.svg");
+    let line = format!("kube --nodes=20 --duration=3s --cycle=1s --plot={}", plot.display());
+    let played = result(&endpoint, &line);
+    assert_eq!(played["wrong"], serde_json::json!({}));
+    // Six leases, a node, a pod with eight writes, and three events, which nobody watches.
+    assert_eq!((count(&played, "write"), count(&played, "watch delay")), (18, 45));
+    assert_eq!((count(&played, "compaction"), count(&played, "all pods as a stream")), (2, 3));
+    assert!(std::fs::read_to_string(plot).expect("a plot").contains("watch delay"));
+    let again = bench(&endpoint, &line).output().expect("it runs");
+    assert!(!again.status.success() && text(&again).contains("another --prefix"));
+    let line = "kube --nodes=20 --duration=5s --cycle=1s --plot= --values=random --prefix=/other/";
+    let running = bench(&endpoint, line).stdout(Stdio::piped()).spawn().expect("it runs");
+    let ctl =
+        |words: &[&str]| process::command().args(words).arg("--endpoints").arg(&endpoint).output();
+    let read = || text(&ctl(&["get", "/other/compact_rev_key"]).expect("it runs"));
+    kelson_testkit::eventually("the replay has begun", || !read().is_empty());
+    assert!(ctl(&["put", "/other/kind9/team/app-1", "changed"]).expect("it runs").status.success());
+    let ended = running.wait_with_output().expect("it ends");
+    assert!(!ended.status.success() && text(&ended).contains("WRONG: a value is not what was"));
+}
