@@ -73,6 +73,6 @@ impl Server {
 }
 
 /// A certificate that the tests of the server keep.
-fn certificate(name: &str) -> PathBuf {
+pub(crate) fn certificate(name: &str) -> PathBuf {
     root().join("crates/server/tests/keys/tls").join(name)
 }

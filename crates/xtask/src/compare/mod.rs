@@ -11,6 +11,7 @@ mod clients;
 mod million;
 mod overload;
 mod plots;
+mod replay;
 mod scale;
 mod table;
 mod work;
@@ -32,8 +33,8 @@ const KEYS: u64 = 100_000;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The works. `load` and `size` draw the plots in docs/img, and `scale`, `overload` and `clients`
-    /// print tables of their own
+    /// The works. `load` and `size` draw the plots in docs/img, and `scale`, `overload`, `clients`
+    /// and `replay` print tables of their own
     #[arg(value_parser = PossibleValuesParser::new(names_all()))]
     names: Vec<String>,
     /// Rounds are repeated until the next one would not end within this time
@@ -48,6 +49,9 @@ pub(crate) struct Args {
     /// The first of them
     #[arg(long, default_value_t = 1)]
     first_seed: u64,
+    /// Size of the Kubernetes cluster for `replay`
+    #[arg(long, default_value_t = 5000)]
+    nodes: u64,
     /// This Kelson, instead of a new build
     #[arg(long, value_name = "PATH")]
     bin: Option<PathBuf>,
@@ -63,6 +67,7 @@ struct Options {
     /// Length of one measurement.
     seconds: u64,
     seeds: std::ops::Range<u64>,
+    nodes: u64,
     pair: [Peer; 2],
     benchmark: PathBuf,
 }
@@ -114,6 +119,9 @@ pub(crate) fn run(args: Args) -> Result<(), String> {
     }
     if options.names.iter().any(|name| name == clients::NAME) {
         clients::compare(&options)?;
+    }
+    if options.names.iter().any(|name| name == replay::NAME) {
+        replay::measure(&options)?;
     }
     let is_wanted =
         |name: &str| options.names.is_empty() || options.names.iter().any(|n| n == name);
@@ -172,7 +180,7 @@ fn measure(
 
 impl Options {
     fn new(
-        Args { names, minutes, seconds, seeds, first_seed, bin, peers }: Args,
+        Args { names, minutes, seconds, seeds, first_seed, nodes, bin, peers }: Args,
     ) -> Result<Options, String> {
         let folder = peers.map_or_else(peers::ensure_measured, Ok)?;
         let binary = bin.map_or_else(build, Ok)?;
@@ -181,6 +189,7 @@ impl Options {
             budget: Duration::from_secs(60 * minutes),
             seconds,
             seeds: first_seed..first_seed + seeds,
+            nodes,
             pair: [
                 Peer { name: "etcd", binary: folder.join("etcd") },
                 Peer { name: "Kelson", binary },
@@ -199,7 +208,7 @@ fn names_all() -> impl Iterator<Item = &'static str> {
     WORKS
         .iter()
         .map(|work| work.name)
-        .chain([million::NAME, scale::NAME, overload::NAME, clients::NAME])
+        .chain([million::NAME, scale::NAME, overload::NAME, clients::NAME, replay::NAME])
         .chain(plots::NAMES)
 }
 
