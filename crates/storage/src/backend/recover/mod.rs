@@ -1,5 +1,5 @@
-//! Opens the state on disk: finds the current generation of the database, and reads and checks all
-//! of it.
+//! Opens the state on disk: finds the current generation of the database, and reads and checks it.
+//! The values of a large state may be left to the caller.
 //!
 //! Each value has a checksum, and all rows together must match the tally of the last checkpoint. A
 //! damaged database is not repaired. If the log still has all entries, the database is set aside

@@ -125,7 +125,7 @@ impl Files {
         Ok(number)
     }
 
-    /// Notes that the tree no longer has this pointer.
+    /// Subtracts a removed pointer from the record of its file.
     pub(super) fn release(&mut self, key: &[u8], location: Location) -> Result<(), EngineError> {
         let released = self.records.get_mut(&location.file).and_then(|record| {
             record.used = record.used.checked_sub(entry_len(key, location))?;
