@@ -81,8 +81,8 @@ struct Part<P> {
     made: Result<(Advance, P), String>,
 }
 
-/// Reads and checks a whole generation, as a start does, but slowly: with only one thread that
-/// prepares rows.
+/// Reads and checks a whole generation with all its values, because it is to replace another one.
+/// Only one thread prepares rows.
 pub(crate) fn load<P: Send + 'static>(
     dir: &Path,
     cache_bytes: u64,
@@ -90,7 +90,7 @@ pub(crate) fn load<P: Send + 'static>(
     take: impl FnMut(Advance, P) -> Result<(), Fatal>,
 ) -> Result<OpenedGeneration, EngineError> {
     let failed = |error: StateError| EngineError { doing: "read back", cause: error.to_string() };
-    read_with(1, dir, (cache_bytes, Values::Skip), prepare, take).map_err(failed)
+    read_with(1, dir, (cache_bytes, Values::Read), prepare, take).map_err(failed)
 }
 
 /// Reads a whole generation on separate threads. They are abandoned if they do not finish. `take`
