@@ -54,8 +54,8 @@ pub(crate) fn rewrite(
         }
     };
     let before = used_bytes(current);
-    // Values in a leaf pack beside their neighbors, which may be better than each on its own.
-    let needed = before + long_bytes.min(before) + REWRITE_FREE_BYTES;
+    // Values in a leaf pack beside their neighbors, which may be far better than each on its own.
+    let needed = before + long_bytes + REWRITE_FREE_BYTES;
     let free = free_bytes(&state_dir.path);
     if free < needed {
         tracing::warn!(

@@ -166,6 +166,7 @@ pub(crate) struct LoadedState {
     /// Revisions of the last scheduled and the last finished compaction; -1 = never.
     pub(super) scheduled: i64,
     pub(super) finished: i64,
+    long_bytes: u64,
 }
 
 impl LoadedState {
@@ -207,6 +208,7 @@ impl LoadedState {
             tally: self.tally,
             chain: self.chain,
             scheduled: self.scheduled,
+            long_bytes: self.long_bytes,
             progress,
             generation_dir: Some(generation_dir),
         }
@@ -330,6 +332,7 @@ impl Loader {
             tally: tables.tally,
             chain,
             installed: tables.installed,
+            long_bytes: tables.long_bytes,
             // An empty store is at revision 1.
             revision: self.newest_revision.max(scheduled.unwrap_or(1)).max(1),
             scheduled: scheduled.unwrap_or(-1),

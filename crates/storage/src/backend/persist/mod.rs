@@ -477,6 +477,8 @@ pub(crate) struct PersisterStart {
     pub(crate) chain: HashChain,
     /// The last scheduled compaction; -1 = never.
     pub(crate) scheduled: i64,
+    /// See `Tables::long_bytes`.
+    pub(crate) long_bytes: u64,
     pub(crate) progress: Arc<PersistProgress>,
     pub(crate) generation_dir: Option<PathBuf>,
 }
@@ -491,6 +493,7 @@ impl PersisterStart {
             tally: Tally::default(),
             chain: HashChain::default(),
             scheduled: -1,
+            long_bytes: 0,
             progress: PersistProgress::new(LogId::default(), 1, -1),
             generation_dir: None,
         }

@@ -60,7 +60,7 @@ impl<L> RecoveredState<L> {
             Some((dir, backend)) => {
                 std::mem::replace(&mut self.backend, backend).close();
                 remove_superseded(state_dir, &dir);
-                self.dir = dir;
+                (self.dir, self.tables.long_bytes) = (dir, 0);
             }
             None => tracing::warn!(
                 "the state is not converted, so this member may exceed its memory limit; free disk \

@@ -117,6 +117,7 @@ fn a_compaction_interrupted_by_a_power_cut_is_repeated() {
                 41,
                 tables.finished_compaction.unwrap_or(-1),
             ),
+            long_bytes: 0,
             generation_dir: None,
         };
         let persister = Persister::start(Box::new(revived.clone()), config(3000), log.clone(), at);

@@ -112,7 +112,8 @@ impl<D: DurableLog> StateWriter<D> {
         let backend =
             self.backend.as_mut().expect("only a rewrite or a reopening takes the handle");
         let open = |dir: &Path| open_watched(dir, state_dir.cache_bytes, &self.watchdog);
-        let rewritten = rewrite(&state_dir, &current, backend.as_mut(), (self.tally, 0), open)?;
+        let rewritten =
+            rewrite(&state_dir, &current, backend.as_mut(), (self.tally, self.long_bytes), open)?;
         let Some((dir, new_backend)) = rewritten else { return Ok(false) };
         let send_handle = self.shared.reads.pause();
         if let Some(old) = self.backend.replace(new_backend) {
@@ -123,7 +124,7 @@ impl<D: DurableLog> StateWriter<D> {
         *self.shared.generation_dir.lock() = Some(dir);
         // Sending fails only if the reader thread has ended, which happens when the process ends.
         let _ = send_handle.send(Some(reader));
-        self.unevicted_bytes = 0;
+        (self.unevicted_bytes, self.long_bytes) = (0, 0);
         Ok(true)
     }
 }

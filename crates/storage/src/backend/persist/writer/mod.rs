@@ -58,6 +58,8 @@ pub(super) struct StateWriter<D> {
     free_memory_from: u64,
     /// Removed rows may have left files that are worth freeing.
     may_collect: bool,
+    /// See `Tables::long_bytes`. A rewrite needs room for them.
+    long_bytes: u64,
 }
 
 /// The next thing to do.
@@ -100,6 +102,7 @@ impl<D: DurableLog> StateWriter<D> {
             unevicted_bytes: 0,
             free_memory_from: 0,
             may_collect: true,
+            long_bytes: start.long_bytes,
         }
     }
 
