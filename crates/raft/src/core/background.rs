@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -84,23 +83,6 @@ impl<T: Send + 'static> BackgroundWorker<T> {
                 let value = value.clone();
                 let step = blocking(true, move || work(&mut value.lock()));
                 step.await.map_err(|_| is_gone())
-            }
-        }
-    }
-}
-
-impl<T: Send + 'static> BackgroundWorker<T> {
-    /// Sleeps on the low-priority thread. Callers measure how much it oversleeps to detect a busy
-    /// processor.
-    ///
-    /// # Errors
-    /// As [`BackgroundWorker::step`].
-    pub(crate) async fn sleep(&self, wait: Duration) -> Result<(), Status> {
-        match self {
-            BackgroundWorker::Thread(_) => self.step(move |_| std::thread::sleep(wait)).await,
-            BackgroundWorker::Inline(_) => {
-                tokio::time::sleep(wait).await;
-                Ok(())
             }
         }
     }

@@ -33,7 +33,7 @@ use crate::core::wire;
 use crate::peers::Peers;
 use crate::peers::link::{Direction, Link};
 use crate::snapshot::incoming::{IncomingSlot, IncomingSnapshot, IncomingSnapshots};
-use crate::snapshot::throttle::{Fsyncs, ReadBackPace, Throttle};
+use crate::snapshot::throttle::{Fsyncs, Throttle};
 use crate::storage::state_machine::Raft;
 
 /// Maximum number of snapshots sent at a time. They compete with clients for disk and network.
@@ -199,7 +199,7 @@ pub(crate) fn header(
     Ok(SnapshotPart { part: Some(Part::Header(header)) })
 }
 
-/// Reads chunks and passes them to the network at the speed that the throttle allows.
+/// Reads chunks and passes them to the network with the pauses that the throttle asks for.
 async fn send_chunks(
     transfer: &BackgroundWorker<StateSender>,
     header: SnapshotPart,
@@ -214,12 +214,11 @@ async fn send_chunks(
         let chunk = transfer.step(StateSender::next_chunk).await?;
         let chunk = chunk.map_err(|fatal| Status::internal(fatal.to_string()))?;
         let Some(chunk) = chunk else { return Ok(()) };
-        let bytes = chunk.len() as u64;
         parts.send(SnapshotPart { part: Some(Part::Chunk(chunk)) }).await.map_err(gone)?;
-        let sleep_start = now();
-        let wait = throttle.sent(bytes, || Fsyncs::of(&log.stats()), sleep_start);
-        transfer.sleep(wait).await?;
-        throttle.overslept(now().duration_since(sleep_start).saturating_sub(wait));
+        let pause = throttle.pause(|| Fsyncs::of(&log.stats()), now());
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
     }
 }
 
@@ -373,10 +372,8 @@ fn finish(files: &mut IncomingFiles) -> Result<(ReceivedState, IncomingSlot), Tr
     let (Some(receiver), Some(slot)) = (files.receiver.take(), files.slot.take()) else {
         return Err(TransferError::Incomplete);
     };
-    let mut pace = ReadBackPace::begin(Instant::now());
-    let after_read = |bytes| std::thread::sleep(pace.read(bytes, Instant::now()));
     // On failure the files are deleted before this returns, and only then is the slot released.
-    let received = receiver.finish_paced(after_read)?;
+    let received = receiver.finish()?;
     Ok((received, slot))
 }
 

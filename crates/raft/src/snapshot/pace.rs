@@ -1,32 +1,37 @@
 //! Slows down other work that reads or writes as much as a snapshot does, such as a backup.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use kelson_storage::log::Log;
 
 use crate::snapshot::throttle::{Fsyncs, Throttle};
 
-/// Lets a thread work as fast as the member's log and the processors allow.
+/// A thread pauses at most once for so many bytes.
+const STEP_BYTES: u64 = 64 << 10;
+
+/// Lets a thread work as fast as the member's log allows.
 pub struct Pace {
     log: Log,
     throttle: Throttle,
+    bytes: u64,
 }
 
 impl Pace {
-    /// Begins slowly, and gets faster while the log stays fast.
+    /// Takes the log's syncs so far as the usual ones.
     pub fn new(log: &Log) -> Self {
         let throttle = Throttle::begin(Fsyncs::of(&log.stats()), Instant::now());
-        Self { log: log.clone(), throttle }
+        Self { log: log.clone(), throttle, bytes: 0 }
     }
 
-    /// Records that `bytes` were read or written, and sleeps if that was too fast. Blocking. Call it
+    /// Records that `bytes` were read or written, and sleeps if clients need the machine. Blocking. Call it
     /// every few hundred KiB.
     pub fn after(&mut self, bytes: u64) {
-        let begun = Instant::now();
-        let wait = self.throttle.sent(bytes, || Fsyncs::of(&self.log.stats()), begun);
-        if wait > Duration::ZERO {
-            std::thread::sleep(wait);
-            self.throttle.overslept(begun.elapsed().saturating_sub(wait));
+        self.bytes = self.bytes.saturating_add(bytes);
+        if self.bytes >= STEP_BYTES {
+            self.bytes = 0;
+            std::thread::sleep(
+                self.throttle.pause(|| Fsyncs::of(&self.log.stats()), Instant::now()),
+            );
         }
     }
 }
