@@ -47,7 +47,7 @@ pub use mvcc::store::Store;
 pub use mvcc::upkeep::Upkeep;
 pub use mvcc::usage::{Figures, Usage, kind_and_group};
 pub use open::open;
-pub use transfer::{ReceivedState, StateReceiver, StateSender, TransferError};
+pub use transfer::{ReceivedState, StateReceiver, StateSender, TRANSFER_VERSION, TransferError};
 
 /// The raft log. Other crates know the module `wal` by this name.
 pub mod log {

@@ -283,6 +283,9 @@ pub struct DescribeReply {
     /// The history of this member's log. A member that goes on alone begins a higher one.
     #[prost(uint64, tag = "9")]
     pub history: u64,
+    /// The newest version of a state that it can receive; 0 stands for 3.
+    #[prost(uint32, tag = "10")]
+    pub transfer_version: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KnownIdentity {

@@ -17,7 +17,7 @@ use futures::channel::mpsc;
 use kelson_api::peer::{SnapshotHeader, SnapshotPart, SnapshotReply, snapshot_part::Part};
 use kelson_storage::log::{DurableIndex, Log};
 use kelson_storage::{
-    LogId, Reader, ReceivedState, StateReceiver, StateSender, TransferError, Upkeep,
+    Fatal, LogId, Reader, ReceivedState, StateReceiver, StateSender, TransferError, Upkeep,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -42,6 +42,8 @@ const CONCURRENT_SENDS: usize = 2;
 const CHUNKS_AHEAD: usize = 4;
 /// Maximum time for the receiver's last step, which makes everything durable.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
+/// Longest wait for the receiver to tell which versions of a state it knows.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The receiver gives up after this time without a chunk.
 pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -159,7 +161,8 @@ async fn stream_state(
     }
     let begun = Instant::now();
     let reader = transfers.reader.clone();
-    let open = move || reader.etcd_marker().and_then(|marker| Ok((marker, reader.transfer()?)));
+    let version = link.describe(DESCRIBE_TIMEOUT).await.map_or(0, |it| it.transfer_version);
+    let open = move || Ok::<_, Fatal>((reader.etcd_marker()?, reader.transfer_to(version)?));
     let (etcd_marker, transfer) = blocking(transfers.is_simulated, open)
         .await
         .map_err(|error| Status::internal(error.to_string()))?

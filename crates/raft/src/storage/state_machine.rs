@@ -84,7 +84,7 @@ impl StateMachine {
             self.log_store.save_commit(id).await?;
         }
         let mut store = self.store.lock();
-        let outcomes = step.apply(id, store.as_mut().ok_or_else(stopped)?)?;
+        let outcomes = step.apply(id, store.as_mut().ok_or_else(stopped)?, Some(self.member_id))?;
         // Advance the applied index before answering, so that a caller with a result sees an index
         // that covers it.
         self.progress.set_applied(id);
@@ -132,10 +132,17 @@ impl Step {
         ops.any(|op| matches!(op, Some(Op::MemberPublish(_) | Op::ClusterVersionSet(_))))
     }
 
-    fn apply(&self, id: LogId, store: &mut Store) -> io::Result<Vec<Outcome>> {
+    /// Only the commands from `waiting` get whole replies.
+    fn apply(
+        &self,
+        id: LogId,
+        store: &mut Store,
+        waiting: Option<u64>,
+    ) -> io::Result<Vec<Outcome>> {
         match self {
             Step::Commands(commands) => {
-                Ok(store.apply(id, commands).unwrap_or_else(|e| abort("apply a log entry", &e)))
+                let outcomes = store.apply_for(id, commands, |it| Some(it.origin) == waiting);
+                Ok(outcomes.unwrap_or_else(|e| abort("apply a log entry", &e)))
             }
             Step::Membership(membership, rows) => {
                 failpoint::hit("beforeApplyOneConfChange");
@@ -171,7 +178,7 @@ pub(crate) fn replay(log: &Log, store: &mut Store, reader: &Reader, commit: u64)
             }
             let id = entry.id;
             let entry = codec::decode_entry(entry).map_err(io::Error::other)?;
-            Step::of(entry.payload)?.apply(id, store)?;
+            Step::of(entry.payload)?.apply(id, store, None)?;
         }
     }
     Ok(())

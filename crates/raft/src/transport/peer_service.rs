@@ -353,6 +353,7 @@ impl Peer for PeerService {
             is_behind: self.progress.is_behind(),
             short_of_disk: self.proposer.is_short_of_disk(&self.reader),
             history: self.progress.history(),
+            transfer_version: kelson_storage::TRANSFER_VERSION,
             members,
         }))
     }

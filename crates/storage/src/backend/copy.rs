@@ -2,7 +2,7 @@
 //! until the database is closed. So the copy is closed and reopened from time to time, which limits
 //! its memory use. The copy has no effect until the caller makes it the current generation.
 
-use super::engine::{Backend, EngineError, Pair, Values};
+use super::engine::{Backend, EngineError, PackedRows, Pair, Values};
 use super::keys::{self, Tally};
 use super::values::len_in_tree;
 
@@ -77,16 +77,8 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
 
     /// Writes pairs. They are on disk after one of the next calls, or when the copy is closed.
     pub(crate) fn put(&mut self, pairs: Vec<Pair>) -> Result<(), EngineError> {
-        let in_tree =
-            |(key, value): &Pair| (key.len() + len_in_tree(value.len())) as u64 + PAIR_COST;
-        let bytes: u64 = pairs.iter().map(in_tree).sum();
-        pairs.iter().for_each(|(key, value)| self.content.add(key, value));
-        self.unflushed_pairs += pairs.len();
-        self.unflushed_bytes += pairs.iter().map(|(_, value)| value.len() as u64).sum::<u64>();
-        let backend = self.backend.as_mut().expect("only reopening takes the handle");
-        backend.write(pairs)?;
-        self.unevicted_bytes += bytes;
-        self.written += bytes;
+        pairs.iter().for_each(|(key, value)| self.count(key, value, value.len()));
+        self.backend.as_mut().expect("only reopening takes the handle").write(pairs)?;
         if self.unflushed_pairs < FLUSH_PAIRS && self.unflushed_bytes < FLUSH_BYTES {
             return Ok(());
         }
@@ -95,6 +87,25 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
             self.reopen()?;
         }
         Ok(())
+    }
+
+    /// Writes rows that another database has packed. They are on disk with the next pairs.
+    pub(crate) fn put_packed(&mut self, rows: PackedRows) -> Result<(), EngineError> {
+        if rows.is_empty() {
+            return Ok(());
+        }
+        rows.iter().for_each(|(key, row)| self.count(key, &row.pointer, row.value.bytes.len()));
+        self.backend.as_mut().expect("only reopening takes the handle").write_packed(rows)
+    }
+
+    /// `value` may be a pointer. `unflushed` is what waits in memory for the next flush.
+    fn count(&mut self, key: &[u8], value: &[u8], unflushed: usize) {
+        let in_tree = (key.len() + len_in_tree(value.len())) as u64 + PAIR_COST;
+        self.content.add(key, value);
+        self.unflushed_pairs += 1;
+        self.unflushed_bytes += unflushed as u64;
+        self.unevicted_bytes += in_tree;
+        self.written += in_tree;
     }
 
     /// Copies all pairs of another database.

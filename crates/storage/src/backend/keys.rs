@@ -52,8 +52,6 @@ const AUTH_REVISION: &[u8] = b"mauth_revision";
 /// Version of the layout in this file. A state with a higher version is not opened. Version 1 had
 /// no hash chain, version 2 no users and roles, version 3 no value files.
 pub(crate) const SCHEMA_VERSION: u32 = 4;
-/// Version of the pairs that members send each other. These contain their values.
-pub(crate) const TRANSFER_VERSION: u32 = 3;
 
 /// Length of the checksum after each payload.
 const CHECKSUM_LEN: usize = 4;

@@ -11,7 +11,7 @@ pub(crate) mod exchange;
 pub(crate) mod generation;
 pub(crate) mod keys;
 pub(crate) mod persist;
-mod pointer;
+pub(crate) mod pointer;
 pub(crate) mod recover;
 mod rewrite;
 mod state_error;

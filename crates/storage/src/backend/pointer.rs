@@ -83,19 +83,24 @@ impl<'a> SplitRow<'a> {
 
     /// The pointer for the pair with this key.
     pub(crate) fn pointer(&self, key: &[u8], location: Location) -> Vec<u8> {
-        let mut out = Vec::with_capacity(32 + self.value.len() - self.moved.len());
-        out.resize(HEAD_LEN, 0);
-        let Location { file, offset, stored_len, len } = location;
-        let field_at = self.field_at.map_or(0, |at| at as u64 + 1);
-        for number in [file, offset, stored_len.into(), len.into(), field_at] {
-            encode_varint(number, &mut out);
-        }
-        out.extend_from_slice(&self.value[..self.field_at.unwrap_or(0)]);
-        out.extend_from_slice(&self.value[self.moved.end..]);
-        let sum = checksum(key, &out[HEAD_LEN..]);
-        out[1..HEAD_LEN].copy_from_slice(&sum);
-        out
+        let kept = [&self.value[..self.field_at.unwrap_or(0)], &self.value[self.moved.end..]];
+        encode(key, location, self.field_at, kept)
     }
+}
+
+/// The parts of `rest` together are the row without its value, and the checksum of the whole row.
+fn encode(key: &[u8], location: Location, field_at: Option<usize>, rest: [&[u8]; 2]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(32 + rest[0].len() + rest[1].len());
+    out.resize(HEAD_LEN, 0);
+    let Location { file, offset, stored_len, len } = location;
+    let field_at = field_at.map_or(0, |at| at as u64 + 1);
+    for number in [file, offset, stored_len.into(), len.into(), field_at] {
+        encode_varint(number, &mut out);
+    }
+    rest.into_iter().for_each(|part| out.extend_from_slice(part));
+    let sum = checksum(key, &out[HEAD_LEN..]);
+    out[1..HEAD_LEN].copy_from_slice(&sum);
+    out
 }
 
 impl<'a> Pointer<'a> {
@@ -118,6 +123,16 @@ impl<'a> Pointer<'a> {
     /// Whether `kept` has the key and the revisions of the row.
     pub(crate) fn has_fields(&self) -> bool {
         self.field_at.is_some()
+    }
+
+    /// Whether the file has only the value, and has it packed.
+    pub(crate) fn has_packed_value(&self) -> bool {
+        self.has_fields() && self.location.stored_len < self.location.len
+    }
+
+    /// The pointer for the same row with its value in another place.
+    pub(crate) fn moved_to(&self, key: &[u8], location: Location) -> Vec<u8> {
+        encode(key, location, self.field_at, [self.kept, self.row_checksum])
     }
 
     /// Length of the whole row, without its checksum.
@@ -170,6 +185,7 @@ pub(crate) fn fuzz(data: &[u8]) {
     assert!(is_pointer(&stored) && stored.len() <= INLINE_MAX);
     let pointer = Pointer::decode(b"k", &stored).expect("it was just made");
     assert_eq!(pointer.row_len() + CHECKSUM_LEN, data.len());
+    assert_eq!(pointer.moved_to(b"k", pointer.location), stored);
     let restored = pointer.restore(|out| {
         out.extend_from_slice(split.moved());
         Ok::<_, ()>(())

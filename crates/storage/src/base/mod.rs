@@ -4,6 +4,7 @@
 pub(crate) mod error;
 pub mod failpoint;
 pub(crate) mod options;
+pub(crate) mod packed;
 pub(crate) mod row;
 pub(crate) mod timeout;
 pub(crate) mod times;

@@ -9,20 +9,39 @@ use kelson_api::mvccpb::KeyValue;
 use prost::encoding::{decode_varint, encode_varint};
 use triomphe::ThinArc;
 
-/// A row in memory with its revision. The allocation is 24 bytes larger than the row. Clones share
+use super::packed::PackedValue;
+
+/// A row in memory with its revision. The allocation is 32 bytes larger than the row. Clones share
 /// it; a handle takes 8 bytes.
 #[derive(Clone, Debug)]
-pub(crate) struct SharedRow(ThinArc<i64, u8>);
+pub(crate) struct SharedRow(ThinArc<Head, u8>);
+
+#[derive(Debug)]
+struct Head {
+    revision: i64,
+    /// The value, if the row lacks it.
+    packed: Option<Box<PackedValue>>,
+}
 
 impl SharedRow {
     /// Copies a row into a new allocation.
     pub(crate) fn new(revision: i64, row: &[u8]) -> Self {
-        Self(ThinArc::from_header_and_slice(revision, row))
+        Self(ThinArc::from_header_and_slice(Head { revision, packed: None }, row))
+    }
+
+    /// Copies a row that lacks its value, and adds that in packed form.
+    pub(crate) fn with_packed(&self, value: PackedValue) -> Self {
+        let head = Head { revision: self.revision(), packed: Some(Box::new(value)) };
+        Self(ThinArc::from_header_and_slice(head, self))
+    }
+
+    pub(crate) fn packed(&self) -> Option<&PackedValue> {
+        self.0.header.header.packed.as_deref()
     }
 
     /// The store revision that wrote the row.
     pub(crate) fn revision(&self) -> i64 {
-        self.0.header.header
+        self.0.header.header.revision
     }
 }
 

@@ -26,11 +26,11 @@ pub(crate) const TTL_MAX: i64 = 9_000_000_000;
 /// Applies one command and adds its changes to the delta of the entry.
 pub(crate) fn apply(
     state: &State,
-    command: &Command,
+    (command, is_awaited): (&Command, bool),
     delta: &mut Delta,
     scratch: &mut Vec<u8>,
 ) -> Result<Outcome, Fatal> {
-    let mut writer = CommandWriter::new(state, delta, scratch);
+    let mut writer = CommandWriter::new(state, delta, scratch, is_awaited);
     let result = match &command.op {
         Some(op) => check(state, command, op)
             .map_err(RequestError::from)

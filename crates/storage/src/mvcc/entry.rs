@@ -1,8 +1,10 @@
 //! What the index keeps in memory for one key: the newest row and its sub-revision. The value of a
-//! row can leave memory once a checkpoint has it; everything else stays.
+//! row can be packed or leave memory once a checkpoint has it; everything else stays.
 
+use bytes::Bytes;
 use kelson_api::mvccpb::KeyValue;
 
+use crate::base::packed::PackedValue;
 use crate::base::row::{self, ParsedRow, SharedRow};
 use crate::base::types::RevisionKey;
 
@@ -11,14 +13,18 @@ pub(super) const NO_HISTORY: u32 = 0;
 
 /// The row is a deletion.
 const TOMBSTONE: u32 = 1;
-/// The value is only on disk.
+/// The row lacks its value.
 const UNLOADED: u32 = 2;
+/// The value that it lacks is in memory in packed form.
+const PACKED: u32 = 4;
 /// Number of these flags.
-const FLAGS: u32 = 2;
+const FLAGS: u32 = 3;
 
 /// Memory of an entry in addition to the bytes of its row: the entry, its tag, the head of the row's
 /// allocation, and what an allocation leaves unused. Unit: bytes.
-const ENTRY_BYTES: i64 = 56;
+const ENTRY_BYTES: i64 = 64;
+/// Memory of a packed value in addition to its bytes, and to what their allocation leaves unused.
+const PACKED_BYTES: usize = 48;
 /// A value leaves memory only if it is at least this part of its row.
 const VALUE_PART: usize = 4;
 
@@ -39,7 +45,7 @@ impl IndexEntry {
 
     /// Creates an entry from a row that starts with its key. `sub` is the sub-revision.
     pub(crate) fn new(row: SharedRow, sub: i64, tombstone: bool) -> Self {
-        let sub = u32::try_from(sub).expect("a revision has fewer than 2^30 changes");
+        let sub = u32::try_from(sub).expect("a revision has fewer than 2^29 changes");
         let flags = if tombstone { TOMBSTONE } else { 0 };
         Self { row, history: NO_HISTORY, sub_and_flags: sub << FLAGS | flags }
     }
@@ -55,13 +61,13 @@ impl IndexEntry {
         row::leading_key(&self.row)
     }
 
-    /// The fields of the row. If the value is only on disk, it is missing here.
+    /// The fields of the row. Unless it is loaded, the value is missing here.
     pub(crate) fn fields(&self) -> ParsedRow {
         let row = if self.is_loaded() { &self.row } else { row::split_size(&self.row).0 };
         row::parse(row).expect("a row is checked before it enters the index")
     }
 
-    /// The `KeyValue` of the row. If the value is only on disk, it is missing here.
+    /// The `KeyValue` of the row. Unless it is loaded, the value is missing here.
     pub(crate) fn key_value(&self) -> KeyValue {
         row::parsed_key_value(&self.row, self.fields())
     }
@@ -82,9 +88,25 @@ impl IndexEntry {
         self.sub_and_flags & TOMBSTONE == 0
     }
 
-    /// Whether the value is in memory.
+    /// Whether the row in memory has its value.
     pub(crate) fn is_loaded(&self) -> bool {
         self.sub_and_flags & UNLOADED == 0
+    }
+
+    /// Whether the value is in memory in no form.
+    pub(crate) fn is_only_on_disk(&self) -> bool {
+        self.sub_and_flags & (UNLOADED | PACKED) == UNLOADED
+    }
+
+    /// The value, if it is in memory in packed form.
+    pub(crate) fn unpack(&self) -> Option<Bytes> {
+        let mut value = Vec::new();
+        self.row.packed()?.unpack_into(&mut value).then(|| value.into())
+    }
+
+    fn packed_memory(&self) -> Option<usize> {
+        // Allocations come in sizes that differ by an eighth to a quarter.
+        self.row.packed().map(|value| value.bytes.len() + value.bytes.len() / 8 + PACKED_BYTES)
     }
 
     /// Size of the row with its value.
@@ -94,7 +116,7 @@ impl IndexEntry {
 
     /// Memory that the entry uses. Unit: bytes.
     pub(super) fn memory(&self) -> i64 {
-        memory(row::size(&self.row))
+        memory(row::size(&self.row)) + self.packed_memory().unwrap_or(0) as i64
     }
 
     /// Size of the value if it can leave memory. Not worth it are values that are small next to
@@ -102,29 +124,46 @@ impl IndexEntry {
     pub(super) fn unloadable_bytes(&self) -> Option<usize> {
         // Deletions and unloaded rows are recognized without reading the row, which would be a cache
         // miss.
-        if self.sub_and_flags & (TOMBSTONE | UNLOADED) != 0 {
+        if !self.is_live() || self.is_only_on_disk() {
             return None;
+        }
+        if !self.is_loaded() {
+            return self.packed_memory();
         }
         let value = self.fields().value.len();
         (value * VALUE_PART >= self.row.len()).then_some(value)
     }
 
-    /// What [`Self::load`] would add to the memory. Unit: bytes.
+    /// What the whole row would add to the memory. Unit: bytes.
     pub(super) fn unloaded_bytes(&self) -> i64 {
         if self.is_loaded() { 0 } else { memory(self.size()) - self.memory() }
     }
 
-    /// Takes the value back into memory. `row` is the whole row, and starts with its key.
-    pub(super) fn load(&mut self, row: &[u8]) {
-        self.row = SharedRow::new(self.main(), row);
-        self.sub_and_flags &= !UNLOADED;
+    /// The same with the whole row, which starts with its key.
+    pub(super) fn loaded(&self, row: &[u8]) -> Self {
+        let sub_and_flags = self.sub_and_flags & !(UNLOADED | PACKED);
+        Self { row: SharedRow::new(self.main(), row), history: self.history, sub_and_flags }
+    }
+
+    /// The same with its value packed. A checkpoint must have the row.
+    pub(super) fn packed(&self, value: PackedValue, scratch: &mut Vec<u8>) -> Self {
+        let row = self.without_value(scratch).with_packed(value);
+        Self { row, history: self.history, sub_and_flags: self.sub_and_flags | UNLOADED | PACKED }
     }
 
     /// Takes the value out of memory, if that is worth it. A checkpoint must have the row.
     pub(super) fn unload(&mut self, scratch: &mut Vec<u8>) {
         if self.unloadable_bytes().is_some() {
-            self.row = row::without_value(scratch, &self.row, &self.fields());
-            self.sub_and_flags |= UNLOADED;
+            self.row = self.without_value(scratch);
+            self.sub_and_flags = self.sub_and_flags & !PACKED | UNLOADED;
+        }
+    }
+
+    fn without_value(&self, scratch: &mut Vec<u8>) -> SharedRow {
+        if self.is_loaded() {
+            row::without_value(scratch, &self.row, &self.fields())
+        } else {
+            SharedRow::new(self.main(), &self.row)
         }
     }
 }
@@ -158,7 +197,7 @@ mod tests {
             (whole.key(), whole.at(), whole.size())
         );
         assert_eq!(entry.memory(), whole.memory() - 300 - 3 + 4);
-        let expected = KeyValue { value: bytes::Bytes::new(), ..whole.key_value() };
+        let expected = KeyValue { value: Bytes::new(), ..whole.key_value() };
         assert_eq!(entry.key_value(), expected);
         assert_eq!(entry.unloadable_bytes(), None);
     }

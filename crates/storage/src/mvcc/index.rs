@@ -13,7 +13,6 @@ pub(crate) use super::entry::IndexEntry;
 use super::entry::{self, NO_HISTORY};
 use super::span::KeySpan;
 use super::usage::Usage;
-use crate::base::row;
 use crate::base::types::RevisionKey;
 
 /// Memory of a superseded revision. Lists of them have unused space. Unit: bytes.
@@ -83,7 +82,7 @@ pub(crate) struct Index {
     free_slots: Vec<u32>,
     in_use: i64,
     memory: i64,
-    /// What the values that are only on disk would add to `memory`.
+    /// What the values that are packed or only on disk would add to `memory`.
     unloaded: i64,
     usage: Usage,
 }
@@ -103,12 +102,12 @@ impl Index {
         self.in_use
     }
 
-    /// Memory of keys, revisions and the values that are loaded. Unit: bytes.
+    /// Memory of keys, revisions and the values that are loaded or packed. Unit: bytes.
     pub(crate) fn memory(&self) -> i64 {
         self.memory
     }
 
-    /// Memory that the newest values need which are only on disk. Unit: bytes.
+    /// What the newest values would add to the memory if all were loaded. Unit: bytes.
     pub(crate) fn unloaded(&self) -> i64 {
         self.unloaded
     }
@@ -245,7 +244,8 @@ impl Index {
     ) -> bool {
         let Some(entries) = self.entries.block_mut(number) else { return false };
         // The flag is checked first, because reading the revision would be a cache miss.
-        for entry in entries.iter_mut().filter(|entry| entry.is_loaded() && entry.main() <= until) {
+        let is_due = |entry: &&mut IndexEntry| !entry.is_only_on_disk() && entry.main() <= until;
+        for entry in entries.iter_mut().filter(is_due) {
             let before = entry.memory();
             entry.unload(scratch);
             self.memory -= before - entry.memory();
@@ -263,20 +263,18 @@ impl Index {
         self.entries.block(block).iter().map(of).sum()
     }
 
-    /// Offers a row from disk. If it is the newest of its key and its value is not in memory, `wants`
-    /// gets the memory that it needs, and decides.
-    pub(crate) fn load(&mut self, at: RevisionKey, row: &[u8], wants: impl FnOnce(i64) -> bool) {
-        let Ok(position) = self.entries.find(row::leading_key(row)) else { return };
-        let entry = self.entries.entry_at(position);
-        let bytes = entry.unloaded_bytes();
-        if entry.is_loaded() || entry.at() != at || !wants(bytes) {
-            return;
-        }
-        let mut entry = entry.clone();
-        entry.load(row);
-        self.memory += entry.memory() - self.entries.entry_at(position).memory();
-        self.unloaded -= bytes;
-        self.entries.replace(position, entry);
+    /// If a row is the newest of its key, `change` may give its entry another form.
+    pub(crate) fn reshape(
+        &mut self,
+        (at, key): (RevisionKey, &[u8]),
+        change: impl FnOnce(&IndexEntry) -> Option<IndexEntry>,
+    ) {
+        let Ok(position) = self.entries.find(key) else { return };
+        let before = self.entries.entry_at(position);
+        let Some(after) = (before.at() == at).then(|| change(before)).flatten() else { return };
+        self.memory += after.memory() - before.memory();
+        self.unloaded += after.unloaded_bytes() - before.unloaded_bytes();
+        self.entries.replace(position, after);
     }
 
     fn history(&self, entry: &IndexEntry) -> &[OldRevision] {
@@ -368,6 +366,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::base::row;
 
     fn key(number: u32) -> Vec<u8> {
         format!("/registry/pods/ns-{}/{number:06}", number % 7).into_bytes()

@@ -178,7 +178,7 @@ impl Listing {
             self.walk.step_within(&self.state, usize::MAX, CHUNK_BYTES, &mut self.found)?;
         }
         let is_in_memory = |row: &FoundRow| match row {
-            FoundRow::Newest(entry) => entry.is_loaded() || self.request.keys_only,
+            FoundRow::Newest(entry) => !entry.is_only_on_disk() || self.request.keys_only,
             FoundRow::Older { .. } => false,
         };
         Ok(self.found.iter().all(is_in_memory))

@@ -19,6 +19,7 @@ use super::lease::Leases;
 use super::state::ClusterState;
 use crate::backend::keys::{RowRef, Tables, Tally};
 use crate::backend::persist::{PersistProgress, PersisterStart};
+use crate::backend::pointer::INLINE_MAX;
 use crate::base::row::{self, ParsedRow, SharedRow};
 use crate::base::types::{Fatal, HashChain, LogId, RevisionKey};
 
@@ -74,6 +75,15 @@ impl RowRun {
     /// # Errors
     /// A store cannot have written these rows.
     pub(crate) fn new(rows: &[RowRef<'_>]) -> Result<Self, Fatal> {
+        Self::up_to(rows, usize::MAX)
+    }
+
+    /// As [`Self::new`], but long values stay on disk, from where they come back packed.
+    pub(crate) fn without_long_values(rows: &[RowRef<'_>]) -> Result<Self, Fatal> {
+        Self::up_to(rows, INLINE_MAX)
+    }
+
+    fn up_to(rows: &[RowRef<'_>], loaded_max: usize) -> Result<Self, Fatal> {
         let parsed = rows.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         let key = |number: u32| &rows[number as usize].kv[parsed[number as usize].key.clone()];
         let revision = |row: Option<&RowRef<'_>>| row.map_or(0, |row| row.key.main);
@@ -82,22 +92,28 @@ impl RowRun {
             keys: KeyList::default(),
             first: revision(rows.first()),
             last: revision(rows.last()),
-            bytes: rows.iter().map(|row| i64::from(row::size(row.kv))).sum(),
+            bytes: 0,
             has_leases: parsed.iter().any(|parsed| parsed.lease != 0),
-            has_skipped: rows.iter().any(|row| row.whole_len.is_some()),
+            has_skipped: false,
         };
         // Equal keys stay in the order of their revisions.
         let mut order: Vec<u32> = (0..rows.len() as u32).collect();
         order.sort_by_key(|number| key(*number));
+        let scratch = &mut Vec::new();
         for number in order {
             let (row, parsed) = (&rows[number as usize], &parsed[number as usize]);
             let RevisionKey { main, sub } = row.key;
-            let entry = match row.whole_len {
+            let mut entry = match row.whole_len {
                 Some(len) => {
                     IndexEntry::unloaded(row::with_size(main, row.kv, len), sub, row.tombstone)
                 }
                 None => IndexEntry::new(share(row, parsed), sub, row.tombstone),
             };
+            if row.kv.len() > loaded_max {
+                entry.unload(scratch);
+            }
+            run.has_skipped |= !entry.is_loaded();
+            run.bytes += entry.memory();
             run.keys.push(key(number), entry.size());
             run.entries.push(entry);
         }
@@ -140,7 +156,6 @@ pub(crate) struct Loader {
     /// Values leave memory when the index has grown to this.
     unload_above: i64,
     is_unloaded: bool,
-    has_skipped: bool,
     /// Runs that are not in the index, from old to new, and the size of their rows.
     runs: Vec<RowRun>,
     waiting_bytes: i64,
@@ -151,10 +166,8 @@ pub(crate) struct Loader {
 /// A loaded state that is not yet visible to readers.
 pub(crate) struct LoadedState {
     pub(super) index: Index,
-    /// Some values are only on disk.
+    /// Some values are only on disk, and perhaps not checked.
     pub(super) is_unloaded: bool,
-    /// Some values were not read, and so not checked.
-    pub(super) has_skipped: bool,
     pub(super) leases: Leases,
     pub(super) cluster: ClusterState,
     pub(super) auth: Auth,
@@ -223,7 +236,6 @@ impl Loader {
             memory_max,
             unload_above: memory_max,
             is_unloaded: false,
-            has_skipped: false,
             runs: Vec::new(),
             waiting_bytes: 0,
             newest_revision: 0,
@@ -244,7 +256,7 @@ impl Loader {
         }
         self.newest_revision = run.last;
         self.has_leases |= run.has_leases;
-        self.has_skipped |= run.has_skipped;
+        self.is_unloaded |= run.has_skipped;
         self.waiting_bytes += run.bytes;
         self.runs.push(run);
         let part = (self.memory_max / MERGE_PART).max(MERGE_BYTES_MIN);
@@ -323,8 +335,7 @@ impl Loader {
         };
         LoadedState {
             index: self.index,
-            is_unloaded: self.is_unloaded || self.has_skipped,
-            has_skipped: self.has_skipped,
+            is_unloaded: self.is_unloaded,
             leases,
             cluster,
             auth: Auth::new(tables.auth),

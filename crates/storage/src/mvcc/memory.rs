@@ -18,8 +18,12 @@ pub(crate) struct MemoryLimit {
     pub(crate) max: i64,
     /// Values beyond the limit that were needed lately.
     cache: RowCache,
-    /// Some value may be only on disk.
+    /// Some value may be packed, or only on disk.
+    is_partial: AtomicBool,
+    /// Some value has had no room.
     is_exceeded: AtomicBool,
+    /// Newest revision whose event in the feed lacks the value before it.
+    lacking_revision: AtomicI64,
     /// A state was loaded whose values are still to be read.
     wants_reload: AtomicBool,
     /// The memory that no unloading frees, if that keeps the index above `max`; else 0. Unit: bytes.
@@ -33,7 +37,9 @@ impl MemoryLimit {
         Self {
             max,
             cache: RowCache::new(usize::try_from(max / CACHE_PART).unwrap_or(0)),
+            is_partial: AtomicBool::new(false),
             is_exceeded: AtomicBool::new(false),
+            lacking_revision: AtomicI64::new(0),
             wants_reload: AtomicBool::new(false),
             keys: AtomicI64::new(0),
             is_stopping: Mutex::new(false),
@@ -41,18 +47,34 @@ impl MemoryLimit {
         }
     }
 
-    /// Whether some value may be only on disk. As long as all data fits, no read has to look for
-    /// that.
-    pub(crate) fn is_exceeded(&self) -> bool {
-        self.is_exceeded.load(Ordering::Relaxed)
+    /// Whether some value may be packed, or only on disk. Until then, no read has to look for that.
+    pub(super) fn is_partial(&self) -> bool {
+        self.is_partial.load(Ordering::Relaxed)
     }
 
-    /// Must come before the first value leaves memory.
-    pub(crate) fn set_exceeded(&self) {
+    /// Must come before the first value is packed or leaves memory.
+    pub(super) fn set_partial(&self) {
+        self.is_partial.store(true, Ordering::Relaxed);
+    }
+
+    /// As [`Self::set_partial`], if the reason is a lack of room.
+    pub(super) fn set_exceeded(&self) {
+        self.set_partial();
         self.is_exceeded.store(true, Ordering::Relaxed);
     }
 
+    pub(super) fn note_lacking(&self, revision: i64) {
+        self.lacking_revision.store(revision, Ordering::Relaxed);
+    }
+
+    /// Whether the feed may lack a value that was replaced after this revision.
+    pub(super) fn feed_lacks_values_of(&self, revision: i64) -> bool {
+        revision < self.lacking_revision.load(Ordering::Relaxed)
+    }
+
+    /// For a state that was loaded without some of its values.
     pub(super) fn ask_for_reload(&self) {
+        self.set_partial();
         self.wants_reload.store(true, Ordering::Release);
     }
 
@@ -71,7 +93,7 @@ impl MemoryLimit {
 
     /// The cache for values beyond the limit; `None` as long as all data fits.
     pub(crate) fn cache(&self) -> Option<&RowCache> {
-        self.is_exceeded().then_some(&self.cache)
+        self.is_exceeded.load(Ordering::Relaxed).then_some(&self.cache)
     }
 
     /// Ends the thread that takes values out of memory.

@@ -3,9 +3,11 @@
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::compare::CompareTarget;
+use kelson_api::etcdserverpb::range_request::SortTarget;
 use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::etcdserverpb::{RangeRequest, TxnRequest};
 
+use super::entry::IndexEntry;
 use super::range;
 use super::reader::Reader;
 use super::span::KeySpan;
@@ -15,6 +17,8 @@ use crate::base::types::RecentRevisions;
 /// Reading this many keys takes about 100 us. A read that visits more, deleted ones included, runs
 /// on a blocking thread.
 const QUICK_KEYS: usize = 1000;
+/// Unpacking so many bytes takes about as long.
+const QUICK_UNPACKED: u32 = 128 << 10;
 
 impl Reader {
     /// Whether a range needs no disk access and visits so few keys that it may run on an async
@@ -27,9 +31,9 @@ impl Reader {
     pub fn is_quick_txn(&self, request: &TxnRequest) -> bool {
         let compares = request.compare.iter().map(|compare| {
             let (key, range_end) = (&compare.key, &compare.range_end);
-            let is_on_disk = compare.target == CompareTarget::Value as i32
-                && self.is_on_disk(key, range_end, usize::MAX);
-            if is_on_disk { usize::MAX } else { self.keys_passed(key, range_end, usize::MAX) }
+            let is_slow = compare.target == CompareTarget::Value as i32
+                && self.has_slow_values(key, range_end, usize::MAX);
+            if is_slow { usize::MAX } else { self.keys_passed(key, range_end, usize::MAX) }
         });
         let operations = request.success.iter().chain(&request.failure);
         let ranges = operations.map(|operation| match &operation.request {
@@ -39,13 +43,15 @@ impl Reader {
         compares.chain(ranges).try_fold(QUICK_KEYS, usize::checked_sub).is_some()
     }
 
-    /// About how many keys a range returns, and their bytes, judged by its first keys.
+    /// About how many keys a range holds in memory, and their bytes, judged by its first keys.
     pub fn estimate(&self, request: &RangeRequest) -> (u64, u64) {
         if request.count_only {
             return (0, 0);
         }
         let index = self.state.index.read();
-        let limit = u64::try_from(request.limit).ok().filter(|limit| *limit > 0);
+        // A sort by value holds all values before the limit applies.
+        let is_by_value = request.sort_target == SortTarget::Value as i32;
+        let limit = u64::try_from(request.limit).ok().filter(|limit| *limit > 0 && !is_by_value);
         let span = KeySpan::new(&request.key, &request.range_end);
         let keys = index.count(&span).min(limit.unwrap_or(u64::MAX));
         let bounds = span.bounds(None).filter(|_| range::needs_values(request));
@@ -59,15 +65,14 @@ impl Reader {
     /// disk. Above `QUICK_KEYS` the number is not exact.
     fn keys_visited(&self, request: &RangeRequest) -> usize {
         let is_old = request.revision > 0 && request.revision < self.revision();
-        // The feed lacks values that were only on disk when they were replaced.
-        let may_lack_values = self.state.memory.is_exceeded();
+        let may_lack_values = self.state.memory.feed_lacks_values_of(request.revision);
         if is_old && (may_lack_values || request.revision < self.state.feed.first() - 1) {
             return usize::MAX;
         }
         if request.range_end.is_empty() {
-            let is_on_disk = range::needs_values(request)
-                && self.is_on_disk(&request.key, &request.range_end, 1);
-            return if is_on_disk { usize::MAX } else { 1 };
+            let is_slow = range::needs_values(request)
+                && self.has_slow_values(&request.key, &request.range_end, 1);
+            return if is_slow { usize::MAX } else { 1 };
         }
         // At an older revision, the later changes are visited to count the keys. Each of them may
         // also have created a key that the range has to pass.
@@ -80,23 +85,28 @@ impl Reader {
         let wanted = if can_stop_early { limit.saturating_add(later) } else { usize::MAX };
         let visited = self.keys_passed(&request.key, &request.range_end, wanted);
         // The read also looks at the next key, to find out whether there are more.
-        let is_on_disk = range::needs_values(request)
-            && self.is_on_disk(&request.key, &request.range_end, visited + 1);
-        if is_on_disk { usize::MAX } else { visited }
+        let is_slow = range::needs_values(request)
+            && self.has_slow_values(&request.key, &request.range_end, visited + 1);
+        if is_slow { usize::MAX } else { visited }
     }
 
-    /// Whether one of the first `keys` keys of a range has its value only on disk. Looks at no more
-    /// than `QUICK_KEYS`.
-    fn is_on_disk(&self, key: &Bytes, range_end: &Bytes, keys: usize) -> bool {
-        if !self.state.memory.is_exceeded() {
+    /// Whether the values of the first `keys` keys of a range need the disk, or much unpacking. Looks at
+    /// no more than `QUICK_KEYS`.
+    fn has_slow_values(&self, key: &Bytes, range_end: &Bytes, keys: usize) -> bool {
+        if !self.state.memory.is_partial() {
             return false;
         }
         let (span, index) = (KeySpan::new(key, range_end), self.state.index.read());
+        let mut unpacked = 0_u32;
+        let mut is_slow = |entry: &IndexEntry| {
+            unpacked = unpacked.saturating_add(if entry.is_loaded() { 0 } else { entry.size() });
+            entry.is_only_on_disk() || unpacked > QUICK_UNPACKED
+        };
         if let Some(key) = span.single() {
-            return index.get(key).is_some_and(|entry| !entry.is_loaded());
+            return index.get(key).is_some_and(is_slow);
         }
         let Some(bounds) = span.bounds(None) else { return false };
-        index.range(bounds).take(keys.min(QUICK_KEYS)).any(|entry| !entry.is_loaded())
+        index.range(bounds).take(keys.min(QUICK_KEYS)).any(&mut is_slow)
     }
 
     /// Number of keys, deleted ones included, that a walk passes before it finds more than `wanted`

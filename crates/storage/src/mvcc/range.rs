@@ -131,13 +131,18 @@ pub(crate) fn resolve(
     // Where the values are that are missing in `kvs`.
     let (mut missing, mut wanted) = (Vec::new(), Vec::new());
     for row in found {
-        let (kv, value_at) = row.resolve_fields(state, revision)?;
+        let (mut kv, value_at) = row.resolve_fields(state, revision)?;
         if !passes_filters(request, &kv) {
             continue;
         }
         if let Some(at) = value_at.filter(|_| needs_values(request)) {
-            missing.push(kvs.len());
-            wanted.push(at);
+            match row.unpack() {
+                Some(value) => kv.value = value,
+                None => {
+                    missing.push(kvs.len());
+                    wanted.push(at);
+                }
+            }
         }
         kvs.push(kv);
     }

@@ -27,6 +27,7 @@ use super::view::next_revision_key;
 use super::walk::{KeyWalk, count_keys, find, read_row};
 use crate::backend::disk_space::DiskSpace;
 use crate::backend::engine::Values;
+use crate::backend::persist::Scan;
 use crate::base::row;
 use crate::base::times::StoreTimes;
 use crate::base::types::{
@@ -236,7 +237,13 @@ impl Reader {
         let mut next_key = RevisionKey { main: revisions.start.max(0), sub: 0 };
         let mut bytes = 0;
         let next = 'reading: loop {
-            let rows = persister.scan_with(Values::Skip, next_key, SCAN_ROWS, max_bytes)?;
+            let (rows, _) = persister.scan_with(Scan {
+                from: next_key,
+                rows: SCAN_ROWS,
+                bytes: max_bytes,
+                values: Values::Skip,
+                wants_packed: false,
+            })?;
             let Some(last) = rows.last() else { break revisions.end };
             next_key = next_revision_key(last.key);
             for row in &rows {
@@ -387,9 +394,9 @@ impl Reader {
         self.state.index.read().memory()
     }
 
-    /// Whether all newest values are in memory, so that responses share them with the store.
+    /// Whether all newest values are in memory and not packed, so that responses share them with the store.
     pub fn has_all_values(&self) -> bool {
-        !self.state.memory.is_exceeded() || self.state.index.read().unloaded() == 0
+        !self.state.memory.is_partial() || self.state.index.read().unloaded() == 0
     }
 
     /// How much of their room the keys and their revisions take, which cannot leave memory. At 100, the

@@ -81,6 +81,20 @@ impl Store {
     /// # Errors
     /// This member cannot continue; the caller ends the process.
     pub fn apply(&mut self, id: LogId, commands: &[Command]) -> Result<Vec<Outcome>, Fatal> {
+        self.apply_for(id, commands, |_| true)
+    }
+
+    /// As [`Store::apply`], but the replies have keys only for the commands that somebody waits for. Those
+    /// keys can take any amount of memory, and only the member of the client has made room for them.
+    ///
+    /// # Errors
+    /// As `apply`.
+    pub fn apply_for(
+        &mut self,
+        id: LogId,
+        commands: &[Command],
+        is_awaited: impl Fn(&Command) -> bool,
+    ) -> Result<Vec<Outcome>, Fatal> {
         let mut delta = self.begin(id)?;
         let mut outcomes = Vec::with_capacity(commands.len());
         // The time is only for metrics: no reply and no row depends on it.
@@ -88,7 +102,8 @@ impl Store {
         let mut noted = Vec::new();
         for command in commands {
             let (known, before) = (delta.meta.len(), self.state.current());
-            let outcome = apply(&self.state, command, &mut delta, &mut self.scratch)?;
+            let outcome =
+                apply(&self.state, (command, is_awaited(command)), &mut delta, &mut self.scratch)?;
             if delta.meta.len() > known {
                 // The end of a lease belongs to the revision that deletes its keys.
                 let entry = if outcome.revision > before { 0 } else { id.index };
@@ -225,7 +240,6 @@ impl Store {
             // A reader that holds the index lock sees one state with everything that belongs to it.
             let mut index = state.index.write();
             if loaded.is_unloaded {
-                state.memory.set_exceeded();
                 state.memory.ask_for_reload();
             }
             std::mem::swap(&mut *index, &mut loaded.index);
@@ -335,9 +349,6 @@ pub(crate) fn assemble(
 ) -> Result<(Store, Reader), Fatal> {
     let memory = MemoryLimit::new(options.keys_bytes);
     if loaded.is_unloaded {
-        memory.set_exceeded();
-    }
-    if loaded.has_skipped {
         memory.ask_for_reload();
     }
     let state = Arc::new(State {

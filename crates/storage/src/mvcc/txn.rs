@@ -215,6 +215,9 @@ pub(crate) fn run(
     let mut responses = Vec::new();
     for operation in branch.operations(txn) {
         let response = match (&operation.request, &mut *target) {
+            (Some(Request::RequestRange(_)), TxnTarget::Command(writer)) if !writer.is_awaited => {
+                None
+            }
             (Some(Request::RequestRange(request)), target) => {
                 let (state, revision) = target.state();
                 count(&state.counters.ranges, 1);
@@ -263,7 +266,7 @@ pub(crate) fn put(
     let change = Put {
         value: (!request.ignore_value).then_some(request.value.as_ref()),
         lease: (!request.ignore_lease).then_some(request.lease),
-        wants_prev: request.prev_kv,
+        wants_prev: request.prev_kv && writer.is_awaited,
     };
     let prev_kv = writer.put(&request.key, &change)?;
     Ok(PutResponse { header: None, prev_kv })
@@ -275,7 +278,7 @@ pub(crate) fn delete_range(
     request: &DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, RequestError> {
     let span = KeySpan::new(&request.key, &request.range_end);
-    let (deleted, prev_kvs) = writer.delete_range(span, request.prev_kv)?;
+    let (deleted, prev_kvs) = writer.delete_range(span, request.prev_kv && writer.is_awaited)?;
     Ok(DeleteRangeResponse { header: None, deleted, prev_kvs })
 }
 

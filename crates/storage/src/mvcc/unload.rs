@@ -25,17 +25,18 @@ pub(crate) struct Unloader {
     skips: u32,
     skip_up_to: i64,
     scratch: Vec<u8>,
+    reload: Reload,
 }
 
 impl Unloader {
     /// Runs until told to stop.
     pub(crate) fn run(mut self, state: &State) {
-        let (mut reload, mut looked) = (None, Instant::now());
+        let mut looked = Instant::now();
         loop {
             let start = Instant::now();
-            reload = next_reload(state).or(reload).and_then(|reload| reload.step(state));
+            let has_more = self.reload.step(state, target(state));
             // Half of the time is left to the reads of clients.
-            let pause = if reload.is_some() { start.elapsed() } else { CHECK_EVERY };
+            let pause = if has_more { start.elapsed() } else { CHECK_EVERY };
             if !state.memory.pause(pause) {
                 return;
             }
@@ -48,10 +49,7 @@ impl Unloader {
 
     /// Does all that is due, for a simulation.
     pub(crate) fn work(&mut self, state: &State) {
-        let mut reload = next_reload(state);
-        while let Some(next) = reload {
-            reload = next.step(state);
-        }
+        while self.reload.step(state, target(state)) {}
         self.unload(state);
     }
 
@@ -94,8 +92,4 @@ impl Unloader {
 /// The memory that the index has after unloading.
 fn target(state: &State) -> i64 {
     state.memory.max - state.memory.max / FREED_PART
-}
-
-fn next_reload(state: &State) -> Option<Reload> {
-    state.memory.take_reload().then(|| Reload::begin(state, target(state)))
 }

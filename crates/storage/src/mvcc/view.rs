@@ -4,14 +4,15 @@
 use std::sync::Arc;
 
 use super::state::State;
+use crate::backend::engine::Values;
 use crate::backend::keys::Tables;
-use crate::backend::persist::{Persister, RemovalHold};
+use crate::backend::persist::{Persister, RemovalHold, Scan, Scanned};
 use crate::base::types::{Fatal, RevisionKey, Row};
 
 /// Number of rows read in one step.
 const SCAN_ROWS: usize = 1000;
-/// Number of bytes read in one step.
-const SCAN_BYTES: usize = 4 << 20;
+/// Number of bytes read in one step. Other reads of the disk wait for it.
+const SCAN_BYTES: usize = 1 << 20;
 
 /// A consistent view of the state right after one log entry.
 pub(crate) struct StateView {
@@ -64,7 +65,18 @@ impl ViewRows {
 
     /// The next rows from a revision key on; empty = no more.
     pub(crate) fn next(&self, from: RevisionKey) -> Result<Vec<Row>, Fatal> {
-        let mut rows = self.persister.scan(from, SCAN_ROWS, SCAN_BYTES)?;
+        Ok(self.next_with(from, false)?.0)
+    }
+
+    /// As [`Self::next`], perhaps with the packed forms.
+    pub(crate) fn next_with(
+        &self,
+        from: RevisionKey,
+        wants_packed: bool,
+    ) -> Result<Scanned, Fatal> {
+        let (rows, bytes, values) = (SCAN_ROWS, SCAN_BYTES, Values::Read);
+        let (mut rows, packed) =
+            self.persister.scan_with(Scan { from, rows, bytes, values, wants_packed })?;
         let within = rows.partition_point(|row| row.key.main <= self.revision);
         rows.truncate(within);
         let marker = self.marker.filter(|main| *main <= self.revision);
@@ -75,7 +87,7 @@ impl ViewRows {
             let place = rows.partition_point(|row| row.key < key);
             rows.insert(place, Row { key, tombstone: false, kv: bytes::Bytes::new() });
         }
-        Ok(rows)
+        Ok((rows, packed))
     }
 
     /// Calls `each` for all rows in order.

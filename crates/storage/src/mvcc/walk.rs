@@ -3,6 +3,7 @@
 //! This is correct because the revision is fixed: later changes are skipped by their revision, and
 //! only a compaction removes rows, which the walk checks for after each step.
 
+use bytes::Bytes;
 use kelson_api::Error;
 use kelson_api::mvccpb::KeyValue;
 
@@ -45,12 +46,23 @@ impl FoundRow {
     pub(crate) fn resolve(&self, state: &State, revision: i64) -> Result<KeyValue, RequestError> {
         match self.resolve_fields(state, revision)? {
             (kv, None) => Ok(kv),
-            (_, Some(at)) => read_row(state, at, revision),
+            (kv, Some(at)) => match self.unpack() {
+                Some(value) => Ok(KeyValue { value, ..kv }),
+                None => read_row(state, at, revision),
+            },
         }
     }
 
-    /// Like `resolve`, but the value of a newest row stays missing if it is only on disk. The second
-    /// part of the result then tells where it is.
+    /// The value, if it is in memory in packed form.
+    pub(super) fn unpack(&self) -> Option<Bytes> {
+        match self {
+            Self::Newest(entry) => entry.unpack(),
+            Self::Older { .. } => None,
+        }
+    }
+
+    /// Like `resolve`, but the value of a newest row stays missing unless it is loaded. The second
+    /// part of the result then tells where the disk has it.
     pub(crate) fn resolve_fields(
         &self,
         state: &State,

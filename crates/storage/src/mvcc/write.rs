@@ -17,6 +17,9 @@ use crate::base::types::{Delta, FeedEvent, RevisionKey, Row};
 
 /// Memory of a queued row without its bytes. Unit: bytes.
 const ROW_COST: usize = 96;
+/// A command unpacks about so much of the values that it replaces, for watchers. These read the others from
+/// disk. Unit: bytes.
+const UNPACKED_MAX: usize = 1 << 20;
 
 /// The changes of a put; `None` keeps the current value or lease.
 pub(crate) struct Put<'a> {
@@ -31,7 +34,7 @@ pub(crate) struct Put<'a> {
 struct Previous {
     /// `None` if the key does not exist.
     kv: Option<KeyValue>,
-    /// The value in `kv` is missing, because it is only on disk, and the change does not need it.
+    /// The value in `kv` is missing, because it is not loaded, and the change does not need it.
     lacks_value: bool,
     /// This command has already changed the key.
     is_changed_again: bool,
@@ -50,15 +53,32 @@ pub(crate) struct CommandWriter<'a> {
     pub(crate) state: &'a State,
     pub(crate) delta: &'a mut Delta,
     scratch: &'a mut Vec<u8>,
+    /// Somebody reads the reply.
+    pub(crate) is_awaited: bool,
     /// Store revision before the command.
     revision_before: i64,
     /// Number of changes so far.
     changes: i64,
+    /// See `UNPACKED_MAX`.
+    unpacked: usize,
 }
 
 impl<'a> CommandWriter<'a> {
-    pub(crate) fn new(state: &'a State, delta: &'a mut Delta, scratch: &'a mut Vec<u8>) -> Self {
-        Self { state, delta, scratch, revision_before: state.current(), changes: 0 }
+    pub(crate) fn new(
+        state: &'a State,
+        delta: &'a mut Delta,
+        scratch: &'a mut Vec<u8>,
+        is_awaited: bool,
+    ) -> Self {
+        Self {
+            state,
+            delta,
+            scratch,
+            is_awaited,
+            revision_before: state.current(),
+            changes: 0,
+            unpacked: 0,
+        }
     }
 
     /// The current revision: the new one as soon as the command has changed something.
@@ -202,13 +222,13 @@ impl<'a> CommandWriter<'a> {
     /// Locks the index for the change of a key. Also returns where the change belongs, and what the
     /// key is before it. Reads a value from disk only if the change needs it, and without the lock.
     fn look_up(
-        &self,
+        &mut self,
         key: &[u8],
         needs_value: bool,
     ) -> Result<(RwLockWriteGuard<'a, Index>, Place, Previous), RequestError> {
-        let mut from_disk = None;
+        let (state, mut whole) = (self.state, None);
         loop {
-            let index = self.state.index.write();
+            let index = state.index.write();
             let (entry, place) = index.find(key);
             let Some(entry) = entry else { return Ok((index, place, Previous::default())) };
             let is_changed_again = entry.main() > self.revision_before;
@@ -216,15 +236,25 @@ impl<'a> CommandWriter<'a> {
                 let old = Previous { is_changed_again, ..Previous::default() };
                 return Ok((index, place, old));
             }
-            let lacks_value = !entry.is_loaded() && from_disk.is_none();
+            if whole.is_none()
+                && !entry.is_loaded()
+                && (needs_value || self.unpacked < UNPACKED_MAX)
+            {
+                whole = entry.unpack().map(|value| KeyValue { value, ..entry.key_value() });
+                self.unpacked += whole.as_ref().map_or(0, |kv| kv.value.len());
+            }
+            let lacks_value = !entry.is_loaded() && whole.is_none();
             if !lacks_value || !needs_value {
-                let kv = from_disk.or_else(|| Some(entry.key_value()));
+                if lacks_value {
+                    state.memory.note_lacking(self.revision_before + 1);
+                }
+                let kv = whole.or_else(|| Some(entry.key_value()));
                 return Ok((index, place, Previous { kv, lacks_value, is_changed_again }));
             }
             // Only this thread changes keys, so the key stays the same meanwhile.
             let at = entry.at();
             drop(index);
-            from_disk = Some(read_row(self.state, at, self.revision_before)?);
+            whole = Some(read_row(self.state, at, self.revision_before)?);
         }
     }
 

@@ -19,6 +19,7 @@ use crate::base::types::Fatal;
 
 pub use receive::{ReceivedState, StateReceiver};
 pub use send::StateSender;
+pub use wire::TRANSFER_VERSION;
 pub(crate) use wire::fuzz;
 
 /// Why a state cannot be received. The live state is never affected.

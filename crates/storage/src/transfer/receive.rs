@@ -9,16 +9,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::TransferError;
-use super::wire::{Chunk, ChunkContent, Head, Totals, next_pair};
+use super::wire::{
+    Chunk, ChunkContent, DICTIONARIES_MAX, Head, TRANSFER_VERSION, Totals, decode_packed, next_pair,
+};
 use crate::backend::copy::DatabaseCopy;
 use crate::backend::disk_space;
-use crate::backend::engine::{Backend, EngineError, Pair};
+use crate::backend::engine::{Backend, EngineError, PackedRow, PackedRows, Pair};
 use crate::backend::generation::{self, GenerationClaim, StateDir};
-use crate::backend::keys::{self, TRANSFER_VERSION, Tables, Tally};
+use crate::backend::keys::{self, Tables, Tally};
 use crate::backend::persist::{PersistProgress, PersisterStart};
-use crate::backend::recover;
 use crate::backend::values::Database;
+use crate::backend::{pointer, recover};
 use crate::base::failpoint;
+use crate::base::packed::Dictionary;
 use crate::base::row;
 use crate::base::types::{HashChain, LogId};
 use crate::mvcc::load::{LoadedState, Loader, RowRun};
@@ -43,7 +46,10 @@ struct GenerationDraft {
     copy: DatabaseCopy<OpenDatabase>,
     /// Pairs for the next write.
     waiting: Vec<Pair>,
+    waiting_packed: PackedRows,
     waiting_bytes: usize,
+    /// Length of all long values so far, unpacked. Unit: bytes.
+    long_bytes: u64,
     /// The completed generation, opened as a state.
     finished: Option<Box<dyn Backend>>,
     is_kept: bool,
@@ -72,7 +78,9 @@ impl GenerationDraft {
             state_dir: state_dir.clone(),
             dir,
             waiting: Vec::new(),
+            waiting_packed: Vec::new(),
             waiting_bytes: 0,
+            long_bytes: 0,
             finished: None,
             is_kept: false,
             _claim: claim,
@@ -80,9 +88,23 @@ impl GenerationDraft {
     }
 
     fn put(&mut self, pair: Pair) -> Result<(), TransferError> {
-        self.waiting_bytes += pair.0.len() + pair.1.len();
+        let bytes = pair.0.len() + pair.1.len();
+        self.long_bytes += if pointer::is_long(&pair.1) { pair.1.len() as u64 } else { 0 };
         self.waiting.push(pair);
-        if self.waiting.len() >= STEP_PAIRS || self.waiting_bytes >= STEP_BYTES {
+        self.added(bytes)
+    }
+
+    fn put_packed(&mut self, key: &[u8], row: PackedRow) -> Result<(), TransferError> {
+        let bytes = key.len() + row.pointer.len() + row.value.bytes.len();
+        self.long_bytes += u64::from(row.value.len);
+        self.waiting_packed.push((Bytes::copy_from_slice(key), row));
+        self.added(bytes)
+    }
+
+    fn added(&mut self, bytes: usize) -> Result<(), TransferError> {
+        self.waiting_bytes += bytes;
+        let pairs = self.waiting.len() + self.waiting_packed.len();
+        if pairs >= STEP_PAIRS || self.waiting_bytes >= STEP_BYTES {
             self.flush()?;
         }
         Ok(())
@@ -94,6 +116,7 @@ impl GenerationDraft {
             return Err(TransferError::NoSpace);
         }
         self.waiting_bytes = 0;
+        self.copy.put_packed(std::mem::take(&mut self.waiting_packed))?;
         Ok(self.copy.put(std::mem::take(&mut self.waiting))?)
     }
 
@@ -143,6 +166,7 @@ struct TransferProgress {
     last: Bytes,
     totals: Totals,
     tally: Tally,
+    dictionaries: Vec<Arc<Dictionary>>,
 }
 
 /// Receives the state of another member. All methods block. It must be dropped before the store is
@@ -211,6 +235,14 @@ impl StateReceiver {
                 self.rows(progress, pairs).map(ReceiveStage::Rows)
             }
             (
+                ReceiveStage::Tables(mut progress) | ReceiveStage::Rows(mut progress),
+                ChunkContent::Dictionary(bytes),
+            ) if progress.dictionaries.len() < DICTIONARIES_MAX => {
+                progress.totals.add(&bytes);
+                progress.dictionaries.push(Dictionary::new(bytes.to_vec()));
+                Ok(ReceiveStage::Rows(progress))
+            }
+            (
                 ReceiveStage::Tables(progress) | ReceiveStage::Rows(progress),
                 ChunkContent::Trailer(trailer),
             ) => {
@@ -238,6 +270,7 @@ impl StateReceiver {
             last: Bytes::new(),
             totals,
             tally,
+            dictionaries: Vec::new(),
         }))
     }
 
@@ -252,7 +285,8 @@ impl StateReceiver {
             if keys::is_row(key) || keys::is_member_specific(key) {
                 return Err("it has a key that members do not exchange".into());
             }
-            Tables::default().add_pair(key, value).map_err(|malformed| malformed.to_string())
+            Tables::default().add_pair(key, value).map_err(|malformed| malformed.to_string())?;
+            Ok(None)
         })?;
         Ok(progress)
     }
@@ -269,15 +303,22 @@ impl StateReceiver {
         progress.totals.add(&pairs);
         self.each_pair(pairs, &mut progress, |progress, key, value| {
             progress.totals.rows += 1;
-            progress.tally.add(key, value);
-            let row = keys::decode_row(key, value.clone());
-            let row = row.map_err(|malformed| malformed.to_string())?;
+            let decode = || {
+                decode_packed((key, value), &progress.dictionaries)
+                    .ok_or("it has a packed row that cannot be decoded")
+            };
+            // A packed value is checked when the state is read back.
+            let packed = pointer::is_pointer(value).then(decode).transpose()?;
+            let stored = packed.as_ref().map_or(value, |row| &row.pointer);
+            progress.tally.add(key, stored);
+            let row =
+                keys::check_scanned(key, stored).map_err(|malformed| malformed.to_string())?;
             if row.key.main > progress.head.revision {
                 return Err("it has a row of a later revision".into());
             }
-            let is_sound = row::parse(&row.kv).is_some() && u32::try_from(row.key.sub).is_ok();
+            let is_sound = row::parse(row.kv).is_some() && u32::try_from(row.key.sub).is_ok();
             if is_sound {
-                Ok(())
+                Ok(packed)
             } else {
                 Err("it has a row that is not a key-value record".into())
             }
@@ -285,19 +326,25 @@ impl StateReceiver {
         Ok(progress)
     }
 
-    /// Checks and writes all pairs of a chunk.
+    /// Checks and writes all pairs of a chunk. `check` returns the row that a pair has in packed form.
     fn each_pair(
         &mut self,
         mut rest: Bytes,
         progress: &mut TransferProgress,
-        mut check: impl FnMut(&mut TransferProgress, &Bytes, &Bytes) -> Result<(), String>,
+        mut check: impl FnMut(
+            &mut TransferProgress,
+            &Bytes,
+            &Bytes,
+        ) -> Result<Option<PackedRow>, String>,
     ) -> Result<(), TransferError> {
         while let Some((key, value)) = next_pair(&mut rest).map_err(|reason| self.bad(reason))? {
             if key <= progress.last {
                 return Err(self.bad("its pairs are not in order"));
             }
-            check(progress, &key, &value).map_err(|reason| self.bad(reason))?;
-            self.draft.put((key.to_vec(), value.to_vec()))?;
+            match check(progress, &key, &value).map_err(|reason| self.bad(reason))? {
+                Some(row) => self.draft.put_packed(&key, row)?,
+                None => self.draft.put((key.to_vec(), value.to_vec()))?,
+            }
             progress.last = key;
         }
         // Copied, because it is a slice of the whole chunk.
@@ -348,8 +395,10 @@ impl StateReceiver {
         self.draft.sync()?;
         let mut loader = Loader::new(self.memory_max);
         let cache_bytes = self.draft.state_dir.cache_bytes;
+        let are_few = recover::are_few(self.draft.long_bytes, cache_bytes);
+        let prepare = if are_few { RowRun::new } else { RowRun::without_long_values };
         let (_, backend, tables) =
-            recover::load(&self.draft.dir, cache_bytes, RowRun::new, |advance, run| {
+            recover::load(&self.draft.dir, cache_bytes, prepare, |advance, run| {
                 read(advance.bytes);
                 loader.add(run)
             })?;

@@ -1,16 +1,24 @@
 //! The sending side: reads a consistent view of the state in chunks. The rows stay on disk until
 //! the transfer is dropped.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::wire::{Chunk, ChunkContent, Head, Packer, Totals};
-use crate::backend::engine::Pair;
-use crate::backend::keys::{self, TRANSFER_VERSION};
+use super::wire::{
+    Chunk, ChunkContent, DICTIONARIES_MAX, Head, PLAIN_VERSION, Packer, TRANSFER_VERSION, Totals,
+    encode_packed,
+};
+use crate::backend::engine::{PackedRow, Pair};
+use crate::backend::keys;
+use crate::base::packed::DictionaryId;
 use crate::base::types::{Fatal, LogId, RevisionKey};
 use crate::mvcc::reader::Reader;
 use crate::mvcc::view::{StateView, ViewRows, next_revision_key};
+
+/// A chunk ends after rows of this size, however well they pack, so that the receiver waits only
+/// briefly. Unit: bytes.
+const READ_BYTES_MAX: usize = 16 << 20;
 
 /// A consistent view of the whole state for another member. Until it is dropped, compactions cannot
 /// remove its rows.
@@ -23,6 +31,9 @@ pub struct StateSender {
     /// Revision key at which the next read starts; `None` = all rows were read.
     next_row: Option<RevisionKey>,
     is_in_tables: bool,
+    /// The numbers of the dictionaries so far, and the ones that must be sent before the next pairs.
+    dictionaries: HashMap<DictionaryId, u32>,
+    new_dictionaries: VecDeque<Bytes>,
     totals: Totals,
     /// Random id, so that the receiver cannot mix the chunks of two transfers.
     transfer_id: u64,
@@ -37,11 +48,19 @@ impl Reader {
     /// # Errors
     /// The store was shut down.
     pub fn transfer(&self) -> Result<StateSender, Fatal> {
+        self.transfer_to(TRANSFER_VERSION)
+    }
+
+    /// As [`Reader::transfer`], for a member with this [`TRANSFER_VERSION`]; 0 if that is not known.
+    ///
+    /// # Errors
+    /// As `transfer`.
+    pub fn transfer_to(&self, version: u32) -> Result<StateSender, Fatal> {
         let mut id = [0; 8];
         getrandom::fill(&mut id).map_err(|error| Fatal(format!("no random name: {error}")))?;
         let view = StateView::of(&self.state)?;
         let head = Head {
-            schema: TRANSFER_VERSION,
+            schema: version.clamp(PLAIN_VERSION, TRANSFER_VERSION),
             applied: view.tables.applied,
             chain: view.tables.chain.unwrap_or_default(),
             revision: view.revision,
@@ -53,6 +72,8 @@ impl Reader {
             rows: view.rows,
             next_row: Some(RevisionKey::default()),
             is_in_tables: true,
+            dictionaries: HashMap::new(),
+            new_dictionaries: VecDeque::new(),
             totals: Totals::new(&head),
             transfer_id: u64::from_be_bytes(id),
             number: 0,
@@ -92,6 +113,9 @@ impl StateSender {
         } else if let Some(pairs) = self.pack()? {
             self.totals.add(&pairs);
             ChunkContent::Pairs(pairs)
+        } else if let Some(dictionary) = self.new_dictionaries.pop_front() {
+            self.totals.add(&dictionary);
+            ChunkContent::Dictionary(dictionary)
         } else {
             self.is_closed = true;
             ChunkContent::Trailer(self.totals.trailer())
@@ -102,9 +126,10 @@ impl StateSender {
     }
 
     /// Packs as many pairs as fit into one chunk. Tables and rows are never in the same chunk.
+    /// `None` at the end, and while dictionaries must be sent first.
     fn pack(&mut self) -> Result<Option<Bytes>, Fatal> {
-        let mut packer = Packer::new();
-        loop {
+        let (mut packer, mut read) = (Packer::new(), 0);
+        while self.new_dictionaries.is_empty() {
             while let Some(pair) = self.waiting.front() {
                 if !packer.add(pair) {
                     return Ok(packer.take());
@@ -123,10 +148,29 @@ impl StateSender {
                     return Ok(Some(tables));
                 }
             }
-            let Some(next_row) = self.next_row else { return Ok(packer.take()) };
-            let rows = self.rows.next(next_row)?;
+            let Some(next_row) = self.next_row.filter(|_| read < READ_BYTES_MAX) else { break };
+            let wants_packed = self.head.schema > PLAIN_VERSION;
+            let (rows, mut packed) = self.rows.next_with(next_row, wants_packed)?;
             self.next_row = rows.last().map(|last| next_revision_key(last.key));
-            self.waiting.extend(rows.iter().map(keys::encode_row));
+            for row in &rows {
+                read += row.kv.len();
+                let pair = match packed.remove(&row.key).and_then(|it| self.encode_packed(&it)) {
+                    Some(value) => (keys::row_key(row.key, row.tombstone), value),
+                    None => keys::encode_row(row),
+                };
+                self.waiting.push_back(pair);
+            }
         }
+        Ok(packer.take())
+    }
+
+    /// `None` if the row needs one dictionary too many.
+    fn encode_packed(&mut self, row: &PackedRow) -> Option<Vec<u8>> {
+        let (dictionary, count) = (&row.value.dictionary, self.dictionaries.len());
+        if count < DICTIONARIES_MAX && !self.dictionaries.contains_key(&dictionary.id) {
+            self.dictionaries.insert(dictionary.id, count as u32);
+            self.new_dictionaries.push_back(Bytes::copy_from_slice(&dictionary.bytes));
+        }
+        Some(encode_packed(row, *self.dictionaries.get(&dictionary.id)?))
     }
 }

@@ -2,12 +2,23 @@
 //! transfer and its number, and a checksum over all of it. Decoding never panics on invalid bytes.
 //! docs/STORAGE_FORMAT.md specifies the layout.
 
+use std::sync::Arc;
+
 use bytes::{Buf, Bytes};
 
 use crate::backend::chain::ContentHasher;
-use crate::backend::engine::Pair;
+use crate::backend::engine::{PackedRow, Pair};
 use crate::backend::keys::{decode_chain, decode_log_id, encode_chain, encode_log_id};
+use crate::backend::pointer::Pointer;
+use crate::base::packed::{DICTIONARY_MAX, Dictionary, PackedValue};
 use crate::base::types::{HashChain, LogId};
+
+/// The newest version of the pairs in a transfer that this store sends and receives.
+pub const TRANSFER_VERSION: u32 = 4;
+/// The last version without packed values, which every member receives.
+pub(super) const PLAIN_VERSION: u32 = 3;
+/// Most dictionaries in a transfer. The receiver keeps them in memory.
+pub(super) const DICTIONARIES_MAX: usize = 256;
 
 /// First bytes of each chunk.
 const MAGIC: &[u8] = b"KLST";
@@ -25,6 +36,7 @@ const CHUNK_MAX: usize = 1 << 20;
 const HEAD: u8 = 1;
 const PAIRS: u8 = 2;
 const TRAILER: u8 = 3;
+const DICTIONARY: u8 = 4;
 
 /// A decoded chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -44,6 +56,8 @@ pub(super) enum ChunkContent {
     /// Pairs of the database, to be decoded with `next_pair`: first all tables, then all rows, both
     /// in key order.
     Pairs(Bytes),
+    /// A dictionary for later rows. The first one has the number 0.
+    Dictionary(Bytes),
     /// The last chunk.
     Trailer(Trailer),
 }
@@ -86,7 +100,7 @@ impl Totals {
         Self { tables: 0, rows: 0, digest }
     }
 
-    /// Adds the body of a chunk of pairs to the digest.
+    /// Adds pairs or a dictionary to the digest.
     pub(super) fn add(&mut self, pairs: &[u8]) {
         self.digest.add_bytes(pairs);
     }
@@ -142,12 +156,35 @@ pub(super) fn next_pair(rest: &mut Bytes) -> Result<Option<(Bytes, Bytes)>, &'st
     Ok(Some((rest.split_to(key_len), rest.split_to(value_len))))
 }
 
+/// What the pair of a packed row has in place of the row.
+pub(super) fn encode_packed(row: &PackedRow, dictionary: u32) -> Vec<u8> {
+    let len = u32::try_from(row.value.bytes.len()).expect("it is shorter than the value");
+    [&row.pointer, &*row.value.bytes, &len.to_be_bytes(), &dictionary.to_be_bytes()].concat()
+}
+
+/// Checks everything but the packed bytes.
+pub(super) fn decode_packed(
+    (key, value): (&[u8], &[u8]),
+    dictionaries: &[Arc<Dictionary>],
+) -> Option<PackedRow> {
+    let (rest, dictionary) = value.split_last_chunk()?;
+    let dictionary = dictionaries.get(u32::from_be_bytes(*dictionary) as usize)?.clone();
+    let (rest, stored_len) = rest.split_last_chunk()?;
+    let stored_len = u32::from_be_bytes(*stored_len);
+    let (pointer, bytes) = rest.split_at(rest.len().checked_sub(stored_len as usize)?);
+    let location = Pointer::decode(key, pointer).filter(Pointer::has_packed_value)?.location;
+    let value = PackedValue { bytes: bytes.into(), len: location.len, dictionary };
+    (location.stored_len == stored_len)
+        .then(|| PackedRow { pointer: Bytes::copy_from_slice(pointer), value })
+}
+
 impl Chunk {
     /// Encodes the chunk with its checksum.
     pub(super) fn encode(&self) -> Bytes {
         let (kind, body) = match &self.content {
             ChunkContent::Head(head) => (HEAD, Bytes::from(encode_head(head))),
             ChunkContent::Pairs(pairs) => (PAIRS, pairs.clone()),
+            ChunkContent::Dictionary(bytes) => (DICTIONARY, bytes.clone()),
             ChunkContent::Trailer(trailer) => (TRAILER, Bytes::from(encode_trailer(trailer))),
         };
         let mut chunk = Vec::with_capacity(HEADER_LEN + body.len() + CRC_LEN);
@@ -185,6 +222,7 @@ impl Chunk {
         let content = match kind {
             HEAD => decode_head(body).map(ChunkContent::Head),
             PAIRS => Some(ChunkContent::Pairs(body)),
+            DICTIONARY if body.len() <= DICTIONARY_MAX => Some(ChunkContent::Dictionary(body)),
             TRAILER => decode_trailer(body).map(ChunkContent::Trailer),
             _ => None,
         };
@@ -236,7 +274,12 @@ pub(crate) fn fuzz(data: &[u8]) {
         let Ok(decoded) = Chunk::decode(chunk.clone()) else { continue };
         assert_eq!(decoded.encode(), chunk);
         if let ChunkContent::Pairs(mut rest) = decoded.content {
-            while let Ok(Some(_)) = next_pair(&mut rest) {}
+            let dictionaries = [Dictionary::new(Vec::new())];
+            while let Ok(Some((key, value))) = next_pair(&mut rest) {
+                if let Some(row) = decode_packed((&key, &value), &dictionaries) {
+                    assert_eq!(encode_packed(&row, 0), value);
+                }
+            }
         }
     }
 }
@@ -312,7 +355,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_bytes_are_decoded_or_refused(mut data: Vec<u8>, kind in 0_u8..5) {
+        fn any_bytes_are_decoded_or_refused(mut data: Vec<u8>, kind in 0_u8..6) {
             fuzz(&data);
             data.splice(..0, [&b"KLST\x01"[..], &[kind, 0, 0]].concat());
             fuzz(&data);

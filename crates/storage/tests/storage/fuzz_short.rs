@@ -263,7 +263,7 @@ fn reseal(chunk: &mut [u8]) {
 fn a_mutated_transfer_is_refused_or_is_the_one_that_was_sent() {
     let mut sender = support::Fixture::new();
     for number in 0..60 {
-        sender.ok(support::put_op(&format!("key{}", number % 20), &"value ".repeat(number)));
+        sender.ok(support::put_op(&format!("key{}", number % 20), &"value ".repeat(3 * number)));
         sender.ok(support::grant_op(1000 + number as i64));
     }
     sender.ok(support::compact_op(30));

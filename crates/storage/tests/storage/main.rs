@@ -23,6 +23,7 @@ mod state_memory;
 mod state_model;
 mod state_quirks;
 mod state_reopening;
+mod state_samples;
 mod state_transfer;
 mod state_usage;
 mod state_values;

@@ -14,8 +14,10 @@ fn key(number: usize) -> String {
     format!("{number:04}")
 }
 
+/// Values that pack would all fit.
 fn value(number: usize) -> String {
-    format!("{number:04}").repeat(256)
+    let mut random = fastrand::Rng::with_seed(number as u64);
+    (0..1024).map(|_| random.char('\0'..='\x7f')).collect()
 }
 
 #[test]

@@ -273,7 +273,9 @@ fn an_empty_state_and_one_without_its_newest_row_arrive() {
 fn a_huge_row_gets_its_own_chunk() {
     let mut sender = busy();
     sender.ok(put_op("small", "1"));
-    sender.ok(put_op("huge", &"x".repeat(3 << 20)));
+    let mut random = fastrand::Rng::with_seed(1);
+    let huge: String = std::iter::repeat_with(|| random.alphanumeric()).take(3 << 20).collect();
+    sender.ok(put_op("huge", &huge));
     sender.ok(put_op("small", "2"));
     let chunks = chunks(&sender.reader);
     assert_eq!(chunks.iter().filter(|chunk| chunk.len() > 1 << 20).count(), 1);

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,12 +12,15 @@ use bytes::Bytes;
 use fastrand::Rng;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::range_request::SortOrder;
-use kelson_api::etcdserverpb::{PutRequest, RangeRequest};
+use kelson_api::etcdserverpb::request_op::Request;
+use kelson_api::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use kelson_storage::log::DurableIndex;
 use kelson_storage::{LogId, Options, Upkeep};
 use kelson_testkit::eventually;
 
-use crate::support::{Fixture, bytes, compact_op, delete_op, get};
+use crate::support::{Fixture, bytes, compact_op, delete, delete_op, get};
 
 /// With it, files are full at 64 KiB, and a start skips more than 1 MiB of values.
 const SMALL_CACHE: u64 = 256 << 10;
@@ -63,7 +66,7 @@ fn compact(fixture: &mut Fixture) {
     fixture.wait_for_compaction();
 }
 
-fn value_files(data_dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn value_files(data_dir: &Path) -> Vec<PathBuf> {
     let current = fs::read_to_string(data_dir.join("member/state/CURRENT")).unwrap();
     let dir = data_dir.join("member/state").join(current.lines().nth(1).unwrap()).join("values");
     let mut files: Vec<_> = fs::read_dir(dir).unwrap().map(|it| it.unwrap().path()).collect();
@@ -182,6 +185,147 @@ fn a_transfer_keeps_its_own_rows_and_no_later_ones() {
     assert_eq!(fixture.range(get("k", "l")).count, 49);
 }
 
+/// A store whose feed soon drops its values.
+fn forgetful() -> Fixture {
+    Fixture::with(|options| {
+        stepwise(options);
+        options.recent_bytes = 64 << 10;
+    })
+}
+
+/// 4 MiB of values that pack, and a tenth as many random and short ones.
+fn mixed_values() -> impl Iterator<Item = Bytes> {
+    let mut random = Rng::with_seed(1);
+    (0..1200).map(move |number| match number % 12 {
+        0 => noise(&mut random, 4096),
+        1 => text(&mut random, 100),
+        _ => text(&mut random, 4096),
+    })
+}
+
+fn mixed() -> Fixture {
+    let mut fixture = forgetful();
+    mixed_values().enumerate().for_each(|(at, value)| _ = set(&mut fixture, &key(at), value));
+    fixture
+}
+
+fn chunks(fixture: &Fixture, version: u32) -> Vec<Bytes> {
+    let mut sender = fixture.reader.transfer_to(version).unwrap();
+    std::iter::from_fn(|| sender.next_chunk().unwrap()).collect()
+}
+
+#[test]
+fn values_are_packed_in_memory_and_no_read_of_them_needs_the_disk() {
+    let mut fixture = mixed();
+    let all = fixture.range(get("k", "l")).kvs;
+    assert!(all.iter().map(|kv| kv.value.clone()).eq(mixed_values()));
+    for _ in 0..2 {
+        let (memory, unpacked) = (fixture.reader.keys_memory(), fixture.reader.sizes().in_use);
+        assert!(memory < unpacked / 2, "{memory} of {unpacked} bytes");
+        assert!(fixture.range(get("k", "l")).kvs == all);
+        assert!(fixture.reader.is_quick(&get(&key(500), "")));
+        let before = RangeRequest { revision: fixture.reader.revision() - 1, ..get(&key(500), "") };
+        assert!(fixture.reader.is_quick(&before));
+        assert!(!fixture.reader.is_quick(&get(&key(400), &key(600))), "that unpacks too much");
+        assert_eq!(fixture.disk_reads(), 0);
+        fixture.reopen();
+        // In a simulation, an entry does the work of the background.
+        set(&mut fixture, "other", Bytes::new());
+    }
+}
+
+#[test]
+fn a_command_unpacks_few_of_the_values_that_it_replaces_and_watchers_get_all() {
+    let mut fixture = mixed();
+    let all = fixture.range(get("k", "l")).kvs;
+    let revision =
+        fixture.ok(Op::DeleteRange(DeleteRangeRequest { prev_kv: false, ..delete("k", "l") }));
+    let before = RangeRequest { revision: revision - 1, ..get(&key(500), "") };
+    assert!(!fixture.reader.is_quick(&before), "the feed lacks that value");
+    let changes = fixture.reader.changes(revision, usize::MAX, usize::MAX).unwrap();
+    let before = changes.batches[0].events.iter().map(|event| match &event.prev_kv {
+        Some(kv) => kv.clone(),
+        None => fixture.reader.kv_before(&event.kv.key, revision).unwrap(),
+    });
+    assert!(before.eq(all));
+    assert!((400..1000).contains(&fixture.disk_reads()), "{}", fixture.disk_reads());
+}
+
+/// Otherwise one transaction that reads much would take that memory on all members at once.
+#[test]
+fn a_command_that_nobody_waits_for_reads_no_values() {
+    let only_keys = |options: &mut Options| {
+        stepwise(options);
+        (options.keys_bytes, options.recent_bytes, options.checkpoint_bytes) = (1, 1, 1);
+    };
+    let put = PutRequest { key: bytes(key(0)), prev_kv: true, ..PutRequest::default() };
+    let success = [
+        Request::RequestRange(get("k", "l")),
+        Request::RequestPut(put),
+        Request::RequestDeleteRange(delete(&key(1), "l")),
+    ];
+    let success = success.map(|request| RequestOp { request: Some(request) }).into();
+    let op = Some(Op::Txn(TxnRequest { success, ..TxnRequest::default() }));
+    let commands = [kelson_api::command::Command { op, ..Default::default() }];
+    let [(reads, hash), (no_reads, same_hash)] = [true, false].map(|is_awaited| {
+        let mut fixture = Fixture::with(only_keys);
+        fill(&mut fixture, &mut Rng::with_seed(1), 0..20);
+        let id = LogId { term: 1, index: fixture.index + 1 };
+        fixture.store.as_mut().unwrap().apply_for(id, &commands, |_| is_awaited).unwrap();
+        (fixture.disk_reads(), fixture.reader.hash_kv(0).unwrap())
+    });
+    assert_eq!((reads, no_reads, hash), (40, 0, same_hash));
+}
+
+#[test]
+fn a_member_gets_values_packed_unless_it_is_too_old_for_that() {
+    let fixture = mixed();
+    let (hash, unpacked) = (fixture.reader.hash_kv(0).unwrap(), fixture.reader.sizes().in_use);
+    for (version, is_packed) in [(0, false), (3, false), (4, true), (5, true)] {
+        let (chunks, mut other) = (chunks(&fixture, version), forgetful());
+        let sent = chunks.iter().map(Bytes::len).sum::<usize>() as i64;
+        assert_eq!(sent < unpacked / 2, is_packed, "version {version}: {sent} of {unpacked}");
+        assert_eq!(chunks[0][24..28], [0, 0, 0, if is_packed { 4 } else { 3 }]);
+        let mut receiver = Upkeep::of(&other.reader).receive().unwrap();
+        chunks.into_iter().for_each(|chunk| receiver.take(chunk).unwrap());
+        other.store.as_mut().unwrap().install(receiver.finish().unwrap()).unwrap();
+        other.index = fixture.index;
+        assert_eq!(other.reader.hash_kv(0).unwrap(), hash, "version {version}");
+        assert!(other.reader.keys_memory() < unpacked / 2, "version {version}");
+        // The files take further values, and lose the received ones.
+        fill(&mut other, &mut Rng::with_seed(2), (0..1200).filter(|number| number % 5 > 0));
+        compact(&mut other);
+        other.reopen();
+        let kept = |fixture: &Fixture| fixture.range(get("k", "l")).kvs.into_iter().step_by(5);
+        assert!(kept(&other).eq(kept(&fixture)), "version {version}");
+    }
+}
+
+#[test]
+fn files_share_a_dictionary_until_the_values_change() {
+    let (mut fixture, random) = (
+        Fixture::with(|options| (options.sled_cache_bytes, options.synchronous) = (1 << 20, true)),
+        &mut Rng::with_seed(1),
+    );
+    let mut dictionaries = |common: u64| {
+        let common = noise(&mut Rng::with_seed(common), 3072);
+        for number in 0..4000 {
+            set(
+                &mut fixture,
+                &key(number),
+                [&common[..], &common[..512], &noise(random, 512)].concat().into(),
+            );
+        }
+        fixture.reopen();
+        let files = value_files(fixture.data_dir());
+        let sums = files.iter().map(|path| fs::read(path).unwrap()[8..16].to_vec());
+        (sums.collect::<BTreeSet<_>>().len(), files.len())
+    };
+    let (first, second) = (dictionaries(1), dictionaries(2));
+    assert!(first.0 <= 3 && first.1 >= 6, "{first:?}");
+    assert!((first.0 + 1..=first.0 + 2).contains(&second.0), "{first:?}, then {second:?}");
+}
+
 #[test]
 fn values_that_a_start_has_skipped_come_into_memory_as_far_as_they_fit() {
     for (limit, fits) in [(i64::MAX, true), (1 << 20, false)] {
@@ -271,32 +415,4 @@ fn keys_that_outgrow_the_memory_are_reported_and_values_are_not() {
     set(&mut fixture, "after", Bytes::new());
     compact(&mut fixture);
     assert!(fixture.reader.keys_fill() < 80);
-}
-
-/// tests/samples/README.md tells how the samples were made.
-#[test]
-fn states_of_each_layout_open_with_the_hash_that_their_writer_had() {
-    for layout in [3, 4] {
-        let dir = tempfile::tempdir().unwrap();
-        let sample = format!(
-            "{}/../../tests/samples/state-layout-{layout}.tar.gz",
-            env!("CARGO_MANIFEST_DIR")
-        );
-        assert!(
-            Command::new("tar")
-                .arg("-xf")
-                .arg(sample)
-                .current_dir(&dir)
-                .status()
-                .unwrap()
-                .success()
-        );
-        let applied = kelson_storage::offline::examine(dir.path()).unwrap().unwrap().applied;
-        let mut fixture = Fixture::at(dir.path(), applied.index);
-        for _ in 0..2 {
-            assert_eq!(fixture.reader.hash_kv(14).unwrap().hash, 4_282_204_922, "layout {layout}");
-            assert_eq!(value_files(dir.path()).len(), 1, "layout {layout}");
-            fixture.reopen();
-        }
-    }
 }

@@ -15,6 +15,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use rustix::io::Errno;
 
+use crate::base::packed::PackedValue;
+
 /// An error of the database. It is final: the caller reports it and ends the process, or, while
 /// opening, may set the directory aside.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -63,6 +65,15 @@ pub(crate) enum Values {
     Skip,
 }
 
+/// A long row as the tree and a file have it.
+pub(crate) struct PackedRow {
+    pub(crate) pointer: Bytes,
+    pub(crate) value: PackedValue,
+}
+
+/// Packed rows with their keys.
+pub(crate) type PackedRows = Vec<(Bytes, PackedRow)>;
+
 /// What one step of [`Backend::collect`] has written again.
 pub(crate) struct Moved {
     pub(crate) rows: usize,
@@ -93,6 +104,22 @@ pub(crate) trait Backend: Send {
         limit_bytes: usize,
         values: Values,
     ) -> Result<Pairs, EngineError>;
+
+    /// As `scan`. Rows with packed values are read in any case, and come in their packed form, too.
+    fn scan_packed(
+        &mut self,
+        range: Range<Vec<u8>>,
+        limit: usize,
+        limit_bytes: usize,
+        values: Values,
+    ) -> Result<(Pairs, PackedRows), EngineError> {
+        Ok((self.scan(range, limit, limit_bytes, values)?, Vec::new()))
+    }
+
+    /// As `write`, for what `scan_packed` of another database has returned. Checks no value.
+    fn write_packed(&mut self, _rows: PackedRows) -> Result<(), EngineError> {
+        Err(EngineError { doing: "write", cause: "this database has no value files".to_owned() })
+    }
 
     /// Calls `each` on every pair in key order until it returns false.
     fn scan_all(

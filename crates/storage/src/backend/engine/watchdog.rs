@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Backend, EngineError, Moved, Pair, Pairs, Stored, Values};
+use super::{Backend, EngineError, Moved, PackedRows, Pair, Pairs, Stored, Values};
 use crate::base::timeout::StepTimer;
 
 /// Longest duration of a call. The largest call writes and syncs 32 MiB; a disk that needs longer
@@ -139,6 +139,20 @@ impl Backend for Watched {
         values: Values,
     ) -> Result<Pairs, EngineError> {
         self.record_call("scan", |inner| inner.scan(range, limit, limit_bytes, values))
+    }
+
+    fn scan_packed(
+        &mut self,
+        range: Range<Vec<u8>>,
+        limit: usize,
+        limit_bytes: usize,
+        values: Values,
+    ) -> Result<(Pairs, PackedRows), EngineError> {
+        self.record_call("scan", |inner| inner.scan_packed(range, limit, limit_bytes, values))
+    }
+
+    fn write_packed(&mut self, rows: PackedRows) -> Result<(), EngineError> {
+        self.record_call("write", |inner| inner.write_packed(rows))
     }
 
     fn scan_all(

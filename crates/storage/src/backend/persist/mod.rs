@@ -30,10 +30,12 @@ use crate::backend::engine::watchdog::{CALL_MAX, Watchdog};
 use crate::backend::engine::{Backend, Values};
 use crate::backend::generation::{self, StateDir};
 use crate::backend::keys::{Tables, Tally};
+use crate::backend::pointer::INLINE_MAX;
 use crate::base::types::{Delta, Fatal, HashChain, LogId, RevisionKey, Row};
 use crate::wal::DurableIndex;
 use queue::{CompactionSlice, GATHER_BYTES, Queue, TablesRequest, cost, row_cost};
 use reads::ReadQueue;
+pub(crate) use reads::{Scan, Scanned};
 
 /// Limit for deltas that wait to be written. At the limit `push` blocks, which slows down the apply
 /// loop. Unit: bytes. If memory is short, the limit is twice `written_bytes`.
@@ -99,6 +101,7 @@ struct PersisterShared {
     reads: ReadQueue,
     /// Newest revision among the pushed rows.
     newest_revision: AtomicI64,
+    newest_long_revision: AtomicI64,
     progress: Arc<PersistProgress>,
     checkpoints: Mutex<CheckpointStats>,
     /// Directory of the current generation. It changes when the database is rewritten.
@@ -154,6 +157,7 @@ impl Persister {
             queued_rows: RwLock::default(),
             reads,
             newest_revision: AtomicI64::new(start.revision),
+            newest_long_revision: AtomicI64::new(0),
             progress: start.progress.clone(),
             checkpoints: Mutex::default(),
             generation_dir: Mutex::new(start.generation_dir.clone()),
@@ -199,6 +203,9 @@ impl Persister {
         }
         if let Some(row) = delta.rows.last() {
             self.shared.newest_revision.store(row.key.main, Ordering::Release);
+        }
+        if let Some(row) = delta.rows.iter().rfind(|row| row.kv.len() > INLINE_MAX) {
+            self.shared.newest_long_revision.store(row.key.main, Ordering::Release);
         }
         let is_first = queue.deltas.is_empty();
         if is_first {
@@ -287,17 +294,13 @@ impl Persister {
         limit_rows: usize,
         limit_bytes: usize,
     ) -> Result<Vec<Row>, Fatal> {
-        self.scan_with(Values::Read, from, limit_rows, limit_bytes)
+        let (rows, bytes, values) = (limit_rows, limit_bytes, Values::Read);
+        Ok(self.scan_with(Scan { from, rows, bytes, values, wants_packed: false })?.0)
     }
 
     /// As [`Self::scan`]. With `Skip`, any row may lack its value.
-    pub(crate) fn scan_with(
-        &self,
-        values: Values,
-        from: RevisionKey,
-        limit_rows: usize,
-        limit_bytes: usize,
-    ) -> Result<Vec<Row>, Fatal> {
+    pub(crate) fn scan_with(&self, scan: Scan) -> Result<Scanned, Fatal> {
+        let Scan { from, rows: limit_rows, bytes: limit_bytes, .. } = scan;
         // The queue is read first. A row leaves it only after it is in the database, so no row is
         // missed.
         let mut queued = Vec::new();
@@ -313,8 +316,13 @@ impl Persister {
                 }
             }
         }
-        let stored = self.shared.reads.scan(from, limit_rows, limit_bytes, values)?;
-        Ok(merge(stored, queued, limit_rows.max(1), limit_bytes))
+        let (stored, packed) = self.shared.reads.scan(scan)?;
+        Ok((merge(stored, queued, limit_rows.max(1), limit_bytes), packed))
+    }
+
+    /// Newest revision that was pushed with a row for the value files; 0 if there was none.
+    pub(crate) fn newest_long_revision(&self) -> i64 {
+        self.shared.newest_long_revision.load(Ordering::Acquire)
     }
 
     /// Newest revision whose rows this persister can read.

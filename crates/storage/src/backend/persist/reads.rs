@@ -1,29 +1,38 @@
 //! Reads of old rows. Callers send requests through a bounded channel, and one thread answers them
 //! with its own read-only database handle.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use bytes::Bytes;
 
 use super::{die, stopped};
-use crate::backend::engine::{Backend, EngineError, Values};
+use crate::backend::engine::{Backend, EngineError, PackedRow, Values};
 use crate::backend::keys;
 use crate::base::types::{Fatal, RevisionKey, Row};
 
 /// Limit for waiting requests. At the limit, callers block.
 const WAITING: usize = 128;
 
+/// Which rows a scan reads, and in which forms.
+#[derive(Clone, Copy)]
+pub(crate) struct Scan {
+    pub(crate) from: RevisionKey,
+    /// Limits. The first row may exceed them.
+    pub(crate) rows: usize,
+    pub(crate) bytes: usize,
+    pub(crate) values: Values,
+    pub(crate) wants_packed: bool,
+}
+
+/// Rows in revision order, and the packed form of some of them.
+pub(crate) type Scanned = (Vec<Row>, BTreeMap<RevisionKey, PackedRow>);
+
 /// A request to the reader thread.
 pub(super) enum ReadRequest {
     Get(Vec<RevisionKey>, SyncSender<Vec<Option<Bytes>>>),
-    Scan {
-        from: RevisionKey,
-        rows: usize,
-        bytes: usize,
-        values: Values,
-        answer: SyncSender<Vec<Row>>,
-    },
+    Scan(Scan, SyncSender<Scanned>),
     /// Close the handle and wait for a new one. `None` ends the thread.
     Pause {
         closed: SyncSender<()>,
@@ -48,16 +57,9 @@ impl ReadQueue {
         wait.recv().map_err(|_| stopped())
     }
 
-    pub(super) fn scan(
-        &self,
-        from: RevisionKey,
-        rows: usize,
-        bytes: usize,
-        values: Values,
-    ) -> Result<Vec<Row>, Fatal> {
+    pub(super) fn scan(&self, scan: Scan) -> Result<Scanned, Fatal> {
         let (answer, wait) = sync_channel(1);
-        let request = ReadRequest::Scan { from, rows: rows.max(1), bytes, values, answer };
-        self.requests.send(request).map_err(|_| stopped())?;
+        self.requests.send(ReadRequest::Scan(scan, answer)).map_err(|_| stopped())?;
         wait.recv().map_err(|_| stopped())
     }
 
@@ -84,8 +86,8 @@ pub(super) fn serve(mut backend: Box<dyn Backend>, requests: &Receiver<ReadReque
                 let rows: Result<_, _> = rows.collect();
                 let _ = answer.send(rows.unwrap_or_else(|error| die(path, &error)));
             }
-            ReadRequest::Scan { from, rows, bytes, values, answer } => {
-                let rows = scan(backend.as_mut(), from, rows, bytes, values);
+            ReadRequest::Scan(wanted, answer) => {
+                let rows = scan(backend.as_mut(), wanted);
                 let _ = answer.send(rows.unwrap_or_else(|error| die(path, &error)));
             }
             ReadRequest::Pause { closed, next } => {
@@ -111,15 +113,18 @@ fn get(backend: &mut dyn Backend, key: RevisionKey) -> Result<Option<Bytes>, Eng
     Ok(None)
 }
 
-fn scan(
-    backend: &mut dyn Backend,
-    from: RevisionKey,
-    rows: usize,
-    bytes: usize,
-    values: Values,
-) -> Result<Vec<Row>, EngineError> {
-    let pairs = backend.scan(keys::rows_from(from), rows, bytes, values)?;
-    pairs.into_iter().map(|(key, value)| decode(&key, value)).collect()
+fn scan(backend: &mut dyn Backend, scan: Scan) -> Result<Scanned, EngineError> {
+    let Scan { from, rows, bytes, values, wants_packed } = scan;
+    let (range, rows) = (keys::rows_from(from), rows.max(1));
+    let (pairs, packed) = if wants_packed {
+        backend.scan_packed(range, rows, bytes, values)?
+    } else {
+        (backend.scan(range, rows, bytes, values)?, Vec::new())
+    };
+    let rows = pairs.into_iter().map(|(key, value)| decode(&key, value));
+    let packed =
+        packed.into_iter().map(|(key, row)| Ok((decode(&key, row.pointer.clone())?.key, row)));
+    Ok((rows.collect::<Result<_, _>>()?, packed.collect::<Result<_, EngineError>>()?))
 }
 
 fn decode(key: &[u8], value: Bytes) -> Result<Row, EngineError> {

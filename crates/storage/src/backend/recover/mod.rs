@@ -27,7 +27,7 @@ use crate::backend::state_error::{StateError, damaged};
 use crate::backend::values::Database;
 use crate::base::error::OpenError;
 use crate::base::types::{Fatal, HashChain, LogId};
-pub(crate) use reading::{Advance, Prepare, load};
+pub(crate) use reading::{Advance, Prepare, are_few, load};
 use reading::{OpenedGeneration, read_back};
 
 /// A state that was read from disk, with its open database.

@@ -81,6 +81,11 @@ struct Part<P> {
     made: Result<(Advance, P), String>,
 }
 
+/// Whether so many bytes of long values are simply loaded with their keys.
+pub(crate) fn are_few(value_bytes: u64, cache_bytes: u64) -> bool {
+    value_bytes < cache_bytes.saturating_mul(SKIPPED_CACHES)
+}
+
 /// Reads and checks a whole generation with all its values, because it is to replace another one.
 /// Only one thread prepares rows.
 pub(crate) fn load<P: Send + 'static>(
@@ -276,7 +281,7 @@ fn read_all(
     let schema = schema_of(tree.as_mut()).map_err(failed)?;
     check_schema(dir, schema)?;
     let mut backend = Box::new(Database::on(tree, dir, cache_bytes).map_err(failed)?);
-    let are_few = backend.value_bytes() < cache_bytes.saturating_mul(SKIPPED_CACHES);
+    let are_few = are_few(backend.value_bytes(), cache_bytes);
     let values = if are_few || backend.is_suspect() { Values::Read } else { values };
     let mut tables = Tables::default();
     let mut rows = Vec::with_capacity(CHUNK_PAIRS);

@@ -27,14 +27,14 @@ impl Collector {
         &mut self,
         files: &mut Files,
         tree: &mut dyn Backend,
-        values: &mut ValueReader,
+        values: &ValueReader,
     ) -> Result<Option<Vec<Pair>>, EngineError> {
         let is_wanted = |number: &u64| files.is_sparse(*number) && !self.left.contains(number);
         let begun = self.next.take().filter(|(number, _)| files.records.contains_key(number));
         let next = begun.or_else(|| Some((files.records.keys().copied().find(is_wanted)?, 0)));
         let Some((number, mut at)) = next else { return Ok(None) };
         if files.records.last_key_value().is_some_and(|(last, _)| *last == number) {
-            files.begin_file(&mut values.context)?;
+            files.begin_file()?;
         }
         let (dir, open) = (values.dir.clone(), files.open.clone());
         let (failed, open) = (failure("free a file", &dir, number), open.read());

@@ -5,17 +5,14 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
-
-use zstd::zstd_safe::{DCtx, DDict};
+use std::sync::{Arc, OnceLock};
 
 use crate::backend::pointer::Location;
+use crate::base::packed::{DICTIONARY_MAX, Dictionary, PackedValue};
 
 const MAGIC: &[u8; 8] = b"KELSONV1";
 /// The magic, and the length and the checksum of the dictionary.
 const HEAD_LEN: usize = 16;
-/// Longest dictionary. Unit: bytes.
-pub(super) const DICTIONARY_MAX: usize = 64 << 10;
 /// An entry begins with the length of its key, and the stored and the unpacked length of its value.
 const ENTRY_HEAD_LEN: usize = 9;
 /// A row's key has at most this length.
@@ -30,7 +27,7 @@ pub(super) struct ValueFile {
     /// Number of bytes on disk; `tail` follows them.
     written: u64,
     tail: Vec<u8>,
-    dictionary: OnceLock<DDict<'static>>,
+    dictionary: OnceLock<Arc<Dictionary>>,
 }
 
 /// An entry of a file, whether or not a row still points to it.
@@ -150,8 +147,10 @@ impl ValueFile {
         }
     }
 
-    /// The dictionary; empty if there is none.
-    pub(super) fn dictionary(&self) -> io::Result<Vec<u8>> {
+    pub(super) fn dictionary(&self) -> io::Result<&Arc<Dictionary>> {
+        if let Some(dictionary) = self.dictionary.get() {
+            return Ok(dictionary);
+        }
         let (mut head, mut dictionary) = (Vec::new(), Vec::new());
         self.read(0, HEAD_LEN, &mut head)?;
         let len = (number_at(&head, 8) as usize).min(DICTIONARY_MAX);
@@ -159,12 +158,12 @@ impl ValueFile {
         if !head.starts_with(MAGIC) || number_at(&head, 12) != crc32c::crc32c(&dictionary) {
             return Err(damaged("its head has a wrong checksum"));
         }
-        Ok(dictionary)
+        Ok(self.dictionary.get_or_init(|| Dictionary::new(dictionary)))
     }
 
     /// Position of the first entry.
     pub(super) fn first_entry(&self) -> io::Result<u64> {
-        Ok((HEAD_LEN + self.dictionary()?.len()) as u64)
+        Ok((HEAD_LEN + self.dictionary()?.bytes.len()) as u64)
     }
 
     /// The entry at a position; `None` at the end, or if these bytes are no entry. They have no
@@ -184,33 +183,24 @@ impl ValueFile {
         Ok(Some(Entry { key: key.to_vec(), location }).filter(|entry| entry.end() <= end))
     }
 
-    /// Appends the unpacked value to `out`.
+    /// Appends the unpacked value to `out`. Returns what the file has, if that is packed.
     pub(super) fn read_value(
         &self,
         location: Location,
-        context: &mut DCtx<'static>,
         out: &mut Vec<u8>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Option<PackedValue>> {
         let Location { offset, stored_len, len, .. } = location;
         if stored_len >= len {
-            return self.read(offset, len as usize, out);
+            return self.read(offset, len as usize, out).map(|()| None);
         }
-        let mut packed = Vec::new();
-        self.read(offset, stored_len as usize, &mut packed)?;
-        let dictionary = match self.dictionary.get() {
-            Some(dictionary) => dictionary,
-            None => {
-                let made = DDict::try_create(&self.dictionary()?);
-                let made = made.ok_or_else(|| damaged("its dictionary cannot be used"))?;
-                self.dictionary.get_or_init(|| made)
-            }
-        };
-        let start = out.len();
-        out.resize(start + len as usize, 0);
-        match context.decompress_using_ddict(&mut out[start..], &packed, dictionary) {
-            Ok(unpacked) if unpacked == len as usize => Ok(()),
-            _ => Err(damaged(&format!("the value at {offset} cannot be unpacked"))),
+        let mut bytes = Vec::new();
+        self.read(offset, stored_len as usize, &mut bytes)?;
+        let packed =
+            PackedValue { bytes: bytes.into(), len, dictionary: self.dictionary()?.clone() };
+        if !packed.unpack_into(out) {
+            return Err(damaged(&format!("the value at {offset} cannot be unpacked")));
         }
+        Ok(Some(packed))
     }
 }
 
@@ -229,12 +219,11 @@ pub(super) fn fuzz(data: &[u8]) {
     let mut file = ValueFile::new(Path::new(""), 1, dictionary);
     file.tail.extend_from_slice(entries);
     let mut at = file.first_entry().expect("the head is right");
-    let mut context = DCtx::create();
     while let Some(entry) = file.entry(at).expect("it is in memory") {
         assert!(entry.end() > at);
         at = entry.end();
         if entry.location.len < 1 << 20 {
-            let _ = file.read_value(entry.location, &mut context, &mut Vec::new());
+            let _ = file.read_value(entry.location, &mut Vec::new());
         }
     }
 }

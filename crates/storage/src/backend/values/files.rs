@@ -11,19 +11,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use zstd::zstd_safe::DCtx;
 
 use super::file::{ValueFile, damaged, entry_len, path_of};
-use super::pack::{Packer, learn};
+use super::pack::{Packer, next_dictionary};
 use crate::backend::dir::{make_dir, sync_dir};
-use crate::backend::engine::{Backend, EngineError, Pair, Values};
+use crate::backend::engine::{Backend, EngineError, PackedRow, Pair, Values};
 use crate::backend::keys::{self, FileRecord};
-use crate::backend::pointer::{Location, SplitRow};
+use crate::backend::pointer::{Location, Pointer, SplitRow};
+use crate::base::packed::Dictionary;
 
 /// A file is full at this part of all files, so that their number stays small ...
 const FULL_PART: u64 = 32;
 /// ... or at this length, so that freeing one does not take long. Unit: bytes.
 const FULL_MAX: u64 = 128 << 20;
+/// Number of dictionaries of earlier files that are tried for a new one.
+const TRIED_DICTIONARIES: usize = 8;
 
 /// The files by number. A reader holds the lock from before it finds a pointer until it has the
 /// value, so that the file is not removed in between.
@@ -65,19 +67,16 @@ impl Files {
     }
 
     /// Moves the values of these rows to a file, and leaves pointers in their place.
-    pub(super) fn store(
-        &mut self,
-        rows: &mut [&mut Pair],
-        context: &mut DCtx<'static>,
-    ) -> Result<(), EngineError> {
+    pub(super) fn store(&mut self, rows: &mut [&mut Pair]) -> Result<(), EngineError> {
         let number = match self.records.last_key_value() {
             Some((number, record)) if record.len < self.full_len() => *number,
-            _ => self.begin_file(context)?,
+            _ => self.begin_file()?,
         };
         let packer = match &mut self.packer {
             Some(packer) => packer,
             none => {
-                let made = self.open.read()[&number].dictionary().and_then(|it| Packer::new(&it));
+                let made =
+                    self.open.read()[&number].dictionary().and_then(|it| Packer::new(&it.bytes));
                 none.insert(made.map_err(failure("write", &self.dir, number))?)
             }
         };
@@ -99,6 +98,27 @@ impl Files {
         Ok(())
     }
 
+    /// Adds a value that another database has packed to a file with its dictionary. Returns the pointer.
+    pub(super) fn adopt(&mut self, key: &[u8], row: &PackedRow) -> Vec<u8> {
+        let PackedRow { pointer, value } = row;
+        let pointer = Pointer::decode(key, pointer).expect("the receiver has checked it");
+        let fits =
+            |file: &ValueFile| file.dictionary().is_ok_and(|it| it.id == value.dictionary.id);
+        let newest = self.open.read().iter().rfind(|(_, file)| fits(file)).map(|(n, _)| *n);
+        let number = match newest {
+            Some(number) if self.records[&number].len < self.full_len() => number,
+            _ => self.begin_with(&value.dictionary.bytes),
+        };
+        let record = self.records.get_mut(&number).expect("each file has its record");
+        let mut open = self.open.write();
+        let file = open.get_mut(&number).expect("each record has its file");
+        let location = file.append(key, &value.bytes, value.len as usize);
+        add(record, key, location);
+        record.len = file.len();
+        self.changed.insert(number);
+        pointer.moved_to(key, location)
+    }
+
     fn full_len(&self) -> u64 {
         // The first file has no dictionary, so it ends early.
         if self.records.len() == 1 && self.records.contains_key(&1) {
@@ -109,20 +129,34 @@ impl Files {
     }
 
     /// Begins the file that takes new values from now on. Returns its number.
-    pub(super) fn begin_file(&mut self, context: &mut DCtx<'static>) -> Result<u64, EngineError> {
-        let (number, dictionary) = match self.records.last_key_value() {
-            Some((&last, record)) => {
-                let learned = learn(&self.open.read()[&last], record.unpacked, context);
-                (last + 1, learned.map_err(failure("write", &self.dir, last))?)
-            }
-            None => (1, Vec::new()),
+    pub(super) fn begin_file(&mut self) -> Result<u64, EngineError> {
+        let Some((&last, record)) = self.records.last_key_value() else {
+            return Ok(self.begin_with(&[]));
         };
-        let file = ValueFile::new(&self.dir, number, &dictionary);
+        let open = self.open.read();
+        let mut known: Vec<&Dictionary> = Vec::new();
+        // A dictionary that cannot be read is no candidate. If a row needs it, reading that row fails.
+        for dictionary in open.values().rev().filter_map(|file| file.dictionary().ok()) {
+            if known.len() == TRIED_DICTIONARIES {
+                break;
+            } else if known.iter().all(|other| other.id != dictionary.id) {
+                known.push(dictionary);
+            }
+        }
+        let chosen = next_dictionary(&open[&last], record.unpacked, &known);
+        drop(open);
+        let chosen = chosen.map_err(failure("write", &self.dir, last))?;
+        Ok(self.begin_with(&chosen))
+    }
+
+    fn begin_with(&mut self, dictionary: &[u8]) -> u64 {
+        let number = self.records.last_key_value().map_or(1, |(last, _)| last + 1);
+        let file = ValueFile::new(&self.dir, number, dictionary);
         self.records.insert(number, FileRecord { len: file.len(), ..FileRecord::default() });
         self.open.write().insert(number, file);
         self.changed.insert(number);
         self.packer = None;
-        Ok(number)
+        number
     }
 
     /// Subtracts a removed pointer from the record of its file.

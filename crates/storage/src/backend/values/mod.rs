@@ -17,7 +17,9 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::engine::sled::open_waiting_for_lock;
-use super::engine::{Backend, EngineError, Moved, Pair, Pairs, Stored, Values};
+use super::engine::{
+    Backend, EngineError, Moved, PackedRow, PackedRows, Pair, Pairs, Stored, Values,
+};
 use super::keys::{self, FileRecord};
 use super::pointer::{self, INLINE_MAX, Pointer};
 use collect::Collector;
@@ -84,6 +86,41 @@ impl Database {
     pub(crate) fn is_suspect(&self) -> bool {
         self.values.is_suspect()
     }
+
+    /// A scan. If there is `packed`, it gets the packed form of the rows that have one.
+    fn scan_rows(
+        &mut self,
+        range: Range<Vec<u8>>,
+        (limit, limit_bytes): (usize, usize),
+        values: Values,
+        mut packed: Option<&mut PackedRows>,
+    ) -> Result<Pairs, EngineError> {
+        let open = self.values.open.read();
+        let range = range.start..range.end.min(keys::files_range().start);
+        let mut pairs = self.tree.scan(range, limit, limit_bytes, values)?;
+        let (mut count, mut bytes) = (0, 0);
+        for (key, value) in &mut pairs {
+            let pointer = self.values.watch(pointer_in(key, value))?;
+            let packed =
+                packed.as_mut().filter(|_| pointer.as_ref().is_some_and(Pointer::has_packed_value));
+            let is_read =
+                |it: &Pointer<'_>| values == Values::Read || !it.has_fields() || packed.is_some();
+            if let Some(pointer) = pointer.filter(is_read) {
+                let (row, stored) = self.values.watch(self.values.read(&open, key, &pointer))?;
+                let pointer = std::mem::replace(value, row.into());
+                if let Some((packed, value)) = packed.zip(stored) {
+                    packed.push((key.clone(), PackedRow { pointer, value }));
+                }
+            }
+            count += 1;
+            bytes += key.len() + value.len();
+            if bytes >= limit_bytes {
+                break;
+            }
+        }
+        pairs.truncate(count);
+        Ok(pairs)
+    }
 }
 
 /// The files of the handle that writes.
@@ -96,7 +133,7 @@ impl Backend for Database {
         let is_long = |(key, value): &&mut Pair| keys::is_row(key) && pointer::is_long(value);
         let mut long: Vec<_> = puts.iter_mut().filter(is_long).collect();
         if !long.is_empty() {
-            let stored = writable(&mut self.files).store(&mut long, &mut self.values.context);
+            let stored = writable(&mut self.files).store(&mut long);
             self.values.watch(stored)?;
         }
         self.tree.write(puts)
@@ -129,24 +166,24 @@ impl Backend for Database {
         limit_bytes: usize,
         values: Values,
     ) -> Result<Pairs, EngineError> {
-        let open = self.values.open.clone();
-        let open = open.read();
-        let range = range.start..range.end.min(keys::files_range().start);
-        let mut pairs = self.tree.scan(range, limit, limit_bytes, values)?;
-        let (mut count, mut bytes) = (0, 0);
-        for (key, value) in &mut pairs {
-            let restored = self.values.restore(&open, (key, value), values);
-            if let Some(restored) = self.values.watch(restored)? {
-                *value = restored.into();
-            }
-            count += 1;
-            bytes += key.len() + value.len();
-            if bytes >= limit_bytes {
-                break;
-            }
-        }
-        pairs.truncate(count);
-        Ok(pairs)
+        self.scan_rows(range, (limit, limit_bytes), values, None)
+    }
+
+    fn scan_packed(
+        &mut self,
+        range: Range<Vec<u8>>,
+        limit: usize,
+        limit_bytes: usize,
+        values: Values,
+    ) -> Result<(Pairs, PackedRows), EngineError> {
+        let mut packed = Vec::new();
+        Ok((self.scan_rows(range, (limit, limit_bytes), values, Some(&mut packed))?, packed))
+    }
+
+    fn write_packed(&mut self, rows: PackedRows) -> Result<(), EngineError> {
+        let files = writable(&mut self.files);
+        let pairs = rows.iter().map(|(key, row)| (key.to_vec(), files.adopt(key, row)));
+        self.tree.write(pairs.collect())
     }
 
     /// Also checks that the records count exactly the pointers, because they decide when a file is
@@ -192,7 +229,7 @@ impl Backend for Database {
 
     fn collect(&mut self) -> Result<Option<Moved>, EngineError> {
         let files = writable(&mut self.files);
-        let taken = self.collector.take(files, self.tree.as_mut(), &mut self.values);
+        let taken = self.collector.take(files, self.tree.as_mut(), &self.values);
         let Some(rows) = self.values.watch(taken)? else { return Ok(None) };
         let moved = Moved { rows: rows.len(), bytes: rows.iter().map(|(_, row)| row.len()).sum() };
         self.write(rows)?;

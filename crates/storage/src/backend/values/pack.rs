@@ -4,9 +4,10 @@
 use std::borrow::Cow;
 use std::io;
 
-use zstd::zstd_safe::{self, CCtx, CDict, DCtx};
+use zstd::zstd_safe::{self, CCtx, CDict};
 
-use super::file::{DICTIONARY_MAX, ValueFile, damaged};
+use super::file::{ValueFile, damaged};
+use crate::base::packed::{DICTIONARY_MAX, Dictionary};
 
 /// zstd level: the fastest, because each member packs each value.
 const LEVEL: i32 = 1;
@@ -16,6 +17,8 @@ const GAIN_PART: usize = 16;
 const SAMPLE_BYTES: u64 = 1 << 20;
 /// Longer values gain little from a dictionary, and are no samples. Unit: bytes.
 const SAMPLE_MAX: u32 = 128 << 10;
+/// This part of the samples is not learned from, and shows which dictionary packs best.
+const TRIAL_PART: usize = 5;
 
 /// Packs the values for one file.
 pub(super) struct Packer {
@@ -49,13 +52,36 @@ impl Packer {
     }
 }
 
-/// Learns a dictionary from the values of a file, which has about `unpacked_bytes` of them. It is
-/// empty if too few of them pack.
-pub(super) fn learn(
+/// Chooses the dictionary for the file after this one, which has about `unpacked_bytes` of values. It is
+/// empty if too few of them pack. A new one must be clearly better than the `known` ones, because each
+/// stays in memory as long as any value needs it.
+pub(super) fn next_dictionary(
     file: &ValueFile,
     unpacked_bytes: u64,
-    context: &mut DCtx<'static>,
+    known: &[&Dictionary],
 ) -> io::Result<Vec<u8>> {
+    let (samples, sizes) = sample(file, unpacked_bytes)?;
+    let (learned_sizes, trial_sizes) = sizes.split_at(sizes.len() - sizes.len() / TRIAL_PART);
+    let (learned, trial) = samples.split_at(learned_sizes.iter().sum());
+    // Each file has a copy, which must stay small beside its values.
+    let len = DICTIONARY_MAX.min(samples.len() / 16);
+    let new = zstd::dict::from_continuous(learned, learned_sizes, len).unwrap_or_default();
+    let packed_len = |dictionary: &[u8]| {
+        let (mut packer, mut rest) = (Packer::new(dictionary).ok()?, trial);
+        trial_sizes
+            .iter()
+            .map(|size| Some(packer.pack(rest.split_off(..*size)?).len()))
+            .sum::<Option<usize>>()
+    };
+    let new_len = packed_len(&new).unwrap_or(trial.len());
+    let tried = known.iter().filter_map(|it| Some((packed_len(&it.bytes)?, &it.bytes)));
+    let best = tried.min_by_key(|(len, _)| *len).filter(|(len, _)| *len > 0);
+    let best = best.filter(|(len, _)| len - len / GAIN_PART <= new_len);
+    Ok(best.map_or(new, |(_, bytes)| bytes.clone()))
+}
+
+/// Values from all parts of a file, one after the other, and their lengths.
+fn sample(file: &ValueFile, unpacked_bytes: u64) -> io::Result<(Vec<u8>, Vec<usize>)> {
     let stride = (unpacked_bytes.max(file.len()) / SAMPLE_BYTES).max(1);
     let (mut samples, mut sizes) = (Vec::new(), Vec::new());
     let (mut at, mut passed) = (file.first_entry()?, 0);
@@ -69,14 +95,12 @@ pub(super) fn learn(
         if !packs || start as u64 * stride > passed {
             continue;
         }
-        match file.read_value(location, context, &mut samples) {
-            Ok(()) => sizes.push(location.len as usize),
+        match file.read_value(location, &mut samples) {
+            Ok(_) => sizes.push(location.len as usize),
             // Perhaps no row needs this entry any more. If one does, reading that row fails.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => samples.truncate(start),
             Err(error) => return Err(error),
         }
     }
-    // Each file has a copy, which must stay small beside its values.
-    let len = DICTIONARY_MAX.min(samples.len() / 16);
-    Ok(zstd::dict::from_continuous(&samples, &sizes, len).unwrap_or_default())
+    Ok((samples, sizes))
 }

@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use zstd::zstd_safe::DCtx;
-
 use super::file::{ValueFile, damaged};
 use super::files::{OpenFiles, failure};
 use crate::backend::engine::{EngineError, Values};
 use crate::backend::keys;
 use crate::backend::pointer::{self, Pointer};
+use crate::base::packed::PackedValue;
 
 /// Name of an empty file that asks the next start to check all values.
 const SUSPECT: &str = "suspect";
@@ -18,7 +17,6 @@ const SUSPECT: &str = "suspect";
 pub(super) struct ValueReader {
     pub(super) dir: PathBuf,
     pub(super) open: OpenFiles,
-    pub(super) context: DCtx<'static>,
 }
 
 /// The pointer in a pair of the tree, if it has one.
@@ -36,7 +34,7 @@ pub(super) fn pointer_in<'a>(
 
 impl ValueReader {
     pub(super) fn new(dir: PathBuf, open: OpenFiles) -> Self {
-        Self { dir, open, context: DCtx::create() }
+        Self { dir, open }
     }
 
     pub(super) fn is_suspect(&self) -> bool {
@@ -52,22 +50,30 @@ impl ValueReader {
 
     /// The row that a pair of the tree points to. `None` if the pair is what the caller wants.
     pub(super) fn restore(
-        &mut self,
+        &self,
         open: &BTreeMap<u64, ValueFile>,
         (key, stored): (&[u8], &[u8]),
         values: Values,
     ) -> Result<Option<Vec<u8>>, EngineError> {
         let pointer = pointer_in(key, stored)?;
-        let Some(pointer) = pointer.filter(|it| values == Values::Read || !it.has_fields()) else {
-            return Ok(None);
-        };
-        let location = pointer.location;
+        let wanted = pointer.filter(|it| values == Values::Read || !it.has_fields());
+        wanted.map(|pointer| Ok(self.read(open, key, &pointer)?.0)).transpose()
+    }
+
+    /// The checked row of a pointer, and the bytes from the file if they are packed.
+    pub(super) fn read(
+        &self,
+        open: &BTreeMap<u64, ValueFile>,
+        key: &[u8],
+        pointer: &Pointer<'_>,
+    ) -> Result<(Vec<u8>, Option<PackedValue>), EngineError> {
+        let (location, mut packed) = (pointer.location, None);
         let restored = pointer.restore(|out| {
             let file = open.get(&location.file).ok_or_else(|| damaged("it has no record"))?;
-            file.read_value(location, &mut self.context, out)
+            file.read_value(location, out).map(|stored| packed = stored)
         });
         let checked = restored.and_then(|value| match keys::verified_payload(key, &value) {
-            Ok(_) => Ok(Some(value)),
+            Ok(_) => Ok((value, packed)),
             Err(malformed) => Err(damaged(&format!("{malformed} at {}", location.offset))),
         });
         checked.map_err(failure("read a row", &self.dir, location.file))

@@ -1,0 +1,110 @@
+//! What earlier versions have written still opens. tests/samples/README.md tells how the samples were made.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use bytes::{Buf, Bytes};
+use kelson_storage::log::DurableIndex;
+use kelson_storage::{LogId, Options, Upkeep};
+use tempfile::TempDir;
+
+use crate::state_values::value_files;
+use crate::support::{self, Fixture};
+
+/// HashKV of each sample at revision 14, as its writer had it.
+const HASH: u32 = 4_282_204_922;
+
+fn sample(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/samples").join(name)
+}
+
+fn unpack(layout: u32) -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let archive = sample(&format!("state-layout-{layout}.tar.gz"));
+    assert!(
+        Command::new("tar").arg("-xf").arg(archive).current_dir(&dir).status().unwrap().success()
+    );
+    dir
+}
+
+/// Opens a sample, which has value files afterwards.
+fn check(dir: &Path, what: &str) -> Fixture {
+    let applied = kelson_storage::offline::examine(dir).unwrap().unwrap().applied;
+    let fixture = Fixture::at(dir, applied.index);
+    assert_eq!(fixture.reader.hash_kv(14).unwrap().hash, HASH, "{what}");
+    assert_eq!(value_files(dir).len(), 1, "{what}");
+    fixture
+}
+
+#[test]
+fn states_of_each_layout_open_with_the_hash_that_their_writer_had() {
+    for layout in [3, 4] {
+        let dir = unpack(layout);
+        let mut fixture = check(dir.path(), &format!("layout {layout}"));
+        fixture.reopen();
+        assert_eq!(fixture.reader.hash_kv(14).unwrap().hash, HASH, "layout {layout}");
+    }
+}
+
+#[test]
+fn a_transfer_with_packed_rows_is_received_with_that_hash() {
+    let mut rest = Bytes::from(fs::read(sample("transfer-4.bin")).unwrap());
+    let mut fixture = Fixture::new();
+    let mut receiver = Upkeep::of(&fixture.reader).receive().unwrap();
+    while !rest.is_empty() {
+        let len = rest.get_u32() as usize;
+        receiver.take(rest.split_to(len)).unwrap();
+    }
+    fixture.store.as_mut().unwrap().install(receiver.finish().unwrap()).unwrap();
+    assert_eq!(fixture.reader.hash_kv(14).unwrap().hash, HASH);
+}
+
+#[test]
+fn a_conversion_that_is_killed_at_any_sync_or_removal_loses_nothing() {
+    const DIR: &str = "KELSON_TEST_DIR";
+    if let Some(dir) = std::env::var_os(DIR) {
+        // Without its log, a state cannot be rebuilt.
+        let options = Options { log_purged: LogId { term: 1, index: 1 }, ..Options::new(dir) };
+        let (store, _) = kelson_storage::open(&options, DurableIndex::manual(u64::MAX).0).unwrap();
+        return store.shutdown();
+    }
+    let (temp, name) =
+        (tempfile::tempdir().unwrap(), std::thread::current().name().unwrap().to_owned());
+    let shim = support::shim(temp.path());
+    let is_killed = |dir: &Path, call: &str, nth: usize| {
+        let mut member = Command::new(std::env::current_exe().unwrap());
+        // Without `PATH`, sled cannot run the program `sync`.
+        member.args(["--exact", &name, "--nocapture"]).env(DIR, dir).env("PATH", "");
+        member
+            .env("LD_PRELOAD", &shim)
+            .env("FAIL_BELOW", "/member/state")
+            .env("FAIL_ERRNO", "kill");
+        let ended =
+            member.env("FAIL_CALL", call).env("FAIL_NTH", nth.to_string()).output().unwrap();
+        let is_killed = String::from_utf8_lossy(&ended.stderr).contains("shim: failed");
+        assert!(is_killed || ended.status.success(), "{ended:?}");
+        is_killed
+    };
+    let mut cuts = 0;
+    for call in ["sync", "remove"] {
+        for nth in 1.. {
+            let dir = unpack(3);
+            if !is_killed(dir.path(), call, nth) {
+                break;
+            }
+            if nth % 4 == 0 {
+                is_killed(dir.path(), call, nth / 2);
+            }
+            let _open = check(dir.path(), &format!("{call} {nth}"));
+            let names = fs::read_dir(dir.path().join("member/state")).unwrap();
+            let generations = names.filter(|entry| entry.as_ref().unwrap().path().is_dir());
+            assert_eq!(generations.count(), 1, "{call} {nth}");
+            cuts += 1;
+        }
+    }
+    println!("{cuts} cuts");
+    assert!(cuts > 20, "{cuts} cuts");
+}
