@@ -80,6 +80,8 @@ pub struct State {
     pub disk_free_bytes: Option<u64>,
     pub is_disk_full: bool,
     pub database_bytes: i64,
+    /// Size of all retained revisions without compression. Earlier versions do not tell it.
+    pub unpacked_bytes: Option<i64>,
     pub quota_bytes: i64,
     /// Its `--quota-backend-bytes`; 0 = none is given.
     pub quota_flag: Option<i64>,

@@ -25,6 +25,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
     let history = Vec::from(history.samples.lock().clone());
     let backups = (!config.backup_to.is_empty()).then(|| app.metrics.backups());
     let round_trips = app.probes.round_trips().into_iter();
+    let sizes = app.reader.sizes();
     let (certificates, unreadable_certificates) = certificates(config, now / 1000);
     State {
         version: KELSON_VERSION.to_owned(),
@@ -44,7 +45,8 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
         sync_ms: usual_sync_ms(&history),
         disk_free_bytes: app.reader.disk_space().map(|space| space.free_bytes),
         is_disk_full: app.node.is_short_of_disk(),
-        database_bytes: app.reader.sizes().total,
+        database_bytes: sizes.total,
+        unpacked_bytes: Some(sizes.in_use),
         quota_bytes: app.limits.quota_backend_bytes,
         quota_flag: Some(config.quota_flag()),
         memory_bytes: memory_bytes(),

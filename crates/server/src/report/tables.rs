@@ -73,6 +73,7 @@ pub fn of_report(report: &Report) -> Vec<Table> {
             "Clock",
             "Watchers",
             "Version",
+            "Unpacked",
         ],
         rows: report.members.iter().map(member).collect(),
     };
@@ -105,6 +106,7 @@ fn member(member: &Member) -> Vec<Cell> {
             time(member.clock_offset_ms as f64),
             number(state.watchers as f64),
             text(&state.version),
+            state.unpacked_bytes.map_or(text("unknown"), |size| bytes(size as f64)),
         ]);
     } else if !member.etcd_version.is_empty() {
         row.extend(std::iter::repeat_with(|| text("")).take(7));
