@@ -52,6 +52,12 @@ pub(crate) struct Args {
     /// Size of the Kubernetes cluster for `replay`
     #[arg(long, default_value_t = 5000)]
     nodes: u64,
+    /// Number of members that take the `replay`
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
+    members: u8,
+    /// Gives the `replay` to only one of the two
+    #[arg(long, value_parser = ["etcd", "Kelson"])]
+    only: Option<String>,
     /// This Kelson, instead of a new build
     #[arg(long, value_name = "PATH")]
     bin: Option<PathBuf>,
@@ -68,6 +74,8 @@ struct Options {
     seconds: u64,
     seeds: std::ops::Range<u64>,
     nodes: u64,
+    members: usize,
+    only: Option<String>,
     pair: [Peer; 2],
     benchmark: PathBuf,
 }
@@ -121,7 +129,7 @@ pub(crate) fn run(args: Args) -> Result<(), String> {
         clients::compare(&options)?;
     }
     if options.names.iter().any(|name| name == replay::NAME) {
-        replay::measure(&options)?;
+        replay::measure(&options).map_err(|error| error.to_string())?;
     }
     let is_wanted =
         |name: &str| options.names.is_empty() || options.names.iter().any(|n| n == name);
@@ -180,7 +188,7 @@ fn measure(
 
 impl Options {
     fn new(
-        Args { names, minutes, seconds, seeds, first_seed, nodes, bin, peers }: Args,
+        Args { names, minutes, seconds, seeds, first_seed, nodes, members, only, bin, peers }: Args,
     ) -> Result<Options, String> {
         let folder = peers.map_or_else(peers::ensure_measured, Ok)?;
         let binary = bin.map_or_else(build, Ok)?;
@@ -190,6 +198,8 @@ impl Options {
             seconds,
             seeds: first_seed..first_seed + seeds,
             nodes,
+            members: members.into(),
+            only,
             pair: [
                 Peer { name: "etcd", binary: folder.join("etcd") },
                 Peer { name: "Kelson", binary },
