@@ -13,6 +13,7 @@
 //! - `plan`: the parameters of a run.
 //! - `call`: what a client can ask.
 //! - `history`: what the clients and watchers saw.
+//! - `ballast`: gives values real sizes.
 //! - `wire`: calls as etcd's messages.
 //! - `client`: makes one call, and never repeats it. It shares no code with the product's client on purpose.
 //! - `watcher`: a watch on each member.
@@ -35,6 +36,7 @@
 //! - `commands`: what `jepsen` can be asked to do.
 
 mod attack;
+mod ballast;
 mod bulk;
 mod call;
 mod capture;

@@ -38,6 +38,8 @@ pub(crate) struct Plan {
     pub(crate) rootless: bool,
     /// Clients and members use TLS.
     pub(crate) tls: bool,
+    /// Values carry ballast.
+    pub(crate) real_sizes: bool,
 }
 
 /// The options that all commands share.
@@ -74,6 +76,9 @@ pub(crate) struct PlanArgs {
     /// Clients and members use TLS, with certificates that the run makes
     #[arg(long)]
     tls: bool,
+    /// Most values get 0.9 or 7 kB longer, and a few 128 KiB
+    #[arg(long)]
+    real_sizes: bool,
     /// Send linearizable reads as serializable ones, which the run must report
     #[arg(long)]
     sabotage_local_reads: bool,
@@ -107,6 +112,7 @@ impl PlanArgs {
             shim: None,
             rootless: false,
             tls: self.tls,
+            real_sizes: self.real_sizes,
         })
     }
 }

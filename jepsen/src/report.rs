@@ -66,6 +66,7 @@ pub(crate) fn describe(plan: &Plan, dir: &Path) -> io::Result<()> {
         "etcd_members": plan.etcd_members,
         "flags": plan.extra,
         "tls": plan.tls,
+        "real_sizes": plan.real_sizes,
         "disk": plan.disk.map(kelson_image::Kind::name),
         "seed": plan.seed,
         "kernel": text("/proc/sys/kernel/osrelease"),

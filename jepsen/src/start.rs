@@ -26,6 +26,9 @@ impl Run {
         std::fs::create_dir_all(&dir)?;
         println!("run directory {}", dir.display());
         let mut extra = plan.extra.clone();
+        if plan.real_sizes {
+            crate::ballast::switch_on();
+        }
         if plan.tls {
             extra.extend(dial::use_tls(&dir)?);
         }

@@ -6,6 +6,7 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::{request_op, response_op};
 
+use crate::ballast;
 use crate::call::{Compare, Field, Is, MemberRow, Operand, Part, Range, Txn, TxnOp};
 use crate::history::{Event, Row};
 
@@ -19,6 +20,10 @@ pub(crate) fn long_value(name: &str, len: usize) -> String {
 
 /// The bytes to send for a recorded value.
 pub(crate) fn bytes_of(value: &str) -> Vec<u8> {
+    ballast::add(padded(value))
+}
+
+fn padded(value: &str) -> Vec<u8> {
     let mut bytes = value.as_bytes().to_vec();
     if let Some(len) = length(value) {
         bytes.resize(len.max(bytes.len()), b'x');
@@ -34,12 +39,13 @@ fn length(value: &str) -> Option<usize> {
 /// The recorded form of a received value. A value with complete padding gets its short form back.
 /// Any other value is recorded in full, so that damage stays visible.
 fn text_of(bytes: &[u8]) -> String {
+    let bytes = ballast::remove(bytes);
     let text = String::from_utf8_lossy(bytes).into_owned();
     if bytes.len() <= LONG {
         return text;
     }
     let name = text.trim_end_matches('x');
-    if bytes_of(name) == bytes { name.to_owned() } else { text }
+    if padded(name) == bytes { name.to_owned() } else { text }
 }
 
 pub(crate) fn row(kv: &mvccpb::KeyValue) -> Row {

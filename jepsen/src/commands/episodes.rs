@@ -89,6 +89,9 @@ fn arguments(plan: &Plan, words: &[String], place: &Path) -> Vec<String> {
     if plan.tls {
         all.push("--tls".to_owned());
     }
+    if plan.real_sizes {
+        all.push("--real-sizes".to_owned());
+    }
     if plan.local_reads {
         all.push("--sabotage-local-reads".to_owned());
     }
