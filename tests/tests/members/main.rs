@@ -26,4 +26,5 @@ mod one_way;
 mod power_loss;
 mod promises;
 mod recover;
+mod ten_times;
 mod watch_rules;

@@ -1,17 +1,14 @@
 //! A member with more data than memory: writes, reads, watches, restarts and `kill -9` give the same
 //! as if everything fitted.
-//!
-//! With `KELSON_MEMORY_GIB=20`, the second test writes so many GiB through a member with a limit of a
-//! tenth of that, which it must keep, and prints its memory and speed.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb as pb;
 use kelson_api::mvccpb::KeyValue;
 use kelson_testkit::member::Member;
-use kelson_tests::metrics::{highest_memory, memory, metrics};
+use kelson_tests::metrics::{memory, metrics};
 use kelson_tests::programs::kelson_binary;
 use kelson_tests::runtime;
 use kelson_tests::watch::all_from;
@@ -252,75 +249,4 @@ fn data_beyond_the_memory_limit_stay_complete() {
         }
     });
     assert_eq!(metrics(&unlimited)["kelson_disk_reads_total"], 0.0);
-}
-
-#[test]
-#[ignore = "a measurement, whose size KELSON_MEMORY_GIB sets"]
-fn a_member_serves_ten_times_its_memory() {
-    let size = std::env::var("KELSON_MEMORY_GIB").expect("set KELSON_MEMORY_GIB");
-    let size: f64 = size.parse().expect("KELSON_MEMORY_GIB is a number");
-    let runtime = runtime();
-    let mib = (size * 1024.0) as u64;
-    let flags = [format!("--memory-limit={}MiB", mib / 10), "--quota-backend-bytes=-1".into()];
-    let mut server = Member::start(&kelson_binary(), &flags);
-    let keys = u32::try_from(mib * 1024 / 4).expect("fewer than 2^32 keys");
-    let step = keys / 10;
-    println!("{keys} keys with values of 4 KiB, {}", flags[0]);
-    for first in (0..keys).step_by(step as usize) {
-        let start = Instant::now();
-        runtime.block_on(for_each(&server, first..(first + step).min(keys), put_large));
-        let rate = f64::from(step) / start.elapsed().as_secs_f64();
-        println!("{first:9}: {rate:.0} puts per second, {} MiB", memory(&server) >> 20);
-    }
-    let mut highest = 0;
-    for kind in ["kill", "stop"] {
-        highest = highest.max(highest_memory(&server));
-        if kind == "kill" {
-            server.kill()
-        } else {
-            server.stop()
-        }
-        let start = Instant::now();
-        server.patience = Duration::from_secs(1800);
-        server.spawn();
-        println!("start after {kind}: {:?}, {} MiB", start.elapsed(), memory(&server) >> 20);
-    }
-    let start = Instant::now();
-    runtime.block_on(for_each(&server, 0..20_000.min(keys), move |kv, number| {
-        let number = fastrand::Rng::with_seed(number.into()).u32(..keys);
-        get_large(kv, number)
-    }));
-    let rate = f64::from(20_000.min(keys)) / start.elapsed().as_secs_f64();
-    println!("{rate:.0} random reads per second, {} MiB", memory(&server) >> 20);
-    let highest = highest.max(highest_memory(&server)) >> 20;
-    println!("at most {highest} MiB");
-    assert!(highest <= mib / 10);
-}
-
-/// Makes a call for each number, with 64 at a time.
-async fn for_each<F: Future<Output = ()>>(
-    server: &Member,
-    numbers: std::ops::Range<u32>,
-    call: impl Fn(KvClient<Channel>, u32) -> F,
-) {
-    use futures::StreamExt;
-    let (kv, call) = (kv(server), &call);
-    futures::stream::iter(numbers).for_each_concurrent(64, |number| call(kv.clone(), number)).await;
-}
-
-fn large(number: u32) -> (Bytes, Bytes) {
-    let mut random = fastrand::Rng::with_seed(number.into());
-    (format!("large/{number:010}").into(), value(&mut random, 4 << 10))
-}
-
-async fn put_large(mut kv: KvClient<Channel>, number: u32) {
-    let (key, value) = large(number);
-    kv.put(pb::PutRequest { key, value, ..Default::default() }).await.expect("an answer");
-}
-
-async fn get_large(mut kv: KvClient<Channel>, number: u32) {
-    let (key, value) = large(number);
-    let request = pb::RangeRequest { key, ..Default::default() };
-    let found = kv.range(request).await.expect("an answer").into_inner().kvs;
-    assert!(found.len() == 1 && found[0].value == value, "another value");
 }
