@@ -82,7 +82,7 @@ fn a_compaction_interrupted_by_a_power_cut_is_repeated() {
     let backend = FaultyBackend::default();
     let (log, _publisher) = durable(u64::MAX);
     // Checkpoints happen during the compaction, but not after each slice.
-    let persister = start(&backend, config(3000), log.clone());
+    let persister = start(&backend, config(12_000), log.clone());
     (1..=ENTRIES).for_each(|index| persister.push(delta(index)).expect("open"));
     persister.push(compaction(ENTRIES + 1, 31)).expect("open");
     persister.tables().expect("open");
@@ -120,9 +120,32 @@ fn a_compaction_interrupted_by_a_power_cut_is_repeated() {
             long_bytes: 0,
             generation_dir: None,
         };
-        let persister = Persister::start(Box::new(revived.clone()), config(3000), log.clone(), at);
+        let persister =
+            Persister::start(Box::new(revived.clone()), config(12_000), log.clone(), at);
         compact(&persister.expect("threads start"));
         let (_, again) = revived.calls().pop().expect("there were calls");
         assert_eq!(open_image(&again), end, "after {call:?}");
     }
+}
+
+/// The leaves of removed rows stay in memory until a checkpoint.
+#[test]
+fn removals_from_many_leaves_cause_checkpoints_however_few_revisions_lie_between() {
+    let backend = FaultyBackend::default();
+    let persister = start(&backend, config(32 << 10), durable(u64::MAX).0);
+    for index in 1..=60 {
+        let rows = (0..128).map(|sub| row(index as i64 + 1, sub, false)).collect();
+        persister.push(Delta { rows, ..delta(index) }).expect("open");
+    }
+    persister.push(compaction(61, 61)).expect("open");
+    let first_rows = Vec::from_iter((2..62).map(|main| (RevisionKey { main, sub: 0 }, false)));
+    for (number, slice) in first_rows.chunks(10).enumerate() {
+        persister.remove_rows(slice.to_vec(), 61, number == 5);
+    }
+    let finished = persister.finished_compaction();
+    eventually("the compaction ends", || *finished.borrow() == 61);
+    persister.shutdown();
+    let mut rows_left = Vec::from_iter(backend.calls().iter().map(|(_, it)| left(&first_rows, it)));
+    rows_left.dedup();
+    assert!(rows_left.ends_with(&[50, 40, 30, 20, 10, 0]), "{rows_left:?}");
 }

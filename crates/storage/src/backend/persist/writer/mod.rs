@@ -20,10 +20,10 @@ use crate::backend::values::len_in_tree;
 use crate::base::failpoint;
 use crate::base::types::{Delta, Fatal, HashChain, LogId, MetaChange};
 
-/// Number of rows in a leaf, and so the most that sled loads to read one row.
-const LEAF_ROWS: u64 = 128;
+/// Number of rows in a leaf. sled halves a full one, and later rows go only to the last leaf.
+const LEAF_ROWS: usize = 64;
 /// Memory that a row uses in a leaf in addition to its value. Unit: bytes.
-const ROW_COST: u64 = 64;
+const ROW_COST: usize = 64;
 
 /// An idle writer frees memory when it has had no work for this long.
 const IDLE_TIME: Duration = Duration::from_secs(1);
@@ -334,15 +334,18 @@ impl<D: DurableLog> StateWriter<D> {
         if !slice.last {
             failpoint::hit("compactBeforeCommitBatch");
         }
-        let count = slice.rows.len() as u64;
-        let first_and_last = slice.rows.first().zip(slice.rows.last());
-        let revisions =
-            first_and_last.map_or(0, |(first, last)| first.0.main.abs_diff(last.0.main) + 1);
-        let mut removed_bytes = 0;
+        let (mut removed_bytes, mut loaded_bytes, mut counted_until) = (0, 0, Bytes::new());
         for (revision, tombstone) in slice.rows {
             let key = keys::row_key(revision, tombstone);
+            // Neither the number of rows between two revisions nor their sizes are known without a look.
+            if key > counted_until {
+                let range = keys::rows_from(revision);
+                let leaf = self.backend().scan(range, LEAF_ROWS, BATCH_BYTES, Values::Skip)?;
+                loaded_bytes += leaf.iter().map(|(_, row)| row.len() + ROW_COST).sum::<usize>();
+                counted_until = leaf.last().map_or(counted_until, |(last, _)| last.clone());
+            }
             if let Some(value) = self.backend().remove(&key)? {
-                removed_bytes += value.len() as u64 + ROW_COST;
+                removed_bytes += (value.len() + ROW_COST) as u64;
                 self.tally.subtract(&key, &value);
             }
         }
@@ -359,10 +362,7 @@ impl<D: DurableLog> StateWriter<D> {
         self.may_collect |= slice.last || !queue.holds.is_empty();
         drop(queue);
         self.shared.changed.notify_all();
-        // Each removed row loads its neighbors in the same leaf.
-        let loaded_rows = revisions.clamp(count, count * LEAF_ROWS);
-        let average_bytes = removed_bytes / count.max(1);
-        self.add_dirty_bytes(usize::try_from(average_bytes * loaded_rows).unwrap_or(usize::MAX), 0);
+        self.add_dirty_bytes(loaded_bytes, 0);
         self.unevicted_bytes = self.unevicted_bytes.saturating_sub(removed_bytes);
         if slice.last {
             if !self.checkpoint()? {
