@@ -65,6 +65,7 @@ impl Unloader {
             self.skips -= 1;
             return;
         }
+        self.skips = 0;
         let target = target(state);
         let (newest, blocks) = {
             let index = state.index.read();
@@ -83,9 +84,13 @@ impl Unloader {
                 return state.memory.set_keys(0);
             }
         }
+        let left = state.index.read().memory();
+        if left <= max {
+            return state.memory.set_keys(0);
+        }
         state.memory.set_keys((0..blocks).map(|block| state.index.read().keys_memory(block)).sum());
         self.skips = LOOKS_SKIPPED;
-        self.skip_up_to = memory + max / FREED_PART;
+        self.skip_up_to = left + max / FREED_PART;
     }
 }
 
