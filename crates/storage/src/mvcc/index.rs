@@ -17,6 +17,8 @@ use crate::base::types::RevisionKey;
 
 /// Memory of a superseded revision. Lists of them have unused space. Unit: bytes.
 const OLD_REVISION_BYTES: i64 = 24;
+/// Memory of such a list itself.
+const HISTORY_BYTES: i64 = 24;
 /// Number of entries that are looked at to find out how old the values are.
 const SAMPLES: usize = 4096;
 
@@ -53,6 +55,11 @@ const ROW_OVERHEAD: i64 = 21;
 
 fn cost(size: u32) -> i64 {
     i64::from(size) + ROW_OVERHEAD
+}
+
+/// Memory of so many superseded revisions of one key. Unit: bytes.
+fn history_memory(revisions: usize) -> i64 {
+    if revisions == 0 { 0 } else { HISTORY_BYTES + OLD_REVISION_BYTES * revisions as i64 }
 }
 
 /// What a reader at a certain revision finds for a key.
@@ -151,13 +158,19 @@ impl Index {
         let previous = self.entries.entry_at(position);
         let old = OldRevision::of(previous);
         self.usage.record(key, row_size, entry.is_live(), previous.is_live().then(|| old.size()));
-        self.memory += OLD_REVISION_BYTES - previous.memory();
+        self.memory -= previous.memory();
         self.unloaded -= previous.unloaded_bytes();
         entry.history = previous.history;
         if entry.history == NO_HISTORY {
             entry.history = self.new_history();
         }
-        self.histories[entry.history as usize].push(old);
+        let history = &mut self.histories[entry.history as usize];
+        self.memory += history_memory(history.len() + 1) - history_memory(history.len());
+        // A list would begin with room for four and double, but most keys have one old revision.
+        if history.len() == history.capacity() {
+            history.reserve_exact((history.len() / 2).max(1));
+        }
+        history.push(old);
         self.entries.replace(position, entry);
     }
 
@@ -258,7 +271,7 @@ impl Index {
     pub(crate) fn keys_memory(&self, block: usize) -> i64 {
         let of = |entry: &IndexEntry| {
             let value = entry.unloadable_bytes().unwrap_or(0) as i64;
-            entry.memory() - value + OLD_REVISION_BYTES * self.history(entry).len() as i64
+            entry.memory() - value + history_memory(self.history(entry).len())
         };
         self.entries.block(block).iter().map(of).sum()
     }
@@ -303,11 +316,11 @@ impl Index {
             if let Some(old_revisions) = self.histories.get_mut(entry.history as usize)
                 && !old_revisions.is_empty()
             {
-                let removed_before = removed_rows.len();
+                let (removed_before, len_before) = (removed_rows.len(), old_revisions.len());
                 let freed = drop_old_revisions(old_revisions, entry, compacted, removed_rows);
                 let removed = i64::try_from(removed_rows.len() - removed_before).expect("one key");
                 self.in_use -= freed;
-                self.memory -= OLD_REVISION_BYTES * removed;
+                self.memory -= history_memory(len_before) - history_memory(old_revisions.len());
                 self.usage.forget(entry.key(), removed, freed - ROW_OVERHEAD * removed);
             }
         }
@@ -394,6 +407,22 @@ mod tests {
     fn an_entry_costs_sixteen_bytes() {
         assert_eq!(size_of::<IndexEntry>(), 16);
         assert_eq!(size_of::<OldRevision>(), 16);
+    }
+
+    #[test]
+    fn the_memory_of_old_revisions_is_counted_in_full() {
+        let mut index = Index::default();
+        put(&mut index, b"key", 2, true);
+        let alone = index.memory();
+        for main in 3..100 {
+            put(&mut index, b"key", main, true);
+            let list = &index.histories[1];
+            let taken = size_of_val(list) + list.capacity() * size_of::<OldRevision>();
+            assert!(index.memory() - alone >= taken as i64, "{} revisions", list.len());
+        }
+        assert_eq!(index.keys_memory(0), index.memory());
+        index.compact(99, None, 1, &mut RemovedRows::new());
+        assert_eq!(index.memory(), alone);
     }
 
     /// Compares random writes, reads and compactions with a plain map of the whole history.

@@ -9,8 +9,9 @@ use super::cache::RowCache;
 
 /// The part of the limit that the cache gets in addition.
 const CACHE_PART: i64 = 16;
-/// Keys alone may take a quarter more than the limit, so at the limit they fill this. Unit: percent.
-const KEYS_FILL_AT_MAX: i64 = 80;
+/// Keys alone may take a tenth more than the limit, so at the limit they fill this. Deleting them needs
+/// memory, too. Unit: percent.
+const KEYS_FILL_AT_MAX: i64 = 91;
 
 /// The limit, and whether it has ever mattered.
 pub(crate) struct MemoryLimit {

@@ -400,7 +400,7 @@ impl Reader {
     }
 
     /// How much of their room the keys and their revisions take, which cannot leave memory. At 100, the
-    /// store must not grow. Below 80 the answer may be 0. Unit: percent.
+    /// store must not grow. Up to 91 the answer may be 0. Unit: percent.
     pub fn keys_fill(&self) -> i64 {
         self.state.memory.keys_fill()
     }
