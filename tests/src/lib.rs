@@ -11,6 +11,7 @@
 //! - `metrics`: reads the metrics of a member.
 //! - `frames`: HTTP/2 frames as bytes.
 //! - `pings`: pings of a client.
+//! - `door`: a proxy before a peer port.
 //! - `image`: disks whose power can be cut.
 //! - `forge`: changes files of etcd.
 //! - `watch`: a watcher that records what it gets.
@@ -24,6 +25,7 @@
 
 pub mod client;
 pub mod contest;
+pub mod door;
 pub mod forge;
 pub mod format;
 pub mod frames;

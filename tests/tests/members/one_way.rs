@@ -4,63 +4,13 @@
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
+use kelson_testkit::PATIENCE;
 use kelson_testkit::cluster::{CALM, Cluster};
-use kelson_testkit::{PATIENCE, free_port};
+use kelson_tests::door::Door;
 use kelson_tests::programs::kelson_binary;
 use kelson_tests::run;
 use pb::kv_client::KvClient;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
 use tonic::{Request, Status};
-
-/// A proxy for one port. While it is shut, connections stay open but no bytes pass in either
-/// direction.
-struct Door(watch::Sender<bool>);
-
-impl Door {
-    async fn before(port: u16, from: u16) -> Door {
-        let listener = TcpListener::bind(("127.0.0.1", from)).await.expect("a port");
-        let is_shut = watch::Sender::new(false);
-        let seen = is_shut.subscribe();
-        tokio::spawn(async move {
-            while let Ok((outside, _)) = listener.accept().await {
-                let seen = seen.clone();
-                tokio::spawn(async move {
-                    let Ok(inside) = TcpStream::connect(("127.0.0.1", port)).await else { return };
-                    let (from_outside, to_outside) = outside.into_split();
-                    let (from_inside, to_inside) = inside.into_split();
-                    tokio::select! {
-                        () = pass(from_outside, to_inside, seen.clone()) => {}
-                        () = pass(from_inside, to_outside, seen) => {}
-                    }
-                });
-            }
-        });
-        Door(is_shut)
-    }
-
-    fn shut(&self, is_shut: bool) {
-        self.0.send_replace(is_shut);
-    }
-}
-
-/// Forwards bytes until either end closes. Waits while the proxy is shut.
-async fn pass(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
-    mut seen: watch::Receiver<bool>,
-) {
-    let mut buffer = vec![0; 64 << 10];
-    while let Ok(read @ 1..) = from.read(&mut buffer).await {
-        if seen.wait_for(|is_shut| !is_shut).await.is_err() {
-            return;
-        }
-        if to.write_all(&buffer[..read]).await.is_err() {
-            return;
-        }
-    }
-}
 
 /// Writes a key with a timeout of two seconds.
 async fn put(cluster: &Cluster, member: usize, key: &str) -> Result<(), Status> {
@@ -86,15 +36,8 @@ fn a_leader_that_nobody_can_call_hands_leadership_on() {
         let initial = cluster.initial_cluster();
         let mut doors = Vec::new();
         for member in 0..3 {
-            let url = cluster.peer_url(member);
-            let (_, shown) = url.rsplit_once(':').expect("a URL with a port");
-            let hidden = free_port();
-            doors.push(Door::before(hidden, shown.parse().expect("a port")).await);
-            let flags = [
-                format!("--initial-cluster={initial}"),
-                format!("--listen-peer-urls=http://127.0.0.1:{hidden}"),
-                CALM.to_owned(),
-            ];
+            doors.push(Door::before(&mut cluster, member).await);
+            let flags = [format!("--initial-cluster={initial}"), CALM.to_owned()];
             cluster.spawn_finding(member, &flags);
         }
         (0..3).for_each(|member| cluster.wait_ready(member));
