@@ -15,6 +15,7 @@ use std::time::Duration;
 use kelson_api::Error;
 use kelson_api::command::AuthInfo;
 use kelson_api::command::command::Op;
+use kelson_api::peer::donor_server::DonorServer;
 use kelson_storage::log::Log;
 use kelson_storage::{DataDir, Identity, Outcome, Reader};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -44,6 +45,7 @@ use crate::requests::proposer::{Proposer, Urgency};
 use crate::requests::read_index::LeadershipCheck;
 use crate::requests::reads::ReadBarriers;
 use crate::snapshot::Transfers;
+use crate::snapshot::donor::DonorService;
 use crate::snapshot::purge::Retention;
 use crate::storage::state_machine::{Raft, SharedStore};
 use crate::storage::status::{NodeCounters, Status};
@@ -141,7 +143,12 @@ impl Node {
             campaign: inner.campaign.clone(),
             heartbeats: inner.heartbeats.clone(),
         };
-        Routes::new(service.server())
+        let donor = DonorService {
+            transfers: inner.transfers.clone(),
+            peers: inner.peers.clone(),
+            progress: inner.progress.clone(),
+        };
+        Routes::new(service.server()).add_service(DonorServer::new(donor))
     }
 
     /// A channel to another member, for the server's own services. It connects on the first call.
@@ -512,6 +519,7 @@ impl Node {
         inner.proposer.close();
         inner.reads.close();
         inner.etcd_peers.close();
+        inner.transfers.incoming.cancel();
         inner.waiting.iter().for_each(|waiting| waiting.hold.close());
         if let Err(error) = inner.raft.shutdown().await {
             tracing::warn!(%error, "consensus did not stop cleanly");

@@ -263,11 +263,9 @@ async fn a_newer_transfer_ends_the_one_before() {
     let vote = Vote::new_committed(node.status().term, node.inner.member_id);
     let (mut parts, stream) = futures::channel::mpsc::channel(2);
     let chunk = state.next_chunk().expect("readable").expect("not empty");
-    for part in [
-        snapshot::header(&state, &vote, 0).expect("a header"),
-        SnapshotPart { part: Some(snapshot_part::Part::Chunk(chunk)) },
-    ] {
-        parts.try_send(part).expect("there is room");
+    let header = snapshot::header(&state, &vote, 0).expect("a header");
+    for part in [snapshot_part::Part::Header(header), snapshot_part::Part::Chunk(chunk)] {
+        parts.try_send(SnapshotPart { part: Some(part) }).expect("there is room");
     }
     let endpoint = tonic::transport::Endpoint::from_shared(side_url).expect("a URL");
     let credentials = Credentials::new(

@@ -263,6 +263,11 @@ impl Link {
         self.matched.note(vote, index);
     }
 
+    /// The highest index that the member has acknowledged to this leader, if that is at least `index`.
+    pub(crate) fn acknowledged_at_least(&self, vote: &Vote, index: u64) -> Option<u64> {
+        self.matched.acknowledged_at_least(vote, index)
+    }
+
     /// Checks a member's claim that it lacks the entry at `index`.
     ///
     /// # Errors

@@ -33,6 +33,11 @@ impl IncomingSnapshots {
         IncomingSnapshots { newest: watch::Sender::new((None, 0)), slot: Arc::default() }
     }
 
+    /// Cancels the transfer in progress.
+    pub(crate) fn cancel(&self) {
+        self.newest.send_modify(|(_, count)| *count += 1);
+    }
+
     /// Cancels the previous transfer and waits until it has released its files.
     ///
     /// # Errors
@@ -77,7 +82,7 @@ impl IncomingSnapshot {
         let number = self.number;
         // The sender lives as long as the member. If it is gone, end this transfer too.
         drop(self.newest.wait_for(|(_, newest)| *newest != number).await);
-        Status::aborted("a newer transfer of the state has begun")
+        Status::aborted("a newer transfer of the state has begun, or the member stops")
     }
 }
 

@@ -322,15 +322,7 @@ impl Peer for PeerService {
     ) -> Result<Response<SnapshotReply>, Status> {
         let from = self.peers.check_sender(request.metadata())?;
         let (link, parts) = (self.peers.link(from), request.into_inner());
-        let reply = snapshot::receive(&self.raft, &self.transfers, &link, parts).await;
-        if let Err(status) = &reply {
-            tracing::warn!(
-                "remote-peer-id" = format!("{from:x}"),
-                error = status.message(),
-                "failed to receive database snapshot"
-            );
-        }
-        Ok(self.peers.reply(reply?))
+        Ok(self.peers.reply(snapshot::receive(&self.raft, &self.transfers, link, parts).await?))
     }
 
     /// Anyone who can connect may call this, because a member that is about to join has no identity
@@ -354,6 +346,7 @@ impl Peer for PeerService {
             short_of_disk: self.proposer.is_short_of_disk(&self.reader),
             history: self.progress.history(),
             transfer_version: kelson_storage::TRANSFER_VERSION,
+            incoming: self.transfers.incoming_position(),
             members,
         }))
     }

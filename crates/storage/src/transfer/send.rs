@@ -83,6 +83,11 @@ impl Reader {
 }
 
 impl StateSender {
+    /// The random id of this transfer.
+    pub fn id(&self) -> u64 {
+        self.transfer_id
+    }
+
     /// The last log entry that is included.
     pub fn applied(&self) -> LogId {
         self.head.applied

@@ -2,6 +2,7 @@
 //! a majority, a restart after voting, a paused leader, a snapshot sent from one member to another.
 //! `KELSON_BIN` selects another binary.
 
+mod joining;
 mod lock;
 mod requests;
 mod transfer;

@@ -59,7 +59,7 @@ pub(crate) async fn all_equal(cluster: &Cluster) {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let mut hashes = Vec::new();
-        for member in 0..3 {
+        for member in 0..cluster.members.len() {
             let mut client = MaintenanceClient::new(cluster.channel(member));
             let hash = client.hash_kv(pb::HashKvRequest { revision: 0 }).await;
             let hash = hash.expect("a hash").into_inner();

@@ -43,7 +43,7 @@ pub(crate) async fn outrun(cluster: &Cluster, away: usize, written: &mut Written
 }
 
 /// Returns the index of the last log entry that a member has purged.
-fn purged(cluster: &Cluster, member: usize) -> u64 {
+pub(crate) fn purged(cluster: &Cluster, member: usize) -> u64 {
     let mut log = std::process::Command::new(kelson_binary());
     log.args(["log", "--json"]).arg(cluster.data_dir(member));
     let output = log.output().expect("kelson log").stdout;

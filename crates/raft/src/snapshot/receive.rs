@@ -1,0 +1,303 @@
+//! Receives the state of another member: writes it next to the local state, verifies it, and has openraft
+//! install it. A task does that, and calls only hand it their chunks. So it outlives a broken connection.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kelson_api::peer::snapshot_part::Part;
+use kelson_api::peer::{SnapshotHeader, SnapshotPart, SnapshotReply, TransferPosition};
+use kelson_storage::log::DurableIndex;
+use kelson_storage::{LogId, Reader, ReceivedState, StateReceiver, TransferError, Upkeep};
+use tokio::sync::{mpsc, watch};
+use tonic::{Status, Streaming};
+
+use super::incoming::{IncomingSlot, IncomingSnapshot};
+use super::{CHUNK_TIMEOUT, CountedTransfer, Transfers};
+use crate::core::background::{BackgroundWorker, blocking};
+use crate::core::types::{
+    Membership, RaftLogId, Snapshot, SnapshotHandle, SnapshotMeta, StoredMembership, Vote,
+    raft_log_id,
+};
+use crate::core::{codec, wire};
+use crate::peers::link::{Direction, Link};
+use crate::storage::state_machine::Raft;
+
+/// Maximum time for the receiver's last step, which makes everything durable.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A chunk with its number. `None` follows the last one.
+type Numbered = (u64, Option<Bytes>);
+
+/// The handle of the task that receives one state.
+#[derive(Clone)]
+pub(super) struct Reception {
+    id: u64,
+    chunks: mpsc::Sender<Numbered>,
+    /// Number of the chunk that the task needs next.
+    next: Arc<AtomicU64>,
+    /// The vote of this member at the end.
+    result: watch::Receiver<Option<Result<Vote, Status>>>,
+}
+
+/// The task's side of a [`Reception`].
+struct Chunks {
+    arriving: mpsc::Receiver<Numbered>,
+    next: Arc<AtomicU64>,
+}
+
+/// Serves one call. If it begins a transfer, that cancels the one in progress.
+pub(crate) async fn receive(
+    raft: &Raft,
+    transfers: &Transfers,
+    link: Arc<Link>,
+    mut parts: Streaming<SnapshotPart>,
+) -> Result<SnapshotReply, Status> {
+    let late = |_| Status::deadline_exceeded("the snapshot has not begun");
+    let first = tokio::time::timeout(CHUNK_TIMEOUT, parts.message()).await.map_err(late)??;
+    let Some(Part::Header(header)) = first.and_then(|first| first.part) else {
+        return Err(Status::invalid_argument("a snapshot begins with a header"));
+    };
+    let TransferPosition { id, chunk } = header.position.unwrap_or_default();
+    let known = transfers.resumable.lock().clone().filter(|known| known.id == id);
+    let reception = match known {
+        Some(reception) => reception,
+        None if chunk > 0 => return Err(Status::aborted("the transfer cannot be resumed")),
+        None => Reception::begin(raft, transfers, link, header),
+    };
+    let mut result = reception.result.clone();
+    let ended = async move {
+        let gone = |_| Status::internal("the task that receives the snapshot is gone");
+        result.wait_for(Option::is_some).await.map_err(gone)?.clone().expect("it has ended")
+    };
+    let own = tokio::select! {
+        biased;
+        own = ended => own?,
+        Err(broken) = reception.pass(parts, chunk) => return Err(broken),
+    };
+    Ok(SnapshotReply { vote: Some(wire::encode_vote(&own)) })
+}
+
+impl Reception {
+    fn begin(raft: &Raft, transfers: &Transfers, link: Arc<Link>, header: SnapshotHeader) -> Self {
+        let ((chunks, arriving), (end, result)) = (mpsc::channel(1), watch::channel(None));
+        let id = header.position.map_or(0, |position| position.id);
+        let reception = Self { id, chunks, next: Arc::default(), result };
+        // Without this copy, the task ends with the call. Earlier versions cannot resume.
+        let copy = (id != 0).then(|| reception.clone());
+        let chunks = Chunks { arriving, next: reception.next.clone() };
+        let (raft, transfers) = (raft.clone(), transfers.clone());
+        tokio::spawn(async move {
+            let mut counted = CountedTransfer::begin(&link, Direction::Incoming);
+            let result = receive_and_install(&raft, &transfers, header, chunks, copy).await;
+            counted.is_done = result.is_ok();
+            if let Err(status) = &result {
+                tracing::warn!(
+                    "remote-peer-id" = format!("{:x}", link.id),
+                    error = status.message(),
+                    "failed to receive database snapshot"
+                );
+            }
+            drop(counted);
+            end.send_replace(Some(result));
+        });
+        reception
+    }
+
+    /// Where the sender can go on, unless the transfer has failed.
+    pub(super) fn position(&self) -> Option<TransferPosition> {
+        let has_failed = matches!(*self.result.borrow(), Some(Err(_)));
+        let chunk = self.next.load(Ordering::Relaxed);
+        (!has_failed).then_some(TransferPosition { id: self.id, chunk })
+    }
+
+    /// Hands the task the chunks of a call, which begin with this number.
+    async fn pass(&self, mut parts: Streaming<SnapshotPart>, first: u64) -> Result<(), Status> {
+        for number in first..u64::MAX {
+            let chunk = match parts.message().await? {
+                Some(SnapshotPart { part: Some(Part::Chunk(chunk)) }) => Some(chunk),
+                Some(_) => return Err(Status::invalid_argument("a snapshot goes on with chunks")),
+                None => None,
+            };
+            let is_end = chunk.is_none();
+            if self.chunks.send((number, chunk)).await.is_err() || is_end {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Chunks {
+    /// The next chunk. A broken call may still bring some that the call after it brings, too.
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        loop {
+            let arrived = tokio::time::timeout(CHUNK_TIMEOUT, self.arriving.recv()).await;
+            let Ok(Some((number, chunk))) = arrived else {
+                return Err(Status::deadline_exceeded("the snapshot stopped coming"));
+            };
+            if number == self.next.load(Ordering::Relaxed) {
+                self.next.fetch_add(chunk.is_some().into(), Ordering::Relaxed);
+                return Ok(chunk);
+            }
+        }
+    }
+}
+
+async fn receive_and_install(
+    raft: &Raft,
+    transfers: &Transfers,
+    header: SnapshotHeader,
+    chunks: Chunks,
+    resumable: Option<Reception>,
+) -> Result<Vote, Status> {
+    let vote = wire::decode_vote(header.leader.as_ref())?;
+    let membership = codec::decode_membership(header.membership.clone())
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let membership_log_id = wire::decode_raft_log_id(header.membership_log_id.as_ref());
+    let applied = wire::decode_log_id(header.applied.as_ref());
+    // The slot for incoming transfers stays taken until the files of this one are deleted or
+    // installed.
+    let (incoming, slot) = transfers.incoming.begin(vote).await?;
+    *transfers.resumable.lock() = resumable;
+    tracing::info!(index = applied.index, "receiving database snapshot");
+    let begun = Instant::now();
+    let (received, _slot) = receive_state(transfers, chunks, incoming, slot).await?;
+    if received.applied() != applied {
+        return Err(Status::data_loss(
+            "the snapshot is not of the position that it was said to be",
+        ));
+    }
+    // openraft uses the membership in the header, and a restart uses the one in the state. They
+    // must match.
+    let announced = (wire::decode_log_id(header.membership_log_id.as_ref()), header.membership);
+    if received.membership() != Some(announced) {
+        return Err(Status::data_loss("the snapshot has other members than it was said to have"));
+    }
+    if header.etcd_marker != 0 {
+        let (reader, marker) = (transfers.reader.clone(), header.etcd_marker);
+        blocking(transfers.is_simulated, move || Upkeep::of(&reader).keep_etcd_marker(marker))
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?
+            .map_err(|error| Status::internal(error.to_string()))?;
+    }
+    tracing::info!(index = applied.index, took = ?begun.elapsed(), "received database snapshot");
+    install(raft, transfers, vote, received, (membership_log_id, membership)).await
+}
+
+/// Has openraft install a state from the leader with `vote`. Returns the vote of this member.
+pub(crate) async fn install(
+    raft: &Raft,
+    transfers: &Transfers,
+    vote: Vote,
+    received: ReceivedState,
+    (membership_log_id, membership): (Option<RaftLogId>, Membership),
+) -> Result<Vote, Status> {
+    let applied = received.applied();
+    let meta = SnapshotMeta {
+        last_log_id: raft_log_id(applied),
+        last_membership: StoredMembership::new(membership_log_id, membership),
+    };
+    let snapshot = Snapshot { meta, snapshot: SnapshotHandle::Received(Box::new(received)) };
+    let response = raft.install_full_snapshot(vote, snapshot).await;
+    let response = response.map_err(|fatal| Status::unavailable(fatal.to_string()))?;
+    if response.vote != vote {
+        // This member follows a later leader, whose state must not wait behind this one.
+        return Ok(response.vote);
+    }
+    // openraft skips a snapshot if the log has reached its index in the meantime. That part of the
+    // log may not be on disk yet, but the leader counts everything acknowledged here as durable.
+    let (log, state) = (transfers.log.durable(), transfers.reader.durable_applied());
+    let kept =
+        tokio::time::timeout(FINISH_TIMEOUT, wait_until_durable(&log, &state, applied.index)).await;
+    kept.map_err(|_| Status::deadline_exceeded("the log does not become durable"))?;
+    Ok(response.vote)
+}
+
+/// Waits until the log or the state is durable up to `index`.
+async fn wait_until_durable(log: &DurableIndex, state: &watch::Receiver<LogId>, index: u64) {
+    while log.index() < index && state.borrow().index < index {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// The resources of an incoming transfer. The files are dropped before the slot is released.
+struct IncomingFiles {
+    receiver: Option<StateReceiver>,
+    slot: Option<IncomingSlot>,
+}
+
+/// Writes the chunks as they arrive. A newer transfer can cancel this one until the last chunk has
+/// arrived; after that only local work remains.
+async fn receive_state(
+    transfers: &Transfers,
+    chunks: Chunks,
+    mut incoming: IncomingSnapshot,
+    slot: IncomingSlot,
+) -> Result<(ReceivedState, IncomingSlot), Status> {
+    let files = IncomingFiles { receiver: None, slot: Some(slot) };
+    let files = BackgroundWorker::start(files, transfers.is_simulated)?;
+    tokio::select! {
+        received = receive_chunks(&transfers.reader, chunks, &files) => received?,
+        canceled = incoming.canceled() => return Err(canceled),
+    }
+    let late = || Status::deadline_exceeded("the snapshot could not be made durable in time");
+    let finished = tokio::time::timeout(FINISH_TIMEOUT, files.step(finish)).await;
+    finished.unwrap_or_else(|_| Err(late()))?.map_err(invalid_state)
+}
+
+fn invalid_state(error: TransferError) -> Status {
+    Status::data_loss(error.to_string())
+}
+
+async fn receive_chunks(
+    reader: &Reader,
+    mut chunks: Chunks,
+    files: &BackgroundWorker<IncomingFiles>,
+) -> Result<(), Status> {
+    let reader = reader.clone();
+    let create_receiver = move |files: &mut IncomingFiles| {
+        files.receiver = Some(Upkeep::of(&reader).receive()?);
+        Ok::<(), TransferError>(())
+    };
+    files.step(create_receiver).await?.map_err(invalid_state)?;
+    while let Some(chunk) = chunks.next().await? {
+        let take = |files: &mut IncomingFiles| match &mut files.receiver {
+            Some(receiver) => receiver.take(chunk),
+            None => Err(TransferError::Incomplete),
+        };
+        files.step(take).await?.map_err(invalid_state)?;
+    }
+    Ok(())
+}
+
+/// Verifies the received state and makes it durable. If the last chunk is missing, this fails and
+/// the files are deleted.
+fn finish(files: &mut IncomingFiles) -> Result<(ReceivedState, IncomingSlot), TransferError> {
+    let (Some(receiver), Some(slot)) = (files.receiver.take(), files.slot.take()) else {
+        return Err(TransferError::Incomplete);
+    };
+    // On failure the files are deleted before this returns, and only then is the slot released.
+    let received = receiver.finish()?;
+    Ok((received, slot))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_state_is_answered_for_when_the_log_or_the_state_has_it_on_disk() {
+        let (log, written) = DurableIndex::manual(8);
+        let (checkpoint, state) = watch::channel(LogId { index: 5, ..LogId::default() });
+        assert!(wait_until_durable(&log, &state, 8).now_or_never().is_some());
+        assert!(wait_until_durable(&log, &state, 9).now_or_never().is_none());
+        written.publish(9);
+        assert!(wait_until_durable(&log, &state, 9).now_or_never().is_some());
+        checkpoint.send_replace(LogId { index: 20, ..LogId::default() });
+        assert!(wait_until_durable(&log, &state, 20).now_or_never().is_some());
+    }
+}
