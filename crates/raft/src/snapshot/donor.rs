@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::Transfers;
-use super::send::{Outgoing, in_time};
+use super::outgoing::{Outgoing, in_time};
 use crate::core::progress::Progress;
 use crate::core::types::Vote;
 use crate::core::wire;

@@ -4,6 +4,7 @@
 
 pub(crate) mod donor;
 pub(crate) mod incoming;
+mod outgoing;
 pub(crate) mod pace;
 pub(crate) mod purge;
 mod receive;
@@ -25,9 +26,9 @@ use crate::peers::link::{Direction, Link};
 use crate::snapshot::incoming::IncomingSnapshots;
 use receive::Reception;
 
-pub(crate) use receive::{install, receive};
 #[cfg(test)]
-pub(crate) use send::header;
+pub(crate) use outgoing::header;
+pub(crate) use receive::{install, receive};
 pub(crate) use send::send;
 
 /// Maximum number of snapshots sent at a time. They compete with clients for disk and network.

@@ -1,35 +1,15 @@
-//! Sends the state to another member. After a broken connection, the transfer goes on with the chunk that
-//! the receiver lacks.
+//! The leader's part of a transfer: it keeps the log, and chooses who sends the state.
 
-use std::collections::VecDeque;
-use std::time::Duration;
-
-use bytes::Bytes;
-use futures::SinkExt;
-use futures::channel::mpsc;
-use kelson_api::peer::{SnapshotHeader, SnapshotPart, TransferPosition, snapshot_part::Part};
-use kelson_storage::log::Log;
-use kelson_storage::{Fatal, StateSender};
+use kelson_api::peer::{SnapshotHeader, SnapshotPart, snapshot_part::Part};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::throttle::{Fsyncs, Throttle};
-use super::{CHUNK_TIMEOUT, CountedTransfer, Transfers, donor};
-use crate::core::background::{BackgroundWorker, blocking};
+use super::outgoing::{Outgoing, version_of};
+use super::{CountedTransfer, Transfers, donor};
 use crate::core::types::Vote;
 use crate::core::wire;
 use crate::peers::Peers;
 use crate::peers::link::{Direction, Link};
-
-/// Maximum number of chunks read ahead of the network.
-const CHUNKS_AHEAD: usize = 4;
-/// The last chunks of this size can be sent again. That is more than HTTP/2's window and the queues on both
-/// sides hold. Unit: bytes.
-const RECENT_BYTES: usize = 24 << 20;
-/// Longest wait for the receiver to describe itself.
-const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause before each question whether a transfer can go on.
-const RESUME_PAUSE: Duration = Duration::from_millis(200);
 
 /// Has the current state sent, and returns the receiver's vote. `from` is the index that openraft asked
 /// for. The state sent may be newer than that, never older.
@@ -65,152 +45,4 @@ pub(crate) async fn send(
     };
     counted.is_done = true;
     Ok(theirs)
-}
-
-/// The newest version of a state that a member can receive.
-async fn version_of(link: &Link) -> Result<u32, Status> {
-    let described = link.describe(DESCRIBE_TIMEOUT).await;
-    Ok(described.ok_or_else(|| Status::unavailable("the member does not answer"))?.transfer_version)
-}
-
-pub(crate) fn header(
-    transfer: &StateSender,
-    vote: &Vote,
-    etcd_marker: i64,
-) -> Result<SnapshotHeader, Status> {
-    let Some((membership_log_id, membership)) = transfer.membership() else {
-        return Err(Status::internal("the state to be sent has no membership"));
-    };
-    Ok(SnapshotHeader {
-        leader: Some(wire::encode_vote(vote)),
-        applied: Some(wire::encode_log_id(transfer.applied())),
-        membership,
-        membership_log_id: Some(wire::encode_log_id(membership_log_id)),
-        size_hint: 0,
-        etcd_marker,
-        position: None,
-    })
-}
-
-/// One state on its way, over one connection after the other.
-pub(super) struct Outgoing {
-    id: u64,
-    header: SnapshotHeader,
-    state: BackgroundWorker<StateSender>,
-    /// The last chunks, the number of the first of them, and their length together.
-    recent: VecDeque<Bytes>,
-    first_recent: u64,
-    recent_bytes: usize,
-    log: Log,
-    throttle: Throttle,
-}
-
-impl Outgoing {
-    /// Takes a view of the state for the member at `link`, in the name of the leader with `vote`.
-    pub(super) async fn open(
-        transfers: &Transfers,
-        vote: &Vote,
-        link: &Link,
-    ) -> Result<Self, Status> {
-        let (reader, version) = (transfers.reader.clone(), version_of(link).await?);
-        let open = move || Ok::<_, Fatal>((reader.etcd_marker()?, reader.transfer_to(version)?));
-        let (etcd_marker, state) =
-            blocking(transfers.is_simulated, open).await.map_err(internal)?.map_err(internal)?;
-        let log = transfers.log.clone();
-        Ok(Self {
-            id: state.id(),
-            header: header(&state, vote, etcd_marker)?,
-            state: BackgroundWorker::start(state, transfers.is_simulated)?,
-            recent: VecDeque::new(),
-            first_recent: 0,
-            recent_bytes: 0,
-            throttle: Throttle::begin(Fsyncs::of(&log.stats()), Instant::now().into_std()),
-            log,
-        })
-    }
-
-    /// Returns the receiver's vote.
-    pub(super) async fn send(mut self, peers: &Peers, link: &Link) -> Result<Vote, Status> {
-        let (mut chunk, mut progressed) = (0, Instant::now());
-        loop {
-            let (parts, stream) = mpsc::channel(CHUNKS_AHEAD);
-            let mut client = link.snapshot();
-            // If one side ends, so does the other: sending fails on a stream without a receiver.
-            let (reply, read) = futures::join!(client.snapshot(stream), self.feed(parts, chunk));
-            read?;
-            let broken = match peers.check_reply(link, reply) {
-                Ok(reply) => return wire::decode_vote(reply.vote.as_ref()),
-                Err(status) => status,
-            };
-            match self.lacked_chunk(link).await {
-                Some(lacked) if lacked > chunk => (chunk, progressed) = (lacked, Instant::now()),
-                Some(_) if progressed.elapsed() < CHUNK_TIMEOUT => {}
-                _ => return Err(broken),
-            }
-            tracing::info!(chunk, error = broken.message(), "resuming the database snapshot");
-        }
-    }
-
-    /// The next chunk that the receiver needs; `None` if the transfer cannot go on.
-    async fn lacked_chunk(&self, link: &Link) -> Option<u64> {
-        let deadline = Instant::now() + CHUNK_TIMEOUT;
-        while Instant::now() < deadline {
-            tokio::time::sleep(RESUME_PAUSE).await;
-            if let Some(described) = link.describe(DESCRIBE_TIMEOUT).await {
-                let TransferPosition { id, chunk } = described.incoming?;
-                return (id == self.id && chunk >= self.first_recent).then_some(chunk);
-            }
-        }
-        None
-    }
-
-    /// Passes the chunks from `first` on to the network, with the pauses that the throttle asks for. Fails
-    /// only if the state cannot be read.
-    async fn feed(
-        &mut self,
-        mut parts: mpsc::Sender<SnapshotPart>,
-        first: u64,
-    ) -> Result<(), Status> {
-        let position = Some(TransferPosition { id: self.id, chunk: first });
-        let header = Part::Header(SnapshotHeader { position, ..self.header.clone() });
-        let (mut part, mut number) = (header, first);
-        while parts.send(SnapshotPart { part: Some(part) }).await.is_ok() {
-            let now = Instant::now().into_std();
-            let pause = self.throttle.pause(|| Fsyncs::of(&self.log.stats()), now);
-            if !pause.is_zero() {
-                tokio::time::sleep(pause).await;
-            }
-            let Some(chunk) = self.chunk(number).await? else { break };
-            (part, number) = (Part::Chunk(chunk), number + 1);
-        }
-        Ok(())
-    }
-
-    /// A recent chunk, or the one after them. `None` = there are no more.
-    async fn chunk(&mut self, number: u64) -> Result<Option<Bytes>, Status> {
-        if let Some(chunk) = self.recent.get((number - self.first_recent) as usize) {
-            return Ok(Some(chunk.clone()));
-        }
-        let chunk = in_time(self.state.step(StateSender::next_chunk)).await?;
-        let Some(chunk) = chunk.map_err(internal)? else { return Ok(None) };
-        while self.recent_bytes > RECENT_BYTES
-            && let Some(oldest) = self.recent.pop_front()
-        {
-            self.recent_bytes -= oldest.len();
-            self.first_recent += 1;
-        }
-        self.recent_bytes += chunk.len();
-        self.recent.push_back(chunk.clone());
-        Ok(Some(chunk))
-    }
-}
-
-/// Limits a wait for this member's disk. The receiver waits no longer either.
-pub(super) async fn in_time<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = |_| Status::deadline_exceeded("the state cannot be read in time");
-    tokio::time::timeout(CHUNK_TIMEOUT, work).await.map_err(late)?
-}
-
-fn internal(error: impl ToString) -> Status {
-    Status::internal(error.to_string())
 }
