@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use kelson_api::Error;
@@ -101,28 +101,55 @@ pub(super) async fn run<R: Read>(
     call: &Call,
     request: R,
 ) -> Result<(R::Response, i64), Status> {
+    let may_list = call.takes_pieces.load(Relaxed);
+    let is_small = |answer: &Answer<_>| {
+        let memory = answer.size.memory(reader, call, request.reads_old_rows());
+        memory <= PIECE && answer.listings.iter().all(Option::is_none)
+    };
+    match request.is_quick(reader).then(|| timed(&request, reader, may_list)).transpose()? {
+        Some((answer, time)) if is_small(&answer) => {
+            call.notes().apply = time;
+            Ok((answer.response, answer.revision))
+        }
+        // In a box, because each small call would otherwise copy the large state of this future.
+        first => Box::pin(run_large(reader, (blocking, pace), call, request, first)).await,
+    }
+}
+
+fn timed<R: Read>(
+    request: &R,
+    reader: &Reader,
+    may_list: bool,
+) -> Result<(Answer<R::Response>, Duration), Error> {
+    let (start, room) = (Instant::now(), if may_list { LARGE } else { usize::MAX });
+    request.run(reader, room).map(|answer| (answer, start.elapsed()))
+}
+
+/// As [`run`]. There is a `first` answer if the read was quick.
+async fn run_large<R: Read>(
+    reader: &Reader,
+    (blocking, pace): (&BlockingPool, &Pace),
+    call: &Call,
+    request: R,
+    mut first: Option<(Answer<R::Response>, Duration)>,
+) -> Result<(R::Response, i64), Status> {
     let (may_list, has_old_rows) = (call.takes_pieces.load(Relaxed), request.reads_old_rows());
     let memory = |size: Size| size.memory(reader, call, has_old_rows);
-    let room = if may_list { LARGE } else { usize::MAX };
-    let mut is_quick = request.is_quick(reader);
-    let mut wanted = if is_quick { 0 } else { memory(request.expected(reader, may_list)) };
+    let mut wanted = if first.is_some() { 0 } else { memory(request.expected(reader, may_list)) };
     let request = Arc::new(request);
-    let timed = move |request: &R, reader: &Reader| {
-        let start = Instant::now();
-        request.run(reader, room).map(|answer| (answer, start.elapsed()))
-    };
     loop {
         let mut hold = None;
         if wanted > PIECE {
             hold = Some(call.holder.wait_for(Use::Response, wanted).await?);
-            is_quick = request.is_quick(reader);
+            first =
+                request.is_quick(reader).then(|| timed(&*request, reader, may_list)).transpose()?;
         }
-        let (result, hold) = if is_quick {
-            (timed(&request, reader), hold)
+        let (result, hold) = if let Some(answer) = first.take() {
+            (Ok(answer), hold)
         } else {
             let (request, reader) = (Arc::clone(&request), reader.clone());
             // A canceled read runs to its end, and needs its memory until then.
-            blocking.run(move || (timed(&request, &reader), hold)).await?
+            blocking.run(move || (timed(&*request, &reader, may_list), hold)).await?
         };
         let (Answer { mut response, revision, size, mut listings }, time) = result?;
         call.notes().apply = time;
