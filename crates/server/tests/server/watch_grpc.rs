@@ -35,6 +35,14 @@ struct Member {
     _dir: tempfile::TempDir,
 }
 
+/// A member that still writes while its directory is removed ends the process.
+impl Drop for Member {
+    fn drop(&mut self) {
+        let stopped = self.node.clone().shutdown();
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(stopped));
+    }
+}
+
 impl Member {
     async fn start(limits: Limits) -> Member {
         let dir = tempfile::tempdir().expect("a temporary directory");
