@@ -169,7 +169,7 @@ impl Outgoing {
     }
 }
 
-/// Limits a wait for this member's disk. The receiver waits no longer either.
+/// Limits a wait for this member's disk to the time for which the receiver waits for a chunk.
 pub(super) async fn in_time<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let late = |_| Status::deadline_exceeded("the state cannot be read in time");
     tokio::time::timeout(CHUNK_TIMEOUT, work).await.map_err(late)?

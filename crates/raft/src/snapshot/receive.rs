@@ -278,7 +278,7 @@ fn finish(files: &mut IncomingFiles) -> Result<(ReceivedState, IncomingSlot), Tr
     let (Some(receiver), Some(slot)) = (files.receiver.take(), files.slot.take()) else {
         return Err(TransferError::Incomplete);
     };
-    // On failure the files are deleted before this returns, and only then is the slot released.
+    // A failed `finish` deletes the files while this function still holds the slot.
     let received = receiver.finish()?;
     Ok((received, slot))
 }

@@ -102,7 +102,7 @@ impl Reload {
         has_more
     }
 
-    /// Returns the persister, and begins anew if it belongs to another state.
+    /// Returns the current persister. The position starts over when another state is installed.
     fn follow(&mut self, state: &State) -> Arc<Persister> {
         let has_skipped = state.memory.take_reload();
         // With this lock, the index and the persister belong to one state.
