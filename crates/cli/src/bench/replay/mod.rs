@@ -10,6 +10,7 @@ mod state;
 mod values;
 mod writes;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -53,7 +54,8 @@ pub(super) async fn run(flags: Flags<'_>, pids: &[i32]) -> Result<Played, Failur
     let cycle = cycle.ok_or_else(|| Failure::error("--cycle is at least 1s"))?;
     let (prefix, duration) = (flags.text("prefix"), flags.time("duration").unwrap_or(DURATION));
     engine::cpu_of_all(pids).map_err(Failure::error)?;
-    let replay = open(flags, Model::new(nodes, &prefix, flags.text("values") == "random")).await?;
+    let model = Model::new(nodes, &prefix, flags.text("values") == "random");
+    let replay = Arc::new(open(flags, model).await?);
     let mut signals = StopSignals::listen()?;
     let (filled, mut memory) = (AtomicU64::new(0), 0);
     let objects = replay.model.kinds.iter().map(|kind| kind.count).sum();

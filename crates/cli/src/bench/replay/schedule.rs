@@ -1,12 +1,15 @@
 //! When a replay does what. The moments are fixed beforehand, whatever the store answers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::{join_all, pending};
 use futures::stream::FuturesUnordered;
 use kelson_api::etcdserverpb::StatusRequest;
-use tokio::sync::Notify;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, oneshot};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
 use super::model::{APISERVERS, EVENTS, LEASES, NODES, POD_EVENTS, PODS, QUIET, RENEWAL, REPORT};
@@ -48,7 +51,12 @@ impl Replay {
     }
 
     /// Plays until the end, and until the watchers have seen all writes or are given up.
-    pub(super) async fn play(&self, listed: &[(usize, usize, i64)], times: Times, prefix: &str) {
+    pub(super) async fn play(
+        self: &Arc<Self>,
+        listed: &[(usize, usize, i64)],
+        times: Times,
+        prefix: &str,
+    ) {
         let behind: [[Notify; 2]; APISERVERS] = Default::default();
         let never = Notify::new();
         let watches = listed.iter().map(|&(server, kind, revision)| {
@@ -63,7 +71,7 @@ impl Replay {
                 self.write_all(times),
                 self.read_all(times, &behind),
                 self.compact_all(times, prefix, revision),
-                join_all((0..APISERVERS).map(|server| self.check_cache(server, times))),
+                join_all((0..APISERVERS).map(|server| self.check_cache_aside(server, times))),
             );
             let given_up = Instant::now() + CALL_MAX;
             while !self.unseen.lock().is_empty() && Instant::now() < given_up {
@@ -149,6 +157,22 @@ impl Replay {
         for planned in moments(times, times.cycle) {
             sleep_until(planned).await;
             revision = self.compact(&key, revision, planned).await.unwrap_or(revision);
+        }
+    }
+
+    /// Runs [`Self::check_cache`] on a thread of its own. A page of pods has 100 MB, and the time to check
+    /// it would otherwise count as a delay of the writes.
+    async fn check_cache_aside(self: &Arc<Self>, server: usize, times: Times) {
+        let (replay, (_running, dropped)) = (Arc::clone(self), oneshot::channel::<()>());
+        let check = async move {
+            tokio::select! {
+                biased;
+                _ = dropped => {}
+                () = replay.check_cache(server, times) => {}
+            }
+        };
+        if let Err(error) = spawn_blocking(|| Handle::current().block_on(check)).await {
+            self.fail(error);
         }
     }
 
