@@ -10,7 +10,7 @@ use kelson_http2::frame::{ErrorCode, flag, kind, put_number, setting};
 use kelson_testkit::eventually;
 use kelson_testkit::member::Member;
 use kelson_tests::frames::{RawClient, call_often, head, put};
-use kelson_tests::metrics::{memory, metrics};
+use kelson_tests::metrics::{highest_memory, memory, metrics};
 use kelson_tests::programs::kelson_binary;
 use kelson_tests::run;
 use kelson_tests::tools;
@@ -171,6 +171,23 @@ fn the_memory_of_clients_has_a_bound_and_others_are_served() {
         drop(clients);
         eventually("nothing is held", || metrics(&server)["kelson_clients_memory_bytes"] == 0.0);
     }
+}
+
+#[test]
+fn transactions_of_single_keys_wait_before_they_are_read() {
+    let mut server = start();
+    fill(&server, b'w');
+    // After a start, each read of an old revision makes a copy from the disk.
+    server.stop();
+    server.spawn();
+    let before = highest_memory(&server);
+    let get = pb::RangeRequest { key: "k0".into(), range_end: "".into(), ..old_list() };
+    let mut gets = txn(Request::RequestRange(get));
+    gets.success = vec![gets.success[0].clone(); 90];
+    let _client = call_often(&server, 0, 40, TXN, &gets);
+    eventually("most wait", || metrics(&server)["kelson_responses_waiting"] > 30.0);
+    let grown = highest_memory(&server) - before;
+    assert!(grown <= BOUND, "{} MiB", grown >> 20);
 }
 
 fn half_requests(server: &Member, path: &str) -> Vec<RawClient> {

@@ -3,9 +3,12 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use bytes::Bytes;
 use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::etcdserverpb::response_op::Response;
-use kelson_api::etcdserverpb::{DeleteRangeRequest, RangeRequest, TxnRequest, TxnResponse};
+use kelson_api::etcdserverpb::{
+    DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+};
 use kelson_api::mvccpb::KeyValue;
 use kelson_storage::{Listing, Reader};
 use tonic::Status;
@@ -72,12 +75,16 @@ pub(super) fn reads_old_rows(request: &TxnRequest) -> bool {
     })
 }
 
-/// `may_list` says whether a [`Listing`] takes the place of many keys. Single keys count as nothing, so
+/// `may_list` says whether a [`Listing`] takes the place of many keys. A single key counts as nothing, so
 /// that the usual calls need no look into the store.
 pub(super) fn expected_of_range(reader: &Reader, request: &RangeRequest, may_list: bool) -> Size {
     if request.range_end.is_empty() || may_list && Listing::is_possible(request) {
         return Size::default();
     }
+    estimate(reader, request)
+}
+
+fn estimate(reader: &Reader, request: &RangeRequest) -> Size {
     let (keys, bytes) = reader.estimate(request);
     Size { keys: keys as usize, bytes: bytes as usize }
 }
@@ -91,11 +98,33 @@ pub(super) fn expected_of_deletion(reader: &Reader, request: &DeleteRangeRequest
 }
 
 pub(super) fn expected_of_txn(reader: &Reader, request: &TxnRequest, may_list: bool) -> Size {
+    let is_nested = |op: &RequestOp| matches!(op.request, Some(Request::RequestTxn(_)));
+    let has_several = |branch: &[RequestOp]| branch.len() > 1 || branch.iter().any(is_nested);
+    let counts_single_keys = has_several(&request.success) || has_several(&request.failure);
+    expected_of_branches(reader, request, may_list, counts_single_keys)
+}
+
+fn expected_of_branches(
+    reader: &Reader,
+    request: &TxnRequest,
+    may_list: bool,
+    counts_single_keys: bool,
+) -> Size {
+    let of_key = |key: &Bytes, is_returned: bool| match is_returned && counts_single_keys {
+        true => estimate(reader, &RangeRequest { key: key.clone(), ..Default::default() }),
+        false => Size::default(),
+    };
     let of_operation = |operation: &Request| match operation {
+        Request::RequestRange(range) if range.range_end.is_empty() => {
+            of_key(&range.key, !range.keys_only && !range.count_only)
+        }
         Request::RequestRange(range) => expected_of_range(reader, range, may_list),
-        Request::RequestPut(_) => Size::default(),
+        Request::RequestPut(put) => of_key(&put.key, put.prev_kv),
+        Request::RequestDeleteRange(deletion) if deletion.range_end.is_empty() => {
+            of_key(&deletion.key, deletion.prev_kv)
+        }
         Request::RequestDeleteRange(deletion) => expected_of_deletion(reader, deletion),
-        Request::RequestTxn(nested) => expected_of_txn(reader, nested, false),
+        Request::RequestTxn(nested) => expected_of_branches(reader, nested, false, true),
     };
     let [success, failure] = [&request.success, &request.failure].map(|branch| {
         branch.iter().flat_map(|op| &op.request).map(of_operation).fold(Size::default(), Size::plus)
