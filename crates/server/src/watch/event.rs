@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use kelson_api::Message;
 use kelson_api::mvccpb::{Event, KeyValue, event::EventType};
 use kelson_storage::{FeedEvent, RevisionEvents};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::Semaphore;
 
 use super::WatchSource;
 use super::hub::HubGone;
@@ -23,8 +23,6 @@ pub struct SharedRevision {
     bytes: usize,
     /// Some event lacks its previous key-value pair, because the value was only on disk.
     is_incomplete: bool,
-    /// These pairs by event, once a stream has read them for all others.
-    from_disk: OnceCell<Vec<Option<KeyValue>>>,
     /// Set if the hub counts its memory, once for all streams.
     pub(super) hold: Option<Hold>,
 }
@@ -42,41 +40,42 @@ impl SharedRevision {
         let encoded = revised.events.iter().map(|_| EncodedEvent::default()).collect();
         let bytes = revised.events.iter().map(event_bytes).sum();
         let is_incomplete = revised.events.iter().any(FeedEvent::lacks_prev_kv);
-        SharedRevision {
-            revised,
-            encoded,
-            bytes,
-            is_incomplete,
-            from_disk: OnceCell::new(),
-            hold: None,
-        }
+        SharedRevision { revised, encoded, bytes, is_incomplete, hold: None }
     }
 
     /// Whether `complete` must come before `frame` with `prev_kv`.
     pub(super) fn is_incomplete(&self) -> bool {
-        self.is_incomplete && !self.from_disk.initialized()
+        self.is_incomplete
     }
 
-    /// Reads the previous key-value pairs that the feed lacks, outside the async workers. Fails if
-    /// the member is stopping.
+    /// Reads the previous key-value pairs that the feed lacks for these events, outside the async
+    /// workers and once for all streams. Fails if the member is stopping.
     pub(super) async fn complete<S: WatchSource>(
-        &self,
+        self: &Arc<Self>,
+        mut event_indexes: Vec<u32>,
         source: &S,
         permits: &Semaphore,
     ) -> Result<(), HubGone> {
-        let read = async || {
-            let _permit = permits.acquire().await.map_err(|_| HubGone)?;
-            let (source, revised) = (source.clone(), self.revised.clone());
-            let read = tokio::task::spawn_blocking(move || {
-                let before = |event: &FeedEvent| {
-                    let key = Some(&event.kv.key).filter(|_| event.lacks_prev_kv());
-                    key.and_then(|key| source.kv_before(key, revised.revision))
-                };
-                revised.events.iter().map(before).collect()
-            });
-            read.await.map_err(|_| HubGone)
-        };
-        self.from_disk.get_or_try_init(read).await.map(drop)
+        event_indexes.retain(|index| {
+            let (event, encoded) = self.event(*index);
+            event.lacks_prev_kv() && encoded.with_prev_kv.get().is_none()
+        });
+        if event_indexes.is_empty() {
+            return Ok(());
+        }
+        let _permit = permits.acquire().await.map_err(|_| HubGone)?;
+        let (source, shared) = (source.clone(), Arc::clone(self));
+        let read = tokio::task::spawn_blocking(move || {
+            for (event, encoded) in event_indexes.into_iter().map(|index| shared.event(index)) {
+                let before = || source.kv_before(&event.kv.key, shared.revision());
+                encoded.with_prev_kv.get_or_init(|| encode(event, before().as_ref()));
+            }
+        });
+        read.await.map_err(|_| HubGone)
+    }
+
+    fn event(&self, index: u32) -> (&FeedEvent, &EncodedEvent) {
+        (&self.revised.events[index as usize], &self.encoded[index as usize])
     }
 
     /// The revision of all these events.
@@ -97,14 +96,13 @@ impl SharedRevision {
     /// Field 11 of a `WatchResponse` with event number `event_index` of the revision. It includes
     /// the previous key-value pair if `prev_kv` is set and the pair is known.
     pub fn frame(&self, event_index: u32, prev_kv: bool) -> Bytes {
-        let event = &self.revised.events[event_index as usize];
-        let encoded = &self.encoded[event_index as usize];
-        let from_disk = || self.from_disk.get()?.get(event_index as usize)?.as_ref();
-        match event.prev_kv.as_ref().or_else(from_disk) {
+        let (event, encoded) = self.event(event_index);
+        let plain = || encoded.plain.get_or_init(|| encode(event, None));
+        match &event.prev_kv {
             Some(before) if prev_kv => {
                 encoded.with_prev_kv.get_or_init(|| encode(event, Some(before))).clone()
             }
-            _ => encoded.plain.get_or_init(|| encode(event, None)).clone(),
+            _ => encoded.with_prev_kv.get().filter(|_| prev_kv).unwrap_or_else(plain).clone(),
         }
     }
 }

@@ -4,7 +4,7 @@ use kelson_storage::RecentRevisions;
 
 use super::WatchStream;
 use crate::activity::budget::Use;
-use crate::watch::catch_up::Picker;
+use crate::watch::catch_up::{FoundEvent, Picker};
 use crate::watch::hub::{Delivery, HubGone, JoinReply, Match, ProgressOrigin};
 use crate::watch::watchers::WatcherState;
 use crate::watch::{SharedRevision, WatchSource, WatcherKey};
@@ -19,8 +19,10 @@ impl<S: WatchSource, R> WatchStream<S, R> {
                 if let Some(subscription) = &self.subscription {
                     subscription.queue_state.release(revision.bytes());
                 }
-                if revision.is_incomplete() && self.wants_prev_kv(matches) {
-                    revision.complete(&self.source, &self.hub.slice_permits).await?;
+                if revision.is_incomplete() {
+                    let wanted = matches.iter().filter(|it| self.wants_prev_kv(it.watcher_key));
+                    let wanted = wanted.map(|matched| matched.event_index).collect();
+                    revision.complete(wanted, &self.source, &self.hub.slice_permits).await?;
                 }
                 self.handle_events(&revision, matches);
                 let bytes = revision.bytes();
@@ -38,9 +40,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         Ok(0)
     }
 
-    fn wants_prev_kv(&self, matches: &[Match]) -> bool {
-        let watcher = |matched: &Match| self.watchers.get(matched.watcher_key);
-        matches.iter().filter_map(watcher).any(|watcher| watcher.interest.prev_kv)
+    fn wants_prev_kv(&self, watcher_key: WatcherKey) -> bool {
+        self.watchers.get(watcher_key).is_some_and(|watcher| watcher.interest.prev_kv)
     }
 
     fn handle_events(&mut self, revision: &SharedRevision, matches: &[Match]) {
@@ -124,8 +125,18 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         };
         self.ready_holds.push(hold);
         let found = picker.finish();
-        for found in found.values().flatten().filter(|found| found.revision.is_incomplete()) {
-            found.revision.complete(&self.source, &self.hub.slice_permits).await?;
+        for (watcher_key, events) in &found {
+            if !self.wants_prev_kv(*watcher_key) {
+                continue;
+            }
+            let mut rest = events.as_slice();
+            while let Some(FoundEvent { revision, .. }) = rest.first() {
+                let count =
+                    rest.partition_point(|it| it.revision.revision() == revision.revision());
+                let wanted = rest[..count].iter().map(|found| found.event_index).collect();
+                revision.complete(wanted, &self.source, &self.hub.slice_permits).await?;
+                rest = &rest[count..];
+            }
         }
         self.send_found(found, watcher_keys, next);
         Ok(next > position)
