@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 use kelson_api::etcdserverpb as pb;
 use kelson_api::mvccpb::KeyValue;
 use kelson_testkit::member::Member;
-use kelson_tests::metrics::{memory, metrics};
+use kelson_tests::metrics::{highest_memory, memory, metrics};
 use kelson_tests::programs::kelson_binary;
 use kelson_tests::runtime;
 use kelson_tests::watch::all_from;
@@ -17,6 +18,7 @@ use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use pb::request_op::Request;
 use pb::watch_client::WatchClient;
+use tokio::runtime::Runtime;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -249,4 +251,73 @@ fn data_beyond_the_memory_limit_stay_complete() {
         }
     });
     assert_eq!(metrics(&unlimited)["kelson_disk_reads_total"], 0.0);
+}
+
+/// Number and length of the values in the following tests. Together they have many times the limit.
+const COUNT: usize = 300;
+const BYTES: usize = 1_000_000;
+
+/// A member that has these values only on disk.
+fn with_large_values(runtime: &Runtime) -> Member {
+    let mut server = Member::start(&kelson_binary(), &[LIMIT.to_owned()]);
+    runtime.block_on(async {
+        let (mut kv, mut random) = (kv(&server), fastrand::Rng::with_seed(1));
+        for number in 0..COUNT {
+            let (key, value) = (key(0, number as u32), value(&mut random, BYTES));
+            kv.put(pb::PutRequest { key, value, ..Default::default() }).await.expect("a put");
+        }
+    });
+    server.stop();
+    server.spawn();
+    server
+}
+
+async fn delete_all(server: &Member) {
+    let all = pb::DeleteRangeRequest { key: key(0, 0), range_end: key(1, 0), prev_kv: false };
+    kv(server).delete_range(all).await.expect("a deletion");
+}
+
+#[test]
+fn a_watcher_of_one_key_causes_no_reads_of_other_previous_values() {
+    let runtime = runtime();
+    let server = with_large_values(&runtime);
+    let before = metrics(&server)["kelson_disk_reads_total"];
+    runtime.block_on(async {
+        let create = pb::WatchCreateRequest { key: key(0, 0), prev_kv: true, ..Default::default() };
+        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+        let requests = stream::iter([pb::WatchRequest { request_union }]).chain(stream::pending());
+        let opened = WatchClient::new(channel(&server)).watch(requests).await;
+        let mut responses = opened.expect("an answer").into_inner();
+        let mut next = async || responses.message().await.expect("a response").expect("no end");
+        assert!(next().await.created);
+        delete_all(&server).await;
+        let before = next().await.events.remove(0).prev_kv.expect("it is read from disk");
+        assert_eq!(before.value, value(&mut fastrand::Rng::with_seed(1), BYTES));
+    });
+    assert_eq!(metrics(&server)["kelson_disk_reads_total"] - before, 1.0);
+}
+
+#[test]
+fn a_read_of_an_old_revision_keeps_only_the_values_that_it_returns() {
+    let runtime = runtime();
+    let server = with_large_values(&runtime);
+    runtime.block_on(delete_all(&server));
+    let before = highest_memory(&server);
+    let last = pb::RangeRequest {
+        key: key(0, 0),
+        range_end: key(1, 0),
+        revision: COUNT as i64 + 1,
+        sort_order: pb::range_request::SortOrder::Descend.into(),
+        limit: 1,
+        ..Default::default()
+    };
+    let keys = pb::RangeRequest { limit: 0, keys_only: true, ..last.clone() };
+    for (request, expected) in [(last, (1, BYTES)), (keys, (COUNT, 0))] {
+        let answer = runtime.block_on(async { kv(&server).range(request).await });
+        let kvs = answer.expect("an answer").into_inner().kvs;
+        assert_eq!((kvs.len(), kvs[0].value.len()), expected);
+        assert_eq!(kvs[0].key, key(0, COUNT as u32 - 1));
+        let grown = (highest_memory(&server) - before) as usize;
+        assert!(grown < COUNT * BYTES / 4, "{} MiB", grown >> 20);
+    }
 }

@@ -3,6 +3,7 @@
 
 use std::cmp::Ordering;
 
+use bytes::Bytes;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kelson_api::etcdserverpb::{RangeRequest, RangeResponse};
@@ -135,7 +136,10 @@ pub(crate) fn resolve(
         if !passes_filters(request, &kv) {
             continue;
         }
-        if let Some(at) = value_at.filter(|_| needs_values(request)) {
+        if !needs_values(request) && matches!(row, FoundRow::Older { .. }) {
+            // The key is a part of a row that may come from disk, and would keep all of it in memory.
+            (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
+        } else if let Some(at) = value_at.filter(|_| needs_values(request)) {
             match row.unpack() {
                 Some(value) => kv.value = value,
                 None => {
