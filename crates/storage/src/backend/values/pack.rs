@@ -53,7 +53,7 @@ impl Packer {
 }
 
 /// Chooses the dictionary for the file after this one, which has about `unpacked_bytes` of values. It is
-/// empty if too few of them pack. A new one must be clearly better than the `known` ones, because each
+/// empty if they do not pack. A new one must be clearly better than the `known` ones, because each
 /// stays in memory as long as any value needs it.
 pub(super) fn next_dictionary(
     file: &ValueFile,
@@ -61,6 +61,10 @@ pub(super) fn next_dictionary(
     known: &[&Dictionary],
 ) -> io::Result<Vec<u8>> {
     let (samples, sizes) = sample(file, unpacked_bytes)?;
+    // Learning takes far longer than this trial. Values that do not pack alone may repeat each other.
+    if matches!(Packer::new(&[])?.pack(&samples), Cow::Borrowed(_)) {
+        return Ok(Vec::new());
+    }
     let (learned_sizes, trial_sizes) = sizes.split_at(sizes.len() - sizes.len() / TRIAL_PART);
     let (learned, trial) = samples.split_at(learned_sizes.iter().sum());
     // Each file has a copy, which must stay small beside its values.
@@ -91,8 +95,7 @@ fn sample(file: &ValueFile, unpacked_bytes: u64) -> io::Result<(Vec<u8>, Vec<usi
         let (location, start) = (entry.location, samples.len());
         at = entry.end();
         passed += u64::from(location.len);
-        let packs = location.stored_len < location.len && location.len <= SAMPLE_MAX;
-        if !packs || start as u64 * stride > passed {
+        if location.len > SAMPLE_MAX || start as u64 * stride > passed {
             continue;
         }
         match file.read_value(location, &mut samples) {
