@@ -135,6 +135,34 @@ fn what_values_have_in_common_is_learned_and_random_ones_cost_their_length() {
 }
 
 #[test]
+fn updates_of_random_keys_do_not_double_the_files() {
+    const KEYS: usize = 3000;
+    let mut fixture = Fixture::with(|options| {
+        options.sled_cache_bytes = 4 * SMALL_CACHE;
+        options.synchronous = true;
+    });
+    let (random, chosen) = (&mut Rng::with_seed(1), &mut Rng::with_seed(2));
+    fill(&mut fixture, random, 0..KEYS);
+    for round in 0..8 {
+        fill(&mut fixture, random, (0..KEYS / 10).map(|_| chosen.usize(..KEYS)));
+        compact(&mut fixture);
+        let stored = stored(&mut fixture) as usize;
+        assert!(stored < KEYS * 4096 * 3 / 2, "round {round}: {stored}");
+    }
+}
+
+#[test]
+fn copies_of_a_value_that_does_not_pack_alone_are_learned() {
+    let mut fixture = Fixture::with(|options| options.synchronous = true);
+    let value = noise(&mut Rng::with_seed(1), 7000);
+    for number in 0..2000 {
+        set(&mut fixture, &key(number), value.clone());
+    }
+    let stored = stored(&mut fixture);
+    assert!(stored < 2000 * 7000 / 4, "{stored}");
+}
+
+#[test]
 fn compactions_free_files_without_a_defragmentation() {
     let (mut fixture, random) = (Fixture::with(stepwise), &mut Rng::with_seed(1));
     // Each file has values that stay among those that go.

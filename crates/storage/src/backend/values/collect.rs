@@ -1,5 +1,5 @@
-//! Frees files in which most entries are unused, by moving the others to the newest file. That writes
-//! less than compactions have removed.
+//! Frees files in which many entries are unused, by moving the others to the newest file. That writes
+//! at most four times what compactions have removed.
 
 use std::collections::BTreeSet;
 
@@ -29,9 +29,8 @@ impl Collector {
         tree: &mut dyn Backend,
         values: &ValueReader,
     ) -> Result<Option<Vec<Pair>>, EngineError> {
-        let is_wanted = |number: &u64| files.is_sparse(*number) && !self.left.contains(number);
         let begun = self.next.take().filter(|(number, _)| files.records.contains_key(number));
-        let next = begun.or_else(|| Some((files.records.keys().copied().find(is_wanted)?, 0)));
+        let next = begun.or_else(|| Some((files.sparsest(&self.left)?, 0)));
         let Some((number, mut at)) = next else { return Ok(None) };
         if files.records.last_key_value().is_some_and(|(last, _)| *last == number) {
             files.begin_file()?;

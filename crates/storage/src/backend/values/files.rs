@@ -18,12 +18,14 @@ use crate::backend::dir::{make_dir, sync_dir};
 use crate::backend::engine::{Backend, EngineError, PackedRow, Pair, Values};
 use crate::backend::keys::{self, FileRecord};
 use crate::backend::pointer::{Location, Pointer, SplitRow};
-use crate::base::packed::Dictionary;
+use crate::base::packed::{DICTIONARY_MAX, Dictionary};
 
 /// A file is full at this part of all files, so that their number stays small ...
 const FULL_PART: u64 = 32;
 /// ... or at this length, so that freeing one does not take long. Unit: bytes.
 const FULL_MAX: u64 = 128 << 20;
+/// The unused entries of all files may take this part of what the used ones take. The quota counts them.
+const WASTE_PART: u64 = 4;
 /// Number of dictionaries of earlier files that are tried for a new one.
 const TRIED_DICTIONARIES: usize = 8;
 
@@ -171,11 +173,21 @@ impl Files {
         released.ok_or_else(|| failed(damaged("its record does not count a row")))
     }
 
-    /// Whether moving the values out of a file frees more than it writes.
-    pub(super) fn is_sparse(&self, number: u64) -> bool {
-        let FileRecord { len, used, .. } = self.records[&number];
-        let unused = len.saturating_sub(used);
-        used > 0 && unused > used.max(self.full_min / 4)
+    /// The emptiest file that is worth freeing, of those that are not `left`. That is so if moving its
+    /// values frees more than it writes, or if all files together waste too much.
+    pub(super) fn sparsest(&self, left: &BTreeSet<u64>) -> Option<u64> {
+        // A new file may get a dictionary too, so that part is never gained.
+        let waste = |it: &FileRecord| it.len.saturating_sub(it.used + DICTIONARY_MAX as u64);
+        let files = || self.records.iter().filter(|(n, it)| it.used > 0 && !left.contains(n));
+        let used: u64 = files().map(|(_, it)| it.used).sum();
+        let is_wasteful = files().map(|(_, it)| waste(it)).sum::<u64>() > used / WASTE_PART;
+        let is_worth_it = |it: &FileRecord| {
+            let unused = it.len.saturating_sub(it.used);
+            unused > self.full_min / 4
+                && (unused > it.used || is_wasteful && waste(it) > it.used / WASTE_PART)
+        };
+        let sparse = files().filter(|(_, it)| is_worth_it(it));
+        sparse.min_by_key(|(_, it)| it.used * 1000 / it.len.max(1)).map(|(number, _)| *number)
     }
 
     /// Flushes the files and the tree. Returns the number of bytes written.
