@@ -17,6 +17,9 @@ const COMPARISON: Duration = Duration::from_secs(7);
 
 const DONE: &str = "steps that took effect";
 
+/// A leader with a short log purges it within this time: one checkpoint and two rounds of its purger.
+const PURGE: Duration = Duration::from_secs(4);
+
 /// Plays without an etcd, and then with one among the members. Returns the violations.
 pub(crate) fn run(old: &Path) -> Vec<String> {
     let played = [0, 1].map(|etcds| {
@@ -125,6 +128,7 @@ fn send_snapshot(job: &mut Job, leader: usize, away: usize) -> Outcome {
         job.on(away, || {
             site.stop(&[away]);
             (0..70).for_each(|_| _ = site.takes_write(leader));
+            std::thread::sleep(PURGE);
             site.start(away);
             Ok(())
         })?;
