@@ -58,6 +58,9 @@ pub(crate) struct Args {
     /// Gives the `replay` to only one of the two
     #[arg(long, value_parser = ["etcd", "Kelson"])]
     only: Option<String>,
+    /// After the `replay`, looks for the largest Kubernetes cluster that each holds, and Kelson on three members
+    #[arg(long)]
+    largest: bool,
     /// This Kelson, instead of a new build
     #[arg(long, value_name = "PATH")]
     bin: Option<PathBuf>,
@@ -76,6 +79,7 @@ struct Options {
     nodes: u64,
     members: usize,
     only: Option<String>,
+    finds_largest: bool,
     pair: [Peer; 2],
     benchmark: PathBuf,
 }
@@ -188,7 +192,19 @@ fn measure(
 
 impl Options {
     fn new(
-        Args { names, minutes, seconds, seeds, first_seed, nodes, members, only, bin, peers }: Args,
+        Args {
+            names,
+            minutes,
+            seconds,
+            seeds,
+            first_seed,
+            nodes,
+            members,
+            only,
+            largest,
+            bin,
+            peers,
+        }: Args,
     ) -> Result<Options, String> {
         let folder = peers.map_or_else(peers::ensure_measured, Ok)?;
         let binary = bin.map_or_else(build, Ok)?;
@@ -200,6 +216,7 @@ impl Options {
             nodes,
             members: members.into(),
             only,
+            finds_largest: largest,
             pair: [
                 Peer { name: "etcd", binary: folder.join("etcd") },
                 Peer { name: "Kelson", binary },

@@ -30,46 +30,129 @@ const PUT_EVERY: Duration = Duration::from_millis(4);
 const PUTS_ALONE: Duration = Duration::from_secs(10);
 const PUT_KEY: &str = "put";
 
+const WRITE_P99: &str = "write, p99, ms";
+const FAILED: &str = "failed calls";
+const WRONG: &str = "wrong answers";
+const MEMORY: &str = "highest anonymous memory, MiB";
+const DISK: &str = "state on disk, MiB";
+const RESTART: &str = "restart until a linearizable read, s";
+const JOIN: &str = "a new member, s";
+const STREAM: &str = "slowest list of all pods as a stream, ms";
+const PAGES: &str = "slowest list of all pods in pages, ms";
+
 /// The rows that come from the result of `kelson bench`, with their places in it.
 const ROWS: [(&str, &str); 10] = [
     ("writing the objects, s", "/fill_seconds"),
     ("write, median, ms", "/kinds/write/p50_ms"),
-    ("write, p99, ms", "/kinds/write/p99_ms"),
+    (WRITE_P99, "/kinds/write/p99_ms"),
     ("watch delay, p99, ms", "/kinds/watch delay/p99_ms"),
-    ("slowest list of all pods as a stream, ms", "/kinds/all pods as a stream/slowest_ms"),
+    (STREAM, "/kinds/all pods as a stream/slowest_ms"),
     ("median list of all pods in pages, ms", "/kinds/all pods in pages/p50_ms"),
-    ("slowest list of all pods in pages, ms", "/kinds/all pods in pages/slowest_ms"),
+    (PAGES, "/kinds/all pods in pages/slowest_ms"),
     ("processor time per write, us", "/server_cpu_us"),
-    ("highest anonymous memory, MiB", "/anonymous_mib"),
-    ("state on disk, MiB", "/database_mib"),
+    (MEMORY, "/anonymous_mib"),
+    (DISK, "/database_mib"),
 ];
 
+/// The highest ratio that each of these rows should have.
+const TARGETS: [(&str, f64); 6] =
+    [(STREAM, 1.0), (PAGES, 1.0), (MEMORY, 0.5), (DISK, 0.1), (RESTART, 0.2), (JOIN, 0.5)];
+
+/// The numbers of nodes that `--largest` tries.
+const SIZES: [u64; 6] = [1000, 2500, 5000, 15_000, 30_000, 100_000];
+/// A size holds if no call fails, and the p99 of writes is within this, on one member and on more. Unit: ms.
+const P99_MAX: [f64; 2] = [50.0, 25.0];
+
 type Rows = Vec<(&'static str, f64)>;
+
+fn figure(rows: &[(&str, f64)], name: &str) -> Option<f64> {
+    rows.iter().find(|row| row.0 == name).map(|row| row.1)
+}
 
 pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
     let is_wanted = |peer: &&Peer| options.only.as_ref().is_none_or(|name| name == peer.name);
     let peers: Vec<_> = options.pair.iter().filter(is_wanted).collect();
-    let columns = peers.iter().map(|peer| play(options, peer)).collect::<Result<Vec<_>, _>>()?;
+    let mut columns = Vec::new();
+    for peer in &peers {
+        let (mut rows, mut cluster) = play(options, peer, options.members, options.nodes)?;
+        rows.extend(join(options, &mut cluster)?);
+        columns.push(rows);
+    }
     let mut heads: Vec<_> = peers.iter().map(|peer| peer.name).collect();
-    heads.extend((peers.len() == 2).then_some("ratio"));
+    heads.extend(["ratio", "target"].iter().filter(|_| peers.len() == 2));
     println!("| nodes: {}, members: {} | {} |", options.nodes, options.members, heads.join(" | "));
     println!("|---|{}", "---|".repeat(heads.len()));
     for (row, (name, _)) in columns[0].iter().enumerate() {
         let figures: Vec<f64> = columns.iter().map(|column| column[row].1).collect();
         let mut cells: Vec<_> = figures.iter().map(|figure| format!("{figure:.1}")).collect();
         if let [etcd, kelson] = figures[..] {
-            cells.push(if etcd > 0.0 { format!("{:.2}", kelson / etcd) } else { String::new() });
+            let ratio = kelson / etcd;
+            let verdict =
+                |most| format!("{most}: {}", if ratio <= most { "met" } else { "missed" });
+            cells.push(if etcd > 0.0 { format!("{ratio:.2}") } else { String::new() });
+            cells.push(figure(&TARGETS, name).map(verdict).unwrap_or_default());
         }
         println!("| {name} | {} |", cells.join(" | "));
+    }
+    if options.finds_largest {
+        let names = [WRITE_P99, FAILED, MEMORY, DISK, RESTART];
+        println!("\n| program | members | nodes | {} | holds |", names.join(" | "));
+        println!("|---|---|---|{}---|", "---|".repeat(names.len()));
+        let kelson = peers.iter().find(|peer| peer.name == options.pair[1].name);
+        let played =
+            peers.iter().zip(columns).map(|(peer, rows)| (peer, options.members, Some(rows)));
+        let three = kelson.filter(|_| options.members != 3).map(|peer| (peer, 3, None));
+        for (peer, members, first) in played.chain(three) {
+            find_largest(options, (peer, members), first, &names);
+        }
     }
     Ok(())
 }
 
-fn play(options: &Options, peer: &Peer) -> Result<Rows, Box<dyn Error>> {
-    eprintln!("{NAME}, {}", peer.name);
-    let mut cluster = servers::start(&peer.binary, options.members);
+/// Goes from `--nodes` to larger sizes while they hold, or to smaller ones until one does. Prints a line for
+/// each. `first` is the result for `--nodes`, if that is known.
+fn find_largest(
+    options: &Options,
+    (peer, members): (&Peer, usize),
+    mut first: Option<Rows>,
+    names: &[&str],
+) {
+    let mut holds = |nodes: u64| {
+        let rows = first.take().unwrap_or_else(|| match play(options, peer, members, nodes) {
+            Ok((rows, _)) => rows,
+            Err(error) => {
+                eprintln!("{error}");
+                Vec::new()
+            }
+        });
+        let limits = [(WRITE_P99, P99_MAX[usize::from(members > 1)]), (FAILED, 0.0), (WRONG, 0.0)];
+        let holds =
+            limits.iter().all(|(name, most)| figure(&rows, name).is_some_and(|it| it <= *most));
+        let cell =
+            |name: &&str| figure(&rows, name).map_or("no result".into(), |it| format!("{it:.1}"));
+        let cells = names.iter().map(cell).collect::<Vec<_>>().join(" | ");
+        let verdict = if holds { "yes" } else { "no" };
+        println!("| {} | {members} | {nodes} | {cells} | {verdict} |", peer.name);
+        holds
+    };
+    if holds(options.nodes) {
+        SIZES.into_iter().filter(|nodes| *nodes > options.nodes).all(holds);
+    } else {
+        SIZES.into_iter().rev().filter(|nodes| *nodes < options.nodes).any(holds);
+    }
+}
+
+/// Plays the replay and restarts the first member. Returns the cluster, which still runs.
+fn play(
+    options: &Options,
+    peer: &Peer,
+    members: usize,
+    nodes: u64,
+) -> Result<(Rows, Cluster), Box<dyn Error>> {
+    eprintln!("{NAME}, {}, {members} members, {nodes} nodes", peer.name);
+    let mut cluster = servers::start(&peer.binary, members);
     let (mut endpoints, mut pids) = (Vec::new(), Vec::new());
-    for index in 0..options.members {
+    for index in 0..members {
         // A member that never starts holds the port for TLS.
         let spare = cluster.reserve();
         let port = cluster.client_port(spare);
@@ -83,7 +166,7 @@ fn play(options: &Options, peer: &Peer) -> Result<Rows, Box<dyn Error>> {
     let output = Command::new(options.bench())
         .args(["bench", "kube", "--plot=", "--write-out=json"])
         .args(TIMES)
-        .arg(format!("--nodes={}", options.nodes))
+        .arg(format!("--nodes={nodes}"))
         .arg(format!("--endpoints={}", endpoints.join(",")))
         .arg(format!("--cacert={}", certificate("ca.crt").display()))
         .arg(format!("--pids={}", pids.join(",")))
@@ -92,9 +175,9 @@ fn play(options: &Options, peer: &Peer) -> Result<Rows, Box<dyn Error>> {
         .map_err(|error| format!("kelson bench: {error}"))?;
     let result: Value = serde_json::from_slice(&output.stdout)
         .map_err(|_| format!("the replay has no result for {}", peer.name))?;
-    let figure = |place| result.pointer(place).and_then(Value::as_f64).unwrap_or(f64::NAN);
-    let mut rows = ROWS.map(|(name, place)| (name, figure(place))).to_vec();
-    for (name, field) in [("failed calls", "errors"), ("wrong answers", "wrong")] {
+    let number = |place| result.pointer(place).and_then(Value::as_f64).unwrap_or(f64::NAN);
+    let mut rows = ROWS.map(|(name, place)| (name, number(place))).to_vec();
+    for (name, field) in [(FAILED, "errors"), (WRONG, "wrong")] {
         eprintln!("{name}: {}", result[field]);
         let counts = result[field].as_object().into_iter().flat_map(|all| all.values());
         rows.push((name, counts.filter_map(Value::as_f64).fold(0.0, |sum, count| sum + count)));
@@ -104,9 +187,8 @@ fn play(options: &Options, peer: &Peer) -> Result<Rows, Box<dyn Error>> {
     cluster.stop(0);
     let begin = Instant::now();
     cluster.members[0].try_spawn()?;
-    rows.push(("restart until a linearizable read, s", begin.elapsed().as_secs_f64()));
-    rows.extend(join(options, &mut cluster)?);
-    Ok(rows)
+    rows.push((RESTART, begin.elapsed().as_secs_f64()));
+    Ok((rows, cluster))
 }
 
 /// Adds a learner, and measures the time until it has all data.
@@ -135,7 +217,7 @@ fn join(options: &Options, cluster: &mut Cluster) -> Result<Rows, Box<dyn Error>
         Ok(begin.elapsed())
     })?;
     Ok(vec![
-        ("a new member, s", took?.as_secs_f64()),
+        (JOIN, took?.as_secs_f64()),
         ("put p99 before it, ms", alone),
         ("put p99 meanwhile, ms", beside),
     ])
