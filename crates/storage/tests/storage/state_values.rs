@@ -138,7 +138,7 @@ fn what_values_have_in_common_is_learned_and_random_ones_cost_their_length() {
 fn updates_of_random_keys_do_not_double_the_files() {
     const KEYS: usize = 3000;
     let mut fixture = Fixture::with(|options| {
-        options.sled_cache_bytes = 4 * SMALL_CACHE;
+        options.sled_cache_bytes = 16 * SMALL_CACHE;
         options.synchronous = true;
     });
     let (random, chosen) = (&mut Rng::with_seed(1), &mut Rng::with_seed(2));
@@ -147,7 +147,7 @@ fn updates_of_random_keys_do_not_double_the_files() {
         fill(&mut fixture, random, (0..KEYS / 10).map(|_| chosen.usize(..KEYS)));
         compact(&mut fixture);
         let stored = stored(&mut fixture) as usize;
-        assert!(stored < KEYS * 4096 * 3 / 2, "round {round}: {stored}");
+        assert!(stored < KEYS * 4096 * 7 / 5, "round {round}: {stored}");
     }
 }
 
