@@ -21,9 +21,9 @@ fn sample(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/samples").join(name)
 }
 
-fn unpack(layout: u32) -> TempDir {
+fn unpack(name: &str) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let archive = sample(&format!("state-layout-{layout}.tar.gz"));
+    let archive = sample(&format!("state-{name}.tar.gz"));
     assert!(
         Command::new("tar").arg("-xf").arg(archive).current_dir(&dir).status().unwrap().success()
     );
@@ -41,11 +41,11 @@ fn check(dir: &Path, what: &str) -> Fixture {
 
 #[test]
 fn states_of_each_layout_open_with_the_hash_that_their_writer_had() {
-    for layout in [3, 4] {
-        let dir = unpack(layout);
-        let mut fixture = check(dir.path(), &format!("layout {layout}"));
+    for name in ["624292a", "layout-3", "layout-4"] {
+        let dir = unpack(name);
+        let mut fixture = check(dir.path(), name);
         fixture.reopen();
-        assert_eq!(fixture.reader.hash_kv(14).unwrap().hash, HASH, "layout {layout}");
+        assert_eq!(fixture.reader.hash_kv(14).unwrap().hash, HASH, "{name}");
     }
 }
 
@@ -91,7 +91,7 @@ fn a_conversion_that_is_killed_at_any_sync_or_removal_loses_nothing() {
     let mut cuts = 0;
     for call in ["sync", "remove"] {
         for nth in 1.. {
-            let dir = unpack(3);
+            let dir = unpack("layout-3");
             if !is_killed(dir.path(), call, nth) {
                 break;
             }
