@@ -41,12 +41,18 @@ pub struct Ledger {
     /// Highest acknowledged revision.
     highest: i64,
     counter: Arc<AtomicU64>,
+    has_real_sizes: bool,
 }
 
 /// Key, value and outcome of one attempt.
 type Attempt = (String, String, Fate);
 
 impl Ledger {
+    /// The writers of [`Ledger::start`] then also write values of 7 kB, and a few of 1 MiB.
+    pub fn with_real_sizes() -> Self {
+        Self { has_real_sizes: true, ..Self::default() }
+    }
+
     /// Number of acknowledged writes.
     pub fn acknowledged(&self) -> usize {
         self.attempts.values().filter(|(_, fate)| matches!(fate, Fate::Acked(_))).count()
@@ -78,7 +84,8 @@ impl Ledger {
         let tasks = (0..writers)
             .map(|writer| {
                 let counter = self.counter.clone();
-                tokio::spawn(write(endpoint.to_string(), writer, counter, stop.clone()))
+                let size_of = if self.has_real_sizes { real_size } else { small_size };
+                tokio::spawn(write(endpoint.to_string(), writer, (counter, size_of), stop.clone()))
             })
             .collect();
         Load { stop, tasks }
@@ -93,12 +100,7 @@ impl Ledger {
             let mut attempts = Vec::new();
             while !is_over.load(Ordering::Relaxed) {
                 let number = counter.fetch_add(1, Ordering::Relaxed);
-                let size = match number {
-                    _ if number % 1000 == 100 => 1 << 20,
-                    _ if number % 11 == 0 => 7000,
-                    _ => number % 200,
-                };
-                attempts.push(attempt(&mut kv, writer, number, size).await);
+                attempts.push(attempt(&mut kv, writer, number, real_size(number)).await);
                 tokio::time::sleep(STEADY_PAUSE).await;
             }
             attempts
@@ -236,18 +238,30 @@ async fn connect(endpoint: &str) -> Result<(Channel, i64), String> {
     }
 }
 
+/// The sizes vary, so that records straddle pages.
+fn small_size(number: u64) -> u64 {
+    number % 900
+}
+
+fn real_size(number: u64) -> u64 {
+    match number {
+        _ if number % 1000 == 100 => 1 << 20,
+        _ if number.is_multiple_of(11) => 7000,
+        _ => number % 200,
+    }
+}
+
 async fn write(
     endpoint: String,
     writer: usize,
-    counter: Arc<AtomicU64>,
+    (counter, size_of): (Arc<AtomicU64>, fn(u64) -> u64),
     stop: Arc<AtomicBool>,
 ) -> Vec<Attempt> {
     let mut kv = client(&endpoint);
     let mut attempts = Vec::new();
     loop {
         let number = counter.fetch_add(1, Ordering::Relaxed);
-        // Varying sizes, so that records straddle pages.
-        let (key, value, fate) = attempt(&mut kv, writer, number, number % 900).await;
+        let (key, value, fate) = attempt(&mut kv, writer, number, size_of(number)).await;
         // If the server is gone, all further attempts would fail as well.
         let is_last = matches!(fate, Fate::Unknown(_)) || stop.load(Ordering::Relaxed);
         attempts.push((key, value, fate));
@@ -319,7 +333,10 @@ fn fate_of(answer: Result<tonic::Response<pb::PutResponse>, Status>) -> Fate {
 fn put_of(writer: usize, number: u64, size: u64) -> (String, String, pb::PutRequest) {
     // Few keys, so that each gets many versions.
     let key = format!("w{writer}/{}", number % 7);
-    let value = format!("{number}:{}", "v".repeat(size as usize));
+    // The beginning of a long value does not pack, so that the files of values fill.
+    let digest = |part| format!("{:08x}", crc32c::crc32c(format!("{part} {number}").as_bytes()));
+    let own: String = (0..size.min(7000) / 1000 * 32).map(digest).collect();
+    let value = format!("{number}:{own}{}", "v".repeat(size as usize - own.len()));
     let put = pb::PutRequest {
         key: key.clone().into(),
         value: value.clone().into(),

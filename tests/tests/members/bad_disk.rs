@@ -83,7 +83,7 @@ fn damage(file: &Path, kind: Damage) -> bool {
 fn every_damaged_file_is_refused_or_recovered() {
     let runtime = runtime();
     let mut server = Member::start(&kelson_binary(), &[]);
-    let mut ledger = Ledger::default();
+    let mut ledger = Ledger::with_real_sizes();
     runtime.block_on(write_for(&mut ledger, &server.endpoint(), 800));
     std::thread::sleep(Duration::from_millis(1500));
     runtime.block_on(write_for(&mut ledger, &server.endpoint(), 300));

@@ -18,7 +18,7 @@ fn every_acknowledged_write_survives_kill_9() {
     // one, and a restart needs both the state and the log.
     let flags = ["--backend-batch-interval=20ms".to_string()];
     let mut server = Member::start(&kelson_binary(), &flags);
-    let mut ledger = Ledger::default();
+    let mut ledger = Ledger::with_real_sizes();
     for round in 0..rounds {
         let endpoint = server.endpoint();
         runtime.block_on(async {

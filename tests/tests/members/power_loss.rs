@@ -15,7 +15,7 @@ fn cut_and_judge(kind: Kind, rounds: u64, flags: &[String]) -> Result<usize, Str
     let runtime = runtime();
     let mut image = Image::new(kind, 768);
     let mut server = Member::start_on(&kelson_binary(), flags, image.mount_point().join("data"));
-    let mut ledger = Ledger::default();
+    let mut ledger = Ledger::with_real_sizes();
     for round in 0..rounds {
         let endpoint = server.endpoint();
         runtime.block_on(async {

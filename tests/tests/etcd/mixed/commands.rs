@@ -272,8 +272,17 @@ impl Client {
     }
 
     fn value(&mut self) -> Bytes {
-        let length = if self.rarely() { self.random.usize(..5000) } else { self.random.usize(..2) };
-        vec![self.random.u8(..3); length].into()
+        let most = match self.rarely() {
+            true => [1000, 14_000, 14_000, 200_000][self.random.usize(..4)],
+            false => 2,
+        };
+        let mut value = vec![self.random.u8(..3); self.random.usize(..most)];
+        // A value packs the less, the more of it is random.
+        let random_len = value.len() * self.random.usize(..3) / 2;
+        if value.len() > 1 {
+            self.random.fill(&mut value[..random_len]);
+        }
+        value.into()
     }
 
     fn lease(&mut self) -> i64 {
