@@ -124,21 +124,10 @@ fn copy() -> (PathBuf, PathBuf) {
 /// Builds the integration tests, and those of the crates that have the variants. Returns
 /// their executables by name.
 fn executables(root: &Path) -> Result<BTreeMap<String, PathBuf>, String> {
-    let mut cargo = Command::new("cargo");
-    // With the packages of `cargo xtask test`, the dependencies have its features and are built already.
-    let members = ["--workspace", "--exclude=kelson-benches", "--test=members"];
-    let mut found = built(cargo.current_dir(root), &members, "")?;
-    let (source, target) = copy();
-    let model = ["--package=kelson-backup", "--test=model"];
-    for (selection, prefix) in [
-        (&["--package=kelson-storage"][..], "storage/"),
-        (&model, "backup/"),
-        (&["--package=kelson-server", "--lib"], "server/"),
-    ] {
-        let mut cargo = Command::new("cargo");
-        cargo.current_dir(&source).env("CARGO_TARGET_DIR", &target);
-        found.extend(built(&mut cargo, selection, prefix)?);
-    }
+    let mut found = built(Command::new("cargo").current_dir(root), &["--test=members"], "")?;
+    let ((source, target), mut cargo) = (copy(), Command::new("cargo"));
+    cargo.current_dir(source).env("CARGO_TARGET_DIR", target);
+    found.extend(built(&mut cargo, &["--lib", "--test=storage", "--test=model"], "copy/")?);
     Ok(found)
 }
 
@@ -149,6 +138,8 @@ fn built(
     prefix: &str,
 ) -> Result<BTreeMap<String, PathBuf>, String> {
     cargo.args(["test", "--no-run", "--message-format", "json"]).args(selection);
+    // With the packages of `cargo xtask test`, the dependencies always have the same features, and are built once.
+    cargo.args(["--workspace", "--exclude=kelson-benches"]);
     let built = cargo.stderr(Stdio::inherit()).output();
     let built = built.map_err(|error| format!("{cargo:?}: {error}"))?;
     if !built.status.success() {
@@ -255,8 +246,8 @@ impl Runner {
             }
             Test::Storage(file, name) => {
                 let (file, name) = match *file {
-                    "" => ("storage/own/kelson_storage", (*name).to_owned()),
-                    file => ("storage/test/storage", format!("{file}::{name}")),
+                    "" => ("copy/own/kelson_storage", (*name).to_owned()),
+                    file => ("copy/test/storage", format!("{file}::{name}")),
                 };
                 let mut command = Command::new(program(file.into())?);
                 command.args(["--exact", &name]);
@@ -265,12 +256,12 @@ impl Runner {
                 command
             }
             Test::Server(name) => {
-                let mut command = Command::new(program("server/own/kelson_server".into())?);
+                let mut command = Command::new(program("copy/own/kelson_server".into())?);
                 command.args(["--exact", name]);
                 command
             }
             Test::Model(seeds) => {
-                let mut command = Command::new(program("backup/test/model".into())?);
+                let mut command = Command::new(program("copy/test/model".into())?);
                 command.env("KELSON_BACKUP_SEEDS", seeds);
                 command
             }
