@@ -186,7 +186,7 @@ fn transactions_of_single_keys_wait_before_they_are_read() {
     gets.success = vec![gets.success[0].clone(); 90];
     let _client = call_often(&server, 0, 40, TXN, &gets);
     eventually("most wait", || metrics(&server)["kelson_responses_waiting"] > 30.0);
-    let grown = highest_memory(&server) - before;
+    let grown = highest_memory(&server).saturating_sub(before);
     assert!(grown <= BOUND, "{} MiB", grown >> 20);
 }
 

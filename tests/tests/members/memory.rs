@@ -317,7 +317,7 @@ fn a_read_of_an_old_revision_keeps_only_the_values_that_it_returns() {
         let kvs = answer.expect("an answer").into_inner().kvs;
         assert_eq!((kvs.len(), kvs[0].value.len()), expected);
         assert_eq!(kvs[0].key, key(0, COUNT as u32 - 1));
-        let grown = (highest_memory(&server) - before) as usize;
+        let grown = highest_memory(&server).saturating_sub(before) as usize;
         assert!(grown < COUNT * BYTES / 4, "{} MiB", grown >> 20);
     }
 }
