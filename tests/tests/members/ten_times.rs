@@ -115,7 +115,9 @@ async fn make_room(channel: &Channel, values: &Values, keys: usize) -> Result<()
 }
 
 async fn live(len: usize, do_pack: bool) -> Result<(), Status> {
-    let flags = [format!("--memory-limit={LIMIT}"), "--quota-backend-bytes=-1".to_owned()];
+    let mut flags = vec![format!("--memory-limit={LIMIT}"), "--quota-backend-bytes=-1".to_owned()];
+    // The log may have all the small values that fit, and a new member then needs no transfer.
+    flags.extend((len <= 100).then(|| "--snapshot-catchup-entries=100".to_owned()));
     let mut cluster = Cluster::start(&kelson_binary(), 1, "http", &flags);
     cluster.members[0].patience = PATIENCE;
     let (values, channel, begun) =
