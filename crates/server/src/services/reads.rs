@@ -37,7 +37,7 @@ pub(super) struct Answer<T> {
     response: T,
     revision: i64,
     size: Size,
-    listings: Vec<Option<Listing>>,
+    listings: Vec<Option<Box<Listing>>>,
 }
 
 impl Read for RangeRequest {
@@ -158,12 +158,12 @@ async fn run_large<R: Read>(
                 range.more = place.insert(measured(listing, blocking, pace).await?).is_cut();
             }
         }
-        let pinned = listings.iter().flatten().map(Listing::revision).min();
+        let pinned = listings.iter().flatten().map(|listing| listing.revision()).min();
         let bytes = memory(size);
         if bytes <= PIECE && pinned.is_none() {
             return Ok((response, revision));
         }
-        let chunk = listings.iter().flatten().map(Listing::chunk_bytes_max).max();
+        let chunk = listings.iter().flatten().map(|listing| listing.chunk_bytes_max()).max();
         let needed = bytes + chunk.unwrap_or(0);
         let mut hold = hold.unwrap_or_else(|| call.holder.hold(Use::Response));
         if hold.try_set(needed) {
@@ -179,10 +179,10 @@ async fn run_large<R: Read>(
 
 /// Measures a listing in turns, like those in which it is sent.
 async fn measured(
-    mut listing: Listing,
+    mut listing: Box<Listing>,
     blocking: &BlockingPool,
     pace: &Pace,
-) -> Result<Listing, Status> {
+) -> Result<Box<Listing>, Status> {
     while !listing.is_measured() {
         let turn = move || {
             let start = Instant::now();
@@ -197,8 +197,8 @@ async fn measured(
     Ok(listing)
 }
 
-fn listed(listing: Listing, blocking: &BlockingPool) -> Listed {
-    let (len, state) = (listing.encoded_len(), (Box::new(listing), blocking.clone()));
+fn listed(listing: Box<Listing>, blocking: &BlockingPool) -> Listed {
+    let (len, state) = (listing.encoded_len(), (listing, blocking.clone()));
     let chunks = futures::stream::try_unfold(state, |(mut listing, blocking)| async move {
         if listing.is_done() {
             return Ok(None);

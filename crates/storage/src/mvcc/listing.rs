@@ -40,17 +40,17 @@ pub struct Listing {
     longest: usize,
 }
 
+/// A response, and the keys that it lacks. They are in a box, because each small read moves this pair
+/// several times.
+type ListedRange = (RangeResponse, Option<Box<Listing>>);
+
 impl Reader {
     /// As [`Reader::range`], but a [`Listing`] has the keys if their rows exceed `room` bytes and
     /// [`Listing::is_possible`].
     ///
     /// # Errors
     /// As `range`.
-    pub fn list(
-        &self,
-        request: &RangeRequest,
-        room: usize,
-    ) -> Result<((RangeResponse, Option<Listing>), i64), Error> {
+    pub fn list(&self, request: &RangeRequest, room: usize) -> Result<(ListedRange, i64), Error> {
         count(&self.state.counters.ranges, 1);
         self.at_newest(request.revision, |current| {
             list(&self.state, request, current, &mut { room })
@@ -67,7 +67,7 @@ impl Reader {
         &self,
         request: &TxnRequest,
         room: usize,
-    ) -> Result<((TxnResponse, Vec<Option<Listing>>), i64), Error> {
+    ) -> Result<((TxnResponse, Vec<Option<Box<Listing>>>), i64), Error> {
         let state = &self.state;
         count(&state.counters.txns, 1);
         self.at_newest(0, |revision| {
@@ -92,7 +92,7 @@ fn list(
     request: &RangeRequest,
     current: i64,
     room: &mut usize,
-) -> Result<(RangeResponse, Option<Listing>), RequestError> {
+) -> Result<ListedRange, RequestError> {
     if !Listing::is_possible(request) {
         return Ok((range(state, request, current)?, None));
     }
@@ -115,7 +115,7 @@ fn list(
     };
     listing.measure_some()?;
     let count = count_keys(state, &span, revision)?;
-    Ok((RangeResponse { count, ..RangeResponse::default() }, Some(listing)))
+    Ok((RangeResponse { count, ..RangeResponse::default() }, Some(Box::new(listing))))
 }
 
 impl Listing {
