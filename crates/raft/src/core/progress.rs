@@ -33,6 +33,10 @@ pub(crate) struct Progress {
     candidate_term: AtomicU64,
     /// The highest term in which this member has voted or followed a leader.
     voted_term: AtomicU64,
+    /// Two fields of the published status that each call needs. Its lock would go from processor to
+    /// processor.
+    shown_term: AtomicU64,
+    shown_learner: AtomicBool,
     /// Whether this member is the only voter in the newest membership in the log.
     sole_voter: AtomicBool,
     /// The voters in the newest membership in the log, with the index of its entry. `None` if they
@@ -117,6 +121,8 @@ impl Progress {
             last_index_when_elected: AtomicU64::new(0),
             candidate_term: AtomicU64::new(0),
             voted_term: AtomicU64::new(voted_term),
+            shown_term: AtomicU64::new(voted_term),
+            shown_learner: AtomicBool::new(false),
             sole_voter: AtomicBool::new(false),
             voters: Mutex::new(None),
             last_etcd_change: AtomicU64::new(0),
@@ -127,6 +133,20 @@ impl Progress {
             vote_ms: AtomicU64::new(0),
             vote_save: Mutex::default(),
         }
+    }
+
+    /// Call it before a status with these fields is published.
+    pub(crate) fn show(&self, term: u64, is_learner: bool) {
+        self.shown_term.store(term, Ordering::Release);
+        self.shown_learner.store(is_learner, Ordering::Release);
+    }
+
+    pub(crate) fn shown_term(&self) -> u64 {
+        self.shown_term.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn is_shown_as_learner(&self) -> bool {
+        self.shown_learner.load(Ordering::Acquire)
     }
 
     pub(crate) fn last_index(&self) -> u64 {

@@ -403,6 +403,21 @@ impl Node {
         status
     }
 
+    /// As in [`Node::status`], without its lock.
+    pub fn term(&self) -> u64 {
+        self.inner.progress.shown_term()
+    }
+
+    /// As in [`Node::status`], which only a learner in Raft has to read for it.
+    pub fn is_learner(&self) -> bool {
+        self.inner.progress.is_shown_as_learner() && self.status().is_learner
+    }
+
+    /// The ids of the cluster and of this member.
+    pub fn ids(&self) -> (u64, u64) {
+        (self.inner.identity.cluster_id, self.inner.identity.member_id)
+    }
+
     /// The index up to which this member would apply its log after a kill, without a leader.
     pub fn durable_commit(&self) -> u64 {
         let checkpoint = self.inner.reader.durable_applied().borrow().index;

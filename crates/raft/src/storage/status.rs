@@ -164,6 +164,7 @@ pub(crate) async fn publish_changes(
         status.send_if_modified(|status| {
             let before = status.clone();
             status.update(&server_metrics, signs, &mut last_leader);
+            progress.show(status.term, status.is_learner);
             has_leader = status.leader.is_some();
             let is_changed = *status != before;
             *status = status.clone().with_positions(&progress);

@@ -9,11 +9,6 @@ use kelson_raft::Node;
 /// `revision` is the store revision of the response; 0 where etcd omits it.
 #[must_use]
 pub fn header(node: &Node, revision: i64) -> ResponseHeader {
-    let status = node.status();
-    ResponseHeader {
-        cluster_id: status.cluster_id,
-        member_id: status.member_id,
-        revision,
-        raft_term: status.term,
-    }
+    let (cluster_id, member_id) = node.ids();
+    ResponseHeader { cluster_id, member_id, revision, raft_term: node.term() }
 }

@@ -127,7 +127,7 @@ impl Admission {
 
     /// Checks what does not depend on a leader.
     fn check_call(&self, info: &CallInfo, learner_serves: bool) -> Result<(), Error> {
-        if self.app.node.status().is_learner && !learner_serves {
+        if self.app.node.is_learner() && !learner_serves {
             return Err(Error::NotSupportedForLearner);
         }
         if info.is_version_text { Ok(()) } else { Err(Error::InvalidClientApiVersion) }
