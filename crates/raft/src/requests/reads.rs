@@ -72,7 +72,8 @@ impl ReadBarriers {
             return Ok(index);
         }
         let start = Instant::now();
-        let barrier = self.wait_for_round().await;
+        // In a box, because every call that may read would otherwise carry the state of this future.
+        let barrier = Box::pin(self.wait_for_round()).await;
         if barrier.is_err() {
             self.failed.fetch_add(1, Ordering::Relaxed);
         } else if start.elapsed() > self.timeout / 2 {

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
+use foldhash::fast::RandomState;
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts, Registry,
     exponential_buckets,
@@ -148,6 +149,14 @@ pub struct MethodMetrics {
     pub duration: Option<OutcomeDurations>,
 }
 
+impl MethodMetrics {
+    /// The last part of the path.
+    pub(crate) fn name(&self) -> &str {
+        let slash = self.path.bytes().rposition(|byte| byte == b'/');
+        &self.path[slash.map_or(0, |at| at + 1)..]
+    }
+}
+
 /// Methods whose duration is measured here, and etcd's value of the label `type`. The KV service
 /// measures transactions, because etcd tells apart those that only read.
 const TIMED: [(&str, &str); 24] = [
@@ -184,7 +193,7 @@ pub struct GrpcMetrics {
     /// The same for transactions that only read.
     pub read_only_txn: OutcomeDurations,
     families: GrpcFamilies,
-    methods: HashMap<String, GrpcMethod>,
+    methods: HashMap<String, GrpcMethod, RandomState>,
 }
 
 /// One method. Its metrics are created when they first appear.

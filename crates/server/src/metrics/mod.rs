@@ -8,7 +8,7 @@ pub mod grpc;
 pub mod peers;
 
 use std::sync::OnceLock;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use prometheus::core::Collector;
 use prometheus::proto::MetricFamily;
@@ -241,13 +241,18 @@ impl OutcomeDurations {
 
     /// Records an operation that began at `start` and has just ended.
     pub fn observe(&self, is_success: bool, start: Instant) {
+        self.record(is_success, start.elapsed());
+    }
+
+    /// As [`OutcomeDurations::observe`], for a caller that has read the clock already.
+    pub(crate) fn record(&self, is_success: bool, took: Duration) {
         let (times, success) =
             if is_success { (&self.succeeded, "true") } else { (&self.failed, "false") };
         let times = times.get_or_init(|| {
             let labels: Vec<&str> = self.labels.iter().map(String::as_str).collect();
             self.family.with_label_values(&[&labels[..], &[success]].concat())
         });
-        times.observe(start.elapsed().as_secs_f64());
+        times.observe(took.as_secs_f64());
     }
 
     /// Records an operation when the returned value is dropped. It begins now, and counts as failed

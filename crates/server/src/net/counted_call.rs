@@ -81,16 +81,15 @@ impl CountedCall {
             return;
         }
         let code = error.map_or(Code::Ok, Status::code) as usize;
-        let method = &self.method;
+        let (method, took) = (&self.method, self.started.elapsed());
         method.handled[code].inc();
         if let Some(duration) = &method.duration {
-            duration.observe(code == Code::Ok as usize, self.started);
+            duration.record(code == Code::Ok as usize, took);
         }
         if let Some(handling) = &method.handling {
-            handling.observe(self.started.elapsed().as_secs_f64());
+            handling.observe(took.as_secs_f64());
         }
-        let took = self.started.elapsed();
-        let name = method.path.rsplit('/').next().unwrap_or_default();
+        let name = method.name();
         if let Some(audit) = &self.counters.activity.audit {
             audit.end(&self.call, name, error);
         }

@@ -1,7 +1,9 @@
 //! The KV service: Range, Put, DeleteRange, Txn and Compact; `range_stream` has RangeStream. The
 //! checks run in etcd's order, so a request with several faults gets etcd's error.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -38,32 +40,29 @@ impl KvService {
     /// Waits until this member has applied everything that was acknowledged before, unless the
     /// client accepts older data.
     async fn catch_up(&self, call: &Call, serializable: bool) -> Result<(), Error> {
-        if !serializable {
-            let start = Instant::now();
-            let _urgent = self.app.activity.pace.urgent();
-            let passed = self.app.node.read_barrier().await;
-            call.notes().replication = start.elapsed();
-            passed?;
+        if serializable {
+            return Ok(());
         }
-        Ok(())
+        let _urgent = self.app.activity.pace.urgent();
+        let mut barrier = pin!(self.app.node.read_barrier());
+        // The only voter waits for nobody, and then has no time to note.
+        if let Poll::Ready(passed) = futures::poll!(&mut barrier) {
+            return passed.map(drop);
+        }
+        let start = Instant::now();
+        let passed = barrier.await;
+        call.notes().replication = start.elapsed();
+        passed.map(drop)
     }
 
-    async fn read(
-        &self,
-        call: &Call,
-        request: RangeRequest,
-    ) -> Result<(RangeResponse, i64), Status> {
-        let start = Instant::now();
-        let answer =
-            reads::run(&self.app.reader, (&self.blocking, &self.app.activity.pace), call, request)
-                .await;
-        self.app.metrics.server_range_duration.observe(answer.is_ok(), start);
+    /// Counts the time that a range has spent in the store.
+    fn count_range(&self, call: &Call, is_success: bool) {
         let took = call.notes().apply;
+        self.app.metrics.server_range_duration.record(is_success, took);
         let expected = self.app.limits.warning_apply_duration;
         if took > expected && !expected.is_zero() {
             tracing::warn!(op = "Range", ?took, ?expected, "apply request took too long");
         }
-        answer
     }
 }
 
@@ -79,7 +78,10 @@ impl KvService {
         validate::range(&request)?;
         self.catch_up(&caller.call, request.serializable).await?;
         let permit = caller.authorize_range(&request.key, &request.range_end).await?;
-        let (mut response, revision) = self.read(&caller.call, request).await?;
+        let workers = (&self.blocking, &self.app.activity.pace);
+        let answer = reads::run(&self.app.reader, workers, &caller.call, request).await;
+        self.count_range(&caller.call, answer.is_ok());
+        let (mut response, revision) = answer?;
         permit.recheck()?;
         response.header = self.app.header(revision);
         Ok(response)

@@ -307,7 +307,8 @@ where
             counter.inc();
         }
         let call = grpc.activity().begin(&self.client.remote, |name| Some(&head.get(name)?[..]));
-        let Some(counted) = grpc.count(&String::from_utf8_lossy(&head.path), call) else { return };
+        let path = str::from_utf8(&head.path).unwrap_or_default();
+        let Some(counted) = grpc.count(path, call) else { return };
         if hold.is_some() {
             counted.call.notes().headers = hold;
         }
