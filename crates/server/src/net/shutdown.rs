@@ -121,6 +121,8 @@ enum ShutdownStage {
 #[derive(Default)]
 struct InFlight {
     count: AtomicUsize,
+    /// Until it is set, the end of a call wakes nobody, which would take a lock.
+    is_awaited: AtomicBool,
     idle: Notify,
 }
 
@@ -219,6 +221,7 @@ impl Shutdown {
 
 impl InFlight {
     async fn idle(&self) {
+        self.is_awaited.store(true, Ordering::SeqCst);
         loop {
             let notified = self.idle.notified();
             if self.count.load(Ordering::SeqCst) == 0 {
@@ -238,8 +241,9 @@ impl RequestGuard {
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        if self.in_flight.count.fetch_sub(1, Ordering::SeqCst) == 1 {
-            self.in_flight.idle.notify_waiters();
+        let InFlight { count, is_awaited, idle } = &*self.in_flight;
+        if count.fetch_sub(1, Ordering::SeqCst) == 1 && is_awaited.load(Ordering::SeqCst) {
+            idle.notify_waiters();
         }
     }
 }

@@ -107,15 +107,15 @@ impl Caller {
     }
 
     fn read_permit(&self, auth_info: &AuthInfo) -> ReadPermit {
-        ReadPermit { reader: self.app.reader.clone(), auth_revision: auth_info.auth_revision }
+        let revision = auth_info.auth_revision;
+        ReadPermit { granted: (revision != 0).then(|| (self.app.reader.clone(), revision)) }
     }
 }
 
 /// A read that was allowed. The permission holds as long as users and roles do not change.
 pub(crate) struct ReadPermit {
-    reader: Reader,
-    /// 0 = the request names no user.
-    auth_revision: u64,
+    /// The store and its revision of users and roles. `None` if the request names no user.
+    granted: Option<(Reader, u64)>,
 }
 
 impl ReadPermit {
@@ -124,7 +124,8 @@ impl ReadPermit {
     /// # Errors
     /// `AuthOldRevision`.
     pub(crate) fn recheck(&self) -> Result<(), Error> {
-        let is_old = self.auth_revision != 0 && self.auth_revision != self.reader.auth_revision();
-        if is_old && self.reader.is_auth_enabled() { Err(Error::AuthOldRevision) } else { Ok(()) }
+        let Some((reader, revision)) = &self.granted else { return Ok(()) };
+        let is_old = *revision != reader.auth_revision();
+        if is_old && reader.is_auth_enabled() { Err(Error::AuthOldRevision) } else { Ok(()) }
     }
 }
