@@ -59,7 +59,7 @@ const TARGETS: [(&str, f64); 6] =
     [(STREAM, 1.0), (PAGES, 1.0), (MEMORY, 0.5), (DISK, 0.1), (RESTART, 0.2), (JOIN, 0.5)];
 
 /// The numbers of nodes that `--largest` tries.
-const SIZES: [u64; 6] = [1000, 2500, 5000, 15_000, 30_000, 100_000];
+const SIZES: [u64; 9] = [100, 250, 500, 1000, 2500, 5000, 15_000, 30_000, 100_000];
 /// A size holds if no call fails, and the p99 of writes is within this, on one member and on more. Unit: ms.
 const P99_MAX: [f64; 2] = [50.0, 25.0];
 
