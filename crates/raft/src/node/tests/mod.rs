@@ -1,11 +1,11 @@
 //! Tests of a whole member that need access to its internals, such as a short log or a forced
 //! abort.
 
+mod transfers;
+
 use bytes::Bytes;
 use kelson_api::command::{MemberPublish, MembersChange};
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest};
-use kelson_api::peer::peer_client::PeerClient;
-use kelson_api::peer::{SnapshotPart, snapshot_part};
 use tonic::service::Interceptor as _;
 
 use super::*;
@@ -242,56 +242,6 @@ async fn a_joining_member_restarts_with_the_flags_of_a_new_cluster() {
     let (joined, _) = Node::start(as_new).await.expect("restart");
     serve(&joined, listener);
     wait_until(&|| node.voters().contains(&id)).await.expect("it gets its vote");
-    joined.shutdown().await;
-    node.shutdown().await;
-}
-
-/// A sender that loses power leaves its transfer open. That must not block the next leader's
-/// snapshot.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_newer_transfer_ends_the_one_before() {
-    let dir = tempfile::tempdir().expect("make a directory");
-    let (node, _, first) = start_first_member(dir.path(), SHORT_RETENTION).await;
-    write_until_purged(&node).await;
-    let (id, second, listener) = add_second_member(&node, &first, dir.path()).await;
-    let (joined, copy) = start_second_member(second).await;
-    let (side, side_url) = bind().await;
-    serve(&joined, side);
-
-    // The first transfer uses a separate listener and stops after its first chunk.
-    let mut state = node.reader().transfer().expect("a state to send");
-    let vote = Vote::new_committed(node.status().term, node.inner.member_id);
-    let (mut parts, stream) = futures::channel::mpsc::channel(2);
-    let chunk = state.next_chunk().expect("readable").expect("not empty");
-    let header = snapshot::header(&state, &vote, 0).expect("a header");
-    for part in [snapshot_part::Part::Header(header), snapshot_part::Part::Chunk(chunk)] {
-        parts.try_send(SnapshotPart { part: Some(part) }).expect("there is room");
-    }
-    let endpoint = tonic::transport::Endpoint::from_shared(side_url).expect("a URL");
-    let credentials = Credentials::new(
-        node.inner.identity,
-        node.inner.storage_uuid,
-        id,
-        copy.clone(),
-        node.inner.progress.clone(),
-    );
-    let mut client = PeerClient::with_interceptor(endpoint.connect_lazy(), credentials);
-    let stalled = tokio::spawn(async move { client.snapshot(stream).await });
-    let state_dir = dir.path().join("b/member/state");
-    let generations = || {
-        let names = std::fs::read_dir(&state_dir).expect("a state");
-        names.filter(|name| name.as_ref().is_ok_and(|name| name.path().is_dir())).count()
-    };
-    wait_until(&|| generations() == 2).await.expect("files of the first transfer");
-
-    serve(&joined, listener);
-    // Shorter than the time after which the stalled transfer would end by itself.
-    let within = Duration::from_secs(20);
-    tokio::time::timeout(within, joined.ready()).await.expect("in time").expect("ready");
-    assert_eq!(count(&copy), 300);
-    let refusal = stalled.await.expect("no panic").expect_err("it has ended");
-    assert_eq!(refusal.code(), tonic::Code::Aborted, "{refusal}");
-    drop(parts);
     joined.shutdown().await;
     node.shutdown().await;
 }
