@@ -190,6 +190,17 @@ fn transactions_of_single_keys_wait_before_they_are_read() {
     assert!(grown <= BOUND, "{} MiB", grown >> 20);
 }
 
+#[test]
+fn a_failed_range_has_its_time_in_the_metrics() {
+    let server = start();
+    run(async {
+        let mut client = KvClient::connect(server.endpoint()).await.expect("a connection");
+        let future = pb::RangeRequest { revision: i64::MAX, ..list() };
+        client.range(future).await.expect_err("a future revision");
+    });
+    assert!(metrics(&server)["etcd_server_range_duration_seconds_sum{success=\"false\"}"] > 0.0);
+}
+
 fn half_requests(server: &Member, path: &str) -> Vec<RawClient> {
     let body = framed(&pb::PutRequest { value: vec![0; 1_500_000].into(), ..Default::default() });
     (0..30).map(|_| begin(server, 10, path, &[], &body[..1_400_000], false)).collect()

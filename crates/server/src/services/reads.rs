@@ -106,11 +106,9 @@ pub(super) async fn run<R: Read>(
         let memory = answer.size.memory(reader, call, request.reads_old_rows());
         memory <= PIECE && answer.listings.iter().all(Option::is_none)
     };
-    match request.is_quick(reader).then(|| timed(&request, reader, may_list)).transpose()? {
-        Some((answer, time)) if is_small(&answer) => {
-            call.notes().apply = time;
-            Ok((answer.response, answer.revision))
-        }
+    let quick = request.is_quick(reader).then(|| noted(call, timed(&request, reader, may_list)));
+    match quick.transpose()? {
+        Some(answer) if is_small(&answer) => Ok((answer.response, answer.revision)),
         // In a box, because each small call would otherwise copy the large state of this future.
         first => Box::pin(run_large(reader, (blocking, pace), call, request, first)).await,
     }
@@ -120,9 +118,15 @@ fn timed<R: Read>(
     request: &R,
     reader: &Reader,
     may_list: bool,
-) -> Result<(Answer<R::Response>, Duration), Error> {
+) -> (Result<Answer<R::Response>, Error>, Duration) {
     let (start, room) = (Instant::now(), if may_list { LARGE } else { usize::MAX });
-    request.run(reader, room).map(|answer| (answer, start.elapsed()))
+    (request.run(reader, room), start.elapsed())
+}
+
+/// Adds the time of a step to that which the call has spent in the store.
+fn noted<T>(call: &Call, (result, time): (T, Duration)) -> T {
+    call.notes().apply += time;
+    result
 }
 
 /// As [`run`]. There is a `first` answer if the read was quick.
@@ -131,7 +135,7 @@ async fn run_large<R: Read>(
     (blocking, pace): (&BlockingPool, &Pace),
     call: &Call,
     request: R,
-    mut first: Option<(Answer<R::Response>, Duration)>,
+    mut first: Option<Answer<R::Response>>,
 ) -> Result<(R::Response, i64), Status> {
     let (may_list, has_old_rows) = (call.takes_pieces.load(Relaxed), request.reads_old_rows());
     let memory = |size: Size| size.memory(reader, call, has_old_rows);
@@ -141,21 +145,22 @@ async fn run_large<R: Read>(
         let mut hold = None;
         if wanted > PIECE {
             hold = Some(call.holder.wait_for(Use::Response, wanted).await?);
-            first =
-                request.is_quick(reader).then(|| timed(&*request, reader, may_list)).transpose()?;
+            let read = || noted(call, timed(&*request, reader, may_list));
+            first = request.is_quick(reader).then(read).transpose()?;
         }
         let (result, hold) = if let Some(answer) = first.take() {
             (Ok(answer), hold)
         } else {
             let (request, reader) = (Arc::clone(&request), reader.clone());
             // A canceled read runs to its end, and needs its memory until then.
-            blocking.run(move || (timed(&*request, &reader, may_list), hold)).await?
+            let read = move || (timed(&*request, &reader, may_list), hold);
+            let (step, hold) = blocking.run(read).await?;
+            (noted(call, step), hold)
         };
-        let (Answer { mut response, revision, size, mut listings }, time) = result?;
-        call.notes().apply = time;
+        let Answer { mut response, revision, size, mut listings } = result?;
         for (at, place) in listings.iter_mut().enumerate() {
             if let Some((listing, range)) = place.take().zip(R::range_at(&mut response, at)) {
-                range.more = place.insert(measured(listing, blocking, pace).await?).is_cut();
+                range.more = place.insert(measured(listing, blocking, pace, call).await?).is_cut();
             }
         }
         let pinned = listings.iter().flatten().map(|listing| listing.revision()).min();
@@ -182,14 +187,15 @@ async fn measured(
     mut listing: Box<Listing>,
     blocking: &BlockingPool,
     pace: &Pace,
+    call: &Call,
 ) -> Result<Box<Listing>, Status> {
     while !listing.is_measured() {
         let turn = move || {
             let start = Instant::now();
-            listing.measure().map(|()| (listing, start.elapsed()))
+            (listing.measure().map(|()| listing), start.elapsed())
         };
-        let time;
-        (listing, time) = blocking.run(turn).await??;
+        let (measured, time) = blocking.run(turn).await?;
+        listing = noted(call, (measured, time))?;
         if let Some(next) = pace.next_turn(time) {
             tokio::time::sleep_until(next.into()).await;
         }
