@@ -1,5 +1,5 @@
 //! Follows the rows on disk, and gives the index their values in the form that the files have. So a value
-//! is packed in memory once the feed has dropped it.
+//! is packed in memory once the feed has dropped it, unless the store is small.
 //!
 //! If a state was loaded without its values, this begins at the first row while the member serves. That
 //! checks all values, and the newest ones come into memory as far as there is room.
@@ -12,6 +12,7 @@ use super::state::State;
 use super::view::next_revision_key;
 use crate::backend::engine::Values;
 use crate::backend::persist::{Persister, Scan};
+use crate::backend::recover::are_few;
 use crate::base::packed::{DICTIONARY_MAX, Dictionary, DictionaryId, PackedValue};
 use crate::base::row;
 use crate::base::types::RevisionKey;
@@ -64,11 +65,23 @@ impl Forecast {
     }
 }
 
+/// Whether packing would save little. It has a price: responses share the values with the store only while
+/// none is packed. Otherwise they have copies, and must wait for that memory.
+fn is_small(state: &State) -> bool {
+    let index = state.index.read();
+    let unpacked = index.memory() + index.unloaded();
+    unpacked < state.memory.max / 2
+        && are_few(unpacked.cast_unsigned(), state.storage.state_dir.cache_bytes)
+}
+
 impl Reload {
     /// Passes some rows; the index may grow to `target` bytes. Returns whether more may be due.
     pub(super) fn step(&mut self, state: &State, target: i64) -> bool {
         let persister = self.follow(state);
         let is_skipped = self.next.main <= self.skipped_until;
+        if !is_skipped && is_small(state) {
+            return false;
+        }
         let until = if is_skipped {
             self.skipped_until
         } else {

@@ -263,6 +263,20 @@ fn values_are_packed_in_memory_and_no_read_of_them_needs_the_disk() {
 }
 
 #[test]
+fn a_small_store_packs_no_values_in_memory_unless_that_is_short() {
+    for (keys_bytes, is_packed) in [(i64::MAX, false), (6 << 20, true)] {
+        let mut fixture = Fixture::with(|options| {
+            stepwise(options);
+            options.sled_cache_bytes = 8 * SMALL_CACHE;
+            (options.recent_bytes, options.keys_bytes) = (64 << 10, keys_bytes);
+        });
+        mixed_values().enumerate().for_each(|(at, value)| _ = set(&mut fixture, &key(at), value));
+        assert_eq!(fixture.reader.has_all_values(), !is_packed);
+        assert_eq!(fixture.reader.keys_memory() < 3 << 20, is_packed);
+    }
+}
+
+#[test]
 fn a_command_unpacks_few_of_the_values_that_it_replaces_and_watchers_get_all() {
     let mut fixture = mixed();
     let all = fixture.range(get("k", "l")).kvs;
