@@ -78,8 +78,8 @@ impl Reload {
     /// Passes some rows; the index may grow to `target` bytes. Returns whether more may be due.
     pub(super) fn step(&mut self, state: &State, target: i64) -> bool {
         let persister = self.follow(state);
-        let is_skipped = self.next.main <= self.skipped_until;
-        if !is_skipped && is_small(state) {
+        let (is_skipped, is_small) = (self.next.main <= self.skipped_until, is_small(state));
+        if !is_skipped && is_small {
             return false;
         }
         let until = if is_skipped {
@@ -93,7 +93,8 @@ impl Reload {
             return false;
         }
         let values = if is_skipped { Values::Read } else { Values::Skip };
-        let scan = Scan { from, rows: STEP_ROWS, bytes: STEP_BYTES, values, wants_packed: true };
+        let scan =
+            Scan { from, rows: STEP_ROWS, bytes: STEP_BYTES, values, wants_packed: !is_small };
         let Ok((rows, mut packed)) = persister.scan_with(scan) else { return false };
         let has_more = rows.last().is_some_and(|last| last.key < end);
         self.next = rows.last().map_or(end, |last| next_revision_key(last.key).min(end));

@@ -273,6 +273,12 @@ fn a_small_store_packs_no_values_in_memory_unless_that_is_short() {
         mixed_values().enumerate().for_each(|(at, value)| _ = set(&mut fixture, &key(at), value));
         assert_eq!(fixture.reader.has_all_values(), !is_packed);
         assert_eq!(fixture.reader.keys_memory() < 3 << 20, is_packed);
+        // With this history, the files are so large that a start skips the values.
+        fill(&mut fixture, &mut Rng::with_seed(1), [0; 2100]);
+        fixture.reopen();
+        assert!(!fixture.reader.has_all_values());
+        set(&mut fixture, "other", Bytes::new());
+        assert_eq!(fixture.reader.has_all_values(), !is_packed);
     }
 }
 
