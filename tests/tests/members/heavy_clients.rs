@@ -2,13 +2,15 @@
 //! has a bound, and nobody else is held up.
 
 use std::any::Any;
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::net::TcpStream;
+use std::time::Instant;
 
 use kelson_api::{Message, etcdserverpb as pb};
 use kelson_http2::frame::{ErrorCode, flag, kind, put_number, setting};
-use kelson_testkit::eventually;
+use kelson_testkit::http::http_ok;
 use kelson_testkit::member::Member;
+use kelson_testkit::{PATIENCE, eventually};
 use kelson_tests::frames::{RawClient, call_often, head, put};
 use kelson_tests::metrics::{highest_memory, memory, metrics};
 use kelson_tests::programs::kelson_binary;
@@ -91,6 +93,16 @@ fn framed(message: &impl Message) -> Vec<u8> {
     [&[0][..], &len.to_be_bytes(), &message.encode_to_vec()].concat()
 }
 
+/// Asks the gateway for the first `limit` keys; 0 = all.
+fn list_in_json(server: &Member, limit: usize) -> TcpStream {
+    let body = format!(r#"{{"key":"aw==","range_end":"bA==","limit":{limit}}}"#);
+    let mut stream = TcpStream::connect(("127.0.0.1", server.client_port)).expect("a connection");
+    let start = "POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length";
+    let request = format!("{start}: {}\r\n\r\n{body}", body.len());
+    stream.write_all(request.as_bytes()).expect("a request");
+    stream
+}
+
 /// Opens the windows, and reads the body of the first call to its end.
 fn read_first(client: &mut RawClient) -> Vec<u8> {
     let (mut frames, mut body) = (Vec::new(), Vec::new());
@@ -142,15 +154,7 @@ fn the_memory_of_clients_has_a_bound_and_others_are_served() {
             ))
         }),
         ("lists through the gateway", |server| {
-            let body = r#"{"key":"aw==","range_end":"bA=="}"#;
-            let ask = |_| {
-                let mut stream =
-                    TcpStream::connect(("127.0.0.1", server.client_port)).expect("a connection");
-                let start = "POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length";
-                write!(stream, "{start}: {}\r\n\r\n{body}", body.len()).expect("a request");
-                stream
-            };
-            Box::new(Vec::from_iter((0..40).map(ask)))
+            Box::new(Vec::from_iter((0..40).map(|_| list_in_json(server, 0))))
         }),
         ("half requests", |server| Box::new(half_requests(server, TXN))),
         ("half requests of streams", |server| Box::new(half_requests(server, WATCH))),
@@ -171,6 +175,29 @@ fn the_memory_of_clients_has_a_bound_and_others_are_served() {
         drop(clients);
         eventually("nothing is held", || metrics(&server)["kelson_clients_memory_bytes"] == 0.0);
     }
+}
+
+#[test]
+fn small_calls_overtake_lists_through_the_gateway() {
+    let server = Member::start(&kelson_binary(), &[]);
+    fill(&server, b'v');
+    let mut lists = Vec::from_iter((0..16).map(|_| list_in_json(&server, KEYS / 2)));
+    let is_answered = |list: &TcpStream| {
+        let mut start = [0; 12];
+        list.set_nonblocking(true).expect("a socket");
+        match list.peek(&mut start) {
+            Ok(_) => assert_eq!(&start, b"HTTP/1.1 200"),
+            Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
+        }
+        start != [0; 12]
+    };
+    let (mut small_calls, start) = (0, Instant::now());
+    while !lists.is_empty() {
+        assert!(http_ok(server.client_port, "/version") && start.elapsed() < 3 * PATIENCE);
+        small_calls += 1;
+        lists.retain(|list| !is_answered(list));
+    }
+    assert!(small_calls > 16, "only {small_calls} small calls beside 16 lists");
 }
 
 #[test]

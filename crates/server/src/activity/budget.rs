@@ -253,6 +253,10 @@ pub(crate) struct Hold {
 }
 
 impl Hold {
+    pub(crate) fn holder(&self) -> &Arc<Holder> {
+        &self.holder
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }

@@ -16,6 +16,7 @@ use crate::activity::budget::{Hold, PIECE, Use};
 use crate::activity::call::Call;
 use crate::activity::client::Remote;
 use crate::net::grpc_layer::GrpcService;
+use crate::services::blocking::BlockingPool;
 
 /// Compression flag and length, before each message.
 const FRAME_HEADER: usize = 5;
@@ -43,7 +44,8 @@ pub(super) async fn call(
     let (parts, body) = service.call(request).await.into_parts();
     let status = Status::from_header_map(&parts.headers);
     let call = parts.extensions.get().cloned().unwrap_or_default();
-    CallReplies { body, bytes: BytesMut::new(), status, call, hold: None }
+    let encoders = service.encoders.clone();
+    CallReplies { body, bytes: BytesMut::new(), status, call, hold: None, encoders }
 }
 
 fn framed(message: &Bytes) -> Bytes {
@@ -64,6 +66,7 @@ pub(super) struct CallReplies {
     call: Arc<Call>,
     /// Counts the newest message, if it is long, and the JSON that is made of it.
     pub(super) hold: Option<Hold>,
+    pub(super) encoders: BlockingPool,
 }
 
 impl CallReplies {
@@ -85,7 +88,9 @@ impl CallReplies {
             self.make_room().await?;
             match self.body.frame().await {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) if self.bytes.is_empty() => self.bytes = data.into(),
+                    Ok(data) if self.bytes.is_empty() && is_one_message(&data) => {
+                        return Ok(Some(self.counted(data.slice(FRAME_HEADER..))));
+                    }
                     Ok(data) => self.bytes.extend_from_slice(&data),
                     Err(frame) => {
                         self.status = frame.trailers_ref().and_then(Status::from_header_map);
@@ -99,7 +104,8 @@ impl CallReplies {
 
     /// Waits until there is memory for the message that has begun.
     async fn make_room(&mut self) -> Result<(), Status> {
-        if let Some(len) = self.announced().filter(|len| *len > PIECE && self.hold.is_none()) {
+        if let Some(len) = announced(&self.bytes).filter(|len| *len > PIECE && self.hold.is_none())
+        {
             let Call { holder, .. } = &*self.call;
             // Its events hold memory for responses meanwhile, so it must not wait for that kind.
             let bytes = (len * self.call.copies()).min(holder.budget.bytes / 4 * 3);
@@ -109,21 +115,31 @@ impl CallReplies {
         Ok(())
     }
 
-    fn announced(&self) -> Option<usize> {
-        Some(self.bytes.get(1..FRAME_HEADER)?.get_u32() as usize)
-    }
-
     fn take(&mut self) -> Option<Bytes> {
-        let len = self.announced().filter(|len| self.bytes.len() >= FRAME_HEADER + len)?;
+        let len = announced(&self.bytes).filter(|len| self.bytes.len() >= FRAME_HEADER + len)?;
         self.bytes.advance(FRAME_HEADER);
         let message = self.bytes.split_to(len).freeze();
         if len > PIECE {
             self.bytes = BytesMut::from(&self.bytes[..]);
+        }
+        Some(self.counted(message))
+    }
+
+    fn counted(&mut self, message: Bytes) -> Bytes {
+        if message.len() > PIECE {
             // A message that arrives whole was counted when it was read.
             self.hold = self.hold.take().or_else(|| self.call.notes().response.take());
         }
-        Some(message)
+        message
     }
+}
+
+fn announced(bytes: &[u8]) -> Option<usize> {
+    Some(bytes.get(1..FRAME_HEADER)?.get_u32() as usize)
+}
+
+fn is_one_message(bytes: &[u8]) -> bool {
+    announced(bytes).is_some_and(|len| bytes.len() == FRAME_HEADER + len)
 }
 
 /// Standard HTTP headers. Services see them with the prefix `grpcgateway-`. Source: grpc-gateway.
@@ -312,6 +328,7 @@ mod tests {
     #[test]
     fn frames_are_put_together_however_they_come() {
         let mut replies = CallReplies {
+            encoders: BlockingPool::new(),
             body: tonic::body::Body::empty(),
             bytes: BytesMut::new(),
             status: None,

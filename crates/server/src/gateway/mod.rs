@@ -29,7 +29,7 @@ use self::call::CallReplies;
 use self::routes::Route;
 use self::text::Text;
 use self::values::{JsonError, JsonSplitter};
-use crate::activity::budget::{Hold, Holder, Use};
+use crate::activity::budget::{Hold, Holder, SMALL, Use};
 use crate::activity::client::Remote;
 use crate::net::grpc_layer::GrpcService;
 use crate::net::listen::HttpResponse;
@@ -144,18 +144,13 @@ impl Gateway {
             call::call(&service, path, metadata, &self.remote, stream::iter([message])).await
         };
         let Some(first) = replies.next().await? else { return Ok(CallResponse::Empty) };
-        let (first, room) = (json::to_json(&route.output, first)?, replies.hold.take());
+        let first = text_of(route, first, &mut replies).await?;
         if !route.gives_stream {
-            let first = Text::new(first, room, &holder);
             // The status follows the message, so the call has not ended yet.
             while replies.next().await?.is_some() {}
             return Ok(CallResponse::Single(first, holder));
         }
-        let first = stream::iter([Text::new(json::line("result", &first), room, &holder)]);
-        Ok(CallResponse::Stream(
-            first.chain(lines(route, replies, Arc::clone(&holder))).boxed(),
-            holder,
-        ))
+        Ok(CallResponse::Stream(stream::iter([first]).chain(lines(route, replies)).boxed(), holder))
     }
 
     /// Waits until the member serves clients.
@@ -293,27 +288,31 @@ fn body_chunks(body: tonic::body::Body) -> (BodyChunks, BoxFuture<'static, ()>) 
     (chunks.boxed(), disconnected.boxed())
 }
 
-/// The lines of all further messages, and of the error if the call fails.
-fn lines(
+/// The newest message of `replies` as JSON.
+async fn text_of(
     route: &'static Route,
-    replies: CallReplies,
-    holder: Arc<Holder>,
-) -> impl Stream<Item = Text> + Send + 'static {
-    stream::unfold(Some((replies, holder)), move |state| async move {
-        let (mut replies, holder) = state?;
-        let next = match replies.next().await {
-            Ok(None) => return None,
-            Ok(Some(message)) => json::to_json(&route.output, message),
+    message: Bytes,
+    replies: &mut CallReplies,
+) -> Result<Text, Status> {
+    let (room, is_long) = (replies.hold.take(), message.len() > SMALL);
+    let convert = move || {
+        let json = json::to_json(&route.output, message)?;
+        Ok(Text::new(if route.gives_stream { json::line("result", &json) } else { json }, room))
+    };
+    if is_long { replies.encoders.run(convert).await? } else { convert() }
+}
+
+/// The lines of all further messages, and of the error if the call fails.
+fn lines(route: &'static Route, replies: CallReplies) -> impl Stream<Item = Text> + Send + 'static {
+    stream::unfold(Some(replies), move |replies| async move {
+        let mut replies = replies?;
+        let next = match replies.next().await.transpose()? {
+            Ok(message) => text_of(route, message, &mut replies).await,
             Err(status) => Err(status),
         };
         Some(match next {
-            Ok(text) => {
-                let line = Text::new(json::line("result", &text), replies.hold.take(), &holder);
-                (line, Some((replies, holder)))
-            }
-            Err(status) => {
-                (Text::new(json::line("error", &json::of_status(&status)), None, &holder), None)
-            }
+            Ok(line) => (line, Some(replies)),
+            Err(status) => (Text::new(json::line("error", &json::of_status(&status)), None), None),
         })
     })
 }

@@ -17,10 +17,10 @@ pub(super) struct Text {
 
 impl Text {
     /// `room` is the hold under which the JSON was made; `None` for a short message.
-    pub(super) fn new(mut json: String, room: Option<Hold>, holder: &Arc<Holder>) -> Self {
-        let counted = |_room| {
+    pub(super) fn new(mut json: String, room: Option<Hold>) -> Self {
+        let counted = |room: Hold| {
             json.shrink_to_fit();
-            let mut hold = holder.hold(Use::Response);
+            let mut hold = room.holder().hold(Use::Response);
             hold.set(json.len());
             hold
         };

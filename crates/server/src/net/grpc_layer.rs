@@ -2,13 +2,16 @@
 //! deadline. It reads the gRPC message headers but not the messages, and does not change what a
 //! service answers.
 
+use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use futures::{FutureExt, StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response};
+use http_body_util::{BodyExt, BodyStream, StreamBody};
 use hyper::body::{Body, Frame, SizeHint};
 use prometheus::IntCounter;
 use tokio::time::Sleep;
@@ -18,13 +21,14 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use crate::activity::Activity;
-use crate::activity::budget::PIECE;
+use crate::activity::budget::{LARGE, PIECE};
 use crate::activity::call::Call;
 use crate::activity::client::Remote;
 use crate::metrics::Metrics;
 use crate::net::counted_call::{CountedCall, Counters};
 use crate::net::direct::{DirectService, trailers};
 use crate::net::shutdown::Shutdown;
+use crate::services::blocking::BlockingPool;
 
 /// Most values of `client-api-version` that get their own label. Others are counted as `unknown`,
 /// so that clients cannot grow the registry.
@@ -37,6 +41,8 @@ pub struct GrpcService {
     direct: Arc<dyn DirectService>,
     counters: Arc<Counters>,
     client_versions: Arc<parking_lot::Mutex<Vec<String>>>,
+    /// Encodes the long responses that are built whole, because the async workers also serve Raft.
+    pub(crate) encoders: BlockingPool,
 }
 
 impl GrpcService {
@@ -51,7 +57,9 @@ impl GrpcService {
     ) -> Self {
         let routes = routes.prepare();
         let counters = Arc::new(Counters { metrics, activity: Arc::default(), shutdown, slow });
-        Self { routes, direct, counters, client_versions: Arc::default() }
+        let encoders =
+            BlockingPool::with(std::thread::available_parallelism().map_or(1, usize::from));
+        Self { routes, direct, counters, client_versions: Arc::default(), encoders }
     }
 
     /// Records the calls in `activity`, and holds clients to its budget.
@@ -124,18 +132,18 @@ impl GrpcService {
                 arrived: 0,
             })
         });
-        let response = self.routes.clone().oneshot(request);
+        let (response, shared) = (self.routes.clone().oneshot(request), Arc::clone(&call.call));
+        let response = response.then(|answer| self.encoded(answer, shared));
         let timer = deadline.map(|limit| Box::pin(tokio::time::sleep(limit)));
-        let answer = match deadline {
+        let mut response = match deadline {
             None => response.await,
             // The caller has already given up, so the call is not started.
-            Some(Duration::ZERO) => Ok(deadline_exceeded().into_http()),
+            Some(Duration::ZERO) => deadline_exceeded().into_http(),
             Some(limit) => match tokio::time::timeout(limit, response).await {
-                Ok(answer) => answer,
-                Err(_) => Ok(deadline_exceeded().into_http()),
+                Ok(response) => response,
+                Err(_) => deadline_exceeded().into_http(),
             },
         };
-        let mut response = answer.unwrap_or_else(|never| match never {});
         response.extensions_mut().insert(Arc::clone(&call.call));
         // A response without messages has its code in the headers and no trailers.
         let end = end_in(response.headers());
@@ -148,6 +156,29 @@ impl GrpcService {
             body.body = Some(inner);
             tonic::body::Body::new(body)
         })
+    }
+
+    /// Has a large response encoded, which tonic does in one go when its first frame is asked for.
+    async fn encoded(
+        &self,
+        answer: Result<Response<tonic::body::Body>, Infallible>,
+        call: Arc<Call>,
+    ) -> Response<tonic::body::Body> {
+        let Ok(response) = answer;
+        let is_large = call.notes().response.as_ref().is_some_and(|hold| hold.bytes() >= LARGE);
+        if !is_large || response.body().is_end_stream() {
+            return response;
+        }
+        let (parts, mut body) = response.into_parts();
+        // The call keeps the memory in the account, also if its client goes away meanwhile.
+        let encode = move || (body.frame().now_or_never().flatten(), body, call);
+        match self.encoders.run(encode).await {
+            Ok((first, rest, _)) => {
+                let frames = stream::iter(first).chain(BodyStream::new(rest));
+                Response::from_parts(parts, tonic::body::Body::new(StreamBody::new(frames)))
+            }
+            Err(status) => status.into_http(),
+        }
     }
 
     /// The counter of calls from clients with this API version.

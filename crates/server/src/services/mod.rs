@@ -10,7 +10,7 @@ pub mod watch;
 
 mod auth;
 pub(crate) mod backup;
-mod blocking;
+pub(crate) mod blocking;
 pub(crate) mod caller;
 mod cluster;
 mod commands;
