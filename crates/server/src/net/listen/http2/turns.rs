@@ -1,8 +1,9 @@
 //! The turns in which one connection sends its large responses. Between two turns, its small calls and
 //! all other tasks go on.
 
+use std::future::poll_fn;
 use std::pin::Pin;
-use std::task::{Context, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
@@ -54,10 +55,56 @@ impl Turns {
             let end = pace.and_then(|pace| pace.next_turn(self.time));
             self.pause = Some(tokio::spawn(async move {
                 match end {
-                    Some(end) => tokio::time::sleep_until(end.into()).await,
+                    Some(end) => pause_until(end).await,
                     None => tokio::task::yield_now().await,
                 }
             }));
         }
+    }
+}
+
+/// A timer fires on the worker that watches all sockets, and tokio lets the others sleep on. Nobody would
+/// then see a small call until the turn is over. A task that wakes itself makes tokio wake another worker.
+async fn pause_until(end: Instant) {
+    tokio::time::sleep_until(end.into()).await;
+    let mut has_yielded = false;
+    let wake_self = |context: &mut Context<'_>| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    };
+    poll_fn(wake_self).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::os::unix::net::UnixStream;
+
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    /// Whether a byte is read that arrives while a turn keeps its worker.
+    async fn is_read_during_a_turn() -> bool {
+        let (mut client, server) = UnixStream::pair().expect("two sockets");
+        server.set_nonblocking(true).expect("a socket");
+        let mut server = tokio::net::UnixStream::from_std(server).expect("a runtime");
+        let (tell, told) = std::sync::mpsc::channel();
+        tokio::spawn(async move { tell.send(server.read_u8().await) });
+        let turn = tokio::spawn(async move {
+            pause_until(Instant::now() + Duration::from_millis(100)).await;
+            client.write_all(&[0]).expect("a byte");
+            told.recv_timeout(Duration::from_secs(2)).is_ok()
+        });
+        turn.await.expect("no panic")
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn another_worker_watches_the_sockets_during_a_turn() {
+        // Tokio does not promise it: the other worker goes to sleep if it comes at a bad moment.
+        assert!(is_read_during_a_turn().await || is_read_during_a_turn().await);
     }
 }
