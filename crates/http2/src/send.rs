@@ -56,6 +56,11 @@ impl<T: Default> Connection<T> {
             known.credit -= part.len() as i64;
             self.window -= part.len() as i64;
             self.sent += part.len() as u64;
+            if self.output.len() >= OUTPUT_MAX / 4 {
+                // Each further doubling would copy all of it again.
+                let full = OUTPUT_MAX + 2 * QUEUE_MAX;
+                self.output.reserve_exact(full.saturating_sub(self.output.len()));
+            }
             frame::put_header(&mut self.output, part.len(), kind::DATA, 0, stream);
             self.output.extend_from_slice(part);
             self.has_sent();
