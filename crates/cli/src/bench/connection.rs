@@ -302,8 +302,11 @@ impl<'a> Connection<'a> {
                 }
                 Event::Data(lane) if lane >= self.clients.len() => self.take_events(lane, now)?,
                 Event::Data(lane) => {
-                    if self.run.plan.groups[self.clients[lane].group].work.is_stream() {
+                    let work = &self.run.plan.groups[self.clients[lane].group].work;
+                    if work.is_stream() {
                         self.take_response(lane, now)?;
+                    } else if let Some(field) = work.unread_field() {
+                        self.http2.drop_items(lane, field);
                     }
                 }
                 Event::End(lane, ended) if lane >= self.clients.len() => {

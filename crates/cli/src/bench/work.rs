@@ -232,6 +232,11 @@ impl Work {
         matches!(self, Work::KeepAlive { is_stream: true, .. })
     }
 
+    /// The repeated field of the response that [`Work::judge`] does not read: the keys of a range.
+    pub(super) fn unread_field(&self) -> Option<u32> {
+        matches!(self, Work::Range { .. }).then_some(2)
+    }
+
     /// Sends the next call of a client.
     pub(super) fn send(
         &self,
