@@ -2,9 +2,9 @@
 //! has a bound, and nobody else is held up.
 
 use std::any::Any;
-use std::io::{ErrorKind, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kelson_api::{Message, etcdserverpb as pb};
 use kelson_http2::frame::{ErrorCode, flag, kind, put_number, setting};
@@ -326,7 +326,7 @@ fn an_orderly_stop_finishes_the_answers_on_their_way() {
         put_number(&mut frames, kind::WINDOW_UPDATE, 1, 100);
         assert!(client.send(&frames));
         client.read_until(kind::DATA).expect("the next bytes");
-        std::thread::sleep(std::time::Duration::from_millis(100));
+        std::thread::sleep(Duration::from_millis(100));
     }
     assert!(read_first(&mut client).len() > 8000);
 }
@@ -341,4 +341,92 @@ fn an_orderly_stop_finishes_streams_that_have_an_end() {
         client.read_until(kind::GOAWAY).expect("the member stops");
         assert!(read_first(&mut client).len() > KEYS * VALUE, "{path}");
     }
+}
+
+#[test]
+fn an_orderly_stop_finishes_an_answer_of_the_gateway() {
+    let server = start();
+    let (mut list, mut answer) = (list_in_json(&server, 0), Vec::new());
+    list.peek(&mut [0]).expect("the answer begins");
+    server.signal(Signal::TERM);
+    // It takes longer than the member waits for a silent client.
+    for _ in 0..20 {
+        (&list).take(400_000).read_to_end(&mut answer).expect("the next bytes");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    list.read_to_end(&mut answer).expect("the rest");
+    assert!(answer.ends_with(format!(r#""count":"{KEYS}"}}"#).as_bytes()));
+}
+
+#[test]
+fn a_slow_reader_of_the_gateway_keeps_its_connection_while_memory_is_short() {
+    let server = start();
+    let (mut slow, mut answer) = (list_in_json(&server, 0), Vec::new());
+    slow.peek(&mut [0]).expect("the answer begins");
+    // These hold less each, so that the slow reader would be the first to go.
+    let _silent = Vec::from_iter((0..20).map(|_| list_in_json(&server, KEYS - 1)));
+    while metrics(&server)["kelson_overload_refusals_total"] == 0.0 {
+        let read = (&slow).take(10_000).read_to_end(&mut answer).expect("the next bytes");
+        assert_eq!(read, 10_000);
+        std::thread::sleep(Duration::from_millis(450));
+    }
+    let end = format!(r#""count":"{KEYS}"}}"#);
+    while !answer.ends_with(end.as_bytes()) {
+        let mut piece = vec![0; 1 << 16];
+        let len = slow.read(&mut piece).expect("the next bytes");
+        assert!(len > 0, "cut after {} bytes", answer.len());
+        answer.extend(&piece[..len]);
+    }
+}
+
+/// Watches a key from its first revision over a WebSocket, and returns the message with the event.
+fn watch_over_websocket(server: &Member) -> (TcpStream, Vec<u8>) {
+    let mut socket = TcpStream::connect(("127.0.0.1", server.client_port)).expect("a connection");
+    socket.set_read_timeout(Some(PATIENCE)).expect("a socket");
+    let handshake = "GET /v3/watch HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n\
+        Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: a\r\n\r\n";
+    socket.write_all(handshake.as_bytes()).expect("a request");
+    let read = |len: u64| {
+        let mut bytes = Vec::new();
+        assert_eq!((&socket).take(len).read_to_end(&mut bytes).expect("bytes") as u64, len);
+        bytes
+    };
+    let number = |len| read(len).iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.extend(read(1));
+    }
+    // One text frame, with a mask of zeros.
+    let create = br#"{"create_request":{"key":"azA=","start_revision":1}}"#;
+    let frame = [&[0x81, 0x80 | create.len() as u8, 0, 0, 0, 0][..], create].concat();
+    (&socket).write_all(&frame).expect("a request");
+    let message = || {
+        let mut bytes = Vec::new();
+        loop {
+            let first = number(1);
+            assert_eq!(first & 0x7f, u64::from(bytes.is_empty()), "text, or its continuation");
+            bytes.extend(read(match number(1) {
+                126 => number(2),
+                127 => number(8),
+                len => len,
+            }));
+            if first & 0x80 != 0 {
+                return bytes;
+            }
+        }
+    };
+    let (_created, event) = (message(), message());
+    (socket, event)
+}
+
+#[test]
+fn idle_websockets_keep_no_memory_of_their_messages() {
+    let server = start();
+    let ((_first, event), before) = (watch_over_websocket(&server), memory(&server));
+    let json: serde_json::Value = serde_json::from_slice(&event).expect("JSON");
+    let value = json["result"]["events"][0]["kv"]["value"].as_str().expect("a value");
+    assert_eq!(value.len(), VALUE.div_ceil(3) * 4);
+    let sockets = Vec::from_iter((0..100).map(|_| watch_over_websocket(&server).0));
+    let grown = memory(&server).saturating_sub(before);
+    assert!(grown < (sockets.len() * VALUE * 2 / 3) as u64, "{} MiB", grown >> 20);
 }

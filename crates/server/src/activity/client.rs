@@ -29,6 +29,11 @@ impl Remote {
         Self { address, common_name, ..Self::default() }
     }
 
+    /// Notes that the client has taken a part of a response.
+    pub(crate) fn note_progress(&self) {
+        self.holder.get().iter().for_each(|holder| holder.note_progress());
+    }
+
     /// Whether it comes by loopback or a Unix socket.
     pub(crate) fn is_local(&self) -> bool {
         self.address.is_none_or(|address| address.ip().to_canonical().is_loopback())

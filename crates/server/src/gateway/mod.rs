@@ -47,7 +47,7 @@ const SOCKETS_MAX: usize = 1024;
 type BodyChunks = BoxStream<'static, Bytes>;
 
 /// The lines of a response.
-type ResponseLines = BoxStream<'static, String>;
+type ResponseLines = BoxStream<'static, Text>;
 
 /// The gateway of a member. Clones share its state.
 #[derive(Clone)]
@@ -110,15 +110,15 @@ impl Gateway {
         match response {
             Err(status) => error_response(&status),
             Ok(CallResponse::Empty) => Response::new(tonic::body::Body::empty()),
-            Ok(CallResponse::Single(text, holder)) => {
+            Ok(CallResponse::Single(text)) => {
                 let len = text.json.len();
-                let frames = text::frames(stream::iter([text]), holder);
+                let frames = text::frames(stream::iter([text]));
                 let mut response = json_response(StatusCode::OK, StreamBody::new(frames));
                 response.headers_mut().insert(header::CONTENT_LENGTH, len.into());
                 response
             }
-            Ok(CallResponse::Stream(lines, holder)) => {
-                let frames = text::frames(lines.take_until(disconnected), holder);
+            Ok(CallResponse::Stream(lines)) => {
+                let frames = text::frames(lines.take_until(disconnected));
                 json_response(StatusCode::OK, StreamBody::new(frames))
             }
         }
@@ -135,7 +135,7 @@ impl Gateway {
         let service = self.service().await?;
         let holder = Arc::clone(service.activity().holder(&self.remote));
         let (values, hold) = (JsonSplitter::new(self.value_bytes_max), holder.hold(Use::Transfer));
-        let mut reader = RequestReader { route, chunks, values, hold, holder: Arc::clone(&holder) };
+        let mut reader = RequestReader { route, chunks, values, hold, holder };
         let path = &route.grpc_path;
         let mut replies = if route.takes_stream {
             call::call(&service, path, metadata, &self.remote, reader.messages()).await
@@ -148,9 +148,9 @@ impl Gateway {
         if !route.gives_stream {
             // The status follows the message, so the call has not ended yet.
             while replies.next().await?.is_some() {}
-            return Ok(CallResponse::Single(first, holder));
+            return Ok(CallResponse::Single(first));
         }
-        Ok(CallResponse::Stream(stream::iter([first]).chain(lines(route, replies)).boxed(), holder))
+        Ok(CallResponse::Stream(stream::iter([first]).chain(lines(route, replies)).boxed()))
     }
 
     /// Waits until the member serves clients.
@@ -173,8 +173,8 @@ impl Gateway {
             Err(code) => return handshake_error(code),
         };
         let gateway = self.clone();
-        let bytes_max = self.value_bytes_max;
-        tokio::spawn(socket::run(request, bytes_max, permit, move |chunks| {
+        let (bytes_max, closing) = (self.value_bytes_max, Arc::clone(&self.remote.closing));
+        tokio::spawn(socket::run(request, bytes_max, permit, closing, move |chunks| {
             gateway.lines(route, headers, chunks)
         }));
         response
@@ -185,16 +185,16 @@ impl Gateway {
         let response = async move { self.begin(route, &headers, chunks).await };
         stream::once(response)
             .flat_map(|response| match response {
-                Err(status) => one_line(json::of_status(&status)),
+                Err(status) => one_line(Text::new(json::of_status(&status), None)),
                 Ok(CallResponse::Empty) => stream::empty().boxed(),
-                Ok(CallResponse::Single(text, _)) => one_line(text.json),
-                Ok(CallResponse::Stream(lines, _)) => lines.map(|line| line.json).boxed(),
+                Ok(CallResponse::Single(text)) => one_line(text),
+                Ok(CallResponse::Stream(lines)) => lines,
             })
             .boxed()
     }
 }
 
-fn one_line(text: String) -> ResponseLines {
+fn one_line(text: Text) -> ResponseLines {
     stream::iter([text]).boxed()
 }
 
@@ -203,9 +203,9 @@ enum CallResponse {
     /// It ended without a message.
     Empty,
     /// The only message, as JSON.
-    Single(Text, Arc<Holder>),
+    Single(Text),
     /// All lines of the response.
-    Stream(BoxStream<'static, Text>, Arc<Holder>),
+    Stream(ResponseLines),
 }
 
 /// Reads protobuf messages from a JSON request body.

@@ -2,17 +2,22 @@
 //! and each line of the response is one text message. This is for browsers, which can neither send
 //! a body in chunks nor set headers: the auth token comes as a subprotocol or in a cookie.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 
 use super::{BodyChunks, ResponseLines};
+use crate::activity::budget::PIECE;
 use crate::net::listen::HttpResponse;
 
 /// Messages that may wait for the service to read them; beyond that, the client has to wait. Only
@@ -84,11 +89,13 @@ fn cookie(headers: &HeaderMap, name: &str) -> Option<String> {
 }
 
 /// Serves a connection after its upgrade to WebSocket. `serve` turns the chunks of the request into
-/// the lines of the response. Returns when the client disconnects or the response ends.
+/// the lines of the response. Returns when the client disconnects, the response ends, or others need
+/// its memory.
 pub(super) async fn run<F>(
     mut request: Request<tonic::body::Body>,
     message_bytes_max: usize,
     _permit: OwnedSemaphorePermit,
+    closing: Arc<Notify>,
     serve: F,
 ) where
     F: FnOnce(BodyChunks) -> ResponseLines + Send,
@@ -98,6 +105,8 @@ pub(super) async fn run<F>(
         Err(error) => return tracing::debug!(%error, "no WebSocket connection"),
     };
     let config = WebSocketConfig::default()
+        .read_buffer_size(PIECE)
+        .write_buffer_size(0)
         .max_message_size(Some(message_bytes_max))
         .max_frame_size(Some(message_bytes_max));
     let socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
@@ -121,9 +130,15 @@ pub(super) async fn run<F>(
     };
     let write = async move {
         while let Some(line) = lines.next().await {
-            let text = line.trim_end_matches('\n').to_owned();
-            if outgoing.send(Message::text(text)).await.is_err() {
-                return;
+            // In fragments, because tungstenite keeps a buffer of its longest frame.
+            let text = line.json.trim_end_matches('\n').as_bytes();
+            for (number, piece) in text.chunks(PIECE).enumerate() {
+                let kind = OpCode::Data(if number == 0 { Data::Text } else { Data::Continue });
+                let frame =
+                    Frame::message(piece.to_vec(), kind, (number + 1) * PIECE >= text.len());
+                if outgoing.send(Message::Frame(frame)).await.is_err() {
+                    return;
+                }
             }
         }
         let _already_gone = outgoing.send(Message::Close(None)).await;
@@ -132,6 +147,7 @@ pub(super) async fn run<F>(
     tokio::select! {
         () = read => {}
         () = write => {}
+        () = closing.notified() => {}
     }
 }
 

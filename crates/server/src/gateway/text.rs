@@ -1,13 +1,11 @@
 //! JSON on its way to a client. It stays in the account until its last byte is written.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use hyper::body::Frame;
 use tonic::Status;
 
-use crate::activity::budget::{Hold, Holder, SMALL, Use};
+use crate::activity::budget::{Hold, SMALL, Use};
 
 /// A value or a line of a response.
 pub(super) struct Text {
@@ -34,17 +32,12 @@ impl AsRef<[u8]> for Text {
     }
 }
 
-/// The texts in pieces. Each piece that is asked for shows that the client reads.
 pub(super) fn frames(
     texts: impl Stream<Item = Text>,
-    holder: Arc<Holder>,
 ) -> impl Stream<Item = Result<Frame<Bytes>, Status>> {
     let pieces = texts.map(Bytes::from_owner).flat_map(|bytes| {
         let starts = (0..bytes.len()).step_by(SMALL);
         stream::iter(starts.map(move |at| bytes.slice(at..bytes.len().min(at + SMALL))))
     });
-    pieces.map(move |piece| {
-        holder.note_progress();
-        Ok(Frame::data(piece))
-    })
+    pieces.map(|piece| Ok(Frame::data(piece)))
 }

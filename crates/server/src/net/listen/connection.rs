@@ -21,6 +21,7 @@ use tokio_rustls::server::TlsStream;
 use tonic::body::Body;
 
 use super::http2::{Client, FAREWELL_TIMEOUT, GrpcSource, Http2Server};
+use super::noted::NotedWriter;
 use super::rules::ConnectionRules;
 use super::stream::{AcceptedStream, TLS_HANDSHAKE};
 use super::{ClientCommonName, HttpResponse};
@@ -143,6 +144,8 @@ where
             Ok((received, false)) => {
                 let (reader, writer) = tokio::io::split(stream);
                 let reader = std::io::Cursor::new(received).chain(reader);
+                let (remote, shutdown) = (Arc::clone(&client.remote), self.shutdown.clone());
+                let writer = NotedWriter { writer, remote, shutdown };
                 // In a box, because most connections use HTTP/2 and would only carry its memory.
                 Box::pin(self.serve_hyper(tokio::io::join(reader, writer), client)).await;
             }

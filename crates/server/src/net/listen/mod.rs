@@ -5,6 +5,7 @@
 mod bind;
 mod connection;
 mod http2;
+mod noted;
 mod rules;
 mod stream;
 

@@ -1,0 +1,53 @@
+//! Notes when a client takes bytes over HTTP/1 or a WebSocket. It then does not count as silent, and a
+//! member that stops waits for it. Only the socket shows that: hyper buffers 400 kB.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::AsyncWrite;
+
+use crate::activity::client::Remote;
+use crate::net::shutdown::Shutdown;
+
+pub(super) struct NotedWriter<W> {
+    pub(super) writer: W,
+    pub(super) remote: Arc<Remote>,
+    pub(super) shutdown: Shutdown,
+}
+
+impl<W: AsyncWrite + Unpin> AsyncWrite for NotedWriter<W> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffers: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.writer).poll_write_vectored(context, buffers))?;
+        self.remote.note_progress();
+        if *self.shutdown.stopping().borrow() {
+            self.shutdown.note_traffic();
+        }
+        Poll::Ready(Ok(written))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.writer.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.writer).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.writer).poll_shutdown(context)
+    }
+}
