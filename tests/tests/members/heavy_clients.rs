@@ -379,6 +379,27 @@ fn a_slow_reader_of_the_gateway_keeps_its_connection_while_memory_is_short() {
     }
 }
 
+#[test]
+fn the_messages_of_a_range_stream_stay_short_when_large_values_follow_small_ones() {
+    let server = start();
+    run(async {
+        let mut client = KvClient::connect(server.endpoint()).await.expect("a connection");
+        for key in 0..70 {
+            let put = pb::PutRequest { key: format!("a{key}").into(), ..Default::default() };
+            client.put(put).await.expect("a put");
+        }
+        let all = pb::RangeRequest { key: "a".into(), ..list() };
+        let whole = client.clone().max_decoding_message_size(usize::MAX).range(all.clone()).await;
+        let (mut stream, mut kvs) =
+            (client.range_stream(all).await.expect("a stream").into_inner(), Vec::new());
+        while let Some(message) = stream.message().await.expect("a short message") {
+            assert!(message.encoded_len() < 3 * VALUE);
+            kvs.extend(message.range_response.expect("a response").kvs);
+        }
+        assert!(kvs == whole.expect("a list").into_inner().kvs);
+    });
+}
+
 /// Watches a key from its first revision over a WebSocket, and returns the message with the event.
 fn watch_over_websocket(server: &Member) -> (TcpStream, Vec<u8>) {
     let mut socket = TcpStream::connect(("127.0.0.1", server.client_port)).expect("a connection");

@@ -22,7 +22,7 @@ use crate::app::App;
 pub(super) type Chunks =
     Pin<Box<dyn Stream<Item = Result<RangeStreamResponse, Status>> + Send + 'static>>;
 
-/// Number of keys in the first chunk.
+/// Number of keys in the first chunk. Each further one may have twice as many, as in etcd.
 const KEYS_FIRST: usize = 10;
 
 /// Most keys in a chunk, however small they are.
@@ -39,24 +39,40 @@ pub(super) async fn start(
     request: RangeRequest,
     conditions: StreamConditions,
 ) -> Result<Chunks, Status> {
-    let size = ChunkSize { keys: KEYS_FIRST, bytes: app.limits.max_request_bytes / 2 };
+    let bytes = chunk_bytes(app);
     let first_keys = RangeRequest { limit: KEYS_FIRST as i64, ..request.clone() };
     let expected = sizes::expected_of_range(&app.reader, &first_keys, false);
-    conditions.make_room(expected.memory(&app.reader, &conditions.call, true)).await?;
+    let memory = expected.memory(&app.reader, &conditions.call, true);
+    conditions.make_room(memory.min(chunk_memory_max(app, &conditions.call))).await?;
     let reader = app.reader.clone();
     let (range, first) = blocking
         .run(move || {
             let mut range = reader.range_chunks(&request)?;
-            let first = range.next_chunk(KEYS_FIRST)?;
+            let first = range.next_chunk_within(KEYS_FIRST, bytes)?;
             Ok::<_, Error>((range, first))
         })
         .await??;
     let (app, blocking) = (app.clone(), blocking.clone());
-    let chunks =
-        RangeChunks { app, blocking, conditions, range: Some(range), next: Some(first), size };
+    let chunks = RangeChunks {
+        app,
+        blocking,
+        conditions,
+        range: Some(range),
+        next: Some(first),
+        keys: KEYS_FIRST,
+    };
     Ok(Box::pin(futures::stream::try_unfold(chunks, |mut chunks| async move {
         Ok(chunks.next().await?.map(|message| (message, chunks)))
     })))
+}
+
+/// A chunk ends with the row that makes it this long.
+fn chunk_bytes(app: &App) -> usize {
+    app.limits.max_request_bytes / 2
+}
+
+fn chunk_memory_max(app: &App, call: &Call) -> usize {
+    (chunk_bytes(app) + app.limits.max_request_bytes) * call.copies()
 }
 
 /// What must remain true for the stream to continue.
@@ -85,7 +101,8 @@ struct RangeChunks {
     range: Option<StreamedRange>,
     /// The first chunk, read before the call was answered.
     next: Option<StreamChunk>,
-    size: ChunkSize,
+    /// Most keys in the next chunk.
+    keys: usize,
 }
 
 impl RangeChunks {
@@ -97,10 +114,11 @@ impl RangeChunks {
         let chunk = match self.next.take() {
             Some(first) => first,
             None => {
-                self.conditions.make_room(self.size.bytes * self.conditions.call.copies()).await?;
-                let keys = self.size.keys;
+                let memory = chunk_memory_max(&self.app, &self.conditions.call);
+                self.conditions.make_room(memory).await?;
+                let (keys, bytes) = (self.keys, chunk_bytes(&self.app));
                 let read = self.blocking.run(move || {
-                    let chunk = range.next_chunk(keys);
+                    let chunk = range.next_chunk_within(keys, bytes);
                     (range, chunk)
                 });
                 let (back, chunk) = tokio::select! {
@@ -121,53 +139,9 @@ impl RangeChunks {
             response.more = range.more();
             response.count = range.count();
         } else {
-            self.size.adapt(len);
+            self.keys = (self.keys * 2).min(KEYS_MAX);
             self.range = Some(range);
         }
         Ok(Some(RangeStreamResponse { range_response: Some(response) }))
-    }
-}
-
-/// How many keys to read next.
-struct ChunkSize {
-    keys: usize,
-    /// Target size of a chunk.
-    bytes: usize,
-}
-
-impl ChunkSize {
-    /// Doubles the number after a chunk below the target, halves it after one above four times the
-    /// target.
-    fn adapt(&mut self, bytes: usize) {
-        if bytes < self.bytes {
-            self.keys = (self.keys * 2).min(KEYS_MAX);
-        } else if bytes > self.bytes.saturating_mul(4) {
-            self.keys = (self.keys / 2).max(1);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn chunks_grow_and_shrink_towards_their_size() {
-        let mut size = ChunkSize { keys: KEYS_FIRST, bytes: 1000 };
-        size.adapt(999);
-        assert_eq!(size.keys, 20);
-        size.adapt(1000);
-        size.adapt(4000);
-        assert_eq!(size.keys, 20);
-        size.adapt(4001);
-        assert_eq!(size.keys, 10);
-        for _ in 0..10 {
-            size.adapt(1_000_000);
-        }
-        assert_eq!(size.keys, 1);
-        for _ in 0..100 {
-            size.adapt(0);
-        }
-        assert_eq!(size.keys, KEYS_MAX);
     }
 }

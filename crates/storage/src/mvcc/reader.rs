@@ -523,10 +523,20 @@ impl StreamedRange {
     /// # Errors
     /// `Compacted` if a compaction has passed the revision; `Stopped` if this member is failing.
     pub fn next_chunk(&mut self, keys: usize) -> Result<StreamChunk, Error> {
+        self.next_chunk_within(keys, usize::MAX)
+    }
+
+    /// As [`StreamedRange::next_chunk`], but the chunk also ends with the row that uses up `bytes`.
+    ///
+    /// # Errors
+    /// As `next_chunk`.
+    pub fn next_chunk_within(&mut self, keys: usize, bytes: usize) -> Result<StreamChunk, Error> {
         let wanted = keys.max(1).min(self.remaining);
-        let mut found = Vec::new();
-        while found.len() < wanted && !self.walk.is_done() {
-            self.walk.step(&self.state, wanted - found.len(), &mut found)?;
+        let (mut found, mut room) = (Vec::new(), bytes.max(1));
+        while found.len() < wanted && room > 0 && !self.walk.is_done() {
+            let before = found.len();
+            self.walk.step_within(&self.state, wanted - before, room, &mut found)?;
+            room = room.saturating_sub(found[before..].iter().map(|row| row.size()).sum());
         }
         let mut kvs = Vec::with_capacity(found.len());
         range::resolve(&self.state, &self.request, self.revision, found, &mut kvs)
