@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use kelson_api::etcdserverpb as pb;
 use kelson_api::mvccpb::KeyValue;
+use kelson_testkit::eventually;
 use kelson_testkit::member::Member;
 use kelson_tests::metrics::{highest_memory, memory, metrics};
 use kelson_tests::programs::kelson_binary;
@@ -244,13 +245,17 @@ fn data_beyond_the_memory_limit_stay_complete() {
     let flags = ["--memory-limit=4GiB".to_owned()];
     let unlimited = Member::start_on(&kelson_binary(), &flags, server.data_dir.clone());
     assert_eq!(runtime.block_on(hash(&unlimited)), limited);
-    runtime.block_on(async {
-        let mut kv = kv(&unlimited);
-        for writer in &mut writers {
-            writer.check(&mut kv).await;
-        }
+    // A member serves before its values are in memory.
+    eventually("no read needs the disk", || {
+        let before = metrics(&unlimited)["kelson_disk_reads_total"];
+        runtime.block_on(async {
+            let mut kv = kv(&unlimited);
+            for writer in &mut writers {
+                writer.check(&mut kv).await;
+            }
+        });
+        metrics(&unlimited)["kelson_disk_reads_total"] == before
     });
-    assert_eq!(metrics(&unlimited)["kelson_disk_reads_total"], 0.0);
 }
 
 /// Number and length of the values in the following tests. Together they have many times the limit.
