@@ -24,8 +24,13 @@ fn cut_and_judge(kind: Kind, rounds: u64, flags: &[String]) -> Result<usize, Str
             tokio::time::sleep(Duration::from_millis(millis)).await;
             image.cut_power();
             // Give the server time to acknowledge writes after the cut. It must not, since they are
-            // lost.
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            // lost, and ends itself.
+            for _ in 0..20 {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                if server.ended().is_some() {
+                    break;
+                }
+            }
             server.kill();
             ledger.finish(load).await;
         });
