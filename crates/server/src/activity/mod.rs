@@ -4,6 +4,7 @@
 //! responses give way. `audit` logs who has changed what.
 
 pub mod audit;
+pub(crate) mod blocking;
 pub mod budget;
 pub mod call;
 pub mod client;

@@ -12,11 +12,11 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use tonic::{Code, Status};
 
+use crate::activity::blocking::BlockingPool;
 use crate::activity::budget::{Hold, PIECE, Use};
 use crate::activity::call::Call;
 use crate::activity::client::Remote;
 use crate::net::grpc_layer::GrpcService;
-use crate::services::blocking::BlockingPool;
 
 /// Compression flag and length, before each message.
 const FRAME_HEADER: usize = 5;

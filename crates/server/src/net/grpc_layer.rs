@@ -21,6 +21,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use crate::activity::Activity;
+use crate::activity::blocking::BlockingPool;
 use crate::activity::budget::{LARGE, PIECE};
 use crate::activity::call::Call;
 use crate::activity::client::Remote;
@@ -28,7 +29,6 @@ use crate::metrics::Metrics;
 use crate::net::counted_call::{CountedCall, Counters};
 use crate::net::direct::{DirectService, trailers};
 use crate::net::shutdown::Shutdown;
-use crate::services::blocking::BlockingPool;
 
 /// Most values of `client-api-version` that get their own label. Others are counted as `unknown`,
 /// so that clients cannot grow the registry.

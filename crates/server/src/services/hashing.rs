@@ -9,7 +9,7 @@ use kelson_api::Error;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use super::blocking::BlockingPool;
+use crate::activity::blocking::BlockingPool;
 
 /// Most bytes of a password that bcrypt takes into account.
 const PASSWORD_MAX: usize = 72;

@@ -17,8 +17,8 @@ use kelson_api::etcdserverpb::{
 use tonic::{Request, Response, Status};
 
 use super::admission::{Admission, CallInfo};
-use super::blocking::BlockingPool;
 use super::{range_stream, reads, sizes, validate};
+use crate::activity::blocking::BlockingPool;
 use crate::activity::call::{Audited, Call};
 use crate::app::App;
 use crate::quota::{self, Quota};

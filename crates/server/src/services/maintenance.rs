@@ -15,8 +15,8 @@ use kelson_storage::Upkeep;
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
-use super::blocking::BlockingPool;
 use super::{downgrade, snapshot};
+use crate::activity::blocking::BlockingPool;
 use crate::app::App;
 use crate::version::ETCD_VERSION;
 

@@ -18,8 +18,8 @@ use kelson_storage::Reader;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use super::blocking::BlockingPool;
 use super::cluster::ClusterService;
+use crate::activity::blocking::BlockingPool;
 use crate::app::App;
 use crate::background::key_hashes::AS_ETCD;
 use crate::lease::Lessor;

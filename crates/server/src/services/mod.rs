@@ -10,7 +10,6 @@ pub mod watch;
 
 mod auth;
 pub(crate) mod backup;
-pub(crate) mod blocking;
 pub(crate) mod caller;
 mod cluster;
 mod commands;

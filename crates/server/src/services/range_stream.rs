@@ -11,9 +11,9 @@ use kelson_storage::{StreamChunk, StreamedRange};
 use tonic::Status;
 
 use super::admission::LeaderWatch;
-use super::blocking::BlockingPool;
 use super::caller::ReadPermit;
 use super::sizes;
+use crate::activity::blocking::BlockingPool;
 use crate::activity::budget::Use;
 use crate::activity::call::Call;
 use crate::app::App;

@@ -13,8 +13,8 @@ use kelson_api::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnRespo
 use kelson_storage::{Listing, Reader};
 use tonic::Status;
 
-use super::blocking::BlockingPool;
 use super::sizes::{self, Size};
+use crate::activity::blocking::BlockingPool;
 use crate::activity::budget::{LARGE, PIECE, Use};
 use crate::activity::call::{Call, Listed};
 use crate::activity::pace::Pace;
