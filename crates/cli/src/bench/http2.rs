@@ -2,21 +2,15 @@
 //! bytes that the server sent, and appends those to write. It has as many lanes as there may be calls
 //! at the same time; a lane is used again for the next call.
 
-use bytes::Buf;
 use kelson_api::Message;
 use kelson_http2::frame::{self, FrameHeader, HEADER_LEN, PAYLOAD_MAX, flag, kind, setting};
 use kelson_http2::hpack::{Decoder, Encoder, Field};
-use prost::encoding::{DecodeContext, decode_key, skip_field};
+
+use super::message::{self, PREFIX_LEN, put_message};
 
 /// How much the server may send ahead, on the connection and on each stream. It is so large that a
 /// server never waits for this client.
 const WINDOW: u32 = 64 << 20;
-
-/// Length of what stands before each message: whether it is compressed, and its length.
-const PREFIX_LEN: usize = 5;
-
-/// A response is long from this size on. Unit: bytes.
-const LONG: usize = 64 << 10;
 
 /// Largest stream id. After it, a new connection is needed.
 const STREAM_MAX: u32 = (1 << 31) - 1;
@@ -232,25 +226,9 @@ impl Http2 {
         Ok(Some(&stream.response[start..stream.read]))
     }
 
-    /// Removes the items of a repeated field from a long response that is still arriving. The lists of
-    /// all clients would otherwise fill the memory, and slow down a server on the same machine.
+    /// Removes the items of a repeated field from the response that is arriving.
     pub(super) fn drop_items(&mut self, lane: usize, field: u32) {
-        let response = &mut self.lanes[lane].response;
-        if response.len() < LONG {
-            return;
-        }
-        let (mut kept, mut rest) = (Vec::new(), &response[PREFIX_LEN..]);
-        while let Some((number, len)) = whole_field(rest) {
-            if number != field {
-                kept.extend_from_slice(&rest[..len]);
-            }
-            rest = &rest[len..];
-        }
-        let end = response.len() - rest.len();
-        let dropped = (end - PREFIX_LEN - kept.len()) as u32;
-        let len = (&response[1..]).get_u32().saturating_sub(dropped);
-        response[1..PREFIX_LEN].copy_from_slice(&len.to_be_bytes());
-        response.splice(PREFIX_LEN..end, kept);
+        message::drop_items(&mut self.lanes[lane].response, field);
     }
 
     /// Handles frames up to the next event. Removes them from `input`, and returns `None` when it
@@ -412,14 +390,6 @@ impl Http2 {
     }
 }
 
-fn put_message(out: &mut Vec<u8>, message: &impl Message) {
-    let len = u32::try_from(message.encoded_len()).unwrap_or(u32::MAX).to_be_bytes();
-    out.push(0);
-    out.extend_from_slice(&len);
-    // A vector always has room.
-    let _ = message.encode(out);
-}
-
 /// What the headers of a response say about its call.
 #[derive(Default)]
 struct Status {
@@ -469,18 +439,9 @@ fn unescape(mut text: &[u8]) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// The number and the length of the protobuf field that `bytes` begin with, if it is complete.
-fn whole_field(bytes: &[u8]) -> Option<(u32, usize)> {
-    let mut rest = bytes;
-    let (number, wire_type) = decode_key(&mut rest).ok()?;
-    skip_field(wire_type, number, &mut rest, DecodeContext::default()).ok()?;
-    Some((number, bytes.len() - rest.len()))
-}
-
 #[cfg(test)]
 mod tests {
-    use kelson_api::etcdserverpb::{PutRequest, RangeResponse, ResponseHeader};
-    use kelson_api::mvccpb::KeyValue;
+    use kelson_api::etcdserverpb::{PutRequest, ResponseHeader};
 
     use super::*;
 
@@ -560,31 +521,6 @@ mod tests {
         assert_eq!(next(&mut http2), Ok(Some(Event::End(0, refused))));
         assert_eq!(next(&mut http2), Ok(Some(Event::End(1, Ok(())))));
         assert_eq!(next(&mut http2), Ok(None));
-    }
-
-    #[test]
-    fn a_long_list_takes_little_memory_and_keeps_its_other_fields() {
-        for (keys, value, piece) in [(3000, 1000, 16_384), (20, 300_000, 7001), (50_000, 0, 999)] {
-            let (mut http2, mut out) = ready(&[]);
-            http2.open(0, "/a", &mut out);
-            let kv =
-                KeyValue { key: "k".into(), value: vec![7; value].into(), ..KeyValue::default() };
-            let header = Some(ResponseHeader { revision: 7, ..ResponseHeader::default() });
-            let list = RangeResponse { header, kvs: vec![kv; keys], more: true, count: 9 };
-            let mut whole = Vec::new();
-            put_message(&mut whole, &list);
-            for piece in whole.chunks(piece) {
-                let mut input = Vec::new();
-                frame::put_header(&mut input, piece.len(), kind::DATA, 0, 1);
-                input.extend(piece);
-                assert_eq!(http2.receive(&mut &input[..], &mut out), Ok(Some(Event::Data(0))));
-                http2.drop_items(0, 2);
-                assert!(http2.lanes[0].response.len() < LONG + value);
-            }
-            let message = http2.message(0).expect("not compressed").expect("complete");
-            let read = RangeResponse::decode(message).expect("valid");
-            assert_eq!((read.header, read.more, read.count), (header, true, 9));
-        }
     }
 
     #[test]

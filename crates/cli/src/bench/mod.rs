@@ -3,9 +3,9 @@
 //! limit: they need no HTTP library, and all of a turn leave in one write.
 //!
 //! `args` has the flags, and `plans` turns a command into the calls and watchers of a `run`. `engine`
-//! runs them on `connection`s over `http2`; `work` knows the requests and what their responses must
-//! say. `report`, `plot` and `chart` show the result. `replay` is `kube --nodes`, which uses the
-//! ordinary client.
+//! runs them on `connection`s, as `message`s over `http2`; `work` knows the requests and what their
+//! responses must say. `report`, `plot` and `chart` show the result. `replay` is `kube --nodes`, which
+//! uses the ordinary client.
 
 mod args;
 mod chart;
@@ -13,6 +13,7 @@ mod connection;
 mod engine;
 mod histogram;
 mod http2;
+mod message;
 mod plans;
 mod plot;
 mod replay;

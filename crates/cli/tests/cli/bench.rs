@@ -73,6 +73,23 @@ fn every_command_gets_all_responses() {
 }
 
 #[test]
+fn a_list_is_not_kept_while_it_arrives() {
+    let server = process::start(&[]);
+    let endpoint = format!("127.0.0.1:{}", server.client_port);
+    result(&endpoint, "put --total=50 --key-space-size=50 --sequential-keys --val-size=1000000");
+    let mut lists = bench(&endpoint, "range \u{1} ~ --total=8 --clients=4");
+    let mut lists = lists.stdout(Stdio::null()).spawn().expect("the binary runs");
+    let (process, mut highest_kb) = (procfs::process::Process::new(lists.id() as i32), 0);
+    let process = process.expect("it runs");
+    while let Some(kb) = process.status().ok().and_then(|status| status.vmhwm) {
+        highest_kb = kb;
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    assert!(lists.wait().expect("it ends").success());
+    assert!((1..100_000).contains(&highest_kb), "{highest_kb} kB for four lists of 49 MB");
+}
+
+#[test]
 fn a_plot_has_a_line_for_each_result() {
     let server = process::start(&[]);
     let endpoint = format!("127.0.0.1:{}", server.client_port);
