@@ -126,6 +126,13 @@ impl<T: Default> Connection<T> {
         self.queued + self.output.len() - self.written
     }
 
+    /// The memory that [`Connection::queued`] takes: the output keeps its whole buffer until the
+    /// socket has taken the last byte.
+    #[must_use]
+    pub fn queued_memory(&self) -> usize {
+        self.queued + if self.output.is_empty() { 0 } else { self.output.capacity() }
+    }
+
     /// The part of [`Connection::queued`] that is still in the queue of one stream.
     #[must_use]
     pub fn queued_on(&self, stream: u32) -> usize {

@@ -300,7 +300,7 @@ async fn serve(socket: DuplexStream, mut random: fastrand::Rng) {
     }
     let farewell = connection.output().len();
     connection.wrote(farewell);
-    let held = (connection.open_streams(), connection.queued(), connection.unconsumed());
+    let held = (connection.open_streams(), connection.queued_memory(), connection.unconsumed());
     assert_eq!(held, (0, 0, 0), "open streams, waiting bytes, bytes that were not consumed");
 }
 

@@ -59,6 +59,7 @@ pub(crate) fn frames(input: &[u8]) -> usize {
         assert!(connection.open_streams() <= STREAMS_MAX);
         assert!(connection.unconsumed() <= WINDOW);
         assert!(connection.queued() <= QUEUED_MAX + STREAMS_MAX * RESPONSE_MAX);
+        assert!(connection.queued_memory() >= connection.queued());
     }
     requests
 }

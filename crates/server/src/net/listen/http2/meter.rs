@@ -64,7 +64,7 @@ impl Account {
         }
         // In whole pieces, so that small calls seldom touch what all threads share.
         let rounded = |bytes| bytes / PIECE * PIECE;
-        self.queues.set(rounded(connection.queued() + connection.unconsumed()));
+        self.queues.set(rounded(connection.queued_memory() + connection.unconsumed()));
         self.calls.set(rounded(connection.open_streams() * CALL_BYTES));
     }
 }
