@@ -542,6 +542,10 @@ where
                 }
                 Poll::Pending => false,
             };
+            // A request that came before the member served needs its account, too.
+            if this.connection.open_streams() > 0 {
+                this.is_serving();
+            }
             if this.meter.note_round(&this.connection, has_read, now) {
                 this.shutdown.iter().for_each(Shutdown::note_traffic);
             }
