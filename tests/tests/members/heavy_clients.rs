@@ -400,44 +400,83 @@ fn the_messages_of_a_range_stream_stay_short_when_large_values_follow_small_ones
     });
 }
 
-/// Watches a key from its first revision over a WebSocket, and returns the message with the event.
-fn watch_over_websocket(server: &Member) -> (TcpStream, Vec<u8>) {
+/// Opens a WebSocket, and sends a short request.
+fn websocket(server: &Member, path: &str, request: &str) -> TcpStream {
     let mut socket = TcpStream::connect(("127.0.0.1", server.client_port)).expect("a connection");
     socket.set_read_timeout(Some(PATIENCE)).expect("a socket");
-    let handshake = "GET /v3/watch HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n\
-        Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: a\r\n\r\n";
+    let handshake = format!(
+        "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n\
+         Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: a\r\n\r\n"
+    );
     socket.write_all(handshake.as_bytes()).expect("a request");
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        assert_eq!((&socket).take(1).read_to_end(&mut head).expect("a byte"), 1);
+    }
+    // One text frame, with a mask of zeros.
+    let frame = [&[0x81, 0x80 | request.len() as u8, 0, 0, 0, 0][..], request.as_bytes()].concat();
+    socket.write_all(&frame).expect("a request");
+    socket
+}
+
+/// Reads the next message of a WebSocket, with a pause after each of its frames.
+fn read_message(socket: &TcpStream, pause: Duration) -> Vec<u8> {
     let read = |len: u64| {
         let mut bytes = Vec::new();
-        assert_eq!((&socket).take(len).read_to_end(&mut bytes).expect("bytes") as u64, len);
+        assert_eq!(socket.take(len).read_to_end(&mut bytes).expect("bytes") as u64, len);
         bytes
     };
     let number = |len| read(len).iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        head.extend(read(1));
-    }
-    // One text frame, with a mask of zeros.
-    let create = br#"{"create_request":{"key":"azA=","start_revision":1}}"#;
-    let frame = [&[0x81, 0x80 | create.len() as u8, 0, 0, 0, 0][..], create].concat();
-    (&socket).write_all(&frame).expect("a request");
-    let message = || {
-        let mut bytes = Vec::new();
-        loop {
-            let first = number(1);
-            assert_eq!(first & 0x7f, u64::from(bytes.is_empty()), "text, or its continuation");
-            bytes.extend(read(match number(1) {
-                126 => number(2),
-                127 => number(8),
-                len => len,
-            }));
-            if first & 0x80 != 0 {
-                return bytes;
-            }
+    let mut bytes = Vec::new();
+    loop {
+        let first = number(1);
+        assert_eq!(first & 0x7f, u64::from(bytes.is_empty()), "text, or its continuation");
+        bytes.extend(read(match number(1) {
+            126 => number(2),
+            127 => number(8),
+            len => len,
+        }));
+        if first & 0x80 != 0 {
+            return bytes;
         }
-    };
-    let (_created, event) = (message(), message());
+        std::thread::sleep(pause);
+    }
+}
+
+/// Watches a key from its first revision over a WebSocket, and returns the message with the event.
+fn watch_over_websocket(server: &Member) -> (TcpStream, Vec<u8>) {
+    let create = r#"{"create_request":{"key":"azA=","start_revision":1}}"#;
+    let socket = websocket(server, "/v3/watch", create);
+    let [_created, event] = [(); 2].map(|()| read_message(&socket, Duration::ZERO));
     (socket, event)
+}
+
+const LIST_IN_JSON: &str = r#"{"key":"aw==","range_end":"bA=="}"#;
+
+#[test]
+fn an_orderly_stop_finishes_an_answer_over_a_websocket() {
+    let server = start();
+    let socket = websocket(&server, "/v3/kv/range", LIST_IN_JSON);
+    socket.peek(&mut [0]).expect("the answer begins");
+    server.signal(Signal::TERM);
+    let answer = read_message(&socket, Duration::from_millis(2));
+    assert!(answer.ends_with(format!(r#""count":"{KEYS}"}}"#).as_bytes()));
+}
+
+#[test]
+fn silent_websockets_make_room_for_one_that_reads() {
+    let server = start();
+    let silent = Vec::from_iter((0..8).map(|_| websocket(&server, "/v3/kv/range", LIST_IN_JSON)));
+    eventually("memory is short", || metrics(&server)["kelson_responses_waiting"] > 0.0);
+    let reader = websocket(&server, "/v3/kv/range", LIST_IN_JSON);
+    reader.set_read_timeout(Some(3 * PATIENCE)).expect("a socket");
+    let whole = read_message(&reader, Duration::ZERO).len();
+    assert!(whole > KEYS * VALUE);
+    let is_cut = |socket: &TcpStream| {
+        let mut bytes = Vec::new();
+        socket.take(whole as u64).read_to_end(&mut bytes).expect("bytes") < whole
+    };
+    assert!(silent.iter().any(is_cut));
 }
 
 #[test]

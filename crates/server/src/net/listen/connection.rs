@@ -145,7 +145,7 @@ where
                 let (reader, writer) = tokio::io::split(stream);
                 let reader = std::io::Cursor::new(received).chain(reader);
                 let (remote, shutdown) = (Arc::clone(&client.remote), self.shutdown.clone());
-                let writer = NotedWriter { writer, remote, shutdown };
+                let writer = NotedWriter { writer, remote, _open: shutdown.connection(), shutdown };
                 // In a box, because most connections use HTTP/2 and would only carry its memory.
                 Box::pin(self.serve_hyper(tokio::io::join(reader, writer), client)).await;
             }

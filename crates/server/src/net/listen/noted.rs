@@ -9,12 +9,14 @@ use std::task::{Context, Poll, ready};
 use tokio::io::AsyncWrite;
 
 use crate::activity::client::Remote;
-use crate::net::shutdown::Shutdown;
+use crate::net::shutdown::{RequestGuard, Shutdown};
 
 pub(super) struct NotedWriter<W> {
     pub(super) writer: W,
     pub(super) remote: Arc<Remote>,
     pub(super) shutdown: Shutdown,
+    /// A WebSocket outlives the task of its connection.
+    pub(super) _open: RequestGuard,
 }
 
 impl<W: AsyncWrite + Unpin> AsyncWrite for NotedWriter<W> {
