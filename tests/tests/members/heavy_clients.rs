@@ -466,7 +466,7 @@ fn an_orderly_stop_finishes_an_answer_over_a_websocket() {
 #[test]
 fn silent_websockets_make_room_for_one_that_reads() {
     let server = start();
-    let silent = Vec::from_iter((0..8).map(|_| websocket(&server, "/v3/kv/range", LIST_IN_JSON)));
+    let silent = Vec::from_iter((0..16).map(|_| websocket(&server, "/v3/kv/range", LIST_IN_JSON)));
     eventually("memory is short", || metrics(&server)["kelson_responses_waiting"] > 0.0);
     let reader = websocket(&server, "/v3/kv/range", LIST_IN_JSON);
     reader.set_read_timeout(Some(3 * PATIENCE)).expect("a socket");
