@@ -11,6 +11,7 @@ use std::ops::Bound;
 use super::blocks::{Blocks, Position};
 pub(crate) use super::entry::IndexEntry;
 use super::entry::{self, NO_HISTORY};
+use super::slots::Slots;
 use super::span::KeySpan;
 use super::usage::Usage;
 use crate::base::types::RevisionKey;
@@ -83,10 +84,8 @@ pub(crate) type RemovedRows = Vec<(RevisionKey, bool)>;
 #[derive(Default)]
 pub(crate) struct Index {
     entries: Blocks,
-    /// Superseded revisions by `IndexEntry::history`, oldest first. Slot 0 stays empty.
-    histories: Vec<Vec<OldRevision>>,
-    /// Slots of `histories` that can be reused.
-    free_slots: Vec<u32>,
+    /// Superseded revisions by `IndexEntry::history`, oldest first.
+    histories: Slots<Vec<OldRevision>>,
     in_use: i64,
     memory: i64,
     /// What the values that are packed or only on disk would add to `memory`.
@@ -162,9 +161,9 @@ impl Index {
         self.unloaded -= previous.unloaded_bytes();
         entry.history = previous.history;
         if entry.history == NO_HISTORY {
-            entry.history = self.new_history();
+            entry.history = self.histories.take();
         }
-        let history = &mut self.histories[entry.history as usize];
+        let history = &mut self.histories[entry.history];
         self.memory += history_memory(history.len() + 1) - history_memory(history.len());
         // A list would begin with room for four and double, but most keys have one old revision.
         if history.len() == history.capacity() {
@@ -172,17 +171,6 @@ impl Index {
         }
         history.push(old);
         self.entries.replace(position, entry);
-    }
-
-    fn new_history(&mut self) -> u32 {
-        if let Some(slot) = self.free_slots.pop() {
-            return slot;
-        }
-        if self.histories.is_empty() {
-            self.histories.push(Vec::new());
-        }
-        self.histories.push(Vec::new());
-        u32::try_from(self.histories.len() - 1).expect("fewer than 2^32 keys")
     }
 
     /// Number of live keys in a span at the newest recorded revision. Does not visit all of them.
@@ -291,7 +279,7 @@ impl Index {
     }
 
     fn history(&self, entry: &IndexEntry) -> &[OldRevision] {
-        self.histories.get(entry.history as usize).map_or(&[], Vec::as_slice)
+        &self.histories[entry.history]
     }
 
     /// Drops what a compaction at `compacted` does not retain, for up to `keys` keys after `after`.
@@ -313,9 +301,8 @@ impl Index {
             if !entry.is_live() && entry.main() < compacted {
                 deleted_keys.push(entry.key().into());
             }
-            if let Some(old_revisions) = self.histories.get_mut(entry.history as usize)
-                && !old_revisions.is_empty()
-            {
+            let old_revisions = &mut self.histories[entry.history];
+            if !old_revisions.is_empty() {
                 let (removed_before, len_before) = (removed_rows.len(), old_revisions.len());
                 let freed = drop_old_revisions(old_revisions, entry, compacted, removed_rows);
                 let removed = i64::try_from(removed_rows.len() - removed_before).expect("one key");
@@ -340,8 +327,7 @@ impl Index {
         self.usage.forget(key, 1, entry.size().into());
         removed_rows.push((entry.at(), true));
         if entry.history != NO_HISTORY {
-            self.histories[entry.history as usize] = Vec::new();
-            self.free_slots.push(entry.history);
+            self.histories.release(entry.history);
         }
     }
 }

@@ -21,6 +21,7 @@ pub(crate) mod range;
 pub(crate) mod reader;
 mod reload;
 mod schedule;
+mod slots;
 pub(crate) mod span;
 pub(crate) mod state;
 pub(crate) mod store;
