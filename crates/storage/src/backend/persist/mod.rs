@@ -38,7 +38,7 @@ use reads::ReadQueue;
 pub(crate) use reads::{Scan, Scanned};
 
 /// Limit for deltas that wait to be written. At the limit `push` blocks, which slows down the apply
-/// loop. Unit: bytes. If memory is short, the limit is twice `written_bytes`.
+/// loop. Unit: bytes. If memory is short, the limit is `written_bytes`.
 const QUEUE_BYTES: u64 = 256 << 20;
 /// Limit for compaction slices that wait for removal. At the limit `remove_rows` blocks, which
 /// slows down the compaction thread.
@@ -161,7 +161,7 @@ impl Persister {
             progress: start.progress.clone(),
             checkpoints: Mutex::default(),
             generation_dir: Mutex::new(start.generation_dir.clone()),
-            queue_bytes: QUEUE_BYTES.min(config.written_bytes.saturating_mul(2)) as usize,
+            queue_bytes: QUEUE_BYTES.min(config.written_bytes) as usize,
             synchronous: config.synchronous,
         });
         // Only tests use an in-memory database, which has no path.
