@@ -108,14 +108,19 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         self.written += in_tree;
     }
 
-    /// Copies all pairs of another database.
+    /// Copies all pairs of another database. The copy has today's layout and says so, whatever the
+    /// other had: an earlier Kelson would take its pointers for damage.
     pub(crate) fn put_all(&mut self, old: &mut dyn Backend) -> Result<(), EngineError> {
+        let copied = |key: &[u8], value: &[u8]| match key {
+            keys::SCHEMA => keys::encode_schema(keys::SCHEMA_VERSION),
+            _ => (key.to_vec(), value.to_vec()),
+        };
         let mut from = Vec::new();
         loop {
             let pairs = old.scan(from..vec![u8::MAX; 64], STEP_PAIRS, STEP_BYTES, Values::Read)?;
             let Some((last, _)) = pairs.last() else { return Ok(()) };
             from = [last.as_ref(), &[0]].concat();
-            self.put(pairs.iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect())?;
+            self.put(pairs.iter().map(|(key, value)| copied(key, value)).collect())?;
         }
     }
 
@@ -194,6 +199,19 @@ mod tests {
         assert_eq!(*durable, old.live(), "all of it is on disk");
         assert!(opened.get() > 4, "opened {} times", opened.get());
         assert_eq!(handle.get(&7_u32.to_be_bytes()).expect("reads").map(|v| v.len()), Some(7));
+    }
+
+    /// A member may stop between its conversion and its first checkpoint.
+    #[test]
+    fn the_copy_of_an_earlier_layout_names_the_present_one() {
+        let (mut old, fresh) = (filled(10), FaultyBackend::default());
+        old.write(vec![keys::encode_schema(3)]).expect("writes");
+        let open = || Ok(Box::new(fresh.clone()) as Box<dyn Backend>);
+        let mut copy = DatabaseCopy::begin(open, u64::MAX).expect("opens");
+        copy.put_all(&mut old).expect("copies");
+        let (mut handle, _) = copy.finish().expect("opens");
+        let (key, value) = keys::encode_schema(keys::SCHEMA_VERSION);
+        assert_eq!(handle.get(&key).expect("reads").map(|found| found.to_vec()), Some(value));
     }
 
     /// Otherwise the files of a restored cluster would be more than twice as large as its data.

@@ -273,9 +273,14 @@ pub(crate) fn encode_checkpoint(applied: LogId, chain: HashChain, tally: Tally) 
     [
         (APPLIED.to_vec(), with_checksum(APPLIED, &encode_log_id(applied))),
         (CHAIN.to_vec(), with_checksum(CHAIN, &encode_chain(chain))),
-        (SCHEMA.to_vec(), with_checksum(SCHEMA, &SCHEMA_VERSION.to_be_bytes())),
+        encode_schema(SCHEMA_VERSION),
         (TALLY.to_vec(), with_checksum(TALLY, &tally_bytes)),
     ]
+}
+
+/// The pair that names the layout.
+pub(crate) fn encode_schema(version: u32) -> Pair {
+    (SCHEMA.to_vec(), with_checksum(SCHEMA, &version.to_be_bytes()))
 }
 
 /// The pair that records that the state was received from another member, and at which position.

@@ -428,7 +428,7 @@ mod tests {
         for (unknown, version) in [("many", newer), ("z table", newer), ("many", SCHEMA_VERSION)] {
             let temp = tempfile::tempdir().expect("a directory");
             let mut backend = Box::new(open_waiting_for_lock(temp.path(), CACHE).expect("opens"));
-            let schema = sealed(keys::SCHEMA, &version.to_be_bytes());
+            let schema = keys::encode_schema(version);
             backend.write(vec![sealed(unknown.as_bytes(), b"?"), schema]).expect("writes");
             let (out, _messages) = sync_channel(1);
             let Err(error) = read_all(temp.path(), backend, (CACHE, Values::Read), &out) else {
