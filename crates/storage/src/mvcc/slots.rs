@@ -1,5 +1,6 @@
 //! Numbered places for the lists of older revisions. They come in chunks: a single vector would be copied
 //! whenever it doubles, which takes 24 MiB at a million keys, just when keys are deleted to make room.
+//! Unlike an item of `Pages`, a slot keeps its number, and is found without a search.
 
 use std::ops::{Index, IndexMut};
 
