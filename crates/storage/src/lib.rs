@@ -85,6 +85,12 @@ pub fn fuzz_wal(data: &[u8], dir: &std::path::Path) {
     etcd::fuzz_wal(data, dir);
 }
 
+/// Fuzz target: decodes arbitrary bytes as a Raft snapshot of etcd, with its members.
+#[doc(hidden)]
+pub fn fuzz_snap(data: &[u8]) {
+    etcd::fuzz_snap(data);
+}
+
 /// Fuzz target: restores arbitrary bytes as a snapshot, in the empty directory `dir`.
 #[doc(hidden)]
 pub fn fuzz_restore(data: &[u8], dir: &std::path::Path) {

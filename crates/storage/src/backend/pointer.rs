@@ -171,11 +171,16 @@ fn checksum(key: &[u8], rest: &[u8]) -> [u8; CHECKSUM_LEN] {
     crc32c::crc32c_append(crc32c::crc32c(key), rest).to_le_bytes()
 }
 
+/// Any bytes as a pointer with a correct checksum, for fuzz targets.
+pub(crate) fn with_valid_checksum(key: &[u8], rest: &[u8]) -> Vec<u8> {
+    [&[0], checksum(key, rest).as_slice(), rest].concat()
+}
+
 /// Body of the fuzz target: any bytes come back from a pointer as they were, and no pointer causes
 /// a panic.
 pub(crate) fn fuzz(data: &[u8]) {
-    let forged = [&[0], checksum(b"k", data).as_slice(), data].concat();
-    let _ = Pointer::decode(b"k", &forged).map(|pointer| pointer.row_len());
+    let _ =
+        Pointer::decode(b"k", &with_valid_checksum(b"k", data)).map(|pointer| pointer.row_len());
     if data.len() <= CHECKSUM_LEN {
         return;
     }

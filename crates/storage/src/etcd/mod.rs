@@ -62,6 +62,7 @@ pub use requests::{ConfChange, ConfChangeKind, EtcdPayload, RequestTranslator, T
 pub use takeover::Takeover;
 pub use target::{ImportTarget, is_etcd_dir};
 pub use v2_store::V2Cluster;
+pub(crate) use v2_store::fuzz as fuzz_snap;
 pub use wal::{EtcdEntry, EtcdLog, read_wal};
 
 /// Why a file of etcd cannot be used. Nothing was changed.
@@ -163,6 +164,8 @@ pub(crate) fn fuzz_bolt(data: &[u8], file: &Path) {
         let _ = database.status();
         let _ = database.hash_kv(0);
         let _ = database.metadata();
+        let _ = database.conf_state();
+        let _ = database.release();
     }
 }
 
@@ -175,6 +178,9 @@ pub(crate) fn fuzz_wal(data: &[u8], dir: &Path) {
         if std::fs::write(&file, bytes).is_err() {
             return;
         }
-        let _ = wal::read(dir, 0, RequestTranslator::with_cheap_hashes());
+        // Entries that the database already has take another path.
+        for position in [0, 4] {
+            let _ = wal::read(dir, position, RequestTranslator::with_cheap_hashes());
+        }
     }
 }

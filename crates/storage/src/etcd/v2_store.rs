@@ -100,9 +100,22 @@ impl RaftSnapshot {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(|error| EtcdFileError::io("read", &path, error))?,
         };
-        let file = SnapFile::decode(bytes.as_slice()).ok();
-        let file = file.filter(|file| crc32c::crc32c(&file.data) == file.crc);
-        let snapshot = file.and_then(|file| Self::decode(file.data.as_slice()).ok());
-        Ok(snapshot.filter(|snapshot| snapshot.metadata.index == at.index))
+        Ok(Self::of_file(&bytes).filter(|snapshot| snapshot.metadata.index == at.index))
+    }
+
+    fn of_file(bytes: &[u8]) -> Option<Self> {
+        let file = SnapFile::decode(bytes).ok()?;
+        let is_whole = crc32c::crc32c(&file.data) == file.crc;
+        Self::decode(file.data.as_slice()).ok().filter(|_| is_whole)
+    }
+}
+
+/// Fuzz target: reads arbitrary bytes as a file of the directory `snap`, as the snapshot in it, and as
+/// the old store in that.
+pub(crate) fn fuzz(data: &[u8]) {
+    let bare = RaftSnapshot { data: data.to_vec(), ..RaftSnapshot::default() };
+    let snapshots = [RaftSnapshot::of_file(data), RaftSnapshot::decode(data).ok(), Some(bare)];
+    for snapshot in snapshots.into_iter().flatten() {
+        let _ = snapshot.cluster();
     }
 }

@@ -9,7 +9,7 @@ use bytes::{Buf, Bytes};
 use crate::backend::chain::ContentHasher;
 use crate::backend::engine::{PackedRow, Pair};
 use crate::backend::keys::{decode_chain, decode_log_id, encode_chain, encode_log_id};
-use crate::backend::pointer::Pointer;
+use crate::backend::pointer::{self, Pointer};
 use crate::base::packed::{DICTIONARY_MAX, Dictionary, PackedValue};
 use crate::base::types::{HashChain, LogId};
 
@@ -274,13 +274,19 @@ pub(crate) fn fuzz(data: &[u8]) {
         let Ok(decoded) = Chunk::decode(chunk.clone()) else { continue };
         assert_eq!(decoded.encode(), chunk);
         if let ChunkContent::Pairs(mut rest) = decoded.content {
-            let dictionaries = [Dictionary::new(Vec::new())];
             while let Ok(Some((key, value))) = next_pair(&mut rest) {
-                if let Some(row) = decode_packed((&key, &value), &dictionaries) {
-                    assert_eq!(encode_packed(&row, 0), value);
-                }
+                fuzz_packed(&key, &value);
+                // The two parts as a pointer with a correct checksum, and as the packed bytes.
+                let (pointer, len) = (pointer::with_valid_checksum(b"k", &key), value.len() as u32);
+                fuzz_packed(b"k", &[&pointer, &*value, &len.to_be_bytes(), &[0; 4]].concat());
             }
         }
+    }
+}
+
+fn fuzz_packed(key: &[u8], value: &[u8]) {
+    if let Some(row) = decode_packed((key, value), &[Dictionary::new(Vec::new())]) {
+        assert_eq!(encode_packed(&row, 0), value);
     }
 }
 

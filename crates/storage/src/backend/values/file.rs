@@ -212,16 +212,21 @@ pub(super) fn damaged(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
-/// Body of the fuzz target: reads any bytes as the entries of a file.
+/// Body of the fuzz target: reads any bytes as a file. The second attempt has a correct head, so that
+/// zstd and the decoder of entries are reached too.
 pub(super) fn fuzz(data: &[u8]) {
-    let (dictionary, entries) =
-        data.split_at(data.first().map_or(0, |len| *len as usize).min(data.len()));
-    let mut file = ValueFile::new(Path::new(""), 1, dictionary);
-    file.tail.extend_from_slice(entries);
+    let mut file = ValueFile::new(Path::new(""), 1, &[]);
+    file.tail = data.to_vec();
+    let _ = file.first_entry();
+    let Some(rest) = data.get(HEAD_LEN..) else { return };
+    let len = (number_at(data, 8) as usize).min(DICTIONARY_MAX).min(rest.len());
+    let mut file = ValueFile::new(Path::new(""), 1, &rest[..len]);
+    file.tail.extend_from_slice(&rest[len..]);
     let mut at = file.first_entry().expect("the head is right");
     while let Some(entry) = file.entry(at).expect("it is in memory") {
         assert!(entry.end() > at);
         at = entry.end();
+        // A member reads only the lengths that a pointer has, under its checksum.
         if entry.location.len < 1 << 20 {
             let _ = file.read_value(entry.location, &mut Vec::new());
         }
