@@ -21,8 +21,9 @@ use table::{MUTANTS, Mutant, Test};
 
 /// The environment variable that selects the variant.
 const VARIABLE: &str = "KELSON_SABOTAGE";
-/// A test that takes longer counts as not having noticed the variant.
-const LIMIT: Duration = Duration::from_secs(240);
+/// A test that takes longer counts as not having noticed the variant. On a busy machine, some take
+/// over four minutes.
+const LIMIT: Duration = Duration::from_secs(900);
 /// Interval at which the command checks whether a test has ended.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// Fewer rounds for tests that repeat themselves.
