@@ -21,7 +21,7 @@ fn sample(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/samples").join(name)
 }
 
-fn unpack(name: &str) -> TempDir {
+pub(crate) fn unpack(name: &str) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let archive = sample(&format!("state-{name}.tar.gz"));
     assert!(
@@ -47,6 +47,16 @@ fn states_of_each_layout_open_with_the_hash_that_their_writer_had() {
         fixture.reopen();
         assert_eq!(fixture.reader.hash_kv(14).unwrap().hash, HASH, "{name}");
     }
+}
+
+#[test]
+fn values_that_were_packed_with_a_dictionary_come_back() {
+    let dir = unpack("dictionary");
+    let applied = kelson_storage::offline::examine(dir.path()).unwrap().unwrap().applied;
+    let fixture = Fixture::at(dir.path(), applied.index);
+    assert_eq!(fixture.reader.hash_kv(0).unwrap().hash, 1_097_811_638);
+    let numbers: Vec<_> = (739..=1539).map(|number| number.to_string()).collect();
+    assert_eq!(fixture.range(support::get("key3", "")).kvs[0].value, numbers.join(" ") + "\n");
 }
 
 #[test]
