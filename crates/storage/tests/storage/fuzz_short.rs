@@ -16,6 +16,7 @@ use kelson_api::etcdserverpb::{
     LeaseRevokeRequest, PutRequest,
 };
 use kelson_storage::Upkeep;
+use kelson_storage::etcd::RaftSnapshot;
 use kelson_storage::log::{SimDisk, fuzz_segment};
 
 use crate::log_support::*;
@@ -137,11 +138,52 @@ fn rows_come_back_from_pointers_and_no_value_file_causes_a_panic() {
         let (key, value, stored) = (part(600), part(900), part(60));
         let row = kelson_api::mvccpb::KeyValue { key, value, lease: 7, ..Default::default() };
         let lengths = [stored.len() as u32, random.u32(..90)].map(u32::to_le_bytes).concat();
-        let file = [[1, 1].as_slice(), &lengths, b"k", &stored].concat();
+        let file = [[0; 16].as_slice(), &[1], &lengths, b"k", &stored].concat();
         for mut data in [[row.encode_to_vec(), vec![0; 4]].concat(), file] {
             (0..random.usize(..3)).for_each(|_| mutate(&mut data, random));
             kelson_storage::fuzz_values(&data);
         }
+    });
+}
+
+#[test]
+fn no_damage_to_a_value_file_with_a_dictionary_causes_a_panic() {
+    let dir = crate::state_samples::unpack("dictionary");
+    let files = crate::state_values::value_files(dir.path());
+    let good = std::fs::read(files.last().expect("the sample has one")).expect("readable");
+    run(|random| {
+        let mut bytes = good.clone();
+        (0..=random.usize(..3)).for_each(|_| mutate(&mut bytes, random));
+        kelson_storage::fuzz_values(&bytes);
+    });
+}
+
+#[test]
+fn no_packed_row_makes_the_receiver_panic() {
+    run(|random| {
+        // Small numbers give pointers whose lengths fit each other.
+        let count = random.usize(..24);
+        let pointer: Vec<u8> = (0..count).map(|_| random.u8(..6)).collect();
+        let count = random.usize(..6);
+        let stored = noise(random, count);
+        let lengths = [&pointer, &stored].map(|part| (part.len() as u32).to_be_bytes()).concat();
+        let head = [b"KLST\x01\x02".as_slice(), &[0; 18]].concat();
+        kelson_storage::fuzz_chunk(&[head, lengths, pointer, stored].concat());
+    });
+}
+
+#[test]
+fn no_old_store_makes_the_reader_of_etcds_members_panic() {
+    let good = br#"{"Root":{"Children":{"0":{"Children":{"version":{"Value":"3.5.0"},
+        "removed_members":{"Children":{"2b":{}}},"members":{"Children":{"1a":{"Children":{
+        "raftAttributes":{"Value":"{\"peerURLs\":[\"http://a:2380\"]}"},
+        "attributes":{"Value":"{\"name\":\"a\"}"}}}}}}}}}}"#;
+    let snapshot = RaftSnapshot { data: good.to_vec(), ..RaftSnapshot::default() };
+    assert_eq!(snapshot.cluster().expect("it is whole").members[0].name, "a");
+    run(|random| {
+        let mut bytes = if random.bool() { good.to_vec() } else { snapshot.encode_to_vec() };
+        mutate(&mut bytes, random);
+        kelson_storage::fuzz_snap(&bytes);
     });
 }
 
