@@ -57,7 +57,7 @@ pub(crate) const MUTANTS: [Mutant; 79] = [
     ),
     of("ack-before-commit", ALONE),
     of("start-unsynced", Test::Storage("log_crash", "what_a_start_finds_survives_a_power_cut")),
-    of("values-unsynced", Test::Sim(&["crash-points", "--operations=60", "--only=power"])),
+    of("values-unsynced", Test::Sim(&["crash-points", "--operations=100", "--only=power"])),
     of(
         "vote-not-synced",
         Test::Cargo("cluster_disk", "nobody_is_elected_by_votes_that_are_not_on_disk"),
