@@ -13,6 +13,8 @@ use procfs::{Current, Meminfo};
 const QUARTERS: u64 = 3;
 /// What queues, caches and the allocator take beside keys and values while writes arrive at full speed.
 const WORKING_BYTES: u64 = 1 << 30;
+/// Their part of a small limit. With half of 384 MiB, a compaction came close to a container's 512 MiB.
+const WORKING_EIGHTHS: u64 = 5;
 /// The part of the disk for the database, in fifths: a defragmentation needs the same again, and the
 /// log needs some room.
 const QUOTA_FIFTHS: u64 = 2;
@@ -62,7 +64,7 @@ fn quota(volume: u64, memory_limit: u64) -> i64 {
 
 /// Divides the limit among the parts of the store.
 pub(super) fn divide(limit: u64, storage: &mut Options) {
-    let working = WORKING_BYTES.clamp(limit / 4, limit / 2);
+    let working = WORKING_BYTES.clamp(limit / 4, limit / 8 * WORKING_EIGHTHS);
     storage.keys_bytes = i64::try_from(limit - working).unwrap_or(i64::MAX);
     storage.written_bytes = (limit / 16).max(storage.sled_cache_bytes);
     storage.checkpoint_bytes = storage.checkpoint_bytes.min(storage.written_bytes);
