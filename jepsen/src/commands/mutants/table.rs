@@ -40,14 +40,16 @@ const WATCHERS: Test =
     Test::Cargo("watch_rules", "every_watcher_sees_the_history_that_was_written");
 const TRANSFER: Test = Test::Cargo("promises", "watches_and_leases_go_through_a_state_transfer");
 const FENCED: Test = Test::Cargo("promises", "a_former_holder_of_a_lock_is_fenced_off");
-const THIN: Test = Test::Jepsen(&["storm", "--only", "thin-follower", "--seconds", "10"]);
 const DELAY: Test = Test::Jepsen(&["smoke", "--only", "delay-50-ms", "--seconds", "8"]);
 const SEEDS: &str = "1..41";
 
 /// All variants, in the order of the claims.
 pub(crate) const MUTANTS: [Mutant; 79] = [
     of("local-reads", ALONE),
-    of("late-readers", THIN),
+    of(
+        "late-readers",
+        Test::Cargo("one_way", "a_read_that_begins_during_another_shows_the_writes_between_them"),
+    ),
     // With real processes this would need a busy machine and luck.
     of("applied-read", Test::Sim(&["walk", "--seeds", "1..3", "--path", "add-voter"])),
     of("unproven-leader", ALONE),
