@@ -19,6 +19,7 @@ mod hostile_clients;
 mod insight;
 mod lab;
 mod leases;
+mod log_charge;
 mod many_calls;
 mod memory;
 mod moments;

@@ -10,6 +10,11 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use rustix::fs::{Advice, fadvise};
+
+/// Largest piece (folio) of a file in the kernel's cache. Unit: bytes.
+const CACHE_PIECE_MAX: u64 = 2 << 20;
+
 /// The directory and file operations that the log uses.
 ///
 /// All calls block. None of them is retried by the implementation.
@@ -40,6 +45,10 @@ pub trait LogFile: Send + Sync {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize>;
     /// Makes everything written so far durable (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
+    /// Asks the kernel to drop the file from its cache, from about `offset` on. The log calls this before
+    /// it appends there. Long reads and writes leave pieces of up to 2 MiB in the cache, and Linux charges
+    /// a process for the whole piece each time that it changes a byte of it.
+    fn drop_cache(&self, _offset: u64) {}
 }
 
 /// Writes all bytes, and continues after short writes.
@@ -144,5 +153,13 @@ impl LogFile for File {
 
     fn sync_data(&self) -> io::Result<()> {
         File::sync_data(self)
+    }
+
+    fn drop_cache(&self, offset: u64) {
+        // Linux keeps a piece that begins before the range.
+        let start = offset - offset % CACHE_PIECE_MAX;
+        let _is_only_a_hint = fadvise(self, start, None, Advice::DontNeed);
+        // Reading ahead would bring large pieces back. The log reads whole runs of entries anyway.
+        let _is_only_a_hint = fadvise(self, 0, None, Advice::Random);
     }
 }

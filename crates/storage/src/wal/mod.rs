@@ -343,6 +343,7 @@ impl Log {
             let adopted = spares.adopt(path);
             adopted.map_err(|error| LogError::io("adopt a spare in", &options.dir, error))?;
         }
+        recovered.active.file.drop_cache(recovered.active.position);
         let purged = recovered.purged;
         let last = recovered.last;
         let has_vote = recovered.vote.is_some();

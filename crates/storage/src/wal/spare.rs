@@ -186,6 +186,9 @@ impl Spares {
             (None, Some(name), Some(bytes)) => self.make(name, bytes).map(Some),
             (None, ..) => Ok(None),
         };
+        if let Ok(Some(spare)) = &result {
+            spare.file.drop_cache(0);
+        }
         let mut state = self.state.lock();
         match result {
             Ok(made) => {
@@ -250,6 +253,7 @@ impl Spares {
         let bytes = file.size()?;
         let is_needed = self.state.lock().ready.len() < SPARES_MAX;
         if is_needed && bytes == self.usual_bytes {
+            file.drop_cache(0);
             self.state.lock().ready.push_back(Spare { path, file, bytes });
             return Ok(());
         }

@@ -30,6 +30,9 @@ use super::{DoneCallback, Entry, LogError, LogOptions, LogShared};
 /// interrupted one loses more.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
+/// A page of the kernel's cache.
+const PAGE_BYTES: u64 = 4096;
+
 /// The first write to a segment is padded to a whole block of this length.
 pub(super) const HEAD_BYTES: usize = 4096;
 
@@ -258,6 +261,8 @@ impl LogWriter {
     }
 
     fn write_buffer(&mut self) {
+        let bytes = self.buffer.len();
+        self.pad_buffer();
         let file = self.active.file.as_ref();
         let path = segment_path(&self.shared.options.dir, self.active.header.sequence);
         failpoint::hit_in_save("raftBeforeSave");
@@ -270,13 +275,23 @@ impl LogWriter {
             self.shared.counters.fsyncs.add(start.elapsed());
         }
         failpoint::hit_in_save("raftAfterSave");
-        self.shared.counters.wrote(self.records, self.buffer.len());
-        self.active.position += self.buffer.len() as u64;
+        self.shared.counters.wrote(self.records, bytes);
+        self.active.position += bytes as u64;
         self.active.ends_with_close = false;
         self.records = 0;
         self.buffer.clear();
         // A rare huge entry must not keep its memory allocated forever.
         self.buffer.shrink_to(2 * BATCH_BYTES_MAX);
+    }
+
+    /// If the buffer reaches into a new page, adds zeros up to the end of that page. The kernel would
+    /// otherwise first read the page from the disk.
+    fn pad_buffer(&mut self) {
+        let start = self.active.position;
+        let end = (start + self.buffer.len() as u64).next_multiple_of(PAGE_BYTES);
+        if end - PAGE_BYTES >= start {
+            self.buffer.resize((end.min(self.active.header.bytes) - start) as usize, 0);
+        }
     }
 
     /// Adds the commit hint to a write that happens anyway.
