@@ -41,6 +41,7 @@ const VARIANTS: &[(&str, u8, &str)] = &[
     ),
     ("compacted-silently", 11, "a watch of compacted revisions skips them without an error"),
     ("progress-early", 12, "a progress response overtakes the events in the queue"),
+    ("progress-of-the-read", 12, "a member tells a revision that was read before it has applied it"),
     ("prev-kv-now", 13, "watchers get the new key-value pair as the previous one"),
     ("created-again", 13, "every put looks like a creation to watchers"),
     ("keepalive-forgotten", 14, "a renewed lease keeps its old end"),

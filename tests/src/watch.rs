@@ -41,8 +41,13 @@ pub fn all_from(revision: i64) -> pb::WatchRequest {
 impl Watcher {
     /// Watches all keys from revision `from` on, with previous key-value pairs.
     pub async fn open(channel: &Channel, from: i64) -> Watcher {
+        Watcher::open_with(channel, all_from(from)).await
+    }
+
+    /// Opens a stream with this first request.
+    pub async fn open_with(channel: &Channel, first: pb::WatchRequest) -> Watcher {
         let (requests, outgoing) = mpsc::channel(16);
-        requests.send(all_from(from)).await.expect("it is open");
+        requests.send(first).await.expect("it is open");
         let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         let responses = client.watch(ReceiverStream::new(outgoing)).await.expect("a stream");
         Watcher { requests, responses: responses.into_inner() }
@@ -51,6 +56,15 @@ impl Watcher {
     /// A sender for further requests on this stream, such as [`progress`].
     pub fn questions(&self) -> mpsc::Sender<pb::WatchRequest> {
         self.requests.clone()
+    }
+
+    /// Returns the next response. `Err`: none came in time, or the stream or the watcher ended.
+    pub async fn next(&mut self, within: Duration) -> Result<pb::WatchResponse, String> {
+        let message = tokio::time::timeout(within, self.responses.message()).await;
+        let message = message.map_err(|_| "no response in time")?;
+        let message = message.map_err(|status| format!("watch: {status}"))?;
+        let response = message.ok_or("the stream ended")?;
+        if response.canceled { Err(format!("canceled: {response:?}")) } else { Ok(response) }
     }
 
     /// Returns all responses up to the events of `revision`. `Err`: the events did not arrive in
@@ -63,13 +77,9 @@ impl Watcher {
         let mut seen = Vec::new();
         let deadline = tokio::time::Instant::now() + within;
         loop {
-            let message = tokio::time::timeout_at(deadline, self.responses.message()).await;
-            let late = |_| format!("revision {revision} did not come within {within:?}");
-            let message = message.map_err(late)?.map_err(|status| format!("watch: {status}"))?;
-            let response = message.ok_or("the stream ended")?;
-            if response.canceled {
-                return Err(format!("canceled: {response:?}"));
-            }
+            let response = self.next(deadline - tokio::time::Instant::now()).await;
+            let response =
+                response.map_err(|why| format!("revision {revision} within {within:?}: {why}"))?;
             let last = response.events.last().map_or(0, revision_of);
             seen.push(response);
             if last >= revision {

@@ -37,7 +37,7 @@ const fn gate(
     FeatureGate { name, stage, default, without_effect }
 }
 
-/// All gates, in the order of etcd's list.
+/// All gates: etcd's in the order of its list, then Kelson's own.
 pub(super) const GATES: &[FeatureGate] = &[
     gate(
         "StopGRPCServiceOnDefrag",
@@ -85,6 +85,7 @@ pub(super) const GATES: &[FeatureGate] = &[
         false,
         Some("the log is always written beside the other work of Raft"),
     ),
+    gate("ProgressAfterReads", FeatureStage::Beta, true, None),
 ];
 
 /// The gates that were set explicitly, by name.
@@ -99,7 +100,7 @@ impl FeatureGates {
     /// Sets one gate.
     ///
     /// # Errors
-    /// `unrecognized feature gate: X` for a name that etcd does not have.
+    /// `unrecognized feature gate: X` for an unknown name.
     pub fn set(&mut self, name: &str, enabled: bool) -> Result<(), InvalidValue> {
         match name {
             "AllAlpha" => self.all_alpha = Some(enabled),

@@ -69,7 +69,9 @@ impl Cache<'_> {
     async fn follow(&mut self, from: i64) -> Result<(), String> {
         let all = Range::prefix(REGISTRY);
         let spec = Spec { key: all.key, end: all.end, ..Spec::default() };
-        let (mut asks, mut answers) = open(self.member, create(&spec, from, 0)).await?;
+        // Notifications change no event, so the record names the spec that the log is built from.
+        let notified = Spec { progress: true, ..spec.clone() };
+        let (mut asks, mut answers) = open(self.member, create(&notified, from, 0)).await?;
         self.record(WatchWhat::Started { from, spec });
         let (mut asked, mut tick) = (0, tokio::time::interval(ASK));
         while !self.load.stopped() {

@@ -57,7 +57,9 @@ impl Script for Kube {
                 success: vec![TxnOp::put(&key, &turn.value)],
                 failure: Vec::new(),
             }),
-            30..80 => Call::Range(Range { limit: 1, ..Range::one(&key) }),
+            30..70 => Call::Range(Range { limit: 1, ..Range::one(&key) }),
+            // The read for a consistent list, after which the caches get a progress notification.
+            70..80 => Call::Range(Range::one(REGISTRY.trim_end_matches('/'))),
             80..92 => Call::Range(Range { limit: PAGE, ..Range::prefix(REGISTRY) }),
             92..97 => Call::Range(Range { count_only: true, ..Range::prefix(REGISTRY) }),
             97 => self.rounds.next(turn),

@@ -26,6 +26,7 @@ mod moments;
 mod one_way;
 mod power_loss;
 mod promises;
+mod read_progress;
 mod recover;
 mod ten_times;
 mod watch_rules;

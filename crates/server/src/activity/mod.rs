@@ -1,7 +1,7 @@
 //! Who calls this member and what that costs. `call` follows one call through the layers, and `window`
 //! sums up the calls of the last minutes. `budget` is the account of the memory that each `client`
 //! causes, and `stalls` ends responses that nobody reads when their memory is needed. `pace` makes large
-//! responses give way. `audit` logs who has changed what.
+//! responses give way. `audit` logs who has changed what. `read_notices` tells watchers of reads.
 
 pub mod audit;
 pub(crate) mod blocking;
@@ -9,6 +9,7 @@ pub mod budget;
 pub mod call;
 pub mod client;
 pub(crate) mod pace;
+pub(crate) mod read_notices;
 mod share;
 pub mod stalls;
 mod traces;
@@ -28,6 +29,7 @@ use budget::{Budget, Holder};
 use call::Call;
 use client::{Client, ClientName, Remote};
 use pace::Pace;
+use read_notices::ReadNotices;
 use stalls::Stalls;
 use traces::Tracer;
 use window::Window;
@@ -53,6 +55,7 @@ pub struct Activity {
     /// Where the changes of callers are logged.
     pub(crate) audit: Option<Audit>,
     pub(crate) tracer: Option<Tracer>,
+    pub(crate) read_notices: ReadNotices,
     clients: Mutex<HashMap<ClientName, Arc<Client>>>,
 }
 
@@ -61,7 +64,8 @@ impl Activity {
     #[must_use]
     pub fn new(config: &Config) -> Self {
         let budget = Arc::new(Budget::new(config.memory_limit.0));
-        Self { budget, tracer: Tracer::start(config), ..Self::default() }
+        let read_notices = ReadNotices::new(config.feature_gates.enabled("ProgressAfterReads"));
+        Self { budget, read_notices, tracer: Tracer::start(config), ..Self::default() }
     }
 
     /// Begins a call on a connection. Takes the header with a given name from `header`.

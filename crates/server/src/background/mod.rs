@@ -10,6 +10,7 @@ pub mod etcd_hashes;
 pub(crate) mod key_hashes;
 pub mod leadership;
 pub mod majority;
+pub(crate) mod peer_reads;
 pub mod probe;
 mod space;
 pub mod version;
@@ -78,6 +79,7 @@ pub fn start(app: &App, checks: &CorruptionChecks) -> Tasks {
     tasks.spawn(Arc::clone(&app.authenticator).run());
     tasks.spawn(disk::run(app.clone()));
     tasks.spawn(space::run(app.clone()));
+    tasks.spawn(peer_reads::run(app.clone()));
     tasks.spawn(tick_activity(app.clone()));
     Tasks { lessor, tasks }
 }

@@ -22,7 +22,7 @@ use crate::activity::Activity;
 use crate::activity::audit::Audit;
 use crate::app::App;
 use crate::auth::authenticator::{Authenticator, TokenProvider};
-use crate::background::{self, corruption, etcd_hashes, leadership};
+use crate::background::{self, corruption, etcd_hashes, leadership, peer_reads};
 use crate::backups::{Backups, Schedule};
 use crate::gateway::Gateway;
 use crate::http::{HttpService, ListenerKind};
@@ -272,7 +272,7 @@ impl Server {
             Schedule::from_flags(config).map(|schedule| Backups::start(&app, schedule, &mut tasks));
         let routes = app.node.peer_routes();
         let side = services::member_query::server(&app, background.lessor(), Arc::clone(&reporter));
-        let routes = routes.add_service(side);
+        let routes = routes.add_service(side).add_service(peer_reads::server(&app));
         self.peer_grpc.send_replace(Some(PeerGrpcService::new(
             routes,
             app.reader.clone(),

@@ -79,10 +79,14 @@ impl KvService {
         self.catch_up(&caller.call, request.serializable).await?;
         let permit = caller.authorize_range(&request.key, &request.range_end).await?;
         let workers = (&self.blocking, &self.app.activity.pace);
+        let (key, is_list) = (request.key.clone(), !request.range_end.is_empty());
         let answer = reads::run(&self.app.reader, workers, &caller.call, request).await;
         self.count_range(&caller.call, answer.is_ok());
         let (mut response, revision) = answer?;
         permit.recheck()?;
+        // A client that finds its one key wants that key. Other members need not hear of all those reads.
+        let key = (is_list || response.count == 0).then_some(&key[..]);
+        self.app.activity.read_notices.note(&caller.call, key, revision);
         response.header = self.app.header(revision);
         Ok(response)
     }
@@ -149,6 +153,7 @@ impl KvService {
             )
             .await?;
             permit.recheck()?;
+            self.app.activity.read_notices.note(&caller.call, None, answer.1);
             answer
         } else {
             let expected = sizes::expected_of_txn(&self.app.reader, &request, false);
@@ -207,9 +212,11 @@ impl Kv for KvService {
         validate::range_stream(&request)?;
         self.catch_up(&caller.call, request.serializable).await?;
         let permit = caller.authorize_range(&request.key, &request.range_end).await?;
+        let (key, call) = (request.key.clone(), Arc::clone(&caller.call));
         let conditions = range_stream::StreamConditions { leader_watch, permit, call: caller.call };
-        let chunks = range_stream::start(&self.app, &self.blocking, request, conditions);
-        Ok(Response::new(chunks.await?))
+        let chunks = range_stream::start(&self.app, &self.blocking, request, conditions).await?;
+        self.app.activity.read_notices.note(&call, Some(&key), self.app.reader.revision());
+        Ok(Response::new(chunks))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {

@@ -43,7 +43,7 @@ type NoReplies = futures::stream::Empty<Result<WatchReply, Status>>;
 pub fn server(app: &App) -> WatchServer {
     let member = MemberSource { node: app.node.clone(), reader: app.reader.clone() };
     let (hub, handle) = Hub::new(member.clone(), Tuning::default());
-    let hub = hub.counting_in(&app.activity.budget);
+    let hub = hub.counting_in(&app.activity.budget).following(&app.activity.read_notices);
     tokio::spawn(run_hub(hub, app.stopping.clone()));
     tokio::spawn(export_stats(handle.stats().clone(), app.metrics.clone(), app.stopping.clone()));
     let options = StreamOptions {

@@ -12,12 +12,14 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use kelson_storage::{RecentRevisions, RevisionEvents};
 use tokio::sync::{Semaphore, mpsc};
 
+use super::listeners::Listeners;
 use super::watchers::{EventFilter, Interest};
 use super::{
     IdMap, IntervalIndex, KeyRange, SharedRevision, StreamId, Tuning, WatchSource, WatchStats,
     WatcherKey,
 };
 use crate::activity::budget::{Budget, Holder, PIECE, Use};
+use crate::activity::read_notices::ReadNotices;
 
 /// Most requests that wait for the hub; when the inbox is full, streams have to wait.
 const INBOX_LEN: usize = 1024;
@@ -71,12 +73,13 @@ pub(super) struct JoinReply {
 }
 
 /// What caused a progress request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProgressOrigin {
     /// The client, with a progress request.
     Client,
     /// The timer of the stream.
     Timer,
+    /// Reads with a topic of these watchers.
+    Read(Box<[WatcherKey]>),
 }
 
 /// Requests from streams to the hub. Those of a subscription that has ended are ignored.
@@ -201,6 +204,7 @@ pub struct Hub<S> {
     /// Every revision up to this one has been routed.
     position: i64,
     index: IntervalIndex<LiveWatcher>,
+    listeners: Listeners,
     streams: IdMap<Subscriber>,
     tuning: Tuning,
     stats: Arc<WatchStats>,
@@ -271,6 +275,7 @@ impl<S: WatchSource> Hub<S> {
             inbox,
             position,
             index: IntervalIndex::new(),
+            listeners: Listeners::default(),
             streams: IdMap::default(),
             tuning,
             stats,
@@ -284,12 +289,18 @@ impl<S: WatchSource> Hub<S> {
         Self { holder: Holder::new(budget, None), ..self }
     }
 
+    /// Sends progress notifications after these reads.
+    pub(crate) fn following(mut self, reads: &ReadNotices) -> Self {
+        self.listeners.notices = reads.for_hub(Arc::clone(&self.stats.listeners));
+        self
+    }
+
     /// Runs until the store is gone or all handles are dropped. Streams that are still subscribed
     /// then find their queues closed.
     pub async fn run(mut self) {
         let mut feed = self.source.feed();
         loop {
-            // Both branches are short, and each iteration handles requests and the feed. So their
+            // All branches are short, and each iteration handles requests and the feed. So their
             // order does not matter.
             tokio::select! {
                 changed = feed.changed() => if changed.is_err() { break },
@@ -297,12 +308,14 @@ impl<S: WatchSource> Hub<S> {
                     Some(request) => self.serve(request).await,
                     None => break,
                 },
+                () = self.listeners.changed() => {}
             }
             for _ in 0..REQUESTS_PER_TURN {
                 let Ok(request) = self.inbox.try_recv() else { break };
                 self.serve(request).await;
             }
             self.advance().await;
+            self.tell_listeners();
         }
         self.unsubscribe_all();
     }
@@ -324,6 +337,7 @@ impl<S: WatchSource> Hub<S> {
                     subscriber.and_then(|subscriber| subscriber.ranges.remove(&watcher_key))
                 {
                     self.index.remove(&range, &LiveWatcher::identified_by(stream, watcher_key));
+                    self.listeners.remove((stream, watcher_key));
                 }
             }
             HubRequest::Progress { stream, origin } => {
@@ -335,13 +349,26 @@ impl<S: WatchSource> Hub<S> {
         }
     }
 
+    /// Sends the position to the watchers whose reads it has reached.
+    fn tell_listeners(&mut self) {
+        let position = self.position;
+        for group in self.listeners.take_due(position).chunk_by(|left, right| left.0 == right.0) {
+            let Some(Subscriber { queue, .. }) = self.streams.get(&group[0].0) else { continue };
+            // What nobody has asked for must not push a slow stream out of the hub.
+            if queue.max_capacity() - queue.capacity() <= queue.max_capacity() / 8 {
+                let origin = ProgressOrigin::Read(group.iter().map(|(_, key)| *key).collect());
+                self.deliver(group[0].0, Delivery::Progress(position, origin), position + 1);
+            }
+        }
+    }
+
     /// Adds the watchers that are close enough. They get the revisions in between from the feed.
     fn join(&mut self, stream: StreamId, interests: Vec<Interest>) {
         let position = self.position;
         let Some(subscriber) = self.streams.get_mut(&stream) else { return };
         let mut answer = JoinReply { position, joined: Vec::new(), behind: Vec::new() };
         for interest in interests {
-            let Interest { watcher_key, range, filter, next, .. } = interest;
+            let Interest { watcher_key, range, filter, next, topics, .. } = interest;
             if position - next >= self.tuning.join_gap {
                 answer.behind.push(watcher_key);
                 continue;
@@ -350,6 +377,9 @@ impl<S: WatchSource> Hub<S> {
             let next = next.max(position + 1);
             self.index.insert(&range, LiveWatcher { stream, watcher_key, filter, next });
             subscriber.ranges.insert(watcher_key, range);
+            if let Some(topics) = topics {
+                self.listeners.insert((stream, watcher_key), topics);
+            }
         }
         self.deliver(stream, Delivery::JoinReply(answer), position + 1);
     }
@@ -453,6 +483,7 @@ impl<S: WatchSource> Hub<S> {
         let Some(subscriber) = self.streams.remove(&stream) else { return };
         for (watcher_key, range) in &subscriber.ranges {
             self.index.remove(range, &LiveWatcher::identified_by(stream, *watcher_key));
+            self.listeners.remove((stream, *watcher_key));
         }
         subscriber.queue_state.lost_from.store(lost_from, Ordering::Release);
     }
@@ -473,6 +504,7 @@ impl<S: WatchSource> Hub<S> {
         }
         self.streams.clear();
         self.index = IntervalIndex::new();
+        self.listeners.clear();
     }
 }
 

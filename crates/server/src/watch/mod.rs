@@ -12,6 +12,7 @@ mod catch_up;
 mod event;
 mod hub;
 mod interval_index;
+mod listeners;
 mod response;
 mod source;
 mod stats;

@@ -1,6 +1,7 @@
 //! Counters of all watches, for the metrics. They are plain atomics, so that updating them costs
 //! little.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 /// The watch metrics. The gauges are signed because several tasks add and subtract, and a reader
@@ -10,6 +11,8 @@ pub struct WatchStats {
     streams: AtomicI64,
     watchers: AtomicI64,
     slow_watchers: AtomicI64,
+    /// Watchers that want progress notifications.
+    pub(super) listeners: Arc<AtomicI64>,
     pending_events: AtomicI64,
     events_sent: AtomicU64,
     streams_overflowed: AtomicU64,
@@ -44,6 +47,10 @@ impl WatchStats {
     /// How often a stream left the hub because its queue was full.
     pub fn streams_overflowed(&self) -> u64 {
         self.streams_overflowed.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn move_listeners(&self, by: i64) {
+        self.listeners.fetch_add(by, Ordering::Relaxed);
     }
 
     pub(super) fn move_streams(&self, by: i64) {

@@ -10,6 +10,7 @@ use kelson_api::mvccpb::event::EventType;
 
 use super::{IdMap, KeyRange, WatcherKey};
 use crate::activity::budget::Hold;
+use crate::activity::read_notices::Topic;
 
 /// Most watchers on one stream; a further one is canceled at once, with a reason. This limits how
 /// much memory a client can use, and is far above what any known client needs.
@@ -47,6 +48,8 @@ pub(super) struct Interest {
     pub(super) prev_kv: bool,
     /// First revision that has not been sent.
     pub(super) next: i64,
+    /// The reads after which it gets a progress notification, if it wants any.
+    pub(super) topics: Option<[Topic; 2]>,
 }
 
 /// Where a watcher currently gets its events from.
@@ -77,6 +80,8 @@ pub(super) struct Watcher {
     pub(super) is_active: bool,
     /// It was idle at the last tick, so the answer to that tick may be sent to its client.
     pub(super) was_idle: bool,
+    /// Its client knows that it has all events up to this revision.
+    pub(super) told: i64,
     pub(super) hold: Option<Hold>,
 }
 
@@ -140,10 +145,11 @@ impl Watchers {
         let watcher_key = self.next_key;
         self.next_key += 1;
         let next = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
-        let filter = EventFilter::parse(&request.filters);
+        let (filter, prev_kv) = (EventFilter::parse(&request.filters), request.prev_kv);
         let watcher = Watcher {
             watch_id,
-            interest: Interest { watcher_key, range, filter, prev_kv: request.prev_kv, next },
+            interest: Interest { watcher_key, range, filter, prev_kv, next, topics: None },
+            told: next - 1,
             start_revision: request.start_revision,
             state: WatcherState::Joining,
             join_revision: revision,

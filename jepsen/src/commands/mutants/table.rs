@@ -44,7 +44,7 @@ const DELAY: Test = Test::Jepsen(&["smoke", "--only", "delay-50-ms", "--seconds"
 const SEEDS: &str = "1..41";
 
 /// All variants, in the order of the claims.
-pub(crate) const MUTANTS: [Mutant; 79] = [
+pub(crate) const MUTANTS: [Mutant; 80] = [
     of("local-reads", ALONE),
     of(
         "late-readers",
@@ -85,6 +85,10 @@ pub(crate) const MUTANTS: [Mutant; 79] = [
     of("events-lost-at-install", TRANSFER),
     of("compacted-silently", Test::Script("watch/compaction")),
     of("progress-early", WATCHERS),
+    of(
+        "progress-of-the-read",
+        Test::Cargo("read_progress", "progress_after_reads_passes_no_event"),
+    ),
     of("prev-kv-now", WATCHERS),
     of("created-again", WATCHERS),
     of("keepalive-forgotten", Test::Cargo("cluster", "leases_live_through_any_member")),

@@ -36,6 +36,9 @@ impl<S: WatchSource, R> WatchStream<S, R> {
             Delivery::Progress(position, ProgressOrigin::Timer) => {
                 self.notify_idle_watchers(position)
             }
+            Delivery::Progress(position, ProgressOrigin::Read(watcher_keys)) => {
+                self.notify_after_read(&watcher_keys, position)
+            }
         }
         Ok(0)
     }
@@ -49,11 +52,12 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         for group in matches.chunk_by(|left, right| left.watcher_key == right.watcher_key) {
             // A watcher that is not live has left the hub after these events were queued. It reads
             // them from history, if it still exists.
-            let watcher = self.watchers.get(group[0].watcher_key);
+            let watcher = self.watchers.get_mut(group[0].watcher_key);
             let Some(watcher) = watcher.filter(|watcher| watcher.state == WatcherState::Live)
             else {
                 continue;
             };
+            watcher.told = revision.revision();
             let prev_kv = watcher.interest.prev_kv;
             let frames =
                 group.iter().map(|matched| revision.frame(matched.event_index, prev_kv)).collect();

@@ -353,6 +353,7 @@ impl<S: WatchSource, R> Drop for WatchStream<S, R> {
     fn drop(&mut self) {
         self.hub.stats.move_streams(-1);
         self.hub.stats.move_watchers(-(self.watchers.len() as i64));
+        self.hub.stats.move_listeners(-(self.watchers.progress_notify_count() as i64));
         self.hub.stats.move_slow_watchers(-(self.reported_slow as i64));
     }
 }

@@ -1,6 +1,6 @@
 //! Progress responses: answers to the client's progress requests, and notifications to idle
-//! watchers. This module only decides whether to send one. The hub's answer comes through the same
-//! queue as the events, so all events up to its revision have been handled before.
+//! watchers and after reads. This module only decides whether to send one. The hub's answer comes
+//! through the same queue as the events, so all events up to its revision have been handled before.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use super::{NO_WATCH_ID, WatchStream};
 use crate::watch::hub::{HubGone, ProgressOrigin};
-use crate::watch::{WatchReply, WatchSource};
+use crate::watch::{WatchReply, WatchSource, WatcherKey};
 
 /// Shortest time between two progress ticks, whatever the flag says.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -32,12 +32,25 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         for watcher in self.watchers.iter_mut().filter(|watcher| watcher.was_idle) {
             watcher.was_idle = false;
             if !watcher.is_active && watcher.is_synced(position) {
+                watcher.told = position;
                 idle.push(watcher.watch_id);
             }
         }
         idle.sort_unstable();
         for watch_id in idle {
             self.send_progress(watch_id, position);
+        }
+    }
+
+    /// Sends a notification to those of these watchers for which `position` is news.
+    pub(super) fn notify_after_read(&mut self, watcher_keys: &[WatcherKey], position: i64) {
+        for watcher_key in watcher_keys {
+            let Some(watcher) = self.watchers.get_mut(*watcher_key) else { continue };
+            if watcher.told < position && watcher.is_synced(position) {
+                watcher.told = position;
+                let watch_id = watcher.watch_id;
+                self.send_progress(watch_id, position);
+            }
         }
     }
 

@@ -7,6 +7,7 @@ use kelson_api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 
 use super::{NO_WATCH_ID, WatchStream};
 use crate::activity::budget::Use;
+use crate::activity::read_notices::Topic;
 use crate::watch::hub::{HubGone, ProgressOrigin};
 use crate::watch::watchers::CreateError;
 use crate::watch::{WatchReply, WatchSource, WatcherKey};
@@ -64,6 +65,7 @@ impl<S: WatchSource, R> WatchStream<S, R> {
             }
         };
         self.hub.stats.move_watchers(1);
+        self.hub.stats.move_listeners(i64::from(request.progress_notify));
         if request.progress_notify && self.watchers.progress_notify_count() == 1 {
             self.progress_timer.reset();
         }
@@ -92,6 +94,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         let watcher_key = self.watchers.create(request, revision)?;
         if let Some(watcher) = self.watchers.get_mut(watcher_key) {
             watcher.hold = Some(hold);
+            let topics = || [Topic::of_connection(&self.holder), Topic::of_key(&request.key)];
+            watcher.interest.topics = request.progress_notify.then(topics);
         }
         Ok(watcher_key)
     }
@@ -124,6 +128,7 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         let watcher = self.watchers.remove(watcher_key)?;
         self.joining.retain(|interest| interest.watcher_key != watcher_key);
         self.hub.stats.move_watchers(-1);
+        self.hub.stats.move_listeners(-i64::from(watcher.progress_notify));
         Some(watcher.watch_id)
     }
 }

@@ -1,0 +1,164 @@
+//! The hub's table of the live watchers that want progress notifications, and of the reads that they have
+//! not been told yet.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::OptionFuture;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::{StreamId, WatcherKey};
+use crate::activity::read_notices::{Notice, READS_MAX, Topic};
+
+/// The pause of a topic after it was told, for each of its watchers. It limits a topic to 10,000 notifications
+/// a second, however many reads and watchers it has, and delays no other topic.
+const PAUSE_PER_WATCHER: Duration = Duration::from_micros(100);
+
+type Listener = (StreamId, WatcherKey);
+
+/// The lowest and the highest revision at which a topic was read. With only the highest, a member that is
+/// always a little behind would never tell anything.
+struct Untold {
+    lowest: i64,
+    highest: i64,
+}
+
+/// The watchers of one topic.
+struct Audience {
+    listeners: BTreeSet<Listener>,
+    paused_until: Instant,
+}
+
+#[derive(Default)]
+pub(super) struct Listeners {
+    by_topic: BTreeMap<Topic, Audience>,
+    topics: BTreeMap<Listener, [Topic; 2]>,
+    /// Has only topics that are in `by_topic`.
+    untold: BTreeMap<Topic, Untold>,
+    /// The end of the first pause that holds a read back.
+    next_due: Option<Instant>,
+    pub(super) notices: Option<mpsc::Receiver<Notice>>,
+    /// Taken from `notices`, and not looked at yet.
+    arrived: Vec<Notice>,
+}
+
+impl Listeners {
+    pub(super) fn insert(&mut self, listener: Listener, topics: [Topic; 2]) {
+        self.topics.insert(listener, topics);
+        for topic in topics {
+            let empty = || Audience { listeners: BTreeSet::new(), paused_until: Instant::now() };
+            self.by_topic.entry(topic).or_insert_with(empty).listeners.insert(listener);
+        }
+    }
+
+    pub(super) fn remove(&mut self, listener: Listener) {
+        for topic in self.topics.remove(&listener).into_iter().flatten() {
+            let Some(Audience { listeners, .. }) = self.by_topic.get_mut(&topic) else { continue };
+            listeners.remove(&listener);
+            if listeners.is_empty() {
+                self.by_topic.remove(&topic);
+                self.untold.remove(&topic);
+            }
+        }
+    }
+
+    pub(super) fn clear(&mut self) {
+        *self = Listeners { notices: self.notices.take(), ..Listeners::default() };
+    }
+
+    fn note_read(&mut self, topic: Topic, revision: i64) {
+        if self.by_topic.contains_key(&topic) {
+            let only = Untold { lowest: revision, highest: revision };
+            let untold = self.untold.entry(topic).or_insert(only);
+            untold.lowest = untold.lowest.min(revision);
+            untold.highest = untold.highest.max(revision);
+        }
+    }
+
+    /// Takes the watchers whose reads the hub has reached at `position`, in order.
+    pub(super) fn take_due(&mut self, position: i64) -> Vec<Listener> {
+        while let Some((topic, revision)) = self.arrived.pop() {
+            self.note_read(topic, revision);
+        }
+        let mut due = Vec::new();
+        self.next_due = None;
+        self.untold.retain(|topic, untold| {
+            let Some(audience) = self.by_topic.get_mut(topic) else { return false };
+            if untold.lowest > position {
+                return true;
+            }
+            let (now, end) = (Instant::now(), audience.paused_until);
+            if now < end {
+                self.next_due = Some(self.next_due.map_or(end, |first| first.min(end)));
+                return true;
+            }
+            due.extend(&audience.listeners);
+            audience.paused_until = now + PAUSE_PER_WATCHER * audience.listeners.len() as u32;
+            untold.lowest = position + 1;
+            untold.highest > position
+        });
+        due.sort_unstable();
+        due.dedup();
+        due
+    }
+
+    /// Waits for reads, or for the end of a pause that holds reads back. Only [`Self::take_due`] looks at
+    /// the reads, so that the hub can first add the watchers that were created before them. Cancel safe.
+    pub(super) async fn changed(&mut self) {
+        let Some(notices) = &mut self.notices else { return std::future::pending().await };
+        tokio::select! {
+            1.. = notices.recv_many(&mut self.arrived, READS_MAX) => {}
+            Some(()) = OptionFuture::from(self.next_due.map(tokio::time::sleep_until)) => {}
+            else => std::future::pending().await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PODS: Topic = Topic::Key(1);
+
+    fn with_watchers(count: u64) -> Listeners {
+        let mut listeners = Listeners { notices: Some(mpsc::channel(1).1), ..Default::default() };
+        (0..count).for_each(|key| listeners.insert((7, key), [Topic::Connection(7), PODS]));
+        listeners
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_member_that_is_behind_tells_each_read_when_it_reaches_it() {
+        let mut listeners = with_watchers(1);
+        [10, 12, 14].into_iter().for_each(|revision| listeners.note_read(PODS, revision));
+        for (position, is_told) in [(9, false), (10, true), (10, false), (12, true), (14, true)] {
+            assert_eq!(listeners.take_due(position).len(), usize::from(is_told), "at {position}");
+            tokio::time::advance(PAUSE_PER_WATCHER).await;
+        }
+        assert_eq!(listeners.take_due(15), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_watchers_pause_only_their_own_topic_and_lose_no_read() {
+        let (mut listeners, start) = (with_watchers(10_000), Instant::now());
+        listeners.note_read(PODS, 1);
+        listeners.note_read(Topic::Connection(7), 1);
+        assert_eq!(listeners.take_due(1).len(), 10_000);
+        listeners.note_read(PODS, 2);
+        listeners.insert((8, 0), [Topic::Connection(8), Topic::Key(2)]);
+        listeners.note_read(Topic::Key(2), 2);
+        assert_eq!(listeners.take_due(2), [(8, 0)]);
+        listeners.changed().await;
+        assert_eq!(start.elapsed().as_secs(), 1);
+        assert_eq!(listeners.take_due(2).len(), 10_000);
+    }
+
+    #[test]
+    fn nothing_is_kept_for_topics_without_watchers() {
+        let mut listeners = with_watchers(1);
+        listeners.note_read(PODS, i64::MAX);
+        listeners.note_read(Topic::Key(2), 1);
+        listeners.remove((7, 0));
+        assert_eq!(listeners.untold.len() + listeners.by_topic.len() + listeners.topics.len(), 0);
+    }
+}
