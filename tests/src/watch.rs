@@ -108,6 +108,9 @@ pub fn judge(responses: &[pb::WatchResponse], written: &Written, from: i64) -> R
         let header = response.header.as_ref().map_or(0, |header| header.revision);
         let (Some(first), Some(end)) = (response.events.first(), response.events.last()) else {
             if !response.created {
+                if header < told.max(last) {
+                    return Err(format!("progress goes back to {header}"));
+                }
                 told = header;
             }
             continue;

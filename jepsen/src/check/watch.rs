@@ -175,6 +175,12 @@ impl Stream {
             let proof = format!("{}: progress to {revision} without {missing}", self.name());
             findings.add(Rule::WatchProgress, proof);
         }
+        // A client resumes after the revision of its last notification.
+        let reached = self.last.map_or(0, |(last, _)| last).max(self.promised);
+        if revision < reached {
+            let proof = format!("{}: progress back to {revision} from {reached}", self.name());
+            findings.add(Rule::WatchProgress, proof);
+        }
         self.promised = self.promised.max(revision);
     }
 }

@@ -88,13 +88,15 @@ pub(super) struct Watcher {
 impl Watcher {
     /// Whether every event up to `revision` has been sent, so that a progress response may name it.
     /// False for a watcher that starts at a later revision: its client has not reached `revision`.
+    /// False, too, for one that history has brought further while the hub's answer waited in the queue: its
+    /// client would resume after `revision`, and get events twice.
     pub(super) fn is_synced(&self, revision: i64) -> bool {
         let is_sent = match self.state {
             WatcherState::Live => true,
             WatcherState::Joining => self.interest.next > revision,
             WatcherState::Lagging => false,
         };
-        is_sent && self.start_revision <= revision
+        is_sent && self.start_revision <= revision && self.told <= revision
     }
 }
 

@@ -230,6 +230,7 @@ impl Watching {
                 let expected = model.expected(&seen.request, seen.from);
                 let due = expected.iter().filter(|event| mod_revision(event) <= revision).count();
                 assert!(seen.events.len() >= due, "progress {revision} came before an event");
+                assert_eq!(seen.events.len(), due, "progress {revision} is behind an event");
             }
         } else {
             let seen = self.seen.get_mut(&response.watch_id).expect("events of a known watcher");

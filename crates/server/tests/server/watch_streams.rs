@@ -323,6 +323,35 @@ async fn progress_needs_watchers() {
     assert_silent(&mut client).await;
 }
 
+/// The hub's answer waits behind large events while another watcher reads newer ones from history.
+#[tokio::test]
+async fn progress_is_never_behind_an_event_that_was_sent() {
+    let world = World::new(1, Tuning::default());
+    let mut client = world.client();
+    let let_others_run = || tokio::time::sleep(Duration::from_millis(20));
+    created(&mut client, create("large", "")).await;
+    let_others_run().await;
+    for _ in 0..2 {
+        world.model.put("a", "old");
+        let_others_run().await;
+    }
+    created(&mut client, from("a", "", 2)).await;
+    for _ in 0..2 {
+        let_others_run().await;
+        world.model.put("large", &"v".repeat(300_000));
+    }
+    let_others_run().await;
+    client.ask_progress();
+    assert_eq!(header_revision(&client.next().await), 4);
+    let_others_run().await;
+    let newest = world.model.put("a", "new");
+    assert_eq!(header_revision(&client.next().await), 5);
+    let_others_run().await;
+    assert_eq!(brief(&client.next().await).last(), Some(&("a".to_owned(), newest)));
+    client.ask_progress();
+    assert_eq!(header_revision(&client.next().await), newest);
+}
+
 #[tokio::test]
 async fn idle_watchers_hear_of_progress() {
     let mut world = World::new(1000, Tuning::default());

@@ -88,7 +88,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
     ) {
         let header = self.source.header(self.source.revision());
         for (watcher_key, events) in found {
-            let Some(watcher) = self.watchers.get(watcher_key) else { continue };
+            let Some(watcher) = self.watchers.get_mut(watcher_key) else { continue };
+            watcher.told = events.last().map_or(watcher.told, |found| found.revision.revision());
             let prev_kv = watcher.interest.prev_kv;
             let history_end = if watcher.state == WatcherState::Lagging {
                 i64::MAX
