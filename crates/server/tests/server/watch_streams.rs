@@ -336,7 +336,7 @@ async fn progress_is_never_behind_an_event_that_was_sent() {
         let_others_run().await;
     }
     created(&mut client, from("a", "", 2)).await;
-    for _ in 0..2 {
+    for _ in 0..3 {
         let_others_run().await;
         world.model.put("large", &"v".repeat(300_000));
     }
@@ -346,6 +346,7 @@ async fn progress_is_never_behind_an_event_that_was_sent() {
     let_others_run().await;
     let newest = world.model.put("a", "new");
     assert_eq!(header_revision(&client.next().await), 5);
+    assert_eq!(header_revision(&client.next().await), 6);
     let_others_run().await;
     assert_eq!(brief(&client.next().await).last(), Some(&("a".to_owned(), newest)));
     client.ask_progress();
