@@ -3,9 +3,10 @@
 //! nothing, and fail if a program is missing.
 
 use std::path::Path;
+use std::process::Command;
 
 use crate::peers::{self, Program};
-use crate::programs::root;
+use crate::programs::{root, run_command};
 
 const MODULE_DIR: &str = "tests/kube";
 /// The tests with a fixed length. The others take as many rounds as their callers like.
@@ -13,10 +14,15 @@ pub(crate) const EVERYDAY: &str = "^TestKube";
 
 /// Runs the tests whose names match the pattern.
 pub(crate) fn test(server: &Path, pattern: &str) -> Result<(), String> {
-    let apiserver = apiserver()?;
     peers::ensure_newest()?;
     println!("kube-apiserver on {}", server.display());
-    let status = peers::go("test")
+    run_command(&mut command(server, pattern)?)
+}
+
+/// The command for those tests.
+pub(crate) fn command(server: &Path, pattern: &str) -> Result<Command, String> {
+    let mut command = peers::go("test");
+    command
         // vet would read all of client-go once more. The apiserver runs with Go's usual collector.
         .args(["-vet=off", "-exec=env -u GOGC", "-count=1", "-v"])
         .args([
@@ -28,10 +34,8 @@ pub(crate) fn test(server: &Path, pattern: &str) -> Result<(), String> {
         ])
         .current_dir(root().join(MODULE_DIR))
         .env("KELSON_BIN", server)
-        .env("KUBE_APISERVER_BIN", &apiserver)
-        .status()
-        .map_err(|e| format!("start go test: {e}"))?;
-    if status.success() { Ok(()) } else { Err(format!("the kube test ended with {status}")) }
+        .env("KUBE_APISERVER_BIN", apiserver()?);
+    Ok(command)
 }
 
 /// Builds the unmodified kube-apiserver if it is missing, and returns its path.

@@ -8,6 +8,8 @@
 //! cargo's build locks, so that no build disturbs the measurement.
 
 mod clients;
+mod columns;
+mod kube;
 mod million;
 mod overload;
 mod plots;
@@ -33,8 +35,8 @@ const KEYS: u64 = 100_000;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The works. `load` and `size` draw the plots in docs/img, and `scale`, `overload`, `clients`
-    /// and `replay` print tables of their own
+    /// The works. `load` and `size` draw the plots in docs/img, and `scale`, `overload`, `clients`,
+    /// `kube` and `replay` print tables of their own
     #[arg(value_parser = PossibleValuesParser::new(names_all()))]
     names: Vec<String>,
     /// Rounds are repeated until the next one would not end within this time
@@ -55,7 +57,7 @@ pub(crate) struct Args {
     /// Number of members that take the `replay`
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
     members: u8,
-    /// Gives the `replay` to only one of the two
+    /// Gives `kube` and the `replay` to only one of the two
     #[arg(long, value_parser = ["etcd", "Kelson"])]
     only: Option<String>,
     /// After the `replay`, looks for the largest Kubernetes cluster that each holds, and Kelson on three members
@@ -131,6 +133,9 @@ pub(crate) fn run(args: Args) -> Result<(), String> {
     }
     if options.names.iter().any(|name| name == clients::NAME) {
         clients::compare(&options)?;
+    }
+    if options.names.iter().any(|name| name == kube::NAME) {
+        kube::measure(&options).map_err(|error| error.to_string())?;
     }
     if options.names.iter().any(|name| name == replay::NAME) {
         replay::measure(&options).map_err(|error| error.to_string())?;
@@ -225,6 +230,12 @@ impl Options {
         })
     }
 
+    /// Both programs, or the one that `--only` names.
+    fn chosen_peers(&self) -> Vec<&Peer> {
+        let is_wanted = |peer: &&Peer| self.only.as_ref().is_none_or(|name| name == peer.name);
+        self.pair.iter().filter(is_wanted).collect()
+    }
+
     /// The program with the light client.
     fn bench(&self) -> &PathBuf {
         &self.pair[1].binary
@@ -236,6 +247,7 @@ fn names_all() -> impl Iterator<Item = &'static str> {
         .iter()
         .map(|work| work.name)
         .chain([million::NAME, scale::NAME, overload::NAME, clients::NAME, replay::NAME])
+        .chain([kube::NAME])
         .chain(plots::NAMES)
 }
 

@@ -15,6 +15,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
+use super::columns::{self, figure};
 use super::{Options, Peer};
 use crate::member::certificate;
 use crate::servers;
@@ -65,35 +66,16 @@ const P99_MAX: [f64; 2] = [50.0, 25.0];
 
 type Rows = Vec<(&'static str, f64)>;
 
-fn figure(rows: &[(&str, f64)], name: &str) -> Option<f64> {
-    rows.iter().find(|row| row.0 == name).map(|row| row.1)
-}
-
 pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
-    let is_wanted = |peer: &&Peer| options.only.as_ref().is_none_or(|name| name == peer.name);
-    let peers: Vec<_> = options.pair.iter().filter(is_wanted).collect();
+    let peers = options.chosen_peers();
     let mut columns = Vec::new();
     for peer in &peers {
         let (mut rows, mut cluster) = play(options, peer, options.members, options.nodes)?;
         rows.extend(join(options, &mut cluster)?);
         columns.push(rows);
     }
-    let mut heads: Vec<_> = peers.iter().map(|peer| peer.name).collect();
-    heads.extend(["ratio", "target"].iter().filter(|_| peers.len() == 2));
-    println!("| nodes: {}, members: {} | {} |", options.nodes, options.members, heads.join(" | "));
-    println!("|---|{}", "---|".repeat(heads.len()));
-    for (row, (name, _)) in columns[0].iter().enumerate() {
-        let figures: Vec<f64> = columns.iter().map(|column| column[row].1).collect();
-        let mut cells: Vec<_> = figures.iter().map(|figure| format!("{figure:.1}")).collect();
-        if let [etcd, kelson] = figures[..] {
-            let ratio = kelson / etcd;
-            let verdict =
-                |most| format!("{most}: {}", if ratio <= most { "met" } else { "missed" });
-            cells.push(if etcd > 0.0 { format!("{ratio:.2}") } else { String::new() });
-            cells.push(figure(&TARGETS, name).map(verdict).unwrap_or_default());
-        }
-        println!("| {name} | {} |", cells.join(" | "));
-    }
+    let title = format!("nodes: {}, members: {}", options.nodes, options.members);
+    columns::print(&title, &peers, &columns, &TARGETS);
     if options.finds_largest {
         let names = [WRITE_P99, FAILED, MEMORY, DISK, RESTART];
         println!("\n| program | members | nodes | {} | holds |", names.join(" | "));
