@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use sha2::{Digest, Sha256};
-use zstd::zstd_safe::{DCtx, DDict};
+use zstd::zstd_safe::{DCtx, DDict, get_frame_content_size};
 
 /// Longest dictionary. Unit: bytes.
 pub(crate) const DICTIONARY_MAX: usize = 64 << 10;
@@ -40,6 +40,11 @@ pub(crate) struct PackedValue {
 }
 
 impl PackedValue {
+    /// Whether the packed bytes name `len` too. Unpacking takes that much memory before it can tell.
+    pub(crate) fn has_its_len(&self) -> bool {
+        get_frame_content_size(&self.bytes).is_ok_and(|len| len == Some(self.len.into()))
+    }
+
     /// Appends the value to `out`. Returns false if the bytes are damaged.
     pub(crate) fn unpack_into(&self, out: &mut Vec<u8>) -> bool {
         let Dictionary { bytes, prepared, .. } = &*self.dictionary;

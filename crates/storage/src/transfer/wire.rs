@@ -162,7 +162,7 @@ pub(super) fn encode_packed(row: &PackedRow, dictionary: u32) -> Vec<u8> {
     [&row.pointer, &*row.value.bytes, &len.to_be_bytes(), &dictionary.to_be_bytes()].concat()
 }
 
-/// Checks everything but the packed bytes.
+/// Checks everything but the packed bytes after their header.
 pub(super) fn decode_packed(
     (key, value): (&[u8], &[u8]),
     dictionaries: &[Arc<Dictionary>],
@@ -174,7 +174,7 @@ pub(super) fn decode_packed(
     let (pointer, bytes) = rest.split_at(rest.len().checked_sub(stored_len as usize)?);
     let location = Pointer::decode(key, pointer).filter(Pointer::has_packed_value)?.location;
     let value = PackedValue { bytes: bytes.into(), len: location.len, dictionary };
-    (location.stored_len == stored_len)
+    (location.stored_len == stored_len && value.has_its_len())
         .then(|| PackedRow { pointer: Bytes::copy_from_slice(pointer), value })
 }
 
@@ -356,6 +356,22 @@ mod tests {
         }
         for len in 1..10 {
             assert!(next_pair(&mut chunk.slice(24..24 + len)).is_err());
+        }
+    }
+
+    #[test]
+    fn a_packed_row_with_a_wrong_length_is_refused() {
+        let packed = zstd::bulk::compress(&[7; 1000], 1).expect("zstd packs it");
+        let stored_len = packed.len() as u32;
+        for (len, is_accepted) in [(1000, true), (999, false), (u32::MAX, false)] {
+            let mut fields = Vec::new();
+            for number in [1, 0, stored_len, len, 1] {
+                prost::encoding::encode_varint(number.into(), &mut fields);
+            }
+            let pointer = pointer::with_valid_checksum(b"k", &[&fields[..], &[0; 4]].concat());
+            let value = [&pointer[..], &packed, &stored_len.to_be_bytes(), &[0; 4]].concat();
+            let row = decode_packed((b"k", &value), &[Dictionary::new(Vec::new())]);
+            assert_eq!(row.is_some(), is_accepted, "{len}");
         }
     }
 
