@@ -67,7 +67,10 @@ async fn tell(node: Node, member: u64, mut queue: mpsc::Receiver<KeyRead>) {
         match client.note_reads(NoteReadsRequest { reads }).await {
             Ok(reply) if reply.get_ref().has_listeners => {}
             Ok(_) => tokio::time::sleep(PAUSE_WITHOUT_LISTENERS).await,
-            Err(_) => tokio::time::sleep(PAUSE_AFTER_FAILURE).await,
+            Err(error) => {
+                tracing::debug!(%error, "member {member:x} was not told of reads");
+                tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+            }
         }
     }
 }
