@@ -161,11 +161,14 @@ fn no_damage_to_a_value_file_with_a_dictionary_causes_a_panic() {
 #[test]
 fn no_packed_row_makes_the_receiver_panic() {
     run(|random| {
-        // Small numbers give pointers whose lengths fit each other.
-        let count = random.usize(..24);
-        let pointer: Vec<u8> = (0..count).map(|_| random.u8(..6)).collect();
-        let count = random.usize(..6);
-        let stored = noise(random, count);
+        // Without damage, the row is accepted: the pointer and the header of zstd's frame name one length.
+        let (len, count) = (random.u8(16..128), random.usize(..6));
+        let mut stored =
+            [b"\x28\xb5\x2f\xfd\x20".as_slice(), &[len], &noise(random, count)].concat();
+        let mut pointer = vec![1, 16, stored.len() as u8, len, 1, 0, 0, 0, 0];
+        for part in [&mut pointer, &mut stored] {
+            (0..random.usize(..3)).for_each(|_| mutate(part, random));
+        }
         let lengths = [&pointer, &stored].map(|part| (part.len() as u32).to_be_bytes()).concat();
         let head = [b"KLST\x01\x02".as_slice(), &[0; 18]].concat();
         kelson_storage::fuzz_chunk(&[head, lengths, pointer, stored].concat());
