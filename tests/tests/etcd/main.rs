@@ -1,6 +1,7 @@
 //! The tests of real members that also need programs of etcd, which `cargo xtask peers` builds.
 
 mod bucket;
+mod export;
 mod mirror;
 mod mixed;
 mod replace;
