@@ -39,6 +39,17 @@ async fn revoke(leases: &mut Leases, id: i64) {
     leases.lease_revoke(pb::LeaseRevokeRequest { id }).await.expect("revoked");
 }
 
+/// Revokes a lease and grants its id again. Both calls leave together, so that the leader mostly applies
+/// them without a look at its leases between them, however slow the disk is.
+async fn replace(leases: &mut Leases, id: i64, ttl: i64) {
+    let mut other = leases.clone();
+    let early = other.lease_grant(pb::LeaseGrantRequest { id, ttl });
+    if let ((), Err(status)) = tokio::join!(revoke(leases, id), early) {
+        assert_eq!(status.message(), "etcdserver: lease already exists");
+        grant(leases, id, ttl).await;
+    }
+}
+
 /// The remaining TTL in seconds, or -1 if the lease does not exist.
 async fn left(leases: &mut Leases, id: i64) -> i64 {
     let request = pb::LeaseTimeToLiveRequest { id, keys: false };
@@ -63,22 +74,24 @@ async fn move_leader(cluster: &Cluster, from: usize, to: usize) {
 fn an_id_that_is_granted_again_has_its_own_time() {
     run(async {
         let (_cluster, _, mut leases) = three().await;
-        for id in 1..=10 {
-            grant(&mut leases, id, 20).await;
-            // After this answer the leader knows the lease.
-            assert!(left(&mut leases, id).await > 0);
-            revoke(&mut leases, id).await;
-            grant(&mut leases, id, 600).await;
-            let left = left(&mut leases, id).await;
-            assert!(left > 500, "lease {id} lives as long as the one before: {left} s");
-        }
+        let ids = (1..=50).map(|id| {
+            let mut leases = leases.clone();
+            async move {
+                grant(&mut leases, id, 100).await;
+                // After this answer the leader knows the lease.
+                assert!(left(&mut leases, id).await > 0);
+                replace(&mut leases, id, 600).await;
+                let left = left(&mut leases, id).await;
+                assert!(left > 500, "lease {id} lives as long as the one before: {left} s");
+            }
+        });
+        join_all(ids).await;
         // In reverse, a short lease must not inherit the time of a longer one with the same id.
-        grant(&mut leases, 11, 600).await;
-        assert!(left(&mut leases, 11).await > 0);
-        revoke(&mut leases, 11).await;
-        grant(&mut leases, 11, SHORT).await;
+        grant(&mut leases, 51, 600).await;
+        assert!(left(&mut leases, 51).await > 0);
+        replace(&mut leases, 51, SHORT).await;
         let deadline = Instant::now() + PATIENCE;
-        while left(&mut leases, 11).await >= 0 {
+        while left(&mut leases, 51).await >= 0 {
             assert!(Instant::now() < deadline, "it has the time of the lease before");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
