@@ -35,9 +35,9 @@ pub(super) const MILLION: &str = "million";
 type Row = (&'static str, Value, &'static str, Target);
 
 const ROWS: [Row; 31] = [
-    ("range-s", Cpu, "Range, serializable: server CPU, us per call", AtMost(0.12)),
-    ("range", Cpu, "Range, linearizable", AtMost(0.12)),
-    ("put", Cpu, "Put of 256 B", AtMost(0.25)),
+    ("range-s", Cpu, "Range, serializable: server CPU, us per call", AtMost(0.077)),
+    ("range", Cpu, "Range, linearizable", AtMost(0.077)),
+    ("put", Cpu, "Put of 256 B", AtMost(0.198)),
     ("txn", Cpu, "Txn that compares and puts", AtMost(0.2)),
     ("put-3", Cpu, "Put, three members", AtMost(0.3)),
     ("txn-3", Cpu, "Txn, three members", AtMost(0.3)),
@@ -121,7 +121,7 @@ impl Table {
             };
             let verdict = is_met.map_or("", |is_met| if is_met { "met" } else { "missed" });
             text += &format!(
-                "| {title} | {} | {} | **{ratio:.2}** | {lowest:.2} to {highest:.2} | {target} | \
+                "| {title} | {} | {} | **{ratio:.3}** | {lowest:.2} to {highest:.2} | {target} | \
                  {verdict} |\n",
                 figure(etcd),
                 figure(kelson)
@@ -165,7 +165,7 @@ mod tests {
         }
         table.add("put", "etcd", &Sample { cpu: 1.0, per_second: 1.0, p99_ms: 1.0, failed: 2 });
         let text = table.text();
-        let row = "| Put of 256 B | 80.0 | 10.0 | **0.15** | 0.10 to 0.20 | at most 0.25 | met |";
+        let row = "| Put of 256 B | 80.0 | 10.0 | **0.150** | 0.10 to 0.20 | at most 0.198 | met |";
         assert!(text.contains(row), "{text}");
         assert!(text.contains("at least 5 | missed"), "{text}");
         assert!(text.contains("put, etcd: 2 calls failed"), "{text}");
