@@ -29,8 +29,8 @@ const (
 	// manifests is not the folder of kubeadm, which would call all three members the same.
 	manifests   = "/etc/kubernetes/nodes"
 	socket      = "/run/containerd/containerd.sock"
-	etcdImage   = "localhost/etcd:3.7.4-0"
-	kelsonImage = "localhost/kelson/etcd:3.7.4-0"
+	etcdImage   = "localhost/etcd:3.7.5-0"
+	kelsonImage = "localhost/kelson/etcd:3.7.5-0"
 	pauseImage  = "localhost/pause:1"
 )
 
@@ -132,8 +132,8 @@ func startNode(t *testing.T) *node {
 	load := func(archive string) { output(t, "ctr", "-n", "k8s.io", "images", "import", archive) }
 	load(image(t, pauseImage, "sleep", "infinity"))
 	load(image(t, etcdImage, binary(t, "ETCD_BIN", "../../target/peers/bin/etcd")))
-	load(binary(t, "KELSON_IMAGE", "../../target/dist/etcd-v3.7.4-linux-amd64.oci.tar"))
-	output(t, "ctr", "-n", "k8s.io", "images", "tag", "localhost/kelson/etcd:v3.7.4", kelsonImage)
+	load(binary(t, "KELSON_IMAGE", "../../target/dist/etcd-v3.7.5-linux-amd64.oci.tar"))
+	output(t, "ctr", "-n", "k8s.io", "images", "tag", "localhost/kelson/etcd:v3.7.5", kelsonImage)
 	images := cri.NewImageServiceClient(connection)
 	eventually(t, "the kubelet can use Kelson's image", func(ctx context.Context) error {
 		status, err := images.ImageStatus(ctx, &cri.ImageStatusRequest{Image: &cri.ImageSpec{Image: kelsonImage}})

@@ -42,7 +42,7 @@ etcd:
   local:
     dataDir: %[5]s
     imageRepository: localhost
-    imageTag: 3.7.4-0
+    imageTag: 3.7.5-0
     # On one machine, a member seems to call from the address of the member that it calls.
     peerCertSANs: [203.0.113.1, 203.0.113.2, 203.0.113.3]
     extraArgs:

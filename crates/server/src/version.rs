@@ -4,7 +4,7 @@
 
 /// The etcd version whose behavior this server offers. kube-apiserver (>= 3.5.13) and kubeadm use
 /// it to decide which calls they may make, so it must match the features of this server.
-pub const ETCD_VERSION: &str = "3.7.4";
+pub const ETCD_VERSION: &str = "3.7.5";
 
 /// Cluster version of [`ETCD_VERSION`]: the same major and minor number, with patch 0.
 pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";

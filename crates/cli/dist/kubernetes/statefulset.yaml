@@ -67,7 +67,7 @@ spec:
                   matchLabels: { app: etcd }
       containers:
         - name: etcd
-          image: registry.example/kelson/etcd:v3.7.4
+          image: registry.example/kelson/etcd:v3.7.5
           env:
             - name: NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
