@@ -255,6 +255,10 @@ struct MessageCounter {
 }
 
 impl MessageCounter {
+    fn is_between_messages(&self) -> bool {
+        self.header_len == 0 && self.body_left == 0
+    }
+
     /// Bytes of the last message that it has seen.
     fn arrived(&self) -> usize {
         let [_, a, b, c, d] = self.header;
@@ -353,7 +357,9 @@ impl Body for CountedResponse {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         let Some(body) = &mut this.body else { return Poll::Ready(None) };
+        // Go's client does not read trailers that cut a message.
         let is_late = !body.is_end_stream()
+            && this.counter.is_between_messages()
             && this.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(context).is_ready());
         let frame = if is_late {
             this.body = None;

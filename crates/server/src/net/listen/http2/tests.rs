@@ -12,8 +12,10 @@ use kelson_api::mvccpb::KeyValue;
 use kelson_http2::frame::{self, FrameHeader, HEADER_LEN, PREFACE, flag, kind, setting};
 use kelson_http2::hpack::Encoder;
 use parking_lot::Mutex;
+use tokio::task::JoinHandle;
 
 use super::*;
+use crate::activity::budget::Budget;
 use crate::metrics::Metrics;
 use crate::net::direct::{
     DirectFuture, DirectReply, DirectService, OpenFuture, Progress, ReplyStream,
@@ -143,6 +145,10 @@ struct TestClient {
     /// Received bytes by which the windows have not grown yet; stream 0 is the connection.
     owed: BTreeMap<u32, u32>,
     streams: u32,
+    /// The `grpc-timeout` of its calls.
+    timeout: Option<&'static str>,
+    /// The calls that were reset before their end.
+    broken_off: usize,
 }
 
 impl TestClient {
@@ -159,7 +165,9 @@ impl TestClient {
         self.missing.insert(stream, if path == PATHS[0] { range_of(size).len() } else { size });
         let (mut block, mut encoder) = (Vec::new(), Encoder::new(&[]));
         let fields = [(":method", "POST"), (":scheme", "http"), (":path", path), GRPC_HEAD];
-        for (name, value) in fields.into_iter().chain([("size", size_text.as_str())]) {
+        let timeout = self.timeout.map(|timeout| ("grpc-timeout", timeout));
+        for (name, value) in fields.into_iter().chain([("size", size_text.as_str())]).chain(timeout)
+        {
             encoder.field(&mut block, name.as_bytes(), value.as_bytes());
         }
         self.send(|out| {
@@ -184,7 +192,10 @@ impl TestClient {
             let Some(missing) = self.missing.get_mut(&header.stream) else { continue };
             *missing -= len;
             *self.owed.entry(header.stream).or_default() += len as u32;
-            if header.kind == kind::RST_STREAM || header.has(flag::END_STREAM) {
+            if header.kind == kind::RST_STREAM && self.timeout.is_some() {
+                self.missing.remove(&header.stream);
+                self.broken_off += 1;
+            } else if header.kind == kind::RST_STREAM || header.has(flag::END_STREAM) {
                 assert_eq!(
                     self.missing.remove(&header.stream),
                     Some(0),
@@ -216,15 +227,7 @@ impl TestClient {
     }
 }
 
-async fn drive(seed: u64) {
-    let mut random = Rng::with_seed(seed);
-    let mut client = TestClient::default();
-    client.socket.0.lock().step = 1 << random.u32(8..20);
-    client.send(|out| {
-        out.extend(PREFACE);
-        frame::put_settings(out, &[(setting::INITIAL_WINDOW_SIZE, 1 << random.u32(12..24))]);
-        frame::put_number(out, kind::WINDOW_UPDATE, 0, 1 << random.u32(..24));
-    });
+fn serve(client: &TestClient) -> (JoinHandle<()>, Arc<Budget>) {
     let services = (tonic::service::Routes::default(), Arc::new(Sizes) as _);
     let grpc = GrpcService::new(
         services,
@@ -232,8 +235,7 @@ async fn drive(seed: u64) {
         Shutdown::default(),
         Duration::ZERO,
     );
-    let (budget, (_keep, source)) =
-        (Arc::clone(&grpc.activity().budget), watch::channel(Some(grpc)));
+    let (budget, (_, source)) = (Arc::clone(&grpc.activity().budget), watch::channel(Some(grpc)));
     let limits = Limits {
         streams_max: u32::MAX,
         stream_window: 1 << 20,
@@ -253,6 +255,19 @@ async fn drive(seed: u64) {
         Some(source),
         page,
     ));
+    (server, budget)
+}
+
+async fn drive(seed: u64) {
+    let mut random = Rng::with_seed(seed);
+    let mut client = TestClient::default();
+    client.socket.0.lock().step = 1 << random.u32(8..20);
+    client.send(|out| {
+        out.extend(PREFACE);
+        frame::put_settings(out, &[(setting::INITIAL_WINDOW_SIZE, 1 << random.u32(12..24))]);
+        frame::put_number(out, kind::WINDOW_UPDATE, 0, 1 << random.u32(..24));
+    });
+    let (server, budget) = serve(&client);
 
     let backlog_at = random.u32(..120);
     for step in 0..60 {
@@ -297,4 +312,29 @@ async fn every_call_ends_and_no_connection_sleeps_with_work_to_do() {
     for seed in 0..seeds {
         drive(seed).await;
     }
+}
+
+/// The client takes all that it gets, so the deadline finds nothing queued.
+#[tokio::test(start_paused = true)]
+async fn trailers_cut_no_message_at_its_deadline() {
+    let mut client = TestClient { timeout: Some("1S"), ..Default::default() };
+    client.socket.0.lock().step = usize::MAX;
+    client.send(|out| {
+        out.extend(PREFACE);
+        frame::put_settings(out, &[(setting::INITIAL_WINDOW_SIZE, 1 << 30)]);
+        frame::put_number(out, kind::WINDOW_UPDATE, 0, 1 << 30);
+    });
+    client.read(usize::MAX);
+    let _server = serve(&client);
+    for turns in 0..10 {
+        (0..4).for_each(|_| client.call(PATHS[0], VALUE.len()));
+        for _ in 0..turns {
+            tokio::task::yield_now().await;
+        }
+        tokio::time::advance(Duration::from_secs(2)).await;
+        client.wait_until_all_sleep(turns).await;
+        client.read(usize::MAX);
+        assert!(client.missing.is_empty(), "after {turns} turns");
+    }
+    assert!(client.broken_off > 0);
 }

@@ -12,8 +12,8 @@ use http::{HeaderMap, HeaderValue, header};
 use hyper::body::{Body as _, Frame};
 use kelson_http2::{Connection, ErrorCode, Fields, Head};
 use tokio::time::{Instant, Sleep, sleep_until};
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Code, Status};
 
 use super::meter::{Meter, Turn};
 use super::{GRPC_HEAD, GRPC_OK, Slot};
@@ -139,13 +139,17 @@ impl Work {
                         if is_large {
                             counted.call.client.share.count_sent(messages.len());
                         }
-                        if result.is_err() || pieces.left() == 0 {
-                            end_stream(connection, stream, &mut counted, result);
+                        if let Err(status) = result {
+                            break_off(connection, stream, &mut counted, status);
+                            return None;
+                        }
+                        if pieces.left() == 0 {
+                            end_stream(connection, stream, &mut counted, Ok(()));
                             return None;
                         }
                     }
                     if has_passed(&mut deadline, context) {
-                        end_late(connection, stream, &mut counted);
+                        break_off(connection, stream, &mut counted, deadline_exceeded());
                         return None;
                     }
                     return Some(Self::Pieces { pieces, is_large, counted, deadline });
@@ -170,10 +174,10 @@ impl Work {
                     }
                 }
                 Self::Stream { mut replies, mut counted, mut deadline } => {
-                    loop {
+                    let is_all_sent = loop {
                         match meter.turn(connection, stream, Some(&counted.call), context.waker()) {
                             Turn::Send => {}
-                            Turn::Wait => break,
+                            Turn::Wait => break false,
                             Turn::End => return None,
                         }
                         messages.clear();
@@ -184,18 +188,22 @@ impl Work {
                         }
                         match progress {
                             Progress::Ready => {}
-                            Progress::Waiting => break,
+                            Progress::Waiting => break connection.queued_on(stream) == 0,
                             Progress::Ended(result) => {
                                 end_stream(connection, stream, &mut counted, result);
                                 return None;
                             }
                         }
+                    };
+                    if !has_passed(&mut deadline, context) {
+                        return Some(Self::Stream { replies, counted, deadline });
                     }
-                    if has_passed(&mut deadline, context) {
-                        end_late(connection, stream, &mut counted);
-                        return None;
+                    if is_all_sent {
+                        end_stream(connection, stream, &mut counted, Err(deadline_exceeded()));
+                    } else {
+                        break_off(connection, stream, &mut counted, deadline_exceeded());
                     }
-                    return Some(Self::Stream { replies, counted, deadline });
+                    return None;
                 }
                 Self::Response { mut response, is_head, deadline } => {
                     let Poll::Ready(response) = response.as_mut().poll(context) else {
@@ -256,14 +264,24 @@ fn has_passed(deadline: &mut Option<Deadline>, context: &mut Context<'_>) -> boo
     }
 }
 
-/// Ends a response that has begun, at its deadline.
-fn end_late(connection: &mut Connection<Slot>, stream: u32, counted: &mut CountedCall) {
-    if connection.queued_on(stream) == 0 {
-        return end_stream(connection, stream, counted, Err(deadline_exceeded()));
-    }
-    // Trailers would wait behind what the client does not take.
-    counted.finish(Some(&deadline_exceeded()));
-    connection.reset(stream, ErrorCode::Cancel);
+/// Ends a response of which the client lacks a part of a message. Trailers would wait behind what it does
+/// not take, and Go's client reports `unexpected EOF` in place of their status.
+fn break_off(
+    connection: &mut Connection<Slot>,
+    stream: u32,
+    counted: &mut CountedCall,
+    status: Status,
+) {
+    // gRPC's clients translate these back. They repeat a refused call, and only reads fail half way. A read
+    // whose revision is gone then gets new data, or its error as a whole response.
+    let code = match status.code() {
+        Code::DeadlineExceeded => ErrorCode::Cancel,
+        Code::Unavailable | Code::OutOfRange => ErrorCode::RefusedStream,
+        Code::ResourceExhausted => ErrorCode::EnhanceYourCalm,
+        _ => return end_stream(connection, stream, counted, Err(status)),
+    };
+    counted.finish(Some(&status));
+    connection.reset(stream, code);
 }
 
 /// Sends the answer of a direct call. Returns what is left to do for a long one.
