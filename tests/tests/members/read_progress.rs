@@ -86,6 +86,11 @@ fn each_kind_of_read_is_told_to_the_watchers_of_its_connection() {
         kv.range_stream(range("/l", "/m")).await.expect("a list");
         assert_told(&mut told, revision).await;
 
+        put(&other, "/lease", "").await;
+        kv.range(range("/pods/a", "/pods0")).await.expect("a further page");
+        kv.range_stream(range("/pods/a", "/pods0")).await.expect("a further page");
+        assert_not_told(&mut told, &other, "/pods").await;
+
         // A revision is told once, and not at all after its event.
         read(&own, "/pods").await;
         assert_not_told(&mut told, &other, "/pods").await;

@@ -10,6 +10,7 @@ use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
+use kelson_api::etcdserverpb::RangeRequest;
 use kelson_api::peer::KeyRead;
 use tokio::sync::mpsc;
 
@@ -40,6 +41,14 @@ impl Topic {
 /// kube-apiserver reads `/registry/pods` and watches from `/registry/pods/` on.
 fn key_hash(key: &[u8]) -> u32 {
     crc32c::crc32c(key.strip_suffix(b"/").unwrap_or(key))
+}
+
+/// Whether a range begins inside a prefix and goes to its end. Nobody waits for progress after such a page,
+/// and the tests of Kubernetes expect that its cache stays where it is.
+pub(crate) fn is_further_page(RangeRequest { key, range_end, .. }: &RangeRequest) -> bool {
+    let Some((last, start)) = range_end.split_last() else { return false };
+    let inside = key.strip_prefix(start);
+    matches!(inside, Some([first, _, ..]) if first.checked_add(1) == Some(*last))
 }
 
 /// The topic of a read, and its revision, which this member may not have applied yet.

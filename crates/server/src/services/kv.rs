@@ -20,6 +20,7 @@ use super::admission::{Admission, CallInfo};
 use super::{range_stream, reads, sizes, validate};
 use crate::activity::blocking::BlockingPool;
 use crate::activity::call::{Audited, Call};
+use crate::activity::read_notices::is_further_page;
 use crate::app::App;
 use crate::quota::{self, Quota};
 
@@ -80,13 +81,16 @@ impl KvService {
         let permit = caller.authorize_range(&request.key, &request.range_end).await?;
         let workers = (&self.blocking, &self.app.activity.pace);
         let (key, is_list) = (request.key.clone(), !request.range_end.is_empty());
+        let is_further_page = is_further_page(&request);
         let answer = reads::run(&self.app.reader, workers, &caller.call, request).await;
         self.count_range(&caller.call, answer.is_ok());
         let (mut response, revision) = answer?;
         permit.recheck()?;
         // A client that finds its one key wants that key. Other members need not hear of all those reads.
         let key = (is_list || response.count == 0).then_some(&key[..]);
-        self.app.activity.read_notices.note(&caller.call, key, revision);
+        if !is_further_page {
+            self.app.activity.read_notices.note(&caller.call, key, revision);
+        }
         response.header = self.app.header(revision);
         Ok(response)
     }
@@ -212,10 +216,13 @@ impl Kv for KvService {
         validate::range_stream(&request)?;
         self.catch_up(&caller.call, request.serializable).await?;
         let permit = caller.authorize_range(&request.key, &request.range_end).await?;
-        let (key, call) = (request.key.clone(), Arc::clone(&caller.call));
+        let noted =
+            (!is_further_page(&request)).then(|| (request.key.clone(), caller.call.clone()));
         let conditions = range_stream::StreamConditions { leader_watch, permit, call: caller.call };
         let chunks = range_stream::start(&self.app, &self.blocking, request, conditions).await?;
-        self.app.activity.read_notices.note(&call, Some(&key), self.app.reader.revision());
+        if let Some((key, call)) = noted {
+            self.app.activity.read_notices.note(&call, Some(&key), self.app.reader.revision());
+        }
         Ok(Response::new(chunks))
     }
 
