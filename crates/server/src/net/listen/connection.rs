@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use http::Request;
 use hyper::body::Incoming;
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::server::conn::auto;
+use hyper_util::rt::TokioIo;
 use kelson_http2::frame::PREFACE;
 use kelson_net::tls::ServerTls;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -36,7 +36,6 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An accepted connection, with all it needs.
 pub(super) struct Connection<H> {
-    pub(super) builder: Arc<auto::Builder<TokioExecutor>>,
     pub(super) handshakes: Arc<Semaphore>,
     pub(super) tls: Option<Arc<ServerTls>>,
     pub(super) takes_plain: bool,
@@ -131,9 +130,6 @@ where
     {
         let remote = Arc::new(Remote::new(address, common_name.clone().map(|name| name.0)));
         let client = Client { common_name, is_tls, remote };
-        if self.rules.is_for_members {
-            return Box::pin(self.serve_hyper(stream, client)).await;
-        }
         let mut stream = stream;
         let begun = tokio::select! {
             begun = first_bytes(&mut stream) => begun,
@@ -147,7 +143,7 @@ where
                 let (remote, shutdown) = (Arc::clone(&client.remote), self.shutdown.clone());
                 let writer = NotedWriter { writer, remote, _open: shutdown.connection(), shutdown };
                 // In a box, because most connections use HTTP/2 and would only carry its memory.
-                Box::pin(self.serve_hyper(tokio::io::join(reader, writer), client)).await;
+                Box::pin(self.serve_http1(tokio::io::join(reader, writer), client)).await;
             }
             Err(error) => tracing::debug!(%error, "connection ended"),
         }
@@ -188,7 +184,7 @@ where
         }
     }
 
-    async fn serve_hyper<S>(&self, stream: S, client: Client)
+    async fn serve_http1<S>(&self, stream: S, client: Client)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -199,7 +195,10 @@ where
             let answer = handler(request);
             async move { Ok::<_, Infallible>(answer.await) }
         });
-        let connection = self.builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
+        let mut builder = http1::Builder::new();
+        // hyper counts the time between two requests as time for the headers of the next one.
+        builder.header_read_timeout(None);
+        let connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
         let mut connection = std::pin::pin!(connection);
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,

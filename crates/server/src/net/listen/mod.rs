@@ -180,7 +180,6 @@ impl Listener {
         H: Fn(Request<tonic::body::Body>) -> F + Clone + Send + Sync + 'static,
         F: Future<Output = HttpResponse> + Send + 'static,
     {
-        let builder = Arc::new(rules.builder());
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         loop {
             let (stream, permit) = tokio::select! {
@@ -189,7 +188,6 @@ impl Listener {
                 accepted = self.accept(limit.as_ref()) => accepted,
             };
             let connection = Connection {
-                builder: Arc::clone(&builder),
                 handshakes: Arc::clone(&handshakes),
                 tls: self.tls.clone(),
                 takes_plain: self.takes_plain,

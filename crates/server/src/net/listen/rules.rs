@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use hyper_util::rt::{TokioExecutor, TokioTimer};
-use hyper_util::server::conn::auto;
 use kelson_config::Config;
 use kelson_http2::Limits;
 
@@ -18,15 +16,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// than many lists of large clusters take at once.
 const QUEUED_BYTES_MAX: usize = 1024 * 1024 * 1024;
 
-/// Response bytes that are buffered per stream before its service has to wait.
-const SEND_BUFFER_BYTES: usize = 1024 * 1024;
-
 /// Longest list of headers of a request, for clients with large tokens. Source: Go.
 const HEADERS_BYTES_MAX: u32 = 1024 * 1024;
-
-/// Most streams that a client may reset before the server has accepted them. The library's default
-/// is far lower, but clients do cancel many watches at once.
-const RESET_STREAMS_MAX: usize = 4096;
 
 /// Shortest time between pings if the flag is 0. Source: grpc-go's default.
 const PING_MIN_TIME_DEFAULT: Duration = Duration::from_secs(300);
@@ -41,8 +32,6 @@ pub struct ConnectionRules {
     ping_min_time: Option<Duration>,
     /// Count the pings only on connections without TLS.
     takes_pings_over_tls: bool,
-    /// Whether other members connect, not clients.
-    pub(super) is_for_members: bool,
     /// Refuse a certificate that is not valid for the address of the connection.
     pub(super) checks_addresses: bool,
     /// Kind of the listener (`client` or `peer`), for the log.
@@ -67,7 +56,6 @@ impl ConnectionRules {
             keepalive_timeout: timeout,
             ping_min_time: Some(min_time),
             takes_pings_over_tls: false,
-            is_for_members: false,
             checks_addresses: false,
             endpoint: "client",
         }
@@ -92,7 +80,7 @@ impl ConnectionRules {
     pub fn of_peers(&self) -> Self {
         let max_concurrent_streams = u32::MAX;
         let rules = self.without_ping_limit();
-        Self { endpoint: "peer", is_for_members: true, max_concurrent_streams, ..rules }
+        Self { endpoint: "peer", max_concurrent_streams, ..rules }
     }
 
     /// The same rules, but a certificate must be valid for the address of the connection.
@@ -101,7 +89,7 @@ impl ConnectionRules {
         Self { checks_addresses: true, ..self.clone() }
     }
 
-    /// The rules of a client's HTTP/2 connection.
+    /// The rules of an HTTP/2 connection.
     pub(super) fn http2_limits(&self, is_tls: bool) -> Limits {
         let ping_min_time = self.ping_min_time.filter(|_| !(is_tls && self.takes_pings_over_tls));
         Limits {
@@ -114,25 +102,5 @@ impl ConnectionRules {
             keepalive: self.keepalive_interval.map(|interval| (interval, self.keepalive_timeout)),
             frequent_fields: FREQUENT_FIELDS,
         }
-    }
-
-    /// The settings of hyper, which serves HTTP/1 and other members.
-    pub(super) fn builder(&self) -> auto::Builder<TokioExecutor> {
-        let mut builder = auto::Builder::new(TokioExecutor::new());
-        // hyper counts the time between two requests as time for the headers of the next one.
-        builder.http1().timer(TokioTimer::new()).header_read_timeout(None);
-        builder
-            .http2()
-            .timer(TokioTimer::new())
-            .max_concurrent_streams(self.max_concurrent_streams)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .max_send_buf_size(SEND_BUFFER_BYTES)
-            .max_header_list_size(HEADERS_BYTES_MAX)
-            .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
-            .max_local_error_reset_streams(RESET_STREAMS_MAX)
-            .keep_alive_interval(self.keepalive_interval)
-            .keep_alive_timeout(self.keepalive_timeout);
-        builder
     }
 }
