@@ -120,9 +120,15 @@ impl<W> Calls<W> {
     pub(super) fn take_work(&mut self, index: u32) -> Option<(CallKey, W)> {
         let place = self.places.get_mut(index as usize)?;
         // It can be woken again from here on.
-        place.call_waker.is_woken.store(false, Ordering::Release);
+        place.call_waker.is_woken.swap(false, Ordering::AcqRel);
         let key = CallKey { index, number: place.number };
         Some((key, place.work.take()?))
+    }
+
+    /// Lets no call wake the task of the connection until [`Self::sleep`]. tokio answers a task that is
+    /// woken while it runs by waking another thread.
+    pub(super) fn stay_awake(&self) {
+        self.list.connection.take();
     }
 
     /// Arranges for the task of the connection to be woken by a call. Returns false if a call was

@@ -1,5 +1,5 @@
-//! Serves one HTTP/2 connection of a client, in one task: reads what has arrived, runs the calls
-//! that can continue, and writes all responses together. `kelson_http2` has the protocol. The most
+//! Serves one HTTP/2 connection of a client or a member, in one task: reads what has arrived, runs the
+//! calls that can continue, and writes all responses together. `kelson_http2` has the protocol. The most
 //! frequent calls go directly to their service; all others go to the handler of the listener.
 
 mod calls;
@@ -525,6 +525,7 @@ where
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         let this = self.get_mut();
+        this.calls.stay_awake();
         for _ in 0..ROUNDS_MAX {
             let now = Instant::now();
             if !this.check_silence(context, now) {
