@@ -3,3 +3,4 @@
 pub(crate) mod heartbeats;
 pub(crate) mod network;
 pub(crate) mod peer_service;
+mod replies;

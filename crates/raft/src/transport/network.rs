@@ -156,10 +156,14 @@ impl MemberClient {
         let unanswered = Arc::new(AtomicU64::new(0));
         let largest_bytes = Arc::new(AtomicU64::new(0));
         let requests = {
-            let progress = self.network.progress.clone();
+            let (progress, link) = (self.network.progress.clone(), self.link.clone());
             let (unanswered, largest_bytes) = (unanswered.clone(), largest_bytes.clone());
-            let count = move |request| {
+            let count = move |request: AppendEntriesRequest<TypeConfig>| {
                 note_committed(&progress, &request);
+                // The member may hold back its reply to a request that only brings this commit index.
+                if let Some(matched) = link.acknowledged_at_least(&request.vote, 0) {
+                    link.note_acknowledged(matched.min(progress.committed()));
+                }
                 let message = wire::encode_append_request(&request);
                 largest_bytes.fetch_max(message.encoded_len() as u64, Ordering::AcqRel);
                 unanswered.fetch_add(1, Ordering::AcqRel);
@@ -285,9 +289,10 @@ impl AppendReplies {
 
     async fn reply(&mut self) -> Option<Result<StreamAppendResult<TypeConfig>, Status>> {
         let mut message = pin!(self.replies.message());
-        let mut extra = Duration::ZERO;
+        // In steps, because a request may be sent just before one of them ends.
+        let (step, mut silence) = (self.reply_timeout / REPLY_ELECTION_TIMEOUTS, Duration::ZERO);
         let reply = loop {
-            match tokio::time::timeout(self.reply_timeout, &mut message).await {
+            match tokio::time::timeout(step, &mut message).await {
                 Ok(Ok(Some(reply))) => break reply,
                 Ok(Ok(None)) if self.unanswered.load(Ordering::Acquire) == 0 => return None,
                 // If this were no error, openraft might begin again where the stream before had begun,
@@ -298,8 +303,10 @@ impl AppendReplies {
                 }
                 Ok(Err(status)) => return Some(Err(status)),
                 // No request is unanswered. An idle stream may stay silent for any time.
-                Err(_) if self.unanswered.load(Ordering::Acquire) == 0 => extra = Duration::ZERO,
-                Err(_) if extra < line_time(&self.largest_bytes) => extra += self.reply_timeout,
+                Err(_) if self.unanswered.load(Ordering::Acquire) == 0 => silence = Duration::ZERO,
+                Err(_) if silence + step < self.reply_timeout + line_time(&self.largest_bytes) => {
+                    silence += step
+                }
                 Err(_) => {
                     let text = format!("entries unanswered for {:?}", self.reply_timeout);
                     return Some(Err(Status::deadline_exceeded(text)));

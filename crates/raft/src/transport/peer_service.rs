@@ -41,6 +41,7 @@ use crate::requests::read_index::LeadershipCheck;
 use crate::snapshot::{self, Transfers};
 use crate::storage::state_machine::Raft;
 use crate::transport::heartbeats::Heartbeats;
+use crate::transport::replies::with_repeats_held;
 
 /// Pause between two looks at a log that waits for disk space.
 const WRITTEN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -141,6 +142,7 @@ impl Peer for PeerService {
                 Ok(wire::encode_append_result(&result))
             }
         });
+        let replies = with_repeats_held(replies, self.heartbeats.election_timeout / 10);
         Ok(self.peers.stream_reply(Box::pin(replies), self.progress.last_index()))
     }
 
