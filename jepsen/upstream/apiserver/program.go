@@ -54,9 +54,14 @@ func startProgram(t testing.TB, cfg *embed.Config) []string {
 	if err := member.Start(); err != nil {
 		t.Fatalf("start the program in KELSON_BIN: %v", err)
 	}
+	ended := make(chan struct{})
+	go func() {
+		_ = member.Wait()
+		close(ended)
+	}()
 	t.Cleanup(func() {
 		_ = member.Process.Kill()
-		_ = member.Wait()
+		<-ended
 		if member.ProcessState.Sys().(syscall.WaitStatus).Signal() != syscall.SIGKILL {
 			t.Errorf("the member ended by itself: %v", member.ProcessState)
 		}
@@ -68,6 +73,11 @@ func startProgram(t testing.TB, cfg *embed.Config) []string {
 		// An open port is not enough: some tests give their first call only a moment.
 		if bytes.Contains(logged(), []byte("ready to serve client requests")) {
 			return []string{client.String()}
+		}
+		select {
+		case <-ended:
+			t.FailNow()
+		default:
 		}
 	}
 	t.Fatal("the member is not ready after a minute")
