@@ -1,8 +1,8 @@
 //! Measures how many entries per second the raft log makes durable, for small and large entries and
 //! for different numbers of appends in flight, and how near this is to the limit of the device.
 //!
-//! Limit: with one append in flight, the log cannot be faster than the plain fdatasync of the same
-//! group, which overwrites 4 KiB of a zero-filled file in the same directory. Many appends in
+//! Limit: with one append in flight, the log cannot be faster than the bare device: a write and an
+//! fdatasync of as many bytes, in a zero-filled file in the same directory. Many appends in
 //! flight share one fdatasync, so their rate should reach (fdatasyncs per second) x (appends in
 //! flight), until the processor or the disk's bandwidth limits it. `KELSON_BENCH_DIR` sets the
 //! directory; the default is the target directory.
@@ -19,8 +19,11 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use kelson_storage::LogId;
 use kelson_storage::log::{Entry, Log, LogOptions};
 
-/// Entries between two purges. Purging lets the log recycle its segments, as it does in production.
-const PURGE_EVERY: u64 = 20_000;
+/// Bytes between two purges. Purging lets the log recycle its segments, as it does in production.
+const PURGE_BYTES: usize = 64 << 20;
+
+/// The sizes of a small value, a pod and the largest values, each with the most appends in flight.
+const SIZES: [(usize, u64); 3] = [(256, 512), (7000, 512), (1 << 20, 1)];
 
 fn bench_dir() -> PathBuf {
     let dir = std::env::var_os("KELSON_BENCH_DIR").map(PathBuf::from);
@@ -72,8 +75,9 @@ impl Load {
         };
         let entry = Entry { id, kind: 0, payload: self.payload.clone() };
         self.log.append(vec![entry], Box::new(done));
-        if self.next.is_multiple_of(PURGE_EVERY) {
-            let upto = LogId { term: 1, index: self.next - PURGE_EVERY / 2 };
+        let purge_every = (PURGE_BYTES / self.payload.len()) as u64;
+        if self.next.is_multiple_of(purge_every) {
+            let upto = LogId { term: 1, index: self.next - purge_every / 2 };
             self.log.purge(upto, Box::new(|result| result.expect("the purge is durable")));
         }
         self.next += 1;
@@ -87,17 +91,20 @@ fn log_append(criterion: &mut Criterion) {
     group.throughput(Throughput::Elements(1));
     let dir = tempfile::tempdir_in(bench_dir()).expect("a directory to write in");
     let bare = bare_file(&dir.path().join("bare"));
-    let block = [0x5A; 4096];
-    let mut blocks = (0..BARE_BLOCKS).cycle();
-    group.bench_function("bare fdatasync of 4 KiB", |bencher| {
-        bencher.iter(|| {
-            let offset = blocks.next().expect("the blocks are endless") * 4096;
-            bare.write_all_at(black_box(&block), offset).expect("the block is written");
-            bare.sync_data().expect("the block is durable");
-        });
-    });
-    for bytes in [128, 1024, 4096] {
-        for in_flight in [1, 64, 512] {
+    for (bytes, most) in SIZES {
+        let record = vec![0x5A; bytes];
+        let mut offsets = (0..BARE_BLOCKS * 4096 - bytes as u64).step_by(bytes).cycle();
+        group.bench_function(
+            BenchmarkId::new(format!("{bytes} bytes"), "bare device"),
+            |bencher| {
+                bencher.iter(|| {
+                    let offset = offsets.next().expect("the offsets are endless");
+                    bare.write_all_at(black_box(&record), offset).expect("the record is written");
+                    bare.sync_data().expect("the record is durable");
+                });
+            },
+        );
+        for in_flight in [1, 64, 512].into_iter().filter(|in_flight| *in_flight <= most) {
             let dir = tempfile::tempdir_in(bench_dir()).expect("a directory to write in");
             let opened = Log::open(LogOptions::new(dir.path().join("wal"), [1; 16]));
             let mut load = Load::new(opened.expect("a new log opens").log, bytes);
