@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/procfs"
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 )
@@ -104,6 +105,11 @@ func (f *figures) measureCalls(t *testing.T, w *world, where string) {
 			}
 		}
 	})
+	var store []*process
+	for _, member := range w.members {
+		store = append(store, member.process)
+	}
+	apiserverBefore, storeBefore := cpuSeconds(t, w.apiserver), cpuSeconds(t, store...)
 	count := 0
 	stopWriter := repeat(1, 4*time.Millisecond, func(context.Context) {
 		count++
@@ -140,6 +146,23 @@ func (f *figures) measureCalls(t *testing.T, w *world, where string) {
 	f.addSamples(t, where+": create", &create)
 	f.addSamples(t, where+": update", &update)
 	f.addSamples(t, where+": from an update to its event", &event)
+	micros := 1e6 / float64(len(list.times)+len(get.times)+len(create.times)+len(update.times))
+	name := where + ": processor time per call, us, "
+	*f = append(*f,
+		[2]any{name + "apiserver", (cpuSeconds(t, w.apiserver) - apiserverBefore) * micros},
+		[2]any{name + "store", (cpuSeconds(t, store...) - storeBefore) * micros})
+}
+
+// cpuSeconds is the processor time that these processes have used so far.
+func cpuSeconds(t *testing.T, processes ...*process) (sum float64) {
+	for _, p := range processes {
+		proc, err := procfs.NewProc(p.command.Process.Pid)
+		must(t, err, "find "+p.program)
+		stat, err := proc.Stat()
+		must(t, err, "read the processor time of "+p.program)
+		sum += stat.CPUTime()
+	}
+	return sum
 }
 
 // measureRestart copies one pod of 7 kB in the store, because the apiserver would need minutes for them. Each
