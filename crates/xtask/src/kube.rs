@@ -1,5 +1,5 @@
-//! `cargo xtask kube [--bin PATH] [--run PATTERN]`: builds the unmodified kube-apiserver from the
-//! module tests/kube, and runs that module's tests with the server under test. The tests build
+//! `cargo xtask kube [--bin PATH] [--run PATTERN] [--next]`: builds the unmodified kube-apiserver,
+//! and runs the tests in tests/kube with it and the server under test. The tests build
 //! nothing, and fail if a program is missing.
 
 use std::path::Path;
@@ -9,18 +9,26 @@ use crate::peers::{self, Program};
 use crate::programs::{root, run_command};
 
 const MODULE_DIR: &str = "tests/kube";
+
+/// A release of Kubernetes, as the Go module that pins it.
+#[derive(Clone, Copy)]
+pub(crate) struct Release(&'static str);
+
+pub(crate) const CURRENT: Release = Release(MODULE_DIR);
+pub(crate) const NEXT: Release = Release("tests/kube/next");
+
 /// The tests with a fixed length. The others take as many rounds as their callers like.
 pub(crate) const EVERYDAY: &str = "^TestKube";
 
 /// Runs the tests whose names match the pattern.
-pub(crate) fn test(server: &Path, pattern: &str) -> Result<(), String> {
+pub(crate) fn test(server: &Path, pattern: &str, release: Release) -> Result<(), String> {
     peers::ensure_newest()?;
     println!("kube-apiserver on {}", server.display());
-    run_command(&mut command(server, pattern)?)
+    run_command(&mut command(server, pattern, release)?)
 }
 
 /// The command for those tests.
-pub(crate) fn command(server: &Path, pattern: &str) -> Result<Command, String> {
+pub(crate) fn command(server: &Path, pattern: &str, release: Release) -> Result<Command, String> {
     let mut command = peers::go("test");
     command
         // vet would read all of client-go once more. The apiserver runs with Go's usual collector.
@@ -34,13 +42,13 @@ pub(crate) fn command(server: &Path, pattern: &str) -> Result<Command, String> {
         ])
         .current_dir(root().join(MODULE_DIR))
         .env("KELSON_BIN", server)
-        .env("KUBE_APISERVER_BIN", apiserver()?);
+        .env("KUBE_APISERVER_BIN", apiserver(release)?);
     Ok(command)
 }
 
 /// Builds the unmodified kube-apiserver if it is missing, and returns its path.
-pub(crate) fn apiserver() -> Result<std::path::PathBuf, String> {
-    let module_dir = root().join(MODULE_DIR);
+pub(crate) fn apiserver(Release(go_module_dir): Release) -> Result<std::path::PathBuf, String> {
+    let module_dir = root().join(go_module_dir);
     let version = peers::required_version(&module_dir, "k8s.io/kubernetes")?;
     let mut numbers = version.trim_start_matches('v').split('.');
     let (major, minor) = (numbers.next().unwrap_or("0"), numbers.next().unwrap_or("0"));
@@ -53,7 +61,7 @@ pub(crate) fn apiserver() -> Result<std::path::PathBuf, String> {
     );
     let program = Program {
         name: "kube-apiserver",
-        go_module_dir: MODULE_DIR,
+        go_module_dir,
         package: "k8s.io/kubernetes/cmd/kube-apiserver",
         versioned_by: "k8s.io/kubernetes",
         build_args: vec!["-ldflags".to_string(), link],

@@ -92,6 +92,9 @@ enum Command {
         /// The Go tests to run
         #[arg(long, value_name = "PATTERN", default_value = kube::EVERYDAY)]
         run: String,
+        /// The coming release of Kubernetes
+        #[arg(long)]
+        next: bool,
     },
     /// Mixed clusters with each recent release of etcd
     Releases(Releases),
@@ -162,7 +165,9 @@ fn run(command: Command) -> Result<(), String> {
         Command::Interop { server, only } => {
             interop::test(&server.path()?, &only, interop::Extent::All)
         }
-        Command::Kube { server, run } => kube::test(&server.path()?, &run),
+        Command::Kube { server, run, next } => {
+            kube::test(&server.path()?, &run, if next { kube::NEXT } else { kube::CURRENT })
+        }
         Command::Releases(it) => releases::run(&it.server.path()?, &it.versions),
         Command::Pasts(it) => pasts::run(&it.server.path()?, &it.versions),
         Command::Operator { flags } => operator::tired(&flags),

@@ -158,6 +158,8 @@ pub(crate) fn build(program: &Program, bin: &Path) -> Result<PathBuf, String> {
         .arg(&output)
         .arg(program.package)
         .current_dir(&module_dir)
+        // Go fetches a newer release of itself if the module needs one.
+        .env("GOTOOLCHAIN", "auto")
         .status()
         .map_err(|e| format!("start go build: {e}"))?;
     if !status.success() {

@@ -3,6 +3,7 @@
 use std::error::Error;
 
 use super::{Options, columns};
+use crate::kube;
 use crate::programs::run_command;
 
 /// Selects this measurement on the command line.
@@ -17,7 +18,8 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
     let (peers, file) = (options.chosen_peers(), tempfile::NamedTempFile::new()?);
     let mut columns: Vec<Vec<(String, f64)>> = Vec::new();
     for peer in &peers {
-        let mut test = crate::kube::command(&std::path::absolute(&peer.binary)?, "^TestFeel$")?;
+        let mut test =
+            kube::command(&std::path::absolute(&peer.binary)?, "^TestFeel$", kube::CURRENT)?;
         run_command(test.env("KELSON_FIGURES", file.path()).stdout(std::io::stderr()))?;
         columns.push(serde_json::from_slice(&std::fs::read(file.path())?)?);
     }

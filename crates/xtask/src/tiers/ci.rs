@@ -20,7 +20,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         ("members", &|| tests("ci")),
         ("faults", &|| smoke_run(&programs::build_all()?, &[])),
         ("swap", &|| peers::ensure_newest().and_then(|_| tests("swap"))),
-        ("kube", &|| kube::test(&programs::build_all()?, "^TestKube$")),
+        ("kube", &|| kube::test(&programs::build_all()?, "^TestKube$", kube::CURRENT)),
         ("clients", &|| interop::test(&programs::build_all()?, "", Extent::Once)),
     ];
     let chosen = steps::chosen(&all, args)?;
@@ -29,7 +29,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         // report what cannot be built.
         std::thread::spawn(|| {
             let _reported_later = peers::ensure_newest();
-            let _reported_later = kube::apiserver();
+            let _reported_later = kube::apiserver(kube::CURRENT);
             interop::prepare();
         });
     }

@@ -35,7 +35,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         let filter = format!("binary_id(kelson-tests::{binary}) - ({WITH_SHIM})");
         tests(&shipped()?, &filter)
     };
-    let all: [Step; 16] = [
+    let all: [Step; 17] = [
         ("packages", &|| dist::run(dist::Request::default())),
         ("crates", &|| tests(&programs::build_all()?, "not (package(kelson-tests) & kind(test))")),
         ("members", &|| real("members")),
@@ -43,8 +43,9 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         ("etcd", &|| real("etcd")),
         ("faults", &faults),
         ("clients", &|| interop::test(&shipped()?, "", Extent::All)),
-        ("kube", &|| kube::test(&shipped()?, "^TestKube")),
-        ("kube-swap", &|| kube::test(&shipped()?, "TestSwapUnderAPIServer")),
+        ("kube", &|| kube::test(&shipped()?, "^TestKube", kube::CURRENT)),
+        ("kube-next", &|| kube::test(&shipped()?, "^TestKube", kube::NEXT)),
+        ("kube-swap", &|| kube::test(&shipped()?, "TestSwapUnderAPIServer", kube::CURRENT)),
         ("pasts", &|| pasts::run(&shipped()?, &[])),
         ("upgrade", &|| operator::upgrade(None)),
         ("operator", &|| {
