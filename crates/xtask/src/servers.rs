@@ -1,6 +1,7 @@
 //! Starts etcd or Kelson for measurements, and reads what they use.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,8 +10,15 @@ use procfs::process::Process;
 
 /// Starts a new cluster and waits until it is calm.
 pub(crate) fn start(binary: &Path, members: usize) -> Cluster {
-    let flags = ["--log-level=error", "--quota-backend-bytes=34359738368"].map(str::to_owned);
-    let mut cluster = Cluster::start(binary, members, "http", &flags);
+    start_over("http", binary, members)
+}
+
+/// The same, with this scheme between the members.
+pub(crate) fn start_over(scheme: &'static str, binary: &Path, members: usize) -> Cluster {
+    let flags = ["--log-level=error", "--quota-backend-bytes=34359738368"];
+    let flags = flags.into_iter().chain((scheme == "https").then_some("--peer-auto-tls"));
+    let mut cluster =
+        Cluster::start(binary, members, scheme, &Vec::from_iter(flags.map(str::to_owned)));
     // A start reads all data, which takes minutes with many millions of keys.
     cluster.members.iter_mut().for_each(|member| member.patience = Duration::from_secs(900));
     // Elections and first checkpoints must not affect the measurement.
@@ -30,12 +38,24 @@ pub(crate) fn rss_mib(pid: Option<u32>) -> u64 {
     status.and_then(|status| status.vmrss).unwrap_or(0) / 1024
 }
 
+/// The written bytes that Linux has charged to a process.
+pub(crate) fn charged_bytes(pid: Option<u32>) -> Option<u64> {
+    Some(process(pid)?.io().ok()?.write_bytes)
+}
+
+/// The bytes that the device under a directory has got from all processes; `None` if there is no device.
+pub(crate) fn device_bytes(dir: &Path) -> Option<u64> {
+    let device = fs::metadata(dir).ok()?.dev();
+    let wanted = (rustix::fs::major(device), rustix::fs::minor(device));
+    let mut disks = procfs::diskstats().ok()?.into_iter();
+    Some(disks.find(|it| (it.major as u32, it.minor as u32) == wanted)?.sectors_written * 512)
+}
+
 fn process(pid: Option<u32>) -> Option<Process> {
     Process::new(i32::try_from(pid?).ok()?).ok()
 }
 
 pub(crate) fn disk_mib(dir: &Path) -> u64 {
-    use std::os::unix::fs::MetadataExt;
     let mut blocks = 0;
     let mut open = vec![dir.to_path_buf()];
     while let Some(dir) = open.pop() {

@@ -1,21 +1,22 @@
 //! The table of a single run: one column for each program, and their ratio.
 
 use super::Peer;
+use super::target::Target;
 
-pub(super) fn figure(rows: &[(&str, f64)], name: &str) -> Option<f64> {
+pub(super) fn figure<T: Copy>(rows: &[(&str, T)], name: &str) -> Option<T> {
     rows.iter().find(|row| row.0 == name).map(|row| row.1)
 }
 
-/// All columns have the same rows. `targets` has the highest ratio that a row should have.
+/// All columns have the same rows.
 pub(super) fn print(
     title: &str,
     peers: &[&Peer],
     columns: &[Vec<(impl AsRef<str>, f64)>],
-    targets: &[(&str, f64)],
+    targets: &[(&str, Target)],
 ) {
     let mut heads: Vec<_> = peers.iter().map(|peer| peer.name).collect();
     heads.extend(["ratio", "target"].iter().filter(|_| peers.len() == 2));
-    println!("| {title} | {} |", heads.join(" | "));
+    println!("\n| {title} | {} |", heads.join(" | "));
     println!("|---|{}", "---|".repeat(heads.len()));
     for (row, (name, _)) in columns[0].iter().enumerate() {
         let name = name.as_ref();
@@ -23,10 +24,11 @@ pub(super) fn print(
         let mut cells: Vec<_> = figures.iter().map(|figure| format!("{figure:.1}")).collect();
         if let [etcd, kelson] = figures[..] {
             let ratio = kelson / etcd;
-            let verdict =
-                |most| format!("{most}: {}", if ratio <= most { "met" } else { "missed" });
+            let judged = figure(targets, name).and_then(|target| target.judge(ratio, kelson));
             cells.push(if etcd > 0.0 { format!("{ratio:.2}") } else { String::new() });
-            cells.push(figure(targets, name).map(verdict).unwrap_or_default());
+            cells.push(
+                judged.map(|(text, verdict)| format!("{text}: {verdict}")).unwrap_or_default(),
+            );
         }
         println!("| {name} | {} |", cells.join(" | "));
     }

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 
+use super::target::Target::{self, AtMost};
 use super::{Options, columns};
 use crate::kube;
 use crate::programs::run_command;
@@ -9,9 +10,9 @@ use crate::programs::run_command;
 /// Selects this measurement on the command line.
 pub(super) const NAME: &str = "kube";
 
-const TARGETS: [(&str, f64); 2] = [
-    ("one member: consistent list, median, ms", 0.1),
-    ("three members: consistent list, median, ms", 0.2),
+const TARGETS: [(&str, Target); 2] = [
+    ("one member: consistent list, median, ms", AtMost(0.1)),
+    ("three members: consistent list, median, ms", AtMost(0.2)),
 ];
 
 pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {

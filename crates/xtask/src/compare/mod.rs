@@ -9,6 +9,7 @@
 
 mod clients;
 mod columns;
+mod everyday;
 mod kube;
 mod million;
 mod overload;
@@ -16,6 +17,8 @@ mod plots;
 mod replay;
 mod scale;
 mod table;
+mod target;
+mod tls_client;
 mod work;
 
 use std::fs::File;
@@ -36,7 +39,7 @@ const KEYS: u64 = 100_000;
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The works. `load` and `size` draw the plots in docs/img, and `scale`, `overload`, `clients`,
-    /// `kube` and `replay` print tables of their own
+    /// `kube`, `everyday` and `replay` print tables of their own
     #[arg(value_parser = PossibleValuesParser::new(names_all()))]
     names: Vec<String>,
     /// Rounds are repeated until the next one would not end within this time
@@ -51,13 +54,13 @@ pub(crate) struct Args {
     /// The first of them
     #[arg(long, default_value_t = 1)]
     first_seed: u64,
-    /// Size of the Kubernetes cluster for `replay`
+    /// Size of the Kubernetes cluster for `everyday` and `replay`
     #[arg(long, default_value_t = 5000)]
     nodes: u64,
     /// Number of members that take the `replay`
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
     members: u8,
-    /// Gives `kube` and the `replay` to only one of the two
+    /// Gives `kube`, `everyday` and the `replay` to only one of the two
     #[arg(long, value_parser = ["etcd", "Kelson"])]
     only: Option<String>,
     /// After the `replay`, looks for the largest Kubernetes cluster that each holds, and Kelson on three members
@@ -136,6 +139,9 @@ pub(crate) fn run(args: Args) -> Result<(), String> {
     }
     if options.names.iter().any(|name| name == kube::NAME) {
         kube::measure(&options).map_err(|error| error.to_string())?;
+    }
+    if options.names.iter().any(|name| name == everyday::NAME) {
+        everyday::measure(&options).map_err(|error| error.to_string())?;
     }
     if options.names.iter().any(|name| name == replay::NAME) {
         replay::measure(&options).map_err(|error| error.to_string())?;
@@ -247,7 +253,7 @@ fn names_all() -> impl Iterator<Item = &'static str> {
         .iter()
         .map(|work| work.name)
         .chain([million::NAME, scale::NAME, overload::NAME, clients::NAME, replay::NAME])
-        .chain([kube::NAME])
+        .chain([kube::NAME, everyday::NAME])
         .chain(plots::NAMES)
 }
 

@@ -2,7 +2,6 @@
 //! beside a few puts.
 
 use std::error::Error;
-use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -10,21 +9,21 @@ use kelson_api::etcdserverpb::cluster_client::ClusterClient;
 use kelson_api::etcdserverpb::kv_client::KvClient;
 use kelson_api::etcdserverpb::{MemberAddRequest, PutRequest, RangeRequest};
 use kelson_testkit::cluster::Cluster;
-use serde_json::Value;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use super::columns::{self, figure};
+use super::target::Target::{self, AtMost};
+use super::tls_client::{FAILED, Rows, TlsClient, WRONG, rows_of};
 use super::{Options, Peer};
-use crate::member::certificate;
 use crate::servers;
 
 /// Selects this measurement on the command line.
 pub(super) const NAME: &str = "replay";
 
 /// Two compactions and the lists of all apiservers fit into a short run with these.
-const TIMES: [&str; 2] = ["--duration=130s", "--cycle=60s"];
+const TIMES: &str = "--duration=130s --cycle=60s";
 
 /// Time between two puts beside a join, and how long they are measured without one.
 const PUT_EVERY: Duration = Duration::from_millis(4);
@@ -32,8 +31,6 @@ const PUTS_ALONE: Duration = Duration::from_secs(10);
 const PUT_KEY: &str = "put";
 
 const WRITE_P99: &str = "write, p99, ms";
-const FAILED: &str = "failed calls";
-const WRONG: &str = "wrong answers";
 const MEMORY: &str = "highest anonymous memory, MiB";
 const DISK: &str = "state on disk, MiB";
 const RESTART: &str = "restart until a linearizable read, s";
@@ -55,16 +52,19 @@ const ROWS: [(&str, &str); 10] = [
     (DISK, "/database_mib"),
 ];
 
-/// The highest ratio that each of these rows should have.
-const TARGETS: [(&str, f64); 6] =
-    [(STREAM, 1.0), (PAGES, 1.0), (MEMORY, 0.5), (DISK, 0.1), (RESTART, 0.2), (JOIN, 0.5)];
+const TARGETS: [(&str, Target); 6] = [
+    (STREAM, AtMost(1.0)),
+    (PAGES, AtMost(1.0)),
+    (MEMORY, AtMost(0.5)),
+    (DISK, AtMost(0.1)),
+    (RESTART, AtMost(0.2)),
+    (JOIN, AtMost(0.5)),
+];
 
 /// The numbers of nodes that `--largest` tries.
 const SIZES: [u64; 9] = [100, 250, 500, 1000, 2500, 5000, 15_000, 30_000, 100_000];
 /// A size holds if no call fails, and the p99 of writes is within this, on one member and on more. Unit: ms.
 const P99_MAX: [f64; 2] = [50.0, 25.0];
-
-type Rows = Vec<(&'static str, f64)>;
 
 pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
     let peers = options.chosen_peers();
@@ -133,37 +133,9 @@ fn play(
 ) -> Result<(Rows, Cluster), Box<dyn Error>> {
     eprintln!("{NAME}, {}, {members} members, {nodes} nodes", peer.name);
     let mut cluster = servers::start(&peer.binary, members);
-    let (mut endpoints, mut pids) = (Vec::new(), Vec::new());
-    for index in 0..members {
-        // A member that never starts holds the port for TLS.
-        let spare = cluster.reserve();
-        let port = cluster.client_port(spare);
-        let member = &mut cluster.members[index];
-        member.stop();
-        member.add_tls(port, &certificate("usual.pem"));
-        member.try_spawn()?;
-        endpoints.push(format!("https://127.0.0.1:{port}"));
-        pids.push(member.pid().unwrap_or_default().to_string());
-    }
-    let output = Command::new(options.bench())
-        .args(["bench", "kube", "--plot=", "--write-out=json"])
-        .args(TIMES)
-        .arg(format!("--nodes={nodes}"))
-        .arg(format!("--endpoints={}", endpoints.join(",")))
-        .arg(format!("--cacert={}", certificate("ca.crt").display()))
-        .arg(format!("--pids={}", pids.join(",")))
-        .stderr(Stdio::inherit())
-        .output()
-        .map_err(|error| format!("kelson bench: {error}"))?;
-    let result: Value = serde_json::from_slice(&output.stdout)
-        .map_err(|_| format!("the replay has no result for {}", peer.name))?;
-    let number = |place| result.pointer(place).and_then(Value::as_f64).unwrap_or(f64::NAN);
-    let mut rows = ROWS.map(|(name, place)| (name, number(place))).to_vec();
-    for (name, field) in [(FAILED, "errors"), (WRONG, "wrong")] {
-        eprintln!("{name}: {}", result[field]);
-        let counts = result[field].as_object().into_iter().flat_map(|all| all.values());
-        rows.push((name, counts.filter_map(Value::as_f64).fold(0.0, |sum, count| sum + count)));
-    }
+    let words = format!("kube --plot= --nodes={nodes} {TIMES}");
+    let result = TlsClient::of(&mut cluster)?.bench(options, None, &words)?;
+    let mut rows = rows_of(&result, &ROWS);
     // A later step may fail, or take long.
     eprintln!("{rows:.1?}");
     cluster.stop(0);

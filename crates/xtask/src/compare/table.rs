@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::target::Target::{self, AtLeast, AtMost};
 use super::work::Sample;
 
 /// What a row shows of a work.
@@ -17,15 +18,6 @@ pub(super) enum Value {
     Disk,
 }
 
-/// What the ratio of Kelson to etcd should be.
-#[derive(Clone, Copy)]
-enum Target {
-    AtMost(f64),
-    AtLeast(f64),
-    None,
-}
-
-use Target::{AtLeast, AtMost};
 use Value::{Cpu, P99, PerSecond};
 
 /// The name of the rows that `million` measures.
@@ -114,12 +106,7 @@ impl Table {
             let (etcd, kelson) = (median(&mut etcd.clone()), median(&mut kelson.clone()));
             let ratio = median(&mut ratios);
             let (lowest, highest) = (ratios[0], ratios[ratios.len() - 1]);
-            let (target, is_met) = match target {
-                AtMost(most) => (format!("at most {most}"), Some(ratio <= most)),
-                AtLeast(least) => (format!("at least {least}"), Some(ratio >= least)),
-                Target::None => (String::new(), None),
-            };
-            let verdict = is_met.map_or("", |is_met| if is_met { "met" } else { "missed" });
+            let (target, verdict) = target.judge(ratio, kelson).unwrap_or_default();
             text += &format!(
                 "| {title} | {} | {} | **{ratio:.3}** | {lowest:.2} to {highest:.2} | {target} | \
                  {verdict} |\n",
@@ -136,7 +123,7 @@ impl Table {
 }
 
 /// Sorts the figures, and returns the one in the middle.
-fn median(figures: &mut [f64]) -> f64 {
+pub(super) fn median(figures: &mut [f64]) -> f64 {
     figures.sort_by(f64::total_cmp);
     figures[figures.len() / 2]
 }
