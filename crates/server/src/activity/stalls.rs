@@ -68,6 +68,11 @@ impl Stalls {
         flow.note_progress();
     }
 
+    /// Whether the call is a list for which a compaction has waited.
+    pub(crate) fn is_list_in_the_way(call: &Call) -> bool {
+        call.takes_pieces.load(Relaxed) && call.notes().flow.pinned_ticks > 0
+    }
+
     /// The stalled responses, the most expensive first.
     pub fn list(&self) -> Vec<Stall> {
         let calls: Vec<_> = self.calls.lock().iter().filter_map(Weak::upgrade).collect();
@@ -88,7 +93,12 @@ impl Stalls {
     }
 
     pub(super) fn tick(&self, budget: &Budget) {
-        self.calls.lock().retain(|call| call.upgrade().is_some_and(|call| self.age(&call, budget)));
+        let mut blocked = Vec::new();
+        self.calls.lock().retain(|call| {
+            let Some(call) = call.upgrade() else { return false };
+            blocked.push(Arc::clone(&call.holder));
+            self.age(&call, budget)
+        });
         let mut silent = budget.large_holders();
         silent.retain(|holder| {
             let has_moved = holder.has_moved.swap(false, Relaxed);
@@ -97,6 +107,8 @@ impl Stalls {
             holder.silent_ticks.store(ticks, Relaxed);
             ticks >= SILENT_CONNECTION_TICKS
         });
+        // A list holds little, so its connection is not among the large ones.
+        blocked.iter().for_each(|holder| holder.has_moved.store(false, Relaxed));
         if !budget.take_shortage() {
             return self.short_ticks.store(0, Relaxed);
         }
@@ -218,6 +230,18 @@ mod tests {
         assert_eq!(ends_at(true, u32::MAX, shortage), Some(SILENT_TICKS));
         assert_eq!(ends_at(true, SILENT_TICKS - 1, shortage), None);
         assert_eq!(ends_at(false, u32::MAX, shortage), None, "it waits for its turn");
+    }
+
+    #[test]
+    fn a_connection_that_holds_little_falls_silent_too() {
+        let activity = Activity::default();
+        let call = activity.begin(&Arc::default(), |_| None);
+        compaction(&activity, &call);
+        call.holder.note_progress();
+        let blockage = || Blockage { task: Waker::noop().clone(), queued: 1, is_shut: false };
+        let blocked = (0..5000).take_while(|_| !activity.stalls.block(&call, blockage()));
+        let ticks = blocked.map(|_| activity.tick(0, false)).count();
+        assert_eq!(ticks, PINNED_SILENT_TICKS as usize + 1);
     }
 
     #[test]

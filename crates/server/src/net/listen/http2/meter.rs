@@ -164,11 +164,12 @@ impl Meter {
         if !account.activity.stalls.block(call, Blockage { task: task.clone(), queued, is_shut }) {
             return Turn::Wait;
         }
-        // Clients see Unavailable, after which they resume a watch, and ResourceExhausted.
-        let is_watch = call.notes().watch.is_some();
+        // Clients see Unavailable, after which they resume a watch or repeat a list that was in the way of
+        // a compaction, and ResourceExhausted.
+        let may_repeat = Stalls::is_list_in_the_way(call) || call.notes().watch.is_some();
         connection.reset(
             stream,
-            if is_watch { ErrorCode::RefusedStream } else { ErrorCode::EnhanceYourCalm },
+            if may_repeat { ErrorCode::RefusedStream } else { ErrorCode::EnhanceYourCalm },
         );
         Turn::End
     }

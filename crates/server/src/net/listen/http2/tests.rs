@@ -15,13 +15,15 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::activity::budget::Budget;
+use crate::activity::Activity;
 use crate::metrics::Metrics;
 use crate::net::direct::{
     DirectFuture, DirectReply, DirectService, OpenFuture, Progress, ReplyStream,
 };
 
 static VALUE: [u8; 2 << 20] = [0; 2 << 20];
+/// A range of this size keeps revision 1 from being compacted.
+const PINNED_SIZE: usize = 1_000_000;
 const PATHS: [&str; 3] = ["/etcdserverpb.KV/Range", "/etcdserverpb.Watch/Watch", "/page"];
 
 #[derive(Default)]
@@ -106,6 +108,7 @@ impl DirectService for Sizes {
 
     fn call(&self, request: DirectRequest<'_, Bytes>) -> DirectFuture {
         let size = size_in(request.head.get("size").map(|value| &value[..]));
+        request.call.notes().pinned = (size == PINNED_SIZE).then_some(1);
         wait_if_odd(size).map(move |()| Ok(range_of(size))).boxed()
     }
 
@@ -147,8 +150,8 @@ struct TestClient {
     streams: u32,
     /// The `grpc-timeout` of its calls.
     timeout: Option<&'static str>,
-    /// The calls that were reset before their end.
-    broken_off: usize,
+    /// The codes with which those calls were reset.
+    resets: Vec<u8>,
 }
 
 impl TestClient {
@@ -185,6 +188,7 @@ impl TestClient {
         while let Some(header) =
             FrameHeader::read(rest).filter(|it| HEADER_LEN + it.len <= rest.len())
         {
+            let last_byte = rest[HEADER_LEN + header.len - 1];
             rest = &rest[HEADER_LEN + header.len..];
             assert_ne!(header.kind, kind::GOAWAY);
             let len = if header.kind == kind::DATA { header.len } else { 0 };
@@ -194,7 +198,7 @@ impl TestClient {
             *self.owed.entry(header.stream).or_default() += len as u32;
             if header.kind == kind::RST_STREAM && self.timeout.is_some() {
                 self.missing.remove(&header.stream);
-                self.broken_off += 1;
+                self.resets.push(last_byte);
             } else if header.kind == kind::RST_STREAM || header.has(flag::END_STREAM) {
                 assert_eq!(
                     self.missing.remove(&header.stream),
@@ -227,7 +231,7 @@ impl TestClient {
     }
 }
 
-fn serve(client: &TestClient) -> (JoinHandle<()>, Arc<Budget>) {
+fn serve(client: &TestClient) -> (JoinHandle<()>, Arc<Activity>) {
     let services = (tonic::service::Routes::default(), Arc::new(Sizes) as _);
     let grpc = GrpcService::new(
         services,
@@ -235,7 +239,7 @@ fn serve(client: &TestClient) -> (JoinHandle<()>, Arc<Budget>) {
         Shutdown::default(),
         Duration::ZERO,
     );
-    let (budget, (_, source)) = (Arc::clone(&grpc.activity().budget), watch::channel(Some(grpc)));
+    let (activity, (_, source)) = (Arc::clone(grpc.activity()), watch::channel(Some(grpc)));
     let limits = Limits {
         streams_max: u32::MAX,
         stream_window: 1 << 20,
@@ -255,7 +259,7 @@ fn serve(client: &TestClient) -> (JoinHandle<()>, Arc<Budget>) {
         Some(source),
         page,
     ));
-    (server, budget)
+    (server, activity)
 }
 
 async fn drive(seed: u64) {
@@ -267,7 +271,7 @@ async fn drive(seed: u64) {
         frame::put_settings(out, &[(setting::INITIAL_WINDOW_SIZE, 1 << random.u32(12..24))]);
         frame::put_number(out, kind::WINDOW_UPDATE, 0, 1 << random.u32(..24));
     });
-    let (server, budget) = serve(&client);
+    let (server, activity) = serve(&client);
 
     let backlog_at = random.u32(..120);
     for step in 0..60 {
@@ -303,7 +307,7 @@ async fn drive(seed: u64) {
     }
     server.abort();
     assert!(server.await.is_err_and(|end| end.is_cancelled()), "seed {seed}: it has ended");
-    assert_eq!(budget.held(), 0, "seed {seed}");
+    assert_eq!(activity.budget.held(), 0, "seed {seed}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -336,5 +340,26 @@ async fn trailers_cut_no_message_at_its_deadline() {
         client.read(usize::MAX);
         assert!(client.missing.is_empty(), "after {turns} turns");
     }
-    assert!(client.broken_off > 0);
+    client.resets.dedup();
+    assert_eq!(client.resets, [ErrorCode::Cancel as u8]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_that_must_give_way_to_a_compaction_may_be_repeated() {
+    let mut client = TestClient { timeout: Some("1H"), ..Default::default() };
+    client.socket.0.lock().step = usize::MAX;
+    client.send(|out| {
+        out.extend(PREFACE);
+        frame::put_settings(out, &[]);
+    });
+    client.read(usize::MAX);
+    let (_server, activity) = serve(&client);
+    client.call(PATHS[0], PINNED_SIZE);
+    client.wait_until_all_sleep(0).await;
+    activity.stalls.compacted.store(2, Relaxed);
+    activity.stalls.is_out_of_space.store(true, Relaxed);
+    activity.tick(0, false);
+    client.wait_until_all_sleep(0).await;
+    client.read(usize::MAX);
+    assert_eq!(client.resets, [ErrorCode::RefusedStream as u8]);
 }
