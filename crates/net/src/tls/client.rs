@@ -8,13 +8,14 @@ use std::sync::Arc;
 use kelson_config::{Config, TlsSettings};
 use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
 use super::chain::{CertificateUsage, verify_handshake};
+use super::san::names_of;
 use super::verify::{NameRules, Roots, read_roots, system_authorities};
 use super::{LoadedTls, TlsError, TlsParameters, read_pair, stamps};
 
@@ -83,30 +84,21 @@ fn read(settings: &TlsSettings, parameters: &TlsParameters) -> Result<ClientConf
 #[derive(Debug)]
 struct PeerVerifier {
     /// `None` accepts any certificate.
-    chain: Option<(Arc<WebPkiServerVerifier>, Roots)>,
+    roots: Option<Roots>,
     names: NameRules,
     provider: Arc<CryptoProvider>,
 }
 
 impl PeerVerifier {
     fn read(settings: &TlsSettings, parameters: &TlsParameters) -> Result<Self, TlsError> {
-        let names = NameRules::new(settings)?;
+        let names = NameRules::new(settings);
         let provider = Arc::clone(&parameters.provider);
         let path = match settings.trusted_ca_file.as_str() {
-            "" if settings.auto_tls => return Ok(Self { chain: None, names, provider }),
+            "" if settings.auto_tls => return Ok(Self { roots: None, names, provider }),
             "" => system_authorities(),
             path => path.to_owned(),
         };
-        let roots = read_roots(&path)?;
-        let store = Arc::clone(&roots.store);
-        let chain = WebPkiServerVerifier::builder_with_provider(store, Arc::clone(&provider))
-            .build()
-            .map_err(|error| TlsError::Content {
-                path,
-                what: "authority",
-                reason: error.to_string(),
-            })?;
-        Ok(Self { chain: Some((chain, roots)), names, provider })
+        Ok(Self { roots: Some(read_roots(&path)?), names, provider })
     }
 }
 
@@ -116,25 +108,38 @@ impl ServerCertVerifier for PeerVerifier {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some((chain, roots)) = &self.chain else { return Ok(ServerCertVerified::assertion()) };
-        let verified =
-            chain.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
-        let is_accepted = || {
-            let known = &self.provider.signature_verification_algorithms;
-            roots.accept(end_entity, intermediates, CertificateUsage::Server, now, known)
-        };
-        let verified = match verified {
-            Err(_) if is_accepted() => {
-                verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
-                ServerCertVerified::assertion()
-            }
+        let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
+        let known = &self.provider.signature_verification_algorithms;
+        let verified = ParsedCertificate::try_from(end_entity).and_then(|parsed| {
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &roots.store,
+                intermediates,
+                now,
+                known.all,
+            )
+        });
+        match verified {
+            Err(_)
+                if roots.accept(
+                    end_entity,
+                    intermediates,
+                    CertificateUsage::Server,
+                    now,
+                    known,
+                ) => {}
             verified => verified?,
-        };
+        }
+        let names = names_of(end_entity).map_err(Error::General)?;
+        if !names.fit(&server_name.to_str()) {
+            let (expected, presented) = (server_name.to_owned(), names.into_texts());
+            return Err(CertificateError::NotValidForNameContext { expected, presented }.into());
+        }
         self.names.check(end_entity)?;
-        Ok(verified)
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(

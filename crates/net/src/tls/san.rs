@@ -1,6 +1,6 @@
-//! Checks that another member connects from an address its certificate is valid for: one of its IP
-//! addresses, or an address that one of its host names resolves to. The check runs after the
-//! handshake, because it may query DNS. The rules are those of etcd.
+//! Compares the names in a certificate with a host, by the rules of Go, and with the address that
+//! another member connects from, by the rules of etcd. The latter runs after the handshake, because
+//! it may query DNS.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -47,12 +47,33 @@ pub async fn check_address(certificate: &CertificateDer<'_>, from: IpAddr) -> Re
 }
 
 #[derive(Debug, Default, PartialEq)]
-struct CertificateNames {
+pub(super) struct CertificateNames {
     addresses: Vec<IpAddr>,
     hosts: Vec<String>,
 }
 
-fn names_of(certificate: &CertificateDer<'_>) -> Result<CertificateNames, String> {
+impl CertificateNames {
+    /// Whether the certificate is valid for a host name or an address. rustls has a rule of its own, which
+    /// refuses `*.etcd`. Source: `VerifyHostname` of Go's `crypto/x509`.
+    pub(super) fn fit(&self, host: &str) -> bool {
+        if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
+            return self.addresses.iter().any(|own| own.to_canonical() == address.to_canonical());
+        }
+        let host = host.strip_suffix('.').unwrap_or(host);
+        let parent = host.split_once('.').filter(|(first, _)| !first.is_empty());
+        self.hosts.iter().any(|own| match (own.strip_prefix("*."), parent) {
+            (Some(own), Some((_, parent))) => own.eq_ignore_ascii_case(parent),
+            _ => own.eq_ignore_ascii_case(host),
+        })
+    }
+
+    /// All names, for an error.
+    pub(super) fn into_texts(self) -> Vec<String> {
+        self.hosts.into_iter().chain(self.addresses.iter().map(IpAddr::to_string)).collect()
+    }
+}
+
+pub(super) fn names_of(certificate: &CertificateDer<'_>) -> Result<CertificateNames, String> {
     let parsed = X509Certificate::from_der(certificate);
     let (_, parsed) = parsed.map_err(|error| format!("the certificate is unreadable: {error}"))?;
     let extension = parsed.subject_alternative_name();
@@ -143,6 +164,18 @@ mod tests {
         assert_eq!(check_address(&by_name, local).await, Ok(()));
         let refused = check_address(&by_name, other).await.expect_err("another address");
         assert!(refused.contains("does not match any of DNSNames"), "{refused}");
+    }
+
+    #[test]
+    fn a_wildcard_fits_one_label_of_a_host() {
+        let names = ["*.etcd", "*.shop.svc", "Exact.example", "10.0.0.1", "::1"];
+        let names = names_of(&certificate(&names)).expect("names");
+        for host in ["m0.etcd", "M0.ETCD.", "a_b.shop.svc", "exact.example", "10.0.0.1", "[::1]"] {
+            assert!(names.fit(host), "{host}");
+        }
+        for host in ["etcd", ".etcd", "a.m0.etcd", "m0.etcd.other", "a.example", "10.0.0.2", ""] {
+            assert!(!names.fit(host), "{host}");
+        }
     }
 
     #[test]

@@ -8,11 +8,10 @@ use std::sync::Arc;
 
 use kelson_config::TlsSettings;
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::client::verify_server_name;
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
     SignatureScheme,
@@ -22,6 +21,7 @@ use rustls_pki_types::pem::PemObject;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 use super::chain::{CertificateUsage, ChainRules, verify_handshake};
+use super::san::names_of;
 use super::{TlsError, read_certificates, read_file};
 
 /// Error for a certificate without an allowed name.
@@ -41,7 +41,7 @@ pub(super) struct ClientVerifier {
 #[derive(Debug)]
 pub(super) struct NameRules {
     allowed_cn: Vec<String>,
-    allowed_hostname: Vec<ServerName<'static>>,
+    allowed_hostname: Vec<String>,
 }
 
 impl ClientVerifier {
@@ -71,7 +71,7 @@ impl ClientVerifier {
             "" => HashSet::new(),
             path => revoked_serials(path)?,
         };
-        let names = NameRules::new(settings)?;
+        let names = NameRules::new(settings);
         Ok(Arc::new(Self { chain, roots, algorithms, revoked_serials, names }))
     }
 
@@ -149,21 +149,11 @@ impl Roots {
 }
 
 impl NameRules {
-    /// Reads the allowed names from the settings.
-    ///
-    /// # Errors
-    /// An allowed host name is invalid.
-    pub(super) fn new(settings: &TlsSettings) -> Result<Self, TlsError> {
-        let parse = |name: &String| {
-            ServerName::try_from(name.clone()).map_err(|error| TlsError::Content {
-                path: name.clone(),
-                what: "allowed host name",
-                reason: error.to_string(),
-            })
-        };
-        let allowed_hostname =
-            settings.allowed_hostname.iter().map(parse).collect::<Result<_, _>>()?;
-        Ok(Self { allowed_cn: settings.allowed_cn.clone(), allowed_hostname })
+    pub(super) fn new(settings: &TlsSettings) -> Self {
+        Self {
+            allowed_cn: settings.allowed_cn.clone(),
+            allowed_hostname: settings.allowed_hostname.clone(),
+        }
     }
 
     /// Checks the names of a certificate whose chain is already verified.
@@ -179,9 +169,8 @@ impl NameRules {
             }
         }
         if !self.allowed_hostname.is_empty() {
-            let parsed = ParsedCertificate::try_from(certificate)?;
-            let mut names = self.allowed_hostname.iter();
-            if !names.any(|name| verify_server_name(&parsed, name).is_ok()) {
+            let names = names_of(certificate).map_err(Error::General)?;
+            if !self.allowed_hostname.iter().any(|allowed| names.fit(allowed)) {
                 return Err(refused());
             }
         }

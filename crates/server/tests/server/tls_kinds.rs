@@ -200,6 +200,27 @@ async fn keys_of_every_kind_are_taken() {
     }
 }
 
+/// Pods of a StatefulSet have such names.
+#[tokio::test]
+async fn a_wildcard_may_stand_before_a_single_label() {
+    let (file, key) =
+        (tempfile::NamedTempFile::new().expect("a file"), KeyPair::generate().expect("a key"));
+    let params = CertificateParams::new(vec!["*.etcd".to_owned()]).expect("parameters");
+    let certificate = params.self_signed(&key).expect("a certificate");
+    std::fs::write(&file, key.serialize_pem() + &certificate.pem()).expect("written");
+    let path = file.path().display().to_string();
+    let config = config(&path, &path);
+    let address = serve(&config, ConnectionRules::new(&config));
+    let tls = ClientTls::new(&config.client_tls, &config).expect("TLS");
+    for (host, fits) in [("m0.etcd", true), ("a.m0.etcd", false), ("localhost", false)] {
+        let stream = TcpStream::connect(address).await.expect("connects");
+        let name = ServerName::try_from(host).expect("a name");
+        let refusal = TlsConnector::from(tls.current()).connect(name, stream).await.err();
+        let is_misnamed = refusal.map(|error| error.to_string().contains("not valid for name"));
+        assert_eq!(is_misnamed, (!fits).then_some(true), "{host}");
+    }
+}
+
 #[tokio::test]
 async fn idle_clients_may_ping_over_tls_where_http_is_served_too() {
     let (pair, authority) = (kept("sha512.pem"), kept("ca.crt"));
