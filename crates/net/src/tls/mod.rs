@@ -269,12 +269,12 @@ fn read_pair(
     Ok(SingleCertAndKey::from(CertifiedKey::new(chain, signer)))
 }
 
+/// As in Go, the bytes of a key decide its form. Some tools write another form than its label names.
 fn read_key(path: &str) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_slice(&read_file(path)?).map_err(|error| TlsError::Content {
-        path: path.to_owned(),
-        what: "private key",
-        reason: error.to_string(),
-    })
+    let labelled = PrivateKeyDer::from_pem_slice(&read_file(path)?).map_err(|error| {
+        TlsError::Content { path: path.to_owned(), what: "private key", reason: error.to_string() }
+    })?;
+    Ok(PrivateKeyDer::try_from(labelled.secret_der().to_vec()).unwrap_or(labelled))
 }
 
 fn read_file(path: &str) -> Result<Vec<u8>, TlsError> {
@@ -290,5 +290,16 @@ mod tests {
         assert_eq!(versions("TLS1.2", "").len(), 2);
         assert_eq!(versions("TLS1.3", ""), vec![&version::TLS13]);
         assert_eq!(versions("TLS1.2", "TLS1.2"), vec![&version::TLS12]);
+    }
+
+    #[test]
+    fn the_label_of_a_key_does_not_decide_its_form() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let pem = rcgen::KeyPair::generate().expect("a key").serialize_pem();
+        for label in ["PRIVATE KEY", "EC PRIVATE KEY", "RSA PRIVATE KEY"] {
+            fs::write(&file, pem.replace("PRIVATE KEY", label)).expect("written");
+            let key = read_key(&file.path().display().to_string()).expect(label);
+            assert!(matches!(key, PrivateKeyDer::Pkcs8(_)), "{label}");
+        }
     }
 }
