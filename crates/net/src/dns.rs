@@ -20,6 +20,9 @@ const ATTEMPTS: usize = 2;
 /// Most name servers that are used. Source: resolv.conf.
 const SERVERS_MAX: usize = 3;
 
+/// Largest value of the option `ndots`. Source: resolv.conf.
+const NDOTS_MAX: usize = 15;
+
 const PORT: u16 = 53;
 const CLASS_IN: u16 = 1;
 const TYPE_PTR: u16 = 12;
@@ -45,53 +48,102 @@ pub struct SrvRecord {
 #[derive(Clone, Debug)]
 pub struct Resolver {
     servers: Vec<SocketAddr>,
+    /// The domains that complete a name.
+    search: Vec<String>,
+    /// A name with this many dots is first tried as it is.
+    ndots: usize,
 }
 
 impl Resolver {
-    /// Uses the servers of `/etc/resolv.conf`, or this machine if the file names none.
+    /// Follows `/etc/resolv.conf`. What it leaves out has the defaults of Go: the server on this machine, and
+    /// the domain of its host name.
     ///
     /// # Errors
-    /// The file cannot be read.
+    /// The file exists and cannot be read.
     pub fn from_system() -> io::Result<Self> {
-        Ok(Self::of(&std::fs::read_to_string("/etc/resolv.conf")?))
+        let text = match std::fs::read("/etc/resolv.conf") {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            read => read?,
+        };
+        let mut resolver = Self::of(&String::from_utf8_lossy(&text));
+        if resolver.search.is_empty() {
+            let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+            resolver.search = domains(host.trim().split_once('.').map(|(_, domain)| domain));
+        }
+        Ok(resolver)
     }
 
     /// Uses only this server.
     #[must_use]
     pub fn with_server(server: SocketAddr) -> Self {
-        Self { servers: vec![server] }
+        Self { servers: vec![server], ..Self::of("") }
     }
 
     fn of(text: &str) -> Self {
-        let mut servers: Vec<SocketAddr> = text
-            .lines()
-            .filter_map(|line| {
-                let mut words = line.split_ascii_whitespace();
-                let address = (words.next() == Some("nameserver")).then(|| words.next())??;
-                Some(SocketAddr::new(address.parse().ok()?, PORT))
-            })
-            .take(SERVERS_MAX)
-            .collect();
+        let (mut servers, mut search, mut ndots) = (Vec::new(), Vec::new(), 1);
+        for line in text.lines() {
+            let mut words = line.split_ascii_whitespace();
+            match words.next() {
+                Some("nameserver") => {
+                    let address = words.next().and_then(|word| word.parse().ok());
+                    servers.extend(address.map(|address| SocketAddr::new(address, PORT)));
+                }
+                Some("domain") => search = domains(words.next()),
+                Some("search") => search = domains(words),
+                Some("options") => {
+                    let mut values =
+                        words.filter_map(|word| word.strip_prefix("ndots:")?.parse().ok());
+                    ndots = values.next_back().unwrap_or(ndots).min(NDOTS_MAX);
+                }
+                _ => {}
+            }
+        }
+        servers.truncate(SERVERS_MAX);
         if servers.is_empty() {
             servers.push(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), PORT));
         }
-        Self { servers }
+        Self { servers, search, ndots }
     }
 
-    /// Returns all SRV records of `_service._tcp.domain`, preferred ones first.
+    /// The names to try, in this order. A name that ends with a dot is complete.
+    fn completions(&self, name: &str) -> Vec<String> {
+        if let Some(complete) = name.strip_suffix('.') {
+            return vec![complete.to_owned()];
+        }
+        let mut names: Vec<_> =
+            self.search.iter().map(|domain| format!("{name}.{domain}")).collect();
+        let place = if name.matches('.').count() >= self.ndots { 0 } else { names.len() };
+        names.insert(place, name.to_owned());
+        names
+    }
+
+    /// Returns all SRV records of `_service._tcp.domain`, preferred ones first. The search list completes
+    /// the domain.
     ///
     /// # Errors
     /// No server answered, or the name has no SRV records.
     pub async fn services(&self, service: &str, domain: &str) -> io::Result<Vec<SrvRecord>> {
-        let name = format!("_{service}._tcp.{}", domain.trim_end_matches('.'));
-        let answer = self.query(&name, TYPE_SRV).await?;
+        let name = format!("_{service}._tcp.{domain}");
+        let mut failure = None;
+        for complete in self.completions(&name) {
+            match self.services_of(&complete).await {
+                Ok(found) => return Ok(found),
+                // A server that fails says more than a name that does not exist.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => failure = Some(error),
+            }
+        }
+        Err(failure.unwrap_or_else(|| {
+            io::Error::new(io::ErrorKind::NotFound, format!("no such host: {name}"))
+        }))
+    }
+
+    async fn services_of(&self, name: &str) -> io::Result<Vec<SrvRecord>> {
+        let answer = self.query(name, TYPE_SRV).await?;
         let mut found: Vec<SrvRecord> = answer.into_iter().filter_map(DnsRecord::srv).collect();
         found.sort();
         if found.is_empty() {
-            return Err(io::Error::new(
-                io::ErrorKind::NotFound,
-                format!("no SRV record of {name}"),
-            ));
+            return Err(io::ErrorKind::NotFound.into());
         }
         Ok(found)
     }
@@ -120,6 +172,11 @@ impl Resolver {
         }
         Err(io::Error::new(last.kind(), format!("lookup {name}: {last}")))
     }
+}
+
+fn domains<'a>(words: impl IntoIterator<Item = &'a str>) -> Vec<String> {
+    let domains = words.into_iter().map(|word| word.trim_end_matches('.'));
+    domains.filter(|domain| !domain.is_empty()).map(str::to_owned).collect()
 }
 
 async fn query_server(server: SocketAddr, name: &str, kind: u16) -> io::Result<Vec<DnsRecord>> {
@@ -470,6 +527,28 @@ pub(crate) mod tests {
         let found = of("# c\nsearch x\nnameserver 192.0.2.1\nnameserver ::1\nnameserver bad\n");
         assert_eq!(found, ["192.0.2.1:53".parse().expect("one"), "[::1]:53".parse().expect("two")]);
         assert_eq!(of(""), ["127.0.0.1:53".parse().expect("one")]);
+    }
+
+    #[tokio::test]
+    async fn the_search_list_completes_a_domain() {
+        let known = |name, port| (name, vec![(0, 0, port, "host")]);
+        let known = vec![
+            known("_s._tcp.etcd", 1),
+            known("_s._tcp.etcd.b.local", 2),
+            known("_s._tcp.short.b.local", 3),
+        ];
+        let servers = vec![serve(known, false).await];
+        for (file, domain, port) in [
+            ("search a.local b.local.\noptions ndots:5", "etcd", Some(2)),
+            ("search a.local b.local\noptions ndots:5", "etcd.", Some(1)),
+            ("search a.local b.local", "etcd", Some(1)),
+            ("search a.local\ndomain b.local", "short", Some(3)),
+            ("domain b.local\nsearch a.local", "short", None),
+        ] {
+            let resolver = Resolver { servers: servers.clone(), ..Resolver::of(file) };
+            let found = resolver.services("s", domain).await.ok();
+            assert_eq!(found.map(|found| found[0].port), port, "{file} {domain}");
+        }
     }
 
     #[test]
