@@ -1,5 +1,6 @@
 //! Exchanges two directories in one step, so that no start finds a data directory without a member.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 
@@ -10,15 +11,30 @@ use crate::base::error::OpenError;
 
 /// Whether a directory is a mount point or a link, which a rename would leave behind or replace.
 pub(crate) fn is_fixed(path: &Path) -> Result<bool, OpenError> {
-    let flags = AtFlags::SYMLINK_NOFOLLOW;
-    match statx(CWD, path, flags, StatxFlags::BASIC_STATS) {
-        Ok(found) => {
-            let is_link = u32::from(found.stx_mode) & 0o170_000 == 0o120_000;
-            Ok(is_link || found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+    let unread = |error| OpenError::unread("read", path, error);
+    let found = match fs::symlink_metadata(path) {
+        Err(error)
+            if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
+        {
+            return Ok(false);
         }
-        Err(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR) => Ok(false),
-        Err(error) => Err(OpenError::unread("read", path, error.into())),
+        found => found.map_err(unread)?,
+    };
+    if found.is_symlink() {
+        return Ok(true);
     }
+    match statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BASIC_STATS) {
+        Ok(told) if told.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT) => {
+            Ok(told.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+        }
+        // Linux has this call since 4.11, and tells mount points since 5.8.
+        _ => begins_a_device(path, &found).map_err(unread),
+    }
+}
+
+/// This misses a directory that is mounted from the same file system. Its rename fails and changes nothing.
+fn begins_a_device(path: &Path, found: &fs::Metadata) -> io::Result<bool> {
+    Ok(found.is_dir() && found.dev() != fs::metadata(path.join(".."))?.dev())
 }
 
 /// Returns false if the file system cannot exchange directories.
@@ -89,5 +105,16 @@ mod tests {
         std::os::unix::fs::symlink("../elsewhere", one.join("member")).expect("links");
         let error = check_movable(one).expect_err("a link").to_string();
         assert!(error.contains("mount point or a link"), "{error}");
+    }
+
+    #[test]
+    fn a_mount_point_is_found_with_and_without_statx() {
+        let temp = tempfile::tempdir().expect("a directory");
+        for (path, is_mounted) in [(Path::new("/proc"), true), (temp.path(), false)] {
+            let found = fs::metadata(path).expect("exists");
+            assert_eq!(begins_a_device(path, &found).expect("reads"), is_mounted);
+            assert_eq!(is_fixed(path).expect("reads"), is_mounted);
+        }
+        assert!(!is_fixed(&temp.path().join("missing")).expect("reads"));
     }
 }
