@@ -41,6 +41,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     load_no_name_services();
+    kelson_server::shutdown::ignore_idle_signals();
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     let mut words = std::env::args_os();
     let program = words.next().map(text).unwrap_or_default();

@@ -91,6 +91,17 @@ fn signals_end_the_process_after_a_graceful_stop() {
 }
 
 #[test]
+fn signals_that_etcd_ignores_do_not_end_a_member() {
+    let mut server = process::start(&[]);
+    for signal in
+        [Signal::USR1, Signal::USR2, Signal::ALARM, Signal::XFSZ, Signal::POWER, Signal::TERM]
+    {
+        server.signal(signal);
+    }
+    assert_eq!(server.wait_end().signal(), Some(Signal::TERM.as_raw()));
+}
+
+#[test]
 fn a_data_directory_that_cannot_be_made_ends_with_1_and_says_why() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let below = file.path().join("data");

@@ -5,13 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{
+    SIGALRM, SIGINT, SIGIO, SIGPROF, SIGTERM, SIGUSR1, SIGUSR2, SIGVTALRM, SIGXCPU, SIGXFSZ,
+};
 use signal_hook::flag;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Notify, watch};
 
 /// Longest wait for clients to close their connections once no request is in flight.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Those that the C libraries leave to programs.
+const REAL_TIME_SIGNALS: std::ops::RangeInclusive<i32> = 35..=64;
 
 /// Listens for SIGTERM and SIGINT.
 pub struct Signals {
@@ -75,6 +80,27 @@ impl StopSignal {
             }
         }
         std::process::exit(0)
+    }
+}
+
+/// Lets the process live on after the signals that a Go program ignores. Rules for log rotation send some of
+/// them. Programs that it starts get the default again.
+pub fn ignore_idle_signals() {
+    let named = [
+        SIGUSR1,
+        SIGUSR2,
+        SIGALRM,
+        SIGXCPU,
+        SIGXFSZ,
+        SIGVTALRM,
+        SIGPROF,
+        SIGIO,
+        rustix::process::Signal::POWER.as_raw(),
+    ];
+    let unread = Arc::default();
+    for number in named.into_iter().chain(REAL_TIME_SIGNALS) {
+        // A system without one of them does not send it.
+        let _refused = flag::register(number, Arc::clone(&unread));
     }
 }
 
