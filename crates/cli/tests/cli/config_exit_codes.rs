@@ -102,6 +102,19 @@ fn signals_that_etcd_ignores_do_not_end_a_member() {
 }
 
 #[test]
+fn a_full_log_file_is_put_aside_only_with_rotation() {
+    for (flag, files) in [("--enable-log-rotation=false", 1), ("--enable-log-rotation", 2)] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let log = directory.path().join("etcd.log");
+        std::fs::write(&log, vec![b'\n'; 1 << 20]).expect("a full file");
+        let outputs = format!("--log-outputs={},stderr", log.display());
+        process::start(&[flag, &outputs, r#"--log-rotation-config-json={"maxsize":1}"#]).stop();
+        assert_eq!(std::fs::read_dir(&directory).expect("lists").count(), files, "{flag}");
+        assert!(std::fs::read_to_string(log).expect("a log").contains("closed etcd server"));
+    }
+}
+
+#[test]
 fn a_data_directory_that_cannot_be_made_ends_with_1_and_says_why() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let below = file.path().join("data");

@@ -4,7 +4,7 @@ use super::{Effect, Flag, kind_of};
 use crate::value::FlagValue;
 
 pub(super) fn observability_flags() -> Vec<Flag> {
-    use Effect::{Full, Later, None as Never};
+    use Effect::{Full, None as Never};
     vec![
         flag!(
             "enable-pprof",
@@ -52,18 +52,8 @@ pub(super) fn observability_flags() -> Vec<Flag> {
         flag!("log-outputs", log_outputs, Full, "stdout, stderr, default or file names."),
         flag!("log-level", log_level, Full, "debug, info, warn, error, panic or fatal."),
         flag!("log-format", log_format, Full, "json or console."),
-        flag!(
-            "enable-log-rotation",
-            enable_log_rotation,
-            Later("log files are not rotated by this program yet; use logrotate with copytruncate"),
-            "Rotate log files."
-        ),
-        flag!(
-            "log-rotation-config-json",
-            log_rotation_config_json,
-            Later("log files are not rotated by this program yet; use logrotate with copytruncate"),
-            "How to rotate them."
-        ),
+        flag!("enable-log-rotation", enable_log_rotation, Full, "Rotate log files."),
+        flag!("log-rotation-config-json", log_rotation_config_json, Full, "How to rotate them."),
         flag!(
             "enable-distributed-tracing",
             enable_distributed_tracing,

@@ -1,12 +1,14 @@
 //! Writes log lines in etcd's format, because log collectors parse them: one JSON object per line
 //! with level, time, caller, message and fields, or tab-separated text with `--log-format=console`.
-//! Lines go to standard error, standard output or files. Files are not rotated.
+//! Lines go to standard error, standard output or files.
+
+mod rotation;
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -19,6 +21,8 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
+
+use rotation::{RotatingFile, Rules, append_to};
 
 /// Libraries that log too much at `info`. Only warnings and errors are kept, unless the level is
 /// `debug`.
@@ -66,6 +70,7 @@ enum LogOutput {
     Stderr,
     Stdout,
     File(Mutex<File>),
+    Rotating(Mutex<RotatingFile>),
 }
 
 /// Starts logging for the process.
@@ -73,9 +78,26 @@ enum LogOutput {
 /// # Errors
 /// A log file cannot be opened.
 pub fn start(config: &Config) -> io::Result<()> {
-    let outputs = config.log_outputs.iter().map(|name| open(name)).collect::<io::Result<_>>()?;
+    let rules = config.enable_log_rotation.then(|| Rules::parse(&config.log_rotation_config_json));
+    let usable = rules.as_ref().and_then(|rules| rules.as_ref().ok().copied());
+    let outputs: Vec<_> =
+        config.log_outputs.iter().map(|name| open(name, usable)).collect::<io::Result<_>>()?;
+    let rotates = outputs.iter().any(|output| matches!(output, LogOutput::Rotating(_)));
     let layer = ZapLayer { outputs: Arc::new(outputs), is_json: config.log_format == "json" };
     install(layer, &config.log_level);
+    // etcd refuses the first two, but earlier versions of Kelson started with them.
+    match rules {
+        Some(Err(error)) => {
+            tracing::warn!(%error, "the log is not rotated: correct --log-rotation-config-json")
+        }
+        Some(_) if !rotates => {
+            tracing::warn!("the log is not rotated: name a file in --log-outputs, and no link")
+        }
+        Some(Ok(rules)) if rules.localtime => {
+            tracing::warn!("localtime is accepted without effect: full log files are named in UTC")
+        }
+        _ => {}
+    }
     Ok(())
 }
 
@@ -106,15 +128,23 @@ fn install(layer: ZapLayer, level: &str) {
 
 /// Opens a log output. For `systemd/journal` it is standard error, which systemd forwards to the
 /// journal.
-fn open(name: &str) -> io::Result<LogOutput> {
+fn open(name: &str, rotation: Option<Rules>) -> io::Result<LogOutput> {
     Ok(match name {
         "stderr" | "default" | "systemd/journal" => LogOutput::Stderr,
         "stdout" => LogOutput::Stdout,
         path => {
             let path = path.strip_prefix("file://").unwrap_or(path);
-            let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path);
             let named = |error: io::Error| io::Error::new(error.kind(), format!("{path}: {error}"));
-            LogOutput::File(Mutex::new(file.map_err(named)?))
+            // A link such as /dev/stdout must stay where it is.
+            let may_move = fs::symlink_metadata(path).ok().is_none_or(|found| found.is_file());
+            match rotation.filter(|_| may_move) {
+                Some(rules) => LogOutput::Rotating(Mutex::new(
+                    RotatingFile::open(Path::new(path), rules).map_err(named)?,
+                )),
+                None => {
+                    LogOutput::File(Mutex::new(append_to(Path::new(path), 0o666).map_err(named)?))
+                }
+            }
         }
     })
 }
@@ -142,6 +172,7 @@ impl<S: Subscriber> Layer<S> for ZapLayer {
                 LogOutput::Stderr => io::stderr().lock().write_all(line.as_bytes()),
                 LogOutput::Stdout => io::stdout().lock().write_all(line.as_bytes()),
                 LogOutput::File(file) => file.lock().write_all(line.as_bytes()),
+                LogOutput::Rotating(file) => file.lock().write_line(line.as_bytes()),
             };
         }
     }
@@ -265,13 +296,13 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("log");
         let name = path.display().to_string();
-        let outputs = Arc::new(vec![open(&name).expect("a file")]);
+        let outputs = Arc::new(vec![open(&name, None).expect("a file")]);
         let subscriber = tracing_subscriber::registry().with(ZapLayer { outputs, is_json: true });
         tracing::subscriber::with_default(subscriber, || {
             tracing::warn!("member-id" = "8e9e", took = 3u64, "slow \"disk\"");
             tracing::error!(target: FATAL, "the end");
         });
-        let text = std::fs::read_to_string(path).expect("a log");
+        let text = fs::read_to_string(path).expect("a log");
         let lines: Vec<Value> =
             text.lines().map(|line| serde_json::from_str(line).expect("a JSON object")).collect();
         assert_eq!((&lines[1]["level"], &lines[1]["msg"]), (&"fatal".into(), &"the end".into()));
@@ -280,7 +311,7 @@ mod tests {
         assert_eq!(line["msg"], "slow \"disk\"");
         assert_eq!(line["member-id"], "8e9e");
         assert_eq!(line["took"], 3);
-        assert!(line["caller"].as_str().is_some_and(|text| text.starts_with("src/logging.rs:")));
+        assert!(line["caller"].as_str().is_some_and(|text| text.starts_with("logging/mod.rs:")));
         assert!(line["ts"].as_str().is_some_and(|text| text.ends_with('Z')));
     }
 }
