@@ -3,7 +3,6 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::process::ExitStatusExt;
-use std::process::Command as Process;
 
 use bytes::Bytes;
 use clap::Command;
@@ -14,7 +13,7 @@ use super::args::{command, number};
 use super::print::Answer;
 use super::queue::{self, Place};
 use super::signals::StopSignals;
-use super::watch::{start_reason, status_reason};
+use super::watch::{child, start_reason, status_reason};
 use super::{BAD_ARGUMENTS, Failure, Invocation};
 
 /// Time to live of the session if the flag has no useful value. Source: etcd's Go client.
@@ -74,9 +73,8 @@ pub(super) async fn lock(invocation: Invocation<'_>) -> Result<(), Failure> {
 async fn run(words: &[Bytes], place: &Place, own: &RangeResponse) -> Result<(), Failure> {
     let words: Vec<OsString> = words.iter().map(|word| OsString::from_vec(word.to_vec())).collect();
     let revision = own.header.map_or(0, |header| header.revision);
-    let mut process = Process::new(&words[0]);
+    let mut process = child(&words);
     process
-        .args(&words[1..])
         .env("ETCD_LOCK_KEY", OsString::from_vec(place.key.to_vec()))
         .env("ETCD_LOCK_REV", revision.to_string());
     let ended = tokio::task::spawn_blocking(move || process.status()).await;

@@ -193,9 +193,8 @@ fn print_end(printer: &Printer, end: WatchEnd) -> Result<(), Failure> {
 /// Runs the command for one event. Its failure ends the watch.
 fn exec(words: &[OsString], revision: i64, event: &Event) -> Result<(), Failure> {
     let kv = event.kv.clone().unwrap_or_default();
-    let mut process = Process::new(&words[0]);
+    let mut process = child(words);
     process
-        .args(&words[1..])
         .env("ETCD_WATCH_REVISION", revision.to_string())
         .env("ETCD_WATCH_EVENT_TYPE", go::quote(event.r#type().as_str_name().as_bytes()))
         .env("ETCD_WATCH_KEY", go::quote(&kv.key))
@@ -208,6 +207,14 @@ fn exec(words: &[OsString], revision: i64, event: &Event) -> Result<(), Failure>
     let words: Vec<String> = words.iter().map(|word| go::quote(word.as_bytes())).collect();
     eprintln!("command [{}] error ({reason})", words.join(" "));
     Err(Failure::said(1))
+}
+
+/// A command that the user has named. As in etcdctl it gets no input, because that may belong to a loop around
+/// this program.
+pub(super) fn child(words: &[OsString]) -> Process {
+    let mut process = Process::new(&words[0]);
+    process.args(&words[1..]).stdin(std::process::Stdio::null());
+    process
 }
 
 /// Why a process has ended, as Go says it.

@@ -183,6 +183,14 @@ fn a_snapshot_is_saved_and_summed_up() {
 }
 
 #[test]
+fn the_command_of_a_lock_leaves_the_input_to_the_caller() {
+    let server = process::start(&[]);
+    let input = std::fs::File::open("/proc/version").expect("a file");
+    let found = answer(client(&server.endpoint(), &["lock", "upgrade", "cat"]).stdin(input));
+    assert_eq!((found.code, &found.stdout[..]), (Some(0), ""), "{}", found.stderr);
+}
+
+#[test]
 fn a_lock_excludes_others_until_a_signal() {
     let server = process::start(&[]);
     let endpoint = format!("127.0.0.1:{}", server.client_port);
