@@ -155,7 +155,11 @@ impl Client {
         self.in_time(self.attempts(request, true)).await
     }
 
-    async fn in_time<T>(
+    /// Ends other work, such as a stream, with the time limit of this client.
+    ///
+    /// # Errors
+    /// The work fails, or the time is over.
+    pub async fn in_time<T>(
         &self,
         work: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, CallError> {

@@ -107,7 +107,7 @@ pub(super) async fn get(invocation: Invocation<'_>) -> Result<(), Failure> {
     let request = range_request(&invocation)?;
     let (client, printer) = invocation.client_in_time().await?;
     let response = match invocation.is_set("stream") {
-        true => range_stream(&client, request).await?,
+        true => client.in_time(range_stream(&client, request)).await?,
         false => client.call(request).await?,
     };
     let bad = |text: &str| Err(Failure::new(BAD_ARGUMENTS, text));

@@ -131,7 +131,7 @@ fn keys_are_written_read_and_deleted() {
 
 #[test]
 fn a_mistake_is_named_with_its_remedy() {
-    let cases: [(&[&str], i32, &[&str]); 8] = [
+    let cases: [(&[&str], i32, &[&str]); 9] = [
         (&["gte", "a"], 1, &["unknown command \"gte\"", "get"]),
         (&["get", "a", "--prefx"], 1, &["unknown flag: --prefx", "--prefix"]),
         (&["get", "a", "--rev=x"], 1, &["\"x\" for \"--rev\" flag", "Example: --rev=12"]),
@@ -142,6 +142,7 @@ fn a_mistake_is_named_with_its_remedy() {
         ),
         (&["get", "a", "--rev"], 1, &["flag needs an argument: --rev"]),
         (&["get", "a", "-w", "nonsense"], 4, &["unsupported output format"]),
+        (&["get", "a", "--stream", "--command-timeout=100ms"], 1, &["context deadline exceeded"]),
         (&["get"], 128, &["get command needs one argument as key"]),
         (
             &["put", "a", "1", "--command-timeout=100ms"],
