@@ -4,6 +4,7 @@
 //!
 //! Each module uses only those above it in this list:
 //!
+//! - `output`: printing, also if nobody reads it.
 //! - `process_1`: signals for a command in a container.
 //! - `tools`: the commands for snapshots and for the files of a stopped member.
 //! - `ctl`: the command line client, `etcdctl`.
@@ -16,6 +17,9 @@
 //! - `mirror`: `kelson mirror`, which copies a running cluster to another one.
 //! - `bench`: `kelson bench`, which measures a running cluster.
 //! - `lab`: `kelson lab`, a cluster on this machine to try out.
+
+#[macro_use]
+mod output;
 
 mod backup;
 mod bench;

@@ -192,6 +192,17 @@ fn the_command_of_a_lock_leaves_the_input_to_the_caller() {
 }
 
 #[test]
+fn a_closed_pipe_is_no_panic() {
+    let server = process::start(&[]);
+    for (words, code) in [(&["defrag"][..], 1), (&["version"], 1), (&["get"], 128)] {
+        let (_, closed) = std::io::pipe().expect("a pipe");
+        let mut command = client(&server.endpoint(), words);
+        command.stdout(closed.try_clone().expect("a copy")).stderr(closed);
+        assert_eq!(command.status().expect("the binary runs").code(), Some(code), "{words:?}");
+    }
+}
+
+#[test]
 fn a_lock_excludes_others_until_a_signal() {
     let server = process::start(&[]);
     let endpoint = format!("127.0.0.1:{}", server.client_port);

@@ -6,12 +6,11 @@ mod json;
 mod simple;
 mod table;
 
-use std::io::Write;
-
 use kelson_api::Message;
 use kelson_api::etcdserverpb::*;
 
 use super::{BAD_FEATURE, Failure};
+pub(super) use crate::output::out;
 
 /// `--write-out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,15 +162,6 @@ impl Printer {
         };
         out(&text.ok_or_else(unsupported)?);
         Ok(())
-    }
-}
-
-/// Writes to standard output. As in etcdctl, the program ends if the reader of the output has
-/// exited.
-pub(super) fn out(bytes: &[u8]) {
-    let mut stdout = std::io::stdout().lock();
-    if stdout.write_all(bytes).and_then(|()| stdout.flush()).is_err() {
-        std::process::exit(1);
     }
 }
 

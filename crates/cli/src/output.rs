@@ -1,0 +1,35 @@
+//! Standard output and standard error. The macros of the standard library panic if the reader is gone, as
+//! behind `| head`. These take their place in all later modules.
+
+use std::io::Write;
+
+/// Writes to standard output. As in etcdctl, the program ends if the reader has exited.
+pub(crate) fn out(bytes: &[u8]) {
+    let mut stdout = std::io::stdout().lock();
+    if stdout.write_all(bytes).and_then(|()| stdout.flush()).is_err() {
+        std::process::exit(1);
+    }
+}
+
+/// Writes to standard error. Without a reader the work goes on, so that the exit code is its own.
+pub(crate) fn err(text: &str) {
+    let _reader_is_gone = std::io::stderr().write_all(text.as_bytes());
+}
+
+macro_rules! print {
+    ($($text:tt)+) => { $crate::output::out(format!($($text)+).as_bytes()) };
+}
+
+macro_rules! println {
+    () => { $crate::output::out(b"\n") };
+    ($($text:tt)+) => { print!("{}\n", format_args!($($text)+)) };
+}
+
+macro_rules! eprint {
+    ($($text:tt)+) => { $crate::output::err(&format!($($text)+)) };
+}
+
+macro_rules! eprintln {
+    () => { $crate::output::err("\n") };
+    ($($text:tt)+) => { eprint!("{}\n", format_args!($($text)+)) };
+}
