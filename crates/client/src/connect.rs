@@ -130,14 +130,18 @@ impl Address {
                 return Address { target: Target::Unix(path.to_owned()), is_tls };
             }
         }
-        let (is_tls, rest) = match endpoint.split_once("://") {
-            Some(("https", rest)) => (Some(true), rest),
-            Some(("http", rest)) => (Some(false), rest),
-            Some((_, rest)) => (None, rest),
-            None => (None, endpoint),
+        let (scheme, rest) = endpoint.split_once("://").unwrap_or(("", endpoint));
+        let is_tls = match scheme.to_ascii_lowercase().as_str() {
+            "https" => Some(true),
+            "http" => Some(false),
+            _ => None,
         };
-        let host = rest.split('/').next().unwrap_or_default();
-        Address { target: Target::Tcp(host.to_owned()), is_tls }
+        let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+        let host = authority.rsplit('@').next().unwrap_or_default();
+        // `:2379` is a port of this machine.
+        let is_local = host.strip_prefix(':').is_some_and(|port| port.parse::<u16>().is_ok());
+        let host = if is_local { format!("localhost{host}") } else { host.to_owned() };
+        Address { target: Target::Tcp(host), is_tls }
     }
 
     /// The host for the header `:authority`. For a socket it is the name of the file, as in etcd's
@@ -371,6 +375,9 @@ mod tests {
             ("127.0.0.1:2379", tcp("127.0.0.1:2379", None)),
             (" https://a:1/ ", tcp("a:1", Some(true))),
             ("http://[::1]:2379", tcp("[::1]:2379", Some(false))),
+            (":2379", tcp("localhost:2379", None)),
+            ("HTTP://:2379?a#b", tcp("localhost:2379", Some(false))),
+            ("https://user:p@ss@a:1/b@c", tcp("a:1", Some(true))),
             ("unix:///run/a.sock", unix("/run/a.sock", None)),
             ("unixs://localhost:m1", unix("localhost:m1", Some(true))),
             ("unix:a.sock", unix("a.sock", None)),
