@@ -12,7 +12,7 @@ use kelson_net::tls::{ClientTls, TlsError};
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tokio_rustls::TlsConnector;
 use tonic::codegen::http::uri::Authority;
@@ -267,7 +267,7 @@ impl Connector {
                         let text = format!("{host:?} has no port; write {host}:2379");
                         io::Error::new(io::ErrorKind::InvalidInput, text)
                     })?;
-                    let stream = TcpStream::connect(host).await?;
+                    let stream = crate::proxy::connect(host).await?;
                     stream.set_nodelay(true)?;
                     self.encrypt(address, protocol, name, stream).await
                 }

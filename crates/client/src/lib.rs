@@ -5,6 +5,7 @@
 //! - `error`: why a request has failed, and whether a repetition can help.
 //! - `calls`: the path and the response of each request.
 //! - `greeting`: notices that a server has accepted a connection.
+//! - `proxy`: the way through an HTTP proxy.
 //! - `connect`: connections to one endpoint.
 //! - `cluster`: requests to any endpoint of a cluster, with login and repetitions.
 //! - `watch`: a watch that continues when the connection changes.
@@ -15,6 +16,7 @@ mod cluster;
 mod connect;
 mod error;
 mod greeting;
+mod proxy;
 mod session;
 mod watch;
 

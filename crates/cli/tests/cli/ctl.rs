@@ -203,6 +203,34 @@ fn a_closed_pipe_is_no_panic() {
 }
 
 #[test]
+fn a_proxy_leads_to_an_endpoint_that_only_it_knows() {
+    let server = process::start(&[]);
+    let door = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://me:p%40ss@{}", door.local_addr().expect("an address"));
+    let port = server.client_port;
+    let proxy = std::thread::spawn(move || {
+        let (mut caller, _) = door.accept().expect("a client");
+        let lines = BufReader::new(&caller).lines().map_while(Result::ok);
+        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        let member = std::net::TcpStream::connect(("127.0.0.1", port)).expect("connects");
+        caller.write_all(b"HTTP/1.1 200 OK\r\n\r\n").expect("answers");
+        for ends in [[&caller, &member], [&member, &caller]] {
+            let [mut from, mut to] = ends.map(|end| end.try_clone().expect("a copy"));
+            std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+        }
+        head.join("\n")
+    });
+    let mut put = client("inside.test:2379", &["put", "a", "1"]);
+    let found = answer(put.env("HTTPS_PROXY", url).env("NO_PROXY", "other.test"));
+    assert_eq!(found.stdout, "OK\n", "{}", found.stderr);
+    let head = proxy.join().expect("no panic");
+    assert!(
+        head.starts_with("CONNECT inside.test:2379 ") && head.contains("Basic bWU6cEBzcw=="),
+        "{head}"
+    );
+}
+
+#[test]
 fn a_lock_excludes_others_until_a_signal() {
     let server = process::start(&[]);
     let endpoint = format!("127.0.0.1:{}", server.client_port);
