@@ -5,6 +5,7 @@ use super::model::{Member, State};
 /// Adds how far each member is behind the leader, and which disk each slow write has waited for.
 pub(super) fn complete(members: &mut [Member]) {
     let all = members.to_vec();
+    members.iter_mut().for_each(|member| member.is_lag_unknown = true);
     let leaders =
         all.iter().filter_map(|member| member.state.as_ref()).filter(|state| state.is_leader);
     let Some(leader) = leaders.max_by_key(|state| state.committed) else { return };
@@ -13,6 +14,7 @@ pub(super) fn complete(members: &mut [Member]) {
         let on_disk = leader.matched.get(&member.id).copied().filter(|index| *index > 0);
         let applied = member.state.as_ref().map(|state| state.applied);
         if let Some(position) = on_disk.into_iter().chain(applied).min() {
+            member.is_lag_unknown = false;
             member.lag_entries = leader.committed.saturating_sub(position);
             member.lag_seconds = leader
                 .history
@@ -97,5 +99,15 @@ mod tests {
             members.map(|member| (member.lag_entries, member.lag_seconds)),
             [(0, 0), (25, 2), (0, 0)]
         );
+    }
+
+    #[test]
+    fn a_position_that_nobody_knows_is_no_lag_of_zero() {
+        for (is_leader, unknown) in [(true, [false, true]), (false, [true, true])] {
+            let state = Some(State { is_leader, ..State::default() });
+            let mut members = [Member { state, ..Member::default() }, Member::default()];
+            complete(&mut members);
+            assert_eq!(members.map(|member| member.is_lag_unknown), unknown);
+        }
     }
 }

@@ -47,6 +47,8 @@ pub struct Member {
     pub lag_entries: u64,
     /// Age of the first of them.
     pub lag_seconds: usize,
+    /// The two before are 0 because no leader has told its position.
+    pub is_lag_unknown: bool,
     /// How far its clock is certainly ahead.
     pub clock_offset_ms: i64,
     /// Its release, if it runs etcd. It has no state then.

@@ -95,7 +95,9 @@ fn member(member: &Member) -> Vec<Cell> {
         Some(_) if member.is_learner => "learner",
         Some(_) => "follower",
     };
-    let mut row = vec![text(&member.name), text(role), number(member.lag_entries as f64)];
+    let lag =
+        if member.is_lag_unknown { text("unknown") } else { number(member.lag_entries as f64) };
+    let mut row = vec![text(&member.name), text(role), lag];
     if let Some(state) = &member.state {
         row.extend([
             time(state.sync_ms),
