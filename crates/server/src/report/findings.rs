@@ -9,6 +9,9 @@ use super::tables::{duration, size};
 /// The error of a member that answers, but makes no reports.
 pub(super) const OLDER_VERSION: &str = "it runs an older version";
 
+const CHECK_PEER_URLS: &str =
+    "Check firewall and certificates for the peer URLs in `kelson member list`.";
+
 const SLOW_SYNC_MS: f64 = 50.0;
 const LAG_SECONDS: usize = 3;
 const CLOCK_MS: i64 = 1000;
@@ -62,8 +65,16 @@ impl Findings {
                 "{asked} reaches {answers} of {} members, itself included.",
                 report.members.len()
             );
-            let fix = "Start the other members. If they are gone for good, stop this one and run \
-                       `kelson recover --data-dir DIR`.";
+            let runs = |member: &&Member| {
+                !member.is_learner && (member.state.is_some() || member.is_cut_off)
+            };
+            let fix = if report.members.iter().filter(runs).count() > voters / 2 {
+                "Most members run. Check their logs, and the network between their peer URLs."
+            } else {
+                "The other members may serve without this one: run `kelson doctor` where it reaches them. \
+                 Start those that do not run. If they are gone for good, stop this one and run \
+                 `kelson recover --data-dir DIR`."
+            };
             self.add("no-leader", true, "There is no leader".to_owned(), evidence, fix);
         }
         if voters > 0 && voters % 2 == 0 {
@@ -156,7 +167,19 @@ impl Findings {
             self.add("lagging-member", false, format!("{name} lags behind"), evidence, fix);
         }
         let Some(state) = &member.state else {
-            if member.error != OLDER_VERSION && member.etcd_version.is_empty() {
+            if member.is_cut_off {
+                let leader = report.states().find(|(_, state)| state.is_leader);
+                let leads =
+                    leader.map_or_else(String::new, |(leader, _)| format!(" {leader} leads."));
+                let evidence = format!("It answers clients, but not {}.{leads}", report.served_by);
+                self.add(
+                    "cut-off",
+                    true,
+                    format!("{name} runs, but is cut off"),
+                    evidence,
+                    CHECK_PEER_URLS,
+                );
+            } else if member.error != OLDER_VERSION && member.etcd_version.is_empty() {
                 let evidence = format!("{} has asked it: {}.", report.served_by, member.error);
                 let fix =
                     format!("Start it. If it is gone for good, run `kelson member remove {id}`.");
@@ -172,13 +195,12 @@ impl Findings {
             .collect();
         if !missed.is_empty() {
             let evidence = format!("It gets no answer from {}, but others do.", missed.join(", "));
-            let fix = "Check firewall and certificates for the peer URLs in `kelson member list`.";
             self.add(
                 "lonely-member",
                 false,
                 format!("{name} cannot reach all members"),
                 evidence,
-                fix,
+                CHECK_PEER_URLS,
             );
         }
         if member.is_learner && *lag_seconds == 0 {

@@ -11,6 +11,7 @@ mod load;
 pub mod model;
 mod state;
 pub mod tables;
+mod views;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -30,6 +31,7 @@ use crate::text::shortened;
 pub use fill::fill;
 use history::History;
 use model::{Member, Report, State};
+pub use views::combine;
 
 /// Longest wait for the state of a member.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
@@ -174,7 +176,9 @@ impl Reporter {
     async fn member(self: &Arc<Self>, row: etcdserverpb::Member, for_support: bool) -> Member {
         let id = format!("{:x}", row.id);
         let name = if row.name.is_empty() { id.clone() } else { shortened(row.name.as_bytes()) };
-        let mut member = Member { id, name, is_learner: row.is_learner, ..Member::default() };
+        let client_urls = row.client_ur_ls.iter().map(|url| shortened(url.as_bytes())).collect();
+        let mut member =
+            Member { id, name, is_learner: row.is_learner, client_urls, ..Member::default() };
         let app = &self.app;
         member.is_followed = app.node.status().leader == Some(row.id);
         if app.node.runs_etcd(row.id) && app.probes.active_since(row.id).is_some() {

@@ -43,6 +43,9 @@ pub struct Member {
     pub id: String,
     pub name: String,
     pub is_learner: bool,
+    pub client_urls: Vec<String>,
+    /// It has no state in this report, but has given the reader a report of its own.
+    pub is_cut_off: bool,
     /// Committed entries that it lacks.
     pub lag_entries: u64,
     /// Age of the first of them.
