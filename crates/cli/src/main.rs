@@ -17,12 +17,14 @@
 //! - `mirror`: `kelson mirror`, which copies a running cluster to another one.
 //! - `bench`: `kelson bench`, which measures a running cluster.
 //! - `lab`: `kelson lab`, a cluster on this machine to try out.
+//! - `commands`: the list of all commands, for the help and for hints.
 
 #[macro_use]
 mod output;
 
 mod backup;
 mod bench;
+mod commands;
 mod ctl;
 mod hand_back;
 mod insight;
@@ -34,6 +36,7 @@ mod process_1;
 mod recover;
 mod tools;
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use kelson_config::{ConfigError, Invocation, LoadedConfig, Notice};
@@ -46,64 +49,45 @@ fn main() -> ExitCode {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     load_no_name_services();
     kelson_server::shutdown::ignore_idle_signals();
-    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    let text = |text: OsString| text.to_string_lossy().into_owned();
     let mut words = std::env::args_os();
     let program = words.next().map(text).unwrap_or_default();
-    let words: Vec<std::ffi::OsString> = words.collect();
+    let is_kelson = program.rsplit('/').next().is_some_and(|name| name.starts_with("kelson"));
+    let mut words: Vec<OsString> = words.collect();
+    while is_kelson && words.first().is_some_and(|word| word == "help") {
+        words.remove(0);
+        words.push("--help".into());
+    }
     // The client comes before `clear_program_path`, because it starts programs that the user names.
     if let Some(code) = ctl::run(&program, &words) {
         return code;
     }
     clear_program_path();
     let arguments: Vec<String> = words.into_iter().map(text).collect();
-    // All of etcd's own arguments begin with a dash, so these words cannot conflict with them.
-    match arguments.first().map(String::as_str) {
-        // After the word `ctl`, the client leaves only the commands that read files.
-        Some("ctl") => return tools::run("etcdctl", &arguments[1..]).unwrap_or(ExitCode::FAILURE),
-        Some("backup") => return backup::run(&arguments[1..]),
-        Some("bench") => return bench::run(&arguments[1..]),
-        Some("top" | "doctor" | "diagnose" | "inspect" | "history") => {
-            return insight::run(&arguments);
-        }
-        Some("hand-back") => return hand_back::run(&arguments),
-        Some("lab") => return lab::run(&arguments[1..]),
-        Some("log") => return log::run(&arguments[1..]),
-        Some("mirror") => return mirror::run(&arguments[1..]),
-        Some("preflight") => return preflight::run(&arguments),
-        Some("readdress") => return recover::run_readdress(&arguments[1..]),
-        Some("recover") => return recover::run(&arguments[1..]),
-        _ => {}
-    }
-    if let Some(code) = tools::run(&program, &arguments) {
+    if let Some(code) = commands::run(&program, &arguments) {
         return code;
     }
     disable_huge_pages();
     let environment = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
     match kelson_config::load(&arguments, environment) {
         Ok(Invocation::Help) => {
-            let more = "Requests to a running cluster:\n\n  kelson put greeting hello\n  \
-                        kelson ctl --help\n\n\
-                        What fills a cluster, what slows it, what is wrong with it:\n\n  \
-                        kelson top\n  kelson doctor\n  kelson diagnose\n  kelson inspect FILE\n  \
-                        kelson history KEY\n\n\
-                        A cluster on this machine to try out:\n\n  kelson lab --help\n\n\
-                        How fast a cluster is:\n\n  kelson bench --help\n\n\
-                        The Raft log of a member, entry by entry:\n\n  kelson log --help\n\n\
-                        Snapshots, and the files of a member that does not run:\n\n  \
-                        kelson snapshot --help\n  kelson check --help\n  \
-                        kelson hashkv --help\n  kelson defrag --help\n  kelson export --help\n  \
-                        kelson import --help\n\n\
-                        A cluster that has lost its quorum, or whose members all have moved:\n\n  \
-                        kelson recover --help\n  kelson readdress --help\n\n\
-                        Backups that a cluster has made by itself:\n\n  kelson backup --help\n\n\
-                        Whether a running etcd can be swapped:\n\n  kelson preflight --help\n\n\
-                        Back to etcd, one member at a time:\n\n  kelson hand-back --help\n\n\
-                        Follow another cluster until clients are moved over:\n\n  kelson mirror --help\n";
-            print(&format!("{}\n{more}", kelson_config::help_text()))
+            let (flags, commands) = (kelson_config::help_text(), commands::list());
+            print(&match is_kelson {
+                true => format!(
+                    "{commands}\nWithout a command, kelson is a member with the flags of etcd.\n\n{flags}"
+                ),
+                false => format!("{flags}\n{commands}"),
+            })
         }
         Ok(Invocation::Version) => print(&version::version_text()),
         Ok(Invocation::Run(loaded)) => run(*loaded),
-        Err(failure) => refuse(&failure),
+        Err(failure) => {
+            match commands::hint(&arguments).filter(|_| is_kelson) {
+                Some(hint) => eprintln!("{hint}"),
+                None => refuse(&failure),
+            }
+            ExitCode::from(failure.exit_code())
+        }
     }
 }
 
@@ -147,7 +131,7 @@ fn print(text: &str) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn refuse(failure: &ConfigError) -> ExitCode {
+fn refuse(failure: &ConfigError) {
     match failure {
         ConfigError::Usage(text) => eprintln!("{text}\n{}", kelson_config::usage_hint(text)),
         ConfigError::Invalid(notice) => {
@@ -155,7 +139,6 @@ fn refuse(failure: &ConfigError) -> ExitCode {
             log_notice(notice);
         }
     }
-    ExitCode::from(failure.exit_code())
 }
 
 /// Logs a notice. `tracing` requires field names that are known at compile time.

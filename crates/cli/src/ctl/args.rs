@@ -205,7 +205,7 @@ fn group_before<'a>(root: &'a Command, words: &[OsString], unknown: &str) -> Opt
 }
 
 /// The command that differs in at most two letters, or begins with the word.
-fn nearest_command(parent: &Command, unknown: &str) -> String {
+pub(crate) fn nearest_command(parent: &Command, unknown: &str) -> String {
     let names = parent.get_subcommands().filter(|command| !command.is_hide_set());
     let distance = |name: &str| match name.starts_with(unknown) {
         true => 0,

@@ -149,6 +149,12 @@ pub(crate) fn run(program: &str, arguments: &[OsString]) -> Option<ExitCode> {
     })
 }
 
+/// The commands that need no `ctl` before them.
+pub(crate) fn short_commands() -> Vec<Command> {
+    let all = tree("kelson", false);
+    SHORT_COMMANDS.iter().filter_map(|name| all.find_subcommand(name).cloned()).collect()
+}
+
 /// Whether `tools` implements this command, because it only reads files.
 fn is_for_files(invocation: Invocation<'_>) -> bool {
     let (name, invocation) = invocation.subcommand();

@@ -20,10 +20,11 @@ use tonic::Code;
 use crate::ctl::Failure;
 use crate::ctl::settings::Settings;
 use crate::process_1::end_on_signals;
+pub(crate) use args::tree;
 
 /// Runs the command that the first argument names.
 pub(crate) fn run(arguments: &[String]) -> ExitCode {
-    let matches = args::root()
+    let matches = tree()
         .get_matches_from(std::iter::once("kelson").chain(arguments.iter().map(String::as_str)));
     let runtime = end_on_signals()
         .map_err(Failure::error)

@@ -91,6 +91,11 @@ pub(crate) fn run(program: &str, arguments: &[String]) -> Option<ExitCode> {
     })
 }
 
+/// The commands that the name `kelson` has here.
+pub(crate) fn tree() -> clap::Command {
+    args::command(CalledAs::Kelson, "kelson")
+}
+
 /// Whether the arguments begin with one of our commands, or with `--write-out` and then a command,
 /// as in `-w json snapshot status`.
 fn is_tool(arguments: &[String]) -> bool {

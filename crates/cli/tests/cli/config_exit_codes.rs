@@ -3,7 +3,7 @@
 
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::Output;
 
 use rustix::process::Signal;
@@ -30,6 +30,28 @@ fn version_and_help_succeed_on_standard_output() {
         assert_eq!(help.status.code(), Some(0));
         let text = String::from_utf8(help.stdout).expect("text");
         assert!(text.contains("  --listen-client-urls http://localhost:2379\n"), "{text}");
+    }
+}
+
+#[test]
+fn the_first_words_lead_on_under_the_name_kelson() {
+    for (name, line, code, expected) in [
+        ("kelson", "--help", 0, "kelson lab"),
+        ("kelson", "help", 0, "kelson lab"),
+        ("kelson", "help doctor", 0, "Names each problem"),
+        ("kelson", "doctr", 1, "'kelson doctor'"),
+        ("kelson", "compact 5", 1, "'kelson compaction'"),
+        ("kelson", "snapshot save a.db", 1, "'kelson ctl snapshot save'"),
+        ("kelson", "--endpoints :1 get a", 2, "'kelson get --endpoints"),
+        ("kelson", "--nane get", 2, "did you mean --name"),
+        ("kelson", "--discovery-srv=a --name log --heartbeat-interval x", 2, "invalid value"),
+        ("etcd", "--help", 0, "etcd [flags]"),
+        ("etcd", "doctr", 1, "is not a valid flag"),
+    ] {
+        let output = process::command().arg0(name).args(line.split(' ')).output().expect("runs");
+        let said = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
+        assert!(said.lines().take(3).any(|it| it.contains(expected)), "{name} {line}: {said}");
+        assert_eq!(output.status.code(), Some(code), "{name} {line}");
     }
 }
 

@@ -1,0 +1,99 @@
+//! All commands of the program `kelson`: which code runs each, the help that lists them, and the hint for a
+//! word that is none of them.
+
+use std::process::ExitCode;
+
+use clap::Command;
+
+use crate::{backup, bench, ctl, hand_back, insight, lab, log, mirror, preflight, recover, tools};
+
+/// Runs a command. Its first argument is the name of the command.
+type Runner = fn(&[String]) -> ExitCode;
+
+/// The commands that parse their own command line, and are in no tree with others.
+const SINGLE: [(&str, &str, Runner); 9] = [
+    ("lab", "Starts a cluster on this machine, to try out.", |words| lab::run(&words[1..])),
+    ("bench", "Measures how fast a cluster is.", |words| bench::run(&words[1..])),
+    ("backup", "Lists, verifies and restores the backups of a cluster.", |words| {
+        backup::run(&words[1..])
+    }),
+    ("recover", "Brings back a cluster that has lost most members.", |words| {
+        recover::run(&words[1..])
+    }),
+    ("readdress", "Brings back a cluster whose members all have moved.", |words| {
+        recover::run_readdress(&words[1..])
+    }),
+    ("preflight", "Says whether a running etcd can be swapped.", preflight::run),
+    ("hand-back", "Begins the way of a member back to etcd.", hand_back::run),
+    ("mirror", "Lets one cluster follow another.", |words| mirror::run(&words[1..])),
+    ("log", "Shows the Raft log of a member.", |words| log::run(&words[1..])),
+];
+
+/// Runs the command that the arguments name. All of etcd's own arguments begin with a dash, so none of
+/// them is a command. `ctl` has taken the requests to a cluster before.
+pub(crate) fn run(program: &str, arguments: &[String]) -> Option<ExitCode> {
+    let first = arguments.first().map_or("", String::as_str);
+    if first == "ctl" {
+        return Some(tools::run("etcdctl", &arguments[1..]).unwrap_or(ExitCode::FAILURE));
+    }
+    if let Some((.., run)) = SINGLE.iter().find(|(name, ..)| *name == first) {
+        return Some(run(arguments));
+    }
+    if insight::tree().find_subcommand(first).is_some() {
+        return Some(insight::run(arguments));
+    }
+    tools::run(program, arguments)
+}
+
+/// The commands under the headings of the help.
+fn groups() -> [(&'static str, Vec<Command>); 4] {
+    let of = |tree: Command| tree.get_subcommands().cloned().collect();
+    let single = SINGLE.map(|(name, about, _)| Command::new(name).about(about));
+    let whole = Command::new("ctl").about("Has all commands of etcdctl.");
+    [
+        ("Whole clusters", single.into()),
+        ("What fills a cluster, what slows it, what is wrong with it", of(insight::tree())),
+        (
+            "Requests to a running cluster",
+            std::iter::once(whole).chain(ctl::short_commands()).collect(),
+        ),
+        ("Snapshots, and the files of a member that does not run", of(tools::tree())),
+    ]
+}
+
+/// One line for each command.
+pub(crate) fn list() -> String {
+    let mut text = String::new();
+    for (heading, commands) in groups() {
+        text += &format!("{heading}:\n");
+        for command in commands {
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            text += &format!("  kelson {:<12} {about}\n", command.get_name());
+        }
+        text += "\n";
+    }
+    text + "'kelson COMMAND --help' says more.\n"
+}
+
+/// For a command line that a member refuses: the command that it may mean, if there is one.
+pub(crate) fn hint(arguments: &[String]) -> Option<String> {
+    let tree =
+        Command::new("kelson").subcommands(groups().into_iter().flat_map(|(_, commands)| commands));
+    let first = arguments.first()?;
+    if first.starts_with('-') {
+        let flag = first.trim_start_matches('-').split('=').next();
+        let is_for_clients = ctl::args::global_flags().iter().any(|known| known.get_long() == flag)
+            && kelson_config::FLAGS.iter().all(|known| Some(known.name) != flag);
+        let name =
+            arguments.iter().find(|word| is_for_clients && tree.find_subcommand(word).is_some())?;
+        return Some(format!(
+            "Error: the command comes first, as in 'kelson {name} --endpoints HOST:PORT'"
+        ));
+    }
+    Some(match ctl::args::nearest_command(&tree, first) {
+        near if near.is_empty() => {
+            format!("Error: unknown command {first:?}; 'kelson --help' lists all")
+        }
+        near => format!("Error: unknown command {first:?}; did you mean 'kelson {near}'?"),
+    })
+}
