@@ -63,7 +63,10 @@ fn main() -> ExitCode {
         return code;
     }
     clear_program_path();
-    let arguments: Vec<String> = words.into_iter().map(text).collect();
+    let arguments: Vec<String> = match words.into_iter().map(OsString::into_string).collect() {
+        Ok(arguments) => arguments,
+        Err(word) => return refuse_bytes(&format!("the argument {word:?}")),
+    };
     if let Some(code) = commands::run(&program, &arguments) {
         return code;
     }
@@ -80,7 +83,10 @@ fn main() -> ExitCode {
             })
         }
         Ok(Invocation::Version) => print(&version::version_text()),
-        Ok(Invocation::Run(loaded)) => run(*loaded),
+        Ok(Invocation::Run(loaded)) => match changed_variable(&loaded.notices) {
+            Some(name) => refuse_bytes(name),
+            None => run(*loaded),
+        },
         Err(failure) => {
             match commands::hint(&arguments).filter(|_| is_kelson) {
                 Some(hint) => eprintln!("{hint}"),
@@ -129,6 +135,24 @@ fn print(text: &str) -> ExitCode {
     use std::io::Write;
     let _reader_is_gone = std::io::stdout().write_all(text.as_bytes());
     ExitCode::SUCCESS
+}
+
+/// A variable that the settings come from, and that had to be changed to become text.
+fn changed_variable(notices: &[Notice]) -> Option<&str> {
+    let used = notices
+        .iter()
+        .filter(|notice| notice.field == "environment-variable" && !notice.is_warning);
+    used.map(|notice| notice.value.as_str())
+        .find(|name| std::env::var_os(name).is_some_and(|value| value.to_str().is_none()))
+}
+
+/// With its bytes replaced, a path would name another file, and a member would serve an empty store from it.
+fn refuse_bytes(what: &str) -> ExitCode {
+    eprintln!(
+        "Error: {what} is not UTF-8. For a path, make a link to it with a name in UTF-8, and give that. \
+         If an earlier Kelson ran with it, that has used a path with \u{fffd} in place of these bytes."
+    );
+    ExitCode::from(2)
 }
 
 fn refuse(failure: &ConfigError) {

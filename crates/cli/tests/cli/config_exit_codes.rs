@@ -2,6 +2,7 @@
 //! end by a signal, and the messages for each.
 
 use std::net::TcpListener;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::Output;
@@ -52,6 +53,19 @@ fn the_first_words_lead_on_under_the_name_kelson() {
         let said = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
         assert!(said.lines().take(3).any(|it| it.contains(expected)), "{name} {line}: {said}");
         assert_eq!(output.status.code(), Some(code), "{name} {line}");
+    }
+}
+
+#[test]
+fn a_path_that_is_not_utf_8_is_refused_and_not_changed() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join(std::ffi::OsStr::from_bytes(b"donn\xe9es"));
+    let [mut by_flag, mut by_variable] = [process::command(), process::command()];
+    for command in [by_flag.arg("--data-dir").arg(&path), by_variable.env("ETCD_DATA_DIR", &path)] {
+        // A member that did start would end at once, for lack of this directory.
+        let output = command.arg("--log-outputs=/nonexistent/log").output().expect("runs");
+        let said = String::from_utf8(output.stderr).expect("text");
+        assert!(said.contains("is not UTF-8") && output.status.code() == Some(2), "{said}");
     }
 }
 
