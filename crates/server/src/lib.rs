@@ -8,6 +8,7 @@
 //! - `version`: the versions of etcd and of Kelson that this program reports.
 //! - `text`: shows the bytes of clients as text.
 //! - `metrics`: the metrics that code updates as events happen.
+//! - `events`: the record of what has happened, such as elections and starts.
 //! - `logging`: where the log goes, and its format.
 //! - `activity`: who calls, what that costs and changes, and the limits that keep clients from hurting
 //!   others.
@@ -34,6 +35,7 @@ pub mod app;
 mod auth;
 pub mod background;
 mod backups;
+pub mod events;
 #[cfg(feature = "failpoints")]
 pub mod failpoints;
 mod former_paths;

@@ -22,7 +22,8 @@ pub struct CheckReport {
 }
 
 /// The names that Kelson uses in a member's directory.
-const KNOWN_NAMES: [&str; 5] = ["lock", "identity", "wal", "state", "addresses"];
+const KNOWN_NAMES: [&str; 9] =
+    ["lock", "identity", "wal", "state", "addresses", "compared", "quota", "origin", "events"];
 
 /// Advice for a member whose files contradict each other.
 const REPLACE: &str = "replace this member (remove it from the cluster, delete its data directory, \

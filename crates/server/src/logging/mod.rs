@@ -18,7 +18,7 @@ use serde_json::{Map, Value};
 use time::OffsetDateTime;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
-use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::filter::{LevelFilter, Targets, filter_fn};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -122,8 +122,24 @@ fn install(layer: ZapLayer, level: &str) {
         .with_targets(quiet)
         .with_targets(silent)
         .with_targets(mute);
+    let is_event = filter_fn(|line| {
+        line.target().starts_with("kelson") && line.fields().field("event").is_some()
+    });
+    let events = EventLayer.with_filter(is_event.with_max_level_hint(LevelFilter::INFO));
     // A second call, as in tests that share a process, keeps the first logger.
-    let _already_set = tracing_subscriber::registry().with(layer.with_filter(filter)).try_init();
+    let _already_set =
+        tracing_subscriber::registry().with(layer.with_filter(filter)).with(events).try_init();
+}
+
+/// Passes events to their record, at any `--log-level`.
+struct EventLayer;
+
+impl<S: Subscriber> Layer<S> for EventLayer {
+    fn on_event(&self, line: &Event<'_>, _context: Context<'_, S>) {
+        let mut fields = EventFields::default();
+        line.record(&mut fields);
+        crate::events::record(&fields.others, *line.metadata().level() <= Level::WARN);
+    }
 }
 
 /// Opens a log output. For `systemd/journal` it is standard error, which systemd forwards to the

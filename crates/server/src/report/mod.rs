@@ -26,6 +26,7 @@ use tonic::{Code, Status};
 
 use crate::app::App;
 use crate::background::etcd_hashes::{Doubt, Results};
+use crate::events::unix_ms;
 use crate::logging::timestamp;
 use crate::text::shortened;
 pub use fill::fill;
@@ -186,12 +187,11 @@ impl Reporter {
                 shortened(app.probes.version(row.id).unwrap_or_default().as_bytes());
             return member;
         }
-        let asked = state::unix_ms();
+        let asked = unix_ms();
         match tokio::time::timeout(ANSWER_TIME, self.ask(row.id, for_support)).await {
             Ok(Ok(state)) => {
                 // A clock that agrees with this one shows a time between question and answer.
-                member.clock_offset_ms =
-                    state.unix_ms - state.unix_ms.max(asked).min(state::unix_ms());
+                member.clock_offset_ms = state.unix_ms - state.unix_ms.max(asked).min(unix_ms());
                 member.state = Some(state);
                 member.awaits_etcd = app.reader.etcd_members().contains(&row.id);
             }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use kelson_config::{Config, FLAGS};
 use rustls_pki_types::CertificateDer;
@@ -12,12 +11,9 @@ use super::history::{History, memory_bytes};
 use super::load::{load, ms};
 use super::model::{Backups, Certificate, Sample, State};
 use crate::app::App;
+use crate::events::unix_ms;
 use crate::version::KELSON_VERSION;
 use crate::{logging, scrape};
-
-pub(super) fn unix_ms() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64
-}
 
 /// Reads files, so it may block.
 pub(super) fn state(app: &App, config: &Config, history: &History) -> State {

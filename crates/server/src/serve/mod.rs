@@ -18,6 +18,7 @@ use kelson_raft::{Ending, StartError};
 use crate::auth::authenticator::TokenProvider;
 use crate::background::corruption::Inconsistent;
 use crate::background::etcd_hashes::DiffersFromEtcd;
+use crate::events::STOP;
 use crate::metrics::peers::TrafficByUrl;
 use crate::net::dial::Dialer;
 use crate::net::discovery::DiscoveryError;
@@ -119,7 +120,7 @@ pub async fn run(mut config: Config) -> Result<ExitReason, ServeError> {
         Ok(member) => member,
         Err(signal) => {
             let end = Ok(ExitReason::Signal(signal));
-            log_exit_reason(&end);
+            log_exit_reason(&config.name, &end);
             server.stop(None).await;
             return end;
         }
@@ -137,23 +138,29 @@ pub async fn run(mut config: Config) -> Result<ExitReason, ServeError> {
             Ending::Restart => again::start_again(),
         },
     };
-    log_exit_reason(&served);
+    log_exit_reason(&config.name, &served);
     server.stop(Some(member)).await;
     served
 }
 
 /// Logs why the member shuts down.
-fn log_exit_reason(end: &Result<ExitReason, ServeError>) {
+fn log_exit_reason(name: &str, end: &Result<ExitReason, ServeError>) {
     match end {
         Ok(ExitReason::Signal(signal)) => {
-            tracing::info!(signal = signal.name(), "received signal; shutting down");
+            let (signal, event) = (signal.name(), STOP);
+            let detail = format!("{name} stops at the signal {signal}");
+            tracing::info!(signal, event, detail, "received signal; shutting down");
         }
         Ok(ExitReason::Removed) => {
             let error = "the member has been permanently removed from the cluster";
-            tracing::warn!(error, "server error");
+            let detail = format!("{name} stops, because it was removed");
+            tracing::warn!(error, event = STOP, detail, "server error");
             tracing::warn!("data-dir used by this member must be removed");
         }
-        Err(error) => tracing::warn!(%error, "server error; shutting down"),
+        Err(error) => {
+            let detail = format!("{name} stops at an error, which its log has");
+            tracing::warn!(%error, event = STOP, detail, "server error; shutting down");
+        }
     }
 }
 

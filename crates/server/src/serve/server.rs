@@ -1,5 +1,6 @@
 //! The listeners of the process, and the member that they serve.
 
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -24,6 +25,7 @@ use crate::app::App;
 use crate::auth::authenticator::{Authenticator, TokenProvider};
 use crate::background::{self, corruption, etcd_hashes, leadership, peer_reads};
 use crate::backups::{Backups, Schedule};
+use crate::events::{self, EventFile};
 use crate::gateway::Gateway;
 use crate::http::{HttpService, ListenerKind};
 use crate::metrics::Metrics;
@@ -84,6 +86,8 @@ pub(super) struct RunningMember {
     background: background::Tasks,
     reporter: Arc<Reporter>,
     backups: Option<Backups>,
+    /// `None` while the files still belong to etcd.
+    events: Option<EventFile>,
     /// Make scheduled backups, and record the history for reports.
     tasks: JoinSet<()>,
 }
@@ -247,6 +251,10 @@ impl Server {
         let started = heal::start(node_config(config, dialer).await?, config.auto_heal).await;
         let (node, reader) =
             started.inspect_err(|error| log_replacement_commands(config, error))?;
+        let events = (!node.waits_for_majority()).then(|| {
+            let (dir, id) = (Path::new(&config.data_dir), node.status().member_id);
+            events::begin(dir, &config.name, id)
+        });
         defragment_at_start(config, &reader).await?;
         let authenticator =
             Authenticator::new(node.clone(), reader.clone()).with_flags(token_provider, config);
@@ -264,6 +272,9 @@ impl Server {
         };
         let background = background::start(&app, &background::CorruptionChecks::new(config));
         let mut tasks = JoinSet::new();
+        if let Some(events) = &events {
+            tasks.spawn(events.clone().run());
+        }
         let reporter = Reporter::new(&app, config);
         tasks.spawn(Arc::clone(&reporter).run());
         self.http.show(Arc::clone(&reporter));
@@ -280,7 +291,7 @@ impl Server {
         )));
         // This cannot fail, because a server starts only one member.
         let _is_first = self.app.set(app.clone());
-        Ok(RunningMember { app, background, reporter, backups, tasks })
+        Ok(RunningMember { app, background, reporter, backups, events, tasks })
     }
 
     /// Waits until the member has caught up, publishes its name and client URLs, and then serves
@@ -358,9 +369,10 @@ impl Server {
         self.shutdown.close();
         while self.tasks.join_next().await.is_some() {}
         OptionFuture::from(backups.map(Backups::save_changes)).await;
-        if let Some(RunningMember { app, background, mut tasks, .. }) = member {
+        if let Some(RunningMember { app, background, events, mut tasks, .. }) = member {
             tasks.shutdown().await;
             background.stop().await;
+            OptionFuture::from(events.as_ref().map(EventFile::flush)).await;
             app.node.shutdown().await;
             if let Some(audit) = &app.activity.audit {
                 audit.flush().await;
