@@ -44,6 +44,7 @@ pub use self::core::etcd_http::FROM_KELSON;
 pub use self::core::history::history_of;
 pub use self::core::identity::{bootstrap_member_id, cluster_id};
 pub use self::core::ids::{LogIndex, MemberId, Term};
+pub use self::core::names::member_name;
 pub use self::core::propose_error::ProposeError;
 #[doc(hidden)]
 pub use etcd::message as etcd_message;

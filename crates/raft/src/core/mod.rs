@@ -12,6 +12,7 @@ pub(crate) mod etcd_http;
 pub(crate) mod history;
 pub(crate) mod identity;
 pub(crate) mod ids;
+pub(crate) mod names;
 pub(crate) mod programs;
 pub(crate) mod progress;
 pub(crate) mod propose_error;

@@ -87,6 +87,9 @@ impl DiskStallMonitor {
             tracing::warn!(
                 stalled = ?stall,
                 target = format!("{target:x}"),
+                event = "hand-over",
+                "member-id" = format!("{target:x}"),
+                detail = format!("The leader hands over to {target:x}, because {reason}"),
                 "{reason}: handing leadership on"
             );
             if self.raft.trigger().transfer_leader(target).await.is_err() {

@@ -249,7 +249,8 @@ impl<'a> Base<'a> {
         let (sender, status) = watch::channel(initial.with_positions(&self.progress));
         let NodeConfig { heartbeat_interval, election_timeout, .. } = *self.config;
         let timing = StatusTiming { heartbeat_interval, election_timeout };
-        tokio::spawn(status::publish_changes(raft.clone(), self.progress.clone(), sender, timing));
+        let (progress, reader) = (self.progress.clone(), self.reader.clone());
+        tokio::spawn(status::publish_changes(raft.clone(), progress, sender, timing, reader));
         status
     }
 

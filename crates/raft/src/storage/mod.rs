@@ -2,6 +2,7 @@
 //! applied command and the status of the member are here too, because applying entries serves
 //! both.
 
+mod leaders;
 pub(crate) mod log_store;
 #[cfg(test)]
 mod log_suite;

@@ -6,12 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kelson_storage::Identity;
+use kelson_storage::{Identity, Reader};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::{Instant, ServerState};
 use tokio::sync::watch;
 
+use super::leaders::{Leaders, Sighting};
+use crate::core::names::member_name;
 use crate::core::progress::Progress;
 use crate::core::types::TypeConfig;
 use crate::storage::state_machine::Raft;
@@ -123,6 +125,8 @@ struct LeaderSigns {
     has_quorum: bool,
     /// This member heard from a leader within the election timeout.
     has_leader_contact: bool,
+    /// The time since the newest of these signs.
+    silence: Duration,
 }
 
 impl LeaderSigns {
@@ -133,10 +137,13 @@ impl LeaderSigns {
             quorum_acked.map(|time| time.elapsed())
         };
         let is_recent = |since: Duration| since < election_timeout;
+        let since_contact = progress.since_leader_contact();
+        let silence = since_quorum_acked.into_iter().chain(since_contact).min();
         LeaderSigns {
+            silence: silence.filter(|_| !progress.is_sole_voter()).unwrap_or_default(),
             // The only voter is a quorum by itself.
             has_quorum: progress.is_sole_voter() || since_quorum_acked.is_some_and(is_recent),
-            has_leader_contact: progress.since_leader_contact().is_some_and(is_recent),
+            has_leader_contact: since_contact.is_some_and(is_recent),
         }
     }
 }
@@ -154,21 +161,34 @@ pub(crate) async fn publish_changes(
     progress: Arc<Progress>,
     status: watch::Sender<Status>,
     timing: StatusTiming,
+    reader: Reader,
 ) {
     let mut metrics = raft.server_metrics();
     let mut last_leader = None;
+    let Status { member_id, term, .. } = *status.borrow();
+    let mut leaders = Leaders::new(member_id, term, timing.election_timeout);
     loop {
         let server_metrics = metrics.borrow_watched().clone();
         let signs = LeaderSigns::now(&raft, &progress, timing.election_timeout);
-        let mut has_leader = false;
+        let mut seen = None;
         status.send_if_modified(|status| {
             let before = status.clone();
             status.update(&server_metrics, signs, &mut last_leader);
             progress.show(status.term, status.is_learner);
-            has_leader = status.leader.is_some();
+            let now = std::time::Instant::now();
+            let sign = now.checked_sub(signs.silence).unwrap_or(now);
+            seen = status.leader.map(|id| Sighting { id, term: status.term, sign });
             let is_changed = *status != before;
             *status = status.clone().with_positions(&progress);
             is_changed
+        });
+        let has_leader = seen.is_some();
+        leaders.note(seen, |id| {
+            // A new cluster has its first leader before it has applied the names.
+            let founder = server_metrics.membership_config.membership().get_node(&id);
+            let founder =
+                founder.filter(|peer| reader.members().is_empty() && !peer.name.is_empty());
+            founder.map_or_else(|| member_name(&reader, id), |peer| peer.name.clone())
         });
         // openraft's server metrics do not report the first quorum acknowledgement of a new leader,
         // or an old leader that falls silent. So check at intervals, too.

@@ -125,7 +125,9 @@ fn log_disk_state(app: &App, is_short: bool) {
 
 /// Hands leadership to one of these voters. Returns whether another member leads now.
 async fn hand_over_leadership(app: &App, with_space: &[u64]) -> bool {
-    !with_space.is_empty() && leadership::hand_over(app, |id| with_space.contains(&id)).await
+    !with_space.is_empty()
+        && leadership::hand_over(app, "its disk is nearly full", |id| with_space.contains(&id))
+            .await
 }
 
 /// Clears the alarm that this member raised for its disk. Returns whether it is off.

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use kelson_raft::MemberId;
+use kelson_raft::{MemberId, member_name};
 use tokio::time::MissedTickBehavior;
 
 use crate::app::App;
@@ -48,7 +48,7 @@ pub(super) async fn run(app: App) {
                 "the other voters answer this member and cannot reach it: handing leadership on; \
                  look at what keeps them from its peer URLs (--initial-advertise-peer-urls)"
             );
-            hand_over(&app, |_| true).await;
+            hand_over(&app, "the others cannot reach it", |_| true).await;
             leads = None;
         }
     }
@@ -63,7 +63,7 @@ fn is_unreached(voters: &[u64], own: u64, only_answers: impl Fn(u64) -> bool) ->
 /// If this member leads, hands leadership to the connected voter that has most of the log, or to
 /// the next one if that fails. Only voters for which `is_candidate` returns true are asked. Returns
 /// false if this member remains the leader.
-pub(crate) async fn hand_over(app: &App, is_candidate: impl Fn(u64) -> bool) -> bool {
+pub(crate) async fn hand_over(app: &App, reason: &str, is_candidate: impl Fn(u64) -> bool) -> bool {
     let status = app.node.status();
     if !status.is_leader {
         return true;
@@ -80,7 +80,7 @@ pub(crate) async fn hand_over(app: &App, is_candidate: impl Fn(u64) -> bool) -> 
         let target_id = format!("{target:x}");
         match app.node.move_leader(target).await {
             Ok(()) => {
-                tracing::info!("transferee-member-id" = target_id, "leadership transfer finished");
+                tell_hand_over(app, target, reason);
                 return true;
             }
             // Another member already leads, which is just as good.
@@ -93,6 +93,17 @@ pub(crate) async fn hand_over(app: &App, is_candidate: impl Fn(u64) -> bool) -> 
         }
     }
     false
+}
+
+/// Tells that this member has made `target` the leader. The `reason` follows the word "because".
+pub(crate) fn tell_hand_over(app: &App, target: u64, reason: &str) {
+    let [own, next] = [app.node.status().member_id, target].map(|id| member_name(&app.reader, id));
+    tracing::info!(
+        "transferee-member-id" = format!("{target:x}"),
+        event = "hand-over",
+        detail = format!("{own} has handed over to {next}, because {reason}"),
+        "leadership transfer finished"
+    );
 }
 
 #[cfg(test)]

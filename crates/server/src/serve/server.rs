@@ -361,7 +361,7 @@ impl Server {
         // The next leader may be about to stop, too.
         OptionFuture::from(backups.map(Backups::save_changes)).await;
         if let Some(RunningMember { app, .. }) = &member {
-            leadership::hand_over(app, |_| true).await;
+            leadership::hand_over(app, "it stops", |_| true).await;
         }
         self.shutdown.begin();
         self.shutdown.drained(self.request_timeout).await;

@@ -1,0 +1,143 @@
+//! Tells each change of the leader and its cause, as an event for the record of the server. The messages
+//! are those of etcd's Raft library, because scripts wait for them.
+
+use std::time::{Duration, Instant};
+
+/// The leaders that this member has seen since its start.
+pub(super) struct Leaders {
+    own: u64,
+    /// Of the last leader, or at the start.
+    term: u64,
+    /// A longer time without a sign of the leader is a failure. A hand-over takes less.
+    patience: Duration,
+    last: Option<Last>,
+}
+
+struct Last {
+    id: u64,
+    name: String,
+    sign: Instant,
+    is_lost: bool,
+}
+
+/// The leader of this moment.
+pub(super) struct Sighting {
+    pub(super) id: u64,
+    pub(super) term: u64,
+    /// When this member has last heard from it or, if it leads itself, from a majority.
+    pub(super) sign: Instant,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Change {
+    /// The leader has been silent for too long.
+    Lost,
+    /// The leader of a term that this member knows.
+    Same,
+    First,
+    HandOver,
+    /// After a silence of this length.
+    Election(Duration),
+}
+
+impl Leaders {
+    pub(super) fn new(own: u64, term: u64, election_timeout: Duration) -> Self {
+        Self { own, term, patience: election_timeout * 4 / 5, last: None }
+    }
+
+    /// Call it several times per election timeout.
+    pub(super) fn note(&mut self, seen: Option<Sighting>, name_of: impl Fn(u64) -> String) {
+        let change = self.change(seen.as_ref(), Instant::now());
+        match (seen, change, &mut self.last) {
+            (Some(seen), Some(change), _) => {
+                let name = name_of(seen.id);
+                self.tell(&change, &seen, &name, &name_of(self.own));
+                self.term = seen.term;
+                self.last = Some(Last { id: seen.id, name, sign: seen.sign, is_lost: false });
+            }
+            (Some(seen), None, Some(last)) => last.sign = seen.sign,
+            (None, Some(_), Some(last)) => {
+                last.is_lost = true;
+                let (own, id, term) = (self.own, last.id, self.term);
+                let detail = match own == id {
+                    true => format!("{} leads no more: no majority answers it", last.name),
+                    false => format!("{}, the leader, has fallen silent", last.name),
+                };
+                tracing::warn!(
+                    event = "leader-lost",
+                    "member-id" = (own != id).then(|| format!("{id:x}")),
+                    detail,
+                    "raft.node: {own:x} lost leader {id:x} at term {term}"
+                );
+            }
+            _ => {}
+        }
+    }
+
+    fn change(&self, seen: Option<&Sighting>, now: Instant) -> Option<Change> {
+        let Some(last) = &self.last else {
+            return seen
+                .map(|seen| if seen.term > self.term { Change::First } else { Change::Same });
+        };
+        let silence = now.saturating_duration_since(last.sign);
+        let is_silent = silence >= self.patience;
+        match seen {
+            None => (is_silent && !last.is_lost).then_some(Change::Lost),
+            Some(seen) if seen.term == self.term => last.is_lost.then_some(Change::Same),
+            Some(_) if is_silent => Some(Change::Election(silence)),
+            Some(_) => Some(Change::HandOver),
+        }
+    }
+
+    fn tell(&self, change: &Change, seen: &Sighting, name: &str, own_name: &str) {
+        let (own, Sighting { id, term, .. }) = (self.own, seen);
+        let former = self.last.as_ref().map_or("", |last| &last.name);
+        let words = match own == *id {
+            true => format!("{own:x} became leader at term {term}"),
+            false => format!("raft.node: {own:x} elected leader {id:x} at term {term}"),
+        };
+        let (event, detail) = match change {
+            Change::Election(silence) => {
+                let seconds = silence.as_secs_f64();
+                let cause = format!("after {seconds:.1} s without a sign of {former} as leader");
+                ("election", format!("{name} is elected for term {term}, {cause}"))
+            }
+            Change::HandOver => {
+                ("leader", format!("{name} leads in term {term}, as {former} has handed over"))
+            }
+            Change::First => ("leader", format!("{name} leads in term {term}")),
+            Change::Same | Change::Lost => {
+                let detail = match own == *id {
+                    true => format!("{name} leads again: a majority answers it"),
+                    false => format!("{own_name} follows {name}, which still leads in term {term}"),
+                };
+                return tracing::info!(event = "leader-found", detail, "{words}");
+            }
+        };
+        tracing::info!(event, "member-id" = format!("{id:x}"), term, detail, "{words}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_silence_of_the_last_leader_is_the_cause() {
+        let (sign, second) = (Instant::now(), Duration::from_secs(1));
+        let seen = |id, term| Some(Sighting { id, term, sign });
+        let mut leaders = Leaders::new(1, 4, second);
+        assert_eq!(leaders.change(None, sign + second), None);
+        assert_eq!(leaders.change(seen(2, 4).as_ref(), sign), Some(Change::Same));
+        assert_eq!(leaders.change(seen(2, 5).as_ref(), sign), Some(Change::First));
+        leaders.note(seen(2, 5), |id| id.to_string());
+        let after = |tenths, seen: Option<Sighting>| {
+            leaders.change(seen.as_ref(), sign + second * tenths / 10)
+        };
+        assert_eq!(after(1, seen(2, 5)), None);
+        assert_eq!(after(1, None), None, "in the middle of a hand-over");
+        assert_eq!(after(1, seen(3, 6)), Some(Change::HandOver));
+        assert_eq!(after(10, None), Some(Change::Lost));
+        assert_eq!(after(10, seen(3, 6)), Some(Change::Election(second)));
+    }
+}
