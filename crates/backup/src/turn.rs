@@ -82,6 +82,8 @@ impl Turn<'_> {
                         revision,
                         size,
                         history = history.id,
+                        event = "backup",
+                        detail = format!("A backup of revision {revision} is made and verified"),
                         "made and verified a backup"
                     );
                     catalog = Catalog::read(self.folder)?;

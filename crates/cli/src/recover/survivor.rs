@@ -16,7 +16,10 @@ pub(super) fn survivor(flags: Flags<'_>, look: &Look) -> Result<(), Failure> {
     let go_on_alone = || {
         let own = found.survey.own().cloned().unwrap_or_default();
         let made = report_io(|| make_survivor(Path::new(dir), &own.name, &own.peer_ur_ls));
-        made.map(drop).map_err(Failure::error)
+        made.map_err(Failure::error)?;
+        let event = format!("{} is recovered as the only member of its cluster", own.name);
+        kelson_server::events::leave(Path::new(dir), &event);
+        Ok::<_, Failure>(())
     };
     if found.survey.is_alone() {
         // These files may be a copy from before others joined, which must stay out.

@@ -83,6 +83,8 @@ pub(crate) fn carry_out(
     drop(progress);
     let (identity, imported) = done.map_err(ToolError::new)?;
     let Imported { rows, revision, compacted, leases, users, .. } = imported;
+    let event = format!("{} is restored, and begins at revision {revision}", request.name);
+    kelson_server::events::leave(&request.data_dir, &event);
     for (name, urls) in &request.initial_cluster {
         say(&format!("added member {name} at {}", urls.join(",")));
     }

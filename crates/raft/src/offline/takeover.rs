@@ -136,7 +136,12 @@ pub(crate) fn take_over(
     }
     drop(database);
     let kept = takeover.put_in_place()?;
-    tracing::info!(kept = %kept.display(), "moved etcd's files aside, unchanged");
+    tracing::info!(
+        kept = %kept.display(),
+        event = "swap",
+        detail = format!("{} has taken over the data of etcd", config.name),
+        "moved etcd's files aside, unchanged"
+    );
     Ok(None)
 }
 

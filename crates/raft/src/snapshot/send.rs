@@ -6,6 +6,7 @@ use tonic::Status;
 
 use super::outgoing::{Outgoing, version_of};
 use super::{CountedTransfer, Transfers, donor};
+use crate::core::names::member_name;
 use crate::core::types::Vote;
 use crate::core::wire;
 use crate::peers::Peers;
@@ -44,5 +45,14 @@ pub(crate) async fn send(
         theirs
     };
     counted.is_done = true;
+    tracing::info!(
+        event = "snapshot",
+        "member-id" = format!("{:x}", link.id),
+        detail = format!(
+            "{} has got a snapshot, because the log no longer has what it lacked",
+            member_name(&transfers.reader, link.id)
+        ),
+        "sent merged snapshot"
+    );
     Ok(theirs)
 }

@@ -13,6 +13,7 @@ use kelson_backup::{Cluster, UtcTime};
 use tokio::runtime::Handle;
 
 use crate::app::App;
+use crate::events::tell;
 
 /// Pause after the first failure. It doubles with each further one.
 const RETRY_MIN: Duration = Duration::from_secs(5);
@@ -133,7 +134,8 @@ impl Failures {
     /// Returns the pause until the next attempt.
     pub(super) fn add(&mut self, error: String) -> Duration {
         if self.last != error {
-            tracing::error!(error, "{}; trying again until it works", self.texts.0);
+            let (event, detail) = ("backup-trouble", self.texts.0);
+            tracing::error!(error, event, detail, "{}; trying again until it works", self.texts.0);
             self.last = error;
         }
         self.pause = (self.pause * 2).max(RETRY_MIN).min(self.longest);
@@ -142,7 +144,7 @@ impl Failures {
 
     pub(super) fn end(&mut self) {
         if !self.last.is_empty() {
-            tracing::info!("{}", self.texts.1);
+            tell("backup-trouble", None, self.texts.1, self.texts.1);
         }
         *self = Self::new(self.texts, self.longest);
     }

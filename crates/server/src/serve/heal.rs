@@ -72,6 +72,8 @@ async fn heal(config: &NodeConfig, old_id: Option<u64>) -> Result<(), Failure> {
                 tracing::warn!(
                     "local-member-id" = format!("{:x}", identity.member_id),
                     "old-files" = %aside.display(),
+                    event = "healed",
+                    detail = format!("{} has set its damaged files aside, and joins anew", config.name),
                     "this member was replaced, and gets its data from the others"
                 );
                 return Ok(());
