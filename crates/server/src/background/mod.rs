@@ -3,6 +3,7 @@
 //! they answer, whether they reach this one, and whether their data is the same. The tasks change the
 //! store only by proposing commands.
 
+pub(crate) mod changes;
 pub mod compact;
 pub mod corruption;
 mod disk;

@@ -11,10 +11,11 @@ use kelson_api::command::MemberPublish;
 use kelson_api::command::command::Op;
 use kelson_api::peer::VersionRequest;
 use kelson_api::peer::side_client::SideClient;
-use kelson_raft::Node;
+use kelson_raft::{Node, member_name};
 use tokio::task::{Id, JoinSet};
 
 use crate::app::App;
+use crate::events::{tell, tell_trouble};
 
 /// Time between two requests to a member that does not answer. Member changes require a member to
 /// have answered for some time, so the first answer must not come late. Source: how often etcd
@@ -93,6 +94,10 @@ async fn ask(app: App, member: u64) -> u64 {
             peers.round_trip.with_label_values(&[&to]).observe(started.elapsed().as_secs_f64());
             app.probes.record_round_trip(member, started.elapsed());
             let answer = answer.into_inner();
+            if app.probes.version(member).is_some() && app.probes.active_since(member).is_none() {
+                let detail = format!("{} answers again", member_name(&app.reader, member));
+                tell("answer", Some(member), "remote peer answers again", &detail);
+            }
             app.probes.record_answer(member, answer.etcd_version, Instant::now());
             // etcd makes no such calls. Its messages come over the connections of this member.
             if answer.kelson_version.is_empty() {
@@ -109,6 +114,9 @@ async fn ask(app: App, member: u64) -> u64 {
             if app.probes.record_failure(member) {
                 let own = format!("{:x}", app.node.status().member_id);
                 peers.disconnected.with_label_values(&[&own, &to]).inc();
+                let words = "lost TCP streaming connection with remote peer";
+                let detail = format!("{} does not answer", member_name(&app.reader, member));
+                tell_trouble("no-answer", Some(member), words, &detail);
             }
         }
     }

@@ -23,7 +23,7 @@ use crate::activity::Activity;
 use crate::activity::audit::Audit;
 use crate::app::App;
 use crate::auth::authenticator::{Authenticator, TokenProvider};
-use crate::background::{self, corruption, etcd_hashes, leadership, peer_reads};
+use crate::background::{self, changes, corruption, etcd_hashes, leadership, peer_reads};
 use crate::backups::{Backups, Schedule};
 use crate::events::{self, EventFile};
 use crate::gateway::Gateway;
@@ -329,6 +329,7 @@ impl Server {
         Upkeep::of(&app.reader).forget_tokens();
         // As in etcd, publish first: the first response to a client can then name this member.
         publish(app, config).await;
+        let changes = changes::run(app.reader.clone());
         let (routes, direct) = services::for_clients(app, member.background.lessor());
         let routes = routes.add_service(services::migration::server(app));
         let routes = routes.add_service(services::backup::server(app, member.backups.clone()));
@@ -349,7 +350,10 @@ impl Server {
             }
         }
         notify::log_failure(notify::notify("READY=1"));
-        etcd_hashes::until_different(app, results).await.into()
+        tokio::select! {
+            difference = etcd_hashes::until_different(app, results) => difference.into(),
+            never = changes => match never {},
+        }
     }
 
     /// Shuts everything down in order. The leader hands over its role first, so that the cluster

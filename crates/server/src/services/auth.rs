@@ -13,6 +13,7 @@ use super::caller::Caller;
 use super::hashing::{PasswordHasher, significant};
 use crate::app::App;
 use crate::auth::authenticator::NewToken;
+use crate::events::{USERS, tell};
 
 /// Serves users, roles and tokens.
 pub(super) struct AuthService {
@@ -32,7 +33,12 @@ impl AuthService {
 
     /// Proposes a change. Returns the response header.
     async fn change(&self, caller: Caller, op: Op) -> Result<Option<ResponseHeader>, Status> {
-        Ok(self.app.header(caller.change_auth(op).await?))
+        let event = event_of(&op);
+        let revision = caller.change_auth(op).await?;
+        if let Some((words, detail)) = event {
+            tell(USERS, None, words, &detail);
+        }
+        Ok(self.app.header(revision))
     }
 
     /// A valid token for a user whose password was correct at auth revision `revision`.
@@ -69,6 +75,43 @@ impl AuthService {
         }
         Ok(revision)
     }
+}
+
+/// What etcd logs for a change, and the sentence of its event.
+fn event_of(op: &Op) -> Option<(&'static str, String)> {
+    let user = |name: &str, what: &str| format!("The user {} {what}", cut(name));
+    let role = |name: &str, what: &str| format!("The role {} {what}", cut(name));
+    Some(match op {
+        Op::AuthEnable(_) => ("enabled authentication", "Authentication is enabled".to_owned()),
+        Op::AuthDisable(_) => ("disabled authentication", "Authentication is disabled".to_owned()),
+        Op::UserAdd(it) => ("added a user", user(&it.name, "is added")),
+        Op::UserDelete(it) => ("deleted a user", user(&it.name, "is deleted")),
+        Op::UserChangePassword(it) => {
+            ("changed a password of a user", user(&it.name, "has a new password"))
+        }
+        Op::UserGrantRole(it) => (
+            "granted a role to a user",
+            user(&it.user, &format!("gets the role {}", cut(&it.role))),
+        ),
+        Op::UserRevokeRole(it) => (
+            "revoked a role from a user",
+            user(&it.name, &format!("loses the role {}", cut(&it.role))),
+        ),
+        Op::RoleAdd(it) => ("created a role", role(&it.name, "is added")),
+        Op::RoleDelete(it) => ("deleted a role", role(&it.role, "is deleted")),
+        Op::RoleGrantPermission(it) => {
+            ("granted/updated a permission to a user", role(&it.name, "gets a permission"))
+        }
+        Op::RoleRevokePermission(it) => {
+            ("revoked a permission on range", role(&it.role, "loses a permission"))
+        }
+        _ => return None,
+    })
+}
+
+/// A name may be as long as a request.
+fn cut(name: &str) -> String {
+    name.chars().take(128).collect()
 }
 
 #[tonic::async_trait]

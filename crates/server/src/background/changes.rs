@@ -1,0 +1,95 @@
+//! Tells the changes of members and alarms as events. It compares the store with what it held a moment ago,
+//! so a change is told alike whether it came by the log, in a snapshot or from an etcd.
+
+use std::time::Duration;
+
+use kelson_api::etcdserverpb::{AlarmMember, Member};
+use kelson_raft::member_name;
+use kelson_storage::Reader;
+
+use crate::events::{tell, tell_trouble};
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+struct View {
+    members: Vec<Member>,
+    removed: Vec<u64>,
+    etcds: Vec<u64>,
+    alarms: Vec<AlarmMember>,
+}
+
+impl View {
+    fn of(reader: &Reader) -> Self {
+        // In this order, a member that is removed meanwhile still has its name.
+        let (members, etcds) = (reader.members(), reader.etcd_members());
+        Self { members, etcds, removed: reader.removed_members(), alarms: reader.alarms() }
+    }
+}
+
+/// Tells what changes from this call on, until the future is dropped. Call it once the member has caught
+/// up, or a new one would tell the whole past of its cluster.
+pub(crate) fn run(reader: Reader) -> impl Future<Output = std::convert::Infallible> {
+    let mut old = View::of(&reader);
+    async move {
+        let mut applied = None;
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let now = reader.applied();
+            if applied.replace(now) != Some(now) {
+                let new = View::of(&reader);
+                tell_removals(&old, &new);
+                new.members.iter().for_each(|row| tell_member(&reader, &old, &new, row));
+                tell_alarms(&reader, &old, &new);
+                old = new;
+            }
+        }
+    }
+}
+
+fn tell_removals(old: &View, new: &View) {
+    for id in new.removed.iter().filter(|id| !old.removed.contains(id)) {
+        let row = old.members.iter().find(|row| row.id == *id && !row.name.is_empty());
+        let name = row.map_or_else(String::new, |row| format!(", {},", row.name));
+        let detail = format!("Member {id:x}{name} is removed");
+        tell("member-removed", Some(*id), "removed member", &detail);
+    }
+}
+
+fn tell_member(reader: &Reader, old: &View, new: &View, row: &Member) {
+    let (id, urls) = (row.id, || row.peer_ur_ls.join(","));
+    let name = || member_name(reader, id);
+    let Some(before) = old.members.iter().find(|before| before.id == id) else {
+        let kind = if row.is_learner { "a learner" } else { "a voter" };
+        let detail = format!("Member {id:x} is added as {kind}, at {}", urls());
+        return tell("member-added", Some(id), "added member", &detail);
+    };
+    if before.is_learner && !row.is_learner {
+        tell("member-promoted", Some(id), "promote member", &format!("{} is promoted", name()));
+    }
+    if before.peer_ur_ls != row.peer_ur_ls {
+        let detail = format!("{} has moved to {}", name(), urls());
+        tell("member-moved", Some(id), "updated member", &detail);
+    }
+    // A member that has never started counts as an etcd that may come.
+    let runs_etcd = new.etcds.contains(&id);
+    if !before.client_ur_ls.is_empty() && old.etcds.contains(&id) != runs_etcd {
+        let change =
+            if runs_etcd { "is handed back to etcd" } else { "runs Kelson in place of etcd" };
+        tell("swap", Some(id), "a member changes its program", &format!("{} {change}", name()));
+    }
+}
+
+fn tell_alarms(reader: &Reader, old: &View, new: &View) {
+    let named = |alarm: &AlarmMember| {
+        let (kind, member) = (alarm.alarm().as_str_name(), member_name(reader, alarm.member_id));
+        format!("The alarm {kind} of {member}")
+    };
+    for alarm in new.alarms.iter().filter(|alarm| !old.alarms.contains(alarm)) {
+        let detail = format!("{} is raised", named(alarm));
+        tell_trouble("alarm", Some(alarm.member_id), "alarm raised", &detail);
+    }
+    for alarm in old.alarms.iter().filter(|alarm| !new.alarms.contains(alarm)) {
+        let detail = format!("{} has ended", named(alarm));
+        tell("alarm-ended", Some(alarm.member_id), "alarm disarmed", &detail);
+    }
+}
