@@ -24,9 +24,9 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use rotation::{RotatingFile, Rules, append_to};
 
-/// Libraries that log too much at `info`. Only warnings and errors are kept, unless the level is
-/// `debug`.
-const QUIET_TARGETS: [&str; 6] = ["openraft", "h2", "hyper", "hyper_util", "rustls", "tonic"];
+/// Libraries that log too much. Only warnings and errors are kept, also at the level `debug`.
+const QUIET_TARGETS: [&str; 9] =
+    ["openraft", "h2", "hyper", "hyper_util", "rustls", "tonic", "tower", "reqwest", "tungstenite"];
 
 /// Targets of which only errors are kept. These parts of openraft warn at every heartbeat and vote
 /// that a member does not answer, while the connection to that member logs the failure once. The
@@ -113,10 +113,9 @@ fn install(layer: ZapLayer, level: &str) {
         "warn" => LevelFilter::WARN,
         _ => LevelFilter::ERROR,
     };
-    let at_most = |most| if level == LevelFilter::DEBUG { level } else { level.min(most) };
-    let quiet = QUIET_TARGETS.map(|target| (target, at_most(LevelFilter::WARN)));
-    let silent = SILENT_TARGETS.map(|target| (target, at_most(LevelFilter::ERROR)));
-    let mute = MUTE_TARGETS.map(|target| (target, at_most(LevelFilter::OFF)));
+    let quiet = QUIET_TARGETS.map(|target| (target, level.min(LevelFilter::WARN)));
+    let silent = SILENT_TARGETS.map(|target| (target, level.min(LevelFilter::ERROR)));
+    let mute = MUTE_TARGETS.map(|target| (target, LevelFilter::OFF));
     let filter = Targets::new()
         .with_default(level)
         .with_targets(quiet)

@@ -105,14 +105,21 @@ impl CountedCall {
         if let Some(tracer) = &self.counters.activity.tracer {
             tracer.finish(&self.call, &method.path, code, took);
         }
+        macro_rules! log {
+            ($level:ident) => {
+                tracing::$level!(
+                    method = method.path,
+                    code = CODES[code],
+                    client = %self.call.client.name,
+                    "time spent" = show_duration(took),
+                    "request stats"
+                )
+            };
+        }
         if method.kind == "unary" && took > self.counters.slow && !self.counters.slow.is_zero() {
-            tracing::warn!(
-                method = method.path,
-                code = CODES[code],
-                client = %self.call.client.name,
-                "time spent" = show_duration(took),
-                "request stats"
-            );
+            log!(warn);
+        } else {
+            log!(debug);
         }
     }
 }
