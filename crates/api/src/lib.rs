@@ -7,11 +7,14 @@
 //! - `generated`: the messages and stubs that `cargo xtask codegen` makes of proto/.
 //! - `error`: etcd's errors, with their codes and texts.
 //! - `nested`: decodes transactions with a limit on their depth.
+//! - `range`: the end of the range that a prefix stands for.
 
 mod error;
 pub mod nested;
+mod range;
 
 pub use error::{Code, Error};
+pub use range::prefix_end;
 
 #[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all, reason = "generated code")]
 #[rustfmt::skip]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kelson_api::prefix_end;
 use kelson_storage::{Figures, Usage, kind_and_group};
 
 use super::model::{Fill, Prefix};
@@ -27,11 +28,7 @@ pub fn fill(
     let (mut kinds, mut groups) = (Pairs::new(), Pairs::new());
     for (moment, usage) in [before, usage].into_iter().enumerate() {
         for (prefix, figures) in usage.groups() {
-            let is_allowed = match prefix.split_last() {
-                Some((slash, folder)) => may_read(prefix, &[folder, &[slash + 1]].concat()),
-                None => may_read(b"\0", b"\0"),
-            };
-            if is_allowed {
+            if may_read(if prefix.is_empty() { b"\0" } else { prefix }, &prefix_end(prefix)) {
                 groups.entry(prefix).or_default()[moment] += figures;
                 kinds.entry(kind_and_group(prefix).0).or_default()[moment] += figures;
             }

@@ -20,6 +20,7 @@ use kelson_api::etcdserverpb::{
     WatchRequest, WatchResponse,
 };
 use kelson_api::mvccpb::{KeyValue, event::EventType};
+use kelson_api::prefix_end;
 use tonic::metadata::{KeyRef, MetadataMap};
 use tonic::service::Routes;
 use tonic::{Extensions, Request, Status, Streaming};
@@ -191,16 +192,6 @@ pub(super) struct ContenderLease {
 /// The prefix of all contenders for this name.
 pub(super) fn prefix(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
-}
-
-/// End of the range of all keys under a prefix that ends with a slash.
-pub(super) fn prefix_end(prefix: &Bytes) -> Bytes {
-    let mut end = prefix.to_vec();
-    if let Some(last) = end.last_mut() {
-        // The last byte is a slash, so this cannot overflow.
-        *last += 1;
-    }
-    end.into()
 }
 
 /// The key of a contender: the prefix, then the lease id in hexadecimal as Go prints it.

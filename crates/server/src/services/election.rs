@@ -232,7 +232,7 @@ async fn first_put(
 ) -> Result<Option<(Option<ResponseHeader>, KeyValue)>, Status> {
     let create = WatchCreateRequest {
         key: prefix.clone(),
-        range_end: contest::prefix_end(prefix),
+        range_end: kelson_api::prefix_end(prefix),
         start_revision: from,
         ..Default::default()
     };

@@ -13,6 +13,7 @@ use kelson_api::etcdserverpb::watch_client::WatchClient;
 use kelson_api::etcdserverpb::watch_request::RequestUnion;
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
 use kelson_api::mvccpb::KeyValue;
+use kelson_api::prefix_end;
 use kelson_config::{Config, TlsSettings};
 use kelson_raft::bootstrap_member_id;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -203,7 +204,7 @@ impl<'a> DiscoverySession<'a> {
     async fn registered_at(&self) -> Result<(Vec<Registration>, i64), StepError> {
         let prefix = self.key("members/");
         let range = RangeRequest {
-            range_end: end_of_prefix(&prefix).into(),
+            range_end: prefix_end(prefix.as_bytes()),
             key: prefix.clone().into(),
             limit: REGISTERED_MAX,
             ..Default::default()
@@ -250,7 +251,7 @@ impl<'a> DiscoverySession<'a> {
     async fn change_after(&self, revision: i64) -> Result<(), StepError> {
         let prefix = self.key("members/");
         let create = WatchCreateRequest {
-            range_end: end_of_prefix(&prefix).into(),
+            range_end: prefix_end(prefix.as_bytes()),
             key: prefix.into(),
             start_revision: revision + 1,
             ..Default::default()
@@ -318,16 +319,6 @@ fn registration(prefix: &str, kv: &KeyValue) -> Result<Registration, DiscoveryEr
     Ok(Registration { id: id.to_owned(), text: text.to_owned(), at: kv.create_revision })
 }
 
-/// Returns the first key after all keys with this prefix.
-fn end_of_prefix(prefix: &str) -> Vec<u8> {
-    let mut end = prefix.as_bytes().to_vec();
-    // All prefixes here end in a slash, which can be incremented.
-    if let Some(last) = end.last_mut() {
-        *last += 1;
-    }
-    end
-}
-
 fn parse(text: &str) -> Result<InitialMembers, DiscoveryError> {
     kelson_config::parse_members(text).map_err(|error| {
         DiscoveryError(format!("discovery: the registrations make no cluster: {error}"))
@@ -359,10 +350,5 @@ mod tests {
         assert_eq!((found.id.as_str(), found.text.as_str(), found.at), ("8e", "a=http://h:1", 9));
         assert!(registration("/r/t/members/", &kv("/r/t/members/8e", b"\xff")).is_err());
         assert!(registration("/r/t/members/", &kv("/r/x", b"a=http://h:1")).is_err());
-    }
-
-    #[test]
-    fn a_prefix_ends_before_its_neighbor() {
-        assert_eq!(end_of_prefix("/a/"), b"/a0");
     }
 }
