@@ -18,22 +18,33 @@ pub(crate) fn tree() -> Command {
         "Shows the members, what fills the cluster and what slows it.",
         "fill --rows 50 --once",
     )
-    .arg(Arg::new("view").value_parser(["overview", "fill", "load"]).help("only this part"))
+    .arg(
+        Arg::new("view")
+            .value_parser(["overview", "fill", "load", "events"])
+            .help("only this part"),
+    )
     .arg(switch("once", "print once, also on a terminal"))
     .arg(&rows);
     let doctor = command(
         "doctor",
-        "Names each problem with its evidence and its fix. Exits with 1 if there is one.",
+        "Names each problem with its evidence and its fix. Exits with 1 if one harms the cluster.",
         "--endpoints 10.0.0.1:2379",
     )
     .arg(&data_dir);
     let diagnose = command(
         "diagnose",
-        "Packs the report, and the flags, metrics and last log lines of all members.",
+        "Packs the report, the events, and the flags, metrics and last log lines of all members.",
         "support.tar.gz",
     )
     .arg(Arg::new("file").value_name("FILE").default_value("kelson-diagnosis.tar.gz"))
     .arg(data_dir);
+    let events = command(
+        "events",
+        "Tells what has happened: elections, starts, changes of members, alarms, backups.",
+        "--rows 20",
+    )
+    .arg(text("rows", "NUMBER", "only the newest events").value_parser(value_parser!(usize)))
+    .arg(text("data-dir", "DIR", "read the files of this member, and ask no cluster"));
     let inspect = command(
         "inspect",
         "Shows what fills a snapshot or a data directory, of etcd or Kelson.",
@@ -47,7 +58,7 @@ pub(crate) fn tree() -> Command {
         "/registry/configmaps/shop/web",
     )
     .arg(Arg::new("name").value_name("KEY").required(true));
-    let clients = [top, doctor, diagnose, history].map(|command| {
+    let clients = [top, doctor, events, diagnose, history].map(|command| {
         command.args(connection_flags()).mut_arg("write-out", |flag| format(flag).hide(false))
     });
     let inspect =

@@ -8,6 +8,7 @@ use std::time::UNIX_EPOCH;
 use clap::ArgMatches;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use kelson_server::report::{tables, timeline};
 
 use super::doctor::{NO_REPORT, examine};
 use super::{print, text, wants_json};
@@ -24,6 +25,8 @@ pub(super) async fn diagnose(matches: &ArgMatches) -> Result<(), Failure> {
     let findings = print::findings(&report.findings);
     files.push(("doctor.txt".to_owned(), findings.clone()));
     files.push(("top.txt".to_owned(), print::report(&report, "", usize::MAX)));
+    let events = tables::of_events(&timeline(&report.members));
+    files.push(("events.txt".to_owned(), print::events(&events)));
     files.push(("report.json".to_owned(), print::json(&report)));
     let path = text(matches, "file");
     pack(path, &files).map_err(|error| Failure::error(format!("cannot write {path}: {error}")))?;

@@ -1,23 +1,19 @@
 //! `kelson doctor`: the findings of a running cluster, of the files of a stopped member, or of both.
 
-use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use kelson_server::report::combine;
-use kelson_server::report::model::{Finding, Member, Report};
+use kelson_server::report::model::{Finding, Report};
 
-use super::{fetch, print, text, wants_json};
+use super::opinions::{self, Opinions, is_same};
+use super::{print, text, wants_json};
 use crate::ctl::Failure;
 use crate::ctl::settings::Settings;
 use crate::tools::{out, refuse_root_for_others, report_io};
 
 pub(super) const NO_REPORT: &str = "no-report";
-
-/// Longest wait for a member that another one has not reached. It takes 2 s if it reaches nobody itself.
-const SECOND_OPINION_TIME: Duration = Duration::from_secs(4);
 
 pub(super) async fn doctor(matches: &ArgMatches) -> Result<(), Failure> {
     let Report { findings, is_restricted, .. } = examine(matches, false).await?;
@@ -65,36 +61,25 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
     Ok(report)
 }
 
-/// One member asks the others. If some do not answer it, they are asked directly, because it may be the one
-/// that is cut off.
+/// The best view of the cluster, with what only this program can know: which addresses do not answer it.
 async fn ask_members(settings: &Settings, for_support: bool) -> Result<Report, Failure> {
-    let first = fetch(settings, &settings.client(None).await?, for_support).await?;
-    let endpoints =
-        second_opinions(&first, &settings.options.endpoints, settings.options.login.is_some());
-    let ask = |endpoint: &String| {
-        let opened = settings.client_of(vec![endpoint.clone()], None);
-        tokio::time::timeout(SECOND_OPINION_TIME, async move {
-            fetch(settings, &opened.await?, for_support).await
-        })
-    };
-    let others = futures::future::join_all(endpoints.into_iter().map(ask)).await;
-    Ok(combine(first, others.into_iter().flatten().flatten().collect()))
-}
-
-/// Where to ask again; nowhere if all members have answered. Anybody may listen at the address of a silent
-/// member, so a login goes only to an address that the user has named, or that shows a certificate.
-fn second_opinions<'a>(
-    first: &'a Report,
-    named: &'a [String],
-    has_login: bool,
-) -> BTreeSet<&'a String> {
-    let is_silent = |member: &&Member| member.state.is_none() && member.etcd_version.is_empty();
-    let silent: Vec<_> = first.members.iter().filter(is_silent).collect();
-    if silent.is_empty() {
-        return BTreeSet::new();
+    let Opinions { mut views, silent } = opinions::ask(settings, for_support).await?;
+    for member in views.iter_mut().flat_map(|view| &mut view.members) {
+        let has_failed = |url: &String| silent.iter().any(|(address, _)| is_same(url, address));
+        member.is_unreachable = member.state.is_none()
+            && !member.client_urls.is_empty()
+            && member.client_urls.iter().all(has_failed);
     }
-    let advertised = silent.into_iter().flat_map(|member| &member.client_urls);
-    advertised.filter(|url| !has_login || url.starts_with("https://")).chain(named).collect()
+    let mut report = combine(views.remove(0), views);
+    // Otherwise a finding about a member explains them.
+    if report.members.iter().all(|member| member.state.is_some()) {
+        let fix = "Check the address, the firewall, and --listen-client-urls of that member.";
+        report.findings.extend(silent.into_iter().map(|(address, error)| Finding {
+            is_urgent: false,
+            ..urgent("endpoint", &format!("{address} gives no report"), error, fix)
+        }));
+    }
+    Ok(report)
 }
 
 fn urgent(code: &str, title: &str, evidence: String, fix: &str) -> Finding {
@@ -104,27 +89,5 @@ fn urgent(code: &str, title: &str, evidence: String, fix: &str) -> Finding {
         title: title.to_owned(),
         evidence,
         fix: fix.to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_login_is_not_sent_to_a_plain_address_that_nobody_has_named() {
-        let client_urls = vec!["http://silent:1".to_owned(), "https://silent:2".to_owned()];
-        let mut first = Report {
-            members: vec![Member { client_urls, ..Member::default() }],
-            ..Report::default()
-        };
-        let named = ["named:3".to_owned()];
-        let asked = |first: &Report, has_login| {
-            second_opinions(first, &named, has_login).into_iter().cloned().collect::<Vec<_>>()
-        };
-        assert_eq!(asked(&first, false), ["http://silent:1", "https://silent:2", "named:3"]);
-        assert_eq!(asked(&first, true), ["https://silent:2", "named:3"]);
-        first.members[0].state = Some(Default::default());
-        assert!(asked(&first, false).is_empty());
     }
 }

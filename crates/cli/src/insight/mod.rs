@@ -1,11 +1,13 @@
 //! The commands that answer questions: `top` and `inspect` say what fills and slows a store, `doctor`
-//! and `diagnose` what is wrong with it, and `history` what has happened to a key.
+//! and `diagnose` what is wrong with it, and `events` and `history` what has happened to it and to a key.
 
 mod args;
 mod diagnose;
 mod doctor;
+mod events;
 mod history;
 mod inspect;
+mod opinions;
 mod print;
 mod top;
 
@@ -33,6 +35,7 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
         Some(("top", matches)) => runtime.block_on(top::top(matches)),
         Some(("doctor", matches)) => runtime.block_on(doctor::doctor(matches)),
         Some(("diagnose", matches)) => runtime.block_on(diagnose::diagnose(matches)),
+        Some(("events", matches)) => runtime.block_on(events::events(matches)),
         Some(("history", matches)) => runtime.block_on(history::history(matches)),
         Some((_, matches)) => inspect::inspect(matches),
         None => Err(Failure::error("a command is missing")),
@@ -48,14 +51,21 @@ fn wants_json(matches: &ArgMatches) -> bool {
     text(matches, "write-out") == "json"
 }
 
-async fn fetch(settings: &Settings, client: &Client, for_support: bool) -> Result<Report, Failure> {
-    let endpoints = settings.options.endpoints.join(",");
+/// The end of the error for a member that makes no reports.
+const NOT_KELSON: &str =
+    "is an etcd or an older Kelson: save a snapshot, and run `kelson inspect` on it";
+
+/// `endpoints` are those of the client.
+async fn fetch(
+    settings: &Settings,
+    client: &Client,
+    endpoints: &str,
+    for_support: bool,
+) -> Result<Report, Failure> {
     match client.until(settings.deadline()).call(ReportRequest { for_support }).await {
         Ok(reply) => serde_json::from_slice(&reply.json).map_err(Failure::error),
         Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
-            Err(Failure::error(format!(
-                "{endpoints} is an etcd or an older Kelson: save a snapshot, and run `kelson inspect` on it"
-            )))
+            Err(Failure::error(format!("{endpoints} {NOT_KELSON}")))
         }
         Err(error) => Err(Failure::error(format!("{endpoints}: {error}"))),
     }

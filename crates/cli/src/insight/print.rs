@@ -1,7 +1,7 @@
 //! Tables and findings for a terminal. Their texts are escaped already.
 
 use kelson_server::report::model::{Finding, Report};
-use kelson_server::report::tables::{self, Table};
+use kelson_server::report::tables::{self, Cell, Table};
 use ratatui::text::Span;
 
 pub(super) const RESTRICTED: &str =
@@ -39,6 +39,16 @@ pub(super) fn findings(findings: &[Finding]) -> String {
         format!("{}\n  {}\n  Fix: {}\n", heading(finding), finding.evidence, finding.fix)
     });
     each.collect::<Vec<_>>().join("\n")
+}
+
+/// A line for each event. A long sentence must not push the names of all others out of sight.
+pub(super) fn events(table: &Table) -> String {
+    let line = |row: &Vec<Cell>| {
+        let [time, kind, text, seen_by] = [0, 1, 2, 3].map(|at| &row[at].0);
+        let seen_by = if seen_by.is_empty() { String::new() } else { format!(" [{seen_by}]") };
+        format!("{time}Z  {kind:<15} {text}{seen_by}\n")
+    };
+    table.rows.iter().map(line).collect()
 }
 
 /// The first rows of a table; nothing if it has none.

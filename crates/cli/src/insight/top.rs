@@ -19,12 +19,12 @@ use crate::ctl::settings::Settings;
 use crate::tools::out;
 
 const REFRESH: Duration = Duration::from_secs(2);
-const KEYS: &str = "0 all  1 overview  2 fill  3 load  arrows scroll  q quit";
+const KEYS: &str = "0 all  1 overview  2 fill  3 load  4 events  arrows scroll  q quit";
 
 pub(super) async fn top(matches: &ArgMatches) -> Result<(), Failure> {
     let settings = Settings::read(matches).await?;
     let client = settings.client(None).await?;
-    let report = fetch(&settings, &client, false).await?;
+    let report = fetch(&settings, &client, &settings.options.endpoints.join(","), false).await?;
     let (view, rows) = (text(matches, "view"), matches.get_one("rows").copied().unwrap_or(0));
     if wants_json(matches) {
         out(&print::json(&report));
@@ -48,7 +48,7 @@ async fn live(
     let (mut terminal, mut events) = (ratatui::try_init()?, EventStream::new());
     let mut reports = pin!(stream::repeat(()).then(async |()| {
         tokio::time::sleep(REFRESH).await;
-        fetch(settings, client, false).await
+        fetch(settings, client, &settings.options.endpoints.join(","), false).await
     }));
     let (mut trouble, mut down, mut right) = (String::new(), 0_u16, 0_u16);
     loop {
@@ -82,6 +82,7 @@ async fn live(
             KeyCode::Char('1') => (view, down) = ("overview", 0),
             KeyCode::Char('2') => (view, down) = ("fill", 0),
             KeyCode::Char('3') => (view, down) = ("load", 0),
+            KeyCode::Char('4') => (view, down) = ("events", 0),
             KeyCode::Down => down = down.saturating_add(5),
             KeyCode::Up => down = down.saturating_sub(5),
             KeyCode::Right => right = right.saturating_add(20),

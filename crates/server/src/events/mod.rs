@@ -28,6 +28,8 @@ pub(crate) const ELECTION: &str = "election";
 pub(crate) const CRASH: &str = "crash";
 /// The code of a change of users or roles. Only root sees these.
 pub(crate) const USERS: &str = "users";
+/// The code of any other start.
+const START: &str = "start";
 /// The code of an orderly end.
 pub(crate) const STOP: &str = "stop";
 /// The code of an event that a command has left in the files of a stopped member.
@@ -59,6 +61,10 @@ impl Event {
     fn now(code: &str, text: &str) -> Self {
         let text = shown_up_to(text.as_bytes(), TEXT_MAX);
         Self { unix_ms: unix_ms(), code: code.to_owned(), text, ..Self::default() }
+    }
+
+    pub(crate) fn is_start(&self) -> bool {
+        [START, CRASH].contains(&&self.code[..])
     }
 }
 
@@ -125,11 +131,9 @@ pub(crate) fn all() -> Vec<Event> {
 pub(crate) fn begin(data_dir: &Path, name: &str, id: u64) -> EventFile {
     let (file, mut earlier) = EventFile::open(data_dir);
     let last = earlier.last().cloned();
-    let is_orderly = earlier
-        .iter()
-        .rev()
-        .find(|event| ["start", CRASH, STOP, RESTORE].contains(&&event.code[..]))
-        .is_none_or(|event| [STOP, RESTORE].contains(&&event.code[..]));
+    let is_end = |event: &Event| [STOP, RESTORE].contains(&&event.code[..]);
+    let is_orderly =
+        earlier.iter().rfind(|event| event.is_start() || is_end(event)).is_none_or(is_end);
     {
         let mut record = RECORD.lock();
         std::mem::swap(&mut record.all, &mut earlier);
@@ -142,7 +146,7 @@ pub(crate) fn begin(data_dir: &Path, name: &str, id: u64) -> EventFile {
     let (words, version) = ("started local member", crate::version::KELSON_VERSION);
     let start = format!("{name} ({id:x}) starts with Kelson {version}");
     if is_orderly {
-        tell("start", None, words, &start);
+        tell(START, None, words, &start);
     } else {
         tell_trouble(CRASH, None, words, &format!("{start}, after it was killed or has crashed"));
     }

@@ -11,6 +11,7 @@ mod load;
 pub mod model;
 mod state;
 pub mod tables;
+mod timeline;
 mod views;
 
 use std::sync::Arc;
@@ -26,12 +27,13 @@ use tonic::{Code, Status};
 
 use crate::app::App;
 use crate::background::etcd_hashes::{Doubt, Results};
-use crate::events::unix_ms;
+use crate::events::{USERS, unix_ms};
 use crate::logging::timestamp;
 use crate::text::shortened;
 pub use fill::fill;
 use history::History;
 use model::{Member, Report, State};
+pub use timeline::timeline;
 pub use views::combine;
 
 /// Longest wait for the state of a member.
@@ -133,10 +135,10 @@ impl Reporter {
         let reader = &self.app.reader;
         let is_restricted = !matches!(viewer, Viewer::Root);
         if is_restricted {
-            members
-                .iter_mut()
-                .flat_map(|member| &mut member.state)
-                .for_each(|state| state.load = Default::default());
+            for state in members.iter_mut().flat_map(|member| &mut member.state) {
+                state.load = Default::default();
+                state.events.retain(|event| event.code != USERS);
+            }
         }
         let earlier = self.history.usages.lock().back().cloned();
         let earlier = earlier.as_ref().map(|(usage, time)| (&**usage, time.elapsed()));
@@ -177,9 +179,16 @@ impl Reporter {
     async fn member(self: &Arc<Self>, row: etcdserverpb::Member, for_support: bool) -> Member {
         let id = format!("{:x}", row.id);
         let name = if row.name.is_empty() { id.clone() } else { shortened(row.name.as_bytes()) };
-        let client_urls = row.client_ur_ls.iter().map(|url| shortened(url.as_bytes())).collect();
-        let mut member =
-            Member { id, name, is_learner: row.is_learner, client_urls, ..Member::default() };
+        let [client_urls, peer_urls] = [&row.client_ur_ls, &row.peer_ur_ls]
+            .map(|urls| urls.iter().map(|url| shortened(url.as_bytes())).collect());
+        let mut member = Member {
+            id,
+            name,
+            is_learner: row.is_learner,
+            client_urls,
+            peer_urls,
+            ..Member::default()
+        };
         let app = &self.app;
         member.is_followed = app.node.status().leader == Some(row.id);
         if app.node.runs_etcd(row.id) && app.probes.active_since(row.id).is_some() {

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::events::Event;
+
 /// The state of a cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -44,8 +46,11 @@ pub struct Member {
     pub name: String,
     pub is_learner: bool,
     pub client_urls: Vec<String>,
+    pub peer_urls: Vec<String>,
     /// It has no state in this report, but has given the reader a report of its own.
     pub is_cut_off: bool,
+    /// It has no state, and the reader has tried each of its client URLs in vain.
+    pub is_unreachable: bool,
     /// Committed entries that it lacks.
     pub lag_entries: u64,
     /// Age of the first of them.
@@ -73,6 +78,8 @@ pub struct State {
     pub unix_ms: i64,
     pub is_leader: bool,
     pub has_leader: bool,
+    /// 0 from earlier versions.
+    pub term: u64,
     pub revision: i64,
     pub committed: u64,
     pub applied: u64,
@@ -108,6 +115,8 @@ pub struct State {
     /// One per second, the newest first.
     pub history: Vec<Sample>,
     pub load: Load,
+    /// The oldest first. Earlier versions have none.
+    pub events: Vec<Event>,
     /// For support: texts by file name.
     pub files: BTreeMap<String, String>,
 }

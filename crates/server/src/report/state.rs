@@ -63,6 +63,8 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
         }),
         history,
         load: load(app),
+        events: crate::events::all(),
+        term: status.term,
         ..State::default()
     }
 }

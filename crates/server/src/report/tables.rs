@@ -1,14 +1,18 @@
 //! Lays a report out as tables, so that the page and the terminal show the same.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use serde::Serialize;
 
-use super::model::{Fill, Load, Member, Prefix, Report, State};
+use super::model::{Event, Fill, Load, Member, Prefix, Report, State};
+use super::timeline;
+use crate::logging::timestamp;
 use crate::text::human;
 
 /// A table.
 #[derive(Serialize)]
 pub struct Table {
-    /// The part of the page that has it: `overview`, `fill` or `load`.
+    /// The part of the page that has it: `overview`, `events`, `fill` or `load`.
     pub view: &'static str,
     /// Its heading.
     pub title: &'static str,
@@ -77,7 +81,9 @@ pub fn of_report(report: &Report) -> Vec<Table> {
         ],
         rows: report.members.iter().map(member).collect(),
     };
-    [members, cluster(report)]
+    let mut events = of_events(&timeline(&report.members));
+    events.rows.reverse();
+    [members, cluster(report), addresses(report), events]
         .into_iter()
         .chain(of_fill(&report.fill, true))
         .chain(load(report))
@@ -115,6 +121,47 @@ fn member(member: &Member) -> Vec<Cell> {
         row.push(text(&format!("etcd {}", member.etcd_version)));
     }
     row
+}
+
+fn addresses(report: &Report) -> Table {
+    let row = |member: &Member| {
+        let running = member.state.as_ref().and_then(|state| {
+            let start = state.events.iter().rfind(|event| event.is_start())?;
+            Some(time(state.unix_ms.saturating_sub(start.unix_ms) as f64))
+        });
+        let term = member.state.as_ref().map(|state| state.term).filter(|term| *term > 0);
+        vec![
+            text(&member.name),
+            text(&member.id),
+            text(&member.client_urls.join(",")),
+            text(&member.peer_urls.join(",")),
+            term.map_or(text("unknown"), |term| Cell(term.to_string(), Some(term as f64))),
+            running.unwrap_or(text("unknown")),
+        ]
+    };
+    Table {
+        view: "overview",
+        title: "Ids and addresses",
+        columns: &["Member", "Id", "Client URLs", "Peer URLs", "Term", "Runs for"],
+        rows: report.members.iter().map(row).collect(),
+    }
+}
+
+/// A row for each event, in the same order.
+#[must_use]
+pub fn of_events(events: &[Event]) -> Table {
+    let row = |event: &Event| {
+        // Up to the year 9999, where the calendar ends.
+        let since = Duration::from_millis(event.unix_ms.clamp(0, 253_402_300_799_000) as u64);
+        let time = timestamp(UNIX_EPOCH + since)[..23].replace('T', " ");
+        vec![text(&time), text(&event.code), text(&event.text), text(&event.seen_by.join(", "))]
+    };
+    Table {
+        view: "events",
+        title: "Events",
+        columns: &["Time (UTC)", "Kind", "What has happened", "Seen by"],
+        rows: events.iter().map(row).collect(),
+    }
 }
 
 fn cluster(report: &Report) -> Table {

@@ -1,0 +1,56 @@
+//! `kelson events`: what has happened to a running cluster, or to a member by its files.
+
+use std::path::Path;
+
+use clap::ArgMatches;
+use kelson_server::events;
+use kelson_server::report::{tables, timeline};
+
+use super::{opinions, print, text, wants_json};
+use crate::ctl::Failure;
+use crate::ctl::settings::Settings;
+use crate::tools::out;
+
+pub(super) async fn events(matches: &ArgMatches) -> Result<(), Failure> {
+    let mut events = match text(matches, "data-dir") {
+        "" => of_cluster(&Settings::read(matches).await?).await?,
+        dir => of_files(Path::new(dir))?,
+    };
+    let rows = matches.get_one("rows").copied().unwrap_or(usize::MAX);
+    events.drain(..events.len().saturating_sub(rows));
+    out(&match wants_json(matches) {
+        true => print::json(&events),
+        false if events.is_empty() => "No event is on record.\n".to_owned(),
+        false => print::events(&tables::of_events(&events)),
+    });
+    Ok(())
+}
+
+async fn of_cluster(settings: &Settings) -> Result<Vec<events::Event>, Failure> {
+    let views = opinions::ask(settings, false).await?.views;
+    let (cluster, is_restricted) = (views[0].cluster_id.clone(), views[0].is_restricted);
+    let mut members: Vec<_> = views
+        .into_iter()
+        .filter(|view| view.cluster_id == cluster)
+        .flat_map(|view| view.members)
+        .collect();
+    // A member that is cut off has its events only in its own view.
+    members.sort_by_key(|member| (member.id.clone(), member.state.is_none()));
+    members.dedup_by(|one, other| one.id == other.id);
+    for member in &members {
+        if member.state.as_ref().is_none_or(|state| state.events.is_empty()) {
+            eprintln!("note: {} tells no events", member.name);
+        }
+    }
+    if is_restricted {
+        eprintln!("note: changes of users are left out: use --user root");
+    }
+    Ok(timeline(&members))
+}
+
+fn of_files(dir: &Path) -> Result<Vec<events::Event>, Failure> {
+    let failed =
+        |error| Failure::error(format!("cannot read the member in {}: {error}", dir.display()));
+    std::fs::metadata(dir.join("member/identity")).map_err(failed)?;
+    events::read(dir).map_err(failed)
+}
