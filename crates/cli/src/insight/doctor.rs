@@ -21,7 +21,7 @@ pub(super) async fn doctor(matches: &ArgMatches) -> Result<(), Failure> {
     if is_restricted {
         eprint!("{}", print::RESTRICTED);
     }
-    if findings.is_empty() { Ok(()) } else { Err(Failure::error("")) }
+    if findings.iter().all(|finding| finding.is_remark) { Ok(()) } else { Err(Failure::error("")) }
 }
 
 /// The report of the cluster, with the findings of `--data-dir`. If the cluster gives none, that is a
@@ -76,6 +76,7 @@ async fn ask_members(settings: &Settings, for_support: bool) -> Result<Report, F
         let fix = "Check the address, the firewall, and --listen-client-urls of that member.";
         report.findings.extend(silent.into_iter().map(|(address, error)| Finding {
             is_urgent: false,
+            is_remark: true,
             ..urgent("endpoint", &format!("{address} gives no report"), error, fix)
         }));
     }
@@ -86,6 +87,7 @@ fn urgent(code: &str, title: &str, evidence: String, fix: &str) -> Finding {
     Finding {
         code: code.to_owned(),
         is_urgent: true,
+        is_remark: false,
         title: title.to_owned(),
         evidence,
         fix: fix.to_owned(),

@@ -28,7 +28,12 @@ pub(super) fn report(report: &Report, view: &str, rows: usize) -> String {
 }
 
 fn heading(finding: &Finding) -> String {
-    format!("{}: {}", if finding.is_urgent { "URGENT" } else { "WARNING" }, finding.title)
+    let weight = match finding {
+        Finding { is_urgent: true, .. } => "URGENT",
+        Finding { is_remark: true, .. } => "REMARK",
+        _ => "WARNING",
+    };
+    format!("{weight}: {}", finding.title)
 }
 
 pub(super) fn findings(findings: &[Finding]) -> String {

@@ -12,6 +12,7 @@ pub(super) fn differences(report: &Report) -> Vec<Finding> {
     let finding = |title, evidence: &str, fix: &str| Finding {
         code: "different-keys".to_owned(),
         is_urgent: true,
+        is_remark: false,
         title,
         evidence: evidence.to_owned(),
         fix: format!("Swap no member now. {fix}"),

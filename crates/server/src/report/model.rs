@@ -33,6 +33,8 @@ pub struct Finding {
     /// Stays the same in all versions, for programs.
     pub code: String,
     pub is_urgent: bool,
+    /// It does the cluster no harm, so `kelson doctor` does not fail for it.
+    pub is_remark: bool,
     pub title: String,
     pub evidence: String,
     pub fix: String,

@@ -24,7 +24,7 @@ pub fn combine(first: Report, others: Vec<Report>) -> Report {
     let is_cut_off = |member: &&mut Member| member.state.is_none() && running.contains(&member.id);
     best.members.iter_mut().filter(is_cut_off).for_each(|member| member.is_cut_off = true);
     // Otherwise the findings stay those of the member, which may be of a newer version.
-    if best.members.iter().any(|member| member.is_cut_off) {
+    if best.members.iter().any(|member| member.is_cut_off || member.is_unreachable) {
         best.findings = findings::find(&best);
     }
     best
@@ -77,9 +77,16 @@ mod tests {
 
     #[test]
     fn members_that_run_are_not_given_up() {
-        let fixes =
-            |others| combine(view("b"), others).findings.into_iter().map(|finding| finding.fix);
-        assert!(fixes(vec![]).any(|fix| fix.contains("kelson recover")));
-        assert!(!fixes(vec![view("c")]).any(|fix| fix.contains("kelson recover")));
+        let is_given_up = |unreachable: &[usize], others| {
+            let mut own = view("b");
+            unreachable.iter().for_each(|at| own.members[*at].is_unreachable = true);
+            combine(own, others).findings.iter().any(|finding| {
+                finding.fix.contains("kelson recover") || finding.fix.contains("member remove")
+            })
+        };
+        assert!(is_given_up(&[0, 2], vec![]));
+        assert!(!is_given_up(&[], vec![]), "as on the page of a member that is cut off");
+        assert!(!is_given_up(&[0], vec![]));
+        assert!(!is_given_up(&[0, 2], vec![view("c")]));
     }
 }

@@ -1,0 +1,175 @@
+//! The findings about the leader, and about members that are down, cut off or behind.
+
+use std::collections::BTreeMap;
+
+use super::{Findings, OLDER_VERSION};
+use crate::events::{CRASH, ELECTION};
+use crate::report::model::{Member, Report, State};
+use crate::report::tables::duration;
+use crate::report::timeline;
+
+const CHECK_PEER_URLS: &str =
+    "Check firewall and certificates for the peer URLs in `kelson member list`.";
+
+const LAG_SECONDS: usize = 3;
+const CLOCK_MS: u64 = 1000;
+/// So many elections or crashes within this time are a finding.
+const REPEATED: usize = 3;
+const LATELY_MS: i64 = 10 * 60_000;
+
+fn has_leader(report: &Report) -> bool {
+    report.states().any(|(_, state)| state.has_leader)
+}
+
+impl Findings {
+    pub(super) fn leader(&mut self, report: &Report) {
+        if has_leader(report) {
+            return;
+        }
+        let (asked, answers, all) =
+            (&report.served_by, report.states().count(), report.members.len());
+        let evidence = format!("{asked} reaches {answers} of {all} members, itself included.");
+        let voters = || report.members.iter().filter(|member| !member.is_learner);
+        let are_most =
+            |is: fn(&Member) -> bool| 2 * voters().filter(|it| is(it)).count() > voters().count();
+        let fix = if are_most(|member| member.state.is_some() || member.is_cut_off) {
+            "Most members run. Check their logs, and the network between their peer URLs."
+        } else if are_most(|member| !member.is_unreachable) {
+            "The other members may serve without this one. Run `kelson doctor` with the client URLs of all \
+             members as --endpoints."
+        } else {
+            "Start the members that do not run. If their machines are gone for good, and not only out of \
+             reach from here, stop this one and run `kelson recover --data-dir DIR`."
+        };
+        self.add("no-leader", true, "There is no leader".to_owned(), evidence, fix);
+    }
+
+    pub(super) fn elections(&mut self, report: &Report) {
+        let clocks = report.members.iter().filter_map(|member| {
+            Some(member.state.as_ref()?.unix_ms.saturating_sub(member.clock_offset_ms))
+        });
+        let Some(now) = clocks.max() else { return };
+        let mut events = timeline(&report.members);
+        events.retain(|event| (0..LATELY_MS).contains(&now.saturating_sub(event.unix_ms)));
+        let elections: Vec<_> = events.iter().filter(|event| event.code == ELECTION).collect();
+        let Some(last) = elections.last().filter(|_| elections.len() >= REPEATED) else { return };
+        let mut crashes = BTreeMap::<_, usize>::new();
+        for name in events.iter().filter(|event| event.code == CRASH).flat_map(|it| &it.seen_by) {
+            *crashes.entry(name).or_default() += 1;
+        }
+        let mut evidence = format!(
+            "A leader has fallen silent {} times in 10 minutes, last {} ago.",
+            elections.len(),
+            duration((now - last.unix_ms) as f64)
+        );
+        let fix = if crashes.is_empty() {
+            "`kelson events` names them. Check their network, their disks and their processor time."
+        } else {
+            let each: Vec<_> =
+                crashes.iter().map(|(name, times)| format!("{name} {times}")).collect();
+            evidence += &format!(" Restarts after a kill or crash: {}.", each.join(", "));
+            "`kelson events` has the times. Read the logs of those members and of their machines."
+        };
+        self.add(
+            "elections",
+            false,
+            "The leader is elected again and again".to_owned(),
+            evidence,
+            fix,
+        );
+    }
+
+    pub(super) fn crashes(&mut self, name: &str, state: &State) {
+        let is_recent = |time: i64| (0..LATELY_MS).contains(&state.unix_ms.saturating_sub(time));
+        let crashes = state.events.iter().filter(|it| it.code == CRASH && is_recent(it.unix_ms));
+        let times = crashes.count();
+        if times >= REPEATED {
+            let evidence = format!("It was killed or has crashed {times} times in 10 minutes.");
+            let fix = "`kelson events` has the times. Read its log before each, and look for the killer \
+                       of the kernel in `dmesg` and for failed liveness probes.";
+            self.add("restarts", false, format!("{name} restarts again and again"), evidence, fix);
+        }
+    }
+
+    pub(super) fn contact(&mut self, report: &Report, member: &Member) {
+        let Member { id, name, lag_entries, lag_seconds, .. } = member;
+        if member.state.is_none() && member.error != OLDER_VERSION && member.etcd_version.is_empty()
+        {
+            return self.silence(report, member);
+        }
+        let others = report.members.iter().filter(|other| other.id != *id && other.state.is_some());
+        let is_missed = |other: &&Member| {
+            member.state.as_ref().is_some_and(|state| !state.round_trips_ms.contains_key(&other.id))
+        };
+        let missed: Vec<_> = others.filter(is_missed).map(|other| &other.name[..]).collect();
+        if !missed.is_empty() {
+            let evidence = format!("It gets no answer from {}, but others do.", missed.join(", "));
+            let title = format!("{name} cannot reach all members");
+            self.add("lonely-member", false, title, evidence, CHECK_PEER_URLS);
+        }
+        if *lag_seconds >= LAG_SECONDS {
+            let evidence = format!("It lacks {lag_entries} entries of the last {lag_seconds} s.");
+            let fix = "Check its disk and its network. `kelson top` shows whether it catches up.";
+            self.add("lagging-member", false, format!("{name} lags behind"), evidence, fix);
+        }
+        if member.is_learner
+            && member.state.is_some()
+            && !member.is_lag_unknown
+            && *lag_seconds == 0
+        {
+            let fix = format!("If it is meant to vote, run `kelson member promote {id}`.");
+            let title = format!("{name} is still a learner");
+            self.add("membership", false, title, "It has caught up.".to_owned(), &fix);
+        }
+    }
+
+    /// A member that has not told its state.
+    fn silence(&mut self, report: &Report, member: &Member) {
+        let (Member { id, name, error, .. }, asked) = (member, &report.served_by);
+        let mut others = String::new();
+        for (other, state) in report.states().filter(|(other, _)| other != asked) {
+            others += &match state.round_trips_ms.contains_key(id) {
+                true => format!(" It has answered {other} a moment ago."),
+                false => format!(" {other} gets no answer either."),
+            };
+        }
+        if member.is_cut_off {
+            let leader = report.states().find(|(_, state)| state.is_leader);
+            let leads = leader.map_or_else(String::new, |(leader, _)| format!(" {leader} leads."));
+            let evidence = format!("It answers clients, but not {asked}.{others}{leads}");
+            let title = format!("{name} runs, but is cut off");
+            return self.add("cut-off", true, title, evidence, CHECK_PEER_URLS);
+        }
+        let mut fix = "Start it. If it runs or ends again, its log says why.".to_owned();
+        // Without a leader, it may be a member of the majority.
+        if has_leader(report) {
+            fix += &format!(" If it is gone for good, run `kelson member remove {id}`.");
+        }
+        let evidence = format!("{asked} has asked it: {error}.{others}");
+        self.add("member-down", true, format!("{name} does not answer"), evidence, &fix);
+    }
+
+    /// The clock in the middle counts as right. Of two, nobody knows which one is.
+    pub(super) fn clock(&mut self, report: &Report, member: &Member) {
+        let mut all: Vec<_> = report.members.iter().filter(|it| it.state.is_some()).collect();
+        all.sort_by_key(|member| member.clock_offset_ms);
+        let Some(middle) = all.get(all.len() / 2).filter(|_| member.state.is_some()) else {
+            return;
+        };
+        let apart = member.clock_offset_ms.abs_diff(middle.clock_offset_ms);
+        if apart >= CLOCK_MS {
+            let title = match all.len() {
+                2 => format!("The clocks of {} and {} differ", member.name, middle.name),
+                _ => format!("The clock of {} differs from the others", member.name),
+            };
+            let evidence = format!("They are {} apart.", duration(apart as f64));
+            self.add(
+                "clock",
+                false,
+                title,
+                evidence,
+                "Run `timedatectl set-ntp true` on each machine.",
+            );
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! Names the problems in a report, each with its evidence and its fix. docs/DIAGNOSIS.md lists them.
+
+mod clients;
+mod members;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use super::keys;
+use super::model::{Finding, Member, Report, State};
+use super::tables::{duration, size};
+
+/// The error of a member that answers, but makes no reports.
+pub(super) const OLDER_VERSION: &str = "it runs an older version";
+
+const SLOW_SYNC_MS: f64 = 50.0;
+const DAY: i64 = 86_400;
+
+/// What these name does the cluster no harm, unless it is urgent.
+const REMARKS: [&str; 11] = [
+    "audit",
+    "backup-gap",
+    "certificate",
+    "clock",
+    "idle-cut",
+    "list-loop",
+    "membership",
+    "mixed",
+    "stalled-watcher",
+    "versions",
+    "write-flood",
+];
+
+struct Findings(Vec<Finding>);
+
+/// The urgent findings come first, and the remarks last.
+pub(super) fn find(report: &Report) -> Vec<Finding> {
+    let mut found = Findings(keys::differences(report));
+    let has_same_keys = found.0.is_empty();
+    found.leader(report);
+    found.elections(report);
+    found.cluster(report);
+    found.mixed(report, has_same_keys);
+    found.flood(report);
+    for member in &report.members {
+        found.contact(report, member);
+        found.clock(report, member);
+    }
+    for (name, state) in report.states() {
+        found.crashes(name, state);
+        found.storage(name, state);
+        found.deadlines(name, state);
+        found.lists(report, name, &state.load);
+        found.streams(name, &state.load);
+    }
+    found.0.sort_by_key(|finding| (!finding.is_urgent, finding.is_remark));
+    found.0
+}
+
+impl Findings {
+    fn add(&mut self, code: &str, is_urgent: bool, title: String, evidence: String, fix: &str) {
+        if self.0.iter().all(|known| known.title != title) {
+            self.0.push(Finding {
+                code: code.to_owned(),
+                is_urgent,
+                is_remark: !is_urgent && REMARKS.contains(&code),
+                title,
+                evidence,
+                fix: fix.to_owned(),
+            });
+        }
+    }
+
+    fn cluster(&mut self, report: &Report) {
+        let voters = report.members.iter().filter(|member| !member.is_learner).count();
+        if voters > 0 && voters % 2 == 0 {
+            let evidence = format!("They survive no more failures than {} do.", voters - 1);
+            let fix = "Run `kelson member add NAME --peer-urls=URL` or `kelson member remove ID`.";
+            self.add(
+                "membership",
+                false,
+                format!("The cluster has {voters} voters"),
+                evidence,
+                fix,
+            );
+        }
+        let version = |member: &Member| match &member.state {
+            Some(state) => Some(state.version.clone()),
+            None => (member.error == OLDER_VERSION).then(|| "an older one".to_owned()),
+        };
+        if report.members.iter().filter_map(version).collect::<BTreeSet<_>>().len() > 1 {
+            let each = report
+                .members
+                .iter()
+                .filter_map(|member| Some(format!("{}: {}", member.name, version(member)?)));
+            let fix = "Finish the upgrade, one member at a time.";
+            self.add(
+                "versions",
+                false,
+                "The members run different versions".to_owned(),
+                each.collect::<Vec<_>>().join(", "),
+                fix,
+            );
+        }
+        for (alarm, id) in &report.alarms {
+            let fix = match alarm.as_str() {
+                "NOSPACE" => {
+                    "Free disk space, or delete keys and run `kelson compaction REVISION`."
+                        .to_owned()
+                }
+                _ => keys::alarm_fix(report, id),
+            };
+            self.add(
+                "alarm",
+                true,
+                format!("Member {id} has the alarm {alarm}"),
+                "The cluster refuses writes.".to_owned(),
+                &fix,
+            );
+        }
+    }
+
+    fn mixed(&mut self, report: &Report, has_same_keys: bool) {
+        let program = |member: &Member| match &member.state {
+            _ if !member.etcd_version.is_empty() => format!("etcd {}", member.etcd_version),
+            Some(_) if member.awaits_etcd => "Kelson, etcd is expected".to_owned(),
+            Some(_) => "Kelson".to_owned(),
+            None => "no answer".to_owned(),
+        };
+        let mut members = report.members.iter();
+        let Some(next) =
+            members.find(|member| member.awaits_etcd || !member.etcd_version.is_empty())
+        else {
+            return;
+        };
+        let each =
+            report.members.iter().map(|member| format!("{}: {}", member.name, program(member)));
+        let fix = if !has_same_keys {
+            "Swap no member until all have the same keys.".to_owned()
+        } else if !next.awaits_etcd
+            && report.states().all(|(_, state)| state.compared_revision == Some(0))
+        {
+            "Wait before the next swap: the members have not compared their keys yet. They do so within \
+             seconds or, with much data, minutes. After a compaction, they need one more write."
+                .to_owned()
+        } else {
+            format!(
+                "To go on to Kelson, stop {} and start Kelson on its directory. To go back, stop a Kelson \
+                 member, run `kelson export --in-place --data-dir DIR`, and start etcd. Take one member at a \
+                 time, and only while all are healthy.",
+                next.name
+            )
+        };
+        let title = "The cluster is between etcd and Kelson".to_owned();
+        self.add("mixed", false, title, each.collect::<Vec<_>>().join("; ") + ".", &fix);
+    }
+
+    fn storage(&mut self, name: &str, state: &State) {
+        if state.sync_ms >= SLOW_SYNC_MS {
+            let evidence =
+                format!("A sync takes {}; a good disk needs under 10 ms.", duration(state.sync_ms));
+            let fix = "Find what else uses it with `pidstat -d 1`, or move the member to a faster disk. \
+                       If it leads, run `kelson move-leader ID`.";
+            self.add("slow-disk", false, format!("The disk of {name} is slow"), evidence, fix);
+        }
+        if state.is_disk_full {
+            let evidence = format!("{} are free.", size(state.disk_free_bytes.unwrap_or(0) as f64));
+            let fix = "Delete other files there, or enlarge it. The member recovers by itself.";
+            self.add("full-disk", true, format!("The disk of {name} is full"), evidence, fix);
+        }
+        if state.quota_bytes > 0 && state.database_bytes >= state.quota_bytes / 5 * 4 {
+            let evidence = format!(
+                "It has {} of {}.",
+                size(state.database_bytes as f64),
+                size(state.quota_bytes as f64)
+            );
+            let fix = format!(
+                "Delete what `kelson top fill` shows and run `kelson compaction {}`, or raise \
+                 --quota-backend-bytes.",
+                state.revision
+            );
+            self.add(
+                "quota",
+                false,
+                format!("The database of {name} is near its quota"),
+                evidence,
+                &fix,
+            );
+        }
+        if state.audit_lost_lines > 0 {
+            let evidence = format!("{} lines were lost since the start.", state.audit_lost_lines);
+            self.add(
+                "audit",
+                false,
+                format!("The audit log of {name} has gaps"),
+                evidence,
+                "Give --audit-log a disk with more room or speed.",
+            );
+        }
+    }
+
+    fn deadlines(&mut self, name: &str, state: &State) {
+        for flag in &state.unreadable_certificates {
+            let title = format!("{name} cannot read a certificate from {flag}");
+            let evidence = "Its end is unknown, and the next start may fail.".to_owned();
+            self.add("certificate", true, title, evidence, "Check the file and its permissions.");
+        }
+        for certificate in state.certificates.iter().filter(|file| file.seconds_left < 14 * DAY) {
+            let (flag, left) = (&certificate.flag, certificate.seconds_left);
+            let time = duration(left.abs() as f64 * 1e3);
+            let evidence = if left > 0 {
+                format!("It has {time} left.")
+            } else {
+                format!("It ended {time} ago.")
+            };
+            let fix = "Replace the file; the member needs no restart. With kubeadm, run \
+                       `kubeadm certs renew all`.";
+            self.add(
+                "certificate",
+                left < 7 * DAY,
+                format!("The certificate in {flag} of {name} runs out"),
+                evidence,
+                fix,
+            );
+        }
+        let backups = state.backups.as_ref().filter(|backups| state.is_leader || backups.on_duty);
+        let Some(backups) = backups else { return };
+        if backups.gaps > 0 {
+            let evidence = format!("Gaps in the changes between the backups: {}.", backups.gaps);
+            let fix = format!(
+                "`kelson backup list --from PLACE` shows what can be restored, and the log of {name} has the \
+                 trouble of that time. A gap goes with the backup before it."
+            );
+            self.add(
+                "backup-gap",
+                false,
+                "Some moments cannot be restored".to_owned(),
+                evidence,
+                &fix,
+            );
+        }
+        let evidence = match backups.age_seconds {
+            Some(age) if age > 3 * backups.interval_seconds => {
+                format!("The newest verified one is {} old.", duration(age as f64 * 1e3))
+            }
+            None if backups.failures > 0 => {
+                format!("None is verified, and {} have failed.", backups.failures)
+            }
+            _ => return,
+        };
+        let fix = format!(
+            "The log of {name} says why. Check the place with `kelson backup list --from PLACE`."
+        );
+        self.add("old-backup", true, "The backups are too old".to_owned(), evidence, &fix);
+    }
+}

@@ -1,0 +1,111 @@
+//! Each finding on a report that is made up for it.
+
+use super::*;
+use crate::report::model::{Backups, Cut, Event, Prefix, Requests};
+
+/// The codes for three healthy members after a change of the report and of the leader.
+fn codes(change: impl FnOnce(&mut Report, &mut State)) -> String {
+    let ids = ["a", "b", "c"].map(str::to_owned);
+    let round_trips_ms = ids.clone().map(|id| (id, 1.0)).into();
+    let state = State { has_leader: true, quota_bytes: 100, round_trips_ms, ..State::default() };
+    let members = ids.map(|id| Member {
+        name: id.clone(),
+        id,
+        state: Some(state.clone()),
+        ..Member::default()
+    });
+    let mut report = Report { members: members.into(), ..Report::default() };
+    let mut leader = State { is_leader: true, ..state };
+    change(&mut report, &mut leader);
+    report.members[0].state = Some(leader);
+    find(&report).into_iter().map(|finding| finding.code).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn each_problem_is_found_by_itself() {
+    assert_eq!(codes(|_, _| {}), "");
+    assert_eq!(codes(|report, _| report.members.truncate(2)), "membership");
+    assert_eq!(codes(|report, _| report.members[1].state = None), "member-down");
+    assert_eq!(codes(|report, _| report.members[1].clock_offset_ms = -5000), "clock");
+    assert_eq!(codes(|_, leader| leader.round_trips_ms.clear()), "lonely-member");
+    assert_eq!(codes(|_, leader| leader.version.push('2')), "versions");
+    assert_eq!(codes(|_, leader| leader.database_bytes = 80), "quota");
+    let backups = |age| {
+        Some(Backups {
+            interval_seconds: 10,
+            age_seconds: Some(age),
+            failures: 1,
+            ..Backups::default()
+        })
+    };
+    assert_eq!(codes(|_, leader| leader.backups = backups(30)), "");
+    assert_eq!(codes(|_, leader| leader.backups = backups(31)), "old-backup");
+    let gap = Some(Backups { gaps: 1, ..Backups::default() });
+    assert_eq!(codes(|_, leader| leader.backups = gap), "backup-gap");
+}
+
+#[test]
+fn ordinary_load_is_no_finding() {
+    let cuts = |ago: [u64; 3]| {
+        ago.map(|seconds_ago| Cut { seconds_ago, idle_seconds: 60, ..Cut::default() }).into()
+    };
+    assert_eq!(codes(|_, leader| leader.load.cuts = cuts([5, 5, 6])), "");
+    assert_eq!(codes(|_, leader| leader.load.cuts = cuts([5, 65, 125])), "idle-cut");
+    let busy = |times: u64, new_keys_per_second| {
+        codes(|report, leader| {
+            let keys = Prefix {
+                bytes: 1 << 30,
+                writes_per_second: 500.0,
+                new_keys_per_second,
+                new_bytes_per_second: new_keys_per_second / 1000.0,
+                ..Prefix::default()
+            };
+            (report.fill.kinds, report.fill.busiest) = (vec![keys.clone()], vec![keys]);
+            let method = "List".to_owned();
+            leader.load.requests.push(Requests {
+                method,
+                recent_calls: 1000,
+                recent_bytes: times << 30,
+                ..Requests::default()
+            });
+        })
+    };
+    assert_eq!(busy(1, 0.0), "", "a list in pages, beside updates");
+    assert_eq!(busy(6, 400.0), "write-flood list-loop");
+}
+
+#[test]
+fn new_keys_are_a_flood_only_if_they_soon_fill_the_quota() {
+    let growing = |new_bytes_per_second| {
+        codes(|report, _| {
+            let keys = Prefix {
+                writes_per_second: 70.0,
+                new_keys_per_second: 70.0,
+                new_bytes_per_second,
+                ..Prefix::default()
+            };
+            (report.fill.kinds, report.fill.busiest) = (vec![keys.clone()], vec![keys]);
+        })
+    };
+    assert_eq!([0.0, 0.01, 0.1].map(growing), ["", "", "write-flood"]);
+}
+
+#[test]
+fn elections_and_crashes_count_for_ten_minutes() {
+    let after = |code: &str, minutes: &[i64]| {
+        codes(|_, leader| {
+            let event = |(ago, term)| Event {
+                unix_ms: -60_000 * ago,
+                code: code.to_owned(),
+                term,
+                ..Event::default()
+            };
+            leader.events = minutes.iter().copied().zip(1..).map(event).collect();
+        })
+    };
+    assert_eq!(after("election", &[9, 5, 1]), "elections");
+    assert_eq!(after("crash", &[9, 5, 1]), "restarts");
+    for (code, first) in [("election", 11), ("crash", 11), ("leader", 9), ("start", 9)] {
+        assert_eq!(after(code, &[first, 5, 1]), "");
+    }
+}
