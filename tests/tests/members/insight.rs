@@ -305,22 +305,26 @@ fn without_a_majority_the_doctor_answers_and_an_open_write_is_logged() {
 }
 
 #[test]
-fn cuts_of_idle_streams_are_recognized() {
-    let server = start("");
+fn cuts_of_idle_streams_are_told_from_watches_that_their_user_ends() {
+    let [cut, ended] = [start(""), start("")];
     std::thread::scope(|threads| {
-        for number in 0..5 {
-            let server = &server;
+        for (number, (server, next_revision)) in
+            (0..5).flat_map(|at| [(at, (&cut, 1)), (at, (&ended, 0))])
+        {
             threads.spawn(move || {
                 std::thread::sleep(number * Duration::from_millis(1100));
-                let mut client = call_often(server, 1 << 16, 1, WATCH, &all_from(0));
-                client.read_until(kind::DATA).expect("the watch is created");
-                std::thread::sleep(Duration::from_secs(5));
+                for (revision, pause) in [(0, 5), (next_revision, 0)] {
+                    let mut client = call_often(server, 1 << 16, 1, WATCH, &all_from(revision));
+                    client.read_until(kind::DATA).expect("the watch is created");
+                    std::thread::sleep(Duration::from_secs(pause));
+                }
             });
         }
     });
     eventually("the doctor knows", || {
-        kelson(&server, "doctor").out.contains("cuts the idle streams")
+        kelson(&cut, "doctor").ok().contains("REMARK: Something cuts the idle streams")
     });
+    assert!(!kelson(&ended, "doctor").out.contains("cuts the idle streams"));
 }
 
 #[test]

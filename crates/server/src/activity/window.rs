@@ -28,6 +28,7 @@ const SUMS_KEPT: usize = 512;
 const SLOW_KEPT: usize = 10;
 /// Number of cut connections that are remembered.
 const CUTS_KEPT: usize = 64;
+const RESUMES_WITHIN: Duration = Duration::from_secs(3);
 
 /// Who has asked for what. The texts are ready to be shown.
 #[derive(Clone)]
@@ -136,7 +137,8 @@ pub struct Window {
     shards: [Mutex<Period>; SHARDS],
     /// The newest first.
     periods: Mutex<VecDeque<Period>>,
-    cuts: Mutex<VecDeque<Cut>>,
+    /// Each with whether its client has come back for the rest. Otherwise it may have left by itself.
+    cuts: Mutex<VecDeque<(Cut, bool)>>,
 }
 
 impl Window {
@@ -173,8 +175,18 @@ impl Window {
 
     pub(crate) fn record_cut(&self, client: Arc<Client>, idle: Duration) {
         let mut cuts = self.cuts.lock();
-        cuts.push_front(Cut { client, end: Instant::now(), idle });
-        cuts.truncate(CUTS_KEPT);
+        cuts.push_front((Cut { client, end: Instant::now(), idle }, false));
+        if cuts.len() > CUTS_KEPT {
+            let left = cuts.iter().rposition(|(_, is_resumed)| !is_resumed).filter(|at| *at > 0);
+            cuts.remove(left.unwrap_or(CUTS_KEPT));
+        }
+    }
+
+    /// Notes that a client watches from a revision, as it does after it has lost its stream.
+    pub(crate) fn record_resumption(&self, client: &Arc<Client>) {
+        let mut cuts = self.cuts.lock();
+        let recent = cuts.iter_mut().take_while(|(cut, _)| cut.end.elapsed() < RESUMES_WITHIN);
+        recent.filter(|(cut, _)| Arc::ptr_eq(&cut.client, client)).for_each(|cut| cut.1 = true);
     }
 
     pub(super) fn tick(&self) {
@@ -201,8 +213,13 @@ impl Window {
         })
     }
 
-    /// The last connections that were cut, the newest first.
+    /// The last connections that were cut and whose clients have resumed, the newest first.
     pub fn cuts(&self) -> Vec<Cut> {
-        self.cuts.lock().iter().cloned().collect()
+        self.cuts
+            .lock()
+            .iter()
+            .filter(|(_, is_resumed)| *is_resumed)
+            .map(|(cut, _)| cut.clone())
+            .collect()
     }
 }

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
 use kelson_api::Error;
 use kelson_api::etcdserverpb::WatchRequest;
+use kelson_api::etcdserverpb::watch_request::RequestUnion;
 use tokio::sync::{oneshot, watch};
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
@@ -92,7 +93,15 @@ impl WatchService {
             self.admission.admit_stream_call(info, false, Use::Stream).await?;
         let end_signal = end_signal(leader_watch, self.stopping.clone());
         let metrics = Arc::clone(&self.metrics);
+        let (activity, client) =
+            (Arc::clone(&caller.app.activity), Arc::clone(&caller.call.client));
         let requests = requests.map(move |request| {
+            if let Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }) =
+                &request
+                && create.start_revision > 0
+            {
+                activity.window.record_resumption(&client);
+            }
             request.map_err(|status| {
                 metrics.count_unreadable("watch", status.code());
                 unreadable_request(status)
