@@ -139,6 +139,8 @@ pub struct Window {
     periods: Mutex<VecDeque<Period>>,
     /// Each with whether its client has come back for the rest. Otherwise it may have left by itself.
     cuts: Mutex<VecDeque<(Cut, bool)>>,
+    /// All reads and all writes of keys since the start.
+    pub(crate) totals: Mutex<[Sum; 2]>,
 }
 
 impl Window {
@@ -162,6 +164,10 @@ impl Window {
         let room = if sum.time < EXPENSIVE { SUMS_MAX } else { 2 * SUMS_MAX };
         if shard.sums.len() < room || shard.sums.contains_key(&hash) {
             shard.sums.entry(hash).or_insert_with(|| (subject(kind), Sum::default())).1.add(sum);
+        }
+        // Hashing a password is slow on purpose.
+        if matches!(method, "Authenticate" | "UserAdd" | "UserChangePassword") {
+            return;
         }
         let (time, replication, apply) = (sum.time, *replication, *apply);
         shard.rank(time, || SlowCall {
@@ -198,6 +204,15 @@ impl Window {
         for shard in &self.shards {
             let calls = std::mem::take(&mut *shard.lock());
             periods[0].add(&calls);
+            let [reads, writes] = &mut *self.totals.lock();
+            for (subject, sum) in calls.sums.values() {
+                match &subject.method[..] {
+                    _ if sum.time.is_zero() => {}
+                    "Range" | "List" => reads.add(*sum),
+                    "Put" | "DeleteRange" | "Txn" => writes.add(*sum),
+                    _ => {}
+                }
+            }
         }
         periods[0].ticks += 1;
         periods[0].trim();

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kelson_api::prefix_end;
 use kelson_storage::{Figures, Usage, kind_and_group};
 
+use super::browse::range_of;
 use super::model::{Fill, Prefix};
 use crate::text::shown;
 
@@ -28,7 +28,8 @@ pub fn fill(
     let (mut kinds, mut groups) = (Pairs::new(), Pairs::new());
     for (moment, usage) in [before, usage].into_iter().enumerate() {
         for (prefix, figures) in usage.groups() {
-            if may_read(if prefix.is_empty() { b"\0" } else { prefix }, &prefix_end(prefix)) {
+            let (key, end) = range_of(prefix);
+            if may_read(&key, &end) {
                 groups.entry(prefix).or_default()[moment] += figures;
                 kinds.entry(kind_and_group(prefix).0).or_default()[moment] += figures;
             }

@@ -7,6 +7,7 @@ use std::time::Instant;
 use kelson_storage::Usage;
 use parking_lot::Mutex;
 
+use super::load::ms;
 use super::model::Sample;
 use crate::activity::TICK;
 use crate::app::App;
@@ -38,7 +39,14 @@ impl History {
                 usages.truncate(2);
             }
             let ((old_store, old_log, old_sent), appended) = (read(), log.last_id().index);
+            let old_calls = *app.activity.window.totals.lock();
             tokio::time::sleep(TICK).await;
+            let new_calls = *app.activity.window.totals.lock();
+            let [read_ms, write_ms] = [0, 1].map(|kind| {
+                let (old, new) = (old_calls[kind], new_calls[kind]);
+                (new.calls > old.calls)
+                    .then(|| ms(new.time - old.time) / (new.calls - old.calls) as f64)
+            });
             let (store, new_log, sent) = read();
             let syncs = new_log.fsyncs - old_log.fsyncs;
             let is_stuck = syncs == 0 && log.durable().index() < appended;
@@ -50,6 +58,8 @@ impl History {
                 reads: store.ranges - old_store.ranges,
                 sent_bytes: sent - old_sent,
                 sync_ms: if syncs > 0 { Some(mean_ms) } else { is_stuck.then_some(stuck_ms) },
+                read_ms,
+                write_ms,
                 in_use_bytes: app.reader.sizes().in_use,
                 memory_bytes: memory_bytes(),
             };

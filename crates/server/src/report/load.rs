@@ -10,7 +10,9 @@ use crate::activity::window::{Period, SlowCall, Subject};
 use crate::app::App;
 use crate::text::shortened;
 
-/// Length of each list.
+/// Most clients that are listed.
+const CLIENTS_MAX: usize = 1000;
+/// Length of each other list.
 const TOP: usize = 25;
 
 pub(super) fn load(app: &App) -> Load {
@@ -20,10 +22,9 @@ pub(super) fn load(app: &App) -> Load {
         streams: client.share.streams(),
         is_slowed: client.share.is_greedy() && app.activity.is_written.load(Relaxed),
     });
-    let mut clients: Vec<_> =
-        clients.filter(|client| client.is_slowed || client.streams > 0).collect();
-    clients.sort_by_key(|client| Reverse((client.is_slowed, client.streams)));
-    clients.truncate(TOP);
+    let mut clients: Vec<_> = clients.collect();
+    clients.sort_by_cached_key(|it| (Reverse((it.is_slowed, it.streams)), it.name.clone()));
+    clients.truncate(CLIENTS_MAX);
     let cuts = app.activity.window.cuts().into_iter().map(|cut| Cut {
         client: cut.client.name.to_string(),
         seconds_ago: cut.end.elapsed().as_secs(),

@@ -2,6 +2,7 @@
 //! Each member describes its own `state`; the one that is asked collects them, adds the `fill` of its
 //! store, and derives the `findings`. None of this needs a leader. `tables` lays a report out.
 
+pub(crate) mod browse;
 mod compare;
 mod fill;
 mod findings;
@@ -62,6 +63,7 @@ pub struct Reporter {
     history: History,
     /// The members as they were last seen. The lock lets one report be made at a time.
     seen: Mutex<Option<(Instant, Vec<Member>)>>,
+    browsing: Mutex<()>,
 }
 
 impl Reporter {
@@ -72,6 +74,7 @@ impl Reporter {
             config: config.clone(),
             history: History::default(),
             seen: Mutex::default(),
+            browsing: Mutex::default(),
         })
     }
 
@@ -129,6 +132,37 @@ impl Reporter {
             }
         };
         self.blocking(move |reporter| reporter.assemble(&viewer, members)).await
+    }
+
+    /// A page of the keys below a prefix or, without one, of the leases.
+    pub(crate) async fn browse(
+        self: &Arc<Self>,
+        viewer: Viewer,
+        prefix: Option<Vec<u8>>,
+        from: Vec<u8>,
+    ) -> Result<browse::Page, Status> {
+        let reader = &self.app.reader;
+        let may_see = match (&viewer, &prefix) {
+            (Viewer::Root, _) => true,
+            (Viewer::User(user), Some(prefix)) => {
+                let (key, end) = browse::range_of(prefix);
+                reader.check_range(user, &key, &end).is_ok()
+            }
+            _ => false,
+        };
+        if !may_see {
+            return Err(Status::permission_denied(match prefix {
+                Some(_) => "You may not read all keys with this prefix.",
+                None => "Leases are shown to those who may see all keys.",
+            }));
+        }
+        // One at a time, however many people look.
+        let _turn = self.browsing.lock().await;
+        self.blocking(move |Self { app, .. }| match prefix {
+            Some(prefix) => Ok(browse::keys(&app.reader, &prefix, &from)?),
+            None => Ok(browse::leases(&app.reader, &from)),
+        })
+        .await?
     }
 
     fn assemble(&self, viewer: &Viewer, mut members: Vec<Member>) -> Report {

@@ -133,6 +133,9 @@ pub struct Sample {
     pub sent_bytes: u64,
     /// The mean time of a sync, or how long the current one has lasted.
     pub sync_ms: Option<f64>,
+    /// The mean time of the calls that read keys, and of those that may write them.
+    pub read_ms: Option<f64>,
+    pub write_ms: Option<f64>,
     pub in_use_bytes: i64,
     pub memory_bytes: u64,
 }
@@ -220,7 +223,7 @@ pub struct Stall {
     pub bytes: usize,
 }
 
-/// A client with open streams, or one that is slowed down.
+/// A client that is connected, or was so lately.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Client {

@@ -12,7 +12,7 @@ use crate::text::human;
 /// A table.
 #[derive(Serialize)]
 pub struct Table {
-    /// The part of the page that has it: `overview`, `events`, `fill` or `load`.
+    /// The part of the page that has it: `overview`, `events`, `fill`, `load`, `keys` or `leases`.
     pub view: &'static str,
     /// Its heading.
     pub title: &'static str,
@@ -43,11 +43,11 @@ fn rounded(value: f64) -> String {
     ((value * scale).round() / scale + 0.0).to_string()
 }
 
-fn text(text: &str) -> Cell {
+pub(super) fn text(text: &str) -> Cell {
     Cell(text.to_owned(), None)
 }
 
-fn number(value: f64) -> Cell {
+pub(super) fn number(value: f64) -> Cell {
     Cell(rounded(value), Some(value))
 }
 

@@ -5,22 +5,32 @@
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use bytes::Bytes;
 use http::header::{self, HeaderValue};
 use http::{Method, Request, StatusCode, Uri};
 use kelson_config::{Config, Url};
+use serde_json::json;
 use tonic::body::Body;
 
+use super::health::values;
 use super::{ListenerKind, error, method_not_allowed, not_found, redirect, with_type};
 use crate::activity::client::Remote;
 use crate::auth::authenticator::Credentials;
 use crate::gateway::Gateway;
 use crate::net::listen::{ClientCommonName, HttpResponse, OverTls};
-use crate::report::{Reporter, Viewer, tables};
+use crate::report::browse::Page;
+use crate::report::{Reporter, Viewer, tables, timeline};
 use crate::services::caller::Caller;
+use crate::text::shown;
 
 /// Even if a key got into the page as markup, it could neither run nor load anything.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                       img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// Most folders that are named above a list of keys.
+const PATH_MAX: usize = 16;
 
 pub(super) struct StatusPage {
     /// Set once the member runs.
@@ -59,7 +69,8 @@ impl StatusPage {
             ListenerKind::Client { .. } => self.is_on_client_urls,
             ListenerKind::Peer => false,
         };
-        self.is_on && is_here && (path == "/status" || path.starts_with("/status/"))
+        let is_root = path == "/" && listener == ListenerKind::Metrics;
+        self.is_on && is_here && (is_root || path == "/status" || path.starts_with("/status/"))
     }
 
     /// All listeners with TLS check certificates in the same way.
@@ -90,13 +101,14 @@ impl StatusPage {
                 self.gateway.call(request).await
             }
             _ if request.method() != Method::GET => method_not_allowed(),
-            "/status" => redirect("status/"),
+            "/" | "/status" => redirect("status/"),
             "/status/" => with_type("text/html; charset=utf-8", include_str!("page.html")),
             "/status/page.css" => with_type("text/css; charset=utf-8", include_str!("page.css")),
             "/status/page.js" => {
                 with_type("text/javascript; charset=utf-8", include_str!("page.js"))
             }
             "/status/report.json" | "/status/page.json" => self.report(&request.map(drop)).await,
+            "/status/keys.json" | "/status/leases.json" => self.browse(&request.map(drop)).await,
             _ => not_found(),
         };
         let headers = response.headers_mut();
@@ -132,10 +144,43 @@ impl StatusPage {
             "/status/report.json" => serde_json::to_vec(&report),
             _ => {
                 let has_login = self.may_log_in(request) && reporter.app.reader.is_auth_enabled();
-                serde_json::to_vec(&(&report, tables::of_report(&report), !has_login))
+                let events = timeline(&report.members);
+                serde_json::to_vec(&(&report, tables::of_report(&report), !has_login, events))
             }
         };
         with_type("application/json", json.expect("numbers and texts always serialize"))
+    }
+
+    /// Keys are bytes, so the parameters `prefix` and `from` have them in Base64.
+    async fn browse(&self, request: &Request<()>) -> HttpResponse {
+        let Some(reporter) = self.reporter.get() else {
+            return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
+        };
+        let query = request.uri().query().unwrap_or_default();
+        let bytes = |name| BASE64.decode(values(query, name).next().unwrap_or_default());
+        let (Ok(prefix), Ok(from)) = (bytes("prefix"), bytes("from")) else {
+            return error(
+                StatusCode::BAD_REQUEST,
+                "prefix and from take Base64 for URLs, without padding",
+            );
+        };
+        let keys = (request.uri().path() == "/status/keys.json").then(|| prefix.clone());
+        let ends = (1..=prefix.len()).filter(|end| *end == prefix.len() || prefix[end - 1] == b'/');
+        // The last folders on the way to the prefix, each with its name and its address.
+        let ends: Vec<usize> = std::iter::once(0).chain(ends).collect();
+        let steps = ends.windows(2).skip(ends.len().saturating_sub(PATH_MAX));
+        let path: Vec<_> = steps
+            .map(|at| (shown(&prefix[at[0]..at[1]]), BASE64.encode(&prefix[..at[1]])))
+            .collect();
+        let encoded = |bytes: Option<Bytes>| bytes.map(|bytes| BASE64.encode(bytes));
+        let json = match reporter.browse(self.viewer(reporter, request).await, keys, from).await {
+            Ok(Page { table, folders, next }) => {
+                let folders: Vec<_> = folders.into_iter().map(encoded).collect();
+                json!({ "path": path, "table": table, "folders": folders, "next": encoded(next) })
+            }
+            Err(status) => json!({ "path": path, "refusal": status.message() }),
+        };
+        with_type("application/json", json.to_string())
     }
 }
 

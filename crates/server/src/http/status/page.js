@@ -3,9 +3,12 @@
 
 const REFRESH_MS = 2000;
 const FIRST_ROWS = 12;
+const BROWSED = ["keys", "leases"];
 const CHARTS = [
   ["Writes per second", "writes", ""],
   ["Reads per second", "reads", ""],
+  ["Mean time of a write", "write_ms", "ms"],
+  ["Mean time of a read", "read_ms", "ms"],
   ["Sync of the log", "sync_ms", "ms"],
   ["Sent to clients", "sent_bytes", "B/s"],
   ["Data with history", "in_use_bytes", "B"],
@@ -17,9 +20,12 @@ const choices = () => Object.fromEntries(new URLSearchParams(location.hash.slice
 const address = (changes) => "#" + new URLSearchParams({ ...choices(), ...changes });
 let latest;
 let isPaused = false;
+// The page of keys or leases that the member has sent, and its address.
+let browsed = {};
+let pointer;
 
 function element(tag, attributes, ...children) {
-  const isDrawing = tag === "svg" || tag === "polyline";
+  const isDrawing = ["svg", "polyline", "line"].includes(tag);
   const made = isDrawing ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
   made.append(...children);
@@ -30,15 +36,16 @@ function card(tone, title, ...children) {
   return element("section", { class: `card ${tone}` }, element("h2", {}, title), ...children);
 }
 
-function finding({ code, is_urgent, title, evidence, fix }) {
+function finding({ code, is_urgent, is_remark, title, evidence, fix }) {
   const steps = fix.split("`").map((part, at) => (at % 2 ? element("code", {}, part) : part));
-  const made = card(is_urgent ? "urgent" : "warning", is_urgent ? `Urgent: ${title}` : title,
+  const [tone, heading] = is_urgent ? ["urgent", "Urgent: "] : is_remark ? ["remark", "Remark: "] : ["warning", ""];
+  const made = card(tone, heading + title,
     element("p", {}, evidence), element("p", { class: "dim" }, ...steps));
   made.dataset.code = code;
   return made;
 }
 
-function table({ title, columns, rows: allRows }) {
+function table({ view, title, columns, rows: allRows }) {
   const { filter = "", sort, all } = choices();
   const rows = allRows.filter((row) => row.some(([text]) => text.includes(filter)));
   if (rows.length === 0) return card("", title, element("p", { class: "dim" }, filter ? "No row matches." : "None."));
@@ -48,9 +55,10 @@ function table({ title, columns, rows: allRows }) {
   const kinds = columns.map((_, at) => (rows.some((row) => row[at]?.[1] != null) ? "number" : ""));
   const heading = (name, at) => element("th", { class: kinds[at] },
     element("a", { href: address({ sort: name }) }, at === by ? `${name} ▾` : name));
-  const cell = ([text], at) =>
-    element("td", { class: text.length > 24 ? "long" : kinds[at], "data-column": columns[at] }, text);
-  const shown = all === title ? rows : rows.slice(0, FIRST_ROWS);
+  const cell = ([text, , href], at) =>
+    element("td", { class: text.length > 24 ? "long" : kinds[at], "data-column": columns[at] },
+      href ? element("a", { href }, text) : text);
+  const shown = all === title ? rows : rows.slice(0, ["events", ...BROWSED].includes(view) ? 100 : FIRST_ROWS);
   return card("", title,
     element("table", {},
       element("thead", {}, element("tr", {}, ...columns.map(heading))),
@@ -63,34 +71,106 @@ function amount(value, unit) {
   return `${Number((value / 1000 ** step).toPrecision(2))} ${["", "k", "M", "G", "T"][step]}${unit}`;
 }
 
-function chart([title, field, unit], members) {
-  const series = members.map(({ state }) => (state?.history ?? []).map((sample) => sample[field]));
+const axis = (...labels) => element("div", { class: "axis dim" }, ...labels.map((label) => element("span", {}, label)));
+const clock = (ms) => new Date(ms).toISOString().slice(11, 19);
+
+// `describe` gets the position of the pointer, from 0 at the left to 1, and returns the lines of the tip.
+function drawing(kind, title, width, describe, ...shapes) {
+  const made = element("svg",
+    { class: kind, viewBox: `0 0 ${width} 100`, preserveAspectRatio: "none", role: "img", "aria-label": title }, ...shapes);
+  return Object.assign(made, { describe });
+}
+
+function chart([title, field, unit], { members, time }, events) {
+  const now = Date.parse(time);
+  const series = members.map(({ state }) => (state?.history ?? []).map((sample) => sample[field] ?? null));
   const seconds = Math.max(30, ...series.map((values) => values.length));
   const top = Math.max(1, ...series.flat());
   const point = (value, ago) => (value === null ? "" : `${seconds - ago},${100 - (100 * value) / top}`);
   const lines = series.map((values, at) => element("polyline", { class: `member${at}`, points: values.map(point).join(" ") }));
-  const legend = series.map((values, at) => {
-    const newest = values.find((value) => value !== null);
-    return element("span", { class: `member${at}` }, `${members[at].name}: ${newest === undefined ? "–" : amount(newest, unit)}`);
+  const marks = events.filter(({ term, unix_ms }) => term && now - unix_ms < seconds * 1000).map(({ unix_ms }) => {
+    const x = seconds - (now - unix_ms) / 1000;
+    return element("line", { class: "dim", x1: x, x2: x, y1: 0, y2: 100 });
   });
-  const axis = (...labels) => element("div", { class: "axis dim" }, ...labels.map((label) => element("span", {}, label)));
-  return card("", title, axis(amount(top, unit)),
-    element("svg", { viewBox: `0 0 ${seconds} 100`, preserveAspectRatio: "none", role: "img", "aria-label": title }, ...lines),
-    axis(`${seconds} s ago`, "now"), element("p", { class: "legend" }, ...legend));
+  const legend = (choose) => series.map((values, at) => {
+    const value = choose(values) ?? null;
+    return element("span", { class: `member${at}` }, `${members[at].name}: ${value === null ? "–" : amount(value, unit)}`);
+  });
+  const describe = (x) => {
+    const ago = Math.round(seconds * (1 - x));
+    return [`${clock(now - ago * 1000)} UTC`, ...legend((values) => values[ago])];
+  };
+  return card("", title, axis(amount(top, unit)), drawing("chart", title, seconds, describe, ...marks, ...lines),
+    axis(`${seconds} s ago`, "now"), element("p", { class: "legend" }, ...legend((values) => values.find((value) => value !== null))));
+}
+
+// A stroke for each event: tall for trouble, half as tall for a new leader, short for the rest.
+function timeline(events, time) {
+  const now = Date.parse(time);
+  const span = Math.max(10_000, now - (events[0]?.unix_ms ?? now)) * 1.02;
+  const place = ({ unix_ms }) => Math.min(1, 1 - (now - unix_ms) / span);
+  const strokes = events.map((event) => {
+    const [tone, y1] = event.is_trouble ? ["trouble", 0] : event.term ? ["member0", 35] : ["dim", 65];
+    return element("line", { class: tone, x1: 1000 * place(event), x2: 1000 * place(event), y1, y2: 100 });
+  });
+  const describe = (x) =>
+    events.filter((event) => Math.abs(place(event) - x) < 0.01).slice(-8).map(({ unix_ms, text }) => `${clock(unix_ms)} ${text}`);
+  const since = new Date(now - span).toISOString().slice(0, 19).replace("T", " ");
+  return card("", "Time line", drawing("timeline", "Time line", 1000, describe, ...strokes), axis(`${since} UTC`, "now"),
+    element("p", { class: "legend" }, ...[["trouble", "trouble"], ["member0", "new leader"], ["dim", "other"]]
+      .map(([tone, name]) => element("span", { class: tone }, `| ${name}`))));
+}
+
+function showTip() {
+  const [tip, under] = [find("#tip"), pointer && document.elementFromPoint(pointer.x, pointer.y)?.closest("svg")];
+  const box = under?.getBoundingClientRect();
+  const lines = under?.describe((pointer.x - box.left) / box.width) ?? [];
+  tip.replaceChildren(...lines.map((line) => element("div", {}, line)));
+  tip.hidden = lines.length === 0;
+  if (tip.hidden) return;
+  tip.style.left = "0";
+  tip.style.left = `${Math.max(0, Math.min(pointer.x + 12, document.documentElement.clientWidth - tip.offsetWidth - 4))}px`;
+  tip.style.top = `${pointer.y + 16 + tip.offsetHeight < innerHeight ? pointer.y + 16 : pointer.y - 8 - tip.offsetHeight}px`;
+}
+
+// A list is read when the reader opens it, and not every few seconds: it costs the member more than a report.
+function list(view) {
+  const { prefix = "", from = "" } = choices();
+  const url = `${view}.json?${new URLSearchParams({ prefix, from })}`;
+  if (browsed.url !== url) {
+    const asked = (browsed = { url, refusal: "Loading …" });
+    get(url).catch(({ message }) => ({ refusal: message })).then((page) => {
+      Object.assign(asked, { refusal: undefined }, page);
+      draw();
+    });
+  }
+  const { path = [], table: listed, folders, next, refusal } = browsed;
+  const folder = (prefix) => address({ prefix, from: "", filter: "" });
+  const steps = [["All keys", ""], ...path].flatMap(([name, prefix]) => [" › ", element("a", { href: folder(prefix) }, name)]);
+  const parts = view === "keys" ? [element("p", { class: "card" }, ...steps.slice(1))] : [];
+  if (refusal) return [...parts, element("p", { class: "card dim" }, refusal)];
+  const rows = listed.rows.map(([[name], ...rest], at) => [[name, null, folders[at] && folder(folders[at])], ...rest]);
+  const made = table({ ...listed, rows });
+  if (next) made.append(element("a", { href: address({ from: next }) }, "Next page"));
+  return [...parts, made];
 }
 
 function draw() {
   if (!latest) return;
-  const [report, tables, lacksLogin] = latest;
-  const view = tables.find((each) => each.view === choices().view)?.view ?? "overview";
+  const [report, tables, lacksLogin, events] = latest;
+  const view = [...tables.map((each) => each.view), ...BROWSED].find((each) => each === choices().view) ?? "overview";
   for (const link of find("nav").children) link.setAttribute("aria-current", link.hash === `#view=${view}`);
   find("#filter").value = choices().filter ?? "";
   find("#certificate").hidden = !(report.is_restricted && lacksLogin);
   find("#login").hidden = !report.is_restricted || lacksLogin;
-  const parts = tables.filter((each) => each.view === view).map(table);
+  find("#prefix").hidden = view !== "keys";
+  if (!BROWSED.includes(view)) browsed = {};
+  const parts = BROWSED.includes(view) ? list(view) : tables.filter((each) => each.view === view).map(table);
+  if (view === "events") parts.unshift(timeline(events, report.time));
   if (view === "overview") {
     parts.unshift(...(report.findings.length ? report.findings.map(finding) : [card("good", "No problem found")]));
-    parts.push(element("div", { class: "charts" }, ...CHARTS.map((each) => chart(each, report.members))));
+    parts.splice(-1, 0, timeline(events, report.time),
+      element("div", { class: "charts" }, ...CHARTS.map((each) => chart(each, report, events))));
   }
   const main = find("main");
   const focused = [...main.querySelectorAll("a")].indexOf(document.activeElement);
@@ -98,16 +178,21 @@ function draw() {
   main.replaceChildren(...parts);
   main.querySelectorAll("a")[focused]?.focus({ preventScroll: true });
   parts.forEach((part, at) => (part.scrollLeft = scrolled[at]));
+  showTip();
   find("footer").textContent = `As ${report.served_by} saw it at ${report.time.slice(11, 19)} UTC`;
   document.title = `${report.findings.length ? `(${report.findings.length}) ` : ""}Kelson ${report.served_by}`;
 }
 
+async function get(url) {
+  const headers = sessionStorage.token ? { token: sessionStorage.token } : {};
+  const response = await fetch(url, { headers, signal: AbortSignal.timeout(10000) });
+  if (!response.ok) throw new Error(await response.text());
+  return response.json();
+}
+
 async function refresh() {
   try {
-    const headers = sessionStorage.token ? { token: sessionStorage.token } : {};
-    const response = await fetch("page.json", { headers, signal: AbortSignal.timeout(10000) });
-    if (!response.ok) throw new Error(await response.text());
-    latest = await response.json();
+    latest = await get("page.json");
     find("#trouble").hidden = true;
   } catch (error) {
     find("#trouble").textContent = `This page is out of date, because the member does not answer: ${error.message}`;
@@ -117,6 +202,21 @@ async function refresh() {
 }
 
 addEventListener("hashchange", draw);
+for (const name of ["pointermove", "pointerdown"]) {
+  addEventListener(name, ({ clientX: x, clientY: y }) => {
+    pointer = { x, y };
+    showTip();
+  });
+}
+addEventListener("scroll", showTip);
+find("#prefix").addEventListener("submit", (event) => {
+  event.preventDefault();
+  const bytes = new TextEncoder().encode(new FormData(event.target).get("prefix"));
+  const prefix = btoa(String.fromCharCode(...bytes)).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
+  browsed = {};
+  location.hash = address({ prefix, from: "", filter: "" });
+  draw();
+});
 find("#filter").addEventListener("input", ({ target }) => {
   history.replaceState(null, "", address({ filter: target.value }));
   draw();
@@ -129,6 +229,7 @@ find("#login").addEventListener("submit", async (event) => {
   const answer = await fetch("login", { method: "POST", body }).then((response) => response.json()).catch((error) => error);
   sessionStorage.token = answer.token ?? "";
   find("output").textContent = answer.message ?? "";
+  browsed = {};
   await refresh();
 });
 
