@@ -54,7 +54,7 @@ The folder remembers all of this; a lab that is started again needs only --dir.
 Commands (MEMBER is m2, 2, or the word leader):
 
   status [--json]     one line per member
-  lines               lines to copy for etcdctl and kube-apiserver
+  lines               the status page, and lines to copy for the client and kube-apiserver
   wait                return once all members serve and follow one leader
   kill MEMBER         end its process at once (SIGKILL)
   stop MEMBER         let it stop in order (SIGTERM)

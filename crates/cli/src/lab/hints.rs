@@ -1,4 +1,4 @@
-//! Command lines for the user to copy: etcdctl and kube-apiserver for this lab, and the lab's own
+//! Command lines for the user to copy: the client and kube-apiserver for this lab, and the lab's own
 //! commands for another shell.
 
 use std::path::Path;
@@ -15,13 +15,13 @@ pub(crate) fn lines(folder: &Folder, certs: Option<&Certs>) -> String {
         .map(|entry| record.url(record.addresses(entry.number).client))
         .collect();
     let urls = urls.join(",");
-    let mut etcdctl = format!("etcdctl --endpoints={urls}");
+    let mut client = format!("--endpoints={urls}");
     let mut apiserver = format!("kube-apiserver --etcd-servers={urls}");
     if let Some(certs) = certs {
         let files = [certs.ca(), certs.cert("client"), certs.key("client")];
         let files = files.map(|path| quote(&path));
         for (flag, file) in ["--cacert", "--cert", "--key"].iter().zip(&files) {
-            etcdctl.push_str(&format!(" {flag}={file}"));
+            client.push_str(&format!(" {flag}={file}"));
         }
         for (flag, file) in
             ["--etcd-cafile", "--etcd-certfile", "--etcd-keyfile"].iter().zip(&files)
@@ -29,12 +29,20 @@ pub(crate) fn lines(folder: &Folder, certs: Option<&Certs>) -> String {
             apiserver.push_str(&format!(" {flag}={file}"));
         }
     }
-    let lab = format!("{} lab --dir {}", quote(&folder.program), quote(&folder.path));
+    let kelson = quote(&folder.program);
+    let lab = format!("{kelson} lab --dir {}", quote(&folder.path));
+    let metrics = record.members.iter().map(|entry| record.addresses(entry.number).metrics);
+    let pages: String = metrics.map(|address| format!("# http://{address}/status\n")).collect();
     format!(
-        "# etcdctl: write, read, look\n\
-         {etcdctl} put greeting hello\n\
-         {etcdctl} get greeting\n\
-         {etcdctl} endpoint status -w table\n\
+        "# the status page, on each member\n\
+         {pages}\
+         # write, read, look; etcdctl takes the first three, too\n\
+         {kelson} put greeting hello {client}\n\
+         {kelson} get greeting {client}\n\
+         {kelson} endpoint status -w table {client}\n\
+         {kelson} top {client}\n\
+         {kelson} doctor {client}\n\
+         {kelson} events {client}\n\
          # kube-apiserver, besides its other flags\n\
          {apiserver}\n\
          # this lab from another shell\n\

@@ -349,6 +349,7 @@ impl Server {
                 );
             }
         }
+        log_status_page(config);
         notify::log_failure(notify::notify("READY=1"));
         tokio::select! {
             difference = etcd_hashes::until_different(app, results) => difference.into(),
@@ -399,6 +400,20 @@ async fn send_on(is_watch: bool, requires_leader: bool) -> Status {
         tokio::time::sleep(MAJORITY_WAIT).await;
     }
     kelson_api::Error::NoLeader.into()
+}
+
+fn log_status_page(config: &Config) {
+    let clients = config.listen_client_urls.iter().filter(|_| config.status_on_client_urls);
+    let urls = config.listen_metrics_urls.iter().chain(clients);
+    let pages: Vec<_> = urls.map(|url| format!("{url}/status")).collect();
+    let tools = "`kelson top`, `kelson doctor` and `kelson events` show the cluster";
+    match config.status_page {
+        true if pages.is_empty() => {
+            tracing::info!("--listen-metrics-urls gives a status page; {tools}")
+        }
+        true => tracing::info!(urls = pages.join(","), "serving the status page; {tools}, too"),
+        false => tracing::info!("{tools}"),
+    }
 }
 
 /// Keeps the quota for `kelson export`, which does not see the flags.
