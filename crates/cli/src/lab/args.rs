@@ -71,7 +71,8 @@ Commands (MEMBER is m2, 2, or the word leader):
   quit                stop all members in order and end the lab; the data stays
 
 Without a terminal, or with --plain, the same commands are read from standard input.
-A drill makes its own folder, in that for temporary files or in DIR, and deletes it in the end.
+A drill makes its own folder, in that for temporary files or in DIR, and deletes it in the end,
+unless it fails or has --keep. It takes free ports, or those from --base-port on.
 When the lab itself is killed, its members are killed with it.
 ";
 
@@ -136,7 +137,8 @@ pub(crate) fn parse(words: &[String]) -> Result<LabInvocation, String> {
         for value in values {
             set_value(&mut options, &name, value)?;
         }
-        starting = starting.or((flag != "dir").then_some(name));
+        let fits_drill = flag == "base-port" && found.subcommand_name() == Some("drill");
+        starting = starting.or((flag != "dir" && !fits_drill).then_some(name));
     }
     let Some((word, rest)) = found.subcommand() else {
         options.server_flags = server_flags.map(checked_server_flags).transpose()?;
@@ -147,7 +149,16 @@ pub(crate) fn parse(words: &[String]) -> Result<LabInvocation, String> {
         if rest.iter().any(|word| matches!(word.as_str(), "-h" | "--help")) {
             return Ok(LabInvocation::Help);
         }
-        let drills = DrillOptions::parse(found.contains_id("dir").then_some(options.dir), &rest)?;
+        let mut words = rest.iter().flat_map(|word| word.splitn(2, '='));
+        let mut others = Vec::new();
+        while let Some(word) = words.next() {
+            match word {
+                "--base-port" => set_value(&mut options, word, words.next().unwrap_or_default())?,
+                _ => others.push(word.to_owned()),
+            }
+        }
+        let drills = DrillOptions::parse(found.contains_id("dir").then_some(options.dir), &others)?;
+        let drills = DrillOptions { base_port: options.base_port, ..drills };
         return match starting {
             Some(flag) => Err(format!("{flag} starts a lab; a drill starts its own")),
             None => Ok(LabInvocation::Drill(drills)),

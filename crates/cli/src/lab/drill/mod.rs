@@ -92,7 +92,7 @@ async fn play(
 ) -> Result<bool, String> {
     let parent = options.dir.as_ref().map_or_else(std::env::temp_dir, PathBuf::from);
     let dir = parent.join(format!("kelson-drill-{}-{}", drill.name(), std::process::id()));
-    let mut stage = Stage::new(&dir, options.json)?;
+    let mut stage = Stage::new(&dir, options.base_port, options.json)?;
     stage.tell(&format!("{}: {}.", drill.name(), drill.story()));
     let started = Instant::now();
     let acted = async {
@@ -114,8 +114,13 @@ async fn play(
         return Err(format!("{} was interrupted", drill.name()));
     };
     let kept = kept.and(stopped);
-    report(drill, options.json, &stage, &findings, kept.as_ref().err());
-    if kept.is_ok() {
+    report(drill, options, &stage, &findings, kept.as_ref().err());
+    if kept.is_ok() && options.keep {
+        stage.tell(&format!(
+            "The files stay in {}. `kelson lab` starts the cluster there again.",
+            stage.dir.display()
+        ));
+    } else if kept.is_ok() {
         stage.clean_up().await?;
     }
     Ok(kept.is_ok())
@@ -136,13 +141,13 @@ async fn act(drill: Drill, stage: &mut Stage, can_mount: bool) -> Result<(), Str
 
 fn report(
     drill: Drill,
-    is_json: bool,
+    options: &DrillOptions,
     stage: &Stage,
     findings: &Findings,
     problem: Option<&String>,
 ) {
     let Findings { acknowledged, lost, undone, away, longest, took } = findings;
-    if is_json {
+    if options.json {
         let seconds = |time: &Duration| (time.as_secs_f64() * 1000.0).round() / 1000.0;
         let line = json!({
             "drill": drill.name(),
@@ -155,7 +160,7 @@ fn report(
             "longest_away_seconds": seconds(longest),
             "seconds": seconds(took),
             "steps": stage.steps,
-            "dir": problem.map(|_| &stage.dir),
+            "dir": (problem.is_some() || options.keep).then_some(&stage.dir),
         });
         return super::print_text(&line.to_string());
     }

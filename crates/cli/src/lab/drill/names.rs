@@ -33,6 +33,10 @@ pub(crate) struct DrillOptions {
     pub(crate) json: bool,
     /// Where each drill makes its folder; `None` means the folder for temporary files.
     pub(crate) dir: Option<String>,
+    /// `None` means free ports.
+    pub(crate) base_port: Option<u16>,
+    /// Leave the folder of a drill that has passed, too.
+    pub(crate) keep: bool,
 }
 
 impl Drill {
@@ -61,6 +65,7 @@ impl DrillOptions {
         for word in words {
             match word.as_str() {
                 "--json" => options.json = true,
+                "--keep" => options.keep = true,
                 "all" => options.drills.extend(ALL.iter().map(|(drill, ..)| *drill)),
                 name => {
                     let known = ALL.iter().find(|(_, known, _)| *known == name);

@@ -54,14 +54,21 @@ impl Stage {
     ///
     /// # Errors
     /// A message for the user.
-    pub(super) fn new(dir: &Path, is_silent: bool) -> Result<Stage, String> {
+    pub(super) fn new(
+        dir: &Path,
+        base_port: Option<u16>,
+        is_silent: bool,
+    ) -> Result<Stage, String> {
         let failed = |error| format!("cannot make the folder {}: {error}", dir.display());
         DirBuilder::new().mode(0o700).create(dir).map_err(failed)?;
         let dir = fs::canonicalize(dir).map_err(failed)?;
         let program = std::env::current_exe()
             .map_err(|error| format!("cannot tell this program's path: {error}"))?;
-        let folder =
-            LabOptions { dir: dir.join(LAB).display().to_string(), ..LabOptions::default() };
+        let folder = LabOptions {
+            dir: dir.join(LAB).display().to_string(),
+            base_port,
+            ..LabOptions::default()
+        };
         Ok(Stage {
             dir,
             program,
@@ -82,7 +89,8 @@ impl Stage {
     /// # Errors
     /// A message for the user.
     pub(super) fn prepare(&mut self, tls: bool, flags: &[&str]) -> Result<(), String> {
-        self.folder.base_port = Some(free_base_port(MEMBERS)?);
+        self.folder.base_port =
+            Some(self.folder.base_port.map_or_else(|| free_base_port(MEMBERS), Ok)?);
         self.folder.tls = tls;
         self.folder.server_flags = Some(flags.iter().map(|flag| (*flag).to_owned()).collect());
         let folder = Folder::open(&self.folder)?;
