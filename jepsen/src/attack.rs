@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use kelson_random::Rng;
 
+use crate::doctor;
 use crate::fault::{Class, FaultRecord, Outcome};
 use crate::history::Outcome as Answer;
 use crate::nemesis::{Fault, InstalledFault};
@@ -61,6 +62,11 @@ pub(crate) async fn attack(run: &Run, number: usize, entry: &Entry) -> io::Resul
         installed_faults.push((fault, run.clock.seconds(), installed));
     }
     tokio::time::sleep(Duration::from_millis(entry.hold_ms)).await;
+    if let ([(fault, _, installed)], true) = (&installed_faults[..], run.plan.doctor) {
+        tokio::time::sleep(doctor::AFTER.saturating_sub(Duration::from_millis(entry.hold_ms)))
+            .await;
+        doctor::on_fault(run, *fault, leader, installed).await?;
+    }
     let (writes, dropped) = (run.writes(start, run.clock.now()), run.fabric.counts().1 - dropped);
     undo(run, &mut installed_faults).await?;
     let to = run.clock.seconds();

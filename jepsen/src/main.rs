@@ -28,6 +28,7 @@
 //! - `start`: starts a run.
 //! - `finish`: ends and judges it.
 //! - `nemesis`: the faults.
+//! - `doctor`: judges what `kelson doctor` says about a fault.
 //! - `schedule`: which faults come when.
 //! - `attack`: carries a schedule out.
 //! - `bulk`: runs with much data.
@@ -45,6 +46,7 @@ mod client;
 mod cluster;
 mod commands;
 mod dial;
+mod doctor;
 mod fabric;
 mod fault;
 mod finish;
@@ -98,6 +100,8 @@ enum Command {
     Swap(commands::swap::Args),
     /// Random faults, up to two at a time
     Storm(commands::storm::Args),
+    /// Ask `kelson doctor` under each fault and workload, and judge it
+    Doctor(commands::doctor::Args),
     /// Restart a follower with an empty disk
     Wiped(commands::wiped::Args),
     /// Run a command against etcd and Kelson, and compare
@@ -126,6 +130,7 @@ fn main() -> ExitCode {
         Command::Replace(args) => commands::replace::run(args),
         Command::Swap(args) => commands::swap::run(args),
         Command::Storm(args) => commands::storm::run(args),
+        Command::Doctor(args) => commands::doctor::run(args),
         Command::Wiped(args) => commands::wiped::run(args),
         Command::Both(args) => commands::both::run(args),
         Command::Mutants(args) => commands::mutants::run(args),

@@ -40,6 +40,8 @@ pub(crate) struct Plan {
     pub(crate) tls: bool,
     /// Values carry ballast.
     pub(crate) real_sizes: bool,
+    /// `kelson doctor` is asked about each fault.
+    pub(crate) doctor: bool,
 }
 
 /// The options that all commands share.
@@ -111,6 +113,7 @@ impl PlanArgs {
             disk: None,
             shim: None,
             rootless: false,
+            doctor: false,
             tls: self.tls,
             real_sizes: self.real_sizes,
         })

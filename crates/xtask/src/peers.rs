@@ -2,7 +2,8 @@
 //! go.sum files pin all sources. The results stay below target/.
 //!
 //! - `cargo xtask peers` builds etcd, etcdctl, etcdutl, benchmark, older releases of etcd and
-//!   etcdctl, and the S3 gateway versitygw in target/peers/bin, and installs SeaweedFS there.
+//!   etcdctl, and the S3 gateway versitygw in target/peers/bin, and installs SeaweedFS there. Patroni,
+//!   PostgreSQL, CoreDNS and Traefik go to target/peers/programs.
 //! - `kube` builds kube-apiserver with the same functions.
 //!
 //! Each binary has a stamp file with module, version and Go release. If the stamp still matches,
@@ -92,25 +93,33 @@ pub(crate) fn ensure_newest() -> Result<PathBuf, String> {
 
 /// Like [`ensure`], but also builds the load generator.
 fn ensure_all() -> Result<PathBuf, String> {
-    ensure_with_seaweedfs()?;
+    ensure_with_packages()?;
     ensure_these(&[BENCHMARK])
 }
 
-/// Like [`ensure`], with the second S3 gateway. It comes from conda-forge, because it takes long to build.
-pub(crate) fn ensure_with_seaweedfs() -> Result<(), String> {
-    let (link, home) = (ensure()?.join("weed"), root().join("target/peers/seaweedfs"));
-    if link.exists() {
-        return Ok(());
+/// Like [`ensure`], with the programs that take long to build or are not written in Go.
+pub(crate) fn ensure_with_packages() -> Result<(), String> {
+    let (link, peers) = (ensure()?.join("weed"), root().join("target/peers"));
+    if !link.exists() {
+        install(&peers.join("seaweedfs"), "seaweedfs=4.18")?;
+        std::os::unix::fs::symlink(peers.join("seaweedfs/bin/weed"), &link)
+            .map_err(|e| format!("make {}: {e}", link.display()))?;
     }
+    let home = peers.join("programs");
+    if !home.join("bin/patroni").exists() {
+        install(&home, "coredns=1.8.4 traefik=3.7.1 postgresql=17 python=3.12 psycopg2 pip")?;
+        capture(Command::new(home.join("bin/pip")).args(["install", "patroni[etcd3]==4.1.5"]))?;
+    }
+    Ok(())
+}
+
+/// Installs packages of conda-forge in a folder of their own.
+fn install(home: &Path, packages: &str) -> Result<(), String> {
     let mut install = Command::new("micromamba");
-    install
-        .args(["create", "--yes", "--channel=conda-forge", "seaweedfs=4.18", "--prefix"])
-        .arg(&home);
-    capture(&mut install).map_err(|error| {
-        format!("{error}: install micromamba, or put `weed` at {}", link.display())
-    })?;
-    std::os::unix::fs::symlink(home.join("bin/weed"), &link)
-        .map_err(|e| format!("make {}: {e}", link.display()))
+    install.args(["create", "--yes", "--channel=conda-forge", "--prefix"]).arg(home);
+    capture(install.args(packages.split(' '))).map(drop).map_err(|error| {
+        format!("{error}: install micromamba, or put {packages} into {}", home.display())
+    })
 }
 
 /// Builds only etcd and its load generator.

@@ -2,6 +2,7 @@
 
 pub(crate) mod both;
 pub(crate) mod distance;
+pub(crate) mod doctor;
 mod episodes;
 pub(crate) mod failover;
 pub(crate) mod known_bad;

@@ -11,6 +11,7 @@ use super::matrix;
 use crate::attack;
 use crate::capture::{CAPTURE, Capture};
 use crate::cluster::Target;
+use crate::doctor;
 use crate::fault::Class;
 use crate::nemesis::Fault;
 use crate::page;
@@ -36,6 +37,9 @@ pub(crate) struct Args {
     /// Follow this schedule instead of drawing one
     #[arg(long, value_name = "FILE")]
     schedule: Option<PathBuf>,
+    /// Make each fault once, and judge what `kelson doctor` says about it
+    #[arg(long, conflicts_with_all = ["matrix", "schedule"])]
+    doctor: bool,
     /// Use loopback instead of network namespaces
     #[arg(long)]
     rootless: bool,
@@ -74,7 +78,11 @@ pub(crate) fn run(args: Args) -> Result<bool, String> {
         _ => return Err("only --matrix takes more than one --workload".into()),
     };
     let name = if smoke { "run-smoke".into() } else { format!("run-{}", workload.name()) };
-    let mut plan = Plan { rootless: args.rootless, ..plan.plan(&name)? };
+    let mut plan = Plan { rootless: args.rootless, doctor: args.doctor, ..plan.plan(&name)? };
+    if plan.doctor && (plan.members != 3 || plan.etcd_members > 0 || plan.target != Target::Kelson)
+    {
+        return Err("--doctor knows the truth only for three members of Kelson".into());
+    }
     let planned = args.schedule.as_deref().map(Schedule::load).transpose()?;
     let faults = match &planned {
         Some(schedule) => schedule.faults()?,
@@ -83,7 +91,7 @@ pub(crate) fn run(args: Args) -> Result<bool, String> {
     equip(&mut plan, &faults, &disk)?;
     let schedule = match planned {
         Some(schedule) => schedule,
-        None if smoke => Schedule::once(&plan, &faults),
+        None if smoke || plan.doctor => Schedule::once(&plan, &faults),
         None => Schedule::draw(&plan, &faults, seconds),
     };
     for left in &schedule.left_out {
@@ -110,7 +118,9 @@ fn carry_out(
         schedule.save(&run.dir.join("schedule.json"))?;
         run.fabric.capture(Capture::create(&run.dir.join(CAPTURE))?);
         run.begin(shape);
-        if schedule.entries.is_empty() {
+        if schedule.entries.is_empty() && schedule.left_out.is_empty() && run.plan.doctor {
+            doctor::on_health(&run, shape.workload.name(), time).await?;
+        } else if schedule.entries.is_empty() {
             // A run without faults only runs the load.
             tokio::time::sleep(time).await;
         }

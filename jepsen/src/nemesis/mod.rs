@@ -33,6 +33,8 @@ pub(crate) struct InstalledFault {
     pub(crate) outcome: Outcome,
     /// The affected members.
     pub(crate) members: Vec<usize>,
+    /// The follower that was drawn for it.
+    pub(crate) follower: usize,
     pub(crate) note: String,
     /// A task that repeats the fault until it is stopped.
     repeat: Option<Repeat>,
@@ -47,6 +49,7 @@ impl InstalledFault {
         Self {
             outcome: Outcome::Installed,
             members: members.to_vec(),
+            follower: 0,
             note: String::new(),
             repeat: None,
             groups: Vec::new(),
@@ -209,7 +212,7 @@ impl Fault {
         if is_for_kelson || self.needs_page() || self.class() == Class::Corruption {
             targets = targets.without_etcds(run, rng);
         }
-        match self.class() {
+        let installed = match self.class() {
             Class::Network => Ok(network::install(self, run, &targets)),
             Class::Process => process::install(self, run, &targets),
             Class::Disk => disk::install(self, run, &targets).await,
@@ -218,7 +221,8 @@ impl Fault {
             Class::Member => member::install(self, run, &targets).await,
             Class::Admin => Ok(admin::install(self, run).await),
             Class::Scenario => unreachable!("no fault is of this class"),
-        }
+        };
+        Ok(InstalledFault { follower: targets.follower, ..installed? })
     }
 
     /// Undoes the fault, except for network rules, which `Fabric::heal` removes.

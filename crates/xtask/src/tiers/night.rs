@@ -35,13 +35,14 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         let filter = format!("binary_id(kelson-tests::{binary}) - ({WITH_SHIM})");
         tests(&shipped()?, &filter)
     };
-    let all: [Step; 17] = [
+    let all: [Step; 18] = [
         ("packages", &|| dist::run(dist::Request::default())),
         ("crates", &|| tests(&programs::build_all()?, "not (package(kelson-tests) & kind(test))")),
         ("members", &|| real("members")),
         ("shim", &|| tests(&programs::build_all()?, WITH_SHIM)),
         ("etcd", &|| real("etcd")),
         ("faults", &faults),
+        ("doctor", &doctor),
         ("clients", &|| interop::test(&shipped()?, "", Extent::All)),
         ("kube", &|| kube::test(&shipped()?, "^TestKube", kube::CURRENT)),
         ("kube-next", &|| kube::test(&shipped()?, "^TestKube", kube::NEXT)),
@@ -94,7 +95,7 @@ fn words(texts: &[&str]) -> Vec<String> {
 }
 
 fn tests(server: &Path, filter: &str) -> Result<(), String> {
-    peers::ensure_with_seaweedfs()?;
+    peers::ensure_with_packages()?;
     run_command(nextest::command("night", server)?.args(["--filterset", filter]).envs(LONG))
 }
 
@@ -103,6 +104,14 @@ fn faults() -> Result<(), String> {
     let server = programs::build_all()?;
     run_command(Command::new(server.with_file_name("jepsen")).arg("selftest"))?;
     ci::smoke_run(&server, &["--tls"])
+}
+
+/// Judges `kelson doctor` under each fault and workload. Some faults preload the shim.
+fn doctor() -> Result<(), String> {
+    let server = programs::build_all()?;
+    let mut jepsen = Command::new(server.with_file_name("jepsen"));
+    jepsen.args(["doctor", "--bin"]).arg(&server);
+    run_command(jepsen.arg("--store").arg(root().join("target/jepsen")))
 }
 
 fn simulation() -> Result<(), String> {
