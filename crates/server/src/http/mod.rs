@@ -4,6 +4,7 @@
 
 mod etcd_peers;
 mod health;
+mod path;
 mod response;
 mod status;
 
@@ -113,8 +114,11 @@ impl HttpService {
     pub async fn call(
         &self,
         listener_kind: ListenerKind,
-        request: Request<tonic::body::Body>,
+        mut request: Request<tonic::body::Body>,
     ) -> HttpResponse {
+        if let Some(redirection) = path::settle(&mut request) {
+            return redirection;
+        }
         let state = &self.state;
         if state.status.serves(listener_kind, request.uri().path()) {
             if request.extensions().get::<OverTls>().is_none() && !state.allows_host(&request) {
