@@ -271,7 +271,14 @@ fn read_pair(
 
 /// As in Go, the bytes of a key decide its form. Some tools write another form than its label names.
 fn read_key(path: &str) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let labelled = PrivateKeyDer::from_pem_slice(&read_file(path)?).map_err(|error| {
+    let mut text = String::from_utf8_lossy(&read_file(path)?).into_owned();
+    let mut labels = text.lines().filter_map(|line| line.trim().strip_prefix("-----BEGIN "));
+    // The library passes over a label that it does not know.
+    let label = labels.find(|label| label.ends_with("PRIVATE KEY-----")).unwrap_or_default();
+    if label.contains(" PRIVATE") && !label.starts_with("ENCRYPTED ") {
+        text = text.replace(label, "PRIVATE KEY-----");
+    }
+    let labelled = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| {
         TlsError::Content { path: path.to_owned(), what: "private key", reason: error.to_string() }
     })?;
     Ok(PrivateKeyDer::try_from(labelled.secret_der().to_vec()).unwrap_or(labelled))
@@ -296,7 +303,7 @@ mod tests {
     fn the_label_of_a_key_does_not_decide_its_form() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let pem = rcgen::KeyPair::generate().expect("a key").serialize_pem();
-        for label in ["PRIVATE KEY", "EC PRIVATE KEY", "RSA PRIVATE KEY"] {
+        for label in ["PRIVATE KEY", "EC PRIVATE KEY", "RSA PRIVATE KEY", "ECDSA PRIVATE KEY"] {
             fs::write(&file, pem.replace("PRIVATE KEY", label)).expect("written");
             let key = read_key(&file.path().display().to_string()).expect(label);
             assert!(matches!(key, PrivateKeyDer::Pkcs8(_)), "{label}");
