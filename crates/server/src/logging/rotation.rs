@@ -126,6 +126,17 @@ fn around_stamp(path: &Path) -> (String, String) {
     (format!("{stem}-"), ending.to_owned())
 }
 
+/// Other files are not the log's, and must not be deleted.
+fn is_stamp(text: &str) -> bool {
+    let number = |at: usize| text.get(at..at + 2)?.parse::<u8>().ok();
+    let time = || {
+        let month = time::Month::try_from(number(5)?).ok()?;
+        let date = time::Date::from_calendar_date(text.get(..4)?.parse().ok()?, month, number(8)?);
+        date.ok()?.with_hms(number(11)?, number(14)?, number(17)?).ok()
+    };
+    text.replace(|letter: char| letter.is_ascii_digit(), "0") == STAMP && time().is_some()
+}
+
 /// The full files, each with the time of its last change and the time in its name; the newest first. The
 /// names do not tell the order, because etcd may have written local times.
 fn full_files(path: &Path) -> io::Result<Vec<(SystemTime, String, PathBuf)>> {
@@ -136,8 +147,7 @@ fn full_files(path: &Path) -> io::Result<Vec<(SystemTime, String, PathBuf)>> {
         let name = entry.file_name().to_string_lossy().into_owned();
         let parts = name.strip_prefix(&before).and_then(|rest| rest.split_at_checked(STAMP.len()));
         let Some((time, ending)) = parts else { continue };
-        let is_time = time.replace(|letter: char| letter.is_ascii_digit(), "0") == STAMP;
-        if is_time
+        if is_stamp(time)
             && matches!(ending.strip_prefix(&after), Some("" | ".gz"))
             && entry.file_type()?.is_file()
         {
