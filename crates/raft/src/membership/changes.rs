@@ -569,7 +569,12 @@ impl MembershipChanger {
         let raft_change = ChangeMembers::AddVoterIds(BTreeSet::from([member.id]));
         let table_change = MembersChange { put: vec![member], remove: Vec::new() };
         self.write(newest, raft_change, &table_change).await?;
-        tracing::info!("member-id" = id, "the new member has its vote");
+        tracing::info!(
+            "member-id" = id,
+            event = "member-promoted",
+            detail = format!("Member {id} has caught up, and has its vote"),
+            "the new member has its vote"
+        );
         Ok(())
     }
 
