@@ -132,6 +132,15 @@ func (b *browser) enter(selector, text string) {
 	b.call("Input.insertText", object{"text": text})
 }
 
+// pointAt moves the pointer to the middle of an element.
+func (b *browser) pointAt(selector string) {
+	b.run("document.querySelector(%q).scrollIntoView()", selector)
+	middle := func(start, length string) any {
+		return b.run("((box) => box.%s + box.%s / 2)(document.querySelector(%q).getBoundingClientRect())", start, length, selector)
+	}
+	b.call("Input.dispatchMouseEvent", object{"type": "mouseMoved", "x": middle("x", "width"), "y": middle("y", "height")})
+}
+
 // look checks that the page fits a phone and a desktop. If KELSON_SCREENSHOTS names a folder, it gets
 // pictures of both, light and dark.
 func (b *browser) look(name string) {

@@ -137,9 +137,27 @@ func (c *clinic) clickThrough() {
 	}
 	b.click("Pause")
 	b.click("Pause")
+	b.click("Keys")
+	b.waitFor("Changed at revision")
+	b.waitFor(`=<img src=x onerror=alert(1)>\x1b[2J\n/`)
+	b.click("=<img")
+	b.waitFor(oddShown)
+	b.enter("[name=prefix]", "/registry/")
+	b.click("Go there")
+	b.waitFor("/registry/configmaps/")
+	b.look("keys")
+	b.click("Leases")
+	b.waitFor("Granted for")
+	b.click("Events")
+	b.waitFor("leads in term")
+	b.look("events")
 	b.click("Overview")
 	b.waitFor("No problem found")
 	b.look("overview")
+	eventually(c.t, "a chart shows the values under the pointer", func(context.Context) error {
+		b.pointAt(".chart")
+		return contains(fmt.Sprint(b.run("document.querySelector('#tip').innerText")), "kube-test-2: ")
+	})
 }
 
 func (c *clinic) plantDiskFaults() {
@@ -215,4 +233,6 @@ func (c *clinic) logIn() {
 	b.enter("[name=password]", "secret")
 	b.click("Log in")
 	b.waitFor("private/a")
+	b.click("Events")
+	b.waitFor("The user root is added")
 }

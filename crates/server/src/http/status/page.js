@@ -3,6 +3,8 @@
 
 const REFRESH_MS = 2000;
 const FIRST_ROWS = 12;
+// The overview has the events of this time.
+const OVERVIEW_MS = 3_600_000;
 const BROWSED = ["keys", "leases"];
 const CHARTS = [
   ["Writes per second", "writes", ""],
@@ -169,7 +171,8 @@ function draw() {
   if (view === "events") parts.unshift(timeline(events, report.time));
   if (view === "overview") {
     parts.unshift(...(report.findings.length ? report.findings.map(finding) : [card("good", "No problem found")]));
-    parts.splice(-1, 0, timeline(events, report.time),
+    const lately = events.filter(({ unix_ms }) => Date.parse(report.time) - unix_ms < OVERVIEW_MS);
+    parts.splice(-1, 0, timeline(lately, report.time),
       element("div", { class: "charts" }, ...CHARTS.map((each) => chart(each, report, events))));
   }
   const main = find("main");
