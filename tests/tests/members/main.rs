@@ -11,6 +11,7 @@ mod cluster_disk;
 mod compatibility;
 mod contests;
 mod crash;
+mod events;
 mod full_disk;
 mod golden;
 mod heavy_clients;

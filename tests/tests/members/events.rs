@@ -1,0 +1,210 @@
+//! The record of events: in the log, in `kelson events`, on the page and for the doctor.
+
+use std::path::Path;
+
+use kelson_testkit::cluster::Cluster;
+use kelson_testkit::http::{get, http_get};
+use kelson_testkit::member::Member;
+use kelson_testkit::{eventually, free_port};
+use kelson_tests::programs::{kelson_binary, root};
+use kelson_tests::tools::{Said, run};
+use serde_json::Value;
+
+fn kelson(endpoints: &str, line: &str) -> Said {
+    let endpoints = format!("--endpoints={endpoints}");
+    run(&kelson_binary(), line.split(' ').chain([&endpoints, "--command-timeout=1m"]))
+}
+
+fn script(member: &Member, lines: &str) {
+    lines.split("; ").for_each(|line| drop(kelson(&member.endpoint(), line).ok()));
+}
+
+fn stored(data_dir: &Path) -> String {
+    run(&kelson_binary(), ["events", &format!("--data-dir={}", data_dir.display())]).ok()
+}
+
+#[track_caller]
+fn assert_in_order(text: &str, parts: &[&str]) {
+    parts.iter().fold(text, |rest, part| {
+        rest.split_once(part)
+            .unwrap_or_else(|| panic!("{part:?} is missing or early in:\n{text}"))
+            .1
+    });
+}
+
+#[tokio::test]
+async fn elections_have_their_cause_and_three_of_them_fail_the_doctor() {
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &["--log-level=info".to_owned()]);
+    let all = [0, 1, 2].map(|member| cluster.endpoint(member)).join(",");
+    let tells = |text: String| eventually(&text, || kelson(&all, "events").out.contains(&text));
+    let first = cluster.leader().await;
+    cluster.stop(first);
+    cluster.spawn(first);
+    cluster.wait_ready(first);
+    tells(format!("m{first} has handed over to"));
+    for _ in 0..3 {
+        let leader = cluster.leader().await;
+        cluster.kill(leader);
+        let next = cluster.leader().await;
+        cluster.spawn(leader);
+        cluster.wait_ready(leader);
+        tells(format!("without a sign of m{leader} as leader"));
+        assert_in_order(&cluster.members[next].log(), &["became leader at term", "is elected for"]);
+    }
+    let events: Vec<Value> =
+        serde_json::from_str(&kelson(&all, "events -wjson").ok()).expect("JSON");
+    let of = |code: &'static str| events.iter().filter(move |event| event["code"] == code);
+    assert_eq!([of("start").count(), of("stop").count(), of("crash").count()], [4, 1, 3]);
+    assert!(of("election").all(|it| it["seen_by"].as_array().is_some_and(|by| by.len() > 1)));
+    let said = kelson(&all, "doctor");
+    assert!(said.code == Some(1) && said.out.contains("elected again and again"), "{said:?}");
+}
+
+#[test]
+fn events_outlive_restarts_at_any_level_and_a_damaged_file() {
+    let mut member = Member::start(&kelson_binary(), &["--log-level=error".to_owned()]);
+    let added =
+        kelson(&member.endpoint(), "member add x --learner --peer-urls=http://127.0.0.1:1").ok();
+    let id = added.split_whitespace().nth(1).expect("an id").trim_start_matches('0');
+    eventually("it is told", || stored(&member.data_dir).contains("is added as a learner"));
+    script(&member, &format!("member remove {id}"));
+    eventually("it is told", || stored(&member.data_dir).contains("is removed"));
+    member.kill();
+    let file = member.data_dir.join("member/events");
+    let cut = [&std::fs::read(&file).expect("reads")[..], b"\n{\"unix_ms\":1,\"co\0\0"].concat();
+    std::fs::write(&file, cut).expect("writes");
+    member.spawn();
+    member.stop();
+    let story =
+        ["starts with", "m1 leads in", id, "is removed", "killed or has crashed", "SIGTERM"];
+    assert_in_order(&stored(&member.data_dir).replace("terminated", "SIGTERM"), &story);
+    assert_eq!(member.log(), "");
+
+    std::fs::remove_file(&file).and_then(|()| std::fs::create_dir(&file)).expect("replaces it");
+    member.spawn();
+    assert_in_order(&kelson(&member.endpoint(), "events").ok(), &["starts with"]);
+}
+
+#[test]
+fn the_file_of_an_earlier_version_is_read() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let member = dir.path().join("member");
+    std::fs::create_dir(&member)
+        .and_then(|()| std::fs::write(member.join("identity"), ""))
+        .expect("writes");
+    std::fs::copy(root().join("tests/samples/events"), member.join("events")).expect("copies");
+    assert_in_order(
+        &stored(dir.path()),
+        &["Z  start ", "Z  election ", "Z  member-removed ", "Z  stop "],
+    );
+}
+
+#[test]
+fn a_restore_and_a_backup_are_told() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut member =
+        Member::start(&kelson_binary(), &[format!("--backup-to={}/backups", dir.path().display())]);
+    let snapshot = dir.path().join("snapshot").display().to_string();
+    script(&member, &format!("put a b; ctl snapshot save {snapshot}"));
+    eventually("it is told", || stored(&member.data_dir).contains("is made and verified"));
+    member.kill();
+    member.data_dir = dir.path().join("restored");
+    let (to, url) = (member.data_dir.display(), member.peer_url());
+    let restore = format!(
+        "snapshot restore {snapshot} --data-dir={to} --name=m1 --initial-cluster=m1={url} \
+         --initial-advertise-peer-urls={url}"
+    );
+    run(&kelson_binary(), restore.split(' ')).ok();
+    member.spawn();
+    let told = kelson(&member.endpoint(), "events").ok();
+    assert_in_order(&told, &["m1 is restored, and begins at revision 2", "Z  start "]);
+}
+
+#[test]
+fn only_root_sees_changes_of_users() {
+    let flags = ["--log-level=info", "--bcrypt-cost=4"].map(str::to_owned);
+    let member = Member::start(&kelson_binary(), &flags);
+    script(
+        &member,
+        "user add ann\x1b:hush; user add root:hush; user grant-role root root; auth enable",
+    );
+    kelson(&member.endpoint(), "user delete nobody --user=root:hush").failure(1);
+    let told = kelson(&member.endpoint(), "events --user=root:hush").ok();
+    assert_in_order(&told, &[r"ann\x1b is added", "root gets the role root", "is enabled"]);
+    assert!(!told.contains("nobody") && !told.contains("hush"), "{told}");
+    assert_in_order(
+        &member.log(),
+        &["added a user", "granted a role to", "enabled authentication"],
+    );
+    for line in ["events -wjson", "top -wjson"] {
+        let seen = kelson(&member.endpoint(), line).ok();
+        assert!(seen.contains("starts with") && !seen.contains("ann"), "{seen}");
+    }
+}
+
+#[test]
+fn keys_are_browsed_by_folder_and_by_those_who_may_read_them() {
+    let mut member = Member::new(&kelson_binary(), &["--bcrypt-cost=4".to_owned()]);
+    member.metrics_port = free_port();
+    member.spawn();
+    let port = member.metrics_port;
+    let lease = kelson(&member.endpoint(), "lease grant 600").ok();
+    let lease = lease.split(' ').nth(1).expect("an id");
+    script(
+        &member,
+        &format!("put a hush; put a/1 hush; put a/b/2 hush --lease={lease}; put b hush"),
+    );
+    let page = |path: &str| -> Value {
+        let text = http_get(port, &format!("/status/{path}")).expect("a page").1;
+        assert!(!text.contains("hush"), "{text}");
+        serde_json::from_str(&text).expect("JSON")
+    };
+    let column = |page: &Value, at: usize| {
+        let rows = page["table"]["rows"].as_array().expect("rows").iter();
+        rows.map(|row| row[at][0].as_str().expect("a text").to_owned())
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
+    let top = page("keys.json");
+    assert_eq!([column(&top, 0), column(&top, 1)], ["a a/ b", "1 2 1"]);
+    let below = format!("keys.json?prefix={}", top["folders"][1].as_str().expect("a folder"));
+    assert_eq!(column(&page(&below), 0), "a/1 a/b/");
+    assert_eq!([0, 3].map(|at| column(&page("leases.json"), at)), [lease, "a/b/2"]);
+    (0..100).for_each(|at| script(&member, &format!("put c{at:02} 1")));
+    let next = format!("keys.json?from={}", page("keys.json")["next"].as_str().expect("more"));
+    assert_eq!(
+        (column(&page(&next), 0), page(&next)["next"].is_null()),
+        ("c97 c98 c99".to_owned(), true)
+    );
+    assert_eq!(get(port, "/").expect("an answer").status, 307);
+
+    script(&member, "user add root:x; user grant-role root root; auth enable");
+    for path in ["keys.json", &below, "leases.json"] {
+        assert!(page(path)["table"].is_null() && page(path)["refusal"].is_string());
+    }
+}
+
+#[test]
+fn the_level_debug_has_a_line_for_each_call_and_none_of_the_libraries() {
+    let member = Member::start(&kelson_binary(), &["--log-level=debug".to_owned()]);
+    let before = member.log().lines().count();
+    (0..10).for_each(|_| script(&member, "put a b"));
+    eventually("each is logged", || member.log().matches("KV/Put").count() == 10);
+    assert!(member.log().lines().count() < before + 100, "{}", member.log_tail());
+}
+
+#[test]
+fn the_doctor_finds_nothing_under_the_load_of_kubernetes() {
+    let cluster = Cluster::start(&kelson_binary(), 3, "http", &[]);
+    let all = [0, 1, 2].map(|member| cluster.endpoint(member)).join(",");
+    let nodes = std::env::var("KELSON_REPLAY_NODES").unwrap_or("100".to_owned());
+    let line =
+        format!("bench kube --nodes={nodes} --duration=40s --cycle=20s --plot= --endpoints={all}");
+    std::thread::scope(|threads| {
+        let replay = threads.spawn(|| run(&kelson_binary(), line.split(' ')).ok());
+        while !replay.is_finished() {
+            std::thread::sleep(std::time::Duration::from_secs(2));
+            assert_eq!(kelson(&all, "doctor").ok(), "No problem found.\n");
+        }
+    });
+}
