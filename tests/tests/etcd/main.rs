@@ -7,5 +7,6 @@ mod mixed;
 mod replace;
 mod restore;
 mod round_trip;
+mod rules;
 mod takeover;
 mod way_back;
