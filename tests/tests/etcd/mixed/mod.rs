@@ -7,6 +7,7 @@ mod guards;
 mod members;
 mod pasts;
 mod preflight;
+mod programs;
 mod swap;
 mod tools;
 
