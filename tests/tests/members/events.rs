@@ -75,9 +75,15 @@ fn events_outlive_restarts_at_any_level_and_a_damaged_file() {
     std::fs::write(&file, cut).expect("writes");
     member.spawn();
     member.stop();
-    let story =
-        ["starts with", "m1 leads in", id, "is removed", "killed or has crashed", "SIGTERM"];
-    assert_in_order(&stored(&member.data_dir).replace("terminated", "SIGTERM"), &story);
+    let story = [
+        "starts with",
+        "m1 leads in",
+        id,
+        "is removed",
+        "killed or has crashed",
+        "stops at the signal",
+    ];
+    assert_in_order(&stored(&member.data_dir), &story);
     assert_eq!(member.log(), "");
 
     std::fs::remove_file(&file).and_then(|()| std::fs::create_dir(&file)).expect("replaces it");
@@ -101,9 +107,9 @@ fn the_file_of_an_earlier_version_is_read() {
 
 #[test]
 fn a_restore_and_a_backup_are_told() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let [dir, backups] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
     let mut member =
-        Member::start(&kelson_binary(), &[format!("--backup-to={}/backups", dir.path().display())]);
+        Member::start(&kelson_binary(), &[format!("--backup-to={}", backups.path().display())]);
     let snapshot = dir.path().join("snapshot").display().to_string();
     script(&member, &format!("put a b; ctl snapshot save {snapshot}"));
     eventually("it is told", || stored(&member.data_dir).contains("is made and verified"));

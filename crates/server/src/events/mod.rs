@@ -129,16 +129,11 @@ pub(crate) fn all() -> Vec<Event> {
 
 /// Reads the events of earlier runs, and tells this start. Blocks.
 pub(crate) fn begin(data_dir: &Path, name: &str, id: u64) -> EventFile {
-    let (file, mut earlier) = EventFile::open(data_dir);
+    let (file, earlier) = EventFile::open(data_dir);
     let last = earlier.last().cloned();
     let is_end = |event: &Event| [STOP, RESTORE].contains(&&event.code[..]);
     let is_orderly =
         earlier.iter().rfind(|event| event.is_start() || is_end(event)).is_none_or(is_end);
-    {
-        let mut record = RECORD.lock();
-        std::mem::swap(&mut record.all, &mut earlier);
-        earlier.into_iter().for_each(|event| keep(&mut record.all, event));
-    }
     // The command has had no log of this member to write to.
     if let Some(Event { text, .. }) = last.filter(|event| event.code == RESTORE) {
         tracing::info!(detail = text, "the data of this member were restored");
@@ -150,6 +145,14 @@ pub(crate) fn begin(data_dir: &Path, name: &str, id: u64) -> EventFile {
     } else {
         tell_trouble(CRASH, None, words, &format!("{start}, after it was killed or has crashed"));
     }
+    let Record { all, unwritten } = &mut *RECORD.lock();
+    // A takeover, or the election of an only voter, is told before the start that it is a part of.
+    if let Some(at) = unwritten.iter().position(Event::is_start) {
+        unwritten[at].unix_ms = unwritten[0].unix_ms;
+        unwritten[..=at].rotate_right(1);
+    }
+    *all = earlier;
+    unwritten.iter().for_each(|event| keep(all, event.clone()));
     file
 }
 
