@@ -214,3 +214,21 @@ fn the_doctor_finds_nothing_under_the_load_of_kubernetes() {
         }
     });
 }
+
+#[test]
+fn a_login_is_no_obstacle_without_a_leader_and_only_closed_ports_lead_to_a_recovery() {
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &["--bcrypt-cost=4".to_owned()]);
+    script(&cluster.members[0], "user add root:hush; user grant-role root root; auth enable");
+    let endpoint = format!("--endpoints={}", cluster.endpoint(0));
+    let doctor = |user: &str| run(&kelson_binary(), ["doctor", &endpoint, "--user", user]).out;
+    assert!(doctor("root:wrong").contains("authentication failed"));
+    (1..3).for_each(|member| cluster.pause(member));
+    let mut said = String::new();
+    eventually("it tells of the leader", || {
+        said = doctor("root:hush");
+        said.contains("There is no leader")
+    });
+    assert!(!said.contains("kelson recover") && !said.contains("member remove"), "{said}");
+    (1..3).for_each(|member| cluster.kill(member));
+    eventually("it names the way out", || doctor("root:hush").contains("kelson recover"));
+}

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use kelson_client::{Client, ClientOptions, Connector, Login, TlsOptions};
+use kelson_client::{Address, Client, ClientOptions, Connector, Login, TlsOptions};
 use kelson_config::FlagValue;
 use kelson_net::dns::Resolver;
 use kelson_net::tls::TlsError;
@@ -139,7 +139,38 @@ impl Settings {
         if endpoints.is_empty() {
             return Err(Failure::new(BAD_CONNECTION, "etcdclient: no available endpoints"));
         }
-        let options = ClientOptions { endpoints, ..self.options.clone() };
+        self.open(ClientOptions { endpoints, ..self.options.clone() }, deadline).await
+    }
+
+    /// Returns a client for one endpoint. Without `may_log_in`, it sends no password.
+    ///
+    /// # Errors
+    /// The login fails.
+    pub(crate) async fn client_at(
+        &self,
+        endpoint: &str,
+        may_log_in: bool,
+    ) -> Result<Client, Failure> {
+        let (endpoints, login) =
+            (vec![endpoint.to_owned()], self.options.login.clone().filter(|_| may_log_in));
+        self.open(ClientOptions { endpoints, login, ..self.options.clone() }, None).await
+    }
+
+    /// Only opens a connection.
+    ///
+    /// # Errors
+    /// That of the system or of TLS, which a client hides behind its deadline.
+    pub(crate) async fn connects(&self, endpoint: &str) -> std::io::Result<()> {
+        let address = Address::parse(endpoint);
+        let opened = self.connector.open_http2(&address);
+        tokio::time::timeout(self.options.dial_timeout, opened).await?.map(drop)
+    }
+
+    async fn open(
+        &self,
+        options: ClientOptions,
+        deadline: Option<Instant>,
+    ) -> Result<Client, Failure> {
         let opened = Client::open(options, self.connector.clone(), deadline).await;
         opened.map_err(|error| Failure::new(BAD_CONNECTION, error))
     }

@@ -7,7 +7,7 @@ use clap::parser::ValueSource;
 use kelson_server::report::combine;
 use kelson_server::report::model::{Finding, Report};
 
-use super::opinions::{self, Opinions, is_same};
+use super::opinions::{self, Kind, Opinions, Silence};
 use super::{print, text, wants_json};
 use crate::ctl::Failure;
 use crate::ctl::settings::Settings;
@@ -63,18 +63,15 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
 
 /// The best view of the cluster, with what only this program can know: which addresses do not answer it.
 async fn ask_members(settings: &Settings, for_support: bool) -> Result<Report, Failure> {
-    let Opinions { mut views, silent } = opinions::ask(settings, for_support).await?;
-    for member in views.iter_mut().flat_map(|view| &mut view.members) {
-        let has_failed = |url: &String| silent.iter().any(|(address, _)| is_same(url, address));
-        member.is_unreachable = member.state.is_none()
-            && !member.client_urls.is_empty()
-            && member.client_urls.iter().all(has_failed);
-    }
+    let mut opinions = opinions::ask(settings, for_support).await?;
+    opinions.complete_views();
+    let Opinions { mut views, mut silent } = opinions;
+    silent.retain(|silence| !matches!(silence.kind, Kind::Etcd { .. }));
     let mut report = combine(views.remove(0), views);
     // Otherwise a finding about a member explains them.
-    if report.members.iter().all(|member| member.state.is_some()) {
+    if !report.members.iter().any(|member| member.is_silent()) {
         let fix = "Check the address, the firewall, and --listen-client-urls of that member.";
-        report.findings.extend(silent.into_iter().map(|(address, error)| Finding {
+        report.findings.extend(silent.into_iter().map(|Silence { address, error, .. }| Finding {
             is_urgent: false,
             is_remark: true,
             ..urgent("endpoint", &format!("{address} gives no report"), error, fix)

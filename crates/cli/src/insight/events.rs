@@ -28,12 +28,8 @@ pub(super) async fn events(matches: &ArgMatches) -> Result<(), Failure> {
 
 async fn of_cluster(settings: &Settings) -> Result<Vec<events::Event>, Failure> {
     let views = opinions::ask(settings, false).await?.views;
-    let (cluster, is_restricted) = (views[0].cluster_id.clone(), views[0].is_restricted);
-    let mut members: Vec<_> = views
-        .into_iter()
-        .filter(|view| view.cluster_id == cluster)
-        .flat_map(|view| view.members)
-        .collect();
+    let is_restricted = views.iter().any(|view| view.is_restricted);
+    let mut members: Vec<_> = views.into_iter().flat_map(|view| view.members).collect();
     // A member that is cut off has its events only in its own view.
     members.sort_by_key(|member| (member.id.clone(), member.state.is_none()));
     members.dedup_by(|one, other| one.id == other.id);

@@ -3,8 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
+use kelson_api::Error;
+use kelson_api::etcdserverpb::StatusRequest;
+use kelson_client::Client;
 use kelson_server::report::model::{Member, Report};
+use tokio::time::timeout;
 
 use super::{NOT_KELSON, fetch};
 use crate::ctl::Failure;
@@ -16,10 +20,26 @@ const SECOND_OPINION_TIME: Duration = Duration::from_secs(4);
 /// What the members have said.
 #[derive(Default)]
 pub(super) struct Opinions {
-    /// At least one. Those of the endpoints come first, in their order.
+    /// At least one, all of one cluster. Those of the endpoints come first, in their order.
     pub(super) views: Vec<Report>,
-    /// The addresses that have given no report, each with the error. One of an etcd is not among them.
-    pub(super) silent: Vec<(String, String)>,
+    /// The addresses that have given no report.
+    pub(super) silent: Vec<Silence>,
+}
+
+pub(super) struct Silence {
+    pub(super) address: String,
+    pub(super) error: String,
+    pub(super) kind: Kind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// No connection comes about.
+    Closed,
+    /// It may be a member that runs, such as one that asks for a certificate.
+    Unknown,
+    /// An etcd answers.
+    Etcd { has_leader: bool },
 }
 
 /// Asks each endpoint, and then the members that are missing in the reports, at their client URLs.
@@ -27,57 +47,127 @@ pub(super) struct Opinions {
 /// # Errors
 /// No endpoint has given a report.
 pub(super) async fn ask(settings: &Settings, for_support: bool) -> Result<Opinions, Failure> {
-    let ask_at = async |endpoint: &String| {
-        let client = settings.client_of(vec![endpoint.clone()], None).await?;
-        fetch(settings, &client, endpoint, for_support).await
-    };
     let (named, mut opinions) = (&settings.options.endpoints, Opinions::default());
-    let mut failures = Vec::new();
-    for (endpoint, answer) in named.iter().zip(join_all(named.iter().map(&ask_at)).await) {
-        failures.extend(opinions.add(endpoint, answer));
-    }
+    let asked = named.iter().map(|endpoint| ask_at(settings, endpoint, true, for_support, None));
+    join_all(asked).await.into_iter().for_each(|answer| opinions.add(answer));
     if opinions.views.is_empty() {
-        let texts: Vec<_> = failures.into_iter().map(|failure| failure.text).collect();
-        return Err(Failure::error(match texts.is_empty() {
-            true => "there is no endpoint".to_owned(),
-            false => texts.join("; "),
-        }));
+        let errors: Vec<_> = opinions.silent.into_iter().map(|silence| silence.error).collect();
+        let text =
+            if errors.is_empty() { "there is no endpoint".to_owned() } else { errors.join("; ") };
+        return Err(Failure::error(text));
     }
-    let further = second_opinions(&opinions.views, named, settings.options.login.is_some());
-    let asked = further.iter().map(|url| tokio::time::timeout(SECOND_OPINION_TIME, ask_at(url)));
-    for (url, answer) in further.iter().zip(join_all(asked).await) {
-        opinions.add(url, answer.unwrap_or_else(|late| Err(Failure::error(late))));
-    }
+    let further = second_opinions(&opinions.views, named);
+    // Anybody may listen at the address of a silent member, so a login goes only to one that the user has
+    // named, or that shows a certificate.
+    let asked = further.iter().map(|url| {
+        ask_at(settings, url, url.starts_with("https://"), for_support, Some(SECOND_OPINION_TIME))
+    });
+    join_all(asked).await.into_iter().for_each(|answer| opinions.add(answer));
     Ok(opinions)
 }
 
+/// A login needs a leader, so a member is also asked without it, for what it shows to anybody.
+async fn ask_at(
+    settings: &Settings,
+    address: &str,
+    may_log_in: bool,
+    for_support: bool,
+    limit: Option<Duration>,
+) -> Result<(String, Report), Silence> {
+    let attempt = async |has_login: bool, for_support: bool| {
+        let asked = async {
+            let opened = settings.client_at(address, has_login).await;
+            let client = opened
+                .map_err(|failure| (format!("{address}: {}", failure.text), Kind::Unknown))?;
+            match fetch(settings, &client, address, for_support).await {
+                Ok(report) => Ok(report),
+                Err(Failure { text, .. }) if text.ends_with(NOT_KELSON) => {
+                    Err((text, etcd(settings, &client).await))
+                }
+                Err(Failure { text, .. }) => Err((text, Kind::Unknown)),
+            }
+        };
+        let late = || Err((format!("{address}: no report in time"), Kind::Unknown));
+        timeout(limit.unwrap_or(Duration::MAX), asked).await.unwrap_or_else(|_| late())
+    };
+    let has_user = settings.options.login.is_some();
+    let (first, anonymous, connected) = tokio::join!(
+        attempt(may_log_in, for_support && (may_log_in || !has_user)),
+        OptionFuture::from((has_user && may_log_in).then(|| attempt(false, false))),
+        settings.connects(address),
+    );
+    let is_refused = |text: &str| {
+        [Error::AuthFailed, Error::PermissionDenied].iter().any(|it| text.contains(it.text()))
+    };
+    let answer = match (first, anonymous) {
+        (Err((text, Kind::Unknown)), Some(answer)) if !is_refused(&text) => answer,
+        (first, _) => first,
+    };
+    answer.map(|report| (address.to_owned(), report)).map_err(|(error, kind)| {
+        let (error, kind) = match connected {
+            Err(cause) if kind == Kind::Unknown => {
+                use std::io::ErrorKind::{
+                    ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut,
+                };
+                let is_closed = matches!(
+                    cause.kind(),
+                    ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut
+                );
+                (format!("{address}: {cause}"), if is_closed { Kind::Closed } else { kind })
+            }
+            _ => (error, kind),
+        };
+        Silence { address: address.to_owned(), error, kind }
+    })
+}
+
+async fn etcd(settings: &Settings, client: &Client) -> Kind {
+    let status = client.until(settings.deadline()).call(StatusRequest {}).await;
+    Kind::Etcd { has_leader: status.is_ok_and(|status| status.leader != 0) }
+}
+
 impl Opinions {
-    fn add(&mut self, address: &str, answer: Result<Report, Failure>) -> Option<Failure> {
-        let failure = answer.map(|view| self.views.push(view)).err()?;
-        if !failure.text.ends_with(NOT_KELSON) {
-            self.silent.push((address.to_owned(), failure.text.clone()));
+    fn add(&mut self, answer: Result<(String, Report), Silence>) {
+        match answer {
+            Ok((address, view)) if self.views.iter().any(|it| it.cluster_id != view.cluster_id) => {
+                let error = format!("{address} belongs to another cluster, {}", view.cluster_id);
+                self.silent.push(Silence { address, error, kind: Kind::Unknown });
+            }
+            Ok((_, view)) => self.views.push(view),
+            Err(silence) => self.silent.push(silence),
         }
-        Some(failure)
+    }
+
+    /// Adds what this program has learned at the client URLs of the members that a view lacks.
+    pub(super) fn complete_views(&mut self) {
+        let members = self.views.iter_mut().flat_map(|view| &mut view.members);
+        for member in members.filter(|member| member.is_silent()) {
+            let at = |url: &String| self.silent.iter().find(|it| is_same(url, &it.address));
+            let tried: Vec<&Silence> = member.client_urls.iter().filter_map(at).collect();
+            let has = |kind| tried.iter().any(|silence| silence.kind == kind);
+            member.has_other_leader = has(Kind::Etcd { has_leader: true });
+            member.is_cut_off = member.has_other_leader || has(Kind::Etcd { has_leader: false });
+            member.is_unreachable = has(Kind::Closed)
+                && tried.iter().all(|it| it.kind == Kind::Closed)
+                && tried.len() == member.client_urls.len();
+            member.client_error = tried.first().map(|it| it.error.clone()).unwrap_or_default();
+        }
     }
 }
 
-/// Where to ask, too. Anybody may listen at the address of a silent member, so a login goes only to an
-/// address that the user has named, or that shows a certificate.
-fn second_opinions(views: &[Report], named: &[String], has_login: bool) -> BTreeSet<String> {
-    let is_silent = |member: &&Member| member.state.is_none() && member.etcd_version.is_empty();
-    let is_whole = |view: &Report| !view.members.iter().any(|member| is_silent(&member));
-    if views.iter().any(is_whole) {
+/// The client URLs of the members that the first view lacks, unless a view has all.
+fn second_opinions(views: &[Report], named: &[String]) -> BTreeSet<String> {
+    if views.iter().any(|view| !view.members.iter().any(Member::is_silent)) {
         return BTreeSet::new();
     }
-    let silent = views[0].members.iter().filter(is_silent);
-    let silent = silent.filter(|member| views.iter().all(|view| view.served_by != member.name));
+    let has_spoken = |member: &Member| views.iter().any(|view| view.served_by == member.name);
+    let silent = views[0].members.iter().filter(|it| it.is_silent() && !has_spoken(it));
     let urls = silent.flat_map(|member| &member.client_urls);
-    let is_new = |url: &&String| !named.iter().any(|endpoint| is_same(url, endpoint));
-    urls.filter(is_new).filter(|url| !has_login || url.starts_with("https://")).cloned().collect()
+    urls.filter(|url| !named.iter().any(|endpoint| is_same(url, endpoint))).cloned().collect()
 }
 
 /// Whether an endpoint is this URL, with or without its scheme.
-pub(super) fn is_same(url: &str, endpoint: &str) -> bool {
+fn is_same(url: &str, endpoint: &str) -> bool {
     url == endpoint || url.split_once("://").is_some_and(|(_, address)| address == endpoint)
 }
 
@@ -86,17 +176,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_is_not_sent_to_a_plain_address_that_nobody_has_named() {
-        let client_urls = ["http://silent:1", "https://silent:2", "http://named:3"];
-        let client_urls = client_urls.map(str::to_owned).into();
-        let member = Member { name: "a".to_owned(), client_urls, ..Member::default() };
-        let mut views = [Report { members: vec![member], ..Report::default() }];
-        let asked = |views: &[Report], has_login| {
-            Vec::from_iter(second_opinions(views, &["named:3".to_owned()], has_login))
+    fn only_a_member_whose_ports_are_all_closed_is_unreachable() {
+        let learned = |kinds: &[Kind]| {
+            let client_urls = vec!["http://h:0".to_owned(), "https://h:1".to_owned()];
+            let members = vec![Member { client_urls, ..Member::default() }];
+            let silence = |(&kind, port)| Silence {
+                address: format!("h:{port}"),
+                error: String::new(),
+                kind,
+            };
+            let silent = kinds.iter().zip(0..).map(silence).collect();
+            let mut opinions =
+                Opinions { views: vec![Report { members, ..Report::default() }], silent };
+            opinions.complete_views();
+            let member = &opinions.views[0].members[0];
+            (member.is_unreachable, member.is_cut_off, member.has_other_leader)
         };
-        assert_eq!(asked(&views, false), ["http://silent:1", "https://silent:2"]);
-        assert_eq!(asked(&views, true), ["https://silent:2"]);
-        views[0].members[0].state = Some(Default::default());
-        assert!(asked(&views, false).is_empty());
+        assert_eq!(learned(&[Kind::Closed, Kind::Closed]), (true, false, false));
+        assert_eq!(learned(&[Kind::Closed, Kind::Unknown]), (false, false, false));
+        assert_eq!(learned(&[Kind::Closed]), (false, false, false));
+        assert_eq!(learned(&[Kind::Etcd { has_leader: true }]), (false, true, true));
     }
 }

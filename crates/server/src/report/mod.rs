@@ -241,7 +241,14 @@ impl Reporter {
             Ok(Err(status))
                 if status.code() == Code::Unimplemented && !app.node.runs_etcd(row.id) =>
             {
-                member.error = findings::OLDER_VERSION.to_owned()
+                member.error = model::OLDER_VERSION.to_owned()
+            }
+            // The words of the library, such as "http2 error", tell an operator nothing.
+            Ok(Err(status))
+                if std::error::Error::source(&status).is_some()
+                    && status.message().ends_with(" error") =>
+            {
+                member.error = "the connection fails".to_owned()
             }
             Ok(Err(status)) => member.error = shortened(status.message().as_bytes()),
             Err(_) => member.error = format!("no answer within {ANSWER_TIME:?}"),

@@ -49,10 +49,14 @@ pub struct Member {
     pub is_learner: bool,
     pub client_urls: Vec<String>,
     pub peer_urls: Vec<String>,
-    /// It has no state in this report, but has given the reader a report of its own.
+    /// It has no state in this report, but has answered the reader.
     pub is_cut_off: bool,
-    /// It has no state, and the reader has tried each of its client URLs in vain.
+    /// It has no state, and the reader has got no connection at any of its client URLs.
     pub is_unreachable: bool,
+    /// It has no state, but has told the reader that it has a leader.
+    pub has_other_leader: bool,
+    /// Why it has given the reader no report.
+    pub client_error: String,
     /// Committed entries that it lacks.
     pub lag_entries: u64,
     /// Age of the first of them.
@@ -266,6 +270,17 @@ pub struct Prefix {
     pub writes_per_second: f64,
     pub new_keys_per_second: f64,
     pub new_bytes_per_second: f64,
+}
+
+/// The error of a member that answers, but makes no reports.
+pub(super) const OLDER_VERSION: &str = "it runs an older version";
+
+impl Member {
+    /// Whether it has not answered the member that has made the report.
+    #[must_use]
+    pub fn is_silent(&self) -> bool {
+        self.state.is_none() && self.etcd_version.is_empty() && self.error != OLDER_VERSION
+    }
 }
 
 impl Report {

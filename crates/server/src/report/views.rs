@@ -7,8 +7,10 @@ use super::model::{Member, Report};
 /// Returns the view that has a leader and the most members. It names those that run but are missing in it.
 #[must_use]
 pub fn combine(first: Report, others: Vec<Report>) -> Report {
-    let weight =
-        |view: &Report| (view.states().any(|(_, state)| state.has_leader), view.states().count());
+    let weight = |view: &Report| {
+        let has_leader = view.states().any(|(_, state)| state.has_leader);
+        (has_leader, view.states().count(), !view.is_restricted)
+    };
     let mut best = first;
     let mut running = ids_with_state(&best);
     for view in others {
@@ -24,7 +26,11 @@ pub fn combine(first: Report, others: Vec<Report>) -> Report {
     let is_cut_off = |member: &&mut Member| member.state.is_none() && running.contains(&member.id);
     best.members.iter_mut().filter(is_cut_off).for_each(|member| member.is_cut_off = true);
     // Otherwise the findings stay those of the member, which may be of a newer version.
-    if best.members.iter().any(|member| member.is_cut_off || member.is_unreachable) {
+    if best
+        .members
+        .iter()
+        .any(|member| member.is_cut_off || member.is_unreachable || !member.client_error.is_empty())
+    {
         best.findings = findings::find(&best);
     }
     best
@@ -73,6 +79,15 @@ mod tests {
         assert_eq!(titles(view("ca"), vec![view("ac")]), ["b does not answer"]);
         let stranger = Report { cluster_id: "other".to_owned(), ..view("abc") };
         assert_eq!(titles(view("ca"), vec![stranger]), ["b does not answer"]);
+    }
+
+    #[test]
+    fn a_member_is_cut_off_if_the_etcds_have_a_leader() {
+        let mut own = view("b");
+        for at in [0, 2] {
+            (own.members[at].is_cut_off, own.members[at].has_other_leader) = (true, true);
+        }
+        assert_eq!(titles(own, vec![]), ["b runs, but is cut off"]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Findings, OLDER_VERSION};
+use super::Findings;
 use crate::events::{CRASH, ELECTION};
 use crate::report::model::{Member, Report, State};
 use crate::report::tables::duration;
@@ -26,6 +26,16 @@ impl Findings {
         if has_leader(report) {
             return;
         }
+        let served = report.members.iter().filter(|member| member.has_other_leader);
+        let served: Vec<_> = served.map(|member| &member.name[..]).collect();
+        if !served.is_empty() {
+            for (name, _) in report.states() {
+                let evidence =
+                    format!("It has no leader, but these have one: {}.", served.join(", "));
+                self.cut_off(name, evidence);
+            }
+            return;
+        }
         let (asked, answers, all) =
             (&report.served_by, report.states().count(), report.members.len());
         let evidence = format!("{asked} reaches {answers} of {all} members, itself included.");
@@ -36,7 +46,7 @@ impl Findings {
             "Most members run. Check their logs, and the network between their peer URLs."
         } else if are_most(|member| !member.is_unreachable) {
             "The other members may serve without this one. Run `kelson doctor` with the client URLs of all \
-             members as --endpoints."
+             members as --endpoints, and with the certificate that they ask for."
         } else {
             "Start the members that do not run. If their machines are gone for good, and not only out of \
              reach from here, stop this one and run `kelson recover --data-dir DIR`."
@@ -93,8 +103,7 @@ impl Findings {
 
     pub(super) fn contact(&mut self, report: &Report, member: &Member) {
         let Member { id, name, lag_entries, lag_seconds, .. } = member;
-        if member.state.is_none() && member.error != OLDER_VERSION && member.etcd_version.is_empty()
-        {
+        if member.is_silent() {
             return self.silence(report, member);
         }
         let others = report.members.iter().filter(|other| other.id != *id && other.state.is_some());
@@ -126,6 +135,9 @@ impl Findings {
     /// A member that has not told its state.
     fn silence(&mut self, report: &Report, member: &Member) {
         let (Member { id, name, error, .. }, asked) = (member, &report.served_by);
+        if member.has_other_leader && !has_leader(report) {
+            return;
+        }
         let mut others = String::new();
         for (other, state) in report.states().filter(|(other, _)| other != asked) {
             others += &match state.round_trips_ms.contains_key(id) {
@@ -137,16 +149,33 @@ impl Findings {
             let leader = report.states().find(|(_, state)| state.is_leader);
             let leads = leader.map_or_else(String::new, |(leader, _)| format!(" {leader} leads."));
             let evidence = format!("It answers clients, but not {asked}.{others}{leads}");
-            let title = format!("{name} runs, but is cut off");
-            return self.add("cut-off", true, title, evidence, CHECK_PEER_URLS);
+            return self.cut_off(name, evidence);
         }
-        let mut fix = "Start it. If it runs or ends again, its log says why.".to_owned();
-        // Without a leader, it may be a member of the majority.
-        if has_leader(report) {
-            fix += &format!(" If it is gone for good, run `kelson member remove {id}`.");
+        let start = "Start it. If it runs or ends again, its log says why.";
+        let fix = match (has_leader(report), member.is_unreachable) {
+            (true, _) => {
+                format!("{start} If it is gone for good, run `kelson member remove {id}`.")
+            }
+            (false, true) => start.to_owned(),
+            (false, false) => {
+                format!("See whether it runs: {asked} may be the one that is cut off.")
+            }
+        };
+        let mut evidence = format!("{asked} has asked it: {error}.{others}");
+        if !member.client_error.is_empty() {
+            evidence += &format!(" From here: {}.", member.client_error);
         }
-        let evidence = format!("{asked} has asked it: {error}.{others}");
         self.add("member-down", true, format!("{name} does not answer"), evidence, &fix);
+    }
+
+    fn cut_off(&mut self, name: &str, evidence: String) {
+        self.add(
+            "cut-off",
+            true,
+            format!("{name} runs, but is cut off"),
+            evidence,
+            CHECK_PEER_URLS,
+        );
     }
 
     /// The clock in the middle counts as right. Of two, nobody knows which one is.

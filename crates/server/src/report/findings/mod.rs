@@ -8,11 +8,8 @@ mod tests;
 use std::collections::BTreeSet;
 
 use super::keys;
-use super::model::{Finding, Member, Report, State};
+use super::model::{Finding, Member, OLDER_VERSION, Report, State};
 use super::tables::{duration, size};
-
-/// The error of a member that answers, but makes no reports.
-pub(super) const OLDER_VERSION: &str = "it runs an older version";
 
 const SLOW_SYNC_MS: f64 = 50.0;
 const DAY: i64 = 86_400;
@@ -138,6 +135,8 @@ impl Findings {
             report.members.iter().map(|member| format!("{}: {}", member.name, program(member)));
         let fix = if !has_same_keys {
             "Swap no member until all have the same keys.".to_owned()
+        } else if report.members.iter().any(Member::is_silent) {
+            "Swap no member until all answer.".to_owned()
         } else if !next.awaits_etcd
             && report.states().all(|(_, state)| state.compared_revision == Some(0))
         {
