@@ -232,3 +232,20 @@ fn a_login_is_no_obstacle_without_a_leader_and_only_closed_ports_lead_to_a_recov
     (1..3).for_each(|member| cluster.kill(member));
     eventually("it names the way out", || doctor("root:hush").contains("kelson recover"));
 }
+
+#[test]
+fn a_member_that_has_lost_its_data_is_named_with_that_cause() {
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &[]);
+    (0..3).for_each(|member| script(&cluster.members[member], "put a b"));
+    (0..3).for_each(|member| cluster.stop(member));
+    std::fs::remove_dir_all(cluster.data_dir(0)).expect("removes it");
+    cluster.spawn(0);
+    eventually("it has founded a cluster", || cluster.data_dir(0).join("member/events").exists());
+    (1..3).for_each(|member| cluster.spawn(member));
+    eventually("the doctor knows", || {
+        let said = kelson(&cluster.endpoint(1), "doctor").out;
+        said.contains("m0 is refused")
+            && said.contains("another data directory")
+            && !said.contains("firewall")
+    });
+}

@@ -34,6 +34,8 @@ struct PeerState {
     /// From its last answer.
     version: Option<String>,
     round_trip: Duration,
+    /// Why it takes no calls of this member.
+    refusal: Option<String>,
 }
 
 impl Probes {
@@ -109,7 +111,19 @@ impl Probes {
         let mut members = self.members.lock();
         let peer = members.entry(member).or_default();
         peer.active_since.get_or_insert(now);
-        peer.version = Some(version);
+        (peer.version, peer.refusal) = (Some(version), None);
+    }
+
+    /// Returns whether this is news.
+    pub(crate) fn record_refusal(&self, member: u64, reason: &str) -> bool {
+        let mut members = self.members.lock();
+        members.entry(member).or_default().refusal.replace(reason.to_owned()).is_none()
+    }
+
+    /// The members that take no calls of this one, each with its reason.
+    pub(crate) fn refusals(&self) -> Vec<(u64, String)> {
+        let members = self.members.lock();
+        members.iter().filter_map(|(id, peer)| Some((*id, peer.refusal.clone()?))).collect()
     }
 
     /// Returns whether the member was connected until now.

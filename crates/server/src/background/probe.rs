@@ -13,9 +13,11 @@ use kelson_api::peer::VersionRequest;
 use kelson_api::peer::side_client::SideClient;
 use kelson_raft::{Node, member_name};
 use tokio::task::{Id, JoinSet};
+use tonic::Code;
 
 use crate::app::App;
 use crate::events::{tell, tell_trouble};
+use crate::text::shortened;
 
 /// Time between two requests to a member that does not answer. Member changes require a member to
 /// have answered for some time, so the first answer must not come late. Source: how often etcd
@@ -110,6 +112,14 @@ async fn ask(app: App, member: u64) -> u64 {
         Ok(Err(_)) | Err(_) => {
             if let Ok(Err(refusal)) = &answer {
                 app.node.check_refusal(refusal);
+                let reason = shortened(refusal.message().as_bytes());
+                if refusal.code() == Code::FailedPrecondition
+                    && app.probes.record_refusal(member, &reason)
+                {
+                    let detail =
+                        format!("{} refuses calls: {reason}", member_name(&app.reader, member));
+                    tell_trouble("refused", None, "a remote peer refuses this member", &detail);
+                }
             }
             if app.probes.record_failure(member) {
                 let own = format!("{:x}", app.node.status().member_id);

@@ -29,7 +29,7 @@ pub(crate) const CRASH: &str = "crash";
 /// The code of a change of users or roles. Only root sees these.
 pub(crate) const USERS: &str = "users";
 /// The code of any other start.
-const START: &str = "start";
+pub(crate) const START: &str = "start";
 /// The code of an orderly end.
 pub(crate) const STOP: &str = "stop";
 /// The code of an event that a command has left in the files of a stopped member.

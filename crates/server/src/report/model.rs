@@ -93,6 +93,8 @@ pub struct State {
     pub matched: BTreeMap<String, u64>,
     /// By the id of each member that answers it.
     pub round_trips_ms: BTreeMap<String, f64>,
+    /// By the id of each member that takes no calls of it, the reason.
+    pub refused_by: BTreeMap<String, String>,
     /// The usual time for a sync of the log in the last seconds.
     pub sync_ms: f64,
     pub disk_free_bytes: Option<u64>,

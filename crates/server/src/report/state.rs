@@ -21,6 +21,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
     let history = Vec::from(history.samples.lock().clone());
     let backups = (!config.backup_to.is_empty()).then(|| app.metrics.backups());
     let round_trips = app.probes.round_trips().into_iter();
+    let refusals = app.probes.refusals().into_iter();
     let sizes = app.reader.sizes();
     let (certificates, unreadable_certificates) = certificates(config, now / 1000);
     State {
@@ -38,6 +39,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
             .map(|(id, index)| (format!("{:x}", id.0), index.0))
             .collect(),
         round_trips_ms: round_trips.map(|(id, time)| (format!("{id:x}"), ms(time))).collect(),
+        refused_by: refusals.map(|(id, reason)| (format!("{id:x}"), reason)).collect(),
         sync_ms: usual_sync_ms(&history),
         disk_free_bytes: app.reader.disk_space().map(|space| space.free_bytes),
         is_disk_full: app.node.is_short_of_disk(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Findings;
-use crate::events::{CRASH, ELECTION};
+use crate::events::{CRASH, ELECTION, START};
 use crate::report::model::{Member, Report, State};
 use crate::report::tables::duration;
 use crate::report::timeline;
@@ -89,10 +89,31 @@ impl Findings {
         );
     }
 
-    pub(super) fn crashes(&mut self, name: &str, state: &State) {
+    /// What a member has been through lately.
+    pub(super) fn past(&mut self, name: &str, state: &State) {
         let is_recent = |time: i64| (0..LATELY_MS).contains(&state.unix_ms.saturating_sub(time));
-        let crashes = state.events.iter().filter(|it| it.code == CRASH && is_recent(it.unix_ms));
-        let times = crashes.count();
+        let count = |code| {
+            state.events.iter().filter(|it| it.code == code && is_recent(it.unix_ms)).count()
+        };
+        if count("damage") > 0 {
+            let evidence = "It has set its state aside, and rebuilds it from its log.".to_owned();
+            let fix =
+                "Its log names the file. Check its disk, and delete member/state.bad-N afterwards.";
+            self.add(
+                "damage",
+                false,
+                format!("{name} has found damage in its files"),
+                evidence,
+                fix,
+            );
+        }
+        // An upgrade and a change of flags need fewer.
+        if count(START) > REPEATED {
+            let evidence = format!("It has started {} times in 10 minutes.", count(START));
+            let fix = "If nobody works on it, look for failed liveness probes.";
+            self.add("starts", false, format!("{name} is stopped again and again"), evidence, fix);
+        }
+        let times = count(CRASH);
         if times >= REPEATED {
             let evidence = format!("It was killed or has crashed {times} times in 10 minutes.");
             let fix = "`kelson events` has the times. Read its log before each, and look for the killer \
@@ -105,6 +126,19 @@ impl Findings {
         let Member { id, name, lag_entries, lag_seconds, .. } = member;
         if member.is_silent() {
             return self.silence(report, member);
+        }
+        if let Some((other, reason)) =
+            member.state.as_ref().and_then(|it| it.refused_by.first_key_value())
+        {
+            let evidence = format!("Member {other} says: {reason}.");
+            let fix = "Do what this says, once the other members have a leader.";
+            return self.add(
+                "refused",
+                true,
+                format!("{name} is refused by other members"),
+                evidence,
+                fix,
+            );
         }
         let others = report.members.iter().filter(|other| other.id != *id && other.state.is_some());
         let is_missed = |other: &&Member| {

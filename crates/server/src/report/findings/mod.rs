@@ -15,16 +15,18 @@ const SLOW_SYNC_MS: f64 = 50.0;
 const DAY: i64 = 86_400;
 
 /// What these name does the cluster no harm, unless it is urgent.
-const REMARKS: [&str; 11] = [
+const REMARKS: [&str; 13] = [
     "audit",
     "backup-gap",
     "certificate",
     "clock",
+    "damage",
     "idle-cut",
     "list-loop",
     "membership",
     "mixed",
     "stalled-watcher",
+    "starts",
     "versions",
     "write-flood",
 ];
@@ -45,7 +47,7 @@ pub(super) fn find(report: &Report) -> Vec<Finding> {
         found.clock(report, member);
     }
     for (name, state) in report.states() {
-        found.crashes(name, state);
+        found.past(name, state);
         found.storage(name, state);
         found.deadlines(name, state);
         found.lists(report, name, &state.load);

@@ -105,6 +105,7 @@ fn elections_and_crashes_count_for_ten_minutes() {
     };
     assert_eq!(after("election", &[9, 5, 1]), "elections");
     assert_eq!(after("crash", &[9, 5, 1]), "restarts");
+    assert_eq!([after("start", &[9, 5, 3, 1]), after("damage", &[9])], ["starts", "damage"]);
     for (code, first) in [("election", 11), ("crash", 11), ("leader", 9), ("start", 9)] {
         assert_eq!(after(code, &[first, 5, 1]), "");
     }

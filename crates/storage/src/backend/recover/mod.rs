@@ -188,6 +188,7 @@ fn set_aside(state_dir: &StateDir, path: &Path, reason: &str) -> Result<(), Open
     let new_path = unused_path(member_dir)?;
     tracing::error!(
         path = %path.display(), reason, moved_to = %new_path.display(),
+        event = "damage", detail = "The state is damaged, and is rebuilt from the log",
         "the state cannot be used; it is set aside and rebuilt from the log"
     );
     fs::rename(&state_dir.path, &new_path)
