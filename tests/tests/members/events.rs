@@ -48,7 +48,7 @@ async fn elections_have_their_cause_and_three_of_them_fail_the_doctor() {
         let next = cluster.leader().await;
         cluster.spawn(leader);
         cluster.wait_ready(leader);
-        tells(format!("without a sign of m{leader} as leader"));
+        tells(format!("has not heard of m{leader} for"));
         assert_in_order(&cluster.members[next].log(), &["became leader at term", "is elected for"]);
     }
     let events: Vec<Value> =

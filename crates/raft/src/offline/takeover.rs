@@ -136,9 +136,12 @@ pub(crate) fn take_over(
     }
     drop(database);
     let kept = takeover.put_in_place()?;
+    // An export leaves the events of Kelson among the files of etcd. No member needs them to run.
+    drop(std::fs::copy(kept.join("events"), config.data_dir.join("member/events")));
     tracing::info!(
         kept = %kept.display(),
         event = "swap",
+        "member-id" = format!("{:x}", view.identity.member_id),
         detail = format!("{} has taken over the data of etcd", config.name),
         "moved etcd's files aside, unchanged"
     );

@@ -47,7 +47,7 @@ pub(crate) async fn send(
     counted.is_done = true;
     tracing::info!(
         event = "snapshot",
-        "member-id" = format!("{:x}", link.id),
+        "remote-peer-id" = format!("{:x}", link.id),
         detail = format!(
             "{} has got a snapshot, because the log no longer has what it lacked",
             member_name(&transfers.reader, link.id)

@@ -36,6 +36,8 @@ enum Change {
     Same,
     First,
     HandOver,
+    /// The last leader is no member any more.
+    Removal,
     /// After a silence of this length.
     Election(Duration),
 }
@@ -46,8 +48,18 @@ impl Leaders {
     }
 
     /// Call it several times per election timeout.
-    pub(super) fn note(&mut self, seen: Option<Sighting>, name_of: impl Fn(u64) -> String) {
-        let change = self.change(seen.as_ref(), Instant::now());
+    pub(super) fn note(
+        &mut self,
+        seen: Option<Sighting>,
+        name_of: impl Fn(u64) -> String,
+        is_member: impl Fn(u64) -> bool,
+    ) {
+        let change = match (self.change(seen.as_ref(), Instant::now()), &self.last) {
+            (Some(Change::Election(_) | Change::HandOver), Some(last)) if !is_member(last.id) => {
+                Some(Change::Removal)
+            }
+            (change, _) => change,
+        };
         match (seen, change, &mut self.last) {
             (Some(seen), Some(change), _) => {
                 let name = name_of(seen.id);
@@ -61,11 +73,10 @@ impl Leaders {
                 let (own, id, term) = (self.own, last.id, self.term);
                 let detail = match own == id {
                     true => format!("{} leads no more: no majority answers it", last.name),
-                    false => format!("{}, the leader, has fallen silent", last.name),
+                    false => format!("{} hears no more of {}, its leader", name_of(own), last.name),
                 };
                 tracing::warn!(
                     event = "leader-lost",
-                    "member-id" = (own != id).then(|| format!("{id:x}")),
                     detail,
                     "raft.node: {own:x} lost leader {id:x} at term {term}"
                 );
@@ -99,11 +110,19 @@ impl Leaders {
         let (event, detail) = match change {
             Change::Election(silence) => {
                 let seconds = silence.as_secs_f64();
-                let cause = format!("after {seconds:.1} s without a sign of {former} as leader");
+                let cause = match self.last.as_ref().is_some_and(|last| last.id == own) {
+                    true => format!("after no majority has answered {former} for {seconds:.1} s"),
+                    false => {
+                        format!("after {own_name} has not heard of {former} for {seconds:.1} s")
+                    }
+                };
                 ("election", format!("{name} is elected for term {term}, {cause}"))
             }
             Change::HandOver => {
                 ("leader", format!("{name} leads in term {term}, as {former} has handed over"))
+            }
+            Change::Removal => {
+                ("leader", format!("{name} leads in term {term}, as {former} was removed"))
             }
             Change::First => ("leader", format!("{name} leads in term {term}")),
             Change::Same | Change::Lost => {
@@ -130,7 +149,7 @@ mod tests {
         assert_eq!(leaders.change(None, sign + second), None);
         assert_eq!(leaders.change(seen(2, 4).as_ref(), sign), Some(Change::Same));
         assert_eq!(leaders.change(seen(2, 5).as_ref(), sign), Some(Change::First));
-        leaders.note(seen(2, 5), |id| id.to_string());
+        leaders.note(seen(2, 5), |id| id.to_string(), |_| true);
         let after = |tenths, seen: Option<Sighting>| {
             leaders.change(seen.as_ref(), sign + second * tenths / 10)
         };

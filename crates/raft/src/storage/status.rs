@@ -183,13 +183,15 @@ pub(crate) async fn publish_changes(
             is_changed
         });
         let has_leader = seen.is_some();
-        leaders.note(seen, |id| {
+        let membership = server_metrics.membership_config.membership();
+        let name_of = |id| {
             // A new cluster has its first leader before it has applied the names.
-            let founder = server_metrics.membership_config.membership().get_node(&id);
-            let founder =
-                founder.filter(|peer| reader.members().is_empty() && !peer.name.is_empty());
+            let founder = membership
+                .get_node(&id)
+                .filter(|peer| reader.members().is_empty() && !peer.name.is_empty());
             founder.map_or_else(|| member_name(&reader, id), |peer| peer.name.clone())
-        });
+        };
+        leaders.note(seen, name_of, |id| membership.get_node(&id).is_some());
         // openraft's server metrics do not report the first quorum acknowledgement of a new leader,
         // or an old leader that falls silent. So check at intervals, too.
         let pause =

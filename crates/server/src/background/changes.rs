@@ -73,9 +73,11 @@ fn tell_member(reader: &Reader, old: &View, new: &View, row: &Member) {
     // A member that has never started counts as an etcd that may come.
     let runs_etcd = new.etcds.contains(&id);
     if !before.client_ur_ls.is_empty() && old.etcds.contains(&id) != runs_etcd {
-        let change =
-            if runs_etcd { "is handed back to etcd" } else { "runs Kelson in place of etcd" };
-        tell("swap", Some(id), "a member changes its program", &format!("{} {change}", name()));
+        let (code, change) = match runs_etcd {
+            true => ("hand-back", "is handed back to etcd"),
+            false => ("swap", "runs Kelson in place of etcd"),
+        };
+        tell(code, Some(id), "a member changes its program", &format!("{} {change}", name()));
     }
 }
 

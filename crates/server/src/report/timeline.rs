@@ -8,8 +8,8 @@ use crate::events::Event;
 /// Members notice the same thing within this time. Unit: milliseconds.
 const SAME_TIME: i64 = 10_000;
 
-/// These happen once to a member, however late another one learns of them.
-const ONCE: [&str; 3] = ["member-added", "member-promoted", "member-removed"];
+/// A member notices these by itself. All others it learns from the log, however late.
+const NOTICED: [&str; 2] = ["no-answer", "answer"];
 
 /// The events that the states have, the oldest first, by the clock of the member that has asked.
 #[must_use]
@@ -49,9 +49,9 @@ pub fn timeline(members: &[Member]) -> Vec<Event> {
 
 /// For two events about the same.
 fn is_same(first: &Event, later: &Event) -> bool {
-    let is_near = later.unix_ms.saturating_sub(first.unix_ms) <= SAME_TIME
-        && !first.seen_by.contains(&later.seen_by[0]);
-    !first.member.is_empty() && (first.term > 0 || ONCE.contains(&&first.code[..]) || is_near)
+    let is_near = later.unix_ms.saturating_sub(first.unix_ms) <= SAME_TIME;
+    let is_repeated = first.term == 0 && first.seen_by.contains(&later.seen_by[0]);
+    !first.member.is_empty() && !is_repeated && (is_near || !NOTICED.contains(&&first.code[..]))
 }
 
 #[cfg(test)]

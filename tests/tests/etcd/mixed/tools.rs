@@ -124,3 +124,19 @@ fn the_way_back_names_the_quota_that_etcd_needs() {
     mixed.ctl(0, &["put", "small", "x"]);
     assert_eq!(mixed.ctl(0, &["alarm", "list"]), "");
 }
+
+#[test]
+fn each_swap_is_told_once_and_outlives_a_time_with_etcd() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    (0..2).for_each(|member| mixed.swap_in(member));
+    mixed.swap_out(1);
+    mixed.swap_in(1);
+    let told = mixed.kelson(0, &["events"]).ok();
+    let count =
+        |code, text| told.lines().filter(|it| it.contains(code) && it.contains(text)).count();
+    assert_eq!(
+        [count("Z  swap ", " m1 "), count("Z  start ", " m1 "), count("Z  crash ", "")],
+        [2, 2, 0],
+        "{told}"
+    );
+}
