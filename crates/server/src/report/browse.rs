@@ -52,7 +52,7 @@ pub(super) fn keys(reader: &Reader, prefix: &[u8], from: &[u8]) -> Result<Page, 
             break;
         }
         let slash = name.iter().take(NAME_MAX).position(|byte| *byte == b'/').map(|at| at + 1);
-        let Some(length) = slash.or((name.len() > NAME_MAX).then_some(NAME_MAX)) else {
+        let Some(length) = slash.or((name.len() >= NAME_MAX).then_some(NAME_MAX)) else {
             let lease = if kv.lease == 0 { String::new() } else { format!("{:016x}", kv.lease) };
             let [version, changed] = [kv.version, kv.mod_revision].map(|it| number(it as f64));
             rows.push(vec![text(&shown(&kv.key)), number(1.0), version, changed, text(&lease)]);
