@@ -149,15 +149,18 @@ pub(crate) fn parse(words: &[String]) -> Result<LabInvocation, String> {
         if rest.iter().any(|word| matches!(word.as_str(), "-h" | "--help")) {
             return Ok(LabInvocation::Help);
         }
-        let mut words = rest.iter().flat_map(|word| word.splitn(2, '='));
+        let parts = |word: &String| if word.starts_with("--") { 2 } else { 1 };
+        let mut words = rest.iter().flat_map(|word| word.splitn(parts(word), '='));
         let mut others = Vec::new();
+        let mut dir = found.contains_id("dir").then(|| options.dir.clone());
         while let Some(word) = words.next() {
             match word {
+                "--dir" => dir = Some(words.next().ok_or("--dir needs a folder")?.to_owned()),
                 "--base-port" => set_value(&mut options, word, words.next().unwrap_or_default())?,
                 _ => others.push(word.to_owned()),
             }
         }
-        let drills = DrillOptions::parse(found.contains_id("dir").then_some(options.dir), &others)?;
+        let drills = DrillOptions::parse(dir, &others)?;
         let drills = DrillOptions { base_port: options.base_port, ..drills };
         return match starting {
             Some(flag) => Err(format!("{flag} starts a lab; a drill starts its own")),

@@ -37,7 +37,9 @@ pub(super) fn run(options: &DrillOptions) -> Result<(), String> {
         super::print_text(&names::list());
         return Ok(());
     }
-    let can_mount = options.drills.contains(&Drill::FullDisk) && full_disk::can_mount();
+    // The files on a volume would go with it.
+    let can_mount =
+        options.drills.contains(&Drill::FullDisk) && !options.keep && full_disk::can_mount();
     // The main thread starts all processes, because they end with the thread that started them.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -117,7 +119,7 @@ async fn play(
     report(drill, options, &stage, &findings, kept.as_ref().err());
     if kept.is_ok() && options.keep {
         stage.tell(&format!(
-            "The files stay in {}. `kelson lab` starts the cluster there again.",
+            "The files stay in {}. In that folder, `kelson lab` starts the cluster again.",
             stage.dir.display()
         ));
     } else if kept.is_ok() {

@@ -47,6 +47,8 @@ pub(super) struct Stage {
     /// A volume that is mounted in the folder.
     pub(super) volume: Option<PathBuf>,
     is_silent: bool,
+    /// The user has given `--base-port`.
+    has_chosen_ports: bool,
 }
 
 impl Stage {
@@ -81,6 +83,7 @@ impl Stage {
             steps: Vec::new(),
             volume: None,
             is_silent,
+            has_chosen_ports: base_port.is_some(),
         })
     }
 
@@ -153,7 +156,7 @@ impl Stage {
         let old = folder.record.base_port;
         // The search begins with the old ports, which are free now.
         let held = std::net::TcpListener::bind(("127.0.0.1", old));
-        let new = free_base_port(MEMBERS)?;
+        let new = if self.has_chosen_ports { old + 100 } else { free_base_port(MEMBERS)? };
         drop(held);
         folder.move_to(new)?;
         self.record = Some(folder.record.clone());
