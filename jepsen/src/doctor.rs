@@ -66,8 +66,9 @@ fn truth(
         F::StrobeLeader | F::StarveLeader => ("", "lagging-member elections", hurt),
         F::PowerMajority => ("no-leader member-down", "", hurt),
         _ if fault.class() == Class::Corruption && !ended.is_empty() => {
-            ("member-down", "files", hurt)
+            ("member-down files", "", hurt)
         }
+        F::FlipState | F::MissingFile => ("damage", "", hurt),
         _ if !ended.is_empty() => ("member-down", "", hurt),
         F::SlowSyncs | F::HeldSyncs => ("slow-disk", "lagging-member", hurt),
         F::FullDisk | F::NoSpace => ("full-disk", "lagging-member", hurt),

@@ -42,7 +42,8 @@ impl Run {
             self.finding(format!("log of {alarm}"));
         }
         let violations = check::judge(&history);
-        if !self.faults.all()?.is_empty() {
+        // A run for the doctor is too short for each kind of call to succeed.
+        if !self.faults.all()?.is_empty() && !self.plan.doctor {
             self.report_unused_calls(&history);
         }
         let (findings, gaps) = (self.findings.lock().clone(), self.gaps.lock().clone());

@@ -39,6 +39,8 @@ pub(crate) fn run(Args { names, rate, plan }: Args) -> Result<bool, String> {
         let (rate, seed) = (format!("--rate={rate}"), format!("--seed={}", plan.seed));
         let mut words = vec!["run", "--doctor", flag, name, &rate, &seed, "--seconds=15"];
         words.extend((flag == "--workload").then_some("--calm"));
+        // Small values would pass a thin link in time.
+        words.extend((name == Fault::ThinFollower.name()).then_some("--real-sizes"));
         let words: Vec<String> = words.into_iter().map(str::to_owned).collect();
         let place = dir.join(format!("{class}-{name}"));
         let summary = episode(&plan, &words, &place)?;
