@@ -9,7 +9,7 @@ use crate::events::Event;
 const SAME_TIME: i64 = 10_000;
 
 /// A member notices these by itself. All others it learns from the log, however late.
-const NOTICED: [&str; 2] = ["no-answer", "answer"];
+const NOTICED: [&str; 3] = ["no-answer", "answer", "hand-over"];
 
 /// The events that the states have, the oldest first, by the clock of the member that has asked.
 #[must_use]
