@@ -31,6 +31,11 @@ pub(super) async fn diagnose(matches: &ArgMatches) -> Result<(), Failure> {
     let path = text(matches, "file");
     pack(path, &files).map_err(|error| Failure::error(format!("cannot write {path}: {error}")))?;
     out(&if wants_json(matches) { print::json(&report.findings) } else { findings });
+    if report.is_restricted {
+        eprintln!(
+            "The archive lacks the flags, metrics and logs, because no member could check the login."
+        );
+    }
     eprintln!(
         "{path} is written. It has names of keys, users and machines, but no values or passwords."
     );

@@ -4,8 +4,7 @@ use kelson_server::report::model::{Finding, Report};
 use kelson_server::report::tables::{self, Cell, Table};
 use ratatui::text::Span;
 
-pub(super) const RESTRICTED: &str =
-    "Clients, and keys that you may not read, are left out: use --user root.\n";
+pub(super) const RESTRICTED: &str = "Clients, and keys that you may not read, are left out: use --user root. A login needs a leader.\n";
 
 pub(super) fn json(content: &impl serde::Serialize) -> String {
     serde_json::to_string(content).expect("numbers and texts always serialize") + "\n"
