@@ -48,5 +48,9 @@ fn of_files(dir: &Path) -> Result<Vec<events::Event>, Failure> {
     let failed =
         |error| Failure::error(format!("cannot read the member in {}: {error}", dir.display()));
     std::fs::metadata(dir.join("member/identity")).map_err(failed)?;
-    events::read(dir).map_err(failed)
+    let stored = events::read(dir).map_err(failed)?;
+    if stored.damaged_lines > 0 {
+        eprintln!("note: damaged lines of member/events are left out: {}", stored.damaged_lines);
+    }
+    Ok(stored.events)
 }

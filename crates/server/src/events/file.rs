@@ -21,13 +21,22 @@ fn path_in(data_dir: &Path) -> PathBuf {
     data_dir.join("member/events")
 }
 
-/// The events in the files of a member, the oldest first.
+/// What the file has.
+#[derive(Default)]
+pub struct Stored {
+    /// The oldest first.
+    pub events: Vec<Event>,
+    /// Those that are left out.
+    pub damaged_lines: usize,
+}
+
+/// Reads the events in the files of a member.
 ///
 /// # Errors
 /// The file is there, and cannot be read.
-pub fn read(data_dir: &Path) -> io::Result<Vec<Event>> {
+pub fn read(data_dir: &Path) -> io::Result<Stored> {
     let mut file = match File::open(path_in(data_dir)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Stored::default()),
         file => file?,
     };
     file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(READ_MAX)))?;
@@ -36,17 +45,20 @@ pub fn read(data_dir: &Path) -> io::Result<Vec<Event>> {
     Ok(parse(&bytes))
 }
 
-fn parse(bytes: &[u8]) -> Vec<Event> {
-    let mut events = Vec::new();
-    for line in bytes.split(|byte| *byte == b'\n') {
-        let Ok(event) = serde_json::from_slice::<Event>(line) else { continue };
+/// After a power loss, zeros may stand for what was appended, so they end a line, too.
+fn parse(bytes: &[u8]) -> Stored {
+    let mut stored = Stored::default();
+    for line in bytes.split(|byte| matches!(byte, b'\n' | 0)).filter(|line| !line.is_empty()) {
         // A text that Kelson has written is escaped already, so only its backslashes would change.
         let is_safe = |text: &str| shown(text.as_bytes()) == text.replace('\\', r"\\");
-        if !event.code.is_empty() && is_safe(&event.code) && is_safe(&event.text) {
-            keep(&mut events, event);
+        match serde_json::from_slice::<Event>(line) {
+            Ok(event) if !event.code.is_empty() && is_safe(&event.code) && is_safe(&event.text) => {
+                keep(&mut stored.events, event);
+            }
+            _ => stored.damaged_lines += 1,
         }
     }
-    events
+    stored
 }
 
 /// Leaves a sentence about a restore or a recovery in the files of a stopped member.
@@ -70,7 +82,7 @@ fn append(path: &Path, events: &[Event]) -> io::Result<u64> {
 }
 
 fn shorten(data_dir: &Path) -> io::Result<()> {
-    let (path, kept) = (path_in(data_dir), read(data_dir)?);
+    let (path, kept) = (path_in(data_dir), read(data_dir)?.events);
     let part = path.with_extension("part");
     let mut options = OpenOptions::new();
     let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&part)?;
@@ -90,7 +102,7 @@ pub(crate) struct EventFile {
 impl EventFile {
     /// Also returns what it has.
     pub(super) fn open(data_dir: &Path) -> (Self, Vec<Event>) {
-        let earlier = read(data_dir).unwrap_or_else(|error| {
+        let earlier = read(data_dir).map(|stored| stored.events).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read member/events; earlier events are not shown");
             Vec::new()
         });
@@ -130,8 +142,8 @@ impl EventFile {
 mod tests {
     use super::*;
 
-    fn texts(events: Vec<Event>) -> Vec<String> {
-        events.into_iter().map(|event| event.text).collect()
+    fn texts(stored: Stored) -> Vec<String> {
+        stored.events.into_iter().map(|event| event.text).collect()
     }
 
     #[test]
@@ -148,7 +160,7 @@ mod tests {
 
     #[test]
     fn no_damage_brings_control_characters() {
-        assert_eq!(parse(br#"{"code":"a","text":"\u001b[2J"}"#), []);
+        assert_eq!(parse(br#"{"code":"a","text":"\u001b[2J"}"#).damaged_lines, 1);
         let mut random = fastrand::Rng::with_seed(47);
         for _ in 0..10_000 {
             let mut bytes = lines(&[Event::now("a", "m1 \n leads"), Event::now("b", "ä")]);
@@ -165,7 +177,7 @@ mod tests {
         let many: Vec<_> = (0..600).map(|at| Event::now("a", &at.to_string())).collect();
         let size = append(&path_in(dir.path()), &many).expect("writes");
         shorten(dir.path()).expect("writes");
-        assert_eq!(read(dir.path()).expect("reads"), many[100..]);
+        assert_eq!(read(dir.path()).expect("reads").events, many[100..]);
         assert!(append(&path_in(dir.path()), &[]).expect("opens") < size);
     }
 }

@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 use crate::text::shown_up_to;
 pub(crate) use file::EventFile;
-pub use file::{leave, read};
+pub use file::{Stored, leave, read};
 
 /// Most events that a member keeps, and most bytes of a sentence.
 const EVENTS_MAX: usize = 500;
