@@ -44,7 +44,13 @@ fn probes_and_versions_answer_as_etcd_does() {
         let body = answer.expect("an answer").body;
         assert_eq!(body.lines().count(), 4, "{body}");
         assert!(!body.contains("non_learner"), "{body}");
-        for path in ["/", "/livez/non_learner", "/readyz/nothing", "/v2/keys", "/debug/pprof/"] {
+        let root = if port == server.metrics_port { 307 } else { 404 };
+        assert_eq!(
+            get(port, "/").expect("an answer").status,
+            root,
+            "only there it leads to the page"
+        );
+        for path in ["/livez/non_learner", "/readyz/nothing", "/v2/keys", "/debug/pprof/"] {
             let answer = get(port, path).expect("an answer");
             assert_eq!((answer.status, answer.body.as_str()), (404, NOT_FOUND), "{path}");
         }
