@@ -277,7 +277,8 @@ impl ScreenState {
             Constraint::Length(2),
         ])
         .areas(frame.area());
-        let title = format!("kelson lab  {}", view.dir);
+        let page = view.page.as_ref().map_or_else(String::new, |page| format!("{page}  "));
+        let title = format!("kelson lab  {page}{}", view.dir);
         let head_lines = vec![Line::from(title).bold(), Line::from(view.summary())];
         frame.render_widget(Paragraph::new(head_lines), head);
         self.draw_members(frame, view, table);

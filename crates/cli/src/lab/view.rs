@@ -10,6 +10,8 @@ use super::fsync::FsyncTimes;
 pub(crate) struct LabView {
     /// The lab's folder.
     pub(crate) dir: String,
+    /// The status page of the first member that answers.
+    pub(crate) page: Option<String>,
     /// Whether the lab uses TLS.
     pub(crate) tls: bool,
     /// Name of the leader: the member that answers and reports itself as leader, in the highest

@@ -42,8 +42,10 @@ impl RunningLab {
             fresh.filter_map(|member| member.status).map(|status| status.raft_index).max();
         let rows = self.members.values().map(|member| self.row(member, &names, highest));
         let (term, leader) = self.leader().unwrap_or_default();
+        let answering = self.members.values().find(|member| member.is_fresh());
         LabView {
             dir: self.folder.path.display().to_string(),
+            page: answering.map(|member| format!("http://{}/status", member.addresses.metrics)),
             tls: self.folder.record.tls,
             leader: names.get(&leader).cloned(),
             term,
