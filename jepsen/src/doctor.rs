@@ -60,8 +60,8 @@ fn truth(
         F::LeaderWithoutClients => ("endpoint", "", vec![leader]),
         F::ClientsOnlyLeader => ("endpoint", "", others),
         F::AnswersLost | F::KillAll | F::PauseAll | F::PowerAll => ("no-report", "", Vec::new()),
-        F::ThinFollower => ("lagging-member|cut-off", "", vec![follower]),
-        F::Flap => ("", "cut-off lagging-member elections", vec![leader]),
+        F::ThinFollower => ("lagging-member|cut-off", "lonely-member", vec![follower]),
+        F::Flap => ("", "cut-off lonely-member lagging-member elections", vec![leader]),
         F::PauseLeader | F::PauseFollower => ("member-down", "", hurt),
         F::StrobeLeader | F::StarveLeader => ("", "lagging-member elections", hurt),
         F::PowerMajority => ("no-leader member-down", "", hurt),
@@ -96,7 +96,12 @@ fn errors(said: &[Finding], truth: &Truth, all: &[usize], has_majority: bool) ->
                 .split(' ')
                 .any(|word| word == format!("m{member}") || word == client_url(**member))
         };
-        if all.iter().filter(names).any(|member| !truth.about.contains(member)) {
+        // If all links of a member are bad, any of them may be named, with its healthy end.
+        let healthy_ends =
+            usize::from(finding.code == "lonely-member" && truth.may.contains(&"lonely-member"));
+        if all.iter().filter(names).filter(|member| !truth.about.contains(member)).count()
+            > healthy_ends
+        {
             errors.push(format!("wrong member: {}", finding.title));
         }
         if has_majority && finding.fix.contains("kelson recover") {

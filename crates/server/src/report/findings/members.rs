@@ -140,15 +140,8 @@ impl Findings {
                 fix,
             );
         }
-        let others = report.members.iter().filter(|other| other.id != *id && other.state.is_some());
-        let is_missed = |other: &&Member| {
-            member.state.as_ref().is_some_and(|state| !state.round_trips_ms.contains_key(&other.id))
-        };
-        let missed: Vec<_> = others.filter(is_missed).map(|other| &other.name[..]).collect();
-        if !missed.is_empty() {
-            let evidence = format!("It gets no answer from {}, but others do.", missed.join(", "));
-            let title = format!("{name} cannot reach all members");
-            self.add("lonely-member", false, title, evidence, CHECK_PEER_URLS);
+        for other in report.members.iter().filter(|other| (&other.name, &other.id) > (name, id)) {
+            self.link(member, other);
         }
         if *lag_seconds >= LAG_SECONDS {
             let evidence = format!("It lacks {lag_entries} entries of the last {lag_seconds} s.");
@@ -163,6 +156,21 @@ impl Findings {
             let fix = format!("If it is meant to vote, run `kelson member promote {id}`.");
             let title = format!("{name} is still a learner");
             self.add("membership", false, title, "It has caught up.".to_owned(), &fix);
+        }
+    }
+
+    /// Nobody can tell from one link which of its ends is at fault, so the finding names both.
+    fn link(&mut self, one: &Member, other: &Member) {
+        let misses = |from: &Member, to: &Member| {
+            let (state, _) = from.state.as_ref().zip(to.state.as_ref())?;
+            let is_missed =
+                !state.round_trips_ms.contains_key(&to.id) && state.refused_by.is_empty();
+            is_missed.then(|| format!("{} gets no answer from {}.", from.name, to.name))
+        };
+        let seen: Vec<_> = [misses(one, other), misses(other, one)].into_iter().flatten().collect();
+        if !seen.is_empty() {
+            let title = format!("The link between {} and {} fails", one.name, other.name);
+            self.add("lonely-member", false, title, seen.join(" ") + " Both run.", CHECK_PEER_URLS);
         }
     }
 

@@ -27,7 +27,7 @@ fn each_problem_is_found_by_itself() {
     assert_eq!(codes(|report, _| report.members.truncate(2)), "membership");
     assert_eq!(codes(|report, _| report.members[1].state = None), "member-down");
     assert_eq!(codes(|report, _| report.members[1].clock_offset_ms = -5000), "clock");
-    assert_eq!(codes(|_, leader| leader.round_trips_ms.clear()), "lonely-member");
+    assert_eq!(codes(|_, leader| leader.round_trips_ms.retain(|id, _| id != "b")), "lonely-member");
     assert_eq!(codes(|_, leader| leader.version.push('2')), "versions");
     assert_eq!(codes(|_, leader| leader.database_bytes = 80), "quota");
     let backups = |age| {
