@@ -257,3 +257,31 @@ fn a_member_that_has_lost_its_data_is_named_with_that_cause() {
             && !said.contains("firewall")
     });
 }
+
+#[tokio::test]
+async fn a_member_at_the_address_of_its_predecessor_tells_no_trouble_of_the_past() {
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &[]);
+    let (old, url) = (cluster.id(2).await, cluster.peer_url(2));
+    cluster.stop(2);
+    std::fs::remove_dir_all(cluster.data_dir(2)).expect("removes it");
+    // The new member needs some time to apply these.
+    let puts = "bench put --total=3000 --clients=20 --val-size=4000 --endpoints";
+    run(&kelson_binary(), puts.split(' ').chain([&*cluster.endpoint(0)])).ok();
+    for line in [format!("member remove {old:x}"), format!("member add m2 --peer-urls={url}")] {
+        eventually(&line, || kelson(&cluster.endpoint(0), &line).code == Some(0));
+    }
+    cluster.join(2, &[0, 1]);
+    cluster.wait_ready(2);
+    eventually("it has its vote", || {
+        kelson(&cluster.endpoint(0), "events").out.contains("its vote")
+    });
+    let leader = cluster.leader().await;
+    cluster.kill(if leader == 2 { 0 } else { leader });
+    eventually("it is told", || stored(&cluster.data_dir(2)).contains("does not answer"));
+    cluster.leader().await;
+    eventually("it names the leader", || {
+        leader == 2 || stored(&cluster.data_dir(2)).contains(&format!("heard of m{leader} for"))
+    });
+    let told = stored(&cluster.data_dir(2));
+    assert!(!told.contains("refuses calls"), "{told}");
+}

@@ -67,7 +67,13 @@ impl Leaders {
                 self.term = seen.term;
                 self.last = Some(Last { id: seen.id, name, sign: seen.sign, is_lost: false });
             }
-            (Some(seen), None, Some(last)) => last.sign = seen.sign,
+            (Some(seen), None, Some(last)) => {
+                last.sign = seen.sign;
+                // A new member meets its leader before it learns the names.
+                if is_member(last.id) {
+                    last.name = name_of(last.id);
+                }
+            }
             (None, Some(_), Some(last)) => {
                 last.is_lost = true;
                 let (own, id, term) = (self.own, last.id, self.term);

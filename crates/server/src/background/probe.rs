@@ -113,7 +113,10 @@ async fn ask(app: App, member: u64) -> u64 {
             if let Ok(Err(refusal)) = &answer {
                 app.node.check_refusal(refusal);
                 let reason = shortened(refusal.message().as_bytes());
+                // A new member applies the past of its cluster, in which another one may have its address.
+                let own = app.node.status().member_id;
                 if refusal.code() == Code::FailedPrecondition
+                    && app.reader.members().iter().any(|row| row.id == own)
                     && app.probes.record_refusal(member, &reason)
                 {
                     let detail =
