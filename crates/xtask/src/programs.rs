@@ -26,7 +26,10 @@ pub(crate) fn build_all() -> Result<PathBuf, String> {
 pub(crate) fn build(targets: &[&str]) -> Result<PathBuf, String> {
     let mut command = cargo();
     // With a test, the dependencies have the same features as for all tests. This one is the smallest.
-    command.args(["build", "--bin=kelson", "--test=fuzz_short"]).args(PACKAGES).args(targets);
+    command
+        .args(["build", "--locked", "--bin=kelson", "--test=fuzz_short"])
+        .args(PACKAGES)
+        .args(targets);
     command.arg("--message-format=json-render-diagnostics").current_dir(root());
     let output = command.stderr(Stdio::inherit()).output();
     let output = output.map_err(|error| format!("start cargo: {error}"))?;

@@ -74,7 +74,7 @@ pub(super) fn build(target: &Target, crates: &Crates, revision: &str) -> Result<
         flags.push(format!("--remap-path-prefix={}=", directory.display()));
     }
     let mut cargo = cargo();
-    cargo.args(["build", "--release", "--package", "kelson", "--target", &target.triple]);
+    cargo.args(["build", "--locked", "--release", "--package=kelson", "--target", &target.triple]);
     cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     cargo.env("CARGO_PROFILE_RELEASE_DEBUG", "false").env("KELSON_GIT_SHA", revision);
     run_command(cargo.current_dir(root()))?;
