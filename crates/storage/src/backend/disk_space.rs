@@ -50,9 +50,9 @@ pub(crate) fn used_bytes(dir: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(dir) else { return 0 };
     let used = entries.flatten().map(|entry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => used_bytes(&entry.path()),
-        // Allocated blocks are counted, because the files have holes. The unit of `blocks` is
-        // always 512 bytes.
-        Ok(metadata) => metadata.blocks() * 512,
+        // Holes do not count, and neither do blocks behind the end: XFS reserves as much again there
+        // while a file that has grown is open. The unit of `blocks` is always 512 bytes.
+        Ok(metadata) => (metadata.blocks() * 512).min(metadata.len().next_multiple_of(4096)),
         Err(_) => 0,
     });
     used.sum()
@@ -107,5 +107,17 @@ mod tests {
         fs::write(temp.path().join("inner/full"), vec![1; 100_000]).expect("writes");
         fs::File::open(temp.path().join("inner/full")).and_then(|f| f.sync_all()).expect("syncs");
         assert!(used_bytes(temp.path()) >= 100_000);
+    }
+
+    /// On XFS, NOSPACE came at half of the quota.
+    #[test]
+    fn blocks_behind_the_end_of_a_file_are_not_used() {
+        let temp = tempfile::tempdir().expect("temporary directory");
+        let path = temp.path().join("values");
+        fs::write(&path, [1; 8192]).expect("writes");
+        let file = fs::File::options().write(true).open(&path).expect("opens");
+        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, 1 << 20)
+            .expect("reserves");
+        assert_eq!(used_bytes(temp.path()), 8192);
     }
 }
