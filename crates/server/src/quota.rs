@@ -83,16 +83,6 @@ impl Quota {
         raise(&self.app).await?;
         Err(Error::NoSpace)
     }
-
-    /// Checks the quota again after a request was applied, because others may have used the space
-    /// in between. The request stays applied; the caller learns that the store is full, as with
-    /// etcd.
-    ///
-    /// # Errors
-    /// `NoSpace` if the request does not fit any more.
-    pub(crate) async fn admit_applied(&self, cost: i64) -> Result<(), Error> {
-        self.admit(cost).await.map_err(|_| Error::NoSpace)
-    }
 }
 
 /// A number that is expensive to measure and may be slightly out of date.

@@ -360,6 +360,33 @@ fn free(dir: &Path) -> u64 {
     stat.f_bavail * stat.f_frsize
 }
 
+/// Writes that were under way when the quota was reached got its error, and were applied all the same.
+#[test]
+fn a_write_that_the_quota_refuses_has_not_happened() {
+    let quota = format!("--quota-backend-bytes={}", 8 * MIB);
+    let cluster = Cluster::start(&kelson_binary(), 1, "http", &[quota]);
+    let writer = async |writer: u64| {
+        let (mut client, mut random) =
+            (KvClient::new(cluster.channel(0)), fastrand::Rng::with_seed(writer));
+        for number in 0..10_000 {
+            let (key, mut value) = (format!("{writer}/{number}"), vec![0; 7000]);
+            random.fill(&mut value);
+            let put = pb::PutRequest {
+                key: key.clone().into(),
+                value: value.into(),
+                ..Default::default()
+            };
+            let Err(refusal) = client.put(put).await else { continue };
+            assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
+            let found =
+                client.range(pb::RangeRequest { key: key.clone().into(), ..Default::default() });
+            return assert_eq!(found.await.expect("reads go on").into_inner().count, 0, "{key}");
+        }
+        panic!("the quota is never reached");
+    };
+    run(futures::future::join_all((0..32).map(writer)));
+}
+
 /// Nobody defragments, and nobody ends the alarm.
 #[test]
 fn a_full_quota_needs_no_command_but_deletion() {

@@ -106,7 +106,6 @@ impl KvService {
         self.quota.admit(cost).await?;
         validate::put(&request)?;
         let (mut response, revision) = caller.put(request).await?;
-        self.quota.admit_applied(cost).await?;
         caller.keep(sizes::of_keys(response.prev_kv.as_slice()), false);
         response.header = self.app.header(revision);
         Ok(response)
@@ -165,7 +164,6 @@ impl KvService {
             caller.make_room(expected, has_old_rows).await?;
             let answer = caller.txn(request).await?;
             caller.keep(sizes::of_txn(&answer.0), has_old_rows);
-            self.quota.admit_applied(cost).await?;
             answer
         };
         running.succeed();

@@ -132,7 +132,6 @@ impl Lease for LeaseService {
         }
         request.ttl = request.ttl.max(self.app.limits.min_lease_ttl);
         let (mut response, revision) = self.grant(&caller, request, !is_chosen).await?;
-        self.quota.admit_applied(LEASE_COST).await?;
         response.header = self.app.header(revision);
         Ok(Response::new(response))
     }
