@@ -63,7 +63,8 @@ fn truth(
         F::ThinFollower => ("lagging-member|cut-off", "lonely-member", vec![follower]),
         F::Flap => ("", "cut-off lonely-member lagging-member elections", vec![leader]),
         F::PauseLeader | F::PauseFollower => ("member-down", "", hurt),
-        F::StrobeLeader | F::StarveLeader => ("", "lagging-member elections", hurt),
+        F::StrobeLeader => ("", "lagging-member elections", hurt),
+        F::StarveLeader => ("", "processor-limit lagging-member elections", hurt),
         F::PowerMajority => ("no-leader member-down", "", hurt),
         _ if fault.class() == Class::Corruption && !ended.is_empty() => {
             ("member-down files", "", hurt)

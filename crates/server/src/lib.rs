@@ -7,6 +7,7 @@
 //!
 //! - `version`: the versions of etcd and of Kelson that this program reports.
 //! - `text`: shows the bytes of clients as text.
+//! - `groups`: what the control groups of the process limit.
 //! - `metrics`: the metrics that code updates as events happen.
 //! - `events`: the record of what has happened, such as elections and starts.
 //! - `logging`: where the log goes, and its format.
@@ -42,6 +43,7 @@ mod former_paths;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod gateway;
+mod groups;
 pub mod http;
 mod lease;
 pub mod logging;

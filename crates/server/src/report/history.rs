@@ -11,6 +11,7 @@ use super::load::ms;
 use super::model::Sample;
 use crate::activity::TICK;
 use crate::app::App;
+use crate::groups::Groups;
 
 const SAMPLES: usize = 300;
 /// Ticks between two copies of the figures by prefix.
@@ -30,7 +31,7 @@ impl History {
         let log = app.node.log();
         let read =
             || (app.reader.stats(), log.stats(), app.metrics.network_client_grpc_sent_bytes.get());
-        let mut stuck_ms = 0.0;
+        let (mut stuck_ms, mut stops) = (0.0, Groups::own().processor_stops());
         for tick in 0.. {
             if tick % USAGE_EVERY == 0 {
                 let usage = (Arc::new(app.reader.usage()), Instant::now());
@@ -52,12 +53,14 @@ impl History {
             let is_stuck = syncs == 0 && log.durable().index() < appended;
             stuck_ms = if is_stuck { stuck_ms + TICK.as_secs_f64() * 1e3 } else { 0.0 };
             let mean_ms = (new_log.fsync_seconds - old_log.fsync_seconds) * 1e3 / syncs as f64;
+            let old_stops = std::mem::replace(&mut stops, Groups::own().processor_stops());
             let sample = Sample {
                 committed: app.node.status().committed_index,
                 writes: store.events - old_store.events,
                 reads: store.ranges - old_store.ranges,
                 sent_bytes: sent - old_sent,
                 sync_ms: if syncs > 0 { Some(mean_ms) } else { is_stuck.then_some(stuck_ms) },
+                processor_stops: stops.saturating_sub(old_stops),
                 read_ms,
                 write_ms,
                 in_use_bytes: app.reader.sizes().in_use,

@@ -139,6 +139,8 @@ pub struct Sample {
     pub sent_bytes: u64,
     /// The mean time of a sync, or how long the current one has lasted.
     pub sync_ms: Option<f64>,
+    /// How often its limit of processor time has stopped the member.
+    pub processor_stops: u64,
     /// The mean time of the calls that read keys, and of those that may write them.
     pub read_ms: Option<f64>,
     pub write_ms: Option<f64>,

@@ -1,12 +1,13 @@
 //! How much memory and disk the member uses without a flag for it, and how the memory is divided. It
 //! depends on what the machine has, or the control group of the process.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use kelson_config::limits::DEFAULT_QUOTA_BYTES;
 use kelson_storage::{Options, volume_bytes};
 use procfs::{Current, Meminfo};
+
+use crate::groups::Groups;
 
 /// The part of the available memory that is used without the flag, in quarters. The rest is for other
 /// programs and for the files that the kernel keeps in memory.
@@ -18,36 +19,12 @@ const WORKING_EIGHTHS: u64 = 5;
 /// The part of the disk for the database, in fifths: a defragmentation needs the same again, and the
 /// log needs some room.
 const QUOTA_FIFTHS: u64 = 2;
-/// Where the kernel shows control groups.
-const GROUPS: &str = "/sys/fs/cgroup";
-
 /// The limit if the flag does not set one; `None` if the system does not tell its memory.
 pub(super) fn default_limit() -> Option<u64> {
     let machine = Meminfo::current().ok().map(|info| info.mem_total);
-    let own_groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let available = machine.into_iter().chain(group_limit(Path::new(GROUPS), &own_groups)).min()?;
+    let available = machine.into_iter().chain(Groups::own().memory_limit()).min()?;
     // Whole MiB are easier to read in the log.
     Some((available / 4 * QUARTERS) >> 20 << 20)
-}
-
-/// The lowest memory limit of the control groups that are listed in `own_groups`, and of those around
-/// them. In a container, the paths may be those outside of it; then the limit is at the top.
-fn group_limit(root: &Path, own_groups: &str) -> Option<u64> {
-    let read = |path: PathBuf| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
-    let groups = own_groups.lines().filter_map(|line| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-        let path = path.trim_start_matches('/');
-        match controllers {
-            "" => Some((root.to_owned(), path, "memory.max")),
-            "memory" => Some((root.join("memory"), path, "memory.limit_in_bytes")),
-            _ => None,
-        }
-    });
-    let limits = groups.flat_map(|(top, path, file)| {
-        let levels = Path::new(path).ancestors().map(|level| top.join(level).join(file));
-        levels.filter_map(read).collect::<Vec<_>>()
-    });
-    limits.min()
 }
 
 /// The quota if the flag is not set: what the disk has room for, and what the memory holds, so that
@@ -82,25 +59,5 @@ mod tests {
         for (volume, memory, expected) in [(2, 64, 2), (20, 64, 8), (500, 12, 12), (500, 1, 2)] {
             assert_eq!(quota(volume * gib, memory * gib), expected << 30, "{volume}, {memory}");
         }
-    }
-
-    #[test]
-    fn the_lowest_limit_of_all_groups_counts() {
-        let root = tempfile::tempdir().expect("a directory");
-        let write = |file: &str, text: &str| {
-            let path = root.path().join(file);
-            fs::create_dir_all(path.parent().expect("a file in a directory")).expect("creates");
-            fs::write(path, text).expect("writes");
-        };
-        write("a/memory.max", "5000\n");
-        write("a/b/memory.max", "max\n");
-        write("memory/c/memory.limit_in_bytes", "7000\n");
-        let limit = |groups| group_limit(root.path(), groups);
-        assert_eq!(limit("0::/a/b\n"), Some(5000));
-        assert_eq!(limit("3:cpu,cpuacct:/a\n2:memory:/c\n"), Some(7000));
-        assert_eq!(limit("2:memory:/c\n0::/a\n"), Some(5000));
-        assert_eq!(limit("0::/\n"), None);
-        write("memory.max", "3000\n");
-        assert_eq!(limit("0::/outside/of/the/container\n"), Some(3000));
     }
 }

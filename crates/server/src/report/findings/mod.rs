@@ -12,6 +12,8 @@ use super::model::{Finding, Member, OLDER_VERSION, Report, State};
 use super::tables::{duration, size};
 
 const SLOW_SYNC_MS: f64 = 50.0;
+/// Stops within five seconds from which they explain slow syncs: in half of the usual periods of 100 ms.
+const MANY_STOPS: u64 = 25;
 const DAY: i64 = 86_400;
 
 /// What these name does the cluster no harm, unless it is urgent.
@@ -158,7 +160,22 @@ impl Findings {
     }
 
     fn storage(&mut self, name: &str, state: &State) {
-        if state.sync_ms >= SLOW_SYNC_MS {
+        let stops: u64 = state.history.iter().take(5).map(|second| second.processor_stops).sum();
+        if state.sync_ms >= SLOW_SYNC_MS && stops >= MANY_STOPS {
+            let sync = duration(state.sync_ms);
+            let evidence = format!(
+                "Its control group has stopped it {stops} times in 5 s, and a sync takes {sync}."
+            );
+            let fix =
+                "Raise or remove the CPU limit of its container, or `CPUQuota` of its service.";
+            self.add(
+                "processor-limit",
+                false,
+                format!("{name} lacks processor time"),
+                evidence,
+                fix,
+            );
+        } else if state.sync_ms >= SLOW_SYNC_MS {
             let evidence =
                 format!("A sync takes {}; a good disk needs under 10 ms.", duration(state.sync_ms));
             let fix = "Find what else uses it with `pidstat -d 1`, or move the member to a faster disk. \

@@ -1,7 +1,7 @@
 //! Each finding on a report that is made up for it.
 
 use super::*;
-use crate::report::model::{Backups, Cut, Event, Prefix, Requests};
+use crate::report::model::{Backups, Cut, Event, Prefix, Requests, Sample};
 
 /// The codes for three healthy members after a change of the report and of the leader.
 fn codes(change: impl FnOnce(&mut Report, &mut State)) -> String {
@@ -42,6 +42,18 @@ fn each_problem_is_found_by_itself() {
     assert_eq!(codes(|_, leader| leader.backups = backups(31)), "old-backup");
     let gap = Some(Backups { gaps: 1, ..Backups::default() });
     assert_eq!(codes(|_, leader| leader.backups = gap), "backup-gap");
+}
+
+#[test]
+fn slow_syncs_are_not_blamed_on_the_disk_of_a_member_that_its_limit_stops() {
+    let found = |sync_ms, processor_stops| {
+        let history = vec![Sample { processor_stops, ..Sample::default() }; 9];
+        codes(|_, leader| (leader.sync_ms, leader.history) = (sync_ms, history))
+    };
+    assert_eq!(
+        [found(74.0, 10), found(74.0, 1), found(2.0, 10)],
+        ["processor-limit", "slow-disk", ""]
+    );
 }
 
 #[test]

@@ -1,0 +1,84 @@
+//! What the control groups of the process limit, in both versions of Linux's interface.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+pub(crate) struct Groups {
+    /// Where the kernel shows them.
+    root: PathBuf,
+    /// The text of `/proc/self/cgroup`.
+    listed: String,
+}
+
+impl Groups {
+    pub(crate) fn own() -> Self {
+        let listed = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        Self { root: "/sys/fs/cgroup".into(), listed }
+    }
+
+    /// The lowest one.
+    pub(crate) fn memory_limit(&self) -> Option<u64> {
+        let limits = self.read("memory", "memory.limit_in_bytes", "memory.max");
+        limits.iter().filter_map(|text| text.trim().parse().ok()).min()
+    }
+
+    /// How often a limit of processor time has stopped the process.
+    pub(crate) fn processor_stops(&self) -> u64 {
+        let files = self.read("cpu", "cpu.stat", "cpu.stat");
+        let lines = files.iter().flat_map(|text| text.lines());
+        lines.filter_map(|line| line.strip_prefix("nr_throttled ")?.parse::<u64>().ok()).sum()
+    }
+
+    /// A file of the listed groups and of those around them. In a container, the paths may be those
+    /// outside of it; then the file is at the top.
+    fn read(&self, controller: &str, name_v1: &str, name_v2: &str) -> Vec<String> {
+        let groups = self.listed.lines().filter_map(|line| {
+            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+            let path = Path::new(path.trim_start_matches('/'));
+            if controllers.is_empty() {
+                return Some((self.root.clone(), path, name_v2));
+            }
+            let has_it = controllers.split(',').any(|name| name == controller);
+            has_it.then(|| (self.root.join(controller), path, name_v1))
+        });
+        let paths = groups.flat_map(|(top, path, name)| {
+            path.ancestors().map(move |level| top.join(level).join(name))
+        });
+        paths.filter_map(|path| fs::read_to_string(path).ok()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_groups_around_the_process_count_too() {
+        let root = tempfile::tempdir().expect("a directory");
+        let write = |file: &str, text: &str| {
+            let path = root.path().join(file);
+            fs::create_dir_all(path.parent().expect("a file in a directory")).expect("creates");
+            fs::write(path, text).expect("writes");
+        };
+        write("a/memory.max", "5000\n");
+        write("a/b/memory.max", "max\n");
+        write("memory/c/memory.limit_in_bytes", "7000\n");
+        let groups =
+            |listed: &str| Groups { root: root.path().to_owned(), listed: listed.to_owned() };
+        let limit = |listed| groups(listed).memory_limit();
+        assert_eq!(limit("0::/a/b\n"), Some(5000));
+        assert_eq!(limit("3:cpu,cpuacct:/a\n2:memory:/c\n"), Some(7000));
+        assert_eq!(limit("2:memory:/c\n0::/a\n"), Some(5000));
+        assert_eq!(limit("0::/\n"), None);
+        write("memory.max", "3000\n");
+        assert_eq!(limit("0::/outside/of/the/container\n"), Some(3000));
+
+        write("a/cpu.stat", "nr_periods 90\nnr_throttled 7\nthrottled_usec 9\n");
+        write("cpu/c/cpu.stat", "nr_periods 90\nnr_throttled 20\n");
+        let stops = |listed| groups(listed).processor_stops();
+        assert_eq!(
+            [stops("0::/a/b\n"), stops("3:cpu,cpuacct:/c\n"), stops("3:cpuset:/c\n")],
+            [7, 20, 0]
+        );
+    }
+}
