@@ -20,10 +20,19 @@ const HEAL: Duration = Duration::from_secs(60);
 /// Time in which the load must get an answer while no fault is in force.
 const MOVES: Duration = Duration::from_secs(10);
 
-/// Executes the schedule, or stops when the cluster does not recover from an attack.
-pub(crate) async fn carry_out(run: &Run, schedule: &Schedule) -> io::Result<Extra> {
+/// Executes the schedule, or stops when the cluster does not recover from an attack. `before` is called
+/// with the number of each attack.
+pub(crate) async fn carry_out(
+    run: &Run,
+    schedule: &Schedule,
+    mut before: impl AsyncFnMut(usize) -> io::Result<()>,
+) -> io::Result<Extra> {
     let mut recoveries = Vec::new();
     for (number, entry) in schedule.entries.iter().enumerate() {
+        if let Err(error) = before(number).await {
+            run.finding(error.to_string());
+            break;
+        }
         match attack(run, number, entry).await? {
             Some(seconds) => recoveries.push(seconds),
             None => {

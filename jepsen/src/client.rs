@@ -10,11 +10,10 @@ use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
 use pb::request_op;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::call::{Compare, Is, Operand, PREFIX, Part, Txn, TxnOp};
-use crate::dial;
+use crate::dial::{self, Channel};
 use crate::history::{Call, Detail, Outcome, Row};
 use crate::wire;
 
@@ -310,7 +309,7 @@ pub(crate) fn list(prefix: &str, serializable: bool) -> pb::RangeRequest {
 }
 
 /// Decides whether an error proves that the call had no effect. A failed read certainly had none.
-fn refusal(status: &Status, write: bool) -> Refusal {
+pub(crate) fn refusal(status: &Status, write: bool) -> Refusal {
     let text = format!("{:?}: {}", status.code(), describe(status));
     let certain = match status.code() {
         // The member refuses these before it proposes anything.

@@ -12,7 +12,11 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
-use tonic::transport::{Channel, Endpoint, Error};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::{Endpoint, Error};
+use tonic::{GrpcMethod, Request, Status};
 
 use crate::fabric;
 
@@ -22,6 +26,35 @@ static TLS: OnceLock<Tls> = OnceLock::new();
 struct Tls {
     client: Arc<ClientConfig>,
     member_flags: Vec<String>,
+}
+
+/// Unset without users.
+pub(crate) static TOKENS: OnceLock<Tokens> = OnceLock::new();
+
+pub(crate) struct Tokens {
+    pub(crate) root: AsciiMetadataValue,
+    /// For keys, watches and leases.
+    pub(crate) load: AsciiMetadataValue,
+}
+
+pub(crate) type Channel = InterceptedService<tonic::transport::Channel, Login>;
+
+/// Adds the token that a call needs.
+#[derive(Clone)]
+pub(crate) struct Login;
+
+impl Interceptor for Login {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(tokens) = TOKENS.get() {
+            let is_of_load = request.extensions().get::<GrpcMethod>().is_some_and(|call| {
+                let service = call.service().trim_start_matches("etcdserverpb.");
+                matches!(service, "KV" | "Watch" | "Lease") && call.method() != "Compact"
+            });
+            let token = if is_of_load { &tokens.load } else { &tokens.root };
+            request.metadata_mut().insert("token", token.clone());
+        }
+        Ok(request)
+    }
 }
 
 /// Number of addresses that a network has for its places.
@@ -49,6 +82,11 @@ pub(crate) fn endpoint(member: usize) -> Endpoint {
 
 /// A channel that connects on first use.
 pub(crate) fn channel(member: usize, endpoint: Endpoint) -> Channel {
+    Channel::new(anonymous(member, endpoint), Login)
+}
+
+/// The same without a token.
+pub(crate) fn anonymous(member: usize, endpoint: Endpoint) -> tonic::transport::Channel {
     match TLS.get() {
         None => endpoint.connect_lazy(),
         Some(tls) => {
@@ -59,13 +97,14 @@ pub(crate) fn channel(member: usize, endpoint: Endpoint) -> Channel {
 
 /// Connects a channel.
 pub(crate) async fn connected(member: usize, endpoint: Endpoint) -> Result<Channel, Error> {
-    match TLS.get() {
+    let channel = match TLS.get() {
         None => endpoint.connect().await,
         Some(tls) => {
             let connector = tower::service_fn(move |_| connect(member, tls));
             endpoint.connect_with_connector(connector).await
         }
-    }
+    };
+    Ok(Channel::new(channel?, Login))
 }
 
 async fn connect(member: usize, tls: &Tls) -> io::Result<TokioIo<TlsStream<TcpStream>>> {

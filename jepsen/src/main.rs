@@ -5,6 +5,7 @@
 //! Each module uses only those above it in this list:
 //!
 //! - `sys`: system calls for namespaces, mounts and processes.
+//! - `feature`: what a run can have besides its workload and faults.
 //! - `page`: the memory that controls the shim in a member.
 //! - `capture`: records the packets of a run.
 //! - `fabric`: the network between the members.
@@ -23,6 +24,7 @@
 //! - `fault`: the record of a fault.
 //! - `timeline`: draws a run.
 //! - `run`: a running cluster with its load.
+//! - `tool`: runs the commands of an operator.
 //! - `swap`: changes a member between etcd and Kelson.
 //! - `report`: writes the results.
 //! - `start`: starts a run.
@@ -31,6 +33,7 @@
 //! - `doctor`: judges what `kelson doctor` says about a fault.
 //! - `schedule`: which faults come when.
 //! - `attack`: carries a schedule out.
+//! - `features`: users, backups, limits and more, beside the faults.
 //! - `bulk`: runs with much data.
 //! - `scenario`: directed runs.
 //! - `selftest`: proves that the checks find planted errors.
@@ -49,6 +52,8 @@ mod dial;
 mod doctor;
 mod fabric;
 mod fault;
+mod feature;
+mod features;
 mod finish;
 mod history;
 mod monitor;
@@ -64,6 +69,7 @@ mod start;
 mod swap;
 mod sys;
 mod timeline;
+mod tool;
 mod watcher;
 mod wire;
 mod workload;

@@ -146,6 +146,13 @@ pub(crate) fn library() -> Result<PathBuf, String> {
     Err(format!("{} is missing; {hint}", beside.display()))
 }
 
+/// False for a static program, which names no dynamic linker in its first page.
+pub(crate) fn can_load(program: &Path) -> bool {
+    let mut start = [0; 4096];
+    let read = File::open(program).and_then(|file| file.read_exact_at(&mut start, 0));
+    read.is_err() || !start.starts_with(b"\x7fELF") || start.windows(4).any(|part| part == b"/ld-")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

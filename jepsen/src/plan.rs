@@ -1,10 +1,12 @@
 //! The parameters of a run, as all commands take them.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use kelson_image::Kind;
 
 use crate::cluster::Target;
+use crate::feature::{Feature, built};
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
@@ -42,7 +44,37 @@ pub(crate) struct Plan {
     pub(crate) real_sizes: bool,
     /// `kelson doctor` is asked about each fault.
     pub(crate) doctor: bool,
+    /// Only `jepsen run` has any.
+    pub(crate) features: BTreeSet<Feature>,
+    /// The earlier version of [`Feature::Upgrade`].
+    pub(crate) old_bin: PathBuf,
+    /// Variables for the members that run Kelson. `{member}` in a value stands for a member's folder.
+    pub(crate) environment: Vec<(&'static str, String)>,
 }
+
+impl Plan {
+    pub(crate) fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+
+    /// The run directory.
+    pub(crate) fn dir(&self) -> PathBuf {
+        let named = format!("{}-{}-{}", self.name, self.target.name(), self.seed);
+        self.into.clone().unwrap_or_else(|| self.store.join(named))
+    }
+
+    /// How much data lies beside the keys of the workload. Unit: MiB.
+    pub(crate) fn filler_mib(&self) -> u64 {
+        match self.has(Feature::Memory) {
+            true => MEMORY_LIMIT_MIB + 32,
+            false if self.has(Feature::Quota) || self.has(Feature::Readers) => 16,
+            false => 0,
+        }
+    }
+}
+
+/// The limit of [`Feature::Memory`].
+pub(crate) const MEMORY_LIMIT_MIB: u64 = 256;
 
 /// The options that all commands share.
 #[derive(clap::Args, Debug)]
@@ -60,6 +92,9 @@ pub(crate) struct PlanArgs {
     etcd_members: u8,
     #[arg(long, value_name = "PATH")]
     etcd_bin: Option<PathBuf>,
+    /// The earlier Kelson of the feature `upgrade`
+    #[arg(long, value_name = "PATH", default_value_os_t = built("old/f9b9dbb/target/debug/kelson"))]
+    old_bin: PathBuf,
     /// Without it, the time
     #[arg(long)]
     seed: Option<u64>,
@@ -114,6 +149,9 @@ impl PlanArgs {
             shim: None,
             rootless: false,
             doctor: false,
+            features: BTreeSet::new(),
+            old_bin: self.old_bin,
+            environment: Vec::new(),
             tls: self.tls,
             real_sizes: self.real_sizes,
         })

@@ -65,6 +65,7 @@ pub(crate) fn describe(plan: &Plan, dir: &Path) -> io::Result<()> {
         "members": plan.members,
         "etcd_members": plan.etcd_members,
         "flags": plan.extra,
+        "features": Vec::from_iter(plan.features.iter().map(|feature| feature.name())),
         "tls": plan.tls,
         "real_sizes": plan.real_sizes,
         "disk": plan.disk.map(kelson_image::Kind::name),

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use crate::cluster::{Cluster, Setup};
 use crate::dial;
 use crate::fabric::Fabric;
+use crate::feature::Feature;
 use crate::history::{Clock, Recorder};
 use crate::monitor::Monitor;
 use crate::plan::Plan;
@@ -21,8 +22,7 @@ use crate::{report, swap};
 impl Run {
     /// Starts the members and waits until each answers requests.
     pub(crate) async fn start(plan: Plan, fabric: Fabric) -> io::Result<Self> {
-        let named = format!("{}-{}-{}", plan.name, plan.target.name(), plan.seed);
-        let dir = plan.into.clone().unwrap_or_else(|| plan.store.join(named));
+        let dir = plan.dir();
         std::fs::create_dir_all(&dir)?;
         println!("run directory {}", dir.display());
         let mut extra = plan.extra.clone();
@@ -37,9 +37,13 @@ impl Run {
             target: plan.target,
             bin: plan.bin.clone(),
             etcd_bin: plan.etcd_bin.clone(),
+            old_bin: plan.old_bin.clone(),
+            environment: plan.environment.clone(),
             extra,
             dir: dir.clone(),
             disk: plan.disk,
+            // A member wants 256 MiB free and keeps up to four log segments of 64 MiB. The image is sparse.
+            disk_mib: if plan.filler_mib() > 0 { 4096 } else { 1024 },
             shim: plan.shim.clone(),
         };
         let mut cluster = Cluster::new(setup, fabric.clone())?;
@@ -47,6 +51,9 @@ impl Run {
         if plan.etcd_members > 0 {
             // Only etcd founds a cluster that both kinds can share.
             cluster.etcds.extend(&members);
+        }
+        if plan.has(Feature::Upgrade) {
+            cluster.olds.extend(&members);
         }
         for member in &members {
             cluster.start(*member, &members, false)?;

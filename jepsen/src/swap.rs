@@ -1,34 +1,30 @@
 //! Changes the program of one member between etcd and Kelson, with the steps of docs/SWAP.md.
 
 use std::io;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
-use crate::dial::client_url;
 use crate::run::Run;
+use crate::tool::{client, output};
 
 /// Time in which a member must end after SIGTERM, and serve after its start.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Stops an etcd member and starts Kelson on its files.
+/// Stops an etcd or an earlier Kelson, and starts the Kelson under test on its files.
 pub(crate) async fn to_kelson(run: &Run, member: usize) -> io::Result<()> {
     stop(run, member).await?;
     let mut cluster = run.cluster.lock();
     cluster.etcds.remove(&member);
+    cluster.olds.remove(&member);
     cluster.restart(member)
 }
 
 /// Stops a Kelson member, converts its files and starts etcd on them.
 pub(crate) async fn to_etcd(run: &Run, member: usize) -> io::Result<()> {
     let release = format!("--etcd-version={}", release(run).await?);
-    if run.cluster.lock().etcds.is_empty() {
-        let mut command = Command::new(&run.plan.bin);
-        command.args(["hand-back", &format!("m{member}"), &release]);
-        command.args(["--command-timeout=30s", "--endpoints", &client_url(member)]);
-        if run.plan.tls {
-            command.arg("--cacert").arg(run.dir.join("ca.crt"));
-        }
-        output(command).await?;
+    let members = run.load.members.read().clone();
+    if members.iter().all(|member| !run.cluster.lock().etcds.contains(member)) {
+        output(client(run, member, &["hand-back", &format!("m{member}"), &release])).await?;
     }
     stop(run, member).await?;
     let mut command = Command::new(&run.plan.bin);
@@ -63,14 +59,4 @@ async fn release(run: &Run) -> io::Result<String> {
     let release = version.and_then(|version| version.rsplit_once('.'));
     let release = release.ok_or_else(|| io::Error::other(format!("no version in {text:?}")))?;
     Ok(release.0.to_owned())
-}
-
-async fn output(mut command: Command) -> io::Result<String> {
-    let shown = format!("{command:?}");
-    let done = tokio::task::spawn_blocking(move || command.stdin(Stdio::null()).output()).await??;
-    if !done.status.success() {
-        let said = String::from_utf8_lossy(&done.stderr);
-        return Err(io::Error::other(format!("{shown}: {}: {said}", done.status)));
-    }
-    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }

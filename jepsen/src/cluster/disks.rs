@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use kelson_image::Image;
 
@@ -58,14 +58,19 @@ impl Cluster {
         let is_etcd = self.setup.target == Target::Etcd;
         let mut command = Command::new(if is_etcd { &etcdutl } else { &self.setup.bin });
         command.args(["snapshot", "restore"]).arg(snapshot);
-        command.arg("--data-dir").arg(self.data(member));
-        command.args(["--name", &name(member), "--initial-cluster", &initial(peers)]);
-        command.args(["--initial-advertise-peer-urls", &peer_url(member)]);
-        command.args(["--initial-cluster-token", "restored"]).stdin(Stdio::null());
+        self.restore_into(member, peers, &mut command);
         if bump > 0 {
             command.args(["--mark-compacted", "--bump-revision", &bump.to_string()]);
         }
         Ok(command)
+    }
+
+    /// Adds the flags with which a restore makes this member.
+    pub(crate) fn restore_into(&self, member: usize, peers: &[usize], command: &mut Command) {
+        command.arg("--data-dir").arg(self.data(member));
+        command.args(["--name", &name(member), "--initial-cluster", &initial(peers)]);
+        command.args(["--initial-advertise-peer-urls", &peer_url(member)]);
+        command.args(["--initial-cluster-token", "restored"]);
     }
 
     /// Cuts the power of a member's disk. The member's writes then fail, and it may exit.
@@ -115,4 +120,22 @@ fn older(data: &Path) -> PathBuf {
 
 fn no_image(member: usize) -> io::Error {
     io::Error::other(format!("member {member} has no disk of its own"))
+}
+
+/// All files below a directory, sorted by path; none if the directory does not exist.
+pub(crate) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    if !dir.exists() {
+        return Ok(found);
+    }
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            found.extend(files(&path)?);
+        } else {
+            found.push(path);
+        }
+    }
+    found.sort();
+    Ok(found)
 }

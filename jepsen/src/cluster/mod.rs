@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::unix::process::ExitStatusExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
 
@@ -18,13 +18,11 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::dial::{client_url, peer_url};
 use crate::fabric::Fabric;
+use crate::feature::built;
 use crate::page::Page;
 use crate::sys;
+pub(crate) use disks::files;
 use disks::put_away;
-
-/// Size of a member's own file system. A member wants 256 MiB free and keeps up to four log
-/// segments of 64 MiB. The image file is sparse, so unused space costs nothing. Unit: MiB.
-const DISK_MIB: u64 = 1024;
 
 /// The harness writes this line into a member's log at each start.
 const STARTED: &str = "--- started by the harness";
@@ -50,12 +48,11 @@ impl Target {
 
     /// Where this repository builds or downloads the program.
     pub(crate) fn default_bin(self) -> PathBuf {
-        let target = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target");
         match self {
-            Self::Etcd => target.join("peers/bin/etcd"),
+            Self::Etcd => built("peers/bin/etcd"),
             Self::Kelson => {
-                let release = target.join("release/kelson");
-                if release.exists() { release } else { target.join("debug/kelson") }
+                let release = built("release/kelson");
+                if release.exists() { release } else { built("debug/kelson") }
             }
         }
     }
@@ -68,23 +65,30 @@ pub(crate) struct Setup {
     pub(crate) bin: PathBuf,
     /// The program of the members that run etcd beside Kelson.
     pub(crate) etcd_bin: PathBuf,
+    /// The program of the members that are not upgraded yet.
+    pub(crate) old_bin: PathBuf,
+    /// See `Plan::environment`.
+    pub(crate) environment: Vec<(&'static str, String)>,
     /// Flags in addition to those for the member's name, addresses and cluster.
     pub(crate) extra: Vec<String>,
     /// The run directory; it has a folder for each member.
     pub(crate) dir: PathBuf,
     /// File system for each member's own disk image, whose power can be cut. `None`: no images.
     pub(crate) disk: Option<Kind>,
+    pub(crate) disk_mib: u64,
     /// The fault library to preload into each member.
     pub(crate) shim: Option<PathBuf>,
 }
 
 /// The processes of one cluster.
 pub(crate) struct Cluster {
-    setup: Setup,
+    pub(crate) setup: Setup,
     fabric: Fabric,
     members: BTreeMap<usize, Member>,
     /// The members that run etcd although the target is Kelson.
     pub(crate) etcds: BTreeSet<usize>,
+    /// The members that run the earlier Kelson.
+    pub(crate) olds: BTreeSet<usize>,
     launcher: Launcher,
 }
 
@@ -159,13 +163,24 @@ impl Cluster {
         if !setup.bin.exists() {
             return Err(io::Error::other(format!("no program at {}", setup.bin.display())));
         }
-        let (members, etcds) = (BTreeMap::new(), BTreeSet::new());
-        Ok(Self { setup, fabric, members, etcds, launcher: Launcher::new()? })
+        let (members, etcds, olds) = Default::default();
+        Ok(Self { setup, fabric, members, etcds, olds, launcher: Launcher::new()? })
     }
 
     /// Starts a member. `peers` are all members listed in its `--initial-cluster`, itself included.
     /// With `existing` it joins a running cluster instead of bootstrapping a new one.
     pub(crate) fn start(
+        &mut self,
+        member: usize,
+        peers: &[usize],
+        existing: bool,
+    ) -> io::Result<()> {
+        self.equip(member, peers, existing)?;
+        self.restart(member)
+    }
+
+    /// Gives a member its disk and its flags.
+    pub(crate) fn equip(
         &mut self,
         member: usize,
         peers: &[usize],
@@ -192,7 +207,7 @@ impl Cluster {
         let (child, paused, terminated) = (None, false, false);
         let state = Member { flags, image, page, child, paused, excused, terminated, fallen };
         self.members.insert(member, state);
-        self.restart(member)
+        Ok(())
     }
 
     /// Returns the disk image and fault page that the member already has, or creates them.
@@ -201,7 +216,7 @@ impl Cluster {
             return Ok((before.image.take(), before.page.take()));
         }
         let folder = self.folder(member);
-        let make = |kind| Image::create(&folder.join("disk"), kind, DISK_MIB);
+        let make = |kind| Image::create(&folder.join("disk"), kind, self.setup.disk_mib);
         let image = self.setup.disk.map(make).transpose()?;
         let page = self.setup.shim.as_ref().map(|_| Page::create(&folder.join("page")));
         Ok((image, page.transpose()?))
@@ -216,16 +231,22 @@ impl Cluster {
 
     /// Starts the process of a member again with the same flags.
     pub(crate) fn restart(&mut self, member: usize) -> io::Result<()> {
-        let mut log =
-            File::options().create(true).append(true).open(self.folder(member).join("log"))?;
+        let folder = self.folder(member);
+        let mut log = File::options().create(true).append(true).open(folder.join("log"))?;
         writeln!(log, "{STARTED}")?;
         let state = self.members.get_mut(&member).ok_or_else(|| unknown(member))?;
         if state.excused {
             writeln!(log, "{EXCUSED}")?;
         }
         let is_etcd = self.etcds.contains(&member);
-        let mut command =
-            Command::new(if is_etcd { &self.setup.etcd_bin } else { &self.setup.bin });
+        let mut command = Command::new(match is_etcd {
+            true => &self.setup.etcd_bin,
+            false if self.olds.contains(&member) => &self.setup.old_bin,
+            false => &self.setup.bin,
+        });
+        for (name, value) in self.setup.environment.iter().filter(|_| !is_etcd) {
+            command.env(name, value.replace("{member}", &folder.to_string_lossy()));
+        }
         command.args(&state.flags).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         if let (Some(shim), Some(page)) = (&self.setup.shim, &state.page) {
             command.env("LD_PRELOAD", shim).env("KELSON_FAULT_PAGE", page.path());
@@ -381,7 +402,7 @@ impl Cluster {
         Some(Memory { resident: field("VmRSS:")?, anonymous: field("RssAnon:")? })
     }
 
-    fn folder(&self, member: usize) -> PathBuf {
+    pub(crate) fn folder(&self, member: usize) -> PathBuf {
         self.setup.dir.join(name(member))
     }
 
@@ -434,6 +455,8 @@ fn unknown(member: usize) -> io::Error {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use kelson_testkit::eventually;
 
     use super::*;
@@ -450,7 +473,10 @@ mod tests {
         let setup = Setup {
             target: Target::Kelson,
             etcd_bin: bin.clone(),
+            old_bin: bin.clone(),
             bin,
+            environment: Vec::new(),
+            disk_mib: 0,
             extra: Vec::new(),
             dir: dir.to_owned(),
             disk: None,

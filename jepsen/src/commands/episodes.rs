@@ -76,10 +76,9 @@ fn arguments(plan: &Plan, words: &[String], place: &Path) -> Vec<String> {
     option("--target", plan.target.name().to_owned());
     option("--members", plan.members.to_string());
     option("--bin", plan.bin.display().to_string());
-    if plan.etcd_members > 0 {
-        option("--etcd-members", plan.etcd_members.to_string());
-        option("--etcd-bin", plan.etcd_bin.display().to_string());
-    }
+    option("--etcd-members", plan.etcd_members.to_string());
+    option("--etcd-bin", plan.etcd_bin.display().to_string());
+    option("--old-bin", plan.old_bin.display().to_string());
     for flag in &plan.extra {
         option("--flag", flag.clone());
     }

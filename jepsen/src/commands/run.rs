@@ -8,15 +8,16 @@ use std::time::Duration;
 use kelson_image::Kind;
 
 use super::matrix;
-use crate::attack;
 use crate::capture::{CAPTURE, Capture};
 use crate::cluster::Target;
 use crate::doctor;
 use crate::fault::Class;
+use crate::feature::Feature;
+use crate::features;
 use crate::nemesis::Fault;
 use crate::page;
 use crate::plan::Plan;
-use crate::run::{Run, inside};
+use crate::run::inside;
 use crate::schedule::{self, Schedule};
 use crate::workload::{Shape, Workload};
 
@@ -40,6 +41,9 @@ pub(crate) struct Args {
     /// Make each fault once, and judge what `kelson doctor` says about it
     #[arg(long, conflicts_with_all = ["matrix", "schedule"])]
     doctor: bool,
+    /// Features beside the faults, with commas between
+    #[arg(long, value_delimiter = ',', value_name = "FEATURE", conflicts_with_all = ["matrix", "doctor"])]
+    with: Vec<Feature>,
     /// Use loopback instead of network namespaces
     #[arg(long)]
     rootless: bool,
@@ -57,6 +61,7 @@ impl Args {
         {
             words.extend(values.iter().map(|value| format!("--{flag}={value}")));
         }
+        words.extend(self.with.iter().map(|feature| format!("--with={}", feature.name())));
         let switches =
             [("--smoke", self.smoke), ("--calm", self.calm), ("--rootless", self.rootless)];
         words.extend(
@@ -83,6 +88,8 @@ pub(crate) fn run(args: Args) -> Result<bool, String> {
     {
         return Err("--doctor knows the truth only for three members of Kelson".into());
     }
+    plan.features.extend(args.with);
+    features::complete(&mut plan)?;
     let planned = args.schedule.as_deref().map(Schedule::load).transpose()?;
     let faults = match &planned {
         Some(schedule) => schedule.faults()?,
@@ -99,6 +106,7 @@ pub(crate) fn run(args: Args) -> Result<bool, String> {
     }
     let wanted = schedule.faults()?;
     plan.spare = wanted.iter().map(|fault| fault.spares()).sum();
+    plan.spare += usize::from(plan.has(Feature::Backups));
     if plan.members + plan.spare > 200 {
         return Err("--seconds: the network has 200 places for members that join".into());
     }
@@ -114,7 +122,7 @@ fn carry_out(
     time: Duration,
 ) -> Result<bool, String> {
     let verdict = inside(&plan.clone(), async |fabric| {
-        let run = Run::start(plan, fabric).await?;
+        let (run, _gateway) = features::start(plan, fabric).await?;
         schedule.save(&run.dir.join("schedule.json"))?;
         run.fabric.capture(Capture::create(&run.dir.join(CAPTURE))?);
         run.begin(shape);
@@ -124,7 +132,7 @@ fn carry_out(
             // A run without faults only runs the load.
             tokio::time::sleep(time).await;
         }
-        let measured = attack::carry_out(&run, schedule).await?;
+        let measured = features::carry_out(&run, schedule).await?;
         run.finish(measured).await
     });
     verdict.map_err(|error| error.to_string())?.end()
@@ -162,7 +170,7 @@ fn equip(plan: &mut Plan, faults: &[Fault], disk: &str) -> Result<(), String> {
         other => return Err(format!("--disk is ext4, xfs, none or auto, not {other:?}")),
     };
     let page = faults.iter().any(|fault| fault.needs_page()) && !plan.rootless;
-    if page && plan.target == Target::Kelson {
+    if page && plan.target == Target::Kelson && page::can_load(&plan.bin) {
         plan.shim = Some(page::library()?);
     }
     Ok(())

@@ -1,24 +1,31 @@
-//! `jepsen soak`: runs episodes for hours, each with a new cluster and seed, and each workload in
-//! turn against all faults. Every hour adds a line to the ledger. The first violation ends the
-//! command and keeps its run directory.
+//! `jepsen soak`: runs episodes for hours, each with a new cluster, seed and choice of features, and each
+//! workload in turn against all faults. Every hour adds a line to the ledger. The first violation ends
+//! the command and keeps its run directory.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
+use clap::ValueEnum;
 use serde::Serialize;
 
-use super::episodes::{Tally, episode};
+use super::episodes::episode;
+use crate::cluster::Target;
+use crate::feature::Feature;
+use crate::features;
+use crate::page;
 use crate::plan::{Plan, PlanArgs};
 use crate::report::Summary;
 use crate::workload::Workload;
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// After this many episodes in a row without a result the command ends, because the program under
-/// test or the harness must be broken.
-const FRUITLESS: usize = 3;
+/// How often an episode is tried until it has tested everything. After so many seeds in a row without
+/// that, the command ends, because the program under test or the harness must be broken.
+const TRIES: usize = 3;
+/// One of so many episodes runs on `--shim-bin`. It shares no factor with the number of workloads.
+const SHIM_EVERY: u64 = 5;
 
 /// One line of the ledger.
 #[derive(Debug, Default, Serialize)]
@@ -27,6 +34,9 @@ struct Hour {
     ended: u64,
     target: String,
     version: String,
+    /// The version and the commit that the program names. Only the packages know their commit.
+    kelson_version: String,
+    commit: String,
     /// The git commit of the current directory, and whether it had uncommitted changes. Empty
     /// outside a git repository.
     checkout: String,
@@ -38,16 +48,24 @@ struct Hour {
     first_seed: u64,
     last_seed: u64,
     workloads: BTreeSet<String>,
+    /// In how many episodes each feature was on.
+    features: BTreeMap<String, usize>,
+    /// This and the next five count only the episodes that have a verdict.
     minutes: u64,
+    /// Those of them on a static program.
+    static_minutes: u64,
     episodes: usize,
     faults: usize,
     operations: usize,
     events: usize,
-    /// Episodes that did not test everything or left no result. They neither passed nor found a
-    /// violation.
+    /// Tries that did not test everything or left no result. They neither passed nor found a violation.
     inconclusive: usize,
     /// Empty if all episodes were inconclusive.
     verdict: String,
+    #[serde(skip)]
+    time: Duration,
+    #[serde(skip)]
+    static_time: Duration,
 }
 
 #[derive(clap::Args)]
@@ -59,50 +77,45 @@ pub(crate) struct Args {
     seconds: u64,
     #[arg(long, default_value = "jepsen/ledger.jsonl")]
     ledger: PathBuf,
+    /// Features that no episode draws, with commas between
+    #[arg(long, value_delimiter = ',', value_name = "FEATURE")]
+    without: Vec<Feature>,
+    /// Each fifth episode takes this program, because a static one cannot load the shim
+    #[arg(long, value_name = "PATH")]
+    shim_bin: Option<PathBuf>,
     #[command(flatten)]
     plan: PlanArgs,
 }
 
-pub(crate) fn run(Args { hours, seconds, ledger, plan }: Args) -> Result<bool, String> {
+pub(crate) fn run(args: Args) -> Result<bool, String> {
+    let Args { hours, seconds, ledger, mut without, shim_bin, plan } = args;
     let plan = plan.plan("soak")?;
     if !(hours > 0.0 && hours <= 10_000.0) {
         return Err("--hours is more than 0 and at most 10000".into());
     }
-    // Checks that the ledger is writable before the hours of testing.
+    if plan.target == Target::Etcd || plan.etcd_members > 0 || plan.members < 3 {
+        without = Feature::value_variants().to_vec();
+    }
+    // A missing program or an unwritable ledger must show before the hours of testing.
+    for feature in Feature::value_variants().iter().filter(|feature| !without.contains(feature)) {
+        features::complete(&mut Plan { features: [*feature].into(), ..plan.clone() })
+            .map_err(|error| format!("{error}; --without={} leaves it out", feature.name()))?;
+    }
     append(&ledger, "")?;
-    let dir = plan
-        .into
-        .clone()
-        .unwrap_or_else(|| plan.store.join(format!("soak-{}-{}", plan.target.name(), plan.seed)));
-    let (begun, length) = (Instant::now(), HOUR.mul_f64(hours));
-    let (mut hour, mut since) = (Hour::default(), Instant::now());
-    let (mut number, mut fruitless, mut tally) = (0, 0, Tally::default());
-    loop {
-        let workload = Workload::ALL[number as usize % Workload::ALL.len()];
-        let seed = plan.seed + number;
-        number += 1;
-        let words = [
-            "run",
-            "--workload",
-            workload.name(),
-            "--seconds",
-            &seconds.to_string(),
-            "--seed",
-            &seed.to_string(),
-        ];
-        let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-        let place = dir.join(format!("{seed}-{}", workload.name()));
-        let summary = episode(&plan, &words, &place)?;
-        hour.take(summary.as_ref(), workload, seed);
-        tally.add(summary.as_ref());
-        fruitless = if summary.is_some() { 0 } else { fruitless + 1 };
-        let broken = hour.verdict == "VIOLATED";
-        let is_over = broken || fruitless == FRUITLESS || begun.elapsed() >= length;
-        if summary.is_some_and(|summary| summary.valid) {
-            std::fs::remove_dir_all(&place).map_err(|error| error.to_string())?;
-        }
-        if is_over || since.elapsed() >= HOUR {
-            hour.minutes = since.elapsed().as_secs() / 60;
+    let (mut hour, mut left, mut fruitless) = (Hour::default(), HOUR.mul_f64(hours), 0);
+    for seed in plan.seed.. {
+        let episode_plan = match &shim_bin {
+            Some(bin) if seed.is_multiple_of(SHIM_EVERY) => {
+                Plan { bin: bin.clone(), ..plan.clone() }
+            }
+            _ => plan.clone(),
+        };
+        let counted = hour.episode(&episode_plan, seed, seconds, &without)?;
+        fruitless = if counted.is_some() { 0 } else { fruitless + 1 };
+        left = left.saturating_sub(counted.unwrap_or_default());
+        let is_broken = hour.verdict == "VIOLATED";
+        let is_over = is_broken || fruitless == TRIES || left.is_zero();
+        if is_over || hour.time >= HOUR {
             hour.close(&plan);
             if hour.verdict.is_empty() {
                 println!("not in the ledger, because nothing was tested: {hour:?}");
@@ -110,46 +123,98 @@ pub(crate) fn run(Args { hours, seconds, ledger, plan }: Args) -> Result<bool, S
                 append(&ledger, &(serde_json::to_string(&hour).expect("plain data") + "\n"))?;
                 println!("ledger: {hour:?}");
             }
-            (hour, since) = (Hour::default(), Instant::now());
+            hour = Hour::default();
         }
-        if broken {
-            println!("violated: {}", place.display());
-        }
-        if fruitless == FRUITLESS {
-            println!("{FRUITLESS} episodes in a row left no result");
-        }
-        if is_over {
-            return tally.end();
+        if is_over && fruitless < TRIES {
+            return Ok(!is_broken);
+        } else if is_over {
+            break;
         }
     }
+    Err(format!("{TRIES} seeds in a row have not tested everything, in {TRIES} tries each"))
+}
+
+/// The workload and the features of a seed.
+fn draw(seed: u64, without: &[Feature]) -> (Workload, BTreeSet<Feature>) {
+    let workload = Workload::ALL[(seed % Workload::ALL.len() as u64) as usize];
+    let mut without = without.to_vec();
+    // A paused leader of etcd ends leases too early.
+    if matches!(workload, Workload::Lease | Workload::Lock) {
+        without.push(Feature::Swaps);
+    }
+    (workload, Feature::draw(seed, &without))
 }
 
 impl Hour {
-    fn take(&mut self, summary: Option<&Summary>, workload: Workload, seed: u64) {
+    /// Tries the episode of a seed until it has a verdict. Returns how long that try took.
+    fn episode(
+        &mut self,
+        plan: &Plan,
+        seed: u64,
+        seconds: u64,
+        without: &[Feature],
+    ) -> Result<Option<Duration>, String> {
+        let (workload, features) = draw(seed, without);
+        let features: Vec<String> = features.into_iter().map(Feature::name).collect();
+        let line = format!("run --workload={} --seconds={seconds} --seed={seed}", workload.name());
+        let mut words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        words.extend(features.iter().map(|feature| format!("--with={feature}")));
+        for attempt in 1..=TRIES {
+            println!("episode: {}", words.join(" "));
+            let place = plan.dir().join(format!("{seed}-{}-{attempt}", workload.name()));
+            let begun = Instant::now();
+            let summary = episode(plan, &words, &place)?;
+            let time = begun.elapsed();
+            if !self.take(summary.as_ref(), workload, seed) {
+                continue;
+            }
+            features.into_iter().for_each(|name| *self.features.entry(name).or_default() += 1);
+            self.time += time;
+            if !page::can_load(&plan.bin) {
+                self.static_time += time;
+            }
+            match self.verdict.as_str() {
+                "valid" => std::fs::remove_dir_all(&place).map_err(|error| error.to_string())?,
+                _ => println!("violated: {}", place.display()),
+            }
+            return Ok(Some(time));
+        }
+        Ok(None)
+    }
+
+    /// Counts an episode if it has a verdict, and returns whether it has.
+    fn take(&mut self, summary: Option<&Summary>, workload: Workload, seed: u64) -> bool {
+        let has_verdict = |summary: &&Summary| matches!(&*summary.verdict, "valid" | "VIOLATED");
+        let Some(summary) = summary.filter(has_verdict) else {
+            self.inconclusive += 1;
+            return false;
+        };
         if self.episodes == 0 {
             self.first_seed = seed;
         }
         self.last_seed = seed;
         self.episodes += 1;
         self.workloads.insert(workload.name().to_owned());
-        let Some(summary) = summary else {
-            self.inconclusive += 1;
-            return;
-        };
         self.version.clone_from(&summary.version);
         self.faults += summary.faults.values().sum::<usize>();
         self.operations += summary.operations;
         self.events += summary.events;
-        match summary.verdict.as_str() {
-            "valid" | "VIOLATED" => self.verdict.clone_from(&summary.verdict),
-            _ => self.inconclusive += 1,
-        }
+        self.verdict.clone_from(&summary.verdict);
+        true
     }
 
     fn close(&mut self, plan: &Plan) {
         self.ended = seconds(SystemTime::now());
         self.target = plan.target.name().into();
         self.members = plan.members;
+        (self.minutes, self.static_minutes) =
+            (self.time.as_secs() / 60, self.static_time.as_secs() / 60);
+        let said = Command::new(&plan.bin).arg("--version").output().map(|said| said.stdout);
+        let said = String::from_utf8_lossy(&said.unwrap_or_default()).into_owned();
+        let field =
+            |name| said.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+        (self.kelson_version, self.commit) =
+            (field("Kelson Version: ").into(), field("Git SHA: ").into());
         self.checkout = checkout().unwrap_or_default();
         if let Ok(bin) = std::fs::metadata(&plan.bin) {
             self.program_bytes = bin.len();
@@ -190,8 +255,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = |name: &str| dir.path().join(name).display().to_string();
         let (store, ledger) = (path("runs"), path("ledger"));
-        let words = ["--hours", "0.001", "--store", &store, "--ledger", &ledger];
-        assert!(run(crate::plan::parse(&words).expect("valid")).is_err());
+        let without = "--without=backups,swaps,upgrade";
+        let words = ["--hours", "0.001", "--store", &store, "--ledger", &ledger, without];
+        let outcome = run(crate::plan::parse(&words).expect("valid"));
+        assert!(outcome.is_err_and(|error| error.contains("seeds in a row")));
         assert_eq!(std::fs::read_to_string(&ledger).expect("a ledger"), "");
     }
 
@@ -204,6 +271,6 @@ mod tests {
         let summary: Summary = serde_json::from_value(summary).expect("a summary");
         let mut hour = Hour::default();
         hour.take(Some(&summary), Workload::Mixed, 1);
-        assert_eq!((hour.inconclusive, hour.verdict.as_str()), (1, ""));
+        assert_eq!((hour.inconclusive, hour.episodes, hour.verdict.as_str()), (1, 0, ""));
     }
 }

@@ -8,11 +8,10 @@ use kelson_api::etcdserverpb as pb;
 use pb::maintenance_client::MaintenanceClient;
 use sha2::{Digest, Sha256};
 use tonic::Status;
-use tonic::transport::Channel;
 
 use super::{Fault, InstalledFault};
 use crate::client::Client;
-use crate::dial;
+use crate::dial::{self, Channel};
 use crate::history::Call;
 use crate::run::Run;
 
@@ -39,7 +38,7 @@ pub(super) async fn install(fault: Fault, run: &Run) -> InstalledFault {
     }
 }
 
-fn channel(member: usize) -> Channel {
+pub(crate) fn channel(member: usize) -> Channel {
     let endpoint = dial::endpoint(member);
     dial::channel(member, endpoint.connect_timeout(Duration::from_secs(1)).timeout(PATIENCE))
 }

@@ -12,7 +12,7 @@ use kelson_random::Rng;
 
 use super::member::exchange;
 use super::{Fault, FaultTargets, InstalledFault};
-use crate::cluster::Target;
+use crate::cluster::{Target, files};
 use crate::run::Run;
 
 const PAGE: usize = 4096;
@@ -157,24 +157,6 @@ fn remove(data: &Path, rng: &mut Rng) -> io::Result<Option<String>> {
     std::fs::remove_file(path)?;
     let short = path.strip_prefix(data).unwrap_or(path);
     Ok(Some(format!("{} is missing", short.display())))
-}
-
-/// All files below a directory, sorted by path; none if the directory does not exist.
-fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    if !dir.exists() {
-        return Ok(found);
-    }
-    for entry in std::fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            found.extend(files(&path)?);
-        } else {
-            found.push(path);
-        }
-    }
-    found.sort();
-    Ok(found)
 }
 
 /// Waits until the member serves or exits, checks its log, and replaces it if it exited.

@@ -180,7 +180,9 @@ impl Fault {
             return Some("etcd is linked statically: no library can be preloaded".into());
         }
         if self.needs_page() && plan.shim.is_none() {
-            return Some("members run without the preloaded library".into());
+            return Some(
+                "members run without the preloaded library, as a static program must".into(),
+            );
         }
         if self.needs_image() && plan.disk.is_none() {
             return Some("members have no disks of their own (--disk ext4 or xfs)".into());

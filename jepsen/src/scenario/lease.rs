@@ -8,11 +8,10 @@ use kelson_api::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use tonic::Status;
-use tonic::transport::Channel;
 
 use super::{cast, note, recovered, wait};
 use crate::client::{Client, get};
-use crate::dial;
+use crate::dial::{self, Channel};
 use crate::page::Order;
 use crate::run::Run;
 use crate::wire;

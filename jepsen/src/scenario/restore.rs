@@ -9,6 +9,7 @@ use crate::client::{Client, get};
 use crate::history::{Call, Detail, Op, Outcome, WatchWhat};
 use crate::nemesis::admin::{PATIENCE, fetch};
 use crate::run::Run;
+use crate::tool;
 
 /// Value for `--bump-revision`. It exceeds any revision that a scenario reaches.
 const BUMP: i64 = 100_000;
@@ -35,7 +36,7 @@ pub(super) async fn restore(run: &Run) -> io::Result<()> {
         let asked = run.clock.now();
         for member in &members {
             let command = run.cluster.lock().restore(*member, &members, &file, bump)?;
-            tool(command).await?;
+            tool::output(command).await?;
         }
         if bump > 0 {
             // Recorded in the history, because it decides which reads and watches may fail.
@@ -80,18 +81,6 @@ async fn newest(members: &[usize]) -> io::Result<(usize, i64)> {
     }
     let (revision, member) = best.ok_or_else(|| io::Error::other("no member"))?;
     Ok((member, revision))
-}
-
-/// Runs the restore command until it ends.
-async fn tool(mut command: std::process::Command) -> io::Result<()> {
-    let output = tokio::task::spawn_blocking(move || command.output()).await??;
-    match output.status.success() {
-        true => Ok(()),
-        false => {
-            let said = String::from_utf8_lossy(&output.stderr);
-            Err(io::Error::other(format!("snapshot restore: {}: {said}", output.status)))
-        }
-    }
 }
 
 /// Records `--mark-compacted` as if a client had requested the compaction.

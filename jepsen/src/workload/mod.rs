@@ -27,7 +27,7 @@ use kelson_random::Rng;
 use parking_lot::{Mutex, RwLock};
 
 use crate::call::Range;
-use crate::client::Client;
+use crate::client::{Answer, Client, Refusal};
 use crate::cluster::Target;
 use crate::history::{Call, Clock, Detail, Note, Op, Outcome, Recorder};
 use crate::plan::Plan;
@@ -302,6 +302,18 @@ impl Load {
             Some(weaker) => client.call(&weaker).await,
             None => client.call(&call).await,
         };
+        self.record(process, member, call, start, answer)
+    }
+
+    /// Records a call that has just ended.
+    pub(crate) fn record(
+        &self,
+        process: u64,
+        member: usize,
+        call: Call,
+        start: u64,
+        answer: Result<Answer, Refusal>,
+    ) -> Op {
         let end = self.clock.now();
         let op = match answer {
             Ok(answer) => Op {
@@ -343,7 +355,7 @@ impl Load {
     }
 
     /// True once the clients should stop.
-    fn stopped(&self) -> bool {
+    pub(crate) fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 

@@ -1,0 +1,60 @@
+//! Changes the programs of the members between the faults.
+
+use std::io;
+
+use kelson_random::Rng;
+
+use crate::attack::attack;
+use crate::feature::Feature;
+use crate::nemesis::Fault;
+use crate::run::{Run, Step};
+use crate::schedule::Entry;
+use crate::swap::{to_etcd, to_kelson, until_healthy};
+
+/// Number of attacks between two swaps.
+const SWAP_EVERY: usize = 6;
+
+/// Upgrades one member after the other, with a fault after each. It comes before the schedule, whose
+/// other faults would find errors of the earlier version.
+pub(super) async fn upgrade(run: &Run) -> io::Result<()> {
+    let (mut rng, olds) = (Rng::fork(run.plan.seed, 90), run.cluster.lock().olds.clone());
+    for member in olds {
+        swap(run, member, "the new Kelson", to_kelson(run, member)).await?;
+        let fault = rng.pick(&[Fault::KillLeader, Fault::KillFollower, Fault::IsolateLeader]);
+        let faults = vec![fault.name().to_owned()];
+        let entry = Entry { faults, calm_ms: 1000, hold_ms: 2000, draw: rng.draw() };
+        attack(run, 0, &entry).await?;
+    }
+    Ok(())
+}
+
+/// Swaps a member before some of the attacks. One member stays Kelson, for the faults that need one.
+pub(super) async fn change(run: &Run, attack: usize, rng: &mut Rng) -> io::Result<()> {
+    if !run.plan.has(Feature::Swaps) || attack % SWAP_EVERY != 1 {
+        return Ok(());
+    }
+    let (members, etcds) = (run.load.members.read().clone(), run.cluster.lock().etcds.clone());
+    let kelsons = members.iter().filter(|member| !etcds.contains(member)).count();
+    let free: Vec<usize> =
+        members.into_iter().filter(|member| kelsons > 1 || etcds.contains(member)).collect();
+    let member = *rng.pick(&free);
+    match etcds.contains(&member) {
+        true => swap(run, member, "Kelson", to_kelson(run, member)).await,
+        false => swap(run, member, "etcd", to_etcd(run, member)).await,
+    }
+}
+
+async fn swap(
+    run: &Run,
+    member: usize,
+    program: &str,
+    change: impl Future<Output = io::Result<()>>,
+) -> io::Result<()> {
+    let from = run.clock.seconds();
+    change.await?;
+    until_healthy(run, member).await?;
+    let name = format!("member {member} serves as {program}");
+    run.say(&name);
+    run.steps.add(Step { name, from, to: run.clock.seconds(), ..Step::default() });
+    Ok(())
+}

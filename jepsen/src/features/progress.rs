@@ -1,0 +1,72 @@
+//! Demands that clients get answers while a majority runs.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use crate::history::Outcome;
+use crate::report::Extra;
+use crate::run::Run;
+use crate::schedule::fault;
+
+/// The longest wait without an excuse. It allows for an election, a start, and the retries of TCP after
+/// a cut. Unit: seconds.
+const PATIENCE: f64 = 20.0;
+
+/// Judges the cluster as a whole, which only the lack of a majority excuses, and the clients of each
+/// member, which any fault or swap excuses.
+pub(super) fn judge(run: &Run) -> io::Result<Extra> {
+    let mut answers: BTreeMap<Option<usize>, Vec<f64>> = BTreeMap::new();
+    let steps = run.steps.all()?;
+    // The load stops after the last step.
+    let end = steps.last().map_or(f64::MAX, |step| step.to * 1e9);
+    run.load.ops.with(|ops| {
+        let ops = ops.iter().filter(|op| op.end as f64 <= end);
+        for op in ops.filter(|op| op.outcome == Outcome::Ok && !op.call.is_serializable()) {
+            for member in [None, Some(op.member)] {
+                answers.entry(member).or_default().push(op.end as f64 / 1e9);
+            }
+        }
+    });
+    let (mut attacks, mut without_majority) = (Vec::new(), Vec::new());
+    for step in steps {
+        attacks.push((step.from, step.to));
+        // Two faults at once may leave no majority.
+        if step.name.contains(" and ") || fault(&step.name).is_ok_and(|it| !it.leaves_majority()) {
+            without_majority.push((step.from, step.to));
+        }
+    }
+    let mut longest = 0_f64;
+    for (member, mut times) in answers {
+        times.sort_by(f64::total_cmp);
+        let excuses = if member.is_some() { &attacks } else { &without_majority };
+        let (seconds, since) = longest_wait(&times, excuses);
+        if seconds > PATIENCE {
+            let who = member.map_or("any member".to_owned(), |member| format!("member {member}"));
+            run.finding(format!("no answer of {who} for {seconds:.1} s from {since:.1} s on"));
+        }
+        longest = longest.max(seconds);
+    }
+    Ok(vec![("longest wait for an answer without an excuse".into(), longest, "s".into())])
+}
+
+/// The longest time between two answers, without the excused spans, and when it began.
+fn longest_wait(answers: &[f64], excuses: &[(f64, f64)]) -> (f64, f64) {
+    let waits = answers.windows(2).map(|pair| {
+        let overlap = |(from, to): &(f64, f64)| (to.min(pair[1]) - from.max(pair[0])).max(0.0);
+        (pair[1] - pair[0] - excuses.iter().map(overlap).sum::<f64>(), pair[0])
+    });
+    waits.max_by(|one, other| one.0.total_cmp(&other.0)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fault_excuses_only_its_own_time() {
+        let answers = [0.0, 1.0, 31.0, 37.0];
+        assert_eq!(longest_wait(&answers, &[]), (30.0, 1.0));
+        assert_eq!(longest_wait(&answers, &[(0.0, 5.0), (10.0, 12.0)]), (24.0, 1.0));
+        assert_eq!(longest_wait(&answers, &[(1.0, 32.0)]), (5.0, 31.0));
+    }
+}
