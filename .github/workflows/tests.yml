@@ -43,15 +43,5 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - name: Licenses, sources and duplicates
-        run: |
-          cargo install --locked cargo-deny@0.19.0
-          cargo deny --manifest-path crates/cli/Cargo.toml check licenses sources bans
-      - name: The oldest Rust
-        run: |
-          rustup toolchain install 1.89 --profile minimal
-          cargo +1.89 check --locked --package kelson
-      - name: Documentation without warnings
-        run: cargo doc --locked --workspace --no-deps
-        env:
-          RUSTDOCFLAGS: -D warnings
+      - name: Licenses, sources and duplicates; the oldest Rust; documentation without warnings
+        run: cargo xtask release libraries

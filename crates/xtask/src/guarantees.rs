@@ -6,13 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-use serde_json::Value;
-
+use crate::ledger::Ledger;
 use crate::programs::root;
 
 const CLAIMS: &str = "jepsen/claims.md";
 const VIOLATIONS: &str = "jepsen/violations.md";
-const LEDGER: &str = "jepsen/ledger.jsonl";
 pub(crate) const VARIANTS: &str = "jepsen/mutants/sabotage.rs";
 pub(crate) const MUTANTS: &str = "jepsen/src/commands/mutants/table.rs";
 const DOCUMENT: &str = "docs/GUARANTEES.md";
@@ -34,12 +32,10 @@ pub(crate) fn run(is_check: bool) -> Result<(), String> {
     if !missing.is_empty() {
         return Err(format!("{CLAIMS}:\n  {}", missing.join("\n  ")));
     }
-    let unproven = unproven(&read(TRANSITIONS)?)?;
-    if !unproven.is_empty() {
-        return Err(format!("{TRANSITIONS}:\n  {}", unproven.join("\n  ")));
-    }
-    let ledger = ledger(&read(LEDGER).unwrap_or_default())?;
-    let document = document(&claims, &ledger) + "\n" + &read(VIOLATIONS)?;
+    proven(TRANSITIONS, &read(TRANSITIONS)?)?;
+    let ledger = Ledger::read()?;
+    let violations = violations(&read(VIOLATIONS)?, &ledger)?;
+    let document = document(&claims) + &ledger.page() + &violations;
     let path = root().join(DOCUMENT);
     if is_check {
         let is_current = std::fs::read_to_string(&path).is_ok_and(|found| found == document);
@@ -74,8 +70,17 @@ fn claims(text: &str) -> Result<Vec<Claim>, String> {
     Ok(claims)
 }
 
-/// Returns the rows of the transition tables that name no test, or one that does not exist.
-fn unproven(text: &str) -> Result<Vec<String>, String> {
+/// The table of violations, if it explains each one of the ledger.
+fn violations(text: &str, ledger: &Ledger) -> Result<String, String> {
+    proven(VIOLATIONS, text)?;
+    match ledger.violated().find(|commit| !text.contains(commit)) {
+        Some(commit) => Err(format!("{VIOLATIONS} has no row for the violation of {commit}")),
+        None => Ok(format!("\n## Violations\n\n{text}")),
+    }
+}
+
+/// Refuses a table with a row whose last cell names no test, or one that does not exist.
+fn proven(file: &str, text: &str) -> Result<(), String> {
     let mut unproven = Vec::new();
     for line in text.lines().filter(|line| line.starts_with("| ") && !line.ends_with("| proof |")) {
         let proof = line.trim_end_matches(" |").rsplit(" | ").next().unwrap_or_default();
@@ -89,7 +94,7 @@ fn unproven(text: &str) -> Result<Vec<String>, String> {
             }
         }
     }
-    Ok(unproven)
+    if unproven.is_empty() { Ok(()) } else { Err(format!("{file}:\n  {}", unproven.join("\n  "))) }
 }
 
 /// Returns the texts between backquotes.
@@ -191,53 +196,13 @@ fn sources(folder: &std::path::Path) -> Vec<String> {
     texts
 }
 
-/// Totals of the runs with one cluster size.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Runs {
-    minutes: u64,
-    episodes: u64,
-    faults: u64,
-    operations: u64,
-    events: u64,
-    /// Episodes that prove nothing, because a planned fault did not happen or a result is missing.
-    inconclusive: u64,
-    /// Ledger entries that ended with a violation.
-    violated: u64,
-}
-
-/// Totals by number of members.
-type Ledger = BTreeMap<u64, Runs>;
-
-/// Adds up the ledger entries of Kelson, as `jepsen soak` writes them. A missing field is an error.
-fn ledger(text: &str) -> Result<Ledger, String> {
-    let mut ledger = Ledger::new();
-    for (number, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
-        let lacks = |what: &str| format!("{LEDGER}, line {}: no {what}", number + 1);
-        let hour: Value = serde_json::from_str(line).map_err(|error| lacks(&error.to_string()))?;
-        let count = |name: &str| hour[name].as_u64().ok_or_else(|| lacks(name));
-        let text = |name: &str| hour[name].as_str().ok_or_else(|| lacks(name));
-        if text("target")? != "kelson" {
-            continue;
-        }
-        let sum = ledger.entry(count("members")?).or_default();
-        sum.minutes += count("minutes")?;
-        sum.episodes += count("episodes")?;
-        sum.faults += count("faults")?;
-        sum.operations += count("operations")?;
-        sum.events += count("events")?;
-        sum.inconclusive += count("inconclusive")?;
-        sum.violated += u64::from(text("verdict")? != "valid");
-    }
-    Ok(ledger)
-}
-
-fn document(claims: &[Claim], ledger: &Ledger) -> String {
+fn document(claims: &[Claim]) -> String {
     let mut out = String::from(
         "# Guarantees\n\n\
          `cargo xtask guarantees` generates this page from claims.md, ledger.jsonl and violations.md in jepsen/.\n\n\
          ## Promises\n\n\
          Each promise has tests. Broken variants of Kelson, which each break one promise on purpose, prove\n\
-         that these tests notice it (`jepsen mutants`).\n\n\
+         that these tests notice it (`jepsen mutants`). The tests are part of the source that this page describes.\n\n\
          | # | Promise | Tests | Broken variants |\n|---|---|---|---|\n",
     );
     for claim in claims {
@@ -262,29 +227,6 @@ fn document(claims: &[Claim], ledger: &Ledger) -> String {
         writeln!(out, "Promises without a test or a variant: {list}. They are intentions.")
             .expect("text grows");
     }
-    out + &runs(ledger)
-}
-
-fn runs(ledger: &Ledger) -> String {
-    let mut out = String::from("\n## Long runs under faults\n\n");
-    if ledger.is_empty() {
-        out += "The ledger is empty: no long run has been recorded.\n";
-        return out;
-    }
-    out += "`jepsen soak` checks what clients of real processes saw. An episode is inconclusive, and proves\n\
-            nothing, if a planned fault did not take effect or a result is missing. A violation ends a run.\n\n\
-            | Members | Hours | Episodes | Inconclusive | Faults | Operations | Watch events | Violations |\n\
-            |---|---|---|---|---|---|---|---|\n";
-    for (members, runs) in ledger {
-        let Runs { minutes, episodes, faults, operations, events, inconclusive, violated } = runs;
-        let hours = *minutes as f64 / 60.0;
-        writeln!(
-            out,
-            "| {members} | {hours:.1} | {episodes} | {inconclusive} | {faults} | {operations} | \
-             {events} | {violated} |"
-        )
-        .expect("text grows");
-    }
     out
 }
 
@@ -306,19 +248,15 @@ mod tests {
     }
 
     #[test]
-    fn a_ledger_is_added_up_or_refused() {
-        assert!(runs(&ledger("").expect("empty")).contains("The ledger is empty"));
-        let line = |target: &str, verdict: &str| {
-            format!(
-                r#"{{"target":"{target}","members":3,"minutes":30,"episodes":6,"faults":40,"operations":5,"events":7,"inconclusive":1,"verdict":"{verdict}"}}"#
-            )
+    fn each_violation_needs_a_row_with_a_test() {
+        let ledger = Ledger::read().expect("the ledger");
+        let row = |commit: &str, test: &str| {
+            violations(&format!("| {commit} | why | `{test}` |"), &ledger)
         };
-        let (valid, bad) = (line("kelson", "valid"), line("kelson", "VIOLATED"));
-        let other = line("etcd", "VIOLATED");
-        let sum = ledger(&format!("{valid}\n{other}\n{bad}\n")).expect("three hours");
-        assert_eq!((sum.len(), sum[&3].minutes, sum[&3].faults, sum[&3].violated), (1, 60, 80, 1));
-        assert!(runs(&sum).contains("| 3 | 1.0 | 12 | 2 | 80 | 10 | 14 | 1 |"), "{}", runs(&sum));
-        assert!(ledger(r#"{"target":"kelson","members":3}"#).is_err());
+        let all = ledger.violated().collect::<Vec<_>>().join(" ");
+        assert!(row(&all, "script kv/put").is_ok());
+        assert!(row(&all, "script kv/none").is_err_and(|error| error.contains("no test")));
+        assert!(row("another", "script kv/put").is_err_and(|error| error.contains("no row")));
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! - `programs`: runs commands, and builds this workspace.
 //! - `peers`: builds etcd and other programs of others.
 //! - `codegen`: Rust code from proto/.
+//! - `ledger`: the hours under faults.
 //! - `guarantees`: docs/GUARANTEES.md.
 //! - `layers`: which modules may use which.
 //! - `sabotage`: the broken variants.
@@ -23,23 +24,28 @@
 //! - `compare`: timings beside etcd.
 //! - `soak`: memory and files under churn.
 //! - `dist`: the packages.
+//! - `faults`: the soak under faults.
 //! - `tiers`: the three tiers of tests.
+//! - `release`: all files of a release, and their checks.
 
 mod bench;
 mod codegen;
 mod compare;
 mod dist;
 mod etcdctl;
+mod faults;
 mod golden;
 mod guarantees;
 mod interop;
 mod kube;
 mod layers;
+mod ledger;
 mod member;
 mod operator;
 mod pasts;
 mod peers;
 mod programs;
+mod release;
 mod releases;
 mod restore;
 mod sabotage;
@@ -71,6 +77,14 @@ enum Command {
     Golden(golden::Args),
     /// Packages to install, in target/dist
     Dist(dist::Request),
+    /// Check this commit, and make the files of a release
+    Release { steps: Vec<String> },
+    /// Hours under faults, with all features, on the program of the packages
+    Faults {
+        /// Those of `jepsen soak`, such as --hours 3 --members 5
+        #[arg(allow_hyphen_values = true)]
+        options: Vec<String>,
+    },
     /// docs/GUARANTEES.md of the claims and the ledger
     Guarantees(Check),
     /// Which modules may use which
@@ -159,6 +173,8 @@ fn run(command: Command) -> Result<(), String> {
         Command::Codegen(Check { check }) => codegen::run(check),
         Command::Golden(args) => golden::run(args),
         Command::Dist(request) => dist::run(request),
+        Command::Release { steps } => release::run(&steps),
+        Command::Faults { options } => faults::run(&options),
         Command::Guarantees(Check { check }) => guarantees::run(check),
         Command::Layers => layers::run(),
         Command::Peers => peers::run(),

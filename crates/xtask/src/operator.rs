@@ -32,7 +32,7 @@ fn operator() -> Result<Command, String> {
 }
 
 /// Builds the old version from the history, unless that was done before.
-fn build_old() -> Result<PathBuf, String> {
+pub(crate) fn build_old() -> Result<PathBuf, String> {
     let dir = root().join("target/old").join(OLD_COMMIT);
     let program = dir.join("target/debug/kelson");
     if program.exists() {

@@ -10,6 +10,9 @@ use serde_json::Value;
 /// again.
 pub(crate) const PACKAGES: [&str; 3] = ["--workspace", "--exclude", "kelson-benches"];
 
+/// The version of all crates of the workspace.
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+
 /// Root of the checkout: two levels above this crate.
 pub(crate) fn root() -> PathBuf {
     let crate_dir = Path::new(env!("CARGO_MANIFEST_DIR"));

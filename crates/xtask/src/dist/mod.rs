@@ -83,6 +83,19 @@ impl Default for Request {
     }
 }
 
+impl Request {
+    /// All packages, for this target.
+    pub(crate) fn all_for(triple: &str) -> Self {
+        Self { target: Some(triple.to_owned()), ..Self::default() }
+    }
+}
+
+/// Refuses changes that are not committed, because a program names its commit. The ledger is no part of it.
+pub(crate) fn demand_commit() -> Result<(), String> {
+    let changes = git(&["status", "--short", "--", ".", ":!jepsen/ledger.jsonl"])?;
+    if changes.is_empty() { Ok(()) } else { Err(format!("commit these first:\n{changes}")) }
+}
+
 /// Builds the program of the packages for this machine.
 pub(crate) fn static_program() -> Result<PathBuf, String> {
     let target = Target::choose(None)?;
@@ -132,7 +145,7 @@ pub(crate) fn run(request: Request) -> Result<(), String> {
 }
 
 /// Writes the checksums of all files in the folder, as `sha256sum` does.
-fn write_checksums(folder: &Path) -> Result<(), String> {
+pub(crate) fn write_checksums(folder: &Path) -> Result<(), String> {
     const NAME: &str = "SHA256SUMS";
     let failed = |e| format!("read {}: {e}", folder.display());
     let mut lines = Vec::new();
@@ -163,14 +176,14 @@ fn commit_date(format: &str) -> Result<String, String> {
     git(&["log", "-1", "--format=%cd", &format!("--date=format-local:{format}")])
 }
 
-fn git(arguments: &[&str]) -> Result<String, String> {
+pub(crate) fn git(arguments: &[&str]) -> Result<String, String> {
     let mut git = Command::new("git");
     // `format-local` shows times in this zone.
     git.args(arguments).env("TZ", "UTC").current_dir(root());
     Ok(capture(&mut git)?.trim().to_string())
 }
 
-fn read(path: &Path) -> Result<String, String> {
+pub(crate) fn read(path: &Path) -> Result<String, String> {
     std::fs::read_to_string(path).map_err(|e| format!("read {}: {e}", path.display()))
 }
 

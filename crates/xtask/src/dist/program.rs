@@ -75,6 +75,10 @@ pub(super) fn build(target: &Target, crates: &Crates, revision: &str) -> Result<
     }
     let mut cargo = cargo();
     cargo.args(["build", "--locked", "--release", "--package=kelson", "--target", &target.triple]);
+    let linker = format!("CARGO_TARGET_{}_LINKER", target.triple.to_uppercase().replace('-', "_"));
+    if !target.triple.starts_with(std::env::consts::ARCH) && std::env::var_os(&linker).is_none() {
+        cargo.env(linker, target.triple.replace("-unknown", "") + "-gcc");
+    }
     cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     cargo.env("CARGO_PROFILE_RELEASE_DEBUG", "false").env("KELSON_GIT_SHA", revision);
     run_command(cargo.current_dir(root()))?;

@@ -5,4 +5,4 @@ pub(crate) mod ci;
 pub(crate) mod gate;
 mod nextest;
 pub(crate) mod night;
-mod steps;
+pub(crate) mod steps;

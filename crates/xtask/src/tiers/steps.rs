@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 /// A name, and what it does.
-pub(super) type Step<'a> = (&'static str, &'a dyn Fn() -> Result<(), String>);
+pub(crate) type Step<'a> = (&'static str, &'a dyn Fn() -> Result<(), String>);
 
 /// The steps that `names` select; without names, all.
-pub(super) fn chosen<'a>(steps: &[Step<'a>], names: &[String]) -> Result<Vec<Step<'a>>, String> {
+pub(crate) fn chosen<'a>(steps: &[Step<'a>], names: &[String]) -> Result<Vec<Step<'a>>, String> {
     let known: Vec<&str> = steps.iter().map(|(name, _)| *name).collect();
     if let Some(stray) = names.iter().find(|name| !known.contains(&name.as_str())) {
         return Err(format!("there is no step {stray:?}, only {}", known.join(", ")));
@@ -16,7 +16,7 @@ pub(super) fn chosen<'a>(steps: &[Step<'a>], names: &[String]) -> Result<Vec<Ste
 }
 
 /// Runs the steps in order. After each one, `goes_on` gets its name and whether it has passed.
-pub(super) fn run(
+pub(crate) fn run(
     steps: &[Step],
     mut goes_on: impl FnMut(&str, bool) -> bool,
 ) -> Result<(), String> {

@@ -1,0 +1,216 @@
+//! The hours that `jepsen soak` has recorded, and whether they are enough for a release.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
+use serde::Deserialize;
+
+use crate::programs::{VERSION, root};
+
+const FILE: &str = "jepsen/ledger.jsonl";
+/// What a version needs: members and minutes.
+const NEEDED: [(u64, u64); 2] = [(3, 180), (5, 60)];
+/// What the product needs after its last change. Unit: minutes.
+const AFTER_CHANGE: u64 = 60;
+
+/// One line. Those of 0.1.0 lack the fields that have a default.
+#[derive(Deserialize)]
+struct Hour {
+    target: String,
+    #[serde(default)]
+    kelson_version: String,
+    /// Only the program of the packages names it.
+    #[serde(default)]
+    commit: String,
+    checkout: String,
+    members: u64,
+    minutes: u64,
+    #[serde(default)]
+    static_minutes: u64,
+    #[serde(default)]
+    features: BTreeMap<String, u64>,
+    episodes: u64,
+    faults: u64,
+    operations: u64,
+    events: u64,
+    inconclusive: u64,
+    verdict: String,
+}
+
+pub(crate) struct Ledger(Vec<Hour>);
+
+impl Ledger {
+    pub(crate) fn read() -> Result<Self, String> {
+        let text = std::fs::read_to_string(root().join(FILE));
+        Self::parse(&text.map_err(|error| format!("{FILE}: {error}"))?)
+    }
+
+    fn parse(text: &str) -> Result<Self, String> {
+        let hours = serde_json::Deserializer::from_str(text).into_iter::<Hour>();
+        let mut hours: Vec<Hour> =
+            hours.collect::<Result<_, _>>().map_err(|error| format!("{FILE}: {error}"))?;
+        hours.retain(|hour| hour.target == "kelson");
+        Ok(Self(hours))
+    }
+
+    /// The hours of this version's packages.
+    fn current(&self) -> impl Iterator<Item = &Hour> {
+        self.0.iter().filter(|hour| hour.kelson_version == VERSION && hour.static_minutes > 0)
+    }
+
+    /// The commits of all versions that had a violation.
+    pub(crate) fn violated(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(|hour| hour.verdict != "valid").map(|hour| {
+            let commit = if hour.static_minutes > 0 { &hour.commit } else { &hour.checkout };
+            commit.get(..7).unwrap_or(commit)
+        })
+    }
+
+    /// What a release lacks of the hours of its version.
+    fn lacks(&self) -> Vec<String> {
+        let lacking = NEEDED.into_iter().filter_map(|(members, needed)| {
+            let hours = self.current().filter(|hour| hour.members == members);
+            let has: u64 = hours.map(|hour| hour.minutes).sum();
+            (has < needed).then(|| format!("{} minutes on {members} members", needed - has))
+        });
+        lacking.collect()
+    }
+
+    /// Refuses a release that lacks hours. `is_same` tells whether a commit has today's product.
+    pub(crate) fn allows_release(&self, is_same: impl Fn(&str) -> bool) -> Result<(), String> {
+        let mut lacks = self.lacks();
+        let (clean, broken): (Vec<&Hour>, Vec<&Hour>) = self
+            .current()
+            .filter(|hour| is_same(&hour.commit))
+            .partition(|hour| hour.verdict == "valid");
+        if let Some(hour) = broken.first() {
+            return Err(format!("the product is that of {}, which had a violation", hour.commit));
+        }
+        let clean: u64 = clean.iter().map(|hour| hour.minutes).sum();
+        if clean < AFTER_CHANGE {
+            lacks.push(format!("{} minutes after the last change", AFTER_CHANGE - clean));
+        }
+        match lacks.is_empty() {
+            true => Ok(()),
+            false => Err(format!("{FILE} lacks {}: run `cargo xtask faults`", lacks.join(", "))),
+        }
+    }
+
+    /// The section for docs/GUARANTEES.md.
+    pub(crate) fn page(&self) -> String {
+        let mut out = format!(
+            "\n## Long runs under faults\n\n\
+             `cargo xtask faults --hours H --members N` runs [the soak](../jepsen/README.md#the-soak) on the static program of the\n\
+             packages. Only the runs of version {VERSION} count here. A release needs three hours on three members and one on five.\n\
+             After a change of the product, such as a mend, it needs one further hour without a violation.\n\n"
+        );
+        let lacks = self.lacks();
+        if !lacks.is_empty() {
+            writeln!(out, "**This version still lacks {}.**\n", lacks.join(" and "))
+                .expect("text grows");
+        }
+        let mut rows: Vec<((&str, u64), [u64; 8])> = Vec::new();
+        let mut features = BTreeMap::new();
+        for hour in self.current() {
+            let key = (hour.commit.as_str(), hour.members);
+            let at = rows.iter().position(|(known, _)| *known == key).unwrap_or_else(|| {
+                rows.push((key, [0; 8]));
+                rows.len() - 1
+            });
+            let Hour {
+                minutes,
+                static_minutes,
+                episodes,
+                inconclusive,
+                faults,
+                operations,
+                events,
+                ..
+            } = *hour;
+            let violations = u64::from(hour.verdict != "valid");
+            let cells = [
+                minutes,
+                static_minutes,
+                episodes,
+                inconclusive,
+                faults,
+                operations,
+                events,
+                violations,
+            ];
+            rows[at].1.iter_mut().zip(cells).for_each(|(sum, cell)| *sum += cell);
+            hour.features
+                .iter()
+                .for_each(|(name, count)| *features.entry(name).or_insert(0) += count);
+        }
+        if rows.is_empty() {
+            return out + "It has no recorded run.\n";
+        }
+        out += "| Commit | Members | Minutes | Of them static | Episodes | Tries not counted | Faults | Operations | \
+                Watch events | Violations |\n|---|---|---|---|---|---|---|---|---|---|\n";
+        for ((commit, members), cells) in rows {
+            let cells = cells.map(|cell| cell.to_string()).join(" | ");
+            writeln!(out, "| {commit} | {members} | {cells} |").expect("text grows");
+        }
+        let features =
+            Vec::from_iter(features.iter().map(|(name, count)| format!("{name} {count}")));
+        out + &format!("\nEpisodes with each feature: {}.\n", features.join(", "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Of version, commit, members, minutes and verdict.
+    fn ledger(hours: &[(&str, &str, u64, u64, &str)]) -> Ledger {
+        let lines = hours.iter().map(|(version, commit, members, minutes, verdict)| {
+            let hour = serde_json::json!({
+                "target": "kelson", "kelson_version": version, "commit": commit, "checkout": "",
+                "members": members, "minutes": minutes, "static_minutes": 9, "features": {"tls": 2},
+                "episodes": 6, "faults": 40, "operations": 5, "events": 7, "inconclusive": 1,
+                "verdict": verdict,
+            });
+            format!("{hour}\n")
+        });
+        Ledger::parse(&lines.collect::<String>()).expect("a ledger")
+    }
+
+    #[test]
+    fn the_page_adds_up_only_this_version() {
+        let hours = [
+            ("0.0.1", "old", 3, 600, "valid"),
+            (VERSION, "a", 3, 30, "valid"),
+            (VERSION, "a", 3, 20, "VIOLATED"),
+        ];
+        let page = ledger(&hours).page();
+        assert!(
+            page.contains("| a | 3 | 50 | 18 | 12 | 2 | 80 | 10 | 14 | 1 |")
+                && !page.contains("old"),
+            "{page}"
+        );
+        assert!(
+            page.contains("lacks 130 minutes on 3 members and 60 minutes on 5")
+                && page.contains("tls 4")
+        );
+        assert!(Ledger::parse(r#"{"target":"kelson","members":3}"#).is_err());
+    }
+
+    #[test]
+    fn a_release_needs_its_hours_and_a_clean_one_after_the_last_change() {
+        let hours = [
+            (VERSION, "a", 3, 170, "VIOLATED"),
+            (VERSION, "b", 3, 10, "valid"),
+            (VERSION, "c", 5, 60, "valid"),
+        ];
+        let refusal = |hours, today| ledger(hours).allows_release(|commit| commit == today).err();
+        assert_eq!(refusal(&hours, "c"), None);
+        for (hours, today, words) in [
+            (&hours[..], "a", "had a violation"),
+            (&hours[..], "b", "lacks 50 minutes after the last change"),
+            (&hours[1..], "c", "lacks 170 minutes on 3 members"),
+        ] {
+            assert!(refusal(hours, today).is_some_and(|error| error.contains(words)), "{words}");
+        }
+    }
+}

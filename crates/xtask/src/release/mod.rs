@@ -1,0 +1,140 @@
+//! `cargo xtask release [STEP...]`: checks the commit, and makes the files of a release in target/dist.
+
+mod trial;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::dist::{self, Request, git, read};
+use crate::ledger::Ledger;
+use crate::programs::{VERSION, cargo, root, run_command};
+use crate::tiers::steps::{self, Step};
+use crate::tiers::{ci, gate};
+
+const TARGETS: [&str; 2] = ["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"];
+const DENY: &str = "0.19.0";
+
+/// What the program is made of, for git.
+const PRODUCT: [&str; 7] = [
+    "Cargo.toml",
+    "Cargo.lock",
+    "crates",
+    ":!crates/xtask",
+    ":!crates/testkit",
+    ":!crates/*/tests/*",
+    ":!crates/cli/dist",
+];
+
+pub(crate) fn run(args: &[String]) -> Result<(), String> {
+    let all: [Step; 8] = [
+        ("commit", &|| dist::demand_commit().and_then(|()| notes().map(drop))),
+        ("soak", &soak),
+        ("libraries", &libraries),
+        ("tests", &|| gate::run(&[]).and_then(|()| ci::run(&[]))),
+        ("packages", &packages),
+        ("trial", &|| trial::packages(&folder(&root()))),
+        ("again", &again),
+        ("install", &trial::install),
+    ];
+    steps::run(&steps::chosen(&all, args)?, |_, has_passed| has_passed)
+}
+
+fn folder(checkout: &Path) -> PathBuf {
+    checkout.join("target/dist")
+}
+
+fn notes() -> Result<String, String> {
+    let changelog = read(&root().join("docs/CHANGELOG.md"))?;
+    let changes = section(&changelog, VERSION).ok_or(format!("the changelog lacks {VERSION}"))?;
+    Ok(format!("# Kelson {VERSION}\n\nLinks lead to pages in docs/ of the source.\n{changes}"))
+}
+
+fn section<'a>(changelog: &'a str, version: &str) -> Option<&'a str> {
+    changelog.split("\n## ").find_map(|section| {
+        let (title, text) = section.split_once('\n')?;
+        (title.split(' ').next() == Some(version)).then_some(text)
+    })
+}
+
+fn soak() -> Result<(), String> {
+    let is_same = |commit: &str| {
+        git(&[&["diff", "--quiet", commit, "HEAD", "--"], &PRODUCT[..]].concat()).is_ok()
+    };
+    Ledger::read()?.allows_release(is_same)
+}
+
+/// The rules of deny.toml, the oldest Rust, and the documentation of the crates.
+fn libraries() -> Result<(), String> {
+    let tools = root().join("target/tools").join(format!("deny-{DENY}"));
+    let deny = tools.join("bin/cargo-deny");
+    if !deny.exists() {
+        let install = ["install", "--locked", "--debug", "cargo-deny", "--version", DENY, "--root"];
+        run_command(cargo().args(install).arg(&tools))?;
+    }
+    let rules = ["--manifest-path=crates/cli/Cargo.toml", "check", "licenses", "sources", "bans"];
+    run_command(Command::new(deny).args(rules).current_dir(root()))?;
+    let oldest = env!("CARGO_PKG_RUST_VERSION");
+    run_command(Command::new("rustup").args([
+        "toolchain",
+        "install",
+        oldest,
+        "--profile=minimal",
+        "--no-self-update",
+    ]))?;
+    run_command(
+        cargo()
+            .args([&format!("+{oldest}"), "check", "--locked", "--package=kelson"])
+            .current_dir(root()),
+    )?;
+    let doc = ["doc", "--locked", "--workspace", "--no-deps"];
+    run_command(cargo().args(doc).env("RUSTDOCFLAGS", "-D warnings").current_dir(root()))
+}
+
+fn packages() -> Result<(), String> {
+    let folder = folder(&root());
+    let failed = |error| format!("{}: {error}", folder.display());
+    if folder.exists() {
+        fs::remove_dir_all(&folder).map_err(failed)?;
+    }
+    run_command(Command::new("rustup").args(["target", "add"]).args(TARGETS))?;
+    TARGETS.into_iter().try_for_each(|target| dist::run(Request::all_for(target)))?;
+    fs::write(folder.join("NOTES.md"), notes()?).map_err(failed)?;
+    dist::write_checksums(&folder)
+}
+
+/// Makes the packages in a clone of this commit, and compares the bytes.
+fn again() -> Result<(), String> {
+    let sums = |checkout: &Path| read(&folder(checkout).join("SHA256SUMS"));
+    let ours = sums(&root())?;
+    let clone = tempfile::tempdir().map_err(|error| format!("a folder for the clone: {error}"))?;
+    git(&["clone", "--quiet", ".", &clone.path().to_string_lossy()])?;
+    let mut build = cargo();
+    build.args(["xtask", "release", "packages"]).env_remove("CARGO_TARGET_DIR");
+    run_command(build.current_dir(clone.path()))?;
+    let theirs = sums(clone.path())?;
+    if ours != theirs {
+        return Err(format!(
+            "the builds differ:\n{ours}\nand in {}:\n{theirs}",
+            clone.keep().display()
+        ));
+    }
+    println!("both builds have these files:\n{ours}");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_notes_are_those_of_one_version() {
+        let changelog =
+            "# Changelog\n\n## 0.2.10\n\n- c\n\n## 0.2.1 (soon)\n\n- b\n\n## 0.1.0\n\n- a\n";
+        assert_eq!(
+            (section(changelog, "0.2.1"), section(changelog, "0.2")),
+            (Some("\n- b\n"), None)
+        );
+        assert!(notes().expect("this version has a section").contains("\n- "));
+    }
+}
