@@ -37,6 +37,12 @@ struct Hour {
     verdict: String,
 }
 
+impl Hour {
+    fn is_of_packages(&self) -> bool {
+        !self.commit.is_empty() && self.commit.bytes().all(|byte| byte.is_ascii_hexdigit())
+    }
+}
+
 pub(crate) struct Ledger(Vec<Hour>);
 
 impl Ledger {
@@ -55,13 +61,13 @@ impl Ledger {
 
     /// The hours of this version's packages.
     fn current(&self) -> impl Iterator<Item = &Hour> {
-        self.0.iter().filter(|hour| hour.kelson_version == VERSION && hour.static_minutes > 0)
+        self.0.iter().filter(|hour| hour.kelson_version == VERSION && hour.is_of_packages())
     }
 
     /// The commits of all versions that had a violation.
     pub(crate) fn violated(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter(|hour| hour.verdict != "valid").map(|hour| {
-            let commit = if hour.static_minutes > 0 { &hour.commit } else { &hour.checkout };
+            let commit = if hour.is_of_packages() { &hour.commit } else { &hour.checkout };
             commit.get(..7).unwrap_or(commit)
         })
     }
@@ -212,5 +218,18 @@ mod tests {
         ] {
             assert!(refusal(hours, today).is_some_and(|error| error.contains(words)), "{words}");
         }
+    }
+
+    /// The first episode may run on the program with the shim, or end within a minute.
+    #[test]
+    fn a_violation_counts_also_without_a_minute_on_the_static_program() {
+        let mut ledger = ledger(&[
+            (VERSION, "a", 3, 180, "valid"),
+            (VERSION, "a", 5, 60, "valid"),
+            (VERSION, "a", 3, 4, "VIOLATED"),
+        ]);
+        ledger.0[2].static_minutes = 0;
+        assert!(ledger.allows_release(|_| true).is_err_and(|error| error.contains("violation")));
+        assert_eq!(Vec::from_iter(ledger.violated()), ["a"]);
     }
 }
