@@ -198,10 +198,12 @@ impl Findings {
                  --quota-backend-bytes.",
                 state.revision
             );
+            let is =
+                if state.database_bytes < state.quota_bytes { "is near" } else { "has reached" };
             self.add(
                 "quota",
                 false,
-                format!("The database of {name} is near its quota"),
+                format!("The database of {name} {is} its quota"),
                 evidence,
                 &fix,
             );

@@ -5,6 +5,10 @@ use crate::report::model::{Backups, Cut, Event, Prefix, Requests, Sample};
 
 /// The codes for three healthy members after a change of the report and of the leader.
 fn codes(change: impl FnOnce(&mut Report, &mut State)) -> String {
+    Vec::from_iter(findings(change).into_iter().map(|finding| finding.code)).join(" ")
+}
+
+fn findings(change: impl FnOnce(&mut Report, &mut State)) -> Vec<Finding> {
     let ids = ["a", "b", "c"].map(str::to_owned);
     let round_trips_ms = ids.clone().map(|id| (id, 1.0)).into();
     let state = State { has_leader: true, quota_bytes: 100, round_trips_ms, ..State::default() };
@@ -18,7 +22,15 @@ fn codes(change: impl FnOnce(&mut Report, &mut State)) -> String {
     let mut leader = State { is_leader: true, ..state };
     change(&mut report, &mut leader);
     report.members[0].state = Some(leader);
-    find(&report).into_iter().map(|finding| finding.code).collect::<Vec<_>>().join(" ")
+    find(&report)
+}
+
+#[test]
+fn a_database_above_its_quota_is_not_near_it() {
+    let title = |bytes| findings(|_, leader| leader.database_bytes = bytes).remove(0).title;
+    assert!(
+        title(99).ends_with("is near its quota") && title(120).ends_with("has reached its quota")
+    );
 }
 
 #[test]
