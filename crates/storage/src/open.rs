@@ -51,7 +51,7 @@ pub(crate) fn open_for(
         state_dir: Some(state_dir.clone()),
         synchronous: options.synchronous,
     };
-    let new_loader = || Loader::new(options.keys_bytes);
+    let new_loader = || Loader::new(options.index_bytes());
     let values = if user == Use::Member { Values::Skip } else { Values::Read };
     let mut recovered =
         recover(&state_dir, (options.log_purged, values), new_loader, RowRun::new, Loader::add)?;

@@ -16,6 +16,10 @@ const QUARTERS: u64 = 3;
 const WORKING_BYTES: u64 = 1 << 30;
 /// Their part of a small limit. With half of 384 MiB, a compaction came close to a container's 512 MiB.
 const WORKING_EIGHTHS: u64 = 5;
+/// What heavy work takes also under a small limit. Values make room for it, because the disk has them too.
+const WORKING_MIN: u64 = 352 << 20;
+/// Values keep this part of any limit.
+const VALUES_PART: u64 = 16;
 /// The part of the disk for the database, in fifths: a defragmentation needs the same again, and the
 /// log needs some room.
 const QUOTA_FIFTHS: u64 = 2;
@@ -43,6 +47,8 @@ fn quota(volume: u64, memory_limit: u64) -> i64 {
 pub(super) fn divide(limit: u64, storage: &mut Options) {
     let working = WORKING_BYTES.clamp(limit / 4, limit / 8 * WORKING_EIGHTHS);
     storage.keys_bytes = i64::try_from(limit - working).unwrap_or(i64::MAX);
+    let values = limit.saturating_sub(WORKING_MIN).max(limit / VALUES_PART);
+    storage.values_bytes = i64::try_from(values).unwrap_or(i64::MAX);
     storage.written_bytes = (limit / 16).max(storage.sled_cache_bytes);
     storage.checkpoint_bytes = storage.checkpoint_bytes.min(storage.written_bytes);
     let recent = usize::try_from(limit / 16).unwrap_or(usize::MAX);
@@ -58,6 +64,18 @@ mod tests {
         let gib = 1 << 30;
         for (volume, memory, expected) in [(2, 64, 2), (20, 64, 8), (500, 12, 12), (500, 1, 2)] {
             assert_eq!(quota(volume * gib, memory * gib), expected << 30, "{volume}, {memory}");
+        }
+    }
+
+    #[test]
+    fn under_a_small_limit_values_make_room_for_work_and_keys_keep_theirs() {
+        for (limit, keys, values) in
+            [(256, 96, 16), (384, 144, 32), (512, 192, 160), (1024, 384, 384)]
+        {
+            let mut storage = Options::new("");
+            divide(limit << 20, &mut storage);
+            let found = [storage.keys_bytes, storage.values_bytes.min(storage.keys_bytes)];
+            assert_eq!(found, [keys << 20, values << 20], "{limit} MiB");
         }
     }
 }

@@ -25,6 +25,8 @@ pub struct Options {
     /// Memory for keys, their revisions and the newest values. Beyond it, the oldest values are read
     /// from disk. Unit: bytes.
     pub keys_bytes: i64,
+    /// If this is less than `keys_bytes`, the rest of that is for keys and revisions alone. Unit: bytes.
+    pub values_bytes: i64,
     /// Memory that the engine may use for clean pages. It may use about as much again for pages
     /// written since it was opened; for a large database more, up to `written_bytes`. Unit: bytes.
     pub sled_cache_bytes: u64,
@@ -50,10 +52,16 @@ impl Options {
             slow_apply: Duration::from_millis(100),
             recent_bytes: 64 << 20,
             keys_bytes: i64::MAX,
+            values_bytes: i64::MAX,
             sled_cache_bytes: 16 << 20,
             written_bytes: u64::MAX,
             synchronous: false,
             log_purged: LogId::default(),
         }
+    }
+
+    /// The memory of the index above which values leave it.
+    pub(crate) fn index_bytes(&self) -> i64 {
+        self.keys_bytes.min(self.values_bytes)
     }
 }

@@ -17,6 +17,8 @@ const KEYS_FILL_AT_MAX: i64 = 91;
 pub(crate) struct MemoryLimit {
     /// Memory for keys, revisions and values. Unit: bytes.
     pub(crate) max: i64,
+    /// What keys and revisions may take when no value is left; at least `max`. Unit: bytes.
+    pub(super) keys_max: i64,
     /// Values beyond the limit that were needed lately.
     cache: RowCache,
     /// Some value may be packed, or only on disk.
@@ -27,16 +29,17 @@ pub(crate) struct MemoryLimit {
     lacking_revision: AtomicI64,
     /// A state was loaded whose values are still to be read.
     wants_reload: AtomicBool,
-    /// The memory that no unloading frees, if that keeps the index above `max`; else 0. Unit: bytes.
+    /// The memory that no unloading frees, if that keeps the index above `keys_max`; else 0. Unit: bytes.
     keys: AtomicI64,
     is_stopping: Mutex<bool>,
     stop: Condvar,
 }
 
 impl MemoryLimit {
-    pub(crate) fn new(max: i64) -> Self {
+    pub(crate) fn new(max: i64, keys_max: i64) -> Self {
         Self {
             max,
+            keys_max,
             cache: RowCache::new(usize::try_from(max / CACHE_PART).unwrap_or(0)),
             is_partial: AtomicBool::new(false),
             is_exceeded: AtomicBool::new(false),
@@ -89,7 +92,7 @@ impl MemoryLimit {
 
     /// See [`Reader::keys_fill`](crate::Reader::keys_fill).
     pub(super) fn keys_fill(&self) -> i64 {
-        self.keys.load(Ordering::Relaxed).saturating_mul(KEYS_FILL_AT_MAX) / self.max.max(1)
+        self.keys.load(Ordering::Relaxed).saturating_mul(KEYS_FILL_AT_MAX) / self.keys_max.max(1)
     }
 
     /// The cache for values beyond the limit; `None` as long as all data fits.

@@ -347,7 +347,7 @@ pub(crate) fn assemble(
     storage: StorageConfig,
     options: &Options,
 ) -> Result<(Store, Reader), Fatal> {
-    let memory = MemoryLimit::new(options.keys_bytes);
+    let memory = MemoryLimit::new(options.index_bytes(), options.keys_bytes);
     if loaded.is_unloaded {
         memory.ask_for_reload();
     }

@@ -55,7 +55,7 @@ impl Unloader {
 
     /// Frees memory if keys and values need too much.
     fn unload(&mut self, state: &State) {
-        let max = state.memory.max;
+        let (max, keys_max) = (state.memory.max, state.memory.keys_max);
         let memory = state.index.read().memory();
         if memory <= max {
             self.skips = 0;
@@ -88,9 +88,10 @@ impl Unloader {
         if left <= max {
             return state.memory.set_keys(0);
         }
-        state.memory.set_keys((0..blocks).map(|block| state.index.read().keys_memory(block)).sum());
+        let keys = || (0..blocks).map(|block| state.index.read().keys_memory(block)).sum();
+        state.memory.set_keys(if left > keys_max { keys() } else { 0 });
         self.skips = LOOKS_SKIPPED;
-        self.skip_up_to = left + max / FREED_PART;
+        self.skip_up_to = left + keys_max / FREED_PART;
     }
 }
 

@@ -89,3 +89,26 @@ fn only_what_needs_an_old_value_reads_the_disk() {
     }
     assert!(fixture.reader.keys_memory() <= LIMIT);
 }
+
+#[test]
+fn keys_keep_their_room_where_values_have_less() {
+    let mut fixture = Fixture::with(|options| {
+        (options.keys_bytes, options.values_bytes) = (LIMIT, LIMIT / 10);
+        (options.checkpoint_bytes, options.synchronous) = (1, true);
+    });
+    for number in 0..KEYS {
+        fixture.ok(put_op(&key(number), &value(number)));
+    }
+    for _ in 0..2 {
+        let memory = fixture.reader.keys_memory();
+        assert!((LIMIT / 10..LIMIT * 2 / 3).contains(&memory), "{memory} bytes");
+        assert_eq!(fixture.reader.keys_fill(), 0);
+        let found = fixture.range(get("0", "1")).kvs;
+        assert!(found.iter().map(|kv| &kv.value).eq(&Vec::from_iter((0..KEYS).map(value))));
+        fixture.reopen();
+    }
+    for number in KEYS..KEYS * 4 {
+        fixture.ok(put_op(&key(number), ""));
+    }
+    assert!(fixture.reader.keys_fill() >= 100, "{}", fixture.reader.keys_fill());
+}
