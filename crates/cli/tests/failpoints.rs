@@ -58,7 +58,7 @@ fn places_are_listed_armed_counted_and_passed() {
         [("GOFAIL_HTTP", address.as_str()), ("GOFAIL_FAILPOINTS", "beforeCommit=sleep(1)")];
     let mut server = process::start_with(&[], &environment);
     let (status, list) = ask(port, "GET", "/", "");
-    assert_eq!((status, list.lines().count()), (200, 22), "{list}");
+    assert_eq!((status, list.lines().count()), (200, 24), "{list}");
     assert!(list.contains("\nbeforeCommit=sleep(1)\n"), "{list}");
 
     assert_eq!(ask(port, "PUT", "/raftAfterSave", "sleep(\"5ms\")").0, 204);

@@ -141,6 +141,7 @@ impl Step {
     ) -> io::Result<Vec<Outcome>> {
         match self {
             Step::Commands(commands) => {
+                failpoint::hit("beforeApplyOneEntryNormal");
                 let outcomes = store.apply_for(id, commands, |it| Some(it.origin) == waiting);
                 Ok(outcomes.unwrap_or_else(|e| abort("apply a log entry", &e)))
             }

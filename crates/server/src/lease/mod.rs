@@ -120,6 +120,9 @@ impl Lessor {
     /// # Errors
     /// `NotPrimaryLessor` if another member leads now.
     pub(crate) async fn renew_leading(&self, id: i64) -> Result<i64, Error> {
+        if let Some(time) = kelson_storage::failpoint::delay("beforeCheckpointInLeaseRenew") {
+            tokio::time::sleep(time).await;
+        }
         if self.app.limits.fast_lease_keep_alive
             && self.suspension_detector.is_steady(Instant::now())
         {

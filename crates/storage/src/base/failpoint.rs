@@ -42,11 +42,13 @@ mod armed {
     use parking_lot::Mutex;
 
     /// The names of the listed failpoints, sorted.
-    pub const NAMES: [&str; 22] = [
+    pub const NAMES: [&str; 24] = [
         "afterCommit",
         "afterStartDBTxn",
         "afterWritebackBuf",
         "beforeApplyOneConfChange",
+        "beforeApplyOneEntryNormal",
+        "beforeCheckpointInLeaseRenew",
         "beforeCommit",
         "beforeSendWatchResponse",
         "beforeStartDBTxn",
