@@ -9,6 +9,7 @@
 
 pub(crate) mod link;
 pub(crate) mod moved;
+mod outdated;
 pub(crate) mod route;
 pub(crate) mod voter_log;
 
@@ -19,7 +20,6 @@ use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
 use kelson_api::command::MembersChange;
-use kelson_api::peer::DescribeReply;
 use kelson_storage::{Identity, Reader};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -29,9 +29,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Request, Response, Status};
 
-use crate::core::abort::abort;
 use crate::core::connect::{PeerConnector, PeerIo};
-use crate::core::error::outdated_text;
 use crate::core::history::history_of;
 use crate::core::programs::Programs;
 use crate::core::progress::Progress;
@@ -180,11 +178,6 @@ impl Peers {
         &self.inner.removed
     }
 
-    /// True once this member knows that its data directory is an old copy.
-    pub(crate) fn outdated(&self) -> &watch::Sender<bool> {
-        &self.inner.outdated
-    }
-
     /// Peer URLs of all known other members.
     pub(crate) fn urls_of_others(&self) -> Vec<String> {
         let ids: Vec<u64> = self.inner.recorded_urls.lock().keys().copied().collect();
@@ -195,24 +188,6 @@ impl Peers {
     /// The peer URLs that `kelson readdress` has set, until the log has newer ones.
     pub(crate) fn moved(&self) -> &Moved {
         &self.inner.moved
-    }
-
-    /// Checks another member's description of the cluster for proof that this data directory is an
-    /// old copy.
-    pub(crate) fn check_description(&self, description: &DescribeReply) {
-        let inner = &self.inner;
-        let Identity { cluster_id, member_id } = inner.identity;
-        // Otherwise, this member has left that cluster and gone on alone.
-        let is_later = description.history >= inner.progress.history()
-            && inner.reader.removed_members().iter().all(|id| description.removed.contains(id));
-        if description.cluster_id == cluster_id
-            && is_later
-            && proves_outdated(description, member_id, &inner.storage_uuid, |id| {
-                inner.knows_member(id)
-            })
-        {
-            inner.outdated.send_replace(true);
-        }
     }
 
     /// Records the peer URLs of a member.
@@ -337,28 +312,6 @@ impl Peers {
             "member {from:x} belongs to the cluster from before `kelson recover --survivor` or \
              --force-new-cluster: stop it, and use `kelson recover --rejoin`"
         )))
-    }
-
-    /// Checks whether this member's data directory is an old copy. The only voter of a cluster has
-    /// itself added all other members. If an unknown member calls and knows this data directory,
-    /// the cluster has continued after this copy was made.
-    fn check_not_outdated(&self, from: u64, metadata: &MetadataMap) -> Result<(), Status> {
-        let inner = &self.inner;
-        if inner.progress.is_sole_voter() && !inner.knows_member(from) {
-            let known = metadata.get(KNOWN_STORAGE).and_then(|value| value.to_str().ok());
-            if known == Some(hex(&inner.storage_uuid).as_str()) {
-                inner.outdated.send_replace(true);
-            }
-        }
-        if !*inner.outdated.borrow() {
-            return Ok(());
-        }
-        let text = outdated_text(inner.identity.member_id);
-        if inner.progress.leading_term() != 0 {
-            // A leader may be answering clients right now, so stop at once.
-            abort("lead alone", &text);
-        }
-        Err(Status::failed_precondition(text))
     }
 
     /// Checks a member's reply: its data directory must be the same as before, and its log must
@@ -551,43 +504,4 @@ pub(crate) fn never_sent(status: &Status) -> bool {
         cause = error.source();
     }
     false
-}
-
-/// Whether a description proves that the cluster has continued without this copy of the directory:
-/// it lists this directory and also a member that the copy does not know.
-fn proves_outdated(
-    description: &DescribeReply,
-    member: u64,
-    storage_uuid: &[u8],
-    is_known: impl Fn(u64) -> bool,
-) -> bool {
-    let mut identities = description.identities.iter();
-    identities.any(|known| known.id == member && known.storage_uuid == storage_uuid)
-        && description.members.iter().any(|other| other.id != member && !is_known(other.id))
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use kelson_api::etcdserverpb::Member;
-    use kelson_api::peer::KnownIdentity;
-
-    use super::*;
-
-    #[test]
-    fn only_who_knows_this_directory_and_a_stranger_is_ahead() {
-        let answer = |storage_uuid: &'static [u8], members: &[u64]| DescribeReply {
-            identities: vec![KnownIdentity {
-                id: 1,
-                storage_uuid: Bytes::from_static(storage_uuid),
-            }],
-            members: members.iter().map(|id| Member { id: *id, ..Member::default() }).collect(),
-            ..DescribeReply::default()
-        };
-        let is_known = |id| id == 3;
-        assert!(proves_outdated(&answer(b"mine", &[1, 2]), 1, b"mine", is_known));
-        assert!(!proves_outdated(&answer(b"mine", &[1, 3]), 1, b"mine", is_known), "nobody new");
-        // A restored member has the ids of its original cluster, but a new data directory.
-        assert!(!proves_outdated(&answer(b"lost", &[1, 2]), 1, b"mine", is_known));
-    }
 }
