@@ -242,7 +242,7 @@ fn a_login_is_no_obstacle_without_a_leader_and_only_closed_ports_lead_to_a_recov
 }
 
 #[test]
-fn a_member_that_has_lost_its_data_is_named_with_that_cause() {
+fn an_emptied_member_that_starts_first_ends_once_the_others_run() {
     let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &[]);
     (0..3).for_each(|member| script(&cluster.members[member], "put a b"));
     (0..3).for_each(|member| cluster.stop(member));
@@ -250,12 +250,9 @@ fn a_member_that_has_lost_its_data_is_named_with_that_cause() {
     cluster.spawn(0);
     eventually("it has founded a cluster", || cluster.data_dir(0).join("member/events").exists());
     (1..3).for_each(|member| cluster.spawn(member));
-    eventually("the doctor knows", || {
-        let said = kelson(&cluster.endpoint(1), "doctor").out;
-        said.contains("m0 is refused")
-            && said.contains("another data directory")
-            && !said.contains("firewall")
-    });
+    assert_eq!(cluster.wait_end(0).code(), Some(1));
+    let log = cluster.log_tail(0);
+    assert!(log.contains("its data directory was lost") && log.contains("member remove"), "{log}");
 }
 
 #[tokio::test]

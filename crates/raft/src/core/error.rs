@@ -193,7 +193,7 @@ impl StartError {
 
 /// Message for the operator: this member was once the only voter and was started on a copy of its
 /// directory from that time.
-pub(crate) fn outdated_text(member: u64) -> String {
+fn outdated_text(member: u64) -> String {
     format!(
         "the data directory of member {member:x} is an older copy, from a time when it was alone: the \
          cluster has gone on with other members; remove it with `etcdctl member remove {member:x}` and \

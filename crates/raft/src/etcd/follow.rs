@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use http::Method;
+use kelson_api::peer::DescribeReply;
 use kelson_storage::LogId;
 use kelson_storage::etcd::{CONF_CHANGE, RaftEntry};
 use openraft::raft::{
@@ -11,7 +13,7 @@ use openraft::raft::{
 };
 use prost::Message as _;
 
-use super::link::EtcdLink;
+use super::link::{EtcdLink, SILENCE};
 use super::member::Local;
 use super::message::{CAMPAIGN_TRANSFER, Kind, Message};
 use super::queue;
@@ -19,6 +21,7 @@ use crate::core::abort::abort;
 use crate::core::etcd_entry::MembersAt;
 use crate::core::ids::{LogIndex, MemberId};
 use crate::core::types::{Entry, Vote, raft_log_id};
+use crate::membership::join;
 use crate::peers::link::lost_log_text;
 use crate::storage::log_store::memberships;
 use crate::transport::peer_service::wait_until_written;
@@ -128,6 +131,25 @@ fn translate(local: &Local, previous: LogId, entries: Vec<RaftEntry>) -> Option<
     entries.into_iter().map(convert).collect()
 }
 
+/// etcd knows no data directories. So a member that has nothing asks whether it has served before, in
+/// which case it has forgotten its votes. Without an answer, it asks again at the next message.
+pub(super) async fn may_follow(link: &EtcdLink) -> bool {
+    let local = &link.local;
+    let is_empty = || join::is_empty(&local.log, &local.reader);
+    if !is_empty() {
+        return true;
+    }
+    let answer = link.call(Method::GET, "/members", "", SILENCE).await.ok();
+    let Some(members) = answer.and_then(|answer| answer.members()) else { return false };
+    let described = DescribeReply { members, ..DescribeReply::default() };
+    // The answer may be late, so that it tells of this very process.
+    let is_emptied = join::knows_data_dir(&described, local.identity.member_id) && is_empty();
+    if is_emptied {
+        local.peers.outdated().send_replace(true);
+    }
+    !is_emptied
+}
+
 /// Returns whether openraft has accepted the request. Tells a deposed leader the newer term.
 async fn accept(
     link: &EtcdLink,
@@ -137,6 +159,9 @@ async fn accept(
     committed: Option<LogId>,
 ) -> bool {
     let local = &link.local;
+    if !may_follow(link).await {
+        return false;
+    }
     let request = AppendEntriesRequest {
         vote: Vote::new_committed(term, link.id),
         prev_log_id: previous.and_then(raft_log_id),

@@ -108,6 +108,9 @@ pub(super) async fn receive(
     mut rest: Frames<Body>,
 ) -> Result<(), Status> {
     let local = &link.local;
+    if !super::follow::may_follow(link).await {
+        return Err(failed("this member may have lost its data directory"));
+    }
     let sent = message.snapshot.ok_or_else(|| failed("the snapshot is missing"))?;
     let (vote, index) = (Vote::new_committed(message.term, link.id), sent.metadata.index);
     let counters = local.peers.link(link.id);

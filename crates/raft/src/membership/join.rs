@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use kelson_api::peer::peer_client::PeerClient;
 use kelson_api::peer::{DescribeReply, DescribeRequest};
-use kelson_storage::Identity;
+use kelson_storage::log::Log;
+use kelson_storage::{Identity, Reader};
 use tonic::{Response, Status};
 
 use crate::core::config::{NodeConfig, sorted};
@@ -131,8 +132,13 @@ fn match_members(
     Ok(FirstStart { identity, members })
 }
 
+/// Whether a member has nothing from any leader. The entry that founds a cluster has term 0.
+pub(crate) fn is_empty(log: &Log, reader: &Reader) -> bool {
+    log.last_id().term == 0 && reader.members().is_empty()
+}
+
 /// Whether the cluster has seen a data directory of this member.
-fn knows_data_dir(description: &DescribeReply, member: u64) -> bool {
+pub(crate) fn knows_data_dir(description: &DescribeReply, member: u64) -> bool {
     // One that has run etcd has published only its URLs.
     let mut published = description.members.iter().filter(|row| !row.client_ur_ls.is_empty());
     let mut known = description.identities.iter();

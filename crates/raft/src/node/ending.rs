@@ -13,7 +13,7 @@ use crate::storage::log_store::WriteHold;
 pub enum Ending {
     /// The cluster has removed it.
     Removed,
-    /// Its data are an old copy, see `StartError::Outdated`.
+    /// Its data are an old copy, or lost: see `Node::outdated_error`.
     Outdated,
     /// It was made from the files of an etcd, and its cluster now needs it. It writes nothing until
     /// the process starts again, which moves etcd's files aside. It needs no shutdown before that.

@@ -216,9 +216,14 @@ impl Node {
     }
 
     /// Becomes true when this member learns that its data directory is an old copy from a time when
-    /// it was the only voter. It must then stop, see `StartError::Outdated`.
+    /// it was the only voter, or has been emptied. It must then stop.
     pub fn outdated(&self) -> watch::Receiver<bool> {
         self.inner.peers.outdated().subscribe()
+    }
+
+    /// The reason to stop, once [`Self::outdated`] is true.
+    pub fn outdated_error(&self) -> StartError {
+        self.inner.peers.outdated_error()
     }
 
     /// The voters in the Raft membership that this member knows. A newly added voter is missing

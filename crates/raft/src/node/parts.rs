@@ -26,7 +26,7 @@ use crate::membership::changes::MembershipChanger;
 use crate::membership::disk_stall::DiskStallMonitor;
 use crate::membership::etcd_changes::EtcdChanges;
 use crate::membership::etcd_rule::EtcdRule;
-use crate::membership::join::FirstStart;
+use crate::membership::join::{self, FirstStart};
 use crate::membership::transfer::LeadershipTransfer;
 use crate::offline::open::OpenedFiles;
 use crate::peers::Peers;
@@ -137,7 +137,7 @@ impl<'a> Base<'a> {
         };
         let peers = Peers::new(
             identity,
-            data_dir.storage_uuid(),
+            (data_dir.storage_uuid(), join::is_empty(&log, &reader)),
             reader.clone(),
             config.connect.clone(),
             config.election_timeout,

@@ -125,6 +125,8 @@ pub(crate) struct Peers {
 struct Inner {
     identity: Identity,
     storage_uuid: [u8; 16],
+    /// At the start of this process, the directory had nothing from any leader.
+    began_empty: bool,
     reader: Reader,
     connect: PeerConnector,
     election_timeout: Duration,
@@ -143,7 +145,7 @@ struct Inner {
 impl Peers {
     pub(crate) fn new(
         identity: Identity,
-        storage_uuid: [u8; 16],
+        (storage_uuid, began_empty): ([u8; 16], bool),
         reader: Reader,
         connect: PeerConnector,
         election_timeout: Duration,
@@ -155,6 +157,7 @@ impl Peers {
             programs: Programs { reader: reader.clone(), progress: progress.clone() },
             identity,
             storage_uuid,
+            began_empty,
             reader,
             connect,
             election_timeout,

@@ -8,10 +8,18 @@ use tonic::metadata::MetadataMap;
 
 use super::{KNOWN_STORAGE, Peers, hex};
 use crate::core::abort::abort;
-use crate::core::error::outdated_text;
+use crate::core::error::StartError;
 
 impl Peers {
-    /// True once this member knows that its data directory is an old copy.
+    /// What is wrong once [`Self::outdated`] is true.
+    pub(crate) fn outdated_error(&self) -> StartError {
+        match self.inner.began_empty {
+            true => StartError::AlreadyBootstrapped(self.inner.identity.member_id),
+            false => StartError::Outdated(self.inner.identity.member_id),
+        }
+    }
+
+    /// True once this member knows that its data directory is an old copy, or has been emptied.
     pub(crate) fn outdated(&self) -> &watch::Sender<bool> {
         &self.inner.outdated
     }
@@ -36,23 +44,27 @@ impl Peers {
 
     /// Checks whether this member's data directory is an old copy. The only voter of a cluster has
     /// itself added all other members. If an unknown member calls and knows this data directory,
-    /// the cluster has continued after this copy was made.
+    /// the cluster has continued after this copy was made. A directory that began empty has been emptied
+    /// if the caller knows another one: nobody may have answered at its first start.
     pub(super) fn check_not_outdated(
         &self,
         from: u64,
         metadata: &MetadataMap,
     ) -> Result<(), Status> {
         let inner = &self.inner;
-        if inner.progress.is_sole_voter() && !inner.knows_member(from) {
-            let known = metadata.get(KNOWN_STORAGE).and_then(|value| value.to_str().ok());
-            if known == Some(hex(&inner.storage_uuid).as_str()) {
+        let is_stranger = inner.progress.is_sole_voter() && !inner.knows_member(from);
+        // Once it has a cluster, a member of an earlier one with the same flags must not end it.
+        let is_empty = inner.began_empty && inner.reader.members().is_empty();
+        if let Some(known) = metadata.get(KNOWN_STORAGE).filter(|_| is_stranger || is_empty) {
+            let is_own = *known == hex(&inner.storage_uuid);
+            if (is_own && is_stranger) || (!is_own && is_empty) {
                 inner.outdated.send_replace(true);
             }
         }
         if !*inner.outdated.borrow() {
             return Ok(());
         }
-        let text = outdated_text(inner.identity.member_id);
+        let text = self.outdated_error().to_string();
         if inner.progress.leading_term() != 0 {
             // A leader may be answering clients right now, so stop at once.
             abort("lead alone", &text);

@@ -131,7 +131,7 @@ pub async fn run(mut config: Config) -> Result<ExitReason, ServeError> {
         ending = member.app.node.ended() => match ending {
             Ending::Removed => Ok(ExitReason::Removed),
             Ending::Outdated => {
-                let error = StartError::Outdated(member.app.node.status().member_id);
+                let error = member.app.node.outdated_error();
                 log_replacement_commands(&config, &error);
                 Err(error.into())
             }

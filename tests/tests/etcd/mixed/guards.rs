@@ -288,3 +288,29 @@ fn kelson_gives_etcd_nothing_that_it_applies_differently() {
     written.expect("Ann may write there");
     assert_eq!(mixed.ctl(1, &["get", "ann/a"]), "ann/a\nx\n");
 }
+
+/// It can ask nobody at its start, and a new leader does not know what it had acknowledged.
+#[test]
+fn an_emptied_member_that_starts_first_ends_whichever_program_leads() {
+    for has_kelson in [false, true] {
+        let mut mixed = Mixed::start("3.7", 3, &[]);
+        mixed.swap_in(0);
+        if has_kelson {
+            mixed.swap_in(1);
+        }
+        mixed.assert_same();
+        (0..3).for_each(|member| mixed.cluster.stop(member));
+        std::fs::remove_dir_all(mixed.cluster.data_dir(0)).expect("it is removed");
+        mixed.cluster.spawn(0);
+        let events = mixed.cluster.data_dir(0).join("member/events");
+        retry(|| events.metadata().map_err(|error| error.to_string()));
+        // Without the etcd, the other Kelson could only lead with the vote of the emptied member.
+        if !has_kelson {
+            mixed.cluster.become_of(&etcd(mixed.release));
+            mixed.cluster.spawn(2);
+        }
+        mixed.cluster.spawn(1);
+        assert_eq!(mixed.cluster.wait_end(0).code(), Some(1), "{}", mixed.log(0));
+        assert!(mixed.log(0).contains("its data directory was lost"), "{}", mixed.log(0));
+    }
+}
