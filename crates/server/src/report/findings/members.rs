@@ -127,9 +127,11 @@ impl Findings {
         if member.is_silent() {
             return self.silence(report, member);
         }
-        if let Some((other, reason)) =
-            member.state.as_ref().and_then(|it| it.refused_by.first_key_value())
-        {
+        // What runs at the address of a silent member may be of another cluster, and refuses everybody.
+        let is_heard =
+            |id: &String| report.members.iter().any(|it| it.id == *id && !it.is_silent());
+        let mut refusals = member.state.iter().flat_map(|it| &it.refused_by);
+        if let Some((other, reason)) = refusals.find(|(other, _)| is_heard(other)) {
             let evidence = format!("Member {other} says: {reason}.");
             let fix = "Do what this says, once the other members have a leader.";
             return self.add(

@@ -69,6 +69,17 @@ fn slow_syncs_are_not_blamed_on_the_disk_of_a_member_that_its_limit_stops() {
 }
 
 #[test]
+fn a_refusal_counts_only_from_a_member_that_answers() {
+    let found = |answers: bool| {
+        codes(|report, leader| {
+            leader.refused_by.insert("b".to_owned(), "cluster ID mismatch".to_owned());
+            report.members[1].state.take_if(|_| !answers);
+        })
+    };
+    assert_eq!([found(true), found(false)], ["refused", "member-down"]);
+}
+
+#[test]
 fn ordinary_load_is_no_finding() {
     let cuts = |ago: [u64; 3]| {
         ago.map(|seconds_ago| Cut { seconds_ago, idle_seconds: 60, ..Cut::default() }).into()
