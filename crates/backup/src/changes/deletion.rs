@@ -97,7 +97,7 @@ impl std::fmt::Display for Deletion {
             None => format!("revision {revision}"),
         };
         write!(out, "{} was deleted by {}", self.key, when(self.last))?;
-        if self.first.0 < self.last.0 {
+        if self.count > 1 {
             write!(
                 out,
                 ", and {} more with the prefix since {}",

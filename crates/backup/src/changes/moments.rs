@@ -520,7 +520,14 @@ mod tests {
                         (format!("shop/{revision}").into(), i64::from(*change == "made"));
                     row.kv =
                         KeyValue { key, version, ..KeyValue::default() }.encode_to_vec().into();
-                    row.tombstone = *change == "deleted";
+                    row.tombstone = change.starts_with("deleted");
+                    if *change == "deleted with another" {
+                        let other = row.clone();
+                        block.rows.insert(
+                            block.rows.partition_point(|row| row.revision < *revision),
+                            other,
+                        );
+                    }
                 }
                 let file = file(time(after), (after, last), X);
                 folder.place().write(&file.name(), &block.pack().expect("packs")).expect("writes");
@@ -535,6 +542,7 @@ mod tests {
             before(&[deleted(20), deleted(130), (150, "changed"), deleted(185), deleted(195)]);
         assert_eq!(revision, 129, "{text}");
         assert!(text.contains(", and 2 more with the prefix since revision 130 at "), "{text}");
+        assert!(before(&[(170, "deleted with another")]).1.contains(", and 1 more"));
         assert_eq!(before(&[deleted(170), (175, "made"), deleted(185), deleted(195)]).0, 184);
         assert_eq!(before(&[deleted(170), deleted(185), (195, "made")]).0, 169);
     }
