@@ -23,6 +23,7 @@ this, restart the member with Kelson.";
 pub(crate) fn run(arguments: &[String]) -> ExitCode {
     let version = text("etcd-version", "VERSION", "the release that will start");
     let command = Command::new("kelson hand-back")
+        .bin_name("kelson hand-back")
         .about(ABOUT)
         .after_help("Example:\n  $ kelson hand-back m1 --etcd-version 3.6")
         .args_override_self(true)

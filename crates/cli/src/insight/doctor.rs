@@ -38,7 +38,7 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
             Err(failure) => {
                 let fix = "Check --endpoints, --cacert, --cert, --key and --user. A member that has had no \
                            leader since its start answers only on its page /status. For a stopped one, \
-                           run `kelson doctor --data-dir DIR`.";
+                           run `kelson doctor --data-dir DIR` without --endpoints and ETCDCTL_ENDPOINTS.";
                 report.findings.push(urgent(
                     NO_REPORT,
                     "The cluster gives no report",

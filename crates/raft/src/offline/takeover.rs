@@ -290,7 +290,7 @@ fn applied_log_id(
 ) -> Result<LogId, TakeoverError> {
     if metadata.applied.index == 0 {
         return Err(TakeoverError::Refused(format!(
-            "{} does not say which entry of the log it ends with: start etcd on it once and stop it \
+            "{} does not say which entry of the log it ends with: start etcd on it, put a key and stop it \
              in order, or restore it with `kelson snapshot restore --skip-hash-check`",
             path.display()
         )));
