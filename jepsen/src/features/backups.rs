@@ -96,6 +96,13 @@ fn promised(listing: &str) -> Vec<RangeInclusive<i64>> {
     listing.lines().filter_map(|line| range(line).or_else(|| backup(line))).collect()
 }
 
+/// The history of a revision, if the listing has several.
+fn history_of(listing: &str, revision: i64) -> Option<&str> {
+    let has = |line: &&str| promised(line).iter().any(|range| range.contains(&revision));
+    let line = listing.lines().find(has).filter(|_| listing.contains("\nHistories:"))?;
+    line.split_whitespace().last()
+}
+
 /// Waits until the last write is saved. Then it restores a random moment, and compares it with the log.
 pub(super) async fn judge(run: &Run) -> io::Result<()> {
     let (last, deadline) = (run.watchers.newest(), run.clock.seconds() + SAVES);
@@ -111,7 +118,7 @@ pub(super) async fn judge(run: &Run) -> io::Result<()> {
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
     };
-    std::fs::write(run.dir.join("backups.txt"), listing)?;
+    std::fs::write(run.dir.join("backups.txt"), &listing)?;
     // Users are enabled before the first write.
     let moments: Vec<i64> =
         (2..=last).filter(|it| ranges.iter().any(|range| range.contains(it))).collect();
@@ -123,6 +130,10 @@ pub(super) async fn judge(run: &Run) -> io::Result<()> {
     let member = run.fresh().ok_or_else(|| io::Error::other("no place is left"))?;
     let mut restore = backup(run, "restore");
     restore.args(["--keep-revisions", &format!("--to-revision={revision}")]);
+    // etcd knows no data directories, so a Kelson that comes after the last one cannot prove its descent.
+    if let Some(id) = history_of(&listing, revision).filter(|_| run.plan.has(Feature::Swaps)) {
+        restore.args(["--history-id", id]);
+    }
     {
         let mut cluster = run.cluster.lock();
         cluster.equip(member, &[member], false)?;
@@ -166,5 +177,9 @@ mod tests {
                        A and B, revisions 1 to 40, cluster 5a\n\
                        C and D, revisions 55 to 90, cluster 5a\n";
         assert_eq!(promised(listing), [99..=99, 1..=40, 55..=90]);
+        assert_eq!(history_of(listing, 60), None);
+        let several =
+            listing.replace("90, cluster 5a", "90, cluster 5a, history 7c") + "\nHistories:";
+        assert_eq!(history_of(&several, 60), Some("7c"));
     }
 }
