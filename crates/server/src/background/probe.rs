@@ -114,9 +114,12 @@ async fn ask(app: App, member: u64) -> u64 {
                 app.node.check_refusal(refusal);
                 let reason = shortened(refusal.message().as_bytes());
                 // A new member applies the past of its cluster, in which another one may have its address.
-                let own = app.node.status().member_id;
+                // It may have caught up while it waited for the answer.
+                let rows = app.reader.members();
+                let is_listed = |id| rows.iter().any(|row| row.id == id);
                 if refusal.code() == Code::FailedPrecondition
-                    && app.reader.members().iter().any(|row| row.id == own)
+                    && is_listed(app.node.status().member_id)
+                    && is_listed(member)
                     && app.probes.record_refusal(member, &reason)
                 {
                     let detail =
