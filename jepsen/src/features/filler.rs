@@ -9,8 +9,10 @@ use kelson_random::Rng;
 
 use super::any_member;
 use crate::client::{Answer, Client, refusal};
+use crate::feature::Feature;
 use crate::history::{Call, Detail, Outcome};
 use crate::nemesis::admin::PATIENCE;
+use crate::plan::MEMORY_LIMIT_MIB;
 use crate::run::Run;
 use crate::{call, wire};
 
@@ -20,6 +22,9 @@ pub(super) const PREFIX: &str = "filler/";
 /// The workload `watch` lowers the limit of a request to 850,000 bytes.
 const GROUP_BYTES: usize = 710_400;
 const VALUES: usize = 100;
+/// Clients that write the filler at first, and the failures after which one gives up.
+const WRITERS: usize = 3;
+const FAILURES_MAX: usize = 30;
 
 pub(super) fn groups(run: &Run) -> u64 {
     (run.plan.filler_mib() << 20) / GROUP_BYTES as u64
@@ -65,21 +70,28 @@ async fn write(run: &Run, group: u64, rng: &mut Rng) -> Outcome {
     run.load.record(process, member, Call::Put { key, value: mark }, start, answer).outcome
 }
 
-/// Writes each group once.
+/// Writes each group once, unless the quota is reached before. Only the memory limit needs a certain amount.
 pub(super) async fn fill(run: &Run) {
-    let (mut rng, mut failures) = (Rng::fork(run.plan.seed, 82), 0);
-    for group in 0..groups(run) {
-        while write(run, group, &mut rng).await != Outcome::Ok {
-            failures += 1;
-            if failures > 60 {
-                return run
-                    .gap(format!("only {group} of {} groups of the filler fit", groups(run)));
+    let writer = async |first: u64| {
+        let (mut rng, mut written, mut failures) = (Rng::fork(run.plan.seed, 100 + first), 0, 0);
+        for group in (first..groups(run)).step_by(WRITERS) {
+            while write(run, group, &mut rng).await != Outcome::Ok {
+                failures += 1;
+                if failures > FAILURES_MAX {
+                    return written;
+                }
+                tokio::time::sleep(Duration::from_secs(1)).await;
             }
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            written += GROUP_BYTES as u64;
         }
-    }
-    if groups(run) > 0 {
-        run.say(&format!("{} MiB of filler are written", run.plan.filler_mib()));
+        written
+    };
+    let written = futures::future::join_all((0..WRITERS as u64).map(writer)).await;
+    let mib = written.iter().sum::<u64>() >> 20;
+    if run.plan.has(Feature::Memory) && mib < MEMORY_LIMIT_MIB {
+        run.gap(format!("only {mib} MiB of the filler fit"));
+    } else if groups(run) > 0 {
+        run.say(&format!("{mib} MiB of filler are written"));
     }
 }
 
