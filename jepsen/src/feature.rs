@@ -32,9 +32,13 @@ pub(crate) enum Feature {
     Upgrade,
 }
 
-/// etcd ends no alarm by itself, and a cluster is founded by one program.
-const CONFLICTS: [[Feature; 2]; 2] =
-    [[Feature::Swaps, Feature::Quota], [Feature::Swaps, Feature::Upgrade]];
+/// etcd and the earlier version apply some writes that they refuse for the quota. And the members begin
+/// with only one of these two.
+const CONFLICTS: [[Feature; 2]; 3] = [
+    [Feature::Swaps, Feature::Quota],
+    [Feature::Upgrade, Feature::Quota],
+    [Feature::Swaps, Feature::Upgrade],
+];
 
 impl Feature {
     pub(crate) fn name(self) -> String {
