@@ -96,20 +96,38 @@ fn damage(fault: Fault, data: &Path, rng: &mut Rng) -> io::Result<Option<String>
     Ok(Some(what))
 }
 
-/// The newest log file that is large enough, and its contents without trailing zeros.
+/// The newest log file that is large enough, and the part of it in which damage must be noticed.
 fn log(data: &Path) -> io::Result<Option<(PathBuf, Vec<u8>)>> {
     for path in files(&data.join("member/wal"))?.into_iter().rev() {
         if path.extension().is_none_or(|extension| extension != "wal") {
             continue;
         }
         let mut bytes = std::fs::read(&path)?;
-        let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        let used = match bytes.starts_with(b"KELSNLOG") {
+            true => last_write(&bytes),
+            false => bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1),
+        };
         bytes.truncate(used);
         if used > 4 * PAGE {
             return Ok(Some((path, bytes)));
         }
     }
     Ok(None)
+}
+
+/// Where the last write to a segment of Kelson began, as docs/STORAGE_FORMAT.md describes it. Damage in
+/// that write looks like a crash, and behind it lies what a recycled file had before.
+fn last_write(segment: &[u8]) -> usize {
+    let (mut at, mut began) = (64, 0);
+    while let Some(header) = segment.get(at..at + 32) {
+        let number =
+            |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|byte| header[at + byte])) as usize;
+        if !(1..=6).contains(&header[8]) || !(began..=at).contains(&number(12)) {
+            break;
+        }
+        (at, began) = (at + 32 + number(0).next_multiple_of(8), number(12));
+    }
+    began
 }
 
 /// The directory of the state, for Kelson or etcd.
@@ -196,4 +214,22 @@ pub(super) async fn undo(run: &Run, installed: &mut InstalledFault) -> io::Resul
         run.finding(format!("{}: its log does not say what to do", installed.note));
     }
     exchange(run, installed, member).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_bytes_behind_the_records_of_a_segment_do_not_count() {
+        let mut segment = vec![0; 64];
+        for (length, began) in [(5_u32, 64_u32), (0, 64), (8, 136), (1, 136)] {
+            let header = [length, 0, 1, began, 0, 0, 0, 0].map(u32::to_le_bytes);
+            segment.extend(header.concat());
+            segment.resize(segment.len() + length.next_multiple_of(8) as usize, 9);
+        }
+        for rest in [0, 1] {
+            assert_eq!(last_write(&[segment.clone(), vec![rest; 5000]].concat()), 136);
+        }
+    }
 }
