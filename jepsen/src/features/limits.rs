@@ -32,18 +32,20 @@ pub(super) struct Limits {
 pub(super) async fn observe(run: &Run) -> Limits {
     let mut limits = Limits::default();
     let mut clients = std::collections::BTreeMap::new();
+    // These have not yet served as the new Kelson, whose first start reads the old files without a limit.
+    let mut unconverted = run.cluster.lock().olds.clone();
     while !run.load.stopped() {
-        let members = {
+        let (members, olds) = {
             let cluster = run.cluster.lock();
             let running = cluster.running();
-            let is_tested = |it: &&usize| !cluster.etcds.contains(it) && !cluster.olds.contains(it);
+            let is_tested = |it: &&usize| !cluster.etcds.contains(it) && !unconverted.contains(it);
             for member in running.iter().filter(is_tested) {
                 let bytes = cluster.memory(*member).unwrap_or_default().anonymous;
                 if bytes > limits.most_memory.0 {
                     limits.most_memory = (bytes, *member, run.clock.seconds());
                 }
             }
-            running
+            (running, cluster.olds.clone())
         };
         let asked = members.into_iter().map(|member| {
             let client = clients.remove(&member).unwrap_or_else(|| Client::new(member, EVERY));
@@ -54,6 +56,7 @@ pub(super) async fn observe(run: &Run) -> Limits {
         let now = run.clock.seconds();
         for (member, status, client) in answers.into_iter().flatten() {
             clients.insert(member, client);
+            unconverted.retain(|it| *it != member || olds.contains(it));
             let nearly = (status.db_size_quota as f64 * FULL) as u64;
             if nearly > 0
                 && status.db_size.unsigned_abs() >= nearly
