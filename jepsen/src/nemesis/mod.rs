@@ -279,7 +279,13 @@ fn cancel_orders(run: &Run, installed: &mut InstalledFault, count: page::Count) 
             missed.insert(*member);
         }
     }
-    if !missed.is_empty() {
+    // A follower may not look at the wall clock for seconds.
+    let spared = if matches!(count, page::Count::ClockReads) {
+        installed.members.len().saturating_sub(1)
+    } else {
+        0
+    };
+    if missed.len() > spared {
         installed.mark_indeterminate(format!("no call of members {missed:?} was hurt"));
     }
     Ok(())
