@@ -164,7 +164,8 @@ fn exists(test: &str) -> Result<bool, String> {
     }
     let Some((package, name)) = test.split_once(": ") else { return Ok(false) };
     let Some(folder) = package.strip_prefix("kelson-") else { return Ok(false) };
-    let sources = sources(&root().join("crates").join(folder));
+    let parent = if folder == "jepsen" { root() } else { root().join("crates") };
+    let sources = sources(&parent.join(folder));
     Ok(sources.iter().any(|text| defines(text, name)))
 }
 
