@@ -32,7 +32,7 @@ pub(super) struct Limits {
 pub(super) async fn observe(run: &Run) -> Limits {
     let mut limits = Limits::default();
     let mut clients = std::collections::BTreeMap::new();
-    // These have not yet served as the new Kelson, whose first start reads the old files without a limit.
+    // The limit holds for an upgraded member only once it serves, because its start converts the files.
     let mut unconverted = run.cluster.lock().olds.clone();
     while !run.load.stopped() {
         let (members, olds) = {
