@@ -150,8 +150,8 @@ impl Findings {
         } else {
             format!(
                 "To go on to Kelson, stop {} and start Kelson on its directory. To go back, stop a Kelson \
-                 member, run `kelson export --in-place --data-dir DIR`, and start etcd. Take one member at a \
-                 time, and only while all are healthy.",
+                 member, run `kelson export --in-place --etcd-version VERSION --data-dir DIR`, and start etcd \
+                 of that version. Take one member at a time, and only while all are healthy.",
                 next.name
             )
         };
