@@ -16,6 +16,7 @@ pub(crate) mod names;
 pub(crate) mod programs;
 pub(crate) mod progress;
 pub(crate) mod propose_error;
+pub(crate) mod queue;
 pub(crate) mod runtime;
 pub(crate) mod types;
 pub(crate) mod wire;

@@ -17,11 +17,13 @@ use tonic::body::Body;
 
 use super::member::{Local, PEER_URLS, RECEIVER, is_supported};
 use super::message::{Frames, Message};
-use super::queue;
 use crate::core::etcd_http::{self, Answer, Connection};
+use crate::core::queue;
 
 /// etcd ends a stream after this silence, and sends something three times as often.
 pub(super) const SILENCE: Duration = Duration::from_secs(5);
+/// A queue of messages drops what exceeds this, as etcd's do: Raft repeats what matters.
+pub(super) const QUEUE_BYTES: u32 = 64 << 20;
 /// Answers that may arrive before those who wait for them have looked.
 const ANSWERS_MAX: usize = 1024;
 /// Connections that stay open for later calls.
@@ -75,7 +77,7 @@ impl Answers {
 
 impl EtcdLink {
     pub(super) fn new(id: u64, local: Arc<Local>) -> Arc<Self> {
-        let (posts, mut waiting) = queue::channel();
+        let (posts, mut waiting) = queue::channel(QUEUE_BYTES);
         let link = Arc::new(Self {
             id,
             local,
@@ -111,7 +113,7 @@ impl EtcdLink {
 
     /// Sends all further messages to a new stream, and ends the one before.
     pub(super) fn attach(&self) -> queue::Receiver<Bytes> {
-        let (sender, receiver) = queue::channel();
+        let (sender, receiver) = queue::channel(QUEUE_BYTES);
         *self.stream.lock() = Some(sender);
         self.has_called.notify_one();
         receiver

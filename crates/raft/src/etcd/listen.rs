@@ -19,8 +19,9 @@ use tonic::body::Body;
 use super::link::{EtcdLink, Found, SILENCE};
 use super::member::{Local, PEER_URLS, RECEIVER, SENDER, is_supported};
 use super::message::{Frames, Kind, MESSAGE_BYTES_MAX, Message};
-use super::{follow, lead, queue, readdress, relay, snapshot, stand_in};
+use super::{follow, lead, readdress, relay, snapshot, stand_in};
 use crate::core::etcd_http::{CLUSTER_ID, FROM_KELSON, id_in, whole};
+use crate::core::queue;
 use crate::storage::status::Status;
 
 /// Most etcds that are not in the members table. A member that lags does not know new ones.
@@ -48,7 +49,7 @@ pub(crate) struct EtcdPeers {
 
 impl EtcdPeers {
     pub(crate) fn start(local: Local) -> Arc<Self> {
-        let (appends, waiting) = queue::channel();
+        let (appends, waiting) = queue::channel(super::link::QUEUE_BYTES);
         local.spawn(follow::append_all(waiting));
         let peers = Arc::new(Self {
             local: Arc::new(local),

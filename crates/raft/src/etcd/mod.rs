@@ -20,7 +20,6 @@ mod link;
 mod listen;
 mod member;
 pub mod message;
-mod queue;
 mod readdress;
 mod relay;
 mod replicate;

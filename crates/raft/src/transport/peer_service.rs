@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
-use kelson_api::Error;
 use kelson_api::nested::decode_batch;
 use kelson_api::peer::forward_reply::Outcome;
 use kelson_api::peer::peer_server::{Peer, PeerServer};
@@ -17,6 +16,7 @@ use kelson_api::peer::{
     ReadIndexReply, ReadIndexRequest, SnapshotPart, SnapshotReply, TransferLeaderReply,
     TransferLeaderRequest, VoteReply, VoteRequest,
 };
+use kelson_api::{Error, Message};
 use kelson_storage::log::Log;
 use kelson_storage::{Identity, Reader, failpoint};
 use openraft::errors::ClientWriteError;
@@ -28,6 +28,7 @@ use crate::core::abort::abort;
 use crate::core::etcd_entry::original_in;
 use crate::core::ids::{LogIndex, MemberId};
 use crate::core::progress::Progress;
+use crate::core::queue;
 use crate::core::types::{CallbackResponder, Commands, RaftLogId, TypeConfig, storage_log_id};
 use crate::core::wire;
 use crate::membership::campaign::Campaign;
@@ -45,6 +46,10 @@ use crate::transport::replies::with_repeats_held;
 
 /// Pause between two looks at a log that waits for disk space.
 const WRITTEN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A follower takes at most this much of a stream before it is on disk: two batches of the log.
+/// openraft only counts requests, and takes 64 of about 1 MiB each.
+const UNWRITTEN_BYTES: u32 = 8 << 20;
 
 /// Implements `kelson.peer.Peer`. Clones share the member.
 #[derive(Clone)]
@@ -102,10 +107,16 @@ impl Peer for PeerService {
     ) -> Result<Response<Self::AppendStream>, Status> {
         let from = self.peers.check_sender(request.metadata())?;
         let data_dir = self.peers.named_data_dir(from, request.metadata());
+        let (taken, mut unanswered) = queue::channel(UNWRITTEN_BYTES);
         let requests = futures::stream::unfold(
-            (request.into_inner(), data_dir, self.peers.clone()),
-            move |(mut requests, data_dir, peers)| async move {
+            (request.into_inner(), data_dir, self.peers.clone(), taken),
+            move |(mut requests, data_dir, peers, taken)| async move {
                 let request = requests.message().await;
+                if let Ok(Some(request)) = &request
+                    && !taken.send((), request.encoded_len()).await
+                {
+                    return None;
+                }
                 let request = data_dir.check().and(request);
                 let request = request
                     .and_then(|request| request.map(wire::decode_append_request).transpose());
@@ -114,7 +125,7 @@ impl Peer for PeerService {
                     terms.try_for_each(|term| peers.check_term(from, term)).map(|()| request)
                 });
                 match request {
-                    Ok(Some(request)) => Some((request, (requests, data_dir, peers))),
+                    Ok(Some(request)) => Some((request, (requests, data_dir, peers, taken))),
                     Ok(None) => None,
                     Err(status) => {
                         tracing::debug!(
@@ -142,6 +153,7 @@ impl Peer for PeerService {
                 Ok(wire::encode_append_result(&result))
             }
         });
+        let replies = replies.inspect(move |_| _ = unanswered.waiting());
         let replies = with_repeats_held(replies, self.heartbeats.election_timeout / 10);
         Ok(self.peers.stream_reply(Box::pin(replies), self.progress.last_index()))
     }
