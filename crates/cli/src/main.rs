@@ -5,6 +5,7 @@
 //! Each module uses only those above it in this list:
 //!
 //! - `output`: printing, also if nobody reads it.
+//! - `allocator`: the heap and its settings.
 //! - `process_1`: signals for a command in a container.
 //! - `tools`: the commands for snapshots and for the files of a stopped member.
 //! - `ctl`: the command line client, `etcdctl`.
@@ -22,6 +23,7 @@
 #[macro_use]
 mod output;
 
+mod allocator;
 mod backup;
 mod bench;
 mod commands;
@@ -41,9 +43,6 @@ use std::process::ExitCode;
 
 use kelson_config::{ConfigError, Invocation, LoadedConfig, Notice};
 use kelson_server::{logging, serve, version};
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
@@ -70,7 +69,7 @@ fn main() -> ExitCode {
     if let Some(code) = commands::run(&program, &arguments) {
         return code;
     }
-    disable_huge_pages();
+    allocator::disable_huge_pages();
     let environment = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
     match kelson_config::load(&arguments, environment) {
         Ok(Invocation::Help) => {
@@ -120,14 +119,6 @@ fn load_no_name_services() {
     // SAFETY: both texts end with a zero, and no other thread can look up a name yet.
     let failed = unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
     assert_eq!(failed, 0, "the C library knows the database of hosts and both services");
-}
-
-/// Disables huge pages for the heap, which the allocator requests. A huge page stays in memory even
-/// when most of it is free: about a sixth more memory with a million small values.
-fn disable_huge_pages() {
-    // If the kernel refuses, the process only uses more memory.
-    #[cfg(target_os = "linux")]
-    let _refused = rustix::thread::disable_transparent_huge_pages(true);
 }
 
 /// Writes to standard output. If its reader has exited, that is not an error.
@@ -197,6 +188,7 @@ fn run(LoadedConfig { config, notices }: LoadedConfig) -> ExitCode {
         eprintln!("{reason}");
         return ExitCode::FAILURE;
     }
+    allocator::fit_to(serve::memory_limit(&config));
     let threads = std::thread::available_parallelism().map_or(1, usize::from).max(WORKERS_MIN);
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = match runtime.worker_threads(threads).enable_all().build() {

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use kelson_config::Config;
 use kelson_config::limits::DEFAULT_QUOTA_BYTES;
 use kelson_storage::{Options, volume_bytes};
 use procfs::{Current, Meminfo};
@@ -23,8 +24,17 @@ const VALUES_PART: u64 = 16;
 /// The part of the disk for the database, in fifths: a defragmentation needs the same again, and the
 /// log needs some room.
 const QUOTA_FIFTHS: u64 = 2;
-/// The limit if the flag does not set one; `None` if the system does not tell its memory.
-pub(super) fn default_limit() -> Option<u64> {
+
+/// The bytes that `--memory-limit` names, or its default on this machine.
+pub fn memory_limit(config: &Config) -> u64 {
+    match config.memory_limit.0 {
+        0 => default_limit().unwrap_or(i64::MAX as u64),
+        bytes => bytes,
+    }
+}
+
+/// `None` if the system does not tell its memory.
+fn default_limit() -> Option<u64> {
     let machine = Meminfo::current().ok().map(|info| info.mem_total);
     let available = machine.into_iter().chain(Groups::own().memory_limit()).min()?;
     // Whole MiB are easier to read in the log.

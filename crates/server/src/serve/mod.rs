@@ -24,6 +24,7 @@ use crate::net::dial::Dialer;
 use crate::net::discovery::DiscoveryError;
 use crate::net::shutdown::{Signals, StopSignal};
 use crate::version::{ETCD_VERSION, KELSON_VERSION};
+pub use memory::memory_limit;
 pub use replace::quoted;
 use server::Server;
 
@@ -98,9 +99,7 @@ pub enum ExitReason {
 /// The member could not start, or must not serve clients. Nothing is left running.
 pub async fn run(mut config: Config) -> Result<ExitReason, ServeError> {
     let mut signals = Signals::new().map_err(ServeError::Signals)?;
-    if config.memory_limit == ByteSize(0) {
-        config.memory_limit = ByteSize(memory::default_limit().unwrap_or(i64::MAX as u64));
-    }
+    config.memory_limit = ByteSize(memory_limit(&config));
     if config.chooses_quota {
         config.quota_backend_bytes =
             memory::default_quota(Path::new(&config.data_dir), config.memory_limit.0);
