@@ -14,6 +14,7 @@ use kelson_tests::image::{self, Image, Kind};
 use kelson_tests::programs::{kelson_binary, shim};
 use kelson_tests::run;
 use pb::kv_client::KvClient;
+use pb::maintenance_client::MaintenanceClient;
 
 const MEMBERS: usize = 3;
 const NO_FSYNC: &str = "--unsafe-no-fsync";
@@ -209,6 +210,33 @@ fn one_disk_that_hangs_stops_no_write_for_long() {
 }
 
 #[test]
+fn a_follower_takes_few_entries_ahead_of_its_disk() {
+    run(async {
+        let held = Held::start(&[]);
+        held.recover().await;
+        let leader = held.cluster.leader().await;
+        let follower = victims(0, leader);
+        // A follower learns that an entry is committed when it has taken it, before its disk has it.
+        let committed = async || {
+            let mut client = MaintenanceClient::new(held.cluster.channel(follower[0]));
+            client.status(pb::StatusRequest {}).await.expect("a status").into_inner().raft_index
+        };
+        let before = committed().await;
+        held.hold(&follower);
+        let mut kv = KvClient::new(held.cluster.channel(leader));
+        for _ in 0..40 {
+            let (key, value) = ("large".into(), vec![7; 1 << 20].into());
+            kv.put(pb::PutRequest { key, value, ..Default::default() }).await.expect("a put");
+        }
+        let taken = committed().await - before;
+        assert!((1..=12).contains(&taken), "{taken} MiB wait for the disk");
+        held.release(&follower);
+        held.recover().await;
+        assert!(committed().await >= before + 40);
+    });
+}
+
+#[test]
 fn nobody_is_elected_by_votes_that_are_not_on_disk() {
     run(async {
         let mut held = Held::start(&[]);
@@ -244,7 +272,7 @@ fn nobody_is_elected_by_votes_that_are_not_on_disk() {
 
 /// Returns a member's id and the leader's id, as the member reports them.
 async fn status(cluster: &Cluster, member: usize) -> Option<(u64, u64)> {
-    let mut client = pb::maintenance_client::MaintenanceClient::new(cluster.channel(member));
+    let mut client = MaintenanceClient::new(cluster.channel(member));
     let asked = client.status(pb::StatusRequest {});
     let answer = tokio::time::timeout(Duration::from_secs(1), asked).await.ok()?.ok()?;
     let status = answer.into_inner();
