@@ -82,7 +82,7 @@ pub struct Outcome {
 }
 
 /// Runs scripts side by side, each on a new server. Returns their outcomes in the same order.
-/// Over TLS, those of [`PLAIN_ONLY`] are left out.
+/// Over TLS, those of `PLAIN_ONLY` are left out.
 pub fn run_all(mut paths: Vec<PathBuf>, binary: &Path, transport: Transport) -> Vec<Outcome> {
     let is_plain_only = |path: &Path| PLAIN_ONLY.iter().any(|name| path.ends_with(name));
     paths.retain(|path| transport == Transport::Plain || !is_plain_only(path));

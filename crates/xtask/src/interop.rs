@@ -170,7 +170,7 @@ const CLIENTS: [(&str, Install); 8] = [
     ("rust", install_rust),
 ];
 
-/// Installs the clients before they are needed. [`run`] reports those that cannot be installed.
+/// Installs the clients before they are needed. [`test()`] reports those that cannot be installed.
 pub(crate) fn prepare() {
     for (_, install) in CLIENTS {
         let _reported_by_run = installed(install);

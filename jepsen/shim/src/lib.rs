@@ -228,7 +228,7 @@ pub unsafe extern "C" fn write(
 /// Replaces `pwrite64` of the C library.
 ///
 /// # Safety
-/// See [`write`].
+/// See [`write()`].
 // SAFETY: as above.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn pwrite64(

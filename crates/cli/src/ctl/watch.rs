@@ -57,10 +57,8 @@ pub(super) async fn watch(invocation: Invocation<'_>) -> Result<(), Failure> {
         Bytes::copy_from_slice(value.as_bytes())
     };
     let from_environment = [variable("ETCDCTL_WATCH_KEY"), variable("ETCDCTL_WATCH_RANGE_END")];
-    if let [key, end] = &from_environment
-        && key.is_empty()
-        && !end.is_empty()
-    {
+    let [key, end] = &from_environment;
+    if key.is_empty() && !end.is_empty() {
         let end = go::quote(end);
         let text = format!("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={end}");
         return Err(Failure::new(BAD_ARGUMENTS, text));

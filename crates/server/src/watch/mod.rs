@@ -1,6 +1,6 @@
 //! Watches: from the feed of applied revisions to the streams of clients.
 //!
-//! One task, the [`hub`], follows the feed and puts the events of each revision into the bounded
+//! One task, the `hub`, follows the feed and puts the events of each revision into the bounded
 //! queue of every stream that has a watcher for them. A stream whose queue is full leaves the hub,
 //! reads history until it is close enough, and then joins again. The position of a watcher is a
 //! single number, the first revision that it has not sent, so no event is lost or sent twice.

@@ -15,7 +15,7 @@ pub(crate) struct AtomicHistogram<const N: usize> {
     total: AtomicU64,
 }
 
-/// A snapshot of an [`AtomicHistogram`].
+/// A snapshot of an `AtomicHistogram`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DurationHistogram {
     /// Upper bound of each bucket in seconds, and the number of durations in that bucket alone.

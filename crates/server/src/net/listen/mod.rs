@@ -58,7 +58,7 @@ pub struct ConnectionLimit(Arc<Semaphore>);
 
 impl ConnectionLimit {
     /// Raises the soft limit of open files to the hard limit, and allows as many connections, less
-    /// [`RESERVED_FILES`], but at least one for every [`FILES_PER_CONNECTION_MAX`] files.
+    /// `RESERVED_FILES`, but at least one for every `FILES_PER_CONNECTION_MAX` files.
     #[must_use]
     pub fn from_open_files() -> Self {
         use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
