@@ -35,6 +35,9 @@ impl ContentChecksums {
     }
 }
 
+/// The handle of a whole copy, and its checksums.
+type Checked = (Box<dyn Backend>, ContentChecksums);
+
 /// A database that is being filled.
 pub(crate) struct DatabaseCopy<F> {
     open: F,
@@ -110,18 +113,24 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
 
     /// Copies all pairs of another database. The copy has today's layout and says so, whatever the
     /// other had: an earlier Kelson would take its pointers for damage.
-    pub(crate) fn put_all(&mut self, old: &mut dyn Backend) -> Result<(), EngineError> {
+    /// Ends early once the copy is not wanted.
+    pub(crate) fn put_all(
+        &mut self,
+        old: &mut dyn Backend,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<(), EngineError> {
         let copied = |key: &[u8], value: &[u8]| match key {
             keys::SCHEMA => keys::encode_schema(keys::SCHEMA_VERSION),
             _ => (key.to_vec(), value.to_vec()),
         };
         let mut from = Vec::new();
-        loop {
+        while is_wanted() {
             let pairs = old.scan(from..vec![u8::MAX; 64], STEP_PAIRS, STEP_BYTES, Values::Read)?;
-            let Some((last, _)) = pairs.last() else { return Ok(()) };
+            let Some((last, _)) = pairs.last() else { break };
             from = [last.as_ref(), &[0]].concat();
             self.put(pairs.iter().map(|(key, value)| copied(key, value)).collect())?;
         }
+        Ok(())
     }
 
     fn flush(&mut self) -> Result<(), EngineError> {
@@ -151,20 +160,28 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
     }
 
     /// Reads the whole copy back and compares checksums. Returns its handle and the checksums. All
-    /// data was flushed, but the names of the files have not been synced.
-    pub(crate) fn finish(mut self) -> Result<(Box<dyn Backend>, ContentChecksums), EngineError> {
+    /// data was flushed, but the names of the files have not been synced. A copy that is not wanted any
+    /// more is closed instead.
+    pub(crate) fn finish(
+        mut self,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<Option<Checked>, EngineError> {
         self.reopen()?;
         let mut backend = self.backend.expect("it was just opened");
         let mut found = ContentChecksums::default();
         backend.scan_all(Values::Read, &mut |key, value| {
             found.add(&key, &value);
-            true
+            is_wanted()
         })?;
+        if !is_wanted() {
+            backend.close();
+            return Ok(None);
+        }
         if found != self.content {
             let cause = format!("it holds {found:?} instead of {:?}", self.content);
             return Err(EngineError { doing: "read back a copy", cause });
         }
-        Ok((backend, found))
+        Ok(Some((backend, found)))
     }
 }
 
@@ -192,13 +209,28 @@ mod tests {
             Ok(Box::new(fresh.clone()) as Box<dyn Backend>)
         };
         let mut copy = DatabaseCopy::begin(open, 256 << 10).expect("opens");
-        copy.put_all(&mut old.clone()).expect("copies");
-        let (mut handle, _) = copy.finish().expect("opens");
+        copy.put_all(&mut old.clone(), || true).expect("copies");
+        let (mut handle, _) = copy.finish(|| true).expect("opens").expect("wanted");
         assert_eq!(fresh.live(), old.live());
         let (_, durable) = fresh.calls().pop().expect("there were calls");
         assert_eq!(*durable, old.live(), "all of it is on disk");
         assert!(opened.get() > 4, "opened {} times", opened.get());
         assert_eq!(handle.get(&7_u32.to_be_bytes()).expect("reads").map(|v| v.len()), Some(7));
+    }
+
+    #[test]
+    fn a_copy_that_is_not_wanted_ends_at_its_next_step() {
+        // The second question comes while the pairs are written, the hundredth while they are read back.
+        for (answers, pairs) in [(1, STEP_PAIRS), (100, 3 * STEP_PAIRS)] {
+            let (fresh, asked) = (FaultyBackend::default(), Cell::new(0));
+            let is_wanted = || asked.replace(asked.get() + 1) < answers;
+            let open = || Ok(Box::new(fresh.clone()) as Box<dyn Backend>);
+            let mut copy = DatabaseCopy::begin(open, u64::MAX).expect("opens");
+            copy.put_all(&mut filled(3 * STEP_PAIRS as u32), is_wanted).expect("copies");
+            assert!(copy.finish(is_wanted).expect("opens").is_none());
+            assert_eq!(fresh.live().len(), pairs);
+            assert!(asked.get() <= answers + 3, "{} questions", asked.get());
+        }
     }
 
     /// A member may stop between its conversion and its first checkpoint.
@@ -208,8 +240,8 @@ mod tests {
         old.write(vec![keys::encode_schema(3)]).expect("writes");
         let open = || Ok(Box::new(fresh.clone()) as Box<dyn Backend>);
         let mut copy = DatabaseCopy::begin(open, u64::MAX).expect("opens");
-        copy.put_all(&mut old).expect("copies");
-        let (mut handle, _) = copy.finish().expect("opens");
+        copy.put_all(&mut old, || true).expect("copies");
+        let (mut handle, _) = copy.finish(|| true).expect("opens").expect("wanted");
         let (key, value) = keys::encode_schema(keys::SCHEMA_VERSION);
         assert_eq!(handle.get(&key).expect("reads").map(|found| found.to_vec()), Some(value));
     }
@@ -238,7 +270,7 @@ mod tests {
             let fresh = FaultyBackend::default();
             let open = || Ok(Box::new(fresh.clone()) as Box<dyn Backend>);
             let mut copy = DatabaseCopy::begin(open, 1).expect("opens");
-            copy.put_all(&mut old.clone()).expect("copies");
+            copy.put_all(&mut old.clone(), || true).expect("copies");
             fresh.calls().len()
         };
         assert!(calls > 4);
@@ -247,7 +279,7 @@ mod tests {
             fresh.fail_at(call);
             let open = || Ok(Box::new(fresh.clone()) as Box<dyn Backend>);
             let mut copy = DatabaseCopy::begin(open, 1).expect("opens");
-            assert!(copy.put_all(&mut old.clone()).is_err(), "call {call}");
+            assert!(copy.put_all(&mut old.clone(), || true).is_err(), "call {call}");
         }
         let mut left = 3;
         let open = || {
@@ -257,7 +289,10 @@ mod tests {
             if left == 0 { Err(failed) } else { Ok(Box::new(fresh) as Box<dyn Backend>) }
         };
         let mut copy = DatabaseCopy::begin(open, 1).expect("opens");
-        assert!(copy.put_all(&mut old.clone()).is_err(), "the second opening on the way fails");
+        assert!(
+            copy.put_all(&mut old.clone(), || true).is_err(),
+            "the second opening on the way fails"
+        );
     }
 
     #[test]
@@ -267,9 +302,9 @@ mod tests {
             let fresh = FaultyBackend::default();
             let open = || Ok(Box::new(fresh.clone()) as Box<dyn Backend>);
             let mut copy = DatabaseCopy::begin(open, 1 << 30).expect("opens");
-            copy.put_all(&mut old.clone()).expect("copies");
+            copy.put_all(&mut old.clone(), || true).expect("copies");
             fresh.clone().remove(&lost.to_be_bytes()).expect("removes");
-            assert!(copy.finish().is_err(), "without {lost}");
+            assert!(copy.finish(|| true).is_err(), "without {lost}");
         }
     }
 }

@@ -38,13 +38,14 @@ pub(crate) fn open_watched(
 ///
 /// `current` is the directory of the current generation, `old` is its handle, and `rows` is the
 /// tally that the copy must have. Returns the directory and the handle of the new generation, which
-/// comes from `open`.
+/// comes from `open`. Once `is_wanted` says no, it must keep doing so; the copy is then removed.
 pub(crate) fn rewrite(
     state_dir: &StateDir,
     current: &Path,
     old: &mut dyn Backend,
     (rows, long_bytes): (Tally, u64),
     open: impl Fn(&Path) -> Result<Box<dyn Backend>, EngineError>,
+    is_wanted: impl Fn() -> bool,
 ) -> Result<Rewritten, EngineError> {
     let dir = match next_generation(state_dir, current) {
         Ok(dir) => dir,
@@ -67,8 +68,9 @@ pub(crate) fn rewrite(
     }
     failpoint::hit("defragBeforeCopy");
     let mut copy = DatabaseCopy::begin(|| open(&dir), state_dir.cache_bytes)?;
-    copy.put_all(old)?;
-    let (new_backend, copied) = copy.finish()?;
+    let discard = || fs::remove_dir_all(&dir).map(|()| None).map_err(|error| failed(&error));
+    copy.put_all(old, &is_wanted)?;
+    let Some((new_backend, copied)) = copy.finish(is_wanted)? else { return discard() };
     if copied.rows != rows {
         return Err(failed(&format!("the copy has {:?} instead of {rows:?}", copied.rows)));
     }
@@ -76,8 +78,7 @@ pub(crate) fn rewrite(
     let after = used_bytes(&dir);
     if long_bytes == 0 && before.saturating_sub(after) < REWRITE_GAIN_MIN {
         new_backend.close();
-        fs::remove_dir_all(&dir).map_err(|error| failed(&error))?;
-        return Ok(None);
+        return discard();
     }
     sync_tree(&dir).map_err(|error| failed(&error))?;
     make_current(state_dir, &dir).map_err(|error| failed(&error))?;

@@ -189,6 +189,29 @@ fn a_small_compaction_writes_no_values_and_a_defragmentation_frees_it() {
 }
 
 #[test]
+fn a_stop_gives_up_a_defragmentation_and_leaves_no_copy() {
+    let (mut fixture, random) = (Fixture::with(small), &mut Rng::with_seed(1));
+    (0..100).for_each(|at| _ = set(&mut fixture, &key(at % 99), noise(random, 1 << 20)));
+    compact(&mut fixture);
+    let (values, state) =
+        (fixture.range(get("k", "l")).kvs, fixture.data_dir().join("member/state"));
+    let generations = || -> BTreeSet<PathBuf> {
+        let paths = fs::read_dir(&state).unwrap().map(|it| it.unwrap().path());
+        paths.filter(|path| path.is_dir()).collect()
+    };
+    let (before, upkeep) = (generations(), Upkeep::of(&fixture.reader));
+    let defragmentation = std::thread::spawn(move || upkeep.defragment());
+    while generations() == before && !defragmentation.is_finished() {
+        std::thread::yield_now();
+    }
+    fixture.stop();
+    assert!(defragmentation.join().unwrap().is_err(), "the stop has waited for it");
+    assert_eq!(generations(), before);
+    fixture.reopen();
+    assert!(fixture.range(get("k", "l")).kvs == values);
+}
+
+#[test]
 fn a_transfer_keeps_its_own_rows_and_no_later_ones() {
     let (mut fixture, random) = (Fixture::with(stepwise), &mut Rng::with_seed(1));
     fill(&mut fixture, random, 0..50);

@@ -55,7 +55,7 @@ impl<L> RecoveredState<L> {
         let failed = |error| OpenError::io("convert", &state_dir.path, io::Error::other(error));
         let open = |dir: &Path| Database::open(dir, state_dir.cache_bytes);
         let rows = (self.tables.tally, bytes);
-        let rewritten = rewrite(state_dir, &self.dir, self.backend.as_mut(), rows, open);
+        let rewritten = rewrite(state_dir, &self.dir, self.backend.as_mut(), rows, open, || true);
         match rewritten.map_err(failed)? {
             Some((dir, backend)) => {
                 std::mem::replace(&mut self.backend, backend).close();

@@ -63,9 +63,15 @@ impl Fixture {
         &self.options.data_dir
     }
 
+    pub(crate) fn stop(&mut self) {
+        if let Some(store) = self.store.take() {
+            store.shutdown();
+        }
+    }
+
     /// Closes the store and opens it again from disk.
     pub(crate) fn reopen(&mut self) {
-        self.store.take().expect("open").shutdown();
+        self.stop();
         let deadline = Instant::now() + Duration::from_secs(60);
         let (store, reader) = loop {
             match kelson_storage::open(&self.options, self.durable.clone()) {

@@ -88,7 +88,7 @@ impl<D: DurableLog> StateWriter<D> {
         Ok(())
     }
 
-    /// Copies the database into a new generation if that saves space.
+    /// Copies the database into a new generation if that saves space. A stop does not wait for that.
     pub(in super::super) fn rewrite(&mut self) -> Result<bool, EngineError> {
         let state_dir = self.config.state_dir.clone();
         let free = state_dir
@@ -112,8 +112,9 @@ impl<D: DurableLog> StateWriter<D> {
         let backend =
             self.backend.as_mut().expect("only a rewrite or a reopening takes the handle");
         let open = |dir: &Path| open_watched(dir, state_dir.cache_bytes, &self.watchdog);
-        let rewritten =
-            rewrite(&state_dir, &current, backend.as_mut(), (self.tally, self.long_bytes), open)?;
+        let (rows, is_wanted) =
+            ((self.tally, self.long_bytes), || !self.shared.queue.lock().is_stopping);
+        let rewritten = rewrite(&state_dir, &current, backend.as_mut(), rows, open, is_wanted)?;
         let Some((dir, new_backend)) = rewritten else { return Ok(false) };
         let send_handle = self.shared.reads.pause();
         if let Some(old) = self.backend.replace(new_backend) {

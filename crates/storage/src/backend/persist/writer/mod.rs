@@ -145,6 +145,10 @@ impl<D: DurableLog> StateWriter<D> {
                 Task::Checkpoint => drop(self.checkpoint()?),
                 Task::Rewrite(answers) => {
                     let rewritten = self.rewrite()?;
+                    if !rewritten && self.shared.queue.lock().is_stopping {
+                        // Without an answer, the callers learn that the store is shut down.
+                        continue;
+                    }
                     for answer in answers {
                         // Sending fails if the caller has given up, which is fine.
                         let _ = answer.send(Ok(rewritten));
