@@ -71,7 +71,7 @@ impl Reader {
     /// # Errors
     /// The store was shut down.
     fn exported(&self, new_cluster: &NewClusterSpec) -> Result<SnapshotFile, Fatal> {
-        let mut view = StateView::of(&self.state)?;
+        let mut view = StateView::for_etcd(&self.state)?;
         let (cluster, storage) = new_cluster.version.texts();
         view.tables.applied = new_cluster.applied();
         view.tables.members = new_cluster.members.clone();

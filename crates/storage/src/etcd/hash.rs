@@ -12,9 +12,8 @@ use super::marker;
 use super::snapshot::{Buckets, KEY_BUCKET, SnapshotFile, is_left_out_of_hash};
 use crate::backend::keys::revision_bytes;
 use crate::backend::persist::Persister;
-use crate::base::row;
 use crate::base::types::{Fatal, Position, RevisionKey, Row};
-use crate::mvcc::index::{Index, Visible};
+use crate::mvcc::index::Visible;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::view::{StateView, ViewRows};
 
@@ -128,7 +127,7 @@ impl Reader {
     ) -> io::Result<(SnapshotFile, HashKv, Position)> {
         loop {
             let persister = self.state.persister();
-            let view = StateView::of(&self.state)?;
+            let view = StateView::for_etcd(&self.state)?;
             // The pin keeps the index entries that are visible at the revision. It fails if a
             // compaction has overtaken the view.
             let Ok(_pin) = self.pin(view.revision) else { continue };
@@ -156,7 +155,7 @@ impl Reader {
     /// # Errors
     /// The store was shut down.
     pub fn hash(&self) -> Result<u32, Fatal> {
-        let view = StateView::of(&self.state)?;
+        let view = StateView::for_etcd(&self.state)?;
         let mut hash = 0;
         for (name, pairs) in &Buckets::new(&view.tables).0 {
             hash = crc32c::crc32c_append(hash, name.as_bytes());
@@ -197,7 +196,7 @@ impl<'a> KeySpaceHash<'a> {
         let index = self.reader.state.index.read();
         for row in rows {
             let is_kept =
-                || !self.has_keys || row.kv.is_empty() || is_visible(&index, row, *hash_revision);
+                || !self.has_keys || row.kv.is_empty() || index.shows(row, *hash_revision);
             if is_hashed(row.key, row.tombstone, *compact_revision, is_kept) {
                 *hash = append_row(*hash, row.key, row.tombstone, &row.kv);
             }
@@ -220,17 +219,6 @@ pub(super) fn is_hashed(
 ) -> bool {
     let is_compacted_deletion = tombstone && key.main == compacted;
     !is_compacted_deletion && (key.main > compacted || is_kept())
-}
-
-/// Whether a read at the revision returns this row for its key.
-fn is_visible(index: &Index, row: &Row, revision: i64) -> bool {
-    let Some(parsed) = row::parse(&row.kv) else { return false };
-    let Some(entry) = index.get(&row.kv[parsed.key]) else { return false };
-    match index.visible(entry, revision) {
-        Visible::Absent => false,
-        Visible::Newest => entry.at() == row.key,
-        Visible::Older { at, .. } => at == row.key,
-    }
 }
 
 /// Adds a row to a hash.

@@ -29,7 +29,7 @@ impl Reader {
     /// # Errors
     /// The store was shut down, or cannot be read.
     pub fn raft_snapshot(&self) -> Result<(RaftSnapshot, bytes::Bytes, SnapshotFile), Fatal> {
-        let mut view = StateView::of(&self.state)?;
+        let mut view = StateView::for_etcd(&self.state)?;
         view.rows.marker = super::marker::load(&self.state.storage.state_dir.path)?;
         let tables = &view.tables;
         let mut buckets = Buckets::new(tables);

@@ -14,7 +14,8 @@ use super::entry::{self, NO_HISTORY};
 use super::slots::Slots;
 use super::span::KeySpan;
 use super::usage::Usage;
-use crate::base::types::RevisionKey;
+use crate::base::row;
+use crate::base::types::{RevisionKey, Row};
 
 /// Memory of a superseded revision. Lists of them have unused space. Unit: bytes.
 const OLD_REVISION_BYTES: i64 = 24;
@@ -210,6 +211,17 @@ impl Index {
         }
         let successor = history.get(first_newer).map_or(entry.at(), |next| next.at());
         Visible::Older { at: old.at(), successor, size: old.size() }
+    }
+
+    /// Whether a read at the revision returns this row for its key.
+    pub(crate) fn shows(&self, row: &Row, revision: i64) -> bool {
+        let Some(parsed) = row::parse(&row.kv) else { return false };
+        let Some(entry) = self.get(&row.kv[parsed.key]) else { return false };
+        match self.visible(entry, revision) {
+            Visible::Absent => false,
+            Visible::Newest => entry.at() == row.key,
+            Visible::Older { at, .. } => at == row.key,
+        }
     }
 
     /// The revision up to which values have to leave memory to free this many bytes, judged by a

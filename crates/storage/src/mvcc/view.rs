@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use super::compact::RevisionPin;
 use super::state::State;
 use crate::backend::engine::Values;
 use crate::backend::keys::Tables;
@@ -29,6 +30,8 @@ pub(crate) struct ViewRows {
     revision: i64,
     /// The revision of an empty row that is added to the others, for members that run etcd.
     pub(crate) marker: Option<i64>,
+    /// Rows on disk that are not part of the view, in order.
+    left_out: Arc<Vec<RevisionKey>>,
     _hold: Arc<RemovalHold>,
 }
 
@@ -46,11 +49,37 @@ impl StateView {
         }
     }
 
+    /// The same for a file that etcd reads, without the rows that an unfinished compaction has yet to
+    /// remove. While another view holds the old rows of a key, later ones go, so its history has a gap.
+    /// etcd takes the version of a key from its first row and counts on, and would be wrong after a gap.
+    pub(crate) fn for_etcd(state: &Arc<State>) -> Result<Self, Fatal> {
+        loop {
+            // The pin keeps what the index knows of this compaction and of later ones.
+            let pinned = state.compaction.compacted();
+            let Ok(_pin) = RevisionPin::new(state.clone(), pinned) else { continue };
+            let mut view = Self::of(state)?;
+            let Tables { scheduled_compaction, finished_compaction, .. } = view.tables;
+            let unfinished = scheduled_compaction.filter(|at| Some(*at) > finished_compaction);
+            let Some(compacted) = unfinished else { return Ok(view) };
+            // The entry of the pinned compaction may be on its way to the persister.
+            if compacted < pinned {
+                continue;
+            }
+            view.rows.left_out = Arc::new(view.rows.superseded(state, compacted)?);
+            // The index of a state that has replaced this one says nothing about these rows.
+            let _index = state.index.read();
+            if Arc::ptr_eq(&view.rows.persister, &state.persister()) {
+                return Ok(view);
+            }
+        }
+    }
+
     fn take(persister: Arc<Persister>) -> Result<Self, Fatal> {
         let hold = persister.hold_removals();
         let (tables, revision) = persister.tables()?;
         let hold = Arc::new(hold.up_to(revision));
-        let rows = ViewRows { persister, revision, marker: None, _hold: hold };
+        let rows =
+            ViewRows { persister, revision, marker: None, left_out: Arc::default(), _hold: hold };
         Ok(Self { tables, revision, rows })
     }
 }
@@ -60,15 +89,35 @@ impl ViewRows {
     /// of them.
     pub(crate) fn new(persister: Arc<Persister>, revision: i64) -> Self {
         let hold = Arc::new(persister.hold_removals().up_to(revision));
-        Self { persister, revision, marker: None, _hold: hold }
+        Self { persister, revision, marker: None, left_out: Arc::default(), _hold: hold }
+    }
+
+    /// The rows before a pinned revision that no read at it returns.
+    fn superseded(&self, state: &State, revision: i64) -> Result<Vec<RevisionKey>, Fatal> {
+        let mut found = Vec::new();
+        Self { revision: revision - 1, ..self.clone() }.for_each(|rows| {
+            let index = state.index.read();
+            let hidden =
+                rows.iter().filter(|row| !row.kv.is_empty() && !index.shows(row, revision));
+            found.extend(hidden.map(|row| row.key));
+        })?;
+        Ok(found)
     }
 
     /// The next rows from a revision key on; empty = no more.
-    pub(crate) fn next(&self, from: RevisionKey) -> Result<Vec<Row>, Fatal> {
-        Ok(self.next_with(from, false)?.0)
+    pub(crate) fn next(&self, mut from: RevisionKey) -> Result<Vec<Row>, Fatal> {
+        loop {
+            let (mut rows, _) = self.next_with(from, false)?;
+            let Some(last) = rows.last() else { return Ok(rows) };
+            from = next_revision_key(last.key);
+            rows.retain(|row| self.left_out.binary_search(&row.key).is_err());
+            if !rows.is_empty() {
+                return Ok(rows);
+            }
+        }
     }
 
-    /// As [`Self::next`], perhaps with the packed forms.
+    /// As [`Self::next`] with nothing left out, perhaps with the packed forms.
     pub(crate) fn next_with(
         &self,
         from: RevisionKey,

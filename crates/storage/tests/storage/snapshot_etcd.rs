@@ -22,7 +22,7 @@ use kelson_testkit::member;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::support::{Fixture, bytes, delete_op, put_op};
+use crate::support::{Fixture, bytes, compact_op, delete_op, get, put_op};
 
 /// Directory of etcd's programs.
 fn peers() -> PathBuf {
@@ -151,6 +151,46 @@ fn etcdutl_accepts_and_restores_a_snapshot_and_etcd_serves_it() {
     let ours = state.reader.hash_kv(0).unwrap();
     let theirs = etcd.hash_kv(ours.hash_revision);
     assert_eq!(theirs["hash"], ours.hash, "{theirs}");
+}
+
+/// A slow reader keeps old rows on disk, while a compaction removes later ones of the same keys.
+#[test]
+fn etcd_counts_the_same_versions_after_a_compaction_beside_a_slow_reader() {
+    let (bin, temp) = (peers(), tempfile::tempdir().unwrap());
+    let mut state = Fixture::with(|options| options.synchronous = true);
+    let keys = ["again", "changed", "deleted", "new", "quiet"];
+    for key in ["again", "changed", "deleted", "quiet"] {
+        state.ok(put_op(key, "held"));
+    }
+    // So many that whole steps of a scan have nothing else.
+    (0..3000).for_each(|_| _ = state.ok(put_op("changed", "held")));
+    let slow = state.reader.snapshot().unwrap();
+    for _ in 0..2 {
+        state.ok(delete_op("again", ""));
+        for key in keys[..4].repeat(3) {
+            state.ok(put_op(key, "later"));
+        }
+    }
+    let compacted = state.ok(delete_op("deleted", ""));
+    state.ok(compact_op(compacted));
+    state.ok(put_op("changed", "last"));
+    let file = temp.path().join("snapshot.db");
+    save(&state.reader, &file);
+    drop(slow);
+    let etcd = Etcd::restore(&bin, &file, &temp.path().join("restored"));
+    for key in keys {
+        // A read returns the stored row; only the next write shows what etcd has counted.
+        etcd.run(&["put", key, "next"]);
+        state.ok(put_op(key, "next"));
+        let ours = state.range(get(key, "")).kvs.remove(0);
+        let theirs = &json(&mut etcd.ctl(&["get", key, "-w", "json"]))["kvs"][0];
+        let theirs = ["create_revision", "mod_revision", "version"].map(|it| theirs[it].as_i64());
+        assert_eq!(
+            theirs,
+            [ours.create_revision, ours.mod_revision, ours.version].map(Some),
+            "{key}"
+        );
+    }
 }
 
 /// bcrypt of `U*U`.

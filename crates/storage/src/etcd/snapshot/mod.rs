@@ -33,7 +33,7 @@ impl Reader {
     /// # Errors
     /// The store was shut down.
     pub fn snapshot(&self) -> Result<SnapshotFile, Fatal> {
-        let view = StateView::of(&self.state)?;
+        let view = StateView::for_etcd(&self.state)?;
         let buckets = Buckets::new(&view.tables);
         SnapshotFile::new(view, &buckets)
     }
