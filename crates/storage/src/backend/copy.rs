@@ -166,6 +166,9 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         mut self,
         is_wanted: impl Fn() -> bool,
     ) -> Result<Option<Checked>, EngineError> {
+        if !is_wanted() {
+            return self.close().map(|()| None);
+        }
         self.reopen()?;
         let mut backend = self.backend.expect("it was just opened");
         let mut found = ContentChecksums::default();
@@ -221,14 +224,18 @@ mod tests {
     #[test]
     fn a_copy_that_is_not_wanted_ends_at_its_next_step() {
         // The second question comes while the pairs are written, the hundredth while they are read back.
-        for (answers, pairs) in [(1, STEP_PAIRS), (100, 3 * STEP_PAIRS)] {
+        for (answers, pairs, openings) in [(1, STEP_PAIRS, 1), (100, 3 * STEP_PAIRS, 2)] {
             let (fresh, asked) = (FaultyBackend::default(), Cell::new(0));
             let is_wanted = || asked.replace(asked.get() + 1) < answers;
-            let open = || Ok(Box::new(fresh.clone()) as Box<dyn Backend>);
+            let opened = Cell::new(0);
+            let open = || {
+                opened.set(opened.get() + 1);
+                Ok(Box::new(fresh.clone()) as Box<dyn Backend>)
+            };
             let mut copy = DatabaseCopy::begin(open, u64::MAX).expect("opens");
             copy.put_all(&mut filled(3 * STEP_PAIRS as u32), is_wanted).expect("copies");
             assert!(copy.finish(is_wanted).expect("opens").is_none());
-            assert_eq!(fresh.live().len(), pairs);
+            assert_eq!((fresh.live().len(), opened.get()), (pairs, openings));
             assert!(asked.get() <= answers + 3, "{} questions", asked.get());
         }
     }

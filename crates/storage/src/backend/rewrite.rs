@@ -38,7 +38,8 @@ pub(crate) fn open_watched(
 ///
 /// `current` is the directory of the current generation, `old` is its handle, and `rows` is the
 /// tally that the copy must have. Returns the directory and the handle of the new generation, which
-/// comes from `open`. Once `is_wanted` says no, it must keep doing so; the copy is then removed.
+/// comes from `open`. Once `is_wanted` says no, it must keep doing so; an unfinished copy is then
+/// removed.
 pub(crate) fn rewrite(
     state_dir: &StateDir,
     current: &Path,

@@ -88,7 +88,7 @@ impl<D: DurableLog> StateWriter<D> {
         Ok(())
     }
 
-    /// Copies the database into a new generation if that saves space. A stop does not wait for that.
+    /// Copies the database into a new generation if that saves space. `shutdown` cuts that short.
     pub(in super::super) fn rewrite(&mut self) -> Result<bool, EngineError> {
         let state_dir = self.config.state_dir.clone();
         let free = state_dir
