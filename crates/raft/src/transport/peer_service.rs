@@ -47,8 +47,8 @@ use crate::transport::replies::with_repeats_held;
 /// Pause between two looks at a log that waits for disk space.
 const WRITTEN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A follower takes at most this much of a stream before it is on disk: two batches of the log.
-/// openraft only counts requests, and takes 64 of about 1 MiB each.
+/// A follower takes at most this much of a stream before it is on disk: two batches of the log, or
+/// one larger request. openraft only counts requests, and takes 64 of about 1 MiB each.
 const UNWRITTEN_BYTES: u32 = 8 << 20;
 
 /// Implements `kelson.peer.Peer`. Clones share the member.
