@@ -164,7 +164,9 @@ async fn make_room(run: &Run) {
     if !run.plan.has(Feature::Quota) {
         return;
     }
-    let (member, deadline) = (run.load.members.read()[0], run.clock.seconds() + 60.0);
+    // A backup that is being written keeps its rows, and has taken a busy debug build three minutes.
+    let seconds = if run.plan.has(Feature::Backups) { 300.0 } else { 60.0 };
+    let (member, deadline) = (run.load.members.read()[0], run.clock.seconds() + seconds);
     loop {
         let revision = run.watchers.newest();
         run.compacted.fetch_min(revision - 1, Ordering::Relaxed);
@@ -173,7 +175,7 @@ async fn make_room(run: &Run) {
         match Client::new(member, PATIENCE).status().await {
             Ok(status) if status.errors.is_empty() => return,
             _ if run.clock.seconds() < deadline => {}
-            status => return run.finding(format!("a minute after a compaction: {status:?}")),
+            status => return run.finding(format!("{seconds} s after a compaction: {status:?}")),
         }
     }
 }
