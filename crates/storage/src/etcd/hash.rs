@@ -127,10 +127,8 @@ impl Reader {
     ) -> io::Result<(SnapshotFile, HashKv, Position)> {
         loop {
             let persister = self.state.persister();
-            let view = StateView::for_etcd(&self.state)?;
-            // The pin keeps the index entries that are visible at the revision. It fails if a
-            // compaction has overtaken the view.
-            let Ok(_pin) = self.pin(view.revision) else { continue };
+            // The pin keeps the index entries that are visible at the revision.
+            let (view, Some(_pin)) = StateView::pinned_for_etcd(&self.state)? else { continue };
             let (scheduled, finished) =
                 (view.tables.scheduled_compaction, view.tables.finished_compaction);
             let compacted = scheduled.max(finished).unwrap_or(-1);

@@ -2,6 +2,7 @@
 //! exists, its rows stay on disk and writes continue. Every method here blocks.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::compact::RevisionPin;
 use super::state::State;
@@ -14,6 +15,8 @@ use crate::base::types::{Fatal, RevisionKey, Row};
 const SCAN_ROWS: usize = 1000;
 /// Number of bytes read in one step. Other reads of the disk wait for it.
 const SCAN_BYTES: usize = 1 << 20;
+/// Pause before the next try for a view. On a full disk, an entry waits long for the persister.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// A consistent view of the state right after one log entry.
 pub(crate) struct StateView {
@@ -53,23 +56,33 @@ impl StateView {
     /// remove. While another view holds the old rows of a key, later ones go, so its history has a gap.
     /// etcd takes the version of a key from its first row and counts on, and would be wrong after a gap.
     pub(crate) fn for_etcd(state: &Arc<State>) -> Result<Self, Fatal> {
+        Ok(Self::pinned_for_etcd(state)?.0)
+    }
+
+    /// As [`Self::for_etcd`], with a pin of the view's revision unless a compaction has overtaken it.
+    pub(crate) fn pinned_for_etcd(
+        state: &Arc<State>,
+    ) -> Result<(Self, Option<RevisionPin>), Fatal> {
         loop {
             // The pin keeps what the index knows of this compaction and of later ones.
             let pinned = state.compaction.compacted();
             let Ok(_pin) = RevisionPin::new(state.clone(), pinned) else { continue };
             let mut view = Self::of(state)?;
+            // It comes before the scan, which may take longer than the time between two compactions.
+            let pin = RevisionPin::new(state.clone(), view.revision).ok();
             let Tables { scheduled_compaction, finished_compaction, .. } = view.tables;
             let unfinished = scheduled_compaction.filter(|at| Some(*at) > finished_compaction);
-            let Some(compacted) = unfinished else { return Ok(view) };
+            let Some(compacted) = unfinished else { return Ok((view, pin)) };
             // The entry of the pinned compaction may be on its way to the persister.
             if compacted < pinned {
+                std::thread::sleep(RETRY_PAUSE);
                 continue;
             }
             view.rows.left_out = Arc::new(view.rows.superseded(state, compacted)?);
             // The index of a state that has replaced this one says nothing about these rows.
             let _index = state.index.read();
             if Arc::ptr_eq(&view.rows.persister, &state.persister()) {
-                return Ok(view);
+                return Ok((view, pin));
             }
         }
     }
