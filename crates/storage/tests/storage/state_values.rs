@@ -177,6 +177,28 @@ fn compactions_free_files_without_a_defragmentation() {
     assert!(fixture.range(get("k", "l")).kvs == values);
 }
 
+/// The quota counts the files, so their peak raised NOSPACE.
+#[test]
+fn files_hardly_grow_while_a_compaction_frees_them() {
+    let mut fixture = Fixture::with(|options| options.sled_cache_bytes = 4 * SMALL_CACHE);
+    let random = &mut Rng::with_seed(1);
+    // Two of five values in each file stay.
+    for round in 0..1000 {
+        fill(&mut fixture, random, [10 + 2 * round, 11 + 2 * round, 0, 1, 2]);
+    }
+    fixture.reopen();
+    let reader = fixture.reader.clone();
+    let before = reader.sizes().total;
+    fixture.ok(compact_op(reader.revision()));
+    let mut peak = before;
+    eventually("the files shrink", || {
+        let size = reader.sizes().total;
+        peak = peak.max(size);
+        size < before / 5 * 3
+    });
+    assert!(peak < before + before / 10, "{before} bytes before, {peak} at the peak");
+}
+
 #[test]
 fn a_small_compaction_writes_no_values_and_a_defragmentation_frees_it() {
     let (mut fixture, random) = (Fixture::with(stepwise), &mut Rng::with_seed(1));

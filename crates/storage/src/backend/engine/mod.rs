@@ -78,6 +78,8 @@ pub(crate) type PackedRows = Vec<(Bytes, PackedRow)>;
 pub(crate) struct Moved {
     pub(crate) rows: usize,
     pub(crate) bytes: usize,
+    /// The step was the last one for its file.
+    pub(crate) ends_file: bool,
 }
 
 /// An ordered map on disk. Only one thread at a time uses a handle.

@@ -21,6 +21,10 @@ pub(super) struct Collector {
 }
 
 impl Collector {
+    pub(super) fn is_between_files(&self) -> bool {
+        self.next.is_none()
+    }
+
     /// Takes the next rows out of a sparse file; `None` if there is no such file. The caller writes them
     /// again before the next flush.
     pub(super) fn take(

@@ -231,7 +231,8 @@ impl Backend for Database {
         let files = writable(&mut self.files);
         let taken = self.collector.take(files, self.tree.as_mut(), &self.values);
         let Some(rows) = self.values.watch(taken)? else { return Ok(None) };
-        let moved = Moved { rows: rows.len(), bytes: rows.iter().map(|(_, row)| row.len()).sum() };
+        let bytes = rows.iter().map(|(_, row)| row.len()).sum();
+        let moved = Moved { rows: rows.len(), bytes, ends_file: self.collector.is_between_files() };
         self.write(rows)?;
         Ok(Some(moved))
     }

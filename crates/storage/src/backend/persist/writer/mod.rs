@@ -389,8 +389,13 @@ impl<D: DurableLog> StateWriter<D> {
             return Ok(());
         }
         match self.backend().collect()? {
-            Some(Moved { rows, bytes }) => {
+            Some(Moved { rows, bytes, ends_file }) => {
                 self.add_dirty_bytes(bytes + rows * len_in_tree(usize::MAX), bytes);
+                // A checkpoint writes the moved values before it removes their old files, and the
+                // quota counts both. So each one gets the values of one file only.
+                if ends_file {
+                    self.checkpoint()?;
+                }
                 self.checkpoint_if_due()?;
             }
             None => self.may_collect = false,
