@@ -137,6 +137,8 @@ pub(super) async fn raise(app: &App) -> Result<(), ProposeError> {
         return Ok(());
     }
     tracing::warn!(
+        size = app.reader.sizes().total,
+        quota = app.limits.quota_backend_bytes,
         keys_percent_of_memory = app.reader.keys_fill(),
         "raising the NOSPACE alarm, which refuses writes: the database has reached its quota, its keys \
          fill --memory-limit, or too many members have a full disk. Delete keys and compact, or free \
