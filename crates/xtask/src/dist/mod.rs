@@ -24,6 +24,17 @@ use crate::programs::root;
 /// The names under which the program is installed: it is the server and both of etcd's tools.
 const PROGRAMS: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
 
+/// What the program is made of, for git.
+const PRODUCT: [&str; 7] = [
+    "Cargo.toml",
+    "Cargo.lock",
+    "crates",
+    ":!crates/xtask",
+    ":!crates/testkit",
+    ":!crates/*/tests/*",
+    ":!crates/cli/dist",
+];
+
 /// What all packages contain.
 struct Release {
     program: Program,
@@ -99,8 +110,17 @@ pub(crate) fn demand_commit() -> Result<(), String> {
 /// Builds the program of the packages for this machine.
 pub(crate) fn static_program() -> Result<PathBuf, String> {
     let target = Target::choose(None)?;
-    let revision = git(&["rev-parse", "--short=7", "HEAD"])?;
-    program::build(&target, &crates::linked(&target.triple)?, &revision)
+    program::build(&target, &crates::linked(&target.triple)?, &product_commit()?)
+}
+
+/// The last commit that changes the product. The program names this one, so that a later commit of
+/// tests, pages or the ledger ships the very bytes that were tested.
+pub(crate) fn product_commit() -> Result<String, String> {
+    git_on_product(&["log", "-1", "--abbrev=7", "--format=%h"])
+}
+
+pub(crate) fn git_on_product(arguments: &[&str]) -> Result<String, String> {
+    git(&[arguments, &["--"], &PRODUCT].concat())
 }
 
 pub(crate) fn run(request: Request) -> Result<(), String> {
@@ -109,7 +129,7 @@ pub(crate) fn run(request: Request) -> Result<(), String> {
     let revision = git(&["rev-parse", "--short=7", "HEAD"])?;
     let path = match request.bin {
         Some(path) => path,
-        None => program::build(&target, &crates, &revision)?,
+        None => program::build(&target, &crates, &product_commit()?)?,
     };
     let program = program::read(target, &path)?;
     let time = git(&["log", "-1", "--format=%ct"])?;

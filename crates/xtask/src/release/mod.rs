@@ -15,17 +15,6 @@ use crate::tiers::{ci, gate};
 const TARGETS: [&str; 2] = ["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"];
 const DENY: &str = "0.19.0";
 
-/// What the program is made of, for git.
-const PRODUCT: [&str; 7] = [
-    "Cargo.toml",
-    "Cargo.lock",
-    "crates",
-    ":!crates/xtask",
-    ":!crates/testkit",
-    ":!crates/*/tests/*",
-    ":!crates/cli/dist",
-];
-
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let all: [Step; 8] = [
         ("commit", &|| dist::demand_commit().and_then(|()| notes().map(drop))),
@@ -58,9 +47,7 @@ fn section<'a>(changelog: &'a str, version: &str) -> Option<&'a str> {
 }
 
 fn soak() -> Result<(), String> {
-    let is_same = |commit: &str| {
-        git(&[&["diff", "--quiet", commit, "HEAD", "--"], &PRODUCT[..]].concat()).is_ok()
-    };
+    let is_same = |commit: &str| dist::git_on_product(&["diff", "--quiet", commit, "HEAD"]).is_ok();
     Ledger::read()?.allows_release(is_same)
 }
 

@@ -1,5 +1,5 @@
 //! `cargo xtask night [STEP...]`: all tests that are too slow for CI, on the static program of the
-//! packages. A step that has passed is not repeated until the source changes or all steps have passed.
+//! packages. A step that has passed is not repeated until the product changes or all steps have passed.
 //!
 //! A static program loads no library, so the steps that preload the shim take the debug build.
 
@@ -64,7 +64,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     if args.is_empty() {
         let passed = fs::read_to_string(&record).unwrap_or_default();
         chosen.retain(|(name, _)| passed.lines().all(|line| line != *name));
-        passed.lines().for_each(|name| println!("{name} has passed before on this source"));
+        passed.lines().for_each(|name| println!("{name} has passed before on this product"));
     }
     steps::run(&chosen, |name, has_passed| {
         let file = fs::OpenOptions::new().create(true).append(true).open(&record);
@@ -79,11 +79,11 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     Ok(())
 }
 
-/// The file that lists the steps that have passed on this commit with these changes.
+/// The file that lists the steps that have passed on this product, with its changes that are not committed.
 fn record_path() -> Result<PathBuf, String> {
-    let mut source = Sha256::new();
-    for words in [&["rev-parse", "HEAD"][..], &["status", "--short"], &["diff", "HEAD"]] {
-        source.update(capture(Command::new("git").args(words).current_dir(root()))?);
+    let mut source = Sha256::new_with_prefix(dist::product_commit()?);
+    for words in [["status", "--short"], ["diff", "HEAD"]] {
+        source.update(dist::git_on_product(&words)?);
     }
     let dir = root().join("target/night");
     fs::create_dir_all(&dir).map_err(|error| format!("make {}: {error}", dir.display()))?;
