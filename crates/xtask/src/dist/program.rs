@@ -26,29 +26,14 @@ pub(super) struct Program {
 }
 
 impl Target {
-    /// The target with this name. Without a name, it is musl if rustup and the system have all that
-    /// a build for it needs, and otherwise glibc, which can be linked statically, too.
+    /// The target with this name. Without a name, that of this machine, as a release takes it.
     pub(super) fn choose(wanted: Option<&str>) -> Result<Self, String> {
         if let Some(triple) = wanted {
             return Self::named(triple);
         }
         let version = capture(Command::new("rustc").arg("-vV"))?;
         let host = version.lines().find_map(|line| line.strip_prefix("host: "));
-        let host = host.ok_or("`rustc -vV` names no host")?;
-        let musl = host.replace("-gnu", "-musl");
-        let sysroot = capture(Command::new("rustc").args(["--print", "sysroot"]))?;
-        let standard_library =
-            Path::new(sysroot.trim()).join("lib/rustlib").join(&musl).join("lib");
-        if !standard_library.is_dir() {
-            println!("building for {host}, because the target {musl} is not installed");
-            return Self::named(host);
-        }
-        if Command::new("musl-gcc").arg("--version").output().is_err() {
-            println!("building for {host}, because musl-gcc is missing (package musl-tools)");
-            return Self::named(host);
-        }
-        println!("building for {musl}");
-        Self::named(&musl)
+        Self::named(host.ok_or("`rustc -vV` names no host")?)
     }
 
     fn named(triple: &str) -> Result<Self, String> {
