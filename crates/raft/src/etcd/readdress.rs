@@ -23,17 +23,14 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(super) async fn run(local: Arc<Local>, links: impl Fn() -> Vec<Arc<EtcdLink>>) {
     let moved = local.peers.moved();
     while moved.has_addresses() {
-        let is_due = moved.is_under_way() && local.peers.programs().is_mixed();
-        let Some(peer_urls) = moved.peer_urls().filter(|_| is_due) else {
+        if !moved.is_under_way() || !local.peers.programs().is_mixed() {
             tokio::time::sleep(local.election_timeout).await;
             continue;
-        };
+        }
         let Status { leader, is_leader, .. } = *local.status.borrow();
         let made = match links().iter().find(|link| Some(link.id) == leader) {
             _ if is_leader => write(&local).await.map_err(|error| error.to_string()),
-            Some(etcd) => {
-                propose(etcd, &peer_urls).await.map_err(|error| error.message().to_owned())
-            }
+            Some(etcd) => propose(etcd).await.map_err(|error| error.message().to_owned()),
             None => Ok(()),
         };
         if let Err(error) = made {
@@ -46,15 +43,15 @@ pub(super) async fn run(local: Arc<Local>, links: impl Fn() -> Vec<Arc<EtcdLink>
 /// Makes the next change as the leader.
 async fn write(local: &Local) -> Result<(), kelson_api::Error> {
     let choose = || {
-        let peer_urls = local.peers.moved().peer_urls()?;
-        next_change(&local.reader.members(), &peer_urls, local.identity.member_id)
+        let (rows, peer_urls) = local.peers.moved().beside_rows()?;
+        next_change(&rows, &peer_urls, local.identity.member_id)
     };
     Ok(local.membership_changer.change_chosen(choose).await?)
 }
 
 /// Proposes the next change to the etcd that leads. It goes by the rows of the leader: this member may need
 /// a snapshot, which the leader can only send to its new address.
-async fn propose(etcd: &EtcdLink, peer_urls: &PeerUrls) -> Result<(), tonic::Status> {
+async fn propose(etcd: &EtcdLink) -> Result<(), tonic::Status> {
     let (local, own) = (&etcd.local, etcd.local.identity.member_id);
     let listed = async || {
         let answer = etcd.call(Method::GET, "/members", "", SILENCE).await?;
@@ -63,14 +60,15 @@ async fn propose(etcd: &EtcdLink, peer_urls: &PeerUrls) -> Result<(), tonic::Sta
             .ok_or_else(|| tonic::Status::unavailable(format!("/members: {}", answer.text())))
     };
     let rows = listed().await?;
+    let Some((own_rows, peer_urls)) = local.peers.moved().beside_rows() else { return Ok(()) };
     let is_own =
         |urls: &[String]| BTreeSet::from_iter(urls) == BTreeSet::from_iter(&local.peer_urls);
-    let is_cut_off = unwritten(&rows, peer_urls).any(|(id, urls)| id == own && is_own(urls));
+    let is_cut_off = unwritten(&rows, &peer_urls).any(|(id, urls)| id == own && is_own(urls));
     // Otherwise, it has yet to learn of changes that may count more.
-    if !is_cut_off && !has_same_urls(&rows, &local.reader.members()) {
+    if !is_cut_off && !has_same_urls(&rows, &own_rows) {
         return Ok(());
     }
-    let Some(change) = next_change(&rows, peer_urls, own) else { return Ok(()) };
+    let Some(change) = next_change(&rows, &peer_urls, own) else { return Ok(()) };
     local.peers.moved().has_asked.fetch_or(is_cut_off, Ordering::Relaxed);
     etcd.send(Message {
         entries: vec![conf_change(change).entry()],

@@ -35,6 +35,13 @@ impl Moved {
         counts(&addresses, &self.reader).then_some(addresses.peer_urls)
     }
 
+    /// The members of the state, and addresses that are at least as new. The addresses take an update
+    /// before the state does; older ones would undo it.
+    pub(crate) fn beside_rows(&self) -> Option<(Vec<Member>, PeerUrls)> {
+        let rows = self.reader.members();
+        Some((rows, self.peer_urls()?))
+    }
+
     /// Whether `kelson readdress` was ever used on this member.
     pub(crate) fn has_addresses(&self) -> bool {
         self.addresses.lock().is_some()
@@ -42,8 +49,7 @@ impl Moved {
 
     /// Whether the state has other addresses than those that count.
     pub(crate) fn is_under_way(&self) -> bool {
-        self.peer_urls()
-            .is_some_and(|urls| unwritten(&self.reader.members(), &urls).next().is_some())
+        self.beside_rows().is_some_and(|(rows, urls)| unwritten(&rows, &urls).next().is_some())
     }
 
     /// Lets the addresses count after the change in etcd's form that is applied next, unless it leaves
@@ -72,29 +78,21 @@ impl Moved {
         self.keep(addresses)
     }
 
-    /// Lets the addresses count after a snapshot of a mixed cluster, which may have only some of them.
-    /// Blocks.
-    pub(crate) fn outlive_snapshot(
-        &self,
-        id: LogId,
-        install: impl FnOnce(),
-    ) -> Result<(), OpenError> {
+    /// Lets the addresses count after the snapshot of a mixed cluster that is installed next. Its members,
+    /// `after`, may have only some of them. Blocks.
+    pub(crate) fn outlive_snapshot(&self, id: LogId, after: &[Member]) -> Result<(), OpenError> {
         let Some(mut addresses) = self.renewed(id).filter(|_| self.reader.is_mixed()) else {
-            install();
             return Ok(());
         };
         let before = self.reader.members();
-        self.keep(addresses.clone())?;
-        install();
         // Unless it shows that another member has written this move, the snapshot may be from an earlier one.
         let own = usize::from(self.has_asked.load(Ordering::Relaxed));
-        let after = self.reader.members();
         let is_unwritten =
-            |id| unwritten(&after, &addresses.peer_urls).any(|(other, _)| other == id);
+            |id| unwritten(after, &addresses.peer_urls).any(|(other, _)| other == id);
         if unwritten(&before, &addresses.peer_urls).filter(|(id, _)| !is_unwritten(*id)).count()
             > own
         {
-            take_updates(&mut addresses.peer_urls, &before, &after);
+            take_updates(&mut addresses.peer_urls, &before, after);
         }
         self.keep(addresses)
     }

@@ -299,10 +299,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let installing = blocking(self.is_simulated, move || {
             let mut store = store.lock();
             let store = store.as_mut().ok_or_else(stopped)?;
-            let install = || {
-                store.install(*received).unwrap_or_else(|e| abort("install a snapshot", &e));
-            };
-            peers.moved().outlive_snapshot(applied, install).map_err(io::Error::other)
+            peers
+                .moved()
+                .outlive_snapshot(applied, &received.members())
+                .map_err(io::Error::other)?;
+            store.install(*received).unwrap_or_else(|e| abort("install a snapshot", &e));
+            io::Result::Ok(())
         });
         installing.await.unwrap_or_else(|e| abort("install a snapshot", &e))?;
         self.progress.forget_membership(0);

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kelson_api::etcdserverpb::Member;
 
 use super::auth::Auth;
 use super::entry::IndexEntry;
@@ -185,6 +186,10 @@ pub(crate) struct LoadedState {
 impl LoadedState {
     pub(crate) fn applied(&self) -> LogId {
         self.applied
+    }
+
+    pub(crate) fn members(&self) -> Vec<Member> {
+        self.cluster.members()
     }
 
     pub(crate) fn membership(&self) -> Option<(LogId, Bytes)> {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kelson_api::etcdserverpb::Member;
 
 use super::TransferError;
 use super::wire::{
@@ -431,6 +432,11 @@ impl ReceivedState {
     /// The store revision of the state.
     pub fn revision(&self) -> i64 {
         self.loaded.revision()
+    }
+
+    /// The members of the state.
+    pub fn members(&self) -> Vec<Member> {
+        self.loaded.members()
     }
 
     /// The raft membership of the state, and the log position of that change.

@@ -3,15 +3,17 @@
 use std::path::Path;
 use std::time::Duration;
 
-use kelson_testkit::cluster::Cluster;
+use kelson_testkit::cluster::{Cluster, Place};
 use kelson_testkit::http::http_get;
-use kelson_tests::programs::kelson_binary;
+use kelson_tests::programs::{kelson_binary, shim};
 use kelson_tests::tools::{peer, run, try_etcdctl};
 
 use super::{Mixed, etcd, retry};
 
 /// Without this, a cluster refuses each change for five seconds after a member has started.
 pub(crate) const AT_ONCE: &str = "--strict-reconfig-check=false";
+/// The number of a word in the page of `jepsen/shim`.
+const SYNC_DELAY_US: usize = 1;
 
 /// Adds a learner through a member, starts and promotes it.
 fn join(mixed: &mut Mixed, through: usize, program: &Path) -> usize {
@@ -490,6 +492,12 @@ fn updates_after_a_move_count_for_a_member_that_gets_them_in_a_snapshot() {
     mixed.lead(2);
     (0..50).for_each(|_| drop(mixed.ctl(2, &["put", "ahead", "x"])));
     let updated = mixed.ctl(2, &["member", "list"]);
+    // Slow syncs give it time to act between the steps of the installation. A static program has none.
+    let (page, mut words) = (mixed.cluster.dir().join("page"), [0_u64; 512]);
+    words[SYNC_DELAY_US] = 70_000;
+    std::fs::write(&page, words.map(u64::to_ne_bytes).as_flattened()).expect("make the page");
+    let env = vec![("LD_PRELOAD", shim()), ("KELSON_FAULT_PAGE", page)];
+    mixed.cluster.set_place(1, Place { env, ..Place::default() });
     mixed.start_kelson(1);
     mixed.members.push(1);
     mixed.lead(1);
