@@ -63,7 +63,9 @@ async fn propose(etcd: &EtcdLink) -> Result<(), tonic::Status> {
     let Some((own_rows, peer_urls)) = local.peers.moved().beside_rows() else { return Ok(()) };
     let is_own =
         |urls: &[String]| BTreeSet::from_iter(urls) == BTreeSet::from_iter(&local.peer_urls);
-    let is_cut_off = unwritten(&rows, &peer_urls).any(|(id, urls)| id == own && is_own(urls));
+    let mut known_urls = rows.iter().filter(|row| row.id == own).flat_map(|row| &row.peer_ur_ls);
+    let is_cut_off = peer_urls.get(&own).is_some_and(|urls| is_own(urls))
+        && !known_urls.any(|url| local.peer_urls.contains(url));
     // Otherwise, it has yet to learn of changes that may count more.
     if !is_cut_off && !has_same_urls(&rows, &own_rows) {
         return Ok(());

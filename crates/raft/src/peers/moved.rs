@@ -60,55 +60,52 @@ impl Moved {
         change: &MembersChange,
         term: u64,
     ) -> Result<(), OpenError> {
-        let Some(mut addresses) = self.renewed(id) else { return Ok(()) };
+        let Some(addresses) = self.renewed(id) else { return Ok(()) };
         let before = self.reader.members();
         let kept = before.iter().filter(|row| !change.remove.contains(&row.id));
         let after = kept.map(|row| change.put.iter().find(|new| new.id == row.id).unwrap_or(row));
-        let after: Vec<Member> = after.cloned().collect();
-        // A row that did not have its new URLs yet may be changed by an earlier move, which this member missed.
         // No term outlasts a move, so an entry of the present one is later.
-        let had_moved = |row: &&Member| {
-            id.term == term || addresses.peer_urls.get(&row.id) == Some(&row.peer_ur_ls)
-        };
-        let moved: Vec<Member> = before.iter().filter(had_moved).cloned().collect();
-        take_updates(&mut addresses.peer_urls, &moved, &after);
-        if unwritten(&after, &addresses.peer_urls).next().is_none() {
-            return Ok(());
-        }
-        self.keep(addresses)
+        self.keep_for(addresses, &Vec::from_iter(after.cloned()), id.term == term)
     }
 
-    /// Lets the addresses count after the snapshot of a mixed cluster that is installed next. Its members,
-    /// `after`, may have only some of them. Blocks.
+    /// As `outlive`, for the snapshot of a mixed cluster that is installed next, with these members.
     pub(crate) fn outlive_snapshot(&self, id: LogId, after: &[Member]) -> Result<(), OpenError> {
-        let Some(mut addresses) = self.renewed(id).filter(|_| self.reader.is_mixed()) else {
+        let Some(addresses) = self.renewed(id).filter(|_| self.reader.is_mixed()) else {
             return Ok(());
         };
         let before = self.reader.members();
-        // Unless it shows that another member has written this move, the snapshot may be from an earlier one.
-        let own = usize::from(self.has_asked.load(Ordering::Relaxed));
         let is_unwritten =
             |id| unwritten(after, &addresses.peer_urls).any(|(other, _)| other == id);
-        if unwritten(&before, &addresses.peer_urls).filter(|(id, _)| !is_unwritten(*id)).count()
-            > own
-        {
-            take_updates(&mut addresses.peer_urls, &before, after);
+        let written = unwritten(&before, &addresses.peer_urls).filter(|(id, _)| !is_unwritten(*id));
+        // The snapshot is later if another member has begun to write this move.
+        let is_later = written.count() > usize::from(self.has_asked.load(Ordering::Relaxed));
+        self.keep_for(addresses, after, is_later)
+    }
+
+    /// Takes the updates of the state's next members, and keeps the addresses if some are left to write.
+    /// `is_later` says that these members are from after the move.
+    fn keep_for(
+        &self,
+        mut addresses: Addresses,
+        after: &[Member],
+        is_later: bool,
+    ) -> Result<(), OpenError> {
+        let mut before = self.reader.members();
+        // A row that did not have its new URLs yet may be changed by an earlier move, which this member missed.
+        before.retain(|row| is_later || addresses.peer_urls.get(&row.id) == Some(&row.peer_ur_ls));
+        take_updates(&mut addresses.peer_urls, &before, after);
+        let has_unwritten = unwritten(after, &addresses.peer_urls).next().is_some();
+        if let Some(dir) = self.data_dir.upgrade().filter(|_| has_unwritten) {
+            addresses.write(&dir)?;
+            *self.addresses.lock() = Some(addresses);
         }
-        self.keep(addresses)
+        Ok(())
     }
 
     /// The addresses that count now, to count until after this entry. `None` if they do so already.
     fn renewed(&self, id: LogId) -> Option<Addresses> {
         let is_newer = self.addresses.lock().as_ref()?.since < id;
         Some(Addresses { since: id, peer_urls: self.peer_urls().filter(|_| is_newer)? })
-    }
-
-    fn keep(&self, addresses: Addresses) -> Result<(), OpenError> {
-        if let Some(dir) = self.data_dir.upgrade() {
-            addresses.write(&dir)?;
-            *self.addresses.lock() = Some(addresses);
-        }
-        Ok(())
     }
 }
 

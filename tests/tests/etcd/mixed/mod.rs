@@ -5,6 +5,7 @@ mod backups;
 mod commands;
 mod guards;
 mod members;
+mod moves;
 mod pasts;
 mod preflight;
 mod programs;
