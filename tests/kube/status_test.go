@@ -36,7 +36,7 @@ type clinic struct {
 	faults *os.File
 }
 
-func TestKubeStatusPage(t *testing.T) {
+func TestStatusPage(t *testing.T) {
 	if _, err := exec.LookPath("chromium"); (err != nil || os.Geteuid() != 0) && os.Getenv("CI") == "" {
 		t.Skip("this test needs chromium and root")
 	}

@@ -35,7 +35,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         let filter = format!("binary_id(kelson-tests::{binary}) - ({WITH_SHIM})");
         tests(&shipped()?, &filter)
     };
-    let all: [Step; 18] = [
+    let all: [Step; 19] = [
         ("packages", &|| dist::run(dist::Request::default())),
         ("crates", &|| tests(&programs::build_all()?, "not (package(kelson-tests) & kind(test))")),
         ("members", &|| real("members")),
@@ -44,9 +44,10 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         ("faults", &faults),
         ("doctor", &doctor),
         ("clients", &|| interop::test(&shipped()?, "", Extent::All)),
-        ("kube", &|| kube::test(&shipped()?, "^TestKube", kube::CURRENT)),
-        ("kube-next", &|| kube::test(&shipped()?, "^TestKube", kube::NEXT)),
+        ("kube", &|| kube::test(&shipped()?, kube::EVERYDAY, kube::CURRENT)),
+        ("kube-next", &|| kube::test(&shipped()?, kube::EVERYDAY, kube::NEXT)),
         ("kube-swap", &|| kube::test(&shipped()?, "TestSwapUnderAPIServer", kube::CURRENT)),
+        ("status-page", &|| kube::test(&programs::build_all()?, "TestStatusPage", kube::CURRENT)),
         ("pasts", &|| pasts::run(&shipped()?, &[])),
         ("upgrade", &|| operator::upgrade(None)),
         ("operator", &|| {
