@@ -99,8 +99,9 @@ impl Findings {
         let limited = report.states().filter(|(_, state)| state.quota_bytes > 0);
         let room = limited.map(|(_, state)| state.quota_bytes - state.database_bytes).min();
         for group in &report.fill.busiest {
-            let (prefix, writes, new) =
-                (&group.prefix, group.writes_per_second, group.new_keys_per_second);
+            let (prefix, new) = (&group.prefix, group.new_keys_per_second.max(0.0));
+            // Deletions are writes too, and the end of a lease makes thousands at once.
+            let writes = group.writes_per_second + group.new_keys_per_second.min(0.0);
             // Many updates of the same keys are normal, as with the leases of nodes.
             let is_events = prefix.contains("/events/") && writes >= all / 2.0;
             let seconds_left = room.map(|room| room.max(0) as f64 / group.new_bytes_per_second);

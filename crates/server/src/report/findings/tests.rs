@@ -109,6 +109,23 @@ fn ordinary_load_is_no_finding() {
     assert_eq!(busy(6, 400.0), "write-flood list-loop");
 }
 
+/// Kubernetes gives many events one lease, so they expire at once.
+#[test]
+fn events_that_expire_are_no_flood() {
+    let events = |new_keys_per_second| {
+        codes(|report, _| {
+            let keys = Prefix {
+                prefix: "/registry/events/default/".to_owned(),
+                writes_per_second: 110.0,
+                new_keys_per_second,
+                ..Prefix::default()
+            };
+            (report.fill.kinds, report.fill.busiest) = (vec![keys.clone()], vec![keys]);
+        })
+    };
+    assert_eq!([-100.0, -10.0, 100.0].map(events), ["", "write-flood", "write-flood"]);
+}
+
 #[test]
 fn new_keys_are_a_flood_only_if_they_soon_fill_the_quota() {
     let growing = |new_bytes_per_second| {
