@@ -6,7 +6,6 @@
 //!
 //! - `sys`: system calls for namespaces, mounts and processes.
 //! - `feature`: what a run can have besides its workload and faults.
-//! - `page`: the memory that controls the shim in a member.
 //! - `capture`: records the packets of a run.
 //! - `fabric`: the network between the members.
 //! - `dial`: connections to the members.
@@ -58,7 +57,6 @@ mod finish;
 mod history;
 mod monitor;
 mod nemesis;
-mod page;
 mod plan;
 mod report;
 mod run;

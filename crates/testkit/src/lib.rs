@@ -5,6 +5,7 @@
 //!
 //! - `basics`: free ports and waits.
 //! - `http`: plain HTTP requests.
+//! - `page`: orders for the library that hurts system calls.
 //! - `member`: one member as a process.
 //! - `cluster`: several members.
 //! - `ledger`: writes, and finds out whether an acknowledged write is lost.
@@ -16,5 +17,6 @@ pub mod http;
 #[cfg(feature = "grpc")]
 pub mod ledger;
 pub mod member;
+pub mod page;
 
 pub use basics::{PATIENCE, eventually, free_port, hex};

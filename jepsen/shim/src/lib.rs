@@ -23,7 +23,7 @@ const LAYOUT: u64 = 0x4b45_4c53_4f4e_0002;
 const PART: usize = 128;
 
 /// The shared page. The harness writes the fields before `layout`, and `part`; the library writes
-/// the others. `jepsen/src/page.rs` has the same offsets.
+/// the others. `kelson_testkit::page` has the same offsets.
 #[repr(C)]
 struct Page {
     /// If not zero, syncs block.

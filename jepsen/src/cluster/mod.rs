@@ -14,12 +14,12 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
 
 use kelson_image::{Image, Kind};
+use kelson_testkit::page::Page;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::dial::{client_url, peer_url};
 use crate::fabric::Fabric;
 use crate::feature::built;
-use crate::page::Page;
 use crate::sys;
 pub(crate) use disks::files;
 use disks::put_away;

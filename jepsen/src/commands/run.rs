@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use kelson_image::Kind;
+use kelson_testkit::page;
 
 use super::matrix;
 use crate::capture::{CAPTURE, Capture};
@@ -15,7 +16,6 @@ use crate::fault::Class;
 use crate::feature::Feature;
 use crate::features;
 use crate::nemesis::Fault;
-use crate::page;
 use crate::plan::Plan;
 use crate::run::inside;
 use crate::schedule::{self, Schedule};

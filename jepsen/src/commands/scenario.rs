@@ -3,12 +3,12 @@
 use std::io;
 
 use kelson_image::Kind;
+use kelson_testkit::page;
 
 use super::episodes::{Tally, episode};
 use crate::capture::{CAPTURE, Capture};
 use crate::cluster::Target;
 use crate::history::SPARSE;
-use crate::page;
 use crate::plan::{Plan, PlanArgs};
 use crate::run::{Run, Verdict, inside};
 use crate::scenario::Scenario;

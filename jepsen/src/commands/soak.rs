@@ -9,13 +9,13 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::ValueEnum;
+use kelson_testkit::page;
 use serde::Serialize;
 
 use super::episodes::episode;
 use crate::cluster::Target;
 use crate::feature::Feature;
 use crate::features;
-use crate::page;
 use crate::plan::{Plan, PlanArgs};
 use crate::report::Summary;
 use crate::workload::Workload;

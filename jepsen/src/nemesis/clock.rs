@@ -4,8 +4,9 @@
 use std::io;
 use std::time::Duration;
 
+use kelson_testkit::page::{Count, Order, Page};
+
 use super::{Fault, FaultTargets, InstalledFault, Repeat, cancel_orders, order};
-use crate::page::{Count, Order};
 use crate::run::Run;
 
 const HOUR_NS: i64 = 3_600_000_000_000;
@@ -26,7 +27,8 @@ pub(super) fn install(
             let mut installed = shift(&targets.members, HOUR_NS)?;
             let cluster = run.cluster.lock();
             let pages = installed.members.iter().filter_map(|member| cluster.page(*member));
-            let pages = pages.map(crate::page::Page::again).collect::<io::Result<Vec<_>>>()?;
+            let pages =
+                pages.map(|page| Page::open(page.path())).collect::<io::Result<Vec<_>>>()?;
             let mut ahead = false;
             let turn = move |on: bool| {
                 ahead ^= on;

@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kelson_testkit::page::{Count, Order};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
@@ -14,7 +15,6 @@ use super::member::exchange;
 use super::{Fault, FaultTargets, InstalledFault, admin, cancel_orders, order};
 use crate::client::Client;
 use crate::cluster::Target;
-use crate::page::{Count, Order};
 use crate::run::Run;
 
 /// Additional duration of a slow sync. Unit: microseconds.

@@ -17,11 +17,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kelson_random::Rng;
+use kelson_testkit::page;
 use tokio::task::JoinHandle;
 
 use crate::cluster::Target;
 use crate::fault::{Class, Outcome};
-use crate::page;
 use crate::plan::Plan;
 use crate::run::Run;
 

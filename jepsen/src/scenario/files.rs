@@ -6,13 +6,13 @@ use std::io;
 use std::time::Duration;
 
 use kelson_random::Rng;
+use kelson_testkit::page::{Count, Opening};
 use rustix::io::Errno;
 
 use super::network::fill;
 use super::{cast, note, recovered};
 use crate::client::Client;
 use crate::nemesis::Fault;
-use crate::page::{Count, Opening};
 use crate::run::Run;
 
 /// The file that names the current state.

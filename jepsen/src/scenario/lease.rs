@@ -5,6 +5,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
+use kelson_testkit::page::Order;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use tonic::Status;
@@ -12,7 +13,6 @@ use tonic::Status;
 use super::{cast, note, recovered, wait};
 use crate::client::{Client, get};
 use crate::dial::{self, Channel};
-use crate::page::Order;
 use crate::run::Run;
 use crate::wire;
 

@@ -3,8 +3,9 @@
 
 use std::io;
 
+use kelson_testkit::page::Order;
+
 use super::{cast, note, recovered_within, wait};
-use crate::page::Order;
 use crate::run::Run;
 
 /// Minimum pause of each member. Unit: seconds.

@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use kelson_random::Rng;
+use kelson_testkit::page::Order;
 
 use super::{cast, note, recovered, wait};
 use crate::call::PREFIX;
@@ -11,7 +12,6 @@ use crate::client::Client;
 use crate::fault::Outcome as Became;
 use crate::history::{Call, Outcome};
 use crate::nemesis::Fault;
-use crate::page::Order;
 use crate::run::Run;
 
 /// Cuts off as many followers as possible, so that the leader and the other followers (the

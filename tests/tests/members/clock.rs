@@ -2,14 +2,12 @@
 //! writes: no lease expires early, and none stays forever. A preloaded library supplies the clock
 //! and counts how often it is read. `KELSON_BIN` selects another binary.
 
-use std::fs::OpenOptions;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
 use kelson_testkit::PATIENCE;
 use kelson_testkit::cluster::{CALM, Cluster, Place};
+use kelson_testkit::page::{Count, Order, Page};
 use kelson_tests::programs::{kelson_binary, shim};
 use kelson_tests::run;
 use pb::kv_client::KvClient;
@@ -17,24 +15,6 @@ use pb::lease_client::LeaseClient;
 
 const MEMBERS: usize = 3;
 const HOUR: i64 = 3_600_000_000_000;
-
-/// Word numbers in the page that is shared with the library (`jepsen/shim`): the clock's offset in
-/// nanoseconds.
-const OFFSET: u64 = 4;
-/// The number of reads of a clock with an offset.
-const READS: u64 = 12;
-
-fn word(page: &Path, number: u64) -> u64 {
-    let mut bytes = [0; 8];
-    let file = std::fs::File::open(page).expect("open the page");
-    file.read_exact_at(&mut bytes, number * 8).expect("read the page");
-    u64::from_ne_bytes(bytes)
-}
-
-fn shift(page: &Path, nanoseconds: i64) {
-    let file = OpenOptions::new().write(true).open(page).expect("open the page");
-    file.write_all_at(&nanoseconds.to_ne_bytes(), OFFSET * 8).expect("write the page");
-}
 
 fn put_of(key: &str, value: &str, lease: i64) -> pb::PutRequest {
     let (key, value) = (key.to_owned().into(), value.to_owned().into());
@@ -59,11 +39,11 @@ fn jumps_of_the_wall_clock_change_nothing() {
     run(async {
         let library = shim();
         let dir = tempfile::tempdir().expect("a directory");
-        let pages: Vec<PathBuf> =
-            (0..MEMBERS).map(|member| dir.path().join(format!("page{member}"))).collect();
+        let page = |member| Page::create(&dir.path().join(format!("page{member}")));
+        let pages: Vec<Page> = (0..MEMBERS).map(|member| page(member).expect("a page")).collect();
         let places = pages.iter().map(|page| {
-            std::fs::write(page, [0; 4096]).expect("make the page");
-            let env = vec![("LD_PRELOAD", library.clone()), ("KELSON_FAULT_PAGE", page.clone())];
+            let env =
+                vec![("LD_PRELOAD", library.clone()), ("KELSON_FAULT_PAGE", page.path().into())];
             Place { env, ..Place::default() }
         });
         // Log lines contain the wall-clock time. With this flag every request writes one.
@@ -81,7 +61,9 @@ fn jumps_of_the_wall_clock_change_nothing() {
             let short = 15;
             let id = 7 + round as i64;
             lease(&cluster, id, short).await;
-            members.iter().for_each(|member| shift(&pages[*member], offset));
+            for member in members {
+                pages[*member].set(Order::ShiftClock, offset).expect("an order");
+            }
             let jumped = Instant::now();
             for member in 0..MEMBERS {
                 let put = put_of(&format!("{round}/{member}"), "1", 0);
@@ -100,7 +82,8 @@ fn jumps_of_the_wall_clock_change_nothing() {
             assert!(is_left, "round {round}: a lease of {long} s has ended");
         }
         for (member, page) in pages.iter().enumerate() {
-            assert!(word(page, READS) > 0, "member {member} never read a clock that was off");
+            let reads = page.count(Count::ClockReads).expect("a word");
+            assert!(reads > 0, "member {member} never read a clock that was off");
         }
     });
 }

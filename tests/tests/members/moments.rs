@@ -2,10 +2,6 @@
 //! vote yet, a data directory from when the member was alone, a lost log, a leader change during a
 //! membership change, a file that fails to open once. `KELSON_BIN` selects another binary.
 
-#[path = "../../../jepsen/src/page.rs"]
-#[allow(dead_code, reason = "the fault tests use the rest of it")]
-mod page;
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -14,6 +10,7 @@ use std::time::{Duration, Instant};
 use kelson_api::etcdserverpb as pb;
 use kelson_testkit::PATIENCE;
 use kelson_testkit::cluster::{Cluster, Place};
+use kelson_testkit::page::{Count, Opening, Page};
 use kelson_tests::programs::{kelson_binary, shim};
 use kelson_tests::run;
 use pb::cluster_client::ClusterClient;
@@ -21,8 +18,6 @@ use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use tonic::Status;
 use tonic::transport::Channel;
-
-use page::{Count, Opening, Page};
 
 /// Allows adding a member while others have only just been started.
 const AT_ONCE: &str = "--strict-reconfig-check=false";

@@ -1,11 +1,11 @@
 //! Kills, splits and hung disks. Each fault ends by itself.
 
 use std::collections::BTreeSet;
-use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
+use kelson_testkit::page::{Count, Order, Page};
 use rustix::process::Signal;
 
 use crate::checks::{a_majority_serves, nothing_is_lost};
@@ -14,10 +14,6 @@ use crate::locks::lock;
 use crate::site::{PATIENCE, Site};
 
 const FAULTS: &str = "faults that took effect";
-
-/// Word numbers in the page of `jepsen/shim`: whether syncs block, and how many have.
-const HOLD: u64 = 0;
-const SYNCS_HURT: u64 = 10;
 
 pub(crate) fn sleep(rng: &mut Rng, millis: std::ops::Range<u64>) {
     std::thread::sleep(Duration::from_millis(rng.u64(millis)));
@@ -142,20 +138,13 @@ fn split(site: &Site, rng: &mut Rng) {
 fn hang(site: &Site, rng: &mut Rng) {
     let (machines, name) = victims(site, rng, site.wanted().len());
     say(format!("  fault: the disks of {machines:?} hang"));
-    let open = |at: &usize| std::fs::File::options().read(true).write(true).open(site.page(*at));
-    let pages: Vec<_> = machines.iter().map(|at| open(at).expect("open the page")).collect();
+    let open = |at: &usize| Page::open(&site.page(*at)).expect("open the page");
+    let pages: Vec<Page> = machines.iter().map(open).collect();
     let hold = |is_held: bool| {
-        let word = u64::from(is_held).to_ne_bytes();
-        pages.iter().for_each(|page| page.write_all_at(&word, HOLD * 8).expect("write the page"));
+        pages.iter().for_each(|page| page.set(Order::HoldSyncs, is_held.into()).expect("an order"));
     };
-    let hurt = || {
-        let mut word = [0; 8];
-        let counts = pages.iter().map(|page| {
-            page.read_exact_at(&mut word, SYNCS_HURT * 8).expect("read the page");
-            u64::from_ne_bytes(word)
-        });
-        counts.sum::<u64>()
-    };
+    let hurt =
+        || pages.iter().map(|page| page.count(Count::SyncsHurt).expect("a word")).sum::<u64>();
     let before = hurt();
     hold(true);
     let pause = |at: &&usize| site.is_etcd(**at) && site.signal(**at, Signal::STOP);

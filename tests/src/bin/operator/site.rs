@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use kelson_testkit::cluster::{Cluster, Place};
 use kelson_testkit::ledger::{Ledger, Load};
+use kelson_testkit::page::Page;
 use kelson_tests::programs::{kelson_binary, shim};
 use kelson_tests::tools::peer;
 use rustix::process::Signal;
@@ -201,7 +202,7 @@ impl Site {
     pub(crate) fn new_machine(&self, program: Program) -> usize {
         let machine = self.used.fetch_add(1, Ordering::SeqCst);
         self.set(machine, |it| (it.program, it.ports) = (program, vec![FIRST_PEER_PORT]));
-        std::fs::write(self.page(machine), [0; 4096]).expect("make the page");
+        Page::create(&self.page(machine)).expect("make the page");
         let env = vec![("LD_PRELOAD", shim()), ("KELSON_FAULT_PAGE", self.page(machine))];
         lock(&self.cluster).set_place(machine, Place { data_dir: None, env });
         machine

@@ -1,4 +1,4 @@
-//! The memory page that controls the fault library (`shim/`) preloaded into one member. Faults
+//! The memory page that controls the fault library (`jepsen/shim`) preloaded into one member. Faults
 //! write orders into the page, and the library counts there how many calls it affected. This module
 //! accesses the page only as a file.
 
@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 /// Size of the page. Unit: bytes.
 const LENGTH: u64 = 4096;
 /// The library writes this number once it has mapped the page. Must equal `LAYOUT` in
-/// `shim/src/lib.rs`.
+/// `jepsen/shim/src/lib.rs`.
 const LAYOUT: u64 = 0x4b45_4c53_4f4e_0002;
 
 /// What the library can do to a member. The numbers are word offsets in the page and must match
-/// `shim/src/lib.rs`.
+/// `jepsen/shim/src/lib.rs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Order {
+pub enum Order {
     /// Syncs block while this is 1.
     HoldSyncs = 0,
     /// Syncs take this much longer, at most one second. Unit: microseconds.
@@ -39,25 +39,26 @@ const PART: usize = 127;
 
 /// One `open` that fails, or one that succeeds and whose first `read` fails.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Opening {
+pub struct Opening {
     /// The fault applies to files whose path contains this text, and to directories that are
     /// listed.
-    pub(crate) part: &'static str,
+    pub part: &'static str,
     /// Which matching `open` is affected: 1 is the next one.
-    pub(crate) turn: u64,
+    pub turn: u64,
     /// Let the `open` succeed and the first `read` fail.
-    pub(crate) reads: bool,
+    pub reads: bool,
     /// The errno to fail with.
-    pub(crate) errno: i32,
+    pub errno: i32,
 }
 
 const LAYOUT_WORD: u64 = 8;
 
 /// Counters that the library increments. The numbers are word offsets in the page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Count {
+pub enum Count {
     /// Syncs that were blocked, delayed or failed.
     SyncsHurt = 10,
+    /// Writes that failed.
     WritesFailed = 11,
     /// Reads of the wall clock while it was shifted.
     ClockReads = 12,
@@ -67,34 +68,36 @@ pub(crate) enum Count {
 
 /// The page of one member.
 #[derive(Debug)]
-pub(crate) struct Page {
+pub struct Page {
     file: File,
     path: PathBuf,
 }
 
 impl Page {
     /// Creates a page without any orders.
-    pub(crate) fn create(path: &Path) -> io::Result<Self> {
+    pub fn create(path: &Path) -> io::Result<Self> {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
         file.set_len(LENGTH)?;
         Ok(Self { file, path: path.to_owned() })
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    /// Opens a page that exists, and leaves its orders.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        Ok(Self { file: File::options().read(true).write(true).open(path)?, path: path.to_owned() })
+    }
+
+    /// The value for `KELSON_FAULT_PAGE`.
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
-    pub(crate) fn again(&self) -> io::Result<Self> {
-        Ok(Self { file: self.file.try_clone()?, path: self.path.clone() })
-    }
-
     /// Sets one order; zero cancels it.
-    pub(crate) fn set(&self, order: Order, value: i64) -> io::Result<()> {
+    pub fn set(&self, order: Order, value: i64) -> io::Result<()> {
         self.file.write_all_at(&value.to_ne_bytes(), order as u64 * 8)
     }
 
     /// Makes one `open` fail. The library counts matching calls from now on.
-    pub(crate) fn fail_opening(&self, opening: Opening) -> io::Result<()> {
+    pub fn fail_opening(&self, opening: Opening) -> io::Result<()> {
         let Opening { part, turn, reads, errno } = opening;
         assert!(part.len() <= PART, "the library takes parts up to {PART} bytes");
         let word =
@@ -110,16 +113,17 @@ impl Page {
     }
 
     /// Cancels all orders.
-    pub(crate) fn clear(&self) -> io::Result<()> {
+    pub fn clear(&self) -> io::Result<()> {
         self.file.write_all_at(&[0; LAYOUT_WORD as usize * 8], 0)
     }
 
-    pub(crate) fn count(&self, what: Count) -> io::Result<u64> {
+    /// The present value of a counter.
+    pub fn count(&self, what: Count) -> io::Result<u64> {
         self.word(what as u64)
     }
 
     /// True once a process that shares the page has loaded the library.
-    pub(crate) fn alive(&self) -> io::Result<bool> {
+    pub fn alive(&self) -> io::Result<bool> {
         Ok(self.word(LAYOUT_WORD)? == LAYOUT)
     }
 
@@ -131,7 +135,7 @@ impl Page {
 }
 
 /// Path of the built library. Cargo puts it next to this program.
-pub(crate) fn library() -> Result<PathBuf, String> {
+pub fn library() -> Result<PathBuf, String> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let beside = program.with_file_name("libkelson_shim.so");
     if beside.exists() {
@@ -147,7 +151,7 @@ pub(crate) fn library() -> Result<PathBuf, String> {
 }
 
 /// False for a static program, which names no dynamic linker in its first page.
-pub(crate) fn can_load(program: &Path) -> bool {
+pub fn can_load(program: &Path) -> bool {
     let mut start = [0; 4096];
     let read = File::open(program).and_then(|file| file.read_exact_at(&mut start, 0));
     read.is_err() || !start.starts_with(b"\x7fELF") || start.windows(4).any(|part| part == b"/ld-")
