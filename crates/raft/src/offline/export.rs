@@ -19,7 +19,7 @@ use crate::core::error::StartError;
 use crate::core::etcd_entry::for_etcd;
 use crate::core::types::{Membership, Payload};
 use crate::offline::open::{OpenedFiles, open_files};
-use crate::peers::moved::{counts, unwritten};
+use crate::peers::moved::{counting, unwritten};
 
 /// The member and the cluster for which to write a directory.
 #[derive(Clone, Debug, Default)]
@@ -176,7 +176,8 @@ fn promises(files: &OpenedFiles, version: &str) -> Result<HandedBack, ExportErro
     let (snapshot, membership, database) = reader.raft_snapshot().map_err(OpenError::from)?;
     let membership = codec::decode_membership(membership).map_err(StartError::from)?;
     let is_moving = |moved: &Addresses| {
-        counts(moved, reader) && unwritten(&reader.members(), &moved.peer_urls).next().is_some()
+        counting(moved.clone(), reader)
+            .is_some_and(|urls| unwritten(&reader.members(), &urls).next().is_some())
     };
     if !fits(&snapshot.metadata, &membership)
         || membership.get_node(&identity.member_id).is_none()

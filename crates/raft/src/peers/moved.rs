@@ -32,7 +32,7 @@ impl Moved {
     /// The addresses, as long as they count.
     pub(crate) fn peer_urls(&self) -> Option<PeerUrls> {
         let addresses = self.addresses.lock().clone()?;
-        counts(&addresses, &self.reader).then_some(addresses.peer_urls)
+        counting(addresses, &self.reader)
     }
 
     /// The members of the state, and addresses that are at least as new. The addresses take an update
@@ -109,10 +109,14 @@ impl Moved {
     }
 }
 
-/// Whether the addresses count for a state. They do so again if a late request has parked a member.
-pub(crate) fn counts(addresses: &Addresses, reader: &Reader) -> bool {
-    addresses.count_after(reader.membership().map(|(id, _)| id))
-        || reader.members().iter().any(|row| row.peer_ur_ls == [PARKED])
+/// The addresses that count for a state. If a late request has parked a member, its own does so again.
+pub(crate) fn counting(addresses: Addresses, reader: &Reader) -> Option<PeerUrls> {
+    if addresses.count_after(reader.membership().map(|(id, _)| id)) {
+        return Some(addresses.peer_urls);
+    }
+    let (rows, mut peer_urls) = (reader.members(), addresses.peer_urls);
+    peer_urls.retain(|id, _| rows.iter().any(|row| row.id == *id && row.peer_ur_ls == [PARKED]));
+    (!peer_urls.is_empty()).then_some(peer_urls)
 }
 
 /// A later `member update` counts more than `kelson readdress`.

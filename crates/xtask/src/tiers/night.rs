@@ -17,8 +17,9 @@ use crate::peers::{self, capture};
 use crate::programs::{self, cargo, root, run_command};
 use crate::{dist, kube, operator, pasts, sabotage};
 
-/// The modules of tests/tests/members that preload the shim.
-const WITH_SHIM: &str = "test(/^(clock|cluster_disk|moments)::/) & package(kelson-tests)";
+/// The tests that preload the shim.
+const WITH_SHIM: &str =
+    "test(/^(clock|cluster_disk|moments)::|::updates_after_a_move_/) & package(kelson-tests)";
 
 /// The long forms of tests that also have short ones.
 const LONG: [(&str, &str); 5] = [

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use kelson_testkit::cluster::{Cluster, Place};
+use kelson_testkit::page::{Count, Order, Page};
 use kelson_tests::programs::{kelson_binary, shim};
 use kelson_tests::tools::run;
 
 use super::{Mixed, etcd, retry};
 
-/// The number of a word in the page of `jepsen/shim`.
-const SYNC_DELAY_US: usize = 1;
+/// A member would write former URLs within an election timeout.
+const WRITES_WITHIN: Duration = Duration::from_secs(3);
 
 /// Tells the stopped Kelson members the present addresses of all.
 fn readdress(mixed: &Mixed, kelsons: &[usize]) {
@@ -208,21 +209,23 @@ fn moved_without_one() -> Mixed {
     mixed
 }
 
+fn update(mixed: &Mixed, member: usize, urls: &str) {
+    let list = mixed.ctl(2, &["member", "list"]);
+    let row = list.lines().find(|row| row.contains(&format!(", m{member}, ")));
+    let id = row.and_then(|row| row.split(',').next()).expect("it is listed");
+    mixed.ctl(2, &["member", "update", id, &format!("--peer-urls={urls}")]);
+}
+
+/// A second URL leaves the member within reach.
+fn add_url(mixed: &Mixed, member: usize) {
+    let (url, port) = (mixed.cluster.peer_url(member), kelson_testkit::free_port());
+    update(mixed, member, &format!("{url},http://127.0.0.1:{port}"));
+}
+
 /// Updates these members while member 1 is away. It comes back by a snapshot of etcd, and must leave
 /// the updates alone, also as the leader.
 fn assert_updates_stay(mixed: &mut Mixed, updated: &[usize]) {
-    // A second URL leaves the member within reach.
-    for &member in updated {
-        let urls = format!(
-            "--peer-urls={},http://127.0.0.1:{}",
-            mixed.cluster.peer_url(member),
-            kelson_testkit::free_port()
-        );
-        let list = mixed.ctl(2, &["member", "list"]);
-        let row = list.lines().find(|row| row.contains(&format!(", m{member}, ")));
-        let id = row.and_then(|row| row.split(',').next()).expect("it is listed");
-        mixed.ctl(2, &["member", "update", id, &urls]);
-    }
+    updated.iter().for_each(|member| add_url(mixed, *member));
     mixed.members = vec![0, 2];
     mixed.lead(2);
     (0..50).for_each(|_| drop(mixed.ctl(2, &["put", "ahead", "x"])));
@@ -230,21 +233,20 @@ fn assert_updates_stay(mixed: &mut Mixed, updated: &[usize]) {
     mixed.start_kelson(1);
     mixed.members.push(1);
     mixed.lead(1);
-    // It would write former URLs within an election timeout.
-    std::thread::sleep(Duration::from_secs(3));
+    std::thread::sleep(WRITES_WITHIN);
     assert_eq!(mixed.ctl(2, &["member", "list"]), updated);
 }
 
 #[test]
 fn updates_after_a_move_count_for_a_member_that_gets_them_in_a_snapshot() {
     let mut mixed = moved_without_one();
-    // Slow syncs give it time to act between the steps of the installation. A static program has none.
-    let (page, mut words) = (mixed.cluster.dir().join("page"), [0_u64; 512]);
-    words[SYNC_DELAY_US] = 70_000;
-    std::fs::write(&page, words.map(u64::to_ne_bytes).as_flattened()).expect("make the page");
-    let env = vec![("LD_PRELOAD", shim()), ("KELSON_FAULT_PAGE", page)];
+    // Slow syncs give it time to act between the steps of the installation.
+    let page = Page::create(&mixed.cluster.dir().join("page")).expect("a page");
+    page.set(Order::DelaySyncs, 70_000).expect("an order");
+    let env = vec![("LD_PRELOAD", shim()), ("KELSON_FAULT_PAGE", page.path().into())];
     mixed.cluster.set_place(1, Place { env, ..Place::default() });
     assert_updates_stay(&mut mixed, &[0, 2]);
+    assert!(page.count(Count::SyncsHurt).expect("a word") > 0, "no sync was slow");
 }
 
 #[test]
@@ -261,4 +263,18 @@ fn a_move_that_came_in_a_snapshot_does_not_undo_an_update_in_the_next() {
     mixed.cluster.kill(2);
     mixed.start_etcd(2);
     assert_updates_stay(&mut mixed, &[0]);
+}
+
+#[test]
+fn a_late_request_that_parks_a_member_undoes_no_update_of_another() {
+    let mut mixed = moved_without_one();
+    mixed.members = vec![0, 2];
+    mixed.lead(0);
+    add_url(&mixed, 2);
+    let updated = mixed.ctl(2, &["member", "list"]);
+    update(&mixed, 1, "http://127.0.0.1:0");
+    let list = || mixed.ctl(2, &["member", "list"]);
+    retry(|| list().contains(&mixed.cluster.peer_url(1)).then_some(()).ok_or_else(list));
+    std::thread::sleep(WRITES_WITHIN);
+    assert_eq!(list(), updated);
 }
