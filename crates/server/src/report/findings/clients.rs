@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{DAY, Findings};
-use crate::report::model::{Load, Report};
+use crate::report::model::{Load, Prefix, Report};
 use crate::report::tables::{duration, size};
 
 /// Lists are a loop if they have lately returned their keys this many times, and this many bytes.
@@ -95,13 +95,12 @@ impl Findings {
     }
 
     pub(super) fn flood(&mut self, report: &Report) {
-        let all: f64 = report.fill.kinds.iter().map(|kind| kind.writes_per_second).sum();
+        let all: f64 = report.fill.kinds.iter().map(puts_per_second).sum();
         let limited = report.states().filter(|(_, state)| state.quota_bytes > 0);
         let room = limited.map(|(_, state)| state.quota_bytes - state.database_bytes).min();
         for group in &report.fill.busiest {
             let (prefix, new) = (&group.prefix, group.new_keys_per_second.max(0.0));
-            // Deletions are writes too, and the end of a lease makes thousands at once.
-            let writes = group.writes_per_second + group.new_keys_per_second.min(0.0);
+            let writes = puts_per_second(group);
             // Many updates of the same keys are normal, as with the leases of nodes.
             let is_events = prefix.contains("/events/") && writes >= all / 2.0;
             let seconds_left = room.map(|room| room.max(0) as f64 / group.new_bytes_per_second);
@@ -123,4 +122,9 @@ impl Findings {
             }
         }
     }
+}
+
+/// The writes without the deletions that shrink a prefix. The end of a lease makes thousands at once.
+fn puts_per_second(keys: &Prefix) -> f64 {
+    keys.writes_per_second + keys.new_keys_per_second.min(0.0)
 }

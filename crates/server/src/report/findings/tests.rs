@@ -127,6 +127,22 @@ fn events_that_expire_are_no_flood() {
 }
 
 #[test]
+fn keys_that_expire_hide_no_flood() {
+    let found = codes(|report, _| {
+        let keys = |prefix: &str, writes_per_second, new_keys_per_second| Prefix {
+            prefix: prefix.to_owned(),
+            writes_per_second,
+            new_keys_per_second,
+            ..Prefix::default()
+        };
+        let flood = keys("/registry/events/default/", 100.0, 100.0);
+        report.fill.kinds = vec![flood.clone(), keys("/registry/leases/", 900.0, -900.0)];
+        report.fill.busiest = vec![flood];
+    });
+    assert_eq!(found, "write-flood");
+}
+
+#[test]
 fn new_keys_are_a_flood_only_if_they_soon_fill_the_quota() {
     let growing = |new_bytes_per_second| {
         codes(|report, _| {
