@@ -49,6 +49,35 @@ fn probes_of_a_tls_port_leave_no_line_and_plain_requests_a_clear_one() {
 }
 
 #[test]
+fn settings_for_tls_that_have_no_effect_are_named() {
+    let keys = concat!(env!("CARGO_MANIFEST_DIR"), "/../server/tests/keys/tls");
+    let http = format!("http://127.0.0.1:{}", free_port());
+    let server = process::start(&[
+        "--auto-tls",
+        &format!("--listen-client-http-urls={http}"),
+        "--peer-auto-tls",
+        &format!("--peer-cert-file={keys}/usual.pem"),
+        &format!("--peer-key-file={keys}/usual.pem"),
+        &format!("--peer-trusted-ca-file={keys}/ca.crt"),
+        "--peer-client-cert-auth",
+    ]);
+    let log = server.log();
+    for (text, field) in [
+        ("ignoring them", http.as_str()),
+        ("ignoring peer auto TLS since certs given", "warn"),
+        ("are present; ignoring key and cert files", "peer-url"),
+        ("--peer-client-cert-auth is enabled; ignoring", "peer-url"),
+    ] {
+        assert!(
+            log.lines().any(|line| line.contains(text) && line.contains(field)),
+            "{text}\n{log}"
+        );
+    }
+    assert!(!log.contains("ignoring client auto TLS"), "{log}");
+    assert!(!process::start(&[]).log().contains("ignoring"));
+}
+
+#[test]
 fn no_quota_is_shown_as_in_etcd_and_large_requests_are_possible() {
     let server = process::start(&["--quota-backend-bytes=-1", "--max-request-bytes=104857600"]);
     let metrics = kelson_testkit::http::get(server.metrics_port, "/metrics").expect("metrics").body;

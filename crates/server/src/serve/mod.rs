@@ -106,6 +106,7 @@ pub async fn run(mut config: Config) -> Result<ExitReason, ServeError> {
     }
     log_startup(&config);
     make_self_signed(&mut config)?;
+    warn_of_plain_urls(&config);
     let token_provider =
         TokenProvider::from_flag(&config.auth_token).map_err(ServeError::AuthToken)?;
     let traffic = TrafficByUrl::default();
@@ -181,34 +182,55 @@ fn log_startup(config: &Config) {
         "quota-backend-bytes" = config.limits().quota_backend_bytes,
         "starting an etcd server"
     );
-    let has_certificate = !config.client_tls.cert_file.is_empty();
-    for url in config.listen_client_urls.iter().filter(|url| has_certificate && !url.is_tls()) {
-        tracing::warn!(
-            "client-url" = %url,
-            "scheme is http or unix while cert and key files are present; ignoring them"
-        );
+}
+
+/// Names each URL that stays open although its port has settings for TLS.
+fn warn_of_plain_urls(config: &Config) {
+    let clients = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
+    for url in clients.filter(|url| !url.is_tls()) {
+        if !config.client_tls.cert_file.is_empty() {
+            tracing::warn!(
+                "client-url" = %url,
+                "scheme is http or unix while cert and key files are present; ignoring them"
+            );
+        }
+        if config.client_tls.client_cert_auth {
+            tracing::warn!(
+                "client-url" = %url,
+                "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth \
+                 for this url"
+            );
+        }
     }
-    let demands_certificates = config.client_tls.client_cert_auth;
-    for url in config.listen_client_urls.iter().filter(|url| demands_certificates && !url.is_tls())
-    {
-        tracing::warn!(
-            "client-url" = %url,
-            "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth for \
-             this url"
-        );
+    for url in config.listen_peer_urls.iter().filter(|url| !url.is_tls()) {
+        if !config.peer_tls.cert_file.is_empty() {
+            tracing::warn!(
+                "peer-url" = %url,
+                "scheme is HTTP while key and cert files are present; ignoring key and cert files"
+            );
+        }
+        if config.peer_tls.client_cert_auth {
+            tracing::warn!(
+                "peer-url" = %url,
+                "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth for \
+                 this URL"
+            );
+        }
     }
 }
 
 fn make_self_signed(config: &mut Config) -> Result<(), TlsError> {
-    let data_dir = Path::new(&config.data_dir).to_owned();
-    let years = config.self_signed_cert_validity;
-    if config.client_tls.auto_tls && config.client_tls.cert_file.is_empty() {
-        let urls = config.listen_client_urls.clone();
-        ensure_self_signed(&mut config.client_tls, &data_dir, "client", &urls, years)?;
-    }
-    if config.peer_tls.auto_tls && config.peer_tls.cert_file.is_empty() {
-        let urls = config.listen_peer_urls.clone();
-        ensure_self_signed(&mut config.peer_tls, &data_dir, "peer", &urls, years)?;
+    let (data_dir, years) = (Path::new(&config.data_dir), config.self_signed_cert_validity);
+    let ports = [
+        ("client", &mut config.client_tls, &config.listen_client_urls),
+        ("peer", &mut config.peer_tls, &config.listen_peer_urls),
+    ];
+    for (port, tls, urls) in ports.into_iter().filter(|(_, tls, _)| tls.auto_tls) {
+        if tls.cert_file.is_empty() {
+            ensure_self_signed(tls, data_dir, port, urls, years)?;
+        } else {
+            tracing::warn!("ignoring {port} auto TLS since certs given");
+        }
     }
     Ok(())
 }
