@@ -27,6 +27,8 @@ const UNFINISHED: &str = "its data are missing";
 
 /// The problem of an encrypted backup if no key is given.
 pub(super) const NO_KEY: &str = "it is encrypted: give its key with --backup-key-file";
+const NO_SECRET: &str =
+    "the key file has only its public key: give the secret one with --backup-key-file";
 
 /// The end of the problem of data without a record.
 const NO_RECORD: &str = ".json is missing";
@@ -96,7 +98,10 @@ impl Backup {
         let problem = match (place.keys(), &self.notes) {
             _ if !self.is_encrypted => return,
             (None, _) => NO_KEY,
-            (Some(keys), Some(notes)) if !keys.opens(&notes.keys) => OTHER_KEY,
+            (Some(keys), Some(notes)) if !keys.opens(&notes.keys) => {
+                let has_public = keys.prints().iter().any(|print| notes.keys.contains(print));
+                if has_public { NO_SECRET } else { OTHER_KEY }
+            }
             _ => return,
         };
         self.found.problem = Some(problem.to_owned());

@@ -199,6 +199,8 @@ async fn members_need_no_secret_key() {
     cluster.kill(leader);
     has_file(folder.path(), &format!("-until-{}-", put(&other, "after", 0).await));
     let refused = backup("restore", folder.path(), &[&public]).failure(1);
+    assert!(refused.contains("only its public key: give the secret one"), "{refused}");
+    let refused = backup("restore", folder.path(), &[&key_flag("other", KEYS[1])]).failure(1);
     assert!(refused.contains("encrypted for another key"), "{refused}");
     backup("verify", folder.path(), &[&secret]).ok();
     let to = format!("--data-dir={}", target.path().join("data").display());
