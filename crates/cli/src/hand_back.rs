@@ -68,7 +68,7 @@ async fn hand_back(matches: &ArgMatches) -> Result<(), Failure> {
         "The cluster accepts etcd {version} now. For {name}, and then for one member after the other:\n  \
          1. stop Kelson\n  \
          2. kelson export --in-place --etcd-version {version} --data-dir DIR{flags}\n  \
-         3. start etcd, and wait until `etcdctl endpoint health` succeeds\n"
+         3. start etcd, and wait until `etcdctl endpoint health --cluster` succeeds\n"
     ));
     out(&match reply.quota.replace(char::is_control, " ") {
         text if text.is_empty() => {

@@ -147,6 +147,11 @@ fn export_in_place(dir: &Path, version: &str, quota: QuotaRule) -> Result<(), To
     if let Some(need) = need {
         super::out(&format!("{need}\n"));
     }
+    let log = dir.join("member/wal");
+    super::out(&format!(
+        "If etcd has --wal-dir, first move the files of {} there.\n",
+        log.display()
+    ));
     Ok(())
 }
 

@@ -13,7 +13,9 @@ pub(super) fn member_flags() -> Vec<Flag> {
         flag!(
             "wal-dir",
             wal_dir,
-            Later("the log is always in the data directory"),
+            Later(
+                "Kelson's log is always in the data directory; keep the flag to take over that of etcd"
+            ),
             "Directory of the log."
         ),
         flag!(

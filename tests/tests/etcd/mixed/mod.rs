@@ -160,7 +160,8 @@ impl Mixed {
     fn export(&self, member: usize) {
         let dir = self.cluster.data_dir(member).display().to_string();
         let words = ["export", "--in-place", "--etcd-version", self.release, "--data-dir", &dir];
-        run(&kelson_binary(), words).ok();
+        let said = run(&kelson_binary(), words).ok();
+        assert!(said.contains(&format!("--wal-dir, first move the files of {dir}/")), "{said}");
     }
 
     fn start_etcd(&mut self, member: usize) {

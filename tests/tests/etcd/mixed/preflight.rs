@@ -225,6 +225,7 @@ fn preflight_reads_each_form_of_settings_and_refuses_what_would_fail() {
     let apart = Cluster::start(&etcd(mixed.release), 1, "http", &[flag]);
     let said = says_yes(|| beside(&apart, 0));
     assert!(said.contains("not in --wal-dir"), "{said}");
+    assert!(said.contains("keep the flag"), "{said}");
     says_no(&with_flags(&apart, 0, &["--wal-dir="]), "has a log of etcd", "--wal-dir");
 
     let old = Cluster::start(&peer("etcd-3.4"), 1, "http", &[]);
