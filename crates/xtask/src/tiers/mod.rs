@@ -2,6 +2,7 @@
 //! Each is a list of `steps`. `.config/nextest.toml` says which Rust tests belong to which tier.
 
 pub(crate) mod ci;
+mod fuzzers;
 pub(crate) mod gate;
 mod nextest;
 pub(crate) mod night;

@@ -11,11 +11,10 @@ use std::process::Command;
 use sha2::{Digest, Sha256};
 
 use super::steps::{self, Step};
-use super::{ci, nextest};
+use super::{ci, fuzzers, nextest};
 use crate::interop::{self, Extent};
-use crate::peers::{self, capture};
 use crate::programs::{self, cargo, root, run_command};
-use crate::{dist, kube, operator, pasts, sabotage};
+use crate::{dist, kube, operator, pasts, peers, sabotage};
 
 /// The tests that preload the shim.
 const WITH_SHIM: &str =
@@ -58,7 +57,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         }),
         ("simulation", &simulation),
         ("variants", &variants),
-        ("fuzzers", &fuzzers),
+        ("fuzzers", &fuzzers::run),
         ("failpoints", &|| failpoints(&shipped()?)),
     ];
     let mut chosen = steps::chosen(&all, args)?;
@@ -136,23 +135,6 @@ fn variants() -> Result<(), String> {
     run_command(Command::new(server.with_file_name("jepsen")).arg("mutants"))?;
     let ignored = ["--run-ignored=only", "broken_variants_are_found"];
     run_command(nextest::command("night", &server)?.args(ignored))
-}
-
-/// Runs each target for five minutes.
-fn fuzzers() -> Result<(), String> {
-    let fuzz = |words: &[&str]| {
-        let mut command = cargo();
-        command.args(["+nightly", "fuzz"]).args(words).current_dir(root().join("tests"));
-        // A failed restore leaks its unfinished state, because the process normally ends then.
-        command.env("ASAN_OPTIONS", "detect_leaks=0");
-        command
-    };
-    if capture(&mut fuzz(&["--version"])).is_err() {
-        run_command(cargo().args(["install", "--locked", "cargo-fuzz"]))?;
-    }
-    let limits = ["-max_total_time=300", "-rss_limit_mb=2048", "-timeout=20", "-max_len=65536"];
-    let run = |target| run_command(fuzz(&["run", target, "--"]).args(limits));
-    capture(&mut fuzz(&["list"]))?.lines().try_for_each(run)
 }
 
 /// Tests the failpoints that etcd's robustness suite uses, and checks that the packages have none.
