@@ -136,7 +136,12 @@ fn export_in_place(dir: &Path, version: &str, quota: QuotaRule) -> Result<(), To
         kelson_raft::hand_back_within(dir, version, quota).map_err(ToolError::new)?;
     let text = match done {
         HandBack::Done(aside) => {
-            format!("Kelson's files are in {}, and are of no further use", aside.display())
+            format!(
+                "Kelson's files are in {}, and are of no further use\n\
+                 If etcd has --wal-dir, first move the files of {} there.",
+                aside.display(),
+                dir.join("member/wal").display()
+            )
         }
         HandBack::IsEtcd => "nothing had to be changed".to_owned(),
     };
@@ -147,11 +152,6 @@ fn export_in_place(dir: &Path, version: &str, quota: QuotaRule) -> Result<(), To
     if let Some(need) = need {
         super::out(&format!("{need}\n"));
     }
-    let log = dir.join("member/wal");
-    super::out(&format!(
-        "If etcd has --wal-dir, first move the files of {} there.\n",
-        log.display()
-    ));
     Ok(())
 }
 

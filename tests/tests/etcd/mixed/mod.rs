@@ -161,7 +161,9 @@ impl Mixed {
         let dir = self.cluster.data_dir(member).display().to_string();
         let words = ["export", "--in-place", "--etcd-version", self.release, "--data-dir", &dir];
         let said = run(&kelson_binary(), words).ok();
-        assert!(said.contains(&format!("--wal-dir, first move the files of {dir}/")), "{said}");
+        // A log that the export has not written may be older than that in --wal-dir.
+        let advises = said.contains(&format!("--wal-dir, first move the files of {dir}/"));
+        assert_eq!(advises, !said.contains("nothing had to be changed"), "{said}");
     }
 
     fn start_etcd(&mut self, member: usize) {
