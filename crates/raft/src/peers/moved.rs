@@ -109,14 +109,20 @@ impl Moved {
     }
 }
 
-/// The addresses that count for a state. If a late request has parked a member, its own does so again.
+/// The addresses that count for a state.
 pub(crate) fn counting(addresses: Addresses, reader: &Reader) -> Option<PeerUrls> {
     if addresses.count_after(reader.membership().map(|(id, _)| id)) {
         return Some(addresses.peer_urls);
     }
-    let (rows, mut peer_urls) = (reader.members(), addresses.peer_urls);
-    peer_urls.retain(|id, _| rows.iter().any(|row| row.id == *id && row.peer_ur_ls == [PARKED]));
-    (!peer_urls.is_empty()).then_some(peer_urls)
+    unparked(&reader.members(), &addresses.peer_urls)
+}
+
+/// If a late request has parked a member, it gets the URLs of the move again. The others keep those of
+/// their rows, and are listed because a further request may park them.
+fn unparked(rows: &[Member], moved: &PeerUrls) -> Option<PeerUrls> {
+    let of_move = |row: &Member| moved.get(&row.id).filter(|_| row.peer_ur_ls == [PARKED]);
+    let urls = rows.iter().map(|row| (row.id, of_move(row).unwrap_or(&row.peer_ur_ls).clone()));
+    rows.iter().any(|row| of_move(row).is_some()).then(|| urls.collect())
 }
 
 /// A later `member update` counts more than `kelson readdress`.
@@ -137,4 +143,23 @@ pub(crate) fn unwritten<'a>(
         let urls = peer_urls.get(&row.id).filter(|urls| **urls != row.peer_ur_ls)?;
         Some((row.id, &urls[..]))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_parked_member_brings_back_its_address_and_loses_none_of_the_others() {
+        let table = |urls: [&str; 2]| -> PeerUrls {
+            (1..).zip(urls.map(|url| vec![url.to_owned()])).collect()
+        };
+        let after = |urls| {
+            let row = |(id, peer_ur_ls)| Member { id, peer_ur_ls, ..Member::default() };
+            unparked(&Vec::from_iter(table(urls).into_iter().map(row)), &table(["a", "b"]))
+        };
+        assert_eq!(after(["a", "updated"]), None);
+        assert_eq!(after([PARKED, "updated"]), Some(table(["a", "updated"])));
+        assert_eq!(after([PARKED, PARKED]), Some(table(["a", "b"])));
+    }
 }
