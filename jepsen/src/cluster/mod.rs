@@ -12,6 +12,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
+use std::time::Instant;
 
 use kelson_image::{Image, Kind};
 use kelson_testkit::page::Page;
@@ -89,6 +90,8 @@ pub(crate) struct Cluster {
     pub(crate) etcds: BTreeSet<usize>,
     /// The members that run the earlier Kelson.
     pub(crate) olds: BTreeSet<usize>,
+    /// When each of `etcds` was started.
+    pub(crate) etcd_starts: Vec<(usize, Instant)>,
     launcher: Launcher,
 }
 
@@ -163,8 +166,8 @@ impl Cluster {
         if !setup.bin.exists() {
             return Err(io::Error::other(format!("no program at {}", setup.bin.display())));
         }
-        let (members, etcds, olds) = Default::default();
-        Ok(Self { setup, fabric, members, etcds, olds, launcher: Launcher::new()? })
+        let (members, etcds, olds, etcd_starts) = Default::default();
+        Ok(Self { setup, fabric, members, etcds, olds, etcd_starts, launcher: Launcher::new()? })
     }
 
     /// Starts a member. `peers` are all members listed in its `--initial-cluster`, itself included.
@@ -258,6 +261,7 @@ impl Cluster {
         state.child = Some(self.launcher.spawn(command)?);
         state.paused = false;
         state.terminated = false;
+        self.etcd_starts.extend(is_etcd.then(|| (member, Instant::now())));
         Ok(())
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::time::Instant;
 
 use crate::history::Outcome;
 use crate::report::Extra;
@@ -13,7 +14,7 @@ use crate::schedule::fault;
 const PATIENCE: f64 = 20.0;
 
 /// Judges the cluster as a whole, which only the lack of a majority excuses, and the clients of each
-/// member, which any fault or swap excuses.
+/// member, which any fault or swap excuses, and the start of an etcd.
 pub(super) fn judge(run: &Run) -> io::Result<Extra> {
     let mut answers: BTreeMap<Option<usize>, Vec<f64>> = BTreeMap::new();
     let steps = run.steps.all()?;
@@ -35,11 +36,19 @@ pub(super) fn judge(run: &Run) -> io::Result<Extra> {
             without_majority.push((step.from, step.to));
         }
     }
+    let second = |(member, at): &(usize, Instant)| {
+        (*member, run.clock.seconds() - at.elapsed().as_secs_f64())
+    };
+    let etcd_starts: Vec<(usize, f64)> =
+        run.cluster.lock().etcd_starts.iter().map(second).collect();
     let mut longest = 0_f64;
     for (member, mut times) in answers {
         times.sort_by(f64::total_cmp);
-        let excuses = if member.is_some() { &attacks } else { &without_majority };
-        let (seconds, since) = longest_wait(&times, excuses);
+        let excuses = member.map_or_else(
+            || without_majority.clone(),
+            |member| with_starts(&attacks, &etcd_starts, member),
+        );
+        let (seconds, since) = longest_wait(&times, &excuses);
         if seconds > PATIENCE {
             let who = member.map_or("any member".to_owned(), |member| format!("member {member}"));
             run.finding(format!("no answer of {who} for {seconds:.1} s from {since:.1} s on"));
@@ -47,6 +56,22 @@ pub(super) fn judge(run: &Run) -> io::Result<Extra> {
         longest = longest.max(seconds);
     }
     Ok(vec![("longest wait for an answer without an excuse".into(), longest, "s".into())])
+}
+
+/// Adds the time in which a member that runs etcd reads its own files, which is not up to Kelson. The spans
+/// that it returns do not overlap.
+fn with_starts(attacks: &[(f64, f64)], starts: &[(usize, f64)], member: usize) -> Vec<(f64, f64)> {
+    let own = starts.iter().filter(|(who, _)| *who == member).map(|(_, at)| (*at, at + PATIENCE));
+    let mut spans: Vec<(f64, f64)> = attacks.iter().copied().chain(own).collect();
+    spans.sort_by(|one, other| one.0.total_cmp(&other.0));
+    spans.dedup_by(|later, earlier| {
+        let overlaps = later.0 <= earlier.1;
+        if overlaps {
+            earlier.1 = earlier.1.max(later.1);
+        }
+        overlaps
+    });
+    spans
 }
 
 /// The longest time between two answers, without the excused spans, and when it began.
@@ -68,5 +93,12 @@ mod tests {
         assert_eq!(longest_wait(&answers, &[]), (30.0, 1.0));
         assert_eq!(longest_wait(&answers, &[(0.0, 5.0), (10.0, 12.0)]), (24.0, 1.0));
         assert_eq!(longest_wait(&answers, &[(1.0, 32.0)]), (5.0, 31.0));
+    }
+
+    #[test]
+    fn the_start_of_an_etcd_excuses_only_that_member() {
+        let wait =
+            |member| longest_wait(&[0.0, 30.0], &with_starts(&[(1.0, 5.0)], &[(7, 4.0)], member)).0;
+        assert_eq!([7, 8].map(wait), [7.0, 26.0]);
     }
 }
