@@ -3,9 +3,8 @@
 //! clock is wrong.
 //!
 //! `KELSON_FAULT_PAGE` names a file that the library maps into memory. The harness writes orders
-//! into this page at any time, and the library counts there how many calls it affected. While the
-//! file named by `KELSON_HOLD_FSYNC` exists, syncs block. Without these variables the library
-//! changes nothing.
+//! into this page at any time, and the library counts there how many calls it affected. Without that
+//! variable the library changes nothing.
 //!
 //! The library cannot affect programs that are linked statically, such as most Go programs, or that
 //! make system calls directly.
@@ -144,12 +143,6 @@ fn rest(microseconds: libc::useconds_t) {
 
 /// Applies blocking and delay to a sync. Returns the errno with which the sync must fail, or 0.
 fn sync_error() -> u64 {
-    let path = variable(c"KELSON_HOLD_FSYNC");
-    // SAFETY: the path is a C string that lives as long as the process, and the call does not keep
-    // it.
-    while !path.is_null() && unsafe { libc::access(path, libc::F_OK) } == 0 {
-        rest(LOOK_EVERY);
-    }
     let page = page();
     page.syncs.fetch_add(1, Ordering::Relaxed);
     let delay = page.delay_us.load(Ordering::Relaxed);

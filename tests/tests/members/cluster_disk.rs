@@ -3,13 +3,13 @@
 //! syncs hang on a majority, no write is acknowledged. With `--unsafe-no-fsync` both tests must
 //! find violations, which proves that they can. `KELSON_POWER_ROUNDS` sets the number of cuts.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
 use kelson_testkit::PATIENCE;
 use kelson_testkit::cluster::{Cluster, Place};
 use kelson_testkit::ledger::{Ledger, Load};
+use kelson_testkit::page::{Order, Page};
 use kelson_tests::image::{self, Image, Kind};
 use kelson_tests::programs::{kelson_binary, shim};
 use kelson_tests::run;
@@ -94,37 +94,36 @@ fn without_fsync_a_cut_finds_losses() {
     image::losses_are_found(|flags| run(cut_and_judge(Kind::Ext4, 10, flags)));
 }
 
-/// A cluster in which the syncs of each member can be blocked. Each member has its own file, and
-/// its syncs wait while the file exists.
+/// A cluster in which the syncs of each member can be blocked.
 struct Held {
     cluster: Cluster,
-    dir: tempfile::TempDir,
+    pages: Vec<Page>,
+    _dir: tempfile::TempDir,
 }
 
 impl Held {
     fn start(flags: &[String]) -> Held {
         let shim = shim();
         let dir = tempfile::tempdir().expect("a directory");
-        let places = (0..MEMBERS).map(|member| {
-            let file = file(dir.path(), member);
-            Place {
-                env: vec![("LD_PRELOAD", shim.clone()), ("KELSON_HOLD_FSYNC", file)],
-                ..Place::default()
-            }
+        let page = |member| Page::create(&dir.path().join(format!("page{member}")));
+        let pages: Vec<Page> = (0..MEMBERS).map(|member| page(member).expect("a page")).collect();
+        let places = pages.iter().map(|page| Place {
+            env: vec![("LD_PRELOAD", shim.clone()), ("KELSON_FAULT_PAGE", page.path().into())],
+            ..Place::default()
         });
         let cluster = Cluster::start_at(&kelson_binary(), places.collect(), flags);
-        Held { cluster, dir }
+        Held { cluster, pages, _dir: dir }
     }
 
     fn hold(&self, members: &[usize]) {
         for member in members {
-            std::fs::write(file(self.dir.path(), *member), "").expect("make a file");
+            self.pages[*member].set(Order::HoldSyncs, 1).expect("an order");
         }
     }
 
     fn release(&self, members: &[usize]) {
         for member in members {
-            std::fs::remove_file(file(self.dir.path(), *member)).expect("remove a file");
+            self.pages[*member].clear().expect("cleared");
         }
     }
 
@@ -149,10 +148,6 @@ impl Held {
             assert!(std::time::Instant::now() < deadline, "no writes after the syncs went on");
         }
     }
-}
-
-fn file(dir: &Path, member: usize) -> PathBuf {
-    dir.join(format!("hold{member}"))
 }
 
 /// Returns the largest number of writes that were acknowledged in a round while a majority could
