@@ -189,8 +189,7 @@ fn an_update_counts_more_than_a_move_that_is_not_yet_written() {
     mixed.ctl(2, &["member", "update", &mixed.id(2), &urls]);
     let updated = mixed.ctl(2, &["member", "list"]);
     mixed.start_kelson(0);
-    // It would write its own URLs within an election timeout.
-    std::thread::sleep(Duration::from_secs(3));
+    std::thread::sleep(WRITES_WITHIN);
     assert_eq!(mixed.ctl(2, &["member", "list"]), updated);
 }
 
