@@ -125,6 +125,14 @@ fn promises_that_were_once_broken_are_kept() {
     }
 }
 
+/// The request waits at a paused leader while its repetition adds a learner, which is then removed.
+#[test]
+fn a_member_that_a_late_request_adds_can_be_removed() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let trace = trace_of(&[], "walk", "478", &dir.path().join("trace"));
+    assert!(String::from_utf8_lossy(&trace).contains("was added twice"), "no request was late");
+}
+
 /// All topologies of three members and a few of five; `kelson-sim links --members 5` covers all of
 /// five.
 #[test]

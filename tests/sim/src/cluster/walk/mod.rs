@@ -18,6 +18,7 @@ pub mod table;
 
 use std::collections::BTreeSet;
 use std::path::{Path as FilePath, PathBuf};
+use std::sync::Arc;
 
 use kelson_random::Rng;
 use kelson_storage::log::SimDisk;
@@ -67,6 +68,8 @@ struct Walk {
     is_answer_lost: bool,
     /// A request for a membership change was given up, but may still be carried out.
     is_open: bool,
+    /// Each request for a membership change holds a clone until it ends.
+    requests: Arc<()>,
     /// The current transition and step, for reports.
     place: String,
 }
@@ -111,6 +114,7 @@ impl Walk {
             due: Vec::new(),
             is_answer_lost: false,
             is_open: false,
+            requests: Arc::default(),
             place: String::new(),
         }
     }

@@ -103,9 +103,11 @@ impl Walk {
             self.acting = member;
             let is_lost = std::mem::take(&mut self.is_answer_lost);
             let patience = if is_lost { 3 + self.rng.below(60) } else { ANSWER };
-            let asked = change.clone();
-            let told = self
-                .ask(member, patience, move |node| async move { node.change_members(asked).await });
+            let (asked, request) = (change.clone(), Arc::clone(&self.requests));
+            let told = self.ask(member, patience, move |node| async move {
+                let _request = request;
+                node.change_members(asked).await
+            });
             self.driver.say(&format!("m{member} {change:?}: {told:?}"));
             let is_refused = matches!(told, Some(Err(ProposeError::NotProposed(_))));
             if is_refused {
@@ -136,8 +138,9 @@ impl Walk {
     }
 
     /// Removes members that were added twice. A request to add a member that was given up may still
-    /// be carried out, in addition to the one that replaced it.
+    /// be carried out until it times out, even after the removal of the member that replaced it.
     pub(super) fn undo_repeated_additions(&mut self) {
+        self.must("each request has ended", |walk| Arc::strong_count(&walk.requests) == 1);
         self.is_open = false;
         let known: Vec<u64> = self.present().map(|member| self.seats[member].id).collect();
         let members = self.list().unwrap_or_default();
