@@ -90,8 +90,8 @@ pub(crate) struct Cluster {
     pub(crate) etcds: BTreeSet<usize>,
     /// The members that run the earlier Kelson.
     pub(crate) olds: BTreeSet<usize>,
-    /// When each of `etcds` was started.
-    pub(crate) etcd_starts: Vec<(usize, Instant)>,
+    /// Each start: of which member, whether it ran etcd, and when.
+    pub(crate) starts: Vec<(usize, bool, Instant)>,
     launcher: Launcher,
 }
 
@@ -166,8 +166,8 @@ impl Cluster {
         if !setup.bin.exists() {
             return Err(io::Error::other(format!("no program at {}", setup.bin.display())));
         }
-        let (members, etcds, olds, etcd_starts) = Default::default();
-        Ok(Self { setup, fabric, members, etcds, olds, etcd_starts, launcher: Launcher::new()? })
+        let (members, etcds, olds, starts) = Default::default();
+        Ok(Self { setup, fabric, members, etcds, olds, starts, launcher: Launcher::new()? })
     }
 
     /// Starts a member. `peers` are all members listed in its `--initial-cluster`, itself included.
@@ -261,7 +261,7 @@ impl Cluster {
         state.child = Some(self.launcher.spawn(command)?);
         state.paused = false;
         state.terminated = false;
-        self.etcd_starts.extend(is_etcd.then(|| (member, Instant::now())));
+        self.starts.push((member, is_etcd, Instant::now()));
         Ok(())
     }
 

@@ -1,6 +1,8 @@
 //! Demands that no member exceeds its memory limit, and that each alarm has a cause.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::Duration;
 
 use crate::client::Client;
@@ -12,6 +14,8 @@ use crate::report::Extra;
 use crate::run::Run;
 
 const EVERY: Duration = Duration::from_millis(250);
+/// Time between two looks at the files. A checkpoint, its alarm and a power cut may all lie within [`EVERY`].
+const FILES_EVERY: Duration = Duration::from_millis(50);
 /// How long NOSPACE may outlast its cause. Unit: seconds.
 const LINGERS: f64 = 60.0;
 /// The share of the quota from which a sample counts as full: the peak may lie between two samples.
@@ -22,14 +26,35 @@ const FULL: f64 = 0.9;
 pub(super) struct Limits {
     /// Bytes that no file backs, the member, and when.
     most_memory: (u64, usize, f64),
-    /// When a member's data was at its quota.
-    full: Vec<f64>,
+    /// The smallest quota that a member has reported. Unit: bytes.
+    quota: Option<u64>,
+    /// When the largest state had how many bytes.
+    sizes: Vec<(f64, u64)>,
     /// When a leader had which alarm. Followers may still be applying old ones.
     alarms: Vec<(f64, String)>,
 }
 
 /// Samples the members until the load stops.
 pub(super) async fn observe(run: &Run) -> Limits {
+    let (limits, sizes) = tokio::join!(ask_members(run), measure_files(run));
+    Limits { sizes, ..limits }
+}
+
+/// Asks no member, because a busy one does not answer in time, and the size that it reports may be the error.
+async fn measure_files(run: &Run) -> Vec<(f64, u64)> {
+    let mut sizes = Vec::new();
+    while !run.load.stopped() {
+        let largest = {
+            let cluster = run.cluster.lock();
+            cluster.running().into_iter().map(|member| state_bytes(&cluster.data(member))).max()
+        };
+        sizes.extend(largest.map(|bytes| (run.clock.seconds(), bytes)));
+        tokio::time::sleep(FILES_EVERY).await;
+    }
+    sizes
+}
+
+async fn ask_members(run: &Run) -> Limits {
     let mut limits = Limits::default();
     let mut clients = std::collections::BTreeMap::new();
     // The limit holds for an upgraded member only once it serves, because its start converts the files.
@@ -57,13 +82,8 @@ pub(super) async fn observe(run: &Run) -> Limits {
         for (member, status, client) in answers.into_iter().flatten() {
             clients.insert(member, client);
             unconverted.retain(|it| *it != member || olds.contains(it));
-            let nearly = (status.db_size_quota as f64 * FULL) as u64;
-            if nearly > 0
-                && status.db_size.unsigned_abs() >= nearly
-                && state_bytes(run, member) >= nearly
-            {
-                limits.full.push(now);
-            }
+            let quota = u64::try_from(status.db_size_quota).ok().filter(|quota| *quota > 0);
+            limits.quota = limits.quota.into_iter().chain(quota).min();
             if status.header.is_some_and(|header| header.member_id == status.leader) {
                 let alarms = status.errors.into_iter().filter(|error| error.contains("alarm"));
                 limits.alarms.extend(alarms.map(|alarm| (now, alarm)));
@@ -73,15 +93,14 @@ pub(super) async fn observe(run: &Run) -> Limits {
     limits
 }
 
-/// The length of a member's files, because the size that it reports may be the error.
-fn state_bytes(run: &Run, member: usize) -> u64 {
-    let state = run.cluster.lock().data(member).join("member/state");
-    files(&state)
-        .unwrap_or_default()
-        .iter()
-        .flat_map(|path| path.metadata())
-        .map(|it| it.len())
-        .sum()
+/// What the quota may count of a data directory: one generation of the state, without its holes.
+fn state_bytes(data: &Path) -> u64 {
+    let generations = std::fs::read_dir(data.join("member/state")).into_iter().flatten().flatten();
+    let sizes = generations.flat_map(|generation| files(&generation.path())).map(|paths| {
+        let files = paths.iter().flat_map(|path| path.metadata());
+        files.map(|file| file.len().min(file.blocks() * 512)).sum()
+    });
+    sizes.max().unwrap_or_default()
 }
 
 impl Limits {
@@ -108,12 +127,14 @@ impl Limits {
 
     /// The first alarm that neither the quota nor a time with a full disk explains.
     fn without_cause(&self, full_disks: &[(f64, f64)]) -> Option<&(f64, String)> {
+        let nearly = self.quota.map_or(u64::MAX, |quota| (quota as f64 * FULL) as u64);
+        let full = self.sizes.iter().filter(|(_, bytes)| *bytes >= nearly);
+        let causes: Vec<(f64, f64)> =
+            full.map(|(at, _)| (*at, *at)).chain(full_disks.iter().copied()).collect();
         self.alarms.iter().find(|(at, alarm)| {
-            let mut causes =
-                self.full.iter().map(|at| (*at, *at)).chain(full_disks.iter().copied());
             // A cause may be noted a moment after its alarm.
             let explains = |(from, to)| from - 1.0 <= *at && *at <= to + LINGERS;
-            !(alarm.contains("NOSPACE") && causes.any(explains))
+            !(alarm.contains("NOSPACE") && causes.iter().copied().any(explains))
         })
     }
 }
@@ -126,11 +147,28 @@ mod tests {
     fn only_nospace_near_its_cause_is_explained() {
         let is_explained = |at, kind: &str| {
             let alarms = vec![(at, format!("memberID:1 alarm:{kind}"))];
-            let limits = Limits { full: vec![100.0], alarms, ..Limits::default() };
+            let sizes = vec![(80.0, 899), (100.0, 900), (190.0, 899)];
+            let limits = Limits { quota: Some(1000), sizes, alarms, ..Limits::default() };
             limits.without_cause(&[(300.0, 304.0)]).is_none()
         };
         assert!(is_explained(110.0, "NOSPACE") && is_explained(302.0, "NOSPACE"));
         assert!(!is_explained(90.0, "NOSPACE") && !is_explained(200.0, "NOSPACE"));
         assert!(!is_explained(110.0, "CORRUPT"));
+    }
+
+    #[test]
+    fn a_second_generation_and_holes_excuse_no_alarm() {
+        let data = tempfile::tempdir().expect("a folder");
+        let state = data.path().join("member/state");
+        for (name, bytes) in
+            [("1/heap/a", 8192), ("1/values/b", 4096), ("2/a", 8192), ("CURRENT", 9)]
+        {
+            let path = state.join(name);
+            std::fs::create_dir_all(path.parent().expect("a folder")).expect("creates");
+            std::fs::write(path, vec![1; bytes]).expect("writes");
+        }
+        let holes = std::fs::File::create(state.join("1/holes")).expect("creates");
+        holes.set_len(1 << 20).expect("grows");
+        assert_eq!(state_bytes(data.path()), 12_288);
     }
 }

@@ -36,17 +36,16 @@ pub(super) fn judge(run: &Run) -> io::Result<Extra> {
             without_majority.push((step.from, step.to));
         }
     }
-    let second = |(member, at): &(usize, Instant)| {
-        (*member, run.clock.seconds() - at.elapsed().as_secs_f64())
+    let second = |&(member, is_etcd, at): &(usize, bool, Instant)| {
+        (member, is_etcd, run.clock.seconds() - at.elapsed().as_secs_f64())
     };
-    let etcd_starts: Vec<(usize, f64)> =
-        run.cluster.lock().etcd_starts.iter().map(second).collect();
+    let starts: Vec<_> = run.cluster.lock().starts.iter().map(second).collect();
     let mut longest = 0_f64;
     for (member, mut times) in answers {
         times.sort_by(f64::total_cmp);
         let excuses = member.map_or_else(
             || without_majority.clone(),
-            |member| with_starts(&attacks, &etcd_starts, member),
+            |member| with_starts(&attacks, &starts, member),
         );
         let (seconds, since) = longest_wait(&times, &excuses);
         if seconds > PATIENCE {
@@ -58,10 +57,17 @@ pub(super) fn judge(run: &Run) -> io::Result<Extra> {
     Ok(vec![("longest wait for an answer without an excuse".into(), longest, "s".into())])
 }
 
-/// Adds the time in which a member that runs etcd reads its own files, which is not up to Kelson. The spans
-/// that it returns do not overlap.
-fn with_starts(attacks: &[(f64, f64)], starts: &[(usize, f64)], member: usize) -> Vec<(f64, f64)> {
-    let own = starts.iter().filter(|(who, _)| *who == member).map(|(_, at)| (*at, at + PATIENCE));
+/// Adds the time in which a member that runs etcd reads its own files, which is not up to Kelson. That
+/// time ends with the member's next start. The spans that it returns do not overlap.
+fn with_starts(
+    attacks: &[(f64, f64)],
+    starts: &[(usize, bool, f64)],
+    member: usize,
+) -> Vec<(f64, f64)> {
+    let starts = Vec::from_iter(starts.iter().filter(|(who, ..)| *who == member));
+    let ends = starts.iter().skip(1).map(|(.., at)| *at).chain([f64::MAX]);
+    let own = starts.iter().zip(ends).filter(|((_, is_etcd, _), _)| *is_etcd);
+    let own = own.map(|((.., at), next)| (*at, next.min(at + PATIENCE)));
     let mut spans: Vec<(f64, f64)> = attacks.iter().copied().chain(own).collect();
     spans.sort_by(|one, other| one.0.total_cmp(&other.0));
     spans.dedup_by(|later, earlier| {
@@ -96,9 +102,10 @@ mod tests {
     }
 
     #[test]
-    fn the_start_of_an_etcd_excuses_only_that_member() {
+    fn the_start_of_an_etcd_excuses_only_that_etcd() {
+        let starts = [(7, true, 4.0), (8, false, 4.0), (9, true, 4.0), (9, false, 10.0)];
         let wait =
-            |member| longest_wait(&[0.0, 30.0], &with_starts(&[(1.0, 5.0)], &[(7, 4.0)], member)).0;
-        assert_eq!([7, 8].map(wait), [7.0, 26.0]);
+            |member| longest_wait(&[0.0, 30.0], &with_starts(&[(1.0, 5.0)], &starts, member)).0;
+        assert_eq!([7, 8, 9].map(wait), [7.0, 26.0, 21.0]);
     }
 }
