@@ -133,13 +133,21 @@ impl Takeover {
     /// until the operator moves it there.
     ///
     /// # Errors
-    /// A directory cannot be read, or both have a log.
+    /// A directory cannot be read, or not exactly one has a log.
     pub fn log_dir(&self, outside: Option<&OutsideLog>) -> Result<PathBuf, OpenError> {
         let own = self.data_dir.join("member/wal");
-        let Some(outside) = outside else { return Ok(own) };
         if !has_etcd_log(&own)? {
-            return Ok(outside.dir().to_owned());
+            let dir = outside.map_or(own, |outside| outside.dir().to_owned());
+            if has_etcd_log(&dir)? {
+                return Ok(dir);
+            }
+            return Err(OpenError::Damaged {
+                path: dir,
+                reason: "it holds no log file".to_owned(),
+                advice: "give the same --wal-dir as etcd had, or replace the member if its log is lost",
+            });
         }
+        let Some(outside) = outside else { return Ok(own) };
         if outside.is_in_use()? && !own.canonicalize().is_ok_and(|own| own == outside.dir()) {
             return Err(OpenError::Damaged {
                 path: own,

@@ -174,6 +174,20 @@ fn assert_etcd_fails(stage: &mut Stage) {
     assert!(ended.contains("file not found"), "{ended}");
 }
 
+#[test]
+fn a_takeover_without_etcds_wal_dir_names_that_flag() {
+    let mut stage = Stage::found(&Etcd::at(&etcd_binary()), 1, true);
+    stage.cluster.stop(0);
+    let data = format!("--data-dir={}", stage.cluster.data_dir(0).display());
+    let wrong = format!("--wal-dir={}.other", stage.wal_dir(0).display());
+    for words in [&["import", &data][..], &["import", &data, &wrong]] {
+        let said = run(&kelson_binary(), words);
+        assert!(said.failure(1).contains("give the same --wal-dir as etcd had"), "{words:?}");
+    }
+    start_kelson(&mut stage, 0);
+    stage.write_and_judge();
+}
+
 /// etcd must neither serve its old log, nor found a new cluster.
 #[test]
 fn etcd_that_is_put_back_with_wal_dir_does_no_harm() {
