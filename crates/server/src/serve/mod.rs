@@ -184,7 +184,8 @@ fn log_startup(config: &Config) {
     );
 }
 
-/// Names each URL that stays open although its port has settings for TLS.
+/// Names the URLs for clients and peers that stay open in spite of a certificate or `client-cert-auth`,
+/// as etcd does.
 fn warn_of_plain_urls(config: &Config) {
     let clients = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
     for url in clients.filter(|url| !url.is_tls()) {
