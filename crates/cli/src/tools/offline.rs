@@ -14,10 +14,6 @@ use super::ToolError;
 use super::print::{self, ResultColumn};
 use super::progress::{Progress, Unit};
 
-/// Free space that a defragmentation needs beside a second copy of the state. The storage crate
-/// rewrites nothing if there is less. Unit: bytes.
-const DEFRAG_SPARE_BYTES: u64 = 256 << 20;
-
 /// The progress of an import. What an interrupted import had written does not count for the rate and
 /// the time left.
 pub(super) struct ImportProgress {
@@ -201,14 +197,11 @@ pub(super) fn defrag(matches: &ArgMatches) -> Result<(), ToolError> {
     let size = || u64::try_from(stopped.reader.sizes().total).unwrap_or(0);
     let before = size();
     let begun = Instant::now();
-    let is_rewritten = Upkeep::of(&stopped.reader).defragment().map_err(|error| failed(&error))?;
-    if !is_rewritten {
-        let free = stopped.reader.disk_space().map_or(u64::MAX, |space| space.free_bytes);
-        let needed = size().saturating_add(DEFRAG_SPARE_BYTES);
-        if free < needed {
-            let (free, needed) = (print::human(free), print::human(needed));
-            return Err(failed(&format!("the disk has {free} free, a second copy needs {needed}")));
-        }
+    let upkeep = Upkeep::of(&stopped.reader);
+    let is_rewritten = upkeep.defragment().map_err(|error| failed(&error))?;
+    if !is_rewritten && let Some(disk) = upkeep.room_shortage() {
+        let (free, needed) = (print::human(disk.free_bytes), print::human(disk.wanted_bytes));
+        return Err(failed(&format!("the disk has {free} free, a second copy needs {needed}")));
     }
     let after = size();
     eprintln!(

@@ -13,6 +13,6 @@ pub(crate) mod keys;
 pub(crate) mod persist;
 pub(crate) mod pointer;
 pub(crate) mod recover;
-mod rewrite;
+pub(crate) mod rewrite;
 mod state_error;
 pub(crate) mod values;

@@ -22,6 +22,11 @@ const REWRITE_FREE_BYTES: u64 = 256 << 20;
 /// A new generation that replaced the old one: its directory and its handle.
 type Rewritten = Option<(PathBuf, Box<dyn Backend>)>;
 
+/// The free space that a rewrite of files of this size needs. Unit: bytes.
+pub(crate) fn room_for_rewrite(files_bytes: u64) -> u64 {
+    files_bytes.saturating_add(REWRITE_FREE_BYTES)
+}
+
 /// Opens a database while the member runs. The watchdog checks the opening and all later calls.
 pub(crate) fn open_watched(
     dir: &Path,
@@ -57,7 +62,7 @@ pub(crate) fn rewrite(
     };
     let before = used_bytes(current);
     // Values in a leaf pack beside their neighbors, which may be far better than each on its own.
-    let needed = before + long_bytes + REWRITE_FREE_BYTES;
+    let needed = room_for_rewrite(before + long_bytes);
     let free = free_bytes(&state_dir.path);
     if free < needed {
         tracing::warn!(

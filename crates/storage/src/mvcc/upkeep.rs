@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use super::reader::Reader;
 use super::state::State;
+use crate::backend::disk_space::DiskSpace;
+use crate::backend::rewrite::room_for_rewrite;
 use crate::base::types::Fatal;
 
 /// Maintains the store of a member. Cheap to clone. For tokens, `now` is in milliseconds, by any clock
@@ -31,6 +33,18 @@ impl Upkeep {
     /// The store was shut down.
     pub fn defragment(&self) -> Result<bool, Fatal> {
         self.state.persister().defragment()
+    }
+
+    /// The free space of the disk, and what [`Self::defragment`] needs, if that is more.
+    pub fn room_shortage(&self) -> Option<DiskSpace> {
+        let persister = self.state.persister();
+        let wanted_bytes = room_for_rewrite(persister.disk_bytes());
+        Some(DiskSpace { wanted_bytes, ..persister.disk_space()? }).filter(DiskSpace::is_short)
+    }
+
+    /// The revision of the last compaction whose rows have left the disk; -1 = none.
+    pub fn finished_compaction(&self) -> i64 {
+        *self.state.persister().finished_compaction().borrow()
     }
 
     /// Lets the journal of leases, users and roles take so many bytes. See [`Reader::table_changes`].
