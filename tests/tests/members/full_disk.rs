@@ -411,22 +411,102 @@ fn a_full_quota_needs_no_command_but_deletion() {
         assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
         assert_ne!(alarms(&cluster, 0).await, 0);
 
-        let all = pb::DeleteRangeRequest {
-            key: "key".into(),
-            range_end: "kez".into(),
-            ..Default::default()
-        };
-        let deleted = client.delete_range(all).await.expect("deletions go on").into_inner();
-        let revision = deleted.header.expect("a header").revision;
-        client
-            .compact(pb::CompactionRequest { revision, physical: false })
-            .await
-            .expect("compacts");
+        delete_and_compact(&cluster, false).await;
         eventually("there is room again", async || client.put(request(0)).await).await;
         let none = async || match alarms(&cluster, 0).await {
             0 => Ok(()),
             left => Err(left),
         };
         eventually("no alarm is left", none).await;
+    });
+}
+
+const SHORT_QUOTA: &str = "--quota-backend-bytes=8388608";
+
+/// Fills [`SHORT_QUOTA`] with short values. A third of the keys begin with `key`: removing them rewrites
+/// each leaf, so the files grow until a defragmentation.
+async fn fill_with_short_values(cluster: &Cluster) {
+    let (mut client, mut random) = (KvClient::new(cluster.channel(0)), fastrand::Rng::with_seed(7));
+    for _ in 0..200 {
+        let puts = ["key", "kept", "kept"].repeat(33).into_iter().map(|name| {
+            let (key, mut value) = (format!("{name} {}", random.u32(..)), vec![0; 400]);
+            random.fill(&mut value);
+            let put = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+            pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+        });
+        let txn = pb::TxnRequest { success: puts.collect(), ..Default::default() };
+        if client.txn(txn).await.is_err() {
+            break;
+        }
+    }
+    let refused = async || put(cluster, 0, "new", 1).await.err().ok_or("it takes writes");
+    let refusal = eventually("the quota is reached", refused).await;
+    assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
+}
+
+async fn delete_and_compact(cluster: &Cluster, physical: bool) {
+    let mut client = KvClient::new(cluster.channel(0));
+    let all =
+        pb::DeleteRangeRequest { key: "key".into(), range_end: "kez".into(), ..Default::default() };
+    let deleted = client.delete_range(all).await.expect("deletions go on").into_inner();
+    let revision = deleted.header.expect("a header").revision;
+    client.compact(pb::CompactionRequest { revision, physical }).await.expect("compacts");
+}
+
+/// The member looks at its alarm and its files every 5 s, and defragments them if data was deleted.
+async fn let_it_check_its_space() {
+    tokio::time::sleep(Duration::from_secs(11)).await;
+}
+
+#[test]
+fn the_alarm_ends_once_a_snapshot_lets_go_of_the_deleted_rows() {
+    let cluster = Cluster::start(&kelson_binary(), 1, "http", &[SHORT_QUOTA.into()]);
+    run(async {
+        fill_with_short_values(&cluster).await;
+        let mut slow = MaintenanceClient::new(cluster.channel(0));
+        let mut snapshot = slow.snapshot(pb::SnapshotRequest {}).await.expect("opens").into_inner();
+        snapshot.message().await.expect("a first part");
+        delete_and_compact(&cluster, false).await;
+        let_it_check_its_space().await;
+        while snapshot.message().await.expect("a further part").is_some() {}
+        eventually("there is room again", async || put(&cluster, 0, "new", 1).await).await;
+    });
+}
+
+#[test]
+fn the_alarm_ends_once_the_disk_has_room_to_defragment() {
+    let mut image = Image::new(Kind::Ext4, 700);
+    let cluster = Cluster::start_at(&kelson_binary(), vec![place(&image)], &[SHORT_QUOTA.into()]);
+    run(async {
+        let filler = leave(&image, 250 * MIB);
+        fill_with_short_values(&cluster).await;
+        delete_and_compact(&cluster, true).await;
+        let_it_check_its_space().await;
+        std::fs::remove_file(filler).expect("make room again");
+        eventually("there is room again", async || put(&cluster, 0, "new", 1).await).await;
+    });
+    drop(cluster);
+    image.unmount();
+}
+
+/// So it is if a member dies between proposing its alarm and receiving the entry.
+#[test]
+fn an_alarm_that_its_member_learns_of_after_a_start_ends() {
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &[]);
+    run(async {
+        let request = pb::AlarmRequest {
+            action: pb::alarm_request::AlarmAction::Activate.into(),
+            member_id: cluster.id(2).await,
+            alarm: pb::AlarmType::Nospace.into(),
+        };
+        cluster.stop(2);
+        let raise = async || MaintenanceClient::new(cluster.channel(0)).alarm(request).await;
+        eventually("the alarm is raised", raise).await;
+        put(&cluster, 0, "new", 1).await.expect_err("the alarm stands");
+        (0..2).for_each(|member| cluster.stop(member));
+        cluster.spawn(2);
+        let_it_check_its_space().await;
+        (0..2).for_each(|member| cluster.spawn(member));
+        eventually("the alarm ends", async || put(&cluster, 0, "new", 1).await).await;
     });
 }

@@ -46,14 +46,15 @@ pub struct App {
     pub activity: Arc<Activity>,
 }
 
-/// Why this member has raised its NOSPACE alarm since its start. An alarm without a cause was
-/// raised by a client.
+/// Why this member has raised its NOSPACE alarm. An alarm without a cause was raised by a client.
 #[derive(Default)]
 pub struct AlarmCauses {
     /// The database has reached its quota.
     pub(crate) quota: AtomicBool,
     /// This member leads, and the disks of too many voters are full.
     pub(crate) disks: AtomicBool,
+    /// The alarm stood when this member had caught up after its start. Nobody knows who raised it.
+    pub(crate) earlier_start: AtomicBool,
 }
 
 impl App {

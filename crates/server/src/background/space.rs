@@ -4,10 +4,10 @@
 //! of removed members, which nobody else would.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb::alarm_request::AlarmAction;
-use kelson_storage::Upkeep;
+use kelson_storage::{Reader, Upkeep};
 use tokio::time::MissedTickBehavior;
 
 use crate::app::App;
@@ -29,19 +29,25 @@ const FREED: i64 = 5;
 /// Without an alarm, files are rewritten after at least this many checks, which is an hour: the
 /// database reuses freed space anyway.
 const REWRITE_CHECKS: u32 = 720;
+/// A better chance waits so many times as long as the last rewrite took, because compactions wait for a
+/// rewrite, and a script may ask for many small ones.
+const REST: u32 = 3;
 
 /// Checks the store until the future is dropped.
 pub(super) async fn run(app: App) {
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut space = Space::new(app.limits.quota_backend_bytes);
-    let mut origin = Origin::new(app.node.log().last_id().index);
     loop {
         tick.tick().await;
         end_alarms_of_removed_members(&app).await;
-        let applied = app.node.status().applied_index;
+        let causes = &app.alarm_causes;
+        // Read before the alarm, because the start sets it after it has seen the alarm.
+        let is_from_before = causes.earlier_start.load(Ordering::Acquire);
         let is_raised = quota::is_raised(&app);
-        let is_from_before = origin.is_from_before(is_raised, applied);
+        if is_from_before && !is_raised {
+            causes.earlier_start.store(false, Ordering::Relaxed);
+        }
         let sizes = app.reader.sizes();
         if space.should_warn(sizes.total) {
             tracing::warn!(
@@ -51,17 +57,16 @@ pub(super) async fn run(app: App) {
                  Delete keys and compact, or raise --quota-backend-bytes"
             );
         }
-        if space.should_rewrite(sizes.total, sizes.in_use, is_raised) {
-            let reader = app.reader.clone();
+        if space.should_rewrite(sizes.total, sizes.in_use, is_raised, Chance::of(&app.reader)) {
+            let (upkeep, start) = (Upkeep::of(&app.reader), Instant::now());
             // An error means that the store was shut down, which ends this task, too.
-            let rewritten =
-                tokio::task::spawn_blocking(move || Upkeep::of(&reader).defragment()).await;
+            let rewritten = tokio::task::spawn_blocking(move || upkeep.defragment()).await;
+            space.rest_after(start.elapsed());
             if matches!(rewritten, Ok(Ok(true))) {
                 let after = app.reader.sizes().total;
                 tracing::info!(before = sizes.total, after, "gave space back to the disk");
             }
         }
-        let causes = &app.alarm_causes;
         let is_own = is_from_before || causes.quota.load(Ordering::Relaxed);
         let could_end = is_raised && is_own && !causes.disks.load(Ordering::Relaxed);
         let could_end = could_end && app.reader.keys_fill() < ROOM_AGAIN;
@@ -92,25 +97,27 @@ async fn end_alarms_of_removed_members(app: &App) {
     }
 }
 
-/// Whether an alarm was raised before the start of this member. Nobody knows any more by whom, so it
-/// ends by itself.
-struct Origin {
-    /// What the log had at the start. Alarms from before are active once it is applied.
-    log_end: u64,
-    has_replayed: bool,
-    is_from_before: bool,
+/// What decides whether a rewrite frees space now. Deleted data leave the files later than the count of
+/// bytes in use, and much later beside a backup.
+#[derive(Clone, Copy)]
+struct Chance {
+    /// Compacted rows are still on disk.
+    is_removing: bool,
+    finished_compaction: i64,
+    has_room: bool,
 }
 
-impl Origin {
-    fn new(log_end: u64) -> Self {
-        Self { log_end, has_replayed: false, is_from_before: false }
+impl Chance {
+    fn of(reader: &Reader) -> Self {
+        let upkeep = Upkeep::of(reader);
+        let finished_compaction = upkeep.finished_compaction();
+        let is_removing = finished_compaction < reader.compacted();
+        Self { is_removing, finished_compaction, has_room: upkeep.room_shortage().is_none() }
     }
 
-    /// `applied` is the applied index from before the look at the alarm.
-    fn is_from_before(&mut self, is_raised: bool, applied: u64) -> bool {
-        self.is_from_before = is_raised && (self.is_from_before || !self.has_replayed);
-        self.has_replayed |= applied >= self.log_end;
-        self.is_from_before
+    fn is_better_than(self, earlier: Self) -> bool {
+        self.finished_compaction != earlier.finished_compaction
+            || self.has_room && !earlier.has_room
     }
 }
 
@@ -123,8 +130,12 @@ struct Space {
     most_in_use: i64,
     /// Number of checks until files may be rewritten without an alarm.
     rewrite_pause: u32,
-    /// Files were rewritten during this alarm.
-    has_tried: bool,
+    /// The chance of the last rewrite during this alarm.
+    tried: Option<Chance>,
+    /// Number of checks until a better chance is taken.
+    rest: u32,
+    /// The finished compaction at the last check.
+    finished_compaction: i64,
     calm_checks: u32,
 }
 
@@ -135,7 +146,9 @@ impl Space {
             has_warned: false,
             most_in_use: 0,
             rewrite_pause: 0,
-            has_tried: false,
+            tried: None,
+            rest: 0,
+            finished_compaction: -1,
             calm_checks: 0,
         }
     }
@@ -152,22 +165,33 @@ impl Space {
     }
 
     /// Whether rewriting the files may help: data was deleted, and the files are large.
-    fn should_rewrite(&mut self, total: i64, in_use: i64, is_raised: bool) -> bool {
+    fn should_rewrite(&mut self, total: i64, in_use: i64, is_raised: bool, chance: Chance) -> bool {
         self.most_in_use = self.most_in_use.max(in_use);
         self.rewrite_pause = self.rewrite_pause.saturating_sub(1);
-        let has_freed = self.most_in_use - in_use >= self.quota / 100 * FREED
-            && (is_raised || self.rewrite_pause == 0);
+        self.rest = self.rest.saturating_sub(1);
+        // On a busy member, the next compaction may always come before the last one has finished.
+        let before = std::mem::replace(&mut self.finished_compaction, chance.finished_compaction);
+        let have_rows_left = !chance.is_removing || chance.finished_compaction != before;
+        let is_due = self.rewrite_pause == 0 && have_rows_left;
+        let has_freed =
+            self.most_in_use - in_use >= self.quota / 100 * FREED && (is_raised || is_due);
         // The files never need more space than the data, because they are compressed.
-        let is_wasteful = in_use < total / 3 * 2 && self.rewrite_pause == 0;
-        let is_first_try = is_raised && !self.has_tried;
-        self.has_tried &= is_raised;
-        if !self.reaches(total, NEARLY_FULL) || !(has_freed || is_wasteful || is_first_try) {
+        let is_wasteful = in_use < total / 3 * 2 && is_due;
+        self.tried = self.tried.filter(|_| is_raised);
+        let may_end_alarm = is_raised
+            && self.reaches(total, ROOM_AGAIN)
+            && self.tried.is_none_or(|tried| self.rest == 0 && chance.is_better_than(tried));
+        if !self.reaches(total, NEARLY_FULL) || !(has_freed || is_wasteful || may_end_alarm) {
             return false;
         }
         self.most_in_use = in_use;
         self.rewrite_pause = REWRITE_CHECKS;
-        self.has_tried = is_raised;
+        self.tried = is_raised.then_some(chance);
         true
+    }
+
+    fn rest_after(&mut self, rewrite: Duration) {
+        self.rest = (rewrite * REST).div_duration_f64(CHECK_INTERVAL) as u32;
     }
 
     /// Whether an alarm that could end has had room for long enough.
@@ -185,6 +209,8 @@ impl Space {
 mod tests {
     use super::*;
 
+    const GOOD: Chance = Chance { is_removing: false, finished_compaction: 5, has_room: true };
+
     #[test]
     fn a_warning_comes_once_for_each_time_of_need() {
         let mut space = Space::new(1000);
@@ -196,26 +222,58 @@ mod tests {
     #[test]
     fn files_are_rewritten_when_data_was_deleted() {
         let mut space = Space::new(1000);
-        assert!(!space.should_rewrite(900, 900, false), "nothing was deleted");
-        assert!(Space::new(1000).should_rewrite(900, 500, false), "the files have unused space");
-        assert!(!space.should_rewrite(900, 851, false), "little was deleted");
-        assert!(space.should_rewrite(900, 850, false));
-        assert!(!space.should_rewrite(900, 850, false), "it was just done");
-        assert!(space.should_rewrite(900, 850, true), "an alarm is worth one more attempt");
-        assert!(!space.should_rewrite(900, 850, true));
-        assert!(!space.should_rewrite(799, 0, true), "the files are small enough");
-        assert!(!space.should_rewrite(900, 0, false), "too early without an alarm");
-        assert!(space.should_rewrite(900, 0, true));
+        assert!(!space.should_rewrite(900, 900, false, GOOD), "nothing was deleted");
+        assert!(
+            Space::new(1000).should_rewrite(900, 500, false, GOOD),
+            "the files have unused space"
+        );
+        assert!(!space.should_rewrite(900, 851, false, GOOD), "little was deleted");
+        assert!(space.should_rewrite(900, 850, false, GOOD));
+        assert!(!space.should_rewrite(900, 850, false, GOOD), "it was just done");
+        assert!(space.should_rewrite(900, 850, true, GOOD), "an alarm is worth one more attempt");
+        assert!(!space.should_rewrite(900, 850, true, GOOD));
+        assert!(!space.should_rewrite(799, 0, true, GOOD), "the files are small enough");
+        assert!(!space.should_rewrite(900, 0, false, GOOD), "too early without an alarm");
+        assert!(space.should_rewrite(900, 0, true, GOOD));
     }
 
-    /// A client raised an alarm for its own reasons, and it ended after 15 s.
     #[test]
-    fn only_alarms_from_before_the_start_need_no_cause() {
-        let mut origin = Origin::new(10);
-        let found = [(false, 0), (true, 8), (true, 10), (true, 12), (false, 13), (true, 14)];
-        let from_before = found.map(|(raised, applied)| origin.is_from_before(raised, applied));
-        assert_eq!(from_before, [false, true, true, true, false, false]);
-        assert!(!Origin::new(0).is_from_before(false, 0));
+    fn an_alarm_gets_one_rewrite_for_each_better_chance() {
+        let mut space = Space::new(1000);
+        for (total, finished_compaction, has_room, rewrites) in [
+            (900, 5, false, true),
+            (900, 5, false, false),
+            (900, 5, true, true),
+            (900, 5, false, false),
+            (900, 5, true, false),
+            (900, 6, true, true),
+            (899, 7, true, false),
+        ] {
+            let chance = Chance { finished_compaction, has_room, ..GOOD };
+            let found = space.should_rewrite(total, 900, true, chance);
+            assert_eq!(found, rewrites, "{total} {finished_compaction} {has_room}");
+        }
+    }
+
+    #[test]
+    fn a_better_chance_waits_after_a_long_rewrite() {
+        let mut space = Space::new(1000);
+        assert!(space.should_rewrite(900, 900, true, GOOD));
+        space.rest_after(CHECK_INTERVAL);
+        let better = Chance { finished_compaction: 6, ..GOOD };
+        let rewrites = [better; 4].map(|chance| space.should_rewrite(900, 900, true, chance));
+        assert_eq!(rewrites, [false, false, true, false]);
+    }
+
+    #[test]
+    fn the_rewrite_of_the_hour_waits_until_rows_have_left() {
+        let removing = Chance { is_removing: true, ..GOOD };
+        for later in [GOOD, Chance { finished_compaction: 6, ..removing }] {
+            let mut space = Space::new(1000);
+            assert!(!space.should_rewrite(900, 900, false, GOOD));
+            assert!(!space.should_rewrite(900, 500, false, removing));
+            assert!(space.should_rewrite(900, 800, false, later));
+        }
     }
 
     #[test]

@@ -35,6 +35,7 @@ use crate::net::grpc_layer::GrpcService;
 use crate::net::listen::{ConnectionLimit, ConnectionRules, Listener, OverTls};
 use crate::net::peer_layer::PeerGrpcService;
 use crate::net::shutdown::Shutdown;
+use crate::quota;
 use crate::report::Reporter;
 use crate::services;
 
@@ -329,6 +330,8 @@ impl Server {
         Upkeep::of(&app.reader).forget_tokens();
         // As in etcd, publish first: the first response to a client can then name this member.
         publish(app, config).await;
+        // Not sooner: the member's own log may lack an alarm that it has proposed.
+        app.alarm_causes.earlier_start.store(quota::is_raised(app), Ordering::Release);
         let changes = changes::run(app.reader.clone());
         let (routes, direct) = services::for_clients(app, member.background.lessor());
         let routes = routes.add_service(services::migration::server(app));
