@@ -130,10 +130,21 @@ fn last_write(segment: &[u8]) -> usize {
     began
 }
 
-/// The directory of the state, for Kelson or etcd.
-fn state(data: &Path) -> PathBuf {
+/// The files of the state, for Kelson or etcd. A kill during a defragmentation or a transfer leaves a
+/// second generation, which the next start removes unread.
+fn state_files(data: &Path) -> io::Result<Vec<PathBuf>> {
     let ours = data.join("member/state");
-    if ours.exists() { ours } else { data.join("member/snap") }
+    if !ours.exists() {
+        return files(&data.join("member/snap"));
+    }
+    let pointer = ours.join("CURRENT");
+    if !pointer.exists() {
+        return Ok(Vec::new());
+    }
+    let text = std::fs::read_to_string(&pointer)?;
+    let generation =
+        text.lines().nth(1).ok_or_else(|| io::Error::other("CURRENT names nothing"))?;
+    Ok([files(&ours.join(generation))?, vec![pointer]].concat())
 }
 
 /// Flips one bit in every page that is not all zeros.
@@ -141,7 +152,7 @@ fn flip_state(data: &Path, rng: &mut Rng) -> io::Result<Option<String>> {
     let mut flipped = 0;
     // Skip the file that names the current state. It has its own checksum, and this fault tests the
     // data.
-    let all = files(&state(data))?;
+    let all = state_files(data)?;
     for path in
         all.into_iter().filter(|path| path.file_name().is_some_and(|name| name != "CURRENT"))
     {
@@ -166,7 +177,7 @@ fn remove(data: &Path, rng: &mut Rng) -> io::Result<Option<String>> {
     let logs = files(&data.join("member/wal"))?;
     let mut all: Vec<PathBuf> =
         logs.into_iter().filter(|path| path.extension().is_some_and(|end| end == "wal")).collect();
-    all.extend(files(&state(data))?);
+    all.extend(state_files(data)?);
     all.retain(|path| path.metadata().is_ok_and(|metadata| metadata.len() > 0));
     if all.is_empty() {
         return Ok(None);
@@ -219,6 +230,18 @@ pub(super) async fn undo(run: &Run, installed: &mut InstalledFault) -> io::Resul
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unfinished_generation_is_not_damaged() {
+        let data = tempfile::tempdir().expect("a folder");
+        let state = data.path().join("member/state");
+        for name in ["1/slabs/112", "2/slabs/112", "CURRENT"] {
+            std::fs::create_dir_all(state.join(name).parent().expect("a folder")).expect("creates");
+            std::fs::write(state.join(name), "kelson state 1\n1\n").expect("writes");
+        }
+        let found = state_files(data.path()).expect("lists");
+        assert_eq!(found, ["1/slabs/112", "CURRENT"].map(|name| state.join(name)));
+    }
 
     #[test]
     fn old_bytes_behind_the_records_of_a_segment_do_not_count() {
