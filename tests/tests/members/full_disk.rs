@@ -489,16 +489,35 @@ fn the_alarm_ends_once_the_disk_has_room_to_defragment() {
     image.unmount();
 }
 
+fn raising_nospace(member_id: u64) -> pb::AlarmRequest {
+    pb::AlarmRequest {
+        action: pb::alarm_request::AlarmAction::Activate.into(),
+        member_id,
+        alarm: pb::AlarmType::Nospace.into(),
+    }
+}
+
+#[test]
+fn an_alarm_that_a_client_raises_stays() {
+    let cluster = Cluster::start(&kelson_binary(), 1, "http", &[]);
+    run(async {
+        put(&cluster, 0, "before", 1).await.expect("there is room");
+        let request = raising_nospace(cluster.id(0).await);
+        MaintenanceClient::new(cluster.channel(0)).alarm(request).await.expect("it is raised");
+        // The member's own alarm ends at the third check that finds room.
+        let_it_check_its_space().await;
+        let_it_check_its_space().await;
+        let refusal = put(&cluster, 0, "new", 1).await.expect_err("the alarm stands");
+        assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
+    });
+}
+
 /// So it is if a member dies between proposing its alarm and receiving the entry.
 #[test]
 fn an_alarm_that_its_member_learns_of_after_a_start_ends() {
     let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &[]);
     run(async {
-        let request = pb::AlarmRequest {
-            action: pb::alarm_request::AlarmAction::Activate.into(),
-            member_id: cluster.id(2).await,
-            alarm: pb::AlarmType::Nospace.into(),
-        };
+        let request = raising_nospace(cluster.id(2).await);
         cluster.stop(2);
         let raise = async || MaintenanceClient::new(cluster.channel(0)).alarm(request).await;
         eventually("the alarm is raised", raise).await;
