@@ -1,5 +1,6 @@
 //! Methods that have moved from `Reader` to `Upkeep`, for programs that call them at their old place.
 
+use crate::backend::rewrite::DefragmentError;
 use crate::base::error::OpenError;
 use crate::base::types::Fatal;
 use crate::etcd::{Database, ImportPlan, ScratchFile};
@@ -10,11 +11,14 @@ use crate::transfer::{ReceivedState, StateReceiver, TransferError};
 #[doc(hidden)]
 impl Reader {
     pub fn defragment(&self) -> Result<(), Fatal> {
-        Upkeep::of(self).defragment().map(drop)
+        self.try_defragment().map(drop)
     }
 
     pub fn try_defragment(&self) -> Result<bool, Fatal> {
-        Upkeep::of(self).defragment()
+        match Upkeep::of(self).defragment() {
+            Err(DefragmentError::Stopped(fatal)) => Err(fatal),
+            outcome => Ok(outcome.unwrap_or(false)),
+        }
     }
 
     pub fn receive(&self) -> Result<StateReceiver, TransferError> {

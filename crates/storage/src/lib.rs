@@ -28,6 +28,7 @@ pub use backend::addresses::Addresses;
 pub use backend::dir::{DataDir, Identity};
 pub use backend::disk_space::{DiskSpace, volume_bytes};
 pub use backend::exchange::{check_movable, place_member};
+pub use backend::rewrite::DefragmentError;
 pub use base::error::OpenError;
 pub use base::failpoint;
 pub use base::options::Options;

@@ -197,12 +197,7 @@ pub(super) fn defrag(matches: &ArgMatches) -> Result<(), ToolError> {
     let size = || u64::try_from(stopped.reader.sizes().total).unwrap_or(0);
     let before = size();
     let begun = Instant::now();
-    let upkeep = Upkeep::of(&stopped.reader);
-    let is_rewritten = upkeep.defragment().map_err(|error| failed(&error))?;
-    if !is_rewritten && let Some(disk) = upkeep.room_shortage() {
-        let (free, needed) = (print::human(disk.free_bytes), print::human(disk.wanted_bytes));
-        return Err(failed(&format!("the disk has {free} free, a second copy needs {needed}")));
-    }
+    let is_rewritten = Upkeep::of(&stopped.reader).defragment().map_err(|error| failed(&error))?;
     let after = size();
     eprintln!(
         "finished defragmenting directory {}: {} before, {} after, in {:?}",

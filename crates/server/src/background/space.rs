@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb::alarm_request::AlarmAction;
-use kelson_storage::{Reader, Upkeep};
+use kelson_storage::{DefragmentError, Reader, Upkeep};
 use tokio::time::MissedTickBehavior;
 
 use crate::app::App;
@@ -32,6 +32,8 @@ const REWRITE_CHECKS: u32 = 720;
 /// A better chance waits so many times as long as the last rewrite took, because compactions wait for a
 /// rewrite, and a script may ask for many small ones.
 const REST: u32 = 3;
+/// A rewrite that had no room is tried again once so much more is free. Unit: bytes.
+const MORE_ROOM: u64 = 1 << 20;
 
 /// Checks the store until the future is dropped.
 pub(super) async fn run(app: App) {
@@ -59,12 +61,17 @@ pub(super) async fn run(app: App) {
         }
         if space.should_rewrite(sizes.total, sizes.in_use, is_raised, Chance::of(&app.reader)) {
             let (upkeep, start) = (Upkeep::of(&app.reader), Instant::now());
-            // An error means that the store was shut down, which ends this task, too.
             let rewritten = tokio::task::spawn_blocking(move || upkeep.defragment()).await;
             space.rest_after(start.elapsed());
-            if matches!(rewritten, Ok(Ok(true))) {
-                let after = app.reader.sizes().total;
-                tracing::info!(before = sizes.total, after, "gave space back to the disk");
+            let had_no_room = matches!(rewritten, Ok(Err(DefragmentError::NoRoom { .. })));
+            space.too_little = had_no_room.then(|| Chance::of(&app.reader).free_bytes);
+            match rewritten {
+                Ok(Ok(true)) => {
+                    let after = app.reader.sizes().total;
+                    tracing::info!(before = sizes.total, after, "gave space back to the disk");
+                }
+                Ok(Ok(false) | Err(DefragmentError::Stopped(_))) | Err(_) => {}
+                Ok(Err(error)) => tracing::warn!(%error, "defragmentation failed"),
             }
         }
         let is_own = is_from_before || causes.quota.load(Ordering::Relaxed);
@@ -104,20 +111,19 @@ struct Chance {
     /// Compacted rows are still on disk.
     is_removing: bool,
     finished_compaction: i64,
-    has_room: bool,
+    free_bytes: u64,
+    /// What can be written before the disk counts as full.
+    usable_bytes: u64,
 }
 
 impl Chance {
     fn of(reader: &Reader) -> Self {
-        let upkeep = Upkeep::of(reader);
-        let finished_compaction = upkeep.finished_compaction();
+        let finished_compaction = Upkeep::of(reader).finished_compaction();
         let is_removing = finished_compaction < reader.compacted();
-        Self { is_removing, finished_compaction, has_room: upkeep.room_shortage().is_none() }
-    }
-
-    fn is_better_than(self, earlier: Self) -> bool {
-        self.finished_compaction != earlier.finished_compaction
-            || self.has_room && !earlier.has_room
+        let (free_bytes, wanted_bytes) =
+            reader.disk_space().map_or((u64::MAX, 0), |disk| (disk.free_bytes, disk.wanted_bytes));
+        let usable_bytes = free_bytes.saturating_sub(wanted_bytes);
+        Self { is_removing, finished_compaction, free_bytes, usable_bytes }
     }
 }
 
@@ -130,8 +136,10 @@ struct Space {
     most_in_use: i64,
     /// Number of checks until files may be rewritten without an alarm.
     rewrite_pause: u32,
-    /// The chance of the last rewrite during this alarm.
-    tried: Option<Chance>,
+    /// The finished compaction at the last rewrite during this alarm.
+    tried: Option<i64>,
+    /// The free space after the last rewrite, if that had no room. Unit: bytes.
+    too_little: Option<u64>,
     /// Number of checks until a better chance is taken.
     rest: u32,
     /// The finished compaction at the last check.
@@ -147,6 +155,7 @@ impl Space {
             most_in_use: 0,
             rewrite_pause: 0,
             tried: None,
+            too_little: None,
             rest: 0,
             finished_compaction: -1,
             calm_checks: 0,
@@ -172,21 +181,27 @@ impl Space {
         // On a busy member, the next compaction may always come before the last one has finished.
         let before = std::mem::replace(&mut self.finished_compaction, chance.finished_compaction);
         let have_rows_left = !chance.is_removing || chance.finished_compaction != before;
-        let is_due = self.rewrite_pause == 0 && have_rows_left;
+        // A full disk refuses writes, which only an alarm does anyway.
+        let copy = if chance.is_removing { total } else { total.min(in_use) };
+        let is_harmless = copy.unsigned_abs() <= chance.usable_bytes;
+        let is_due = self.rewrite_pause == 0 && have_rows_left && is_harmless;
         let has_freed =
             self.most_in_use - in_use >= self.quota / 100 * FREED && (is_raised || is_due);
         // The files never need more space than the data, because they are compressed.
         let is_wasteful = in_use < total / 3 * 2 && is_due;
         self.tried = self.tried.filter(|_| is_raised);
+        let has_got_room =
+            self.too_little.is_some_and(|free| chance.free_bytes.saturating_sub(free) >= MORE_ROOM);
+        let is_better = |tried| has_got_room || chance.finished_compaction != tried;
         let may_end_alarm = is_raised
             && self.reaches(total, ROOM_AGAIN)
-            && self.tried.is_none_or(|tried| self.rest == 0 && chance.is_better_than(tried));
+            && self.tried.is_none_or(|tried| self.rest == 0 && is_better(tried));
         if !self.reaches(total, NEARLY_FULL) || !(has_freed || is_wasteful || may_end_alarm) {
             return false;
         }
         self.most_in_use = in_use;
         self.rewrite_pause = REWRITE_CHECKS;
-        self.tried = is_raised.then_some(chance);
+        self.tried = is_raised.then_some(chance.finished_compaction);
         true
     }
 
@@ -209,7 +224,8 @@ impl Space {
 mod tests {
     use super::*;
 
-    const GOOD: Chance = Chance { is_removing: false, finished_compaction: 5, has_room: true };
+    const GOOD: Chance =
+        Chance { is_removing: false, finished_compaction: 5, free_bytes: 2000, usable_bytes: 900 };
 
     #[test]
     fn a_warning_comes_once_for_each_time_of_need() {
@@ -240,18 +256,30 @@ mod tests {
     #[test]
     fn an_alarm_gets_one_rewrite_for_each_better_chance() {
         let mut space = Space::new(1000);
-        for (total, finished_compaction, has_room, rewrites) in [
-            (900, 5, false, true),
-            (900, 5, false, false),
-            (900, 5, true, true),
-            (900, 5, false, false),
-            (900, 5, true, false),
-            (900, 6, true, true),
-            (899, 7, true, false),
+        for (total, finished_compaction, free_bytes, rewrites, has_room) in [
+            (900, 5, 7, true, false),
+            (900, 5, 6 + MORE_ROOM, false, false),
+            (900, 5, 7 + MORE_ROOM, true, true),
+            (900, 5, 9 * MORE_ROOM, false, true),
+            (900, 6, 0, true, true),
+            (899, 7, 0, false, true),
         ] {
-            let chance = Chance { finished_compaction, has_room, ..GOOD };
+            let chance = Chance { finished_compaction, free_bytes, usable_bytes: 0, ..GOOD };
             let found = space.should_rewrite(total, 900, true, chance);
-            assert_eq!(found, rewrites, "{total} {finished_compaction} {has_room}");
+            assert_eq!(found, rewrites, "{total} {finished_compaction} {free_bytes}");
+            if found {
+                space.too_little = (!has_room).then_some(free_bytes);
+            }
+        }
+    }
+
+    #[test]
+    fn only_an_alarm_is_worth_a_full_disk() {
+        for (usable_bytes, is_raised, rewrites) in
+            [(499, false, false), (500, false, true), (499, true, true)]
+        {
+            let chance = Chance { usable_bytes, ..GOOD };
+            assert_eq!(Space::new(1000).should_rewrite(900, 500, is_raised, chance), rewrites);
         }
     }
 

@@ -12,7 +12,7 @@ use kelson_api::command::{MemberPublish, command::Op};
 use kelson_config::{Config, TlsSettings, Url};
 use kelson_net::tls::ServerTls;
 use kelson_storage::etcd::Note;
-use kelson_storage::{Reader, Upkeep};
+use kelson_storage::{DefragmentError, Reader, Upkeep};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -483,11 +483,17 @@ async fn defragment_at_start(config: &Config, reader: &Reader) -> Result<(), Ser
         tokio::task::spawn_blocking(move || (Upkeep::of(&reader).defragment(), reader.sizes()))
             .await;
     let (result, after) = done.map_err(|_| ServeError::Defragment("the task died".to_owned()))?;
-    result.map_err(|error| ServeError::Defragment(error.to_string()))?;
-    tracing::info!(
-        "previous-db-size-bytes" = sizes.total,
-        "current-db-size-bytes" = after.total,
-        "finished defragmenting"
-    );
+    match result {
+        Ok(_) => tracing::info!(
+            "previous-db-size-bytes" = sizes.total,
+            "current-db-size-bytes" = after.total,
+            "finished defragmenting"
+        ),
+        Err(DefragmentError::Stopped(error)) => {
+            return Err(ServeError::Defragment(error.to_string()));
+        }
+        // The member can serve all the same.
+        Err(error) => tracing::warn!(%error, "defragmentation failed"),
+    }
     Ok(())
 }

@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use super::reader::Reader;
 use super::state::State;
-use crate::backend::disk_space::DiskSpace;
-use crate::backend::rewrite::room_for_rewrite;
-use crate::base::types::Fatal;
+use crate::backend::rewrite::DefragmentError;
 
 /// Maintains the store of a member. Cheap to clone. For tokens, `now` is in milliseconds, by any clock
 /// of the caller that never goes back.
@@ -30,16 +28,17 @@ impl Upkeep {
     /// did. Blocking. Reads of old revisions wait until it is done.
     ///
     /// # Errors
-    /// The store was shut down.
-    pub fn defragment(&self) -> Result<bool, Fatal> {
-        self.state.persister().defragment()
+    /// The files stay as they are. See [`DefragmentError`].
+    pub fn defragment(&self) -> Result<bool, DefragmentError> {
+        self.state.persister().defragment(self.data_bytes())
     }
 
-    /// The free space of the disk, and what [`Self::defragment`] needs, if that is more.
-    pub fn room_shortage(&self) -> Option<DiskSpace> {
-        let persister = self.state.persister();
-        let wanted_bytes = room_for_rewrite(persister.disk_bytes());
-        Some(DiskSpace { wanted_bytes, ..persister.disk_space()? }).filter(DiskSpace::is_short)
+    /// The length of all rows on disk, or `u64::MAX` while compacted rows are among them, which nobody counts.
+    fn data_bytes(&self) -> u64 {
+        // Read first, so that a compaction that lowers it is seen below.
+        let in_use = self.state.index.read().in_use();
+        let is_removing = self.finished_compaction() < self.reader().compacted();
+        u64::try_from(in_use).ok().filter(|_| !is_removing).unwrap_or(u64::MAX)
     }
 
     /// The revision of the last compaction whose rows have left the disk; -1 = none.

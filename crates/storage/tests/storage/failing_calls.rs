@@ -16,7 +16,7 @@ use kelson_api::command::Command as Asked;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::CompactionRequest;
 use kelson_storage::log::{Entry, Log, LogOptions, OpenedLog};
-use kelson_storage::{DataDir, Identity, LogId, Options, Reader, Store, Upkeep};
+use kelson_storage::{DataDir, DefragmentError, Identity, LogId, Options, Reader, Store, Upkeep};
 
 use crate::support::{put_op, shim};
 
@@ -269,7 +269,8 @@ fn a_rewrite_with_a_failing_call_keeps_the_live_state() {
             while !ticket.is_finished() {
                 std::thread::sleep(std::time::Duration::from_millis(1));
             }
-            Upkeep::of(&member.reader).defragment().unwrap();
+            let outcome = Upkeep::of(&member.reader).defragment();
+            assert!(matches!(outcome, Ok(_) | Err(DefragmentError::NoDirectory(_))), "{outcome:?}");
         }
         println!("{}", if current() == first { "kept" } else { "rewritten" });
         member.stop();

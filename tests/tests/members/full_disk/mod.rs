@@ -2,6 +2,8 @@
 //! its own, a single member or a majority refuses writes until there is space again, and small
 //! volumes are usable. A database that has reached its quota recovers on its own, too.
 
+mod defragment;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -12,8 +14,8 @@ use kelson_testkit::PATIENCE;
 use kelson_testkit::cluster::{Cluster, Place, once_healthy};
 use kelson_tests::image::{Image, Kind};
 use kelson_tests::programs::kelson_binary;
+use kelson_tests::run;
 use kelson_tests::watch::Watcher;
-use kelson_tests::{run, tools};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
@@ -341,20 +343,6 @@ fn small_volumes_are_used() {
     }
 }
 
-#[test]
-fn a_defragmentation_without_room_fails() {
-    // Too small for the 256 MiB that must stay free.
-    let mut image = Image::new(Kind::Ext4, 200);
-    let mut cluster = Cluster::start_at(&kelson_binary(), vec![place(&image)], &[]);
-    cluster.stop(0);
-    let dir = cluster.data_dir(0).display().to_string();
-    let error = tools::run(&kelson_binary(), ["defrag", "--data-dir", &dir]).failure(1);
-    assert!(error.contains("Failed to defragment"), "{error}");
-    assert!(!error.contains("defragmented"), "{error}");
-    drop(cluster);
-    image.unmount();
-}
-
 fn free(dir: &Path) -> u64 {
     let stat = rustix::fs::statvfs(dir).expect("it is mounted");
     stat.f_bavail * stat.f_frsize
@@ -423,12 +411,12 @@ fn a_full_quota_needs_no_command_but_deletion() {
 
 const SHORT_QUOTA: &str = "--quota-backend-bytes=8388608";
 
-/// Fills [`SHORT_QUOTA`] with short values. A third of the keys begin with `key`: removing them rewrites
-/// each leaf, so the files grow until a defragmentation.
-async fn fill_with_short_values(cluster: &Cluster) {
+/// Puts 8 MB of short values, or as many as the member takes. Their keys begin with each of `names` in
+/// turn: removing those of one name rewrites each leaf, so the files grow until a defragmentation.
+async fn put_short_values(cluster: &Cluster, names: [&str; 3]) {
     let (mut client, mut random) = (KvClient::new(cluster.channel(0)), fastrand::Rng::with_seed(7));
     for _ in 0..200 {
-        let puts = ["key", "kept", "kept"].repeat(33).into_iter().map(|name| {
+        let puts = names.repeat(33).into_iter().map(|name| {
             let (key, mut value) = (format!("{name} {}", random.u32(..)), vec![0; 400]);
             random.fill(&mut value);
             let put = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
@@ -439,6 +427,11 @@ async fn fill_with_short_values(cluster: &Cluster) {
             break;
         }
     }
+}
+
+/// Fills [`SHORT_QUOTA`]. A third of the keys begin with `key`.
+async fn fill_with_short_values(cluster: &Cluster) {
+    put_short_values(cluster, ["key", "kept", "kept"]).await;
     let refused = async || put(cluster, 0, "new", 1).await.err().ok_or("it takes writes");
     let refusal = eventually("the quota is reached", refused).await;
     assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
@@ -471,22 +464,6 @@ fn the_alarm_ends_once_a_snapshot_lets_go_of_the_deleted_rows() {
         while snapshot.message().await.expect("a further part").is_some() {}
         eventually("there is room again", async || put(&cluster, 0, "new", 1).await).await;
     });
-}
-
-#[test]
-fn the_alarm_ends_once_the_disk_has_room_to_defragment() {
-    let mut image = Image::new(Kind::Ext4, 700);
-    let cluster = Cluster::start_at(&kelson_binary(), vec![place(&image)], &[SHORT_QUOTA.into()]);
-    run(async {
-        let filler = leave(&image, 250 * MIB);
-        fill_with_short_values(&cluster).await;
-        delete_and_compact(&cluster, true).await;
-        let_it_check_its_space().await;
-        std::fs::remove_file(filler).expect("make room again");
-        eventually("there is room again", async || put(&cluster, 0, "new", 1).await).await;
-    });
-    drop(cluster);
-    image.unmount();
 }
 
 fn raising_nospace(member_id: u64) -> pb::AlarmRequest {

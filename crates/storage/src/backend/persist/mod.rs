@@ -31,9 +31,10 @@ use crate::backend::engine::{Backend, Values};
 use crate::backend::generation::{self, StateDir};
 use crate::backend::keys::{Tables, Tally};
 use crate::backend::pointer::INLINE_MAX;
+use crate::backend::rewrite::DefragmentError;
 use crate::base::types::{Delta, Fatal, HashChain, LogId, RevisionKey, Row};
 use crate::wal::DurableIndex;
-use queue::{CompactionSlice, GATHER_BYTES, Queue, TablesRequest, cost, row_cost};
+use queue::{CompactionSlice, GATHER_BYTES, Queue, RewriteRequest, TablesRequest, cost, row_cost};
 use reads::ReadQueue;
 pub(crate) use reads::{Scan, Scanned};
 
@@ -405,20 +406,18 @@ impl Persister {
     }
 
     /// Rewrites the database into new files if that saves space. Returns whether it did.
-    /// Blocks, and delays reads and writes of the database.
-    ///
-    /// # Errors
-    /// The persister was shut down.
-    pub(crate) fn defragment(&self) -> Result<bool, Fatal> {
+    /// Blocks, and delays reads and writes of the database. `data_bytes` is the length of all rows, or
+    /// `u64::MAX` if that is not known.
+    pub(crate) fn defragment(&self, data_bytes: u64) -> Result<bool, DefragmentError> {
         let (answer, wait) = sync_channel(1);
         let mut queue = self.shared.queue.lock();
         if queue.is_closed() {
-            return Err(stopped());
+            return Err(stopped().into());
         }
-        queue.rewrites.push(answer);
+        queue.rewrites.push(RewriteRequest { data_bytes, answer });
         self.shared.work.notify_one();
         drop(queue);
-        wait.recv().unwrap_or_else(|_| Err(stopped()))
+        wait.recv().map_err(|_| stopped())?
     }
 
     /// Returns the durations of the checkpoints since the last call.

@@ -5,7 +5,8 @@ use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};
 
 use crate::backend::keys::Tables;
-use crate::base::types::{Delta, Fatal, RevisionKey, Row};
+use crate::backend::rewrite::DefragmentError;
+use crate::base::types::{Delta, RevisionKey, Row};
 
 /// Limit for the rows in one write to the database, which locks all leaves that it changes. One
 /// delta is never split.
@@ -18,6 +19,12 @@ pub(super) const BATCH_BYTES: usize = 8 << 20;
 const GATHER_TIME: Duration = Duration::from_millis(100);
 /// With this many bytes of deltas it gathers no more.
 pub(super) const GATHER_BYTES: usize = 1 << 20;
+
+/// A call of `Persister::defragment` that waits.
+pub(super) struct RewriteRequest {
+    pub(super) data_bytes: u64,
+    pub(super) answer: SyncSender<Result<bool, DefragmentError>>,
+}
 
 /// What the handle and the writer exchange.
 #[derive(Default)]
@@ -33,7 +40,7 @@ pub(super) struct Queue {
     /// For each scan that needs rows to stay on disk, the newest revision of these.
     pub(super) holds: Vec<i64>,
     pub(super) is_removing: bool,
-    pub(super) rewrites: Vec<SyncSender<Result<bool, Fatal>>>,
+    pub(super) rewrites: Vec<RewriteRequest>,
     pub(super) tables_requests: VecDeque<TablesRequest>,
     pub(super) is_stopping: bool,
     /// The writer is waiting for work.

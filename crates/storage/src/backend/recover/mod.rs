@@ -22,7 +22,7 @@ use crate::backend::generation::{
     remove_superseded, sync_tree,
 };
 use crate::backend::keys::{self, Tables, Tally};
-use crate::backend::rewrite::rewrite;
+use crate::backend::rewrite::{Contents, rewrite};
 use crate::backend::state_error::{StateError, damaged};
 use crate::backend::values::Database;
 use crate::base::error::OpenError;
@@ -54,15 +54,16 @@ impl<L> RecoveredState<L> {
         tracing::info!(bytes, "converting the state: long values move into files of their own");
         let failed = |error| OpenError::io("convert", &state_dir.path, io::Error::other(error));
         let open = |dir: &Path| Database::open(dir, state_dir.cache_bytes);
-        let rows = (self.tables.tally, bytes);
+        let rows = Contents { rows: self.tables.tally, long_bytes: bytes, data_bytes: u64::MAX };
         let rewritten = rewrite(state_dir, &self.dir, self.backend.as_mut(), rows, open, || true);
         match rewritten.map_err(failed)? {
-            Some((dir, backend)) => {
+            Ok(Some((dir, backend))) => {
                 std::mem::replace(&mut self.backend, backend).close();
                 remove_superseded(state_dir, &dir);
                 (self.dir, self.tables.long_bytes) = (dir, 0);
             }
-            None => tracing::warn!(
+            unchanged => tracing::warn!(
+                error = unchanged.err().map(tracing::field::display),
                 "the state is not converted, so this member may exceed its memory limit; free disk \
                  space and start it again"
             ),

@@ -272,7 +272,7 @@ fn requests_fail_after_shutdown() {
     persister.shutdown();
     persister.shutdown();
     assert!(persister.tables().is_err());
-    assert!(persister.defragment().is_err());
+    assert!(persister.defragment(u64::MAX).is_err());
     assert!(persister.scan(RevisionKey::default(), 1, 1).is_err());
     persister.remove_rows(Vec::new(), 1, true);
     drop(persister.hold_removals());
@@ -290,7 +290,7 @@ fn a_retired_persister_writes_nothing_but_can_be_read() {
     persister.retire(successor, 50, 9);
     assert_eq!((*applied.borrow(), *finished.borrow()), (successor, 9));
     assert!(persister.push(delta(3)).is_err() && persister.tables().is_err());
-    assert!(persister.defragment().is_err());
+    assert!(persister.defragment(u64::MAX).is_err());
     persister.remove_rows(vec![(RevisionKey { main: 2, sub: 0 }, false)], 2, true);
     // The writer still waits for the log to write the deltas that it has taken. The other deltas
     // are dropped.
@@ -329,7 +329,7 @@ fn a_retired_persister_rewrites_nothing() {
     let at = beginning(old);
     let shared = persister.shared.clone();
     let mut writer = writer::StateWriter::new(shared, (backend, watchdog), config, log, &at);
-    assert!(!writer.rewrite().expect("it does nothing"));
+    assert!(matches!(writer.rewrite(u64::MAX), Ok(Ok(false))));
     assert!(received.join("file").exists(), "the state in force is there");
 }
 
@@ -374,7 +374,7 @@ fn a_full_disk_does_not_delay_a_snapshot() {
     let config = PersistConfig { state_dir: Some(state_dir(temp.path())), ..config(1 << 20) };
     let persister = Arc::new(start(&backend, config, log));
     // This makes the first checkpoint.
-    persister.defragment().expect("open");
+    let _not_rewritten = persister.defragment(u64::MAX);
     (1..=6).for_each(|index| persister.push(delta(index)).expect("open"));
     persister.push(compaction(7, 3)).expect("open");
     persister.remove_rows(rows_of(2), 3, true);

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::{EngineError, StateWriter};
 use crate::backend::persist::{CHECKPOINT_SAMPLES, DurableLog, PersistProgress};
+use crate::backend::rewrite::DefragmentError;
 use crate::backend::{disk_space, keys};
 use crate::base::failpoint;
 
@@ -98,7 +99,9 @@ impl<D: DurableLog> StateWriter<D> {
             }
             // There is no space for a rewrite either. Sending fails if the caller has given up,
             // which is fine, here and below.
-            queue.rewrites.drain(..).for_each(|answer| drop(answer.send(Ok(false))));
+            let no_room =
+                || Err(DefragmentError::NoRoom { free_bytes: free, needed_bytes: needed });
+            queue.rewrites.drain(..).for_each(|request| drop(request.answer.send(no_room())));
             let Some((request, queued)) = queue.take_tables_request_early() else {
                 self.shared.work.wait_for(&mut queue, FULL_PAUSE);
                 continue;

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use super::{EngineError, StateWriter};
 use crate::backend::persist::DurableLog;
-use crate::backend::rewrite::{open_watched, rewrite};
+use crate::backend::rewrite::{Contents, DefragmentError, open_watched, rewrite};
 use crate::backend::{disk_space, generation};
 
 /// The database is reopened only if written data takes at least the size of its files divided by
@@ -89,33 +89,39 @@ impl<D: DurableLog> StateWriter<D> {
     }
 
     /// Copies the database into a new generation if that saves space. `shutdown` cuts that short.
-    pub(in super::super) fn rewrite(&mut self) -> Result<bool, EngineError> {
+    pub(in super::super) fn rewrite(
+        &mut self,
+        data_bytes: u64,
+    ) -> Result<Result<bool, DefragmentError>, EngineError> {
         let state_dir = self.config.state_dir.clone();
         let free = state_dir
             .as_ref()
             .map_or(u64::MAX, |state_dir| disk_space::free_bytes(&state_dir.path));
         // If the disk is full, the caller gets an answer at once instead of waiting for space.
-        if free < self.needed_bytes() || !self.checkpoint()? {
-            tracing::warn!(free, "the disk is full; the state is not rewritten");
-            return Ok(false);
+        let needed_bytes = self.needed_bytes();
+        if free < needed_bytes {
+            return Ok(Err(DefragmentError::NoRoom { free_bytes: free, needed_bytes }));
         }
-        let Some(state_dir) = state_dir else { return Ok(false) };
+        if !self.checkpoint()? {
+            return Ok(Ok(false));
+        }
+        let Some(state_dir) = state_dir else { return Ok(Ok(false)) };
         // While a state is received from another member, a rewrite is not worth the work.
-        let Some(_claim) = state_dir.claim() else { return Ok(false) };
+        let Some(_claim) = state_dir.claim() else { return Ok(Ok(false)) };
         // Another state may have replaced this one since the request, and a copy of the old one
         // must not replace it in turn. From here on, the claim prevents a replacement.
         if self.shared.queue.lock().is_retired {
-            return Ok(false);
+            return Ok(Ok(false));
         }
         let current = self.shared.generation_dir.lock().clone();
-        let Some(current) = current else { return Ok(false) };
+        let Some(current) = current else { return Ok(Ok(false)) };
         let backend =
             self.backend.as_mut().expect("only a rewrite or a reopening takes the handle");
         let open = |dir: &Path| open_watched(dir, state_dir.cache_bytes, &self.watchdog);
-        let (rows, is_wanted) =
-            ((self.tally, self.long_bytes), || !self.shared.queue.lock().is_stopping);
+        let rows = Contents { rows: self.tally, long_bytes: self.long_bytes, data_bytes };
+        let is_wanted = || !self.shared.queue.lock().is_stopping;
         let rewritten = rewrite(&state_dir, &current, backend.as_mut(), rows, open, is_wanted)?;
-        let Some((dir, new_backend)) = rewritten else { return Ok(false) };
+        let Ok(Some((dir, new_backend))) = rewritten else { return Ok(rewritten.map(|_| false)) };
         let send_handle = self.shared.reads.pause();
         if let Some(old) = self.backend.replace(new_backend) {
             old.close();
@@ -126,6 +132,6 @@ impl<D: DurableLog> StateWriter<D> {
         // Sending fails only if the reader thread has ended, which happens when the process ends.
         let _ = send_handle.send(Some(reader));
         (self.unevicted_bytes, self.long_bytes) = (0, 0);
-        Ok(true)
+        Ok(Ok(true))
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::queue::{BATCH_BYTES, BATCH_ROWS, CompactionSlice, TablesRequest, cost};
+use super::queue::{BATCH_BYTES, BATCH_ROWS, CompactionSlice, RewriteRequest, TablesRequest, cost};
 use super::{DurableLog, PersistConfig, PersisterShared, PersisterStart, die};
 use crate::backend::engine::watchdog::Watchdog;
 use crate::backend::engine::{Backend, EngineError, Moved, Pair, Values};
@@ -71,7 +71,7 @@ enum Task {
     FreeMemory,
     ReadTables(TablesRequest),
     Checkpoint,
-    Rewrite(Vec<std::sync::mpsc::SyncSender<Result<bool, Fatal>>>),
+    Rewrite(Vec<RewriteRequest>),
     Stop,
 }
 
@@ -143,15 +143,16 @@ impl<D: DurableLog> StateWriter<D> {
                     let _ = request.answer.send(tables);
                 }
                 Task::Checkpoint => drop(self.checkpoint()?),
-                Task::Rewrite(answers) => {
-                    let rewritten = self.rewrite()?;
-                    if !rewritten && self.shared.queue.lock().is_stopping {
+                Task::Rewrite(requests) => {
+                    let data_bytes = requests.last().map_or(u64::MAX, |newest| newest.data_bytes);
+                    let rewritten = self.rewrite(data_bytes)?;
+                    if matches!(rewritten, Ok(false)) && self.shared.queue.lock().is_stopping {
                         // Without an answer, the callers learn that the store is shut down.
                         continue;
                     }
-                    for answer in answers {
+                    for request in requests {
                         // Sending fails if the caller has given up, which is fine.
-                        let _ = answer.send(Ok(rewritten));
+                        let _ = request.answer.send(rewritten.clone());
                     }
                 }
                 Task::Stop => return self.finish(),
