@@ -8,7 +8,7 @@ use std::io::Write;
 use std::path::Path;
 
 use kelson_api::command::Command;
-use kelson_storage::{LogId, StateSender, Upkeep};
+use kelson_storage::{DefragmentError, LogId, StateSender, Upkeep};
 
 use crate::member::{Member, OPERATION, STRANGER, Scratch, settled};
 use crate::plan::{Plan, Scale, Step, command};
@@ -100,9 +100,11 @@ pub(crate) fn carry_out(
                 marks.say(&format!("purged {}", upto.index))?;
             }
         }
-        Step::Rewrite => {
-            Upkeep::of(&member.reader).defragment().map_err(|error| error.to_string())?;
-        }
+        Step::Rewrite => match Upkeep::of(&member.reader).defragment() {
+            // The member goes on after a failed call that only prevents the copy.
+            Ok(_) | Err(DefragmentError::NoDirectory(_)) => {}
+            Err(error) => return Err(error.to_string()),
+        },
         Step::Install(from, to) => install(plan, member, marks, (*from, *to))?,
         Step::Restart | Step::Die => unreachable!("the caller carries these out"),
     }

@@ -250,7 +250,8 @@ fn a_state_that_somebody_else_put_there_is_not_removed() {
     let body = text[..text.len() - 9].replace("0000000000000001", "0000000000000002");
     fs::write(state.join("CURRENT"), format!("{body}{:08x}\n", crc32c::crc32c(body.as_bytes())))
         .unwrap();
-    Upkeep::of(&reader).defragment().unwrap();
+    let refusal = Upkeep::of(&reader).defragment().unwrap_err().to_string();
+    assert!(refusal.contains("has replaced the state"), "{refusal}");
     assert_eq!(fs::read_to_string(theirs.join("theirs")).unwrap(), "all they have");
     store.shutdown();
 }
