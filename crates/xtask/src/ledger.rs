@@ -10,12 +10,14 @@ use crate::programs::{VERSION, root};
 const FILE: &str = "jepsen/ledger.jsonl";
 /// What a version needs: members and minutes.
 const NEEDED: [(u64, u64); 2] = [(3, 180), (5, 60)];
-/// What the product needs after its last change. Unit: minutes.
+/// What the product needs after its last change, and after the last mend of the soak. Unit: minutes.
 const AFTER_CHANGE: u64 = 60;
 
 /// One line. Those of 0.1.0 lack the fields that have a default.
 #[derive(Deserialize)]
 struct Hour {
+    /// Unit: seconds since 1970.
+    ended: u64,
     target: String,
     #[serde(default)]
     kelson_version: String,
@@ -35,9 +37,15 @@ struct Hour {
     events: u64,
     inconclusive: u64,
     verdict: String,
+    /// Added by hand to a violation that was an error of the soak: the commit that mends the soak.
+    soak_mended_in: Option<String>,
 }
 
 impl Hour {
+    fn began(&self) -> u64 {
+        self.ended.saturating_sub(self.minutes * 60)
+    }
+
     fn is_of_packages(&self) -> bool {
         !self.commit.is_empty() && self.commit.bytes().all(|byte| byte.is_ascii_hexdigit())
     }
@@ -82,17 +90,31 @@ impl Ledger {
         lacking.collect()
     }
 
-    /// Refuses a release that lacks hours. `is_same` tells whether a commit has today's product.
-    pub(crate) fn allows_release(&self, is_same: impl Fn(&str) -> bool) -> Result<(), String> {
+    /// Refuses a release that lacks hours. `is_same` tells whether a commit has today's product, and
+    /// `time_of` when a commit was made.
+    pub(crate) fn allows_release(
+        &self,
+        is_same: impl Fn(&str) -> bool,
+        time_of: impl Fn(&str) -> Option<u64>,
+    ) -> Result<(), String> {
         let mut lacks = self.lacks();
         let (clean, broken): (Vec<&Hour>, Vec<&Hour>) = self
             .current()
             .filter(|hour| is_same(&hour.commit))
             .partition(|hour| hour.verdict == "valid");
-        if let Some(hour) = broken.first() {
-            return Err(format!("the product is that of {}, which had a violation", hour.commit));
+        let mut last_mend = 0;
+        for hour in broken {
+            let mend = hour.soak_mended_in.as_deref().and_then(&time_of);
+            let Some(mend) = mend.filter(|mend| *mend >= hour.ended) else {
+                return Err(format!(
+                    "the product is that of {}, which had a violation",
+                    hour.commit
+                ));
+            };
+            last_mend = last_mend.max(mend);
         }
-        let clean: u64 = clean.iter().map(|hour| hour.minutes).sum();
+        let later = clean.iter().filter(|hour| hour.began() >= last_mend);
+        let clean: u64 = later.map(|hour| hour.minutes).sum();
         if clean < AFTER_CHANGE {
             lacks.push(format!("{} minutes after the last change", AFTER_CHANGE - clean));
         }
@@ -108,7 +130,7 @@ impl Ledger {
             "\n## Long runs under faults\n\n\
              `cargo xtask faults --hours H --members N` runs [the soak](../jepsen/README.md#the-soak) on the static program of the\n\
              packages. Only the runs of version {VERSION} count here. A release needs three hours on three members and one on five.\n\
-             After a change of the product, such as a mend, it needs one further hour without a violation.\n\n"
+             After a change of the product or a mend of the soak, it needs one further hour without a violation.\n\n"
         );
         let lacks = self.lacks();
         if !lacks.is_empty() {
@@ -168,14 +190,16 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    /// Of version, commit, members, minutes and verdict.
+    /// Of version, commit, members, minutes and verdict. Each run begins when the one before ends.
     fn ledger(hours: &[(&str, &str, u64, u64, &str)]) -> Ledger {
+        let mut ended = 0;
         let lines = hours.iter().map(|(version, commit, members, minutes, verdict)| {
+            ended += minutes * 60;
             let hour = serde_json::json!({
                 "target": "kelson", "kelson_version": version, "commit": commit, "checkout": "",
                 "members": members, "minutes": minutes, "static_minutes": 9, "features": {"tls": 2},
                 "episodes": 6, "faults": 40, "operations": 5, "events": 7, "inconclusive": 1,
-                "verdict": verdict,
+                "verdict": verdict, "ended": ended,
             });
             format!("{hour}\n")
         });
@@ -209,7 +233,8 @@ mod tests {
             (VERSION, "b", 3, 10, "valid"),
             (VERSION, "c", 5, 60, "valid"),
         ];
-        let refusal = |hours, today| ledger(hours).allows_release(|commit| commit == today).err();
+        let refusal =
+            |hours, today| ledger(hours).allows_release(|commit| commit == today, |_| None).err();
         assert_eq!(refusal(&hours, "c"), None);
         for (hours, today, words) in [
             (&hours[..], "a", "had a violation"),
@@ -218,6 +243,28 @@ mod tests {
         ] {
             assert!(refusal(hours, today).is_some_and(|error| error.contains(words)), "{words}");
         }
+    }
+
+    #[test]
+    fn after_a_mend_of_the_soak_only_runs_that_began_later_count() {
+        let mut ledger = ledger(&[
+            (VERSION, "a", 3, 180, "valid"),
+            (VERSION, "a", 3, 4, "VIOLATED"),
+            (VERSION, "a", 5, 40, "valid"),
+            (VERSION, "a", 5, 20, "valid"),
+        ]);
+        let violated = ledger.0[1].ended;
+        for (commit, mend, refusal) in [
+            (None, Some(violated), "had a violation"),
+            (Some("unknown"), None, "had a violation"),
+            (Some("earlier"), Some(violated - 1), "had a violation"),
+            (Some("later"), Some(violated + 1), "lacks 40 minutes"),
+        ] {
+            ledger.0[1].soak_mended_in = commit.map(str::to_owned);
+            let error = ledger.allows_release(|_| true, |_| mend).expect_err(refusal);
+            assert!(error.contains(refusal), "{error}");
+        }
+        assert_eq!(ledger.allows_release(|_| true, |_| Some(violated)), Ok(()));
     }
 
     /// The first episode may run on the program with the shim, or end within a minute.
@@ -229,7 +276,11 @@ mod tests {
             (VERSION, "a", 3, 4, "VIOLATED"),
         ]);
         ledger.0[2].static_minutes = 0;
-        assert!(ledger.allows_release(|_| true).is_err_and(|error| error.contains("violation")));
+        assert!(
+            ledger
+                .allows_release(|_| true, |_| None)
+                .is_err_and(|error| error.contains("violation"))
+        );
         assert_eq!(Vec::from_iter(ledger.violated()), ["a"]);
     }
 }

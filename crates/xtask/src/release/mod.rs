@@ -48,7 +48,8 @@ fn section<'a>(changelog: &'a str, version: &str) -> Option<&'a str> {
 
 fn soak() -> Result<(), String> {
     let is_same = |commit: &str| dist::git_on_product(&["diff", "--quiet", commit, "HEAD"]).is_ok();
-    Ledger::read()?.allows_release(is_same)
+    let time_of = |commit: &str| git(&["show", "-s", "--format=%ct", commit]).ok()?.parse().ok();
+    Ledger::read()?.allows_release(is_same, time_of)
 }
 
 /// The rules of deny.toml, the oldest Rust, and the documentation of the crates.
