@@ -76,7 +76,9 @@ fn hold(fault: Fault, rng: &mut Rng) -> u64 {
 
 /// True if a network fault may be in force at the same time.
 fn overlaps(fault: Fault) -> bool {
-    matches!(fault.class(), Class::Process | Class::Clock)
+    // If no member sends, a cut between members drops nothing, and the episode does not count.
+    let stops_all = matches!(fault, Fault::KillAll | Fault::PauseAll);
+    matches!(fault.class(), Class::Process | Class::Clock) && !stops_all
         || matches!(fault, Fault::PowerOne | Fault::SlowSyncs | Fault::HeldSyncs)
 }
 
@@ -188,6 +190,15 @@ mod tests {
         let kinds: std::collections::BTreeSet<Fault> =
             one.faults().expect("names of faults").into_iter().collect();
         assert_eq!(kinds.len(), faults.len(), "every fault comes before any comes again");
+    }
+
+    #[test]
+    fn no_network_fault_comes_beside_one_that_stops_all_members() {
+        let (network, mut rng) = (Fault::of(Class::Network), Rng::fork(1, 0));
+        let mut is_paired =
+            |fault| (0..100).any(|_| entry(fault, &network, &mut rng).faults.len() > 1);
+        let faults = [Fault::KillLeader, Fault::KillAll, Fault::PauseAll];
+        assert_eq!(faults.map(&mut is_paired), [true, false, false]);
     }
 
     #[test]
