@@ -1,5 +1,6 @@
 //! Clients that cost a member much: they list the filler in a loop, or hardly read what they have asked for.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
@@ -9,7 +10,7 @@ use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use tokio::time::{sleep, timeout};
 
-use super::{any_member, filler};
+use super::filler;
 use crate::client::list;
 use crate::feature::Feature;
 use crate::history::Spec;
@@ -27,8 +28,11 @@ pub(super) async fn read(run: &Run) {
     let reader = async |kind| {
         let mut rng = Rng::fork(run.plan.seed, 84 + kind);
         while !run.load.stopped() {
-            let (member, group) = (any_member(run, &mut rng), rng.below(filler::groups(run)));
+            let members = run.load.members.read().clone();
+            let member = choose(members, &run.cluster.lock().etcds, kind > 0, &mut rng);
+            let group = rng.below(filler::groups(run));
             let call = async {
+                let member = member?;
                 match kind {
                     0 => page(run, member, group, 20).await,
                     1 => page(run, member, group, 2000).await,
@@ -42,6 +46,18 @@ pub(super) async fn read(run: &Run) {
         }
     };
     futures::future::join_all(kinds.map(reader)).await;
+}
+
+/// An expensive client spares the members that run etcd. On a busy machine it stalls them for half a
+/// minute, which says nothing about Kelson.
+fn choose(
+    mut members: Vec<usize>,
+    etcds: &BTreeSet<usize>,
+    is_expensive: bool,
+    rng: &mut Rng,
+) -> Option<usize> {
+    members.retain(|member| !(is_expensive && etcds.contains(member)));
+    (!members.is_empty()).then(|| *rng.pick(&members))
 }
 
 fn check<'a>(run: &Run, member: usize, mut rows: impl Iterator<Item = &'a KeyValue>) {
@@ -80,5 +96,23 @@ async fn slow_snapshot(member: usize) -> Option<()> {
     loop {
         parts.message().await.ok()??;
         sleep(Duration::from_secs(1)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_modest_client_reads_from_etcd() {
+        let (etcds, mut rng) = (BTreeSet::from([1, 3]), Rng::fork(1, 0));
+        let mut chosen = |members: &[usize], is_expensive| -> BTreeSet<usize> {
+            (0..50)
+                .filter_map(|_| choose(members.to_vec(), &etcds, is_expensive, &mut rng))
+                .collect()
+        };
+        assert_eq!(chosen(&[1, 2, 3], false), [1, 2, 3].into());
+        assert_eq!(chosen(&[1, 2, 3], true), [2].into());
+        assert_eq!(chosen(&[1, 3], true), [].into());
     }
 }
