@@ -138,8 +138,14 @@ impl Peer for PeerStandIn {
         requests: Request<Streaming<ConfirmRequest>>,
     ) -> Result<Response<Self::ConfirmStream>, Status> {
         self.each(requests, |link, _| async move {
+            // The question is a heartbeat, which keeps the etcd from campaigning. A leader without a
+            // quorum, or one whose hand-over has failed, is silent so that another can be elected.
+            // A new leader has its quorum in a moment.
+            let mut status = link.local.status.clone();
+            let has_quorum = status.wait_for(|status| status.is_leader);
+            let has_quorum = in_time(link.local.election_timeout, has_quorum).await?.is_ok();
             match link.local.progress.leading_term() {
-                0 => Err(Error::NotLeader.into()),
+                term if term == 0 || !has_quorum => Err(Error::NotLeader.into()),
                 term => Ok(ConfirmReply { voted_term: replicate::term_of(&link, term, 0).await? }),
             }
         })

@@ -4,6 +4,7 @@
 mod backups;
 mod commands;
 mod guards;
+mod leaders;
 mod members;
 mod moves;
 mod pasts;
