@@ -16,8 +16,13 @@ impl Reader {
 
     pub fn try_defragment(&self) -> Result<bool, Fatal> {
         match Upkeep::of(self).defragment() {
+            Ok(is_rewritten) => Ok(is_rewritten),
             Err(DefragmentError::Stopped(fatal)) => Err(fatal),
-            outcome => Ok(outcome.unwrap_or(false)),
+            // These callers take an error for the end of the store.
+            Err(error) => {
+                tracing::warn!(%error, "not rewritten");
+                Ok(false)
+            }
         }
     }
 
