@@ -2,6 +2,7 @@
 //! commands, and a simple model of the store.
 
 pub(crate) mod model;
+pub(crate) mod warnings;
 
 use std::path::{Path, PathBuf};
 use std::process::Command as Program;
