@@ -12,7 +12,7 @@ use crate::client::{Answer, Client, refusal};
 use crate::feature::Feature;
 use crate::history::{Call, Detail, Outcome};
 use crate::nemesis::admin::PATIENCE;
-use crate::plan::MEMORY_LIMIT_MIB;
+use crate::plan::{MEMORY_LIMIT_MIB, Plan};
 use crate::run::Run;
 use crate::{call, wire};
 
@@ -25,6 +25,9 @@ const VALUES: usize = 100;
 /// Clients that write the filler at first, and the failures after which one gives up.
 const WRITERS: usize = 3;
 const FAILURES_MAX: usize = 30;
+/// The most history that the filler adds without compactions. Swaps and joins take time in proportion to
+/// the history, so a slow run would get ever slower. Unit: MiB.
+const HISTORY_MIB: u64 = 128;
 
 pub(super) fn groups(run: &Run) -> u64 {
     (run.plan.filler_mib() << 20) / GROUP_BYTES as u64
@@ -95,11 +98,20 @@ pub(super) async fn fill(run: &Run) {
     }
 }
 
-/// Replaces two groups a second, until the load stops.
+/// How many groups a run may replace.
+fn replacements(plan: &Plan) -> u64 {
+    match plan.has(Feature::Compactions) {
+        true => u64::MAX,
+        false => (HISTORY_MIB << 20) / GROUP_BYTES as u64,
+    }
+}
+
+/// Replaces two groups a second, until the load stops or the history is long enough.
 pub(super) async fn churn(run: &Run) {
-    let mut rng = Rng::fork(run.plan.seed, 83);
-    while groups(run) > 0 && !run.load.stopped() {
-        write(run, rng.below(groups(run)), &mut rng).await;
+    let (mut rng, mut left) = (Rng::fork(run.plan.seed, 83), replacements(&run.plan));
+    while groups(run) > 0 && left > 0 && !run.load.stopped() {
+        let outcome = write(run, rng.below(groups(run)), &mut rng).await;
+        left -= u64::from(outcome != Outcome::Fail);
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
@@ -107,6 +119,19 @@ pub(super) async fn churn(run: &Run) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::plan::{PlanArgs, parse};
+
+    #[test]
+    fn only_compactions_let_the_filler_write_without_end() {
+        let written_mib = |feature| {
+            let plan = parse::<PlanArgs>(&["--seed=1"]).and_then(|args| args.plan("test"));
+            let mut plan = Plan { features: [feature].into(), ..plan.expect("a plan") };
+            crate::features::complete(&mut plan).expect("needs no program");
+            replacements(&plan).saturating_mul(GROUP_BYTES as u64) >> 20
+        };
+        assert_eq!([Feature::Readers, Feature::Memory].map(written_mib), [127, 127]);
+        assert_eq!([Feature::Quota, Feature::Compactions].map(written_mib), [u64::MAX >> 20; 2]);
+    }
 
     #[test]
     fn a_value_is_whole_only_unchanged_and_under_its_key() {
