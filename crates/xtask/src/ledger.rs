@@ -13,10 +13,12 @@ const NEEDED: [(u64, u64); 2] = [(3, 180), (5, 60)];
 /// What the product needs after its last change, and after the last mend of the soak. Unit: minutes.
 const AFTER_CHANGE: u64 = 60;
 
-/// One line. Those of 0.1.0 lack the fields that have a default.
+/// One line. Older ones lack the fields that have a default.
 #[derive(Deserialize)]
 struct Hour {
-    /// Unit: seconds since 1970.
+    /// When the soak of this hour started. Unit: seconds since 1970, as for `ended`.
+    #[serde(default)]
+    began: u64,
     ended: u64,
     target: String,
     #[serde(default)]
@@ -42,10 +44,6 @@ struct Hour {
 }
 
 impl Hour {
-    fn began(&self) -> u64 {
-        self.ended.saturating_sub(self.minutes * 60)
-    }
-
     fn is_of_packages(&self) -> bool {
         !self.commit.is_empty() && self.commit.bytes().all(|byte| byte.is_ascii_hexdigit())
     }
@@ -91,7 +89,7 @@ impl Ledger {
     }
 
     /// Refuses a release that lacks hours. `is_same` tells whether a commit has today's product, and
-    /// `time_of` when a commit was made.
+    /// `time_of` when the soak of a commit was last changed.
     pub(crate) fn allows_release(
         &self,
         is_same: impl Fn(&str) -> bool,
@@ -113,7 +111,7 @@ impl Ledger {
             };
             last_mend = last_mend.max(mend);
         }
-        let later = clean.iter().filter(|hour| hour.began() >= last_mend);
+        let later = clean.iter().filter(|hour| hour.began >= last_mend);
         let clean: u64 = later.map(|hour| hour.minutes).sum();
         if clean < AFTER_CHANGE {
             lacks.push(format!("{} minutes after the last change", AFTER_CHANGE - clean));
@@ -199,7 +197,7 @@ mod tests {
                 "target": "kelson", "kelson_version": version, "commit": commit, "checkout": "",
                 "members": members, "minutes": minutes, "static_minutes": 9, "features": {"tls": 2},
                 "episodes": 6, "faults": 40, "operations": 5, "events": 7, "inconclusive": 1,
-                "verdict": verdict, "ended": ended,
+                "verdict": verdict, "began": ended - minutes * 60, "ended": ended,
             });
             format!("{hour}\n")
         });
@@ -265,6 +263,9 @@ mod tests {
             assert!(error.contains(refusal), "{error}");
         }
         assert_eq!(ledger.allows_release(|_| true, |_| Some(violated)), Ok(()));
+        // Tries that do not count make a run longer than its minutes.
+        ledger.0[2].began -= 1;
+        assert!(ledger.allows_release(|_| true, |_| Some(violated)).is_err());
     }
 
     /// The first episode may run on the program with the shim, or end within a minute.

@@ -30,7 +30,9 @@ const SHIM_EVERY: u64 = 5;
 /// One line of the ledger.
 #[derive(Debug, Default, Serialize)]
 struct Hour {
-    /// Unix time at the end of the hour. Unit: seconds.
+    /// Unix time at the start of the command. Unit: seconds.
+    began: u64,
+    /// The same at the end of the hour.
     ended: u64,
     target: String,
     version: String,
@@ -102,6 +104,7 @@ pub(crate) fn run(args: Args) -> Result<bool, String> {
             .map_err(|error| format!("{error}; --without={} leaves it out", feature.name()))?;
     }
     append(&ledger, "")?;
+    let began = SystemTime::now();
     let (mut hour, mut left, mut fruitless) = (Hour::default(), HOUR.mul_f64(hours), 0);
     for seed in plan.seed.. {
         let episode_plan = match &shim_bin {
@@ -116,7 +119,7 @@ pub(crate) fn run(args: Args) -> Result<bool, String> {
         let is_broken = hour.verdict == "VIOLATED";
         let is_over = is_broken || fruitless == TRIES || left.is_zero();
         if is_over || hour.time >= HOUR {
-            hour.close(&plan);
+            hour.close(&plan, began);
             if hour.verdict.is_empty() {
                 println!("not in the ledger, because nothing was tested: {hour:?}");
             } else {
@@ -203,8 +206,8 @@ impl Hour {
         true
     }
 
-    fn close(&mut self, plan: &Plan) {
-        self.ended = seconds(SystemTime::now());
+    fn close(&mut self, plan: &Plan, began: SystemTime) {
+        (self.began, self.ended) = (seconds(began), seconds(SystemTime::now()));
         self.target = plan.target.name().into();
         self.members = plan.members;
         (self.minutes, self.static_minutes) =

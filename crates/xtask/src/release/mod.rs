@@ -48,7 +48,9 @@ fn section<'a>(changelog: &'a str, version: &str) -> Option<&'a str> {
 
 fn soak() -> Result<(), String> {
     let is_same = |commit: &str| dist::git_on_product(&["diff", "--quiet", commit, "HEAD"]).is_ok();
-    let time_of = |commit: &str| git(&["show", "-s", "--format=%ct", commit]).ok()?.parse().ok();
+    let time_of = |commit: &str| {
+        git(&["log", "-1", "--format=%ct", commit, "--", "jepsen/src"]).ok()?.parse().ok()
+    };
     Ledger::read()?.allows_release(is_same, time_of)
 }
 
