@@ -33,6 +33,16 @@ pub(crate) fn build(targets: &[&str]) -> Result<PathBuf, String> {
         .args(["build", "--locked", "--bin=kelson", "--test=fuzz_short"])
         .args(PACKAGES)
         .args(targets);
+    built_server(&mut command)
+}
+
+/// Builds the optimized server. Unlike the program of the packages, it can load the shim.
+pub(crate) fn build_release() -> Result<PathBuf, String> {
+    built_server(cargo().args(["build", "--locked", "--release", "--package=kelson"]))
+}
+
+/// Runs a `cargo build`, and returns the server that it names.
+fn built_server(command: &mut Command) -> Result<PathBuf, String> {
     command.arg("--message-format=json-render-diagnostics").current_dir(root());
     let output = command.stderr(Stdio::inherit()).output();
     let output = output.map_err(|error| format!("start cargo: {error}"))?;

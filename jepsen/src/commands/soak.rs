@@ -145,12 +145,7 @@ fn draw(seed: u64, without: &[Feature]) -> (Workload, BTreeSet<Feature>) {
     if matches!(workload, Workload::Lease | Workload::Lock) {
         without.push(Feature::Swaps);
     }
-    let mut features = Feature::draw(seed, &without);
-    // A debug build takes over about 9 MB a second, so these data alone would use up the time of a swap.
-    if seed.is_multiple_of(SHIM_EVERY) && features.contains(&Feature::Swaps) {
-        features.remove(&Feature::Memory);
-    }
-    (workload, features)
+    (workload, Feature::draw(seed, &without))
 }
 
 impl Hour {
@@ -268,17 +263,6 @@ mod tests {
         let outcome = run(crate::plan::parse(&words).expect("valid"));
         assert!(outcome.is_err_and(|error| error.contains("seeds in a row")));
         assert_eq!(std::fs::read_to_string(&ledger).expect("a ledger"), "");
-    }
-
-    #[test]
-    fn only_the_static_program_swaps_data_above_the_memory_limit() {
-        let meet = |features: &[Feature], on_debug: bool| {
-            let mut seeds = (1..200_u64).filter(|seed| seed.is_multiple_of(SHIM_EVERY) == on_debug);
-            seeds.any(|seed| features.iter().all(|feature| draw(seed, &[]).1.contains(feature)))
-        };
-        let both = [Feature::Swaps, Feature::Memory];
-        assert!(meet(&both, false) && !meet(&both, true));
-        assert!(meet(&both[..1], true) && meet(&both[1..], true));
     }
 
     #[test]

@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use clap::builder::PossibleValuesParser;
 
 use crate::peers;
-use crate::programs::{cargo, root, run_command};
+use crate::programs::{build_release, root};
 use crate::servers;
 use table::Table;
 use work::{WORKS, Work};
@@ -218,7 +218,7 @@ impl Options {
         }: Args,
     ) -> Result<Options, String> {
         let folder = peers.map_or_else(peers::ensure_measured, Ok)?;
-        let binary = bin.map_or_else(build, Ok)?;
+        let binary = bin.map_or_else(build_release, Ok)?;
         Ok(Options {
             names,
             budget: Duration::from_secs(60 * minutes),
@@ -255,11 +255,6 @@ fn names_all() -> impl Iterator<Item = &'static str> {
         .chain([million::NAME, scale::NAME, overload::NAME, clients::NAME, replay::NAME])
         .chain([kube::NAME, everyday::NAME])
         .chain(plots::NAMES)
-}
-
-fn build() -> Result<PathBuf, String> {
-    run_command(cargo().args(["build", "--release", "-p", "kelson"]))?;
-    Ok(root().join("target/release/kelson"))
 }
 
 fn build_locks() -> Result<Vec<File>, String> {
