@@ -89,7 +89,7 @@ impl Ledger {
     }
 
     /// Refuses a release that lacks hours. `is_same` tells whether a commit has today's product, and
-    /// `time_of` when the soak of a commit was last changed.
+    /// `time_of` when the soak's code last changed, as of a commit.
     pub(crate) fn allows_release(
         &self,
         is_same: impl Fn(&str) -> bool,
