@@ -67,6 +67,8 @@ pub(super) fn build(target: &Target, crates: &Crates, revision: &str) -> Result<
     cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     // With another value from the environment, the same commit would give other bytes.
     cargo.env("CARGO_INCREMENTAL", "0");
+    // mimalloc contains the time at which it is compiled. Later commits reuse that build, so the time is fixed.
+    cargo.env("SOURCE_DATE_EPOCH", "0");
     cargo.env("CARGO_PROFILE_RELEASE_DEBUG", "false").env("KELSON_GIT_SHA", revision);
     run_command(cargo.current_dir(root()))?;
     let folder =
