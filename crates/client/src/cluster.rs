@@ -30,8 +30,10 @@ const CONNECT_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The client waits this long before it tries an endpoint that has failed, so that another one can
 /// connect first.
 const HANDICAP: Duration = Duration::from_millis(500);
-/// A command without a time limit prints a warning if no endpoint has answered for this long.
+/// A command prints a warning if no endpoint has answered for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// A command with at most this time limit prints the warning only at its end.
+const SHORT_LIMIT: Duration = Duration::from_secs(10);
 
 /// The credentials of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -339,7 +341,7 @@ impl Client {
         }
         let started = Instant::now();
         let mut pause = CONNECT_PAUSE;
-        let mut is_told = self.deadline.is_some();
+        let mut is_told = self.deadline.is_some_and(|deadline| deadline <= started + SHORT_LIMIT);
         loop {
             match self.race().await {
                 Ok(current) => {
