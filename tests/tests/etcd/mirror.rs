@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may fail loudly")]
 
+use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
+use kelson_testkit::cluster::Cluster;
 use kelson_testkit::free_port;
 use kelson_testkit::member::Member;
 use kelson_tests::programs::{etcd_binary, kelson_binary};
@@ -518,4 +520,52 @@ async fn the_compactions_of_a_busy_source_are_followed() {
     terminate(&following);
     let said = ended(following);
     assert!(Instant::now() < until, "{said:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_is_not_its_own_target() {
+    for binary in [kelson_binary(), etcd_binary()] {
+        let cluster = Cluster::start(&binary, 2, "http", &[]);
+        let ([one, two], other) =
+            ([0, 1].map(|it| &cluster.members[it]), Member::start(&binary, &[]));
+        let text = refused(&ended(mirror(one, two, &["--until-caught-up"])));
+        assert!(text.contains("are the same cluster"), "{text}");
+        // The mirror would turn to the wrong endpoint when the right one fails.
+        let mixed = format!("{},{}", one.endpoint(), other.endpoint());
+        let text = refused(&ended(mirror_from(&mixed, &other, &["--until-caught-up"])));
+        assert!(text.contains("--source names two clusters"), "{text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_target_may_have_the_id_of_its_source() {
+    let url = "http://127.0.0.1:1";
+    let flags = format!("--name=a --initial-cluster=a={url} --initial-advertise-peer-urls={url}");
+    let flags: Vec<_> = flags.split(' ').map(str::to_owned).collect();
+    let [source, target] = [(); 2].map(|()| Member::start(&kelson_binary(), &flags));
+    let leases = async |server| {
+        let mut client = LeaseClient::new(channel(server));
+        let reply = client.lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner();
+        (reply.header.unwrap().cluster_id, reply.leases)
+    };
+    put(&source, "key".into(), 0).await;
+    right(&ended(mirror(&source, &target, &["--until-caught-up"])));
+    assert_eq!(hash(&source).await, hash(&target).await);
+    assert_eq!(leases(&source).await, leases(&target).await);
+}
+
+#[test]
+fn a_mirror_that_waits_says_why_and_ends_at_the_second_signal() {
+    let nobody = format!("http://127.0.0.1:{}", free_port());
+    let mut command = Command::new(kelson_binary());
+    command.args(["mirror", "--source", &nobody, "--target", &nobody]).stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+    for expected in ["Connection refused", "another signal"] {
+        let line = lines.next().unwrap_or_default();
+        assert!(line.contains(expected) && child.try_wait().unwrap().is_none(), "{line}");
+        kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+    }
+    assert!(lines.any(|line| line.contains("nobody may move yet")));
+    assert_eq!(child.wait().unwrap().code(), Some(1));
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use kelson_api::Error;
 use kelson_api::etcdserverpb::{
     AuthStatusRequest, AuthenticateRequest, CompactionRequest, HashKvRequest, HashKvResponse,
-    RangeRequest,
+    RangeRequest, ResponseHeader,
 };
 use kelson_client::{
     Address, AuthenticatedChannel, Call, CallError, Client, ClientOptions, Connector, Login,
@@ -129,9 +129,14 @@ impl MirrorClient {
 
     /// Returns the latest revision by a linearizable read.
     pub(super) async fn revision(&self) -> Result<i64, String> {
+        Ok(self.header().await?.revision)
+    }
+
+    /// Returns the header of a linearizable read.
+    pub(super) async fn header(&self) -> Result<ResponseHeader, String> {
         let request = RangeRequest { key: "\0".into(), limit: 1, ..RangeRequest::default() };
         let header = self.call_or(request, None).await?.and_then(|reply| reply.header);
-        header.map(|it| it.revision).ok_or_else(|| self.describe("answers without a header"))
+        header.ok_or_else(|| self.describe("answers without a header"))
     }
 
     /// Counts the keys of a range at the latest revision.

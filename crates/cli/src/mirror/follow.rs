@@ -21,7 +21,7 @@ use tonic::{Status, Streaming};
 use super::args::MirrorOptions;
 use super::client::{MESSAGE_MAX, MirrorClient};
 use super::leases::MirroredLeases;
-use super::replay;
+use super::{distinct, replay};
 
 /// Interval at which leases are synchronized and the source's revision is read.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,6 +29,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// A watch without any message for this long, not even a progress notification, is reopened.
 const SILENCE: Duration = Duration::from_secs(30);
+/// Signals within this time count as one, because `timeout` sends each signal twice.
+const SAME_SIGNAL: Duration = Duration::from_secs(1);
 /// How many watches in a row may end without bringing a new revision.
 const FAILED_WATCHES_MAX: u32 = 30;
 /// Most events that one revision may have. A server cannot produce nearly as many in one revision.
@@ -61,6 +63,16 @@ impl StopSignals {
             _ = self.terminate.recv() => {}
         }
     }
+
+    /// The orderly end needs both clusters, and waits minutes for one that is away.
+    async fn received_again(mut self) -> Result<(), String> {
+        self.received().await;
+        tokio::time::sleep(SAME_SIGNAL).await;
+        let mut later = StopSignals::listen()?;
+        eprintln!("the mirror ends after a last comparison, or at once with another signal");
+        later.received().await;
+        Ok(())
+    }
 }
 
 struct Mirror {
@@ -92,7 +104,19 @@ struct SourceWatch {
 /// # Errors
 /// Why the mirror cannot continue, or how the clusters differ at the end.
 pub(super) async fn run(options: MirrorOptions) -> Result<String, String> {
-    let mut stop_signals = StopSignals::listen()?;
+    let (orderly, repeated) = (StopSignals::listen()?, StopSignals::listen()?);
+    tokio::select! {
+        ended = connect_and_follow(options, orderly) => ended,
+        received = repeated.received_again() => {
+            received.and(Err("stopped before the last comparison; nobody may move yet".to_owned()))
+        }
+    }
+}
+
+async fn connect_and_follow(
+    options: MirrorOptions,
+    mut stop_signals: StopSignals,
+) -> Result<String, String> {
     let source = MirrorClient::open(options.source.clone()).await?;
     let target = MirrorClient::open(options.target.clone()).await?;
     let leases = MirroredLeases::of_snapshot(&target).await?;
@@ -120,6 +144,7 @@ pub(super) async fn run(options: MirrorOptions) -> Result<String, String> {
 
 impl Mirror {
     async fn run(&mut self, stop_signals: &mut StopSignals) -> Result<String, String> {
+        distinct::check(&self.options, &self.source, &self.target).await?;
         self.begin().await?;
         let end = self.follow(stop_signals).await?;
         self.finish(&end).await

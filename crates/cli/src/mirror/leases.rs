@@ -181,7 +181,7 @@ async fn keep_alive(target: &MirrorClient, ids: &[i64]) -> Result<(), tonic::Sta
     Ok(())
 }
 
-async fn lease_ids(cluster: &MirrorClient) -> Result<BTreeSet<i64>, String> {
+pub(super) async fn lease_ids(cluster: &MirrorClient) -> Result<BTreeSet<i64>, String> {
     let listed = cluster.call_current(LeaseLeasesRequest {}, None).await?.unwrap_or_default();
     Ok(listed.leases.into_iter().map(|lease| lease.id).collect())
 }

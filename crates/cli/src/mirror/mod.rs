@@ -5,6 +5,7 @@
 
 mod args;
 mod client;
+mod distinct;
 mod follow;
 mod leases;
 mod replay;
