@@ -105,11 +105,15 @@ impl Findings {
             );
         }
         for (alarm, id) in &report.alarms {
+            let can_end = report.members.iter().any(|it| it.id == *id && it.state.is_some());
             let fix = match alarm.as_str() {
-                "NOSPACE" => {
+                "NOSPACE" if can_end => {
                     "Free disk space, or delete keys and run `kelson compaction REVISION`."
                         .to_owned()
                 }
+                "NOSPACE" => "Only its own member ends this alarm, and no running Kelson has that \
+                              id. Run `kelson alarm disarm`. If the alarm returns, make room first."
+                    .to_owned(),
                 _ => keys::alarm_fix(report, id),
             };
             self.add(

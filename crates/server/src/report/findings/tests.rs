@@ -34,6 +34,19 @@ fn a_database_above_its_quota_is_not_near_it() {
 }
 
 #[test]
+fn an_alarm_that_nobody_ends_needs_a_disarm() {
+    let fix = |id: &str| {
+        let found = findings(|report, _| {
+            report.members[1].state = None;
+            report.alarms.push(("NOSPACE".to_owned(), id.to_owned()));
+        });
+        let fix = &found.iter().find(|it| it.code == "alarm").expect("a finding").fix;
+        (fix.contains("delete keys"), fix.contains("alarm disarm"))
+    };
+    assert_eq!(["a", "b", "restored"].map(fix), [(true, false), (false, true), (false, true)]);
+}
+
+#[test]
 fn each_problem_is_found_by_itself() {
     assert_eq!(codes(|_, _| {}), "");
     assert_eq!(codes(|report, _| report.members.truncate(2)), "membership");
