@@ -119,6 +119,11 @@ pub(crate) fn product_commit() -> Result<String, String> {
     git_on_product(&["log", "-1", "--abbrev=7", "--format=%h"])
 }
 
+/// Whether a commit has the product of HEAD, apart from the paths that are left out.
+pub(crate) fn is_same_product(commit: &str, left_out: &[&str]) -> bool {
+    git(&[&["diff", "--quiet", commit, "HEAD", "--"], &PRODUCT[..], left_out].concat()).is_ok()
+}
+
 pub(crate) fn git_on_product(arguments: &[&str]) -> Result<String, String> {
     git(&[arguments, &["--"], &PRODUCT].concat())
 }

@@ -1,5 +1,6 @@
 //! `cargo xtask release [STEP...]`: checks the commit, and makes the files of a release in target/dist.
 
+mod figures;
 mod trial;
 
 use std::fs;
@@ -16,9 +17,10 @@ const TARGETS: [&str; 2] = ["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-g
 const DENY: &str = "0.19.0";
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let all: [Step; 8] = [
+    let all: [Step; 9] = [
         ("commit", &|| dist::demand_commit().and_then(|()| notes().map(drop))),
         ("soak", &soak),
+        ("figures", &figures::check),
         ("libraries", &libraries),
         ("tests", &|| gate::run(&[]).and_then(|()| ci::run(&[]))),
         ("packages", &packages),
@@ -47,11 +49,10 @@ fn section<'a>(changelog: &'a str, version: &str) -> Option<&'a str> {
 }
 
 fn soak() -> Result<(), String> {
-    let is_same = |commit: &str| dist::git_on_product(&["diff", "--quiet", commit, "HEAD"]).is_ok();
     let time_of = |commit: &str| {
         git(&["log", "-1", "--format=%ct", commit, "--", "jepsen/src"]).ok()?.parse().ok()
     };
-    Ledger::read()?.allows_release(is_same, time_of)
+    Ledger::read()?.allows_release(|commit| dist::is_same_product(commit, &[]), time_of)
 }
 
 /// The rules of deny.toml, the oldest Rust, and the documentation of the crates.
