@@ -90,6 +90,8 @@ struct Connection {
     count: u64,
     /// Why the endpoints refuse connections, until one accepts.
     refusals: Vec<String>,
+    /// One of the calls that wait has printed them.
+    is_told: bool,
 }
 
 impl Connection {
@@ -341,7 +343,7 @@ impl Client {
         }
         let started = Instant::now();
         let mut pause = CONNECT_PAUSE;
-        let mut is_told = self.deadline.is_some_and(|deadline| deadline <= started + SHORT_LIMIT);
+        let is_short = self.deadline.is_some_and(|deadline| deadline <= started + SHORT_LIMIT);
         loop {
             match self.race().await {
                 Ok(current) => {
@@ -349,13 +351,14 @@ impl Client {
                     connection.current = Some(current.clone());
                     connection.count += 1;
                     connection.refusals.clear();
+                    connection.is_told = false;
                     return current;
                 }
                 Err(refusals) => self.shared.connection.lock().refusals = refusals,
             }
-            if !is_told && started.elapsed() > SILENCE_MAX {
+            let is_due = !is_short && started.elapsed() > SILENCE_MAX;
+            if is_due && !std::mem::replace(&mut self.shared.connection.lock().is_told, true) {
                 self.warn_about_refusals();
-                is_told = true;
             }
             tokio::time::sleep(pause).await;
             pause = CONNECT_PAUSE_MAX.min(pause * 2);
