@@ -111,8 +111,9 @@ impl Findings {
                     "Free disk space, or delete keys and run `kelson compaction REVISION`."
                         .to_owned()
                 }
-                "NOSPACE" => "Only its own member ends this alarm, and no running Kelson has that \
-                              id. Run `kelson alarm disarm`. If the alarm returns, make room first."
+                "NOSPACE" => "Only its own member ends this alarm, and no Kelson with that id has \
+                              reported. Run `kelson alarm disarm`. If the alarm returns, free disk \
+                              space, or compact and defragment, and disarm it again."
                     .to_owned(),
                 _ => keys::alarm_fix(report, id),
             };
