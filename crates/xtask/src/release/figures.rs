@@ -6,9 +6,10 @@ use crate::programs::root;
 /// Each says "commit" before the commit that it was measured on.
 const PAGES: [&str; 3] = ["README.md", "docs/PERFORMANCE.md", "docs/COMPATIBILITY.md"];
 
-/// No figure describes these tools of an operator, so a change of them needs no new measurement.
+/// The figures describe the server, so a change of these needs no new measurement. `kelson bench` uses the
+/// client library for etcd and Kelson alike.
 const TOOLS: [&str; 3] =
-    [":!crates/client", ":!crates/cli/src/mirror", ":!crates/server/src/report"];
+    [":!crates/client", ":!crates/cli/src/mirror", ":!crates/server/src/report/findings"];
 
 pub(super) fn check() -> Result<(), String> {
     let is_current = |commit: &str| is_same_product(commit, &TOOLS);
