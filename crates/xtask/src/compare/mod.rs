@@ -38,7 +38,7 @@ const KEYS: u64 = 100_000;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The works. `load` and `size` draw the plots in docs/img, and `scale`, `overload`, `clients`,
+    /// The works. `load` and `size` draw plots in target/compare, and `scale`, `overload`, `clients`,
     /// `kube`, `everyday` and `replay` print tables of their own
     #[arg(value_parser = PossibleValuesParser::new(names_all()))]
     names: Vec<String>,

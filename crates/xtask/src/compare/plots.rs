@@ -1,4 +1,4 @@
-//! The plots in docs/img: processor time per call against the load, and against the number of keys.
+//! The plots in target/compare: processor time per call against the load, and against the number of keys.
 
 use std::fs;
 use std::process::Command;
@@ -63,7 +63,7 @@ pub(super) fn draw(name: &str, options: &Options) -> Result<(), String> {
     if !plot.status.success() {
         return Err(format!("draw the plot: {}", String::from_utf8_lossy(&plot.stderr)));
     }
-    let image = root().join(format!("docs/img/{name}.svg"));
+    let image = file.with_extension("svg");
     fs::write(&image, plot.stdout).map_err(|e| format!("write {}: {e}", image.display()))?;
     println!("{} is drawn from {}", image.display(), file.display());
     Ok(())
