@@ -549,7 +549,12 @@ async fn a_target_may_have_the_id_of_its_source() {
         (reply.header.unwrap().cluster_id, reply.leases)
     };
     put(&source, "key".into(), 0).await;
-    right(&ended(mirror(&source, &target, &["--until-caught-up"])));
+    let down = format!("http://127.0.0.1:{}", free_port());
+    let endpoints = format!("{},{down}", source.endpoint());
+    let output = ended(mirror_from(&endpoints, &target, &["--until-caught-up"]));
+    right(&output);
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(text.contains(&format!("{down} is not checked")), "{text}");
     assert_eq!(hash(&source).await, hash(&target).await);
     assert_eq!(leases(&source).await, leases(&target).await);
 }

@@ -44,7 +44,10 @@ async fn cluster_id(options: &ClusterOptions, cluster: &MirrorClient) -> Result<
     let ask = async |url: &String| {
         let alone = ClusterOptions { endpoints: vec![url.clone()], ..options.clone() };
         let header = async { MirrorClient::open(alone).await?.header().await };
-        let other = tokio::time::timeout(ANSWER_TIME, header).await.ok()?.ok()?.cluster_id;
+        let answer = tokio::time::timeout(ANSWER_TIME, header).await;
+        let answer = answer.unwrap_or_else(|_| Err(format!("no answer within {ANSWER_TIME:?}")));
+        let warn = |why: &String| eprintln!("warning: the cluster of {url} is not checked: {why}");
+        let other = answer.inspect_err(warn).ok()?.cluster_id;
         (other != id).then(|| format!("{url} is in {other:x}, another endpoint in {id:x}"))
     };
     match join_all(options.endpoints.iter().map(ask)).await.into_iter().flatten().next() {
