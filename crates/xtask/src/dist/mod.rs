@@ -101,9 +101,11 @@ impl Request {
     }
 }
 
-/// Refuses changes that are not committed, because a program names its commit. The ledger is no part of it.
-pub(crate) fn demand_commit() -> Result<(), String> {
-    let changes = git(&["status", "--short", "--", ".", ":!jepsen/ledger.jsonl"])?;
+/// Refuses changes that are not committed, because a program names its commit. The ledger is no part of it,
+/// and neither are the files that are left out.
+pub(crate) fn demand_commit(left_out: &[&str]) -> Result<(), String> {
+    let changes =
+        git(&[&["status", "--short", "--", ".", ":!jepsen/ledger.jsonl"], left_out].concat())?;
     if changes.is_empty() { Ok(()) } else { Err(format!("commit these first:\n{changes}")) }
 }
 
@@ -116,16 +118,12 @@ pub(crate) fn static_program() -> Result<PathBuf, String> {
 /// The last commit that changes the product. The program names this one, so that a later commit of
 /// tests, pages or the ledger ships the very bytes that were tested.
 pub(crate) fn product_commit() -> Result<String, String> {
-    git_on_product(&["log", "-1", "--abbrev=7", "--format=%h"])
+    git(&[&["log", "-1", "--abbrev=7", "--format=%h", "--"], &PRODUCT[..]].concat())
 }
 
 /// Whether a commit has the product of HEAD, apart from the paths that are left out.
 pub(crate) fn is_same_product(commit: &str, left_out: &[&str]) -> bool {
     git(&[&["diff", "--quiet", commit, "HEAD", "--"], &PRODUCT[..], left_out].concat()).is_ok()
-}
-
-pub(crate) fn git_on_product(arguments: &[&str]) -> Result<String, String> {
-    git(&[arguments, &["--"], &PRODUCT].concat())
 }
 
 pub(crate) fn run(request: Request) -> Result<(), String> {

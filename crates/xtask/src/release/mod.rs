@@ -11,15 +11,16 @@ use crate::dist::{self, Request, git, read};
 use crate::ledger::Ledger;
 use crate::programs::{VERSION, cargo, root, run_command};
 use crate::tiers::steps::{self, Step};
-use crate::tiers::{ci, gate};
+use crate::tiers::{ci, gate, night};
 
 const TARGETS: [&str; 2] = ["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"];
 const DENY: &str = "0.19.0";
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let all: [Step; 9] = [
-        ("commit", &|| dist::demand_commit().and_then(|()| notes().map(drop))),
+    let all: [Step; 10] = [
+        ("commit", &|| dist::demand_commit(&[]).and_then(|()| notes().map(drop))),
         ("soak", &soak),
+        ("night", &night::demand_passed),
         ("figures", &figures::check),
         ("libraries", &libraries),
         ("tests", &|| gate::run(&[]).and_then(|()| ci::run(&[]))),

@@ -6,4 +6,5 @@ mod fuzzers;
 pub(crate) mod gate;
 mod nextest;
 pub(crate) mod night;
+mod record;
 pub(crate) mod steps;

@@ -4,17 +4,16 @@
 //! A static program loads no library, so the steps that preload the shim take the debug build.
 
 use std::fs;
-use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
-use sha2::{Digest, Sha256};
-
+use super::record::{self, Record};
 use super::steps::{self, Step};
 use super::{ci, fuzzers, nextest};
+use crate::dist::{self, static_program as shipped};
 use crate::interop::{self, Extent};
 use crate::programs::{self, cargo, root, run_command};
-use crate::{dist, kube, operator, pasts, peers, sabotage};
+use crate::{kube, operator, pasts, peers, sabotage};
 
 /// The tests that preload the shim.
 const WITH_SHIM: &str =
@@ -29,66 +28,81 @@ const LONG: [(&str, &str); 5] = [
     ("KELSON_MIXED_SECONDS", "300"),
 ];
 
+const STEPS: [Step; 19] = [
+    ("packages", &|| dist::run(dist::Request::default())),
+    ("crates", &|| tests(&programs::build_all()?, "not (package(kelson-tests) & kind(test))")),
+    ("members", &|| real("members")),
+    ("shim", &|| tests(&programs::build_all()?, WITH_SHIM)),
+    ("etcd", &|| real("etcd")),
+    ("faults", &faults),
+    ("doctor", &doctor),
+    ("clients", &|| interop::test(&shipped()?, "", Extent::All)),
+    ("kube", &|| kube::test(&shipped()?, kube::EVERYDAY, kube::CURRENT)),
+    ("kube-next", &|| kube::test(&shipped()?, kube::EVERYDAY, kube::NEXT)),
+    ("kube-swap", &|| kube::test(&shipped()?, "TestSwapUnderAPIServer", kube::CURRENT)),
+    ("status-page", &|| kube::test(&programs::build_all()?, "TestStatusPage", kube::CURRENT)),
+    ("pasts", &|| pasts::run(&shipped()?, &[])),
+    ("upgrade", &|| operator::upgrade(None)),
+    ("operator", &|| {
+        let tired = |members| operator::tired(&words(&["--minutes", "45", "--members", members]));
+        ["3", "5"].into_iter().try_for_each(tired)
+    }),
+    ("simulation", &simulation),
+    ("variants", &variants),
+    ("fuzzers", &fuzzers::run),
+    ("failpoints", &|| failpoints(&shipped()?)),
+];
+
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let shipped = dist::static_program;
-    let real = |binary: &str| {
-        let filter = format!("binary_id(kelson-tests::{binary}) - ({WITH_SHIM})");
-        tests(&shipped()?, &filter)
-    };
-    let all: [Step; 19] = [
-        ("packages", &|| dist::run(dist::Request::default())),
-        ("crates", &|| tests(&programs::build_all()?, "not (package(kelson-tests) & kind(test))")),
-        ("members", &|| real("members")),
-        ("shim", &|| tests(&programs::build_all()?, WITH_SHIM)),
-        ("etcd", &|| real("etcd")),
-        ("faults", &faults),
-        ("doctor", &doctor),
-        ("clients", &|| interop::test(&shipped()?, "", Extent::All)),
-        ("kube", &|| kube::test(&shipped()?, kube::EVERYDAY, kube::CURRENT)),
-        ("kube-next", &|| kube::test(&shipped()?, kube::EVERYDAY, kube::NEXT)),
-        ("kube-swap", &|| kube::test(&shipped()?, "TestSwapUnderAPIServer", kube::CURRENT)),
-        ("status-page", &|| kube::test(&programs::build_all()?, "TestStatusPage", kube::CURRENT)),
-        ("pasts", &|| pasts::run(&shipped()?, &[])),
-        ("upgrade", &|| operator::upgrade(None)),
-        ("operator", &|| {
-            let tired =
-                |members| operator::tired(&words(&["--minutes", "45", "--members", members]));
-            ["3", "5"].into_iter().try_for_each(tired)
-        }),
-        ("simulation", &simulation),
-        ("variants", &variants),
-        ("fuzzers", &fuzzers::run),
-        ("failpoints", &|| failpoints(&shipped()?)),
-    ];
-    let mut chosen = steps::chosen(&all, args)?;
-    let record = record_path()?;
-    if args.is_empty() {
-        let passed = fs::read_to_string(&record).unwrap_or_default();
-        chosen.retain(|(name, _)| passed.lines().all(|line| line != *name));
-        passed.lines().for_each(|name| println!("{name} has passed before on this product"));
+    if std::env::var_os("KELSON_BIN").is_some() {
+        return Err("the night tests the product of this checkout: unset KELSON_BIN".to_owned());
     }
-    steps::run(&chosen, |name, has_passed| {
-        let file = fs::OpenOptions::new().create(true).append(true).open(&record);
-        if has_passed && let Err(error) = file.and_then(|mut file| writeln!(file, "{name}")) {
-            println!("{}: {error}; the next run repeats {name}", record.display());
+    let (mut record, product) = (read_record()?, dist::product_commit()?);
+    let mut chosen = steps::chosen(&STEPS, args)?;
+    if args.is_empty() {
+        if lacking(&record, &product).is_empty() {
+            STEPS.iter().try_for_each(|(name, _)| record.set(name, None))?;
         }
-        true
-    })?;
-    if args.is_empty() {
-        fs::remove_file(&record).map_err(|error| format!("{}: {error}", record.display()))?;
+        chosen.retain(|(name, _)| !record.has_passed(name, &product));
+        println!("{} lacks {} of {} steps for {product}", record::FILE, chosen.len(), STEPS.len());
     }
-    Ok(())
+    let mut unwritten = Ok(());
+    steps::run(&chosen, |name, has_passed| {
+        // The checkout and the record may change in the hours of a run.
+        let tested = dist::demand_commit(&[&format!(":!{}", record::FILE)])
+            .and_then(|()| dist::product_commit());
+        match tested {
+            Ok(now) if now == product => {
+                let tested = has_passed.then_some(&product[..]);
+                unwritten = read_record().and_then(|mut record| record.set(name, tested));
+            }
+            Ok(now) => println!("{name} is not recorded: the product has become {now}"),
+            Err(reason) => println!("{name} is not recorded: {reason}"),
+        }
+        unwritten.is_ok()
+    })
+    .and(unwritten)
 }
 
-/// The file that lists the steps that have passed on this product, with its changes that are not committed.
-fn record_path() -> Result<PathBuf, String> {
-    let mut source = Sha256::new_with_prefix(dist::product_commit()?);
-    for words in [["status", "--short"], ["diff", "HEAD"]] {
-        source.update(dist::git_on_product(&words)?);
+/// Refuses a release whose product has not passed each step.
+pub(crate) fn demand_passed() -> Result<(), String> {
+    let (record, product) = (read_record()?, dist::product_commit()?);
+    match lacking(&record, &product).join(", ") {
+        steps if steps.is_empty() => Ok(()),
+        steps => Err(format!("{product} has not passed {steps}: run `cargo xtask night`")),
     }
-    let dir = root().join("target/night");
-    fs::create_dir_all(&dir).map_err(|error| format!("make {}: {error}", dir.display()))?;
-    Ok(dir.join(kelson_testkit::hex(&source.finalize()[..8])))
+}
+
+fn read_record() -> Result<Record, String> {
+    Record::read(root().join(record::FILE))
+}
+
+fn lacking(record: &Record, product: &str) -> Vec<&'static str> {
+    STEPS.iter().map(|(name, _)| *name).filter(|name| !record.has_passed(name, product)).collect()
+}
+
+fn real(binary: &str) -> Result<(), String> {
+    tests(&shipped()?, &format!("binary_id(kelson-tests::{binary}) - ({WITH_SHIM})"))
 }
 
 fn words(texts: &[&str]) -> Vec<String> {
