@@ -37,8 +37,8 @@ type clinic struct {
 }
 
 func TestStatusPage(t *testing.T) {
-	if _, err := exec.LookPath("chromium"); (err != nil || os.Geteuid() != 0) && os.Getenv("CI") == "" {
-		t.Skip("this test needs chromium and root")
+	if _, err := exec.LookPath("chromium"); err != nil || os.Geteuid() != 0 {
+		t.Fatal("this test needs chromium and root")
 	}
 	c, traces := &clinic{t: t}, &collector{}
 	c.world = newWorld(t, 3, withTLS, c.prepare, func(w *world) { traces.attach(t, w) })

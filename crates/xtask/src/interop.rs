@@ -3,8 +3,7 @@
 //! name contains NAME. `--only 'kelson ctl'` compares our own client with etcdctl.
 //!
 //! The clients are installed below target/clients from the lock files under tests/clients. A client
-//! that cannot be installed is skipped with the reason, or counts as failed if the environment
-//! variable CI is set.
+//! that cannot be installed counts as failed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -90,9 +89,6 @@ impl Trial<'_> {
     fn run_client(&self, name: &str, install: Install, transport: Transport) {
         let command = match installed(install) {
             Ok(command) => command,
-            Err(reason) if std::env::var_os("CI").is_none() => {
-                return println!("skip {name} ({}): {reason}", transport.name());
-            }
             Err(reason) => return self.tally.count(name, transport, Err(reason)),
         };
         let dir = self.scratch.join(format!("{name} {}", transport.name()));

@@ -1,5 +1,5 @@
 //! `cargo xtask ci [STEP...]`: what `.ci/run` adds to the gate. It needs root, Go and the languages of
-//! the clients. A client that cannot be installed is a failure only if `CI` is set.
+//! the clients.
 
 use std::path::Path;
 use std::process::Command;

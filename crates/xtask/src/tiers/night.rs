@@ -20,8 +20,7 @@ const WITH_SHIM: &str =
     "test(/^(clock|cluster_disk|moments)::|::updates_after_a_move_/) & package(kelson-tests)";
 
 /// The long forms of tests that also have short ones.
-const LONG: [(&str, &str); 5] = [
-    ("CI", "1"),
+const LONG: [(&str, &str); 4] = [
     ("KELSON_BACKUP_SEEDS", "1..1001"),
     ("KELSON_DRILLS", "all"),
     ("KELSON_FUZZ_SECONDS", "60"),
