@@ -34,6 +34,7 @@ jobs:
         run: |
           sudo apt-get install -y strace
           rustup toolchain install nightly --profile minimal
+          : > jepsen/night.txt # so that no step is left out
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask night
 
   libraries:

@@ -7,7 +7,7 @@ use crate::programs::{self, cargo, root, run_command};
 use crate::{dist, operator, peers};
 
 pub(crate) fn run(options: &[String]) -> Result<(), String> {
-    dist::demand_commit(&[])?;
+    dist::demand_commit()?;
     peers::ensure()?;
     // A debug build of the server is too slow for the deadlines of a swap or a defragmentation.
     let (old, with_shim, shipped) =

@@ -69,7 +69,7 @@ enum Command {
     },
     /// What CI adds: kube-apiserver, etcd, clients, faults
     Ci { steps: Vec<String> },
-    /// All other tests; goes on where it was stopped
+    /// All other tests; leaves out the steps that jepsen/night.txt has for this product
     Night { steps: Vec<String> },
     /// Rust code from proto/
     Codegen(Check),

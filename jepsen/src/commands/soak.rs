@@ -232,8 +232,14 @@ fn checkout() -> Option<String> {
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let commit = git(&["rev-parse", "--short=12", "HEAD"])?;
-    // The ledger itself changes during the run, so it does not count.
-    let changes = git(&["status", "--porcelain", "--untracked-files=no", ":!jepsen/ledger.jsonl"])?;
+    // The ledger and the night's record change during a run, so they do not count.
+    let changes = git(&[
+        "status",
+        "--porcelain",
+        "--untracked-files=no",
+        ":!jepsen/ledger.jsonl",
+        ":!jepsen/night.txt",
+    ])?;
     Some(if changes.is_empty() { commit } else { commit + " with changes" })
 }
 

@@ -101,11 +101,11 @@ impl Request {
     }
 }
 
-/// Refuses changes that are not committed, because a program names its commit. The ledger is no part of it,
-/// and neither are the files that are left out.
-pub(crate) fn demand_commit(left_out: &[&str]) -> Result<(), String> {
+/// Refuses changes that are not committed, because a program names its commit. The records of the soak and
+/// of the night are no part of it.
+pub(crate) fn demand_commit() -> Result<(), String> {
     let changes =
-        git(&[&["status", "--short", "--", ".", ":!jepsen/ledger.jsonl"], left_out].concat())?;
+        git(&["status", "--short", "--", ".", ":!jepsen/ledger.jsonl", ":!jepsen/night.txt"])?;
     if changes.is_empty() { Ok(()) } else { Err(format!("commit these first:\n{changes}")) }
 }
 

@@ -18,7 +18,7 @@ const DENY: &str = "0.19.0";
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let all: [Step; 10] = [
-        ("commit", &|| dist::demand_commit(&[]).and_then(|()| notes().map(drop))),
+        ("commit", &|| dist::demand_commit().and_then(|()| notes().map(drop))),
         ("soak", &soak),
         ("night", &night::demand_passed),
         ("figures", &figures::check),

@@ -53,51 +53,49 @@ const STEPS: [Step; 19] = [
 ];
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    if std::env::var_os("KELSON_BIN").is_some() {
-        return Err("the night tests the product of this checkout: unset KELSON_BIN".to_owned());
-    }
-    let (mut record, product) = (read_record()?, dist::product_commit()?);
-    let mut chosen = steps::chosen(&STEPS, args)?;
-    if args.is_empty() {
-        if lacking(&record, &product).is_empty() {
-            STEPS.iter().try_for_each(|(name, _)| record.set(name, None))?;
+    let (record, mut chosen) = (record(), steps::chosen(&STEPS, args)?);
+    match tested_product() {
+        Ok(product) if args.is_empty() => {
+            let lacking = record.lacking(&names(), &product)?;
+            println!("{product} lacks {} of the {} steps", lacking.len(), STEPS.len());
+            chosen.retain(|(name, _)| lacking.is_empty() || lacking.contains(name));
         }
-        chosen.retain(|(name, _)| !record.has_passed(name, &product));
-        println!("{} lacks {} of {} steps for {product}", record::FILE, chosen.len(), STEPS.len());
+        Ok(_) => {}
+        Err(reason) => println!("this run is not recorded: {reason}"),
     }
-    let mut unwritten = Ok(());
-    steps::run(&chosen, |name, has_passed| {
-        // The checkout and the record may change in the hours of a run.
-        let tested = dist::demand_commit(&[&format!(":!{}", record::FILE)])
-            .and_then(|()| dist::product_commit());
-        match tested {
-            Ok(now) if now == product => {
-                let tested = has_passed.then_some(&product[..]);
-                unwritten = read_record().and_then(|mut record| record.set(name, tested));
-            }
-            Ok(now) => println!("{name} is not recorded: the product has become {now}"),
-            Err(reason) => println!("{name} is not recorded: {reason}"),
-        }
-        unwritten.is_ok()
-    })
-    .and(unwritten)
+    let record = &record;
+    let runs = Vec::from_iter(chosen.iter().map(|step| move || record.run(*step, tested_product)));
+    let recorded = chosen.iter().zip(&runs).map(|((name, _), run)| -> Step { (name, run) });
+    steps::run(&Vec::from_iter(recorded), |_, _| true)
 }
 
 /// Refuses a release whose product has not passed each step.
 pub(crate) fn demand_passed() -> Result<(), String> {
-    let (record, product) = (read_record()?, dist::product_commit()?);
-    match lacking(&record, &product).join(", ") {
+    let product = dist::product_commit()?;
+    match record().lacking(&names(), &product)?.join(", ") {
         steps if steps.is_empty() => Ok(()),
         steps => Err(format!("{product} has not passed {steps}: run `cargo xtask night`")),
     }
 }
 
-fn read_record() -> Result<Record, String> {
-    Record::read(root().join(record::FILE))
+fn record() -> Record {
+    Record(root().join(record::FILE))
 }
 
-fn lacking(record: &Record, product: &str) -> Vec<&'static str> {
-    STEPS.iter().map(|(name, _)| *name).filter(|name| !record.has_passed(name, product)).collect()
+fn names() -> [&'static str; STEPS.len()] {
+    STEPS.map(|(name, _)| name)
+}
+
+/// The commit of the product, if a step that runs now tests it in full.
+fn tested_product() -> Result<String, String> {
+    let mut names = std::env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
+    let changes_tests = |name: &String| {
+        name.starts_with("KELSON_") && name != "KELSON_SCREENSHOTS" || name == "WATCH_SEED"
+    };
+    if let Some(name) = names.find(changes_tests) {
+        return Err(format!("{name} can change what is tested"));
+    }
+    dist::demand_commit().and_then(|()| dist::product_commit())
 }
 
 fn real(binary: &str) -> Result<(), String> {

@@ -5,64 +5,125 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
+use super::steps::Step;
 use crate::dist::read;
 
 pub(super) const FILE: &str = "jepsen/night.txt";
 const HEADING: &str = "# `cargo xtask night` writes this: each step whose last run passed, and the product that it tested.\n";
 
-pub(super) struct Record {
-    path: PathBuf,
-    /// The commit of the product, by step.
-    passed: BTreeMap<String, String>,
-}
+/// The file is read anew for each use, because another run may change it.
+pub(super) struct Record(pub(super) PathBuf);
 
 impl Record {
-    pub(super) fn read(path: PathBuf) -> Result<Self, String> {
+    /// Those of the steps that this product has not passed.
+    pub(super) fn lacking<'a>(
+        &self,
+        steps: &[&'a str],
+        product: &str,
+    ) -> Result<Vec<&'a str>, String> {
+        let passed = self.read()?;
+        let lacks = |step: &&str| passed.get(*step).is_none_or(|commit| commit != product);
+        Ok(steps.iter().copied().filter(lacks).collect())
+    }
+
+    /// Runs a step. It is recorded only if `tested` names the same product before and after it.
+    pub(super) fn run(
+        &self,
+        (name, step): Step,
+        tested: impl Fn() -> Result<String, String>,
+    ) -> Result<(), String> {
+        let Ok(product) =
+            tested().inspect_err(|reason| println!("{name} is not recorded: {reason}"))
+        else {
+            return step();
+        };
+        // An earlier pass must not hide a run that hangs and is killed.
+        self.set(name, None)?;
+        step()?;
+        match tested() {
+            Ok(now) if now == product => self.set(name, Some(product)),
+            now => Err(format!(
+                "passed, but {product} has changed meanwhile: {}",
+                now.unwrap_or_else(|it| it)
+            )),
+        }
+    }
+
+    /// The commit of the product, by step.
+    fn read(&self) -> Result<BTreeMap<String, String>, String> {
         let mut passed = BTreeMap::new();
-        for line in read(&path)?.lines() {
+        for line in read(&self.0)?.lines() {
             match line.split_whitespace().collect::<Vec<_>>()[..] {
                 [] | ["#", ..] => {}
                 [step, commit] => drop(passed.insert(step.to_owned(), commit.to_owned())),
-                _ => return Err(format!("{}: {line:?} is no step and commit", path.display())),
+                _ => return Err(format!("{}: {line:?} is no step and commit", self.0.display())),
             }
         }
-        Ok(Self { path, passed })
+        Ok(passed)
     }
 
-    pub(super) fn has_passed(&self, step: &str, product: &str) -> bool {
-        self.passed.get(step).is_some_and(|commit| commit == product)
-    }
-
-    /// Notes that a step has passed on a product. Without a product, it forgets the step.
-    pub(super) fn set(&mut self, step: &str, product: Option<&str>) -> Result<(), String> {
+    fn set(&self, step: &str, product: Option<String>) -> Result<(), String> {
+        let mut passed = self.read()?;
         match product {
-            Some(commit) => self.passed.insert(step.to_owned(), commit.to_owned()),
-            None => self.passed.remove(step),
+            Some(commit) => passed.insert(step.to_owned(), commit),
+            None => passed.remove(step),
         };
-        let lines = self.passed.iter().map(|(step, commit)| format!("{step} {commit}\n"));
-        fs::write(&self.path, HEADING.to_owned() + &lines.collect::<String>())
-            .map_err(|error| format!("write {}: {error}", self.path.display()))
+        let lines = passed.iter().map(|(step, commit)| format!("{step} {commit}\n"));
+        fs::write(&self.0, HEADING.to_owned() + &lines.collect::<String>())
+            .map_err(|error| format!("write {}: {error}", self.0.display()))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
+
+    fn record(text: &str) -> (tempfile::TempDir, Record) {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("night.txt");
+        fs::write(&path, text).expect("written");
+        (dir, Record(path))
+    }
 
     #[test]
     fn only_the_last_run_of_a_step_counts_and_only_for_its_product() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let path = dir.path().join("night.txt");
-        fs::write(&path, "# a heading\r\n\r\nold aaa\r\nagain aaa\r\nfailed bbb").expect("written");
-        let mut record = Record::read(path.clone()).expect("a record");
-        for (step, product) in [("again", Some("bbb")), ("new", Some("bbb")), ("failed", None)] {
-            record.set(step, product).expect("written");
+        let (_dir, record) = record("# a heading\r\n\r\nold aaa\r\nagain aaa\r\nfailed bbb");
+        let tested = || Ok("bbb".to_owned());
+        let fails = || {
+            assert_eq!(record.lacking(&["failed"], "bbb"), Ok(vec!["failed"]), "while it runs");
+            Err("broken".to_owned())
+        };
+        assert_eq!(record.run(("failed", &fails), tested), Err("broken".to_owned()));
+        for name in ["again", "new"] {
+            assert_eq!(record.run((name, &|| Ok(())), tested), Ok(()));
         }
-        let record = Record::read(path.clone()).expect("a record");
-        let passed = ["old", "again", "new", "failed"].map(|step| record.has_passed(step, "bbb"));
-        assert_eq!((passed, record.has_passed("old", "aaa")), ([false, true, true, false], true));
+        let steps = ["old", "again", "new", "failed"];
+        assert_eq!(record.lacking(&steps, "bbb"), Ok(vec!["old", "failed"]));
+        assert_eq!(record.lacking(&steps, "aaa"), Ok(vec!["again", "new", "failed"]));
+    }
 
-        fs::write(&path, "<<<<<<< HEAD\n=======\n").expect("written");
-        assert!(Record::read(path).is_err_and(|error| error.contains("=======")));
+    #[test]
+    fn a_step_counts_only_if_it_began_and_ended_on_one_commit() {
+        let changes = Err("changes");
+        for (before, after) in [(changes, Ok("bbb")), (Ok("bbb"), changes), (Ok("aaa"), Ok("bbb"))]
+        {
+            let ((_dir, record), now) = (record(""), Cell::new(before));
+            let step = || {
+                now.set(after);
+                Ok(())
+            };
+            let outcome =
+                record.run(("step", &step), || now.get().map(Into::into).map_err(Into::into));
+            assert_eq!((now.get(), outcome.is_ok()), (after, before.is_err()));
+            assert_eq!(record.read(), Ok(BTreeMap::new()), "{before:?}, then {after:?}");
+        }
+    }
+
+    #[test]
+    fn a_damaged_record_is_refused() {
+        let (_dir, record) = record("step aaa\n=======\n");
+        assert!(record.lacking(&["step"], "aaa").is_err_and(|error| error.contains("=======")));
     }
 }
