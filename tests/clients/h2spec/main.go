@@ -2,9 +2,14 @@
 package main
 
 import (
+	"bytes"
+	"crypto/tls"
+	"errors"
+	"io"
+	"log"
+	"net"
 	"net/url"
 	"os"
-	"strconv"
 	"time"
 
 	"github.com/summerwind/h2spec"
@@ -17,40 +22,79 @@ var sections = []string{
 	"hpack",
 }
 
-// Some tests send a fault after a request. They fail if the server answers before the fault arrives,
-// which it may do, so a section is repeated.
-const rounds = 20
+// So long a silence ends what h2spec sends in one go.
+const silence = 50 * time.Millisecond
 
 func main() {
 	endpoint, err := url.Parse(os.Getenv("ENDPOINT"))
-	if err != nil {
-		panic(err)
-	}
-	port, err := strconv.Atoi(endpoint.Port())
-	if err != nil {
-		panic(err)
-	}
+	must(err)
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	must(err)
+	go func() {
+		for {
+			client, err := listener.Accept()
+			must(err)
+			go relay(client, dial(endpoint))
+		}
+	}()
 	// Only standard error is shown if a test fails.
 	os.Stdout = os.Stderr
 	for _, section := range sections {
-		passed := false
-		for round := 0; round < rounds && !passed; round++ {
-			passed, err = h2spec.Run(&config.Config{
-				Host:         endpoint.Hostname(),
-				Port:         port,
-				Path:         "/health",
-				Timeout:      5 * time.Second,
-				MaxHeaderLen: 4000,
-				Sections:     []string{section},
-				TLS:          endpoint.Scheme == "https",
-				Insecure:     true,
-			})
-			if err != nil {
-				panic(err)
-			}
-		}
+		passed, err := h2spec.Run(&config.Config{
+			Host:         "127.0.0.1",
+			Port:         listener.Addr().(*net.TCPAddr).Port,
+			Path:         "/health",
+			Timeout:      5 * time.Second,
+			MaxHeaderLen: 4000,
+			Sections:     []string{section},
+		})
+		must(err)
 		if !passed {
 			os.Exit(1)
 		}
+	}
+}
+
+func dial(endpoint *url.URL) net.Conn {
+	server, err := net.Dial("tcp", endpoint.Host)
+	must(err)
+	if endpoint.Scheme != "https" {
+		return server
+	}
+	return tls.Client(server, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"h2"}})
+}
+
+// Some tests send a fault after a request. They fail if the server answers before the fault arrives,
+// which it may do, and a fast one does. So relay passes both on in one write.
+func relay(client, server net.Conn) {
+	defer server.Close()
+	go func() {
+		// h2spec judges how a connection ends, so neither direction reports an error here.
+		_, _ = io.Copy(client, server)
+		client.Close()
+	}()
+	for {
+		var burst bytes.Buffer
+		_, end := burst.ReadFrom(untilSilence{client})
+		// A server that has closed still has last words to copy. Their end closes the client, too.
+		_, _ = burst.WriteTo(server)
+		if !errors.Is(end, os.ErrDeadlineExceeded) {
+			return
+		}
+	}
+}
+
+type untilSilence struct{ client net.Conn }
+
+func (reader untilSilence) Read(into []byte) (int, error) {
+	if err := reader.client.SetReadDeadline(time.Now().Add(silence)); err != nil {
+		return 0, err
+	}
+	return reader.client.Read(into)
+}
+
+func must(err error) {
+	if err != nil {
+		log.Fatal(err)
 	}
 }
