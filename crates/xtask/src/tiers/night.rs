@@ -54,14 +54,12 @@ const STEPS: [Step; 19] = [
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let (record, mut chosen) = (record(), steps::chosen(&STEPS, args)?);
-    match tested_product() {
-        Ok(product) if args.is_empty() => {
-            let lacking = record.lacking(&names(), &product)?;
-            println!("{product} lacks {} of the {} steps", lacking.len(), STEPS.len());
-            chosen.retain(|(name, _)| lacking.is_empty() || lacking.contains(name));
-        }
-        Ok(_) => {}
-        Err(reason) => println!("this run is not recorded: {reason}"),
+    if args.is_empty()
+        && let Ok(product) = tested_product()
+    {
+        let lacking = record.lacking(&names(), &product)?;
+        println!("{product} lacks {} of the {} steps", lacking.len(), STEPS.len());
+        chosen.retain(|(name, _)| lacking.is_empty() || lacking.contains(name));
     }
     let record = &record;
     let runs = Vec::from_iter(chosen.iter().map(|step| move || record.run(*step, tested_product)));
