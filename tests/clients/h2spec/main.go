@@ -22,7 +22,7 @@ var sections = []string{
 	"hpack",
 }
 
-// So long a silence ends what h2spec sends in one go.
+// The relay collects what h2spec sends until h2spec is silent for this long.
 const silence = 50 * time.Millisecond
 
 func main() {
@@ -76,7 +76,7 @@ func relay(client, server net.Conn) {
 	for {
 		var burst bytes.Buffer
 		_, end := burst.ReadFrom(untilSilence{client})
-		// A server that has closed still has last words to copy. Their end closes the client, too.
+		// A write fails if the server has closed. The copy above then delivers its last frames and closes the client.
 		_, _ = burst.WriteTo(server)
 		if !errors.Is(end, os.ErrDeadlineExceeded) {
 			return

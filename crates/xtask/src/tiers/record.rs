@@ -11,7 +11,7 @@ use crate::dist::read;
 pub(super) const FILE: &str = "jepsen/night.txt";
 const HEADING: &str = "# `cargo xtask night` writes this: each step whose last run passed, and the product that it tested.\n";
 
-/// The file is read anew for each use, because another run may change it.
+/// The record holds only its path, because several runs of the night can write the file.
 pub(super) struct Record(pub(super) PathBuf);
 
 impl Record {
