@@ -4,6 +4,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may fail loudly")]
 
+mod distinct;
+
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Command, Output, Stdio};
@@ -14,7 +16,6 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_testkit::cluster::Cluster;
 use kelson_testkit::free_port;
 use kelson_testkit::member::Member;
 use kelson_tests::programs::{etcd_binary, kelson_binary};
@@ -151,12 +152,12 @@ fn started(mut command: Command) -> Running {
 }
 
 fn mirror(source: &Member, target: &Member, more: &[&str]) -> Running {
-    mirror_from(&source.endpoint(), target, more)
+    mirror_between(&source.endpoint(), &target.endpoint(), more)
 }
 
-fn mirror_from(source: &str, target: &Member, more: &[&str]) -> Running {
+fn mirror_between(source: &str, target: &str, more: &[&str]) -> Running {
     let mut command = Command::new(kelson_binary());
-    command.args(["mirror", "--source", source, "--target", &target.endpoint()]);
+    command.args(["mirror", "--source", source, "--target", target]);
     command.args(more);
     started(command)
 }
@@ -298,7 +299,7 @@ async fn a_lease_that_ends_while_leases_are_listed_is_not_revoked_early() {
     let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let changing = Changing { source: channel(&source), has_changed: Arc::default() };
     tokio::spawn(tonic::transport::Server::builder().serve(address, changing));
-    let following = mirror_from(&format!("http://{address}"), &target, &[]);
+    let following = mirror_between(&format!("http://{address}"), &target.endpoint(), &[]);
     let until = Instant::now() + Duration::from_secs(60);
     while !has(&target, "new").await {
         assert!(Instant::now() < until, "the mirror does not follow");
@@ -425,7 +426,7 @@ async fn a_distant_endpoint_is_reached_behind_two_near_ones_without_a_leader() {
         }
     });
     let endpoints = addresses.map(|address| format!("http://{address}")).join(",");
-    right(&ended(mirror_from(&endpoints, &target, &["--until-caught-up"])));
+    right(&ended(mirror_between(&endpoints, &target.endpoint(), &["--until-caught-up"])));
     assert!(has(&target, "key").await);
 }
 
@@ -461,7 +462,11 @@ async fn what_cannot_be_followed_is_refused() {
     let other = Member::start(&kelson_binary(), &[]);
     let text = refused(&ended(mirror(&source, &other, &["--target-user=root:x"])));
     assert!(text.contains("authentication is not enabled"), "{text}");
-    let text = refused(&ended(mirror_from(&format!("{},a b:1", source.endpoint()), &other, &[])));
+    let text = refused(&ended(mirror_between(
+        &format!("{},a b:1", source.endpoint()),
+        &other.endpoint(),
+        &[],
+    )));
     assert!(text.contains("is not HOST:PORT"), "{text}");
     put(&other, "of somebody else".into(), 0).await;
     let text = refused(&ended(mirror(&source, &other, &[])));
@@ -520,43 +525,6 @@ async fn the_compactions_of_a_busy_source_are_followed() {
     terminate(&following);
     let said = ended(following);
     assert!(Instant::now() < until, "{said:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_is_not_its_own_target() {
-    for binary in [kelson_binary(), etcd_binary()] {
-        let cluster = Cluster::start(&binary, 2, "http", &[]);
-        let ([one, two], other) =
-            ([0, 1].map(|it| &cluster.members[it]), Member::start(&binary, &[]));
-        let text = refused(&ended(mirror(one, two, &["--until-caught-up"])));
-        assert!(text.contains("are the same cluster"), "{text}");
-        // The mirror would turn to the wrong endpoint when the right one fails.
-        let mixed = format!("{},{}", one.endpoint(), other.endpoint());
-        let text = refused(&ended(mirror_from(&mixed, &other, &["--until-caught-up"])));
-        assert!(text.contains("--source names two clusters"), "{text}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_target_may_have_the_id_of_its_source() {
-    let url = "http://127.0.0.1:1";
-    let flags = format!("--name=a --initial-cluster=a={url} --initial-advertise-peer-urls={url}");
-    let flags: Vec<_> = flags.split(' ').map(str::to_owned).collect();
-    let [source, target] = [(); 2].map(|()| Member::start(&kelson_binary(), &flags));
-    let leases = async |server| {
-        let mut client = LeaseClient::new(channel(server));
-        let reply = client.lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner();
-        (reply.header.unwrap().cluster_id, reply.leases)
-    };
-    put(&source, "key".into(), 0).await;
-    let down = format!("http://127.0.0.1:{}", free_port());
-    let endpoints = format!("{},{down}", source.endpoint());
-    let output = ended(mirror_from(&endpoints, &target, &["--until-caught-up"]));
-    right(&output);
-    let text = String::from_utf8_lossy(&output.stderr);
-    assert!(text.contains(&format!("{down} is not checked")), "{text}");
-    assert_eq!(hash(&source).await, hash(&target).await);
-    assert_eq!(leases(&source).await, leases(&target).await);
 }
 
 #[test]

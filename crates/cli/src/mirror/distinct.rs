@@ -17,41 +17,67 @@ const ANSWER_TIME: Duration = Duration::from_secs(2);
 /// The lease that tells the clusters apart ends by itself if the mirror is killed. Unit: seconds.
 const PROBE_TTL: i64 = 600;
 
+/// Cluster ids prove only a difference: clusters with the same peer URLs have the same id. So the target
+/// also gets a lease, which is a write without a revision, and only its endpoints may have that lease.
 pub(super) async fn check(
     options: &MirrorOptions,
     source: &MirrorClient,
     target: &MirrorClient,
 ) -> Result<(), String> {
-    let (there, here) =
-        tokio::try_join!(cluster_id(&options.source, source), cluster_id(&options.target, target))?;
-    if there != here {
-        return Ok(());
-    }
-    // Clusters with the same peer URLs have the same id. A lease is a write without a revision.
     let grant = LeaseGrantRequest { id: 0, ttl: PROBE_TTL };
-    let id = target.call_or(grant, None).await?.unwrap_or_default().id;
-    let is_same = lease_ids(source).await?.contains(&id);
-    target.call_or(LeaseRevokeRequest { id }, Some(Error::LeaseNotFound)).await?;
-    if is_same {
-        return Err("the source and the target are the same cluster: correct their URLs".to_owned());
-    }
-    Ok(())
+    let probe = target.call_or(grant, None).await?.unwrap_or_default().id;
+    let checked = async {
+        let (there, here) = tokio::try_join!(identity(source, probe), identity(target, probe))?;
+        if there.has_probe {
+            let same = "the source and the target are the same cluster: correct their URLs";
+            return Err(same.to_owned());
+        }
+        // The target's client may have turned to a wrong endpoint since the grant.
+        let here = Identity { has_probe: true, ..here };
+        tokio::try_join!(
+            check_endpoints(&options.source, there, probe),
+            check_endpoints(&options.target, here, probe)
+        )
+    };
+    let checked = checked.await;
+    let revoked =
+        target.call_or(LeaseRevokeRequest { id: probe }, Some(Error::LeaseNotFound)).await;
+    checked.and(revoked).map(drop)
 }
 
-/// The id of a cluster, on which all its endpoints that answer must agree.
-async fn cluster_id(options: &ClusterOptions, cluster: &MirrorClient) -> Result<u64, String> {
-    let id = cluster.header().await?.cluster_id;
+/// All endpoints of a cluster agree on this.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Identity {
+    cluster_id: u64,
+    has_probe: bool,
+}
+
+async fn identity(cluster: &MirrorClient, probe: i64) -> Result<Identity, String> {
+    let cluster_id = cluster.header().await?.cluster_id;
+    Ok(Identity { cluster_id, has_probe: lease_ids(cluster).await?.contains(&probe) })
+}
+
+/// Asks each endpoint alone, because the mirror turns to the next one when one fails.
+async fn check_endpoints(
+    options: &ClusterOptions,
+    expected: Identity,
+    probe: i64,
+) -> Result<(), String> {
     let ask = async |url: &String| {
         let alone = ClusterOptions { endpoints: vec![url.clone()], ..options.clone() };
-        let header = async { MirrorClient::open(alone).await?.header().await };
-        let answer = tokio::time::timeout(ANSWER_TIME, header).await;
+        let asked = async { identity(&MirrorClient::open(alone).await?, probe).await };
+        let answer = tokio::time::timeout(ANSWER_TIME, asked).await;
         let answer = answer.unwrap_or_else(|_| Err(format!("no answer within {ANSWER_TIME:?}")));
         let warn = |why: &String| eprintln!("warning: the cluster of {url} is not checked: {why}");
-        let other = answer.inspect_err(warn).ok()?.cluster_id;
-        (other != id).then(|| format!("{url} is in {other:x}, another endpoint in {id:x}"))
+        let found = answer.inspect_err(warn).ok()?;
+        let (id, other) = (found.cluster_id, expected.cluster_id);
+        (found != expected).then(|| match id == other {
+            true => format!("{url} and another endpoint are in two with the id {id:x}"),
+            false => format!("{url} is in {id:x}, another endpoint in {other:x}"),
+        })
     };
     match join_all(options.endpoints.iter().map(ask)).await.into_iter().flatten().next() {
         Some(which) => Err(format!("--{} names two clusters: {which}", options.name)),
-        None => Ok(id),
+        None => Ok(()),
     }
 }
