@@ -189,11 +189,21 @@ impl MirrorClient {
     }
 }
 
-/// The server's own words, without the code around them.
+/// The server's own words, without the code around them, and the advice if there is one.
 pub(super) fn reason(error: &CallError) -> String {
-    if let CallError::Status(status) = error {
-        status.message().to_owned()
-    } else {
-        error.to_string()
-    }
+    let words = match error {
+        CallError::Status(status) => status.message().to_owned(),
+        _ => error.to_string(),
+    };
+    advice(error).map_or_else(|| words.clone(), |advice| format!("{words}; {advice}"))
+}
+
+/// Advice for the operator if a limit of the target was exceeded.
+pub(super) fn advice(error: &CallError) -> Option<&'static str> {
+    let limits = [
+        (Error::TooManyOps, "start its members with a larger --max-txn-ops"),
+        (Error::RequestTooLarge, "start its members with a larger --max-request-bytes"),
+        (Error::NoSpace, "start its members with a larger --quota-backend-bytes"),
+    ];
+    limits.iter().find(|(limit, _)| error.is(*limit)).map(|(_, advice)| *advice)
 }

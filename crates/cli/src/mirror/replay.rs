@@ -4,14 +4,12 @@
 
 use std::time::Instant;
 
-use kelson_api::Error;
 use kelson_api::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request as Op,
 };
 use kelson_api::mvccpb::{Event, event::EventType};
-use kelson_client::CallError;
 
-use super::client::{MirrorClient, reason};
+use super::client::{MirrorClient, advice, reason};
 
 /// If a revision has more consecutive deletions than this, they are combined into ranges. A client
 /// of the source may delete thousands of keys with one request.
@@ -37,9 +35,9 @@ pub(super) async fn apply(
             }
             Err(error) => error,
         };
-        if let Some(advice) = advice(&error) {
+        if advice(&error).is_some() {
             return Err(target.describe(&format!(
-                "does not take revision {revision} ({} changes): {}; {advice}",
+                "does not take revision {revision} ({} changes): {}",
                 events.len(),
                 reason(&error)
             )));
@@ -62,16 +60,6 @@ fn check_revision(target: &MirrorClient, new_revision: i64, revision: i64) -> Re
          target. \
          Restore a snapshot of the source into it and begin again"
     )))
-}
-
-/// Advice for the operator if a limit of the target was exceeded.
-fn advice(error: &CallError) -> Option<&'static str> {
-    let limits = [
-        (Error::TooManyOps, "start its members with a larger --max-txn-ops"),
-        (Error::RequestTooLarge, "start its members with a larger --max-request-bytes"),
-        (Error::NoSpace, "start its members with a larger --quota-backend-bytes"),
-    ];
-    limits.iter().find(|(limit, _)| error.is(*limit)).map(|(_, advice)| *advice)
 }
 
 async fn operations(target: &MirrorClient, events: &[Event]) -> Result<Vec<RequestOp>, String> {

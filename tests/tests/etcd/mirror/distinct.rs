@@ -77,3 +77,12 @@ async fn a_flag_does_not_name_two_clusters_with_one_id() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_target_is_refused_with_the_flag_of_its_quota() {
+    let source = Member::start(&kelson_binary(), &[]);
+    let target = Member::start(&etcd_binary(), &["--quota-backend-bytes=1".to_owned()]);
+    super::grant(&source, 1, 600).await;
+    let text = refused(&ended(mirror(&source, &target, &["--until-caught-up"])));
+    assert!(text.contains("--quota-backend-bytes"), "{text}");
+}
