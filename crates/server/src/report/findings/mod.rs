@@ -104,17 +104,17 @@ impl Findings {
                 fix,
             );
         }
+        // A disarm ends all alarms, so it must wait for the fix of a CORRUPT alarm.
+        let disarm = match report.alarms.iter().all(|(alarm, _)| alarm == "NOSPACE") {
+            true => "If there is room and the alarm stays, run `kelson alarm disarm`.",
+            false => "Do not disarm it before you have fixed the other alarm.",
+        };
         for (alarm, id) in &report.alarms {
-            let can_end = report.members.iter().any(|it| it.id == *id && it.state.is_some());
             let fix = match alarm.as_str() {
-                "NOSPACE" if can_end => {
-                    "Free disk space, or delete keys and run `kelson compaction REVISION`."
-                        .to_owned()
-                }
-                "NOSPACE" => "Only its own member ends this alarm, and no Kelson with that id has \
-                              reported. Run `kelson alarm disarm`. If the alarm returns, free disk \
-                              space, or compact and defragment, and disarm it again."
-                    .to_owned(),
+                "NOSPACE" => format!(
+                    "If a disk, the quota or the memory limit is full, enlarge it, or delete keys and run \
+                     `kelson compaction REVISION`; etcd then needs `kelson defrag`. {disarm}"
+                ),
                 _ => keys::alarm_fix(report, id),
             };
             self.add(

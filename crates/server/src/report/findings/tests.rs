@@ -34,16 +34,20 @@ fn a_database_above_its_quota_is_not_near_it() {
 }
 
 #[test]
-fn an_alarm_that_nobody_ends_needs_a_disarm() {
-    let fix = |id: &str| {
+fn nospace_is_disarmed_only_if_that_ends_no_other_alarm() {
+    let advises_disarm = |id: &str, other: &str| {
         let found = findings(|report, _| {
             report.members[1].state = None;
-            report.alarms.push(("NOSPACE".to_owned(), id.to_owned()));
+            let alarms = [("NOSPACE", id), (other, "c")];
+            report.alarms = alarms.map(|(alarm, id)| (alarm.to_owned(), id.to_owned())).into();
         });
-        let fix = &found.iter().find(|it| it.code == "alarm").expect("a finding").fix;
-        (fix.contains("delete keys"), fix.contains("alarm disarm"))
+        let fix = &found.iter().find(|it| it.title.contains("NOSPACE")).expect("a finding").fix;
+        assert!(fix.starts_with("If ") && fix.contains("delete keys"), "{fix}");
+        fix.contains("alarm disarm")
     };
-    assert_eq!(["a", "b", "restored"].map(fix), [(true, false), (false, true), (false, true)]);
+    for id in ["a", "b", "restored"] {
+        assert_eq!(["NOSPACE", "CORRUPT"].map(|other| advises_disarm(id, other)), [true, false]);
+    }
 }
 
 #[test]
