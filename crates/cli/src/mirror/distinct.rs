@@ -27,57 +27,49 @@ pub(super) async fn check(
     let grant = LeaseGrantRequest { id: 0, ttl: PROBE_TTL };
     let probe = target.call_or(grant, None).await?.unwrap_or_default().id;
     let checked = async {
-        let (there, here) = tokio::try_join!(identity(source, probe), identity(target, probe))?;
-        if there.has_probe {
-            let same = "the source and the target are the same cluster: correct their URLs";
-            return Err(same.to_owned());
-        }
-        // The target's client may have turned to a wrong endpoint since the grant.
-        let here = Identity { has_probe: true, ..here };
+        let is_same = lease_ids(source).await?.contains(&probe);
         tokio::try_join!(
-            check_endpoints(&options.source, there, probe),
-            check_endpoints(&options.target, here, probe)
-        )
+            check_endpoints(&options.source, source, probe, is_same),
+            check_endpoints(&options.target, target, probe, true)
+        )?;
+        let same = "the source and the target are the same cluster: correct their URLs";
+        if is_same { Err(same.to_owned()) } else { Ok(()) }
     };
     let checked = checked.await;
-    let revoked =
-        target.call_or(LeaseRevokeRequest { id: probe }, Some(Error::LeaseNotFound)).await;
-    checked.and(revoked).map(drop)
+    let revoke = LeaseRevokeRequest { id: probe };
+    checked.and(target.call_or(revoke, Some(Error::LeaseNotFound)).await).map(drop)
 }
 
-/// All endpoints of a cluster agree on this.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Identity {
-    cluster_id: u64,
-    has_probe: bool,
-}
-
-async fn identity(cluster: &MirrorClient, probe: i64) -> Result<Identity, String> {
-    let cluster_id = cluster.header().await?.cluster_id;
-    Ok(Identity { cluster_id, has_probe: lease_ids(cluster).await?.contains(&probe) })
-}
-
-/// Asks each endpoint alone, because the mirror turns to the next one when one fails.
+/// Asks each endpoint alone, because the mirror turns to the next one when one fails. All must agree
+/// on the id of their cluster, and on whether it has the probe.
 async fn check_endpoints(
     options: &ClusterOptions,
-    expected: Identity,
+    cluster: &MirrorClient,
     probe: i64,
+    has_probe: bool,
 ) -> Result<(), String> {
-    let ask = async |url: &String| {
+    let id = cluster.header().await?.cluster_id;
+    let difference = async |url: &String| {
         let alone = ClusterOptions { endpoints: vec![url.clone()], ..options.clone() };
-        let asked = async { identity(&MirrorClient::open(alone).await?, probe).await };
-        let answer = tokio::time::timeout(ANSWER_TIME, asked).await;
-        let answer = answer.unwrap_or_else(|_| Err(format!("no answer within {ANSWER_TIME:?}")));
+        let alone = in_time(MirrorClient::open(alone)).await?;
+        let other = in_time(alone.header()).await?.cluster_id;
+        if other != id {
+            return Ok(Some(format!("{url} is in {other:x}, another endpoint in {id:x}")));
+        }
+        let differs = in_time(lease_ids(&alone)).await?.contains(&probe) != has_probe;
+        Ok(differs.then(|| format!("{url} and another endpoint share only the cluster id {id:x}")))
+    };
+    let ask = async |url: &String| {
         let warn = |why: &String| eprintln!("warning: the cluster of {url} is not checked: {why}");
-        let found = answer.inspect_err(warn).ok()?;
-        let (id, other) = (found.cluster_id, expected.cluster_id);
-        (found != expected).then(|| match id == other {
-            true => format!("{url} and another endpoint are in two with the id {id:x}"),
-            false => format!("{url} is in {id:x}, another endpoint in {other:x}"),
-        })
+        difference(url).await.inspect_err(warn).ok()?
     };
     match join_all(options.endpoints.iter().map(ask)).await.into_iter().flatten().next() {
         Some(which) => Err(format!("--{} names two clusters: {which}", options.name)),
         None => Ok(()),
     }
+}
+
+async fn in_time<T>(question: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let answer = tokio::time::timeout(ANSWER_TIME, question).await;
+    answer.unwrap_or_else(|_| Err(format!("no answer within {ANSWER_TIME:?}")))
 }
