@@ -203,7 +203,10 @@ pub(super) fn advice(error: &CallError) -> Option<&'static str> {
     let limits = [
         (Error::TooManyOps, "start its members with a larger --max-txn-ops"),
         (Error::RequestTooLarge, "start its members with a larger --max-request-bytes"),
-        (Error::NoSpace, "start its members with a larger --quota-backend-bytes"),
+        (
+            Error::NoSpace,
+            "make room, such as by a larger --quota-backend-bytes, and disarm the alarm",
+        ),
     ];
     limits.iter().find(|(limit, _)| error.is(*limit)).map(|(_, advice)| *advice)
 }

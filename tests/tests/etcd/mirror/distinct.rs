@@ -84,5 +84,5 @@ async fn a_full_target_is_refused_with_the_flag_of_its_quota() {
     let target = Member::start(&etcd_binary(), &["--quota-backend-bytes=1".to_owned()]);
     super::grant(&source, 1, 600).await;
     let text = refused(&ended(mirror(&source, &target, &["--until-caught-up"])));
-    assert!(text.contains("--quota-backend-bytes"), "{text}");
+    assert!(text.contains("--quota-backend-bytes") && text.contains("disarm"), "{text}");
 }
