@@ -113,7 +113,7 @@ impl Findings {
             let fix = match alarm.as_str() {
                 "NOSPACE" => format!(
                     "If a disk, the quota or the memory limit is full, enlarge it, or delete keys and run \
-                     `kelson compaction REVISION`; etcd then needs `kelson defrag`. {disarm}"
+                     `kelson compaction REVISION` (for etcd also `kelson defrag`). {disarm}"
                 ),
                 _ => keys::alarm_fix(report, id),
             };
