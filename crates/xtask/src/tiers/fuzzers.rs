@@ -32,6 +32,9 @@ pub(super) fn run() -> Result<(), String> {
     if capture(&mut fuzz(&["--version"])).is_err() {
         run_command(cargo().args(["install", "--locked", "cargo-fuzz"]))?;
     }
+    // The targets must run the versions of the libraries that the product has. Cargo adds libFuzzer.
+    fs::copy(root().join("Cargo.lock"), root().join("tests/fuzz/Cargo.lock"))
+        .map_err(|error| format!("copy Cargo.lock to tests/fuzz: {error}"))?;
     seed_with_files_of_etcd()?;
     let limits = ["-max_total_time=300", "-rss_limit_mb=2048", "-timeout=20", "-max_len=65536"];
     let run = |target| run_command(fuzz(&["run", target, "--"]).args(limits));
