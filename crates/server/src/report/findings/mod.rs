@@ -113,7 +113,7 @@ impl Findings {
             let fix = match alarm.as_str() {
                 "NOSPACE" => format!(
                     "If a disk, the quota or the memory limit is full, enlarge it, or delete keys and run \
-                     `kelson compaction REVISION` (for etcd also `kelson defrag`). {disarm}"
+                     `kelson compaction REVISION` (for etcd also `kelson ctl defrag --cluster`). {disarm}"
                 ),
                 _ => keys::alarm_fix(report, id),
             };
@@ -199,8 +199,8 @@ impl Findings {
                 size(state.quota_bytes as f64)
             );
             let fix = format!(
-                "Delete what `kelson top fill` shows and run `kelson compaction {}`, or raise \
-                 --quota-backend-bytes.",
+                "Run `kelson compaction {}`, or raise --quota-backend-bytes. If you delete keys that \
+                 `kelson top fill` shows, run `kelson doctor` again for a revision after the deletion.",
                 state.revision
             );
             let is =

@@ -34,6 +34,19 @@ fn a_database_above_its_quota_is_not_near_it() {
 }
 
 #[test]
+fn the_advice_for_a_full_database_frees_space_in_a_running_cluster() {
+    let found = findings(|report, leader| {
+        leader.database_bytes = 120;
+        report.alarms.push(("NOSPACE".to_owned(), "a".to_owned()));
+    });
+    let fix = |code| &found.iter().find(|it| it.code == code).expect("a finding").fix;
+    // `kelson defrag` takes the directory of a stopped member.
+    assert!(fix("alarm").contains("`kelson ctl defrag --cluster`"), "{}", fix("alarm"));
+    // A compaction to the present revision keeps the values that are deleted later.
+    assert!(fix("quota").ends_with("a revision after the deletion."), "{}", fix("quota"));
+}
+
+#[test]
 fn nospace_is_disarmed_only_if_that_ends_no_other_alarm() {
     let advises_disarm = |id: &str, other: &str| {
         let found = findings(|report, _| {
