@@ -5,12 +5,12 @@
 #![allow(clippy::unwrap_used, reason = "a test may fail loudly")]
 
 mod distinct;
+mod meddler;
+mod target;
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Command, Output, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -21,6 +21,7 @@ use kelson_testkit::member::Member;
 use kelson_tests::programs::{etcd_binary, kelson_binary};
 use kelson_tests::tools::{etcdctl, peer};
 use kelson_tests::users;
+use meddler::Change;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
@@ -28,7 +29,7 @@ use pb::request_op::Request as Op;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::{TcpListener, TcpStream};
 use tonic::body::Body;
-use tonic::codegen::{BoxFuture, Service, http};
+use tonic::codegen::{Service, http};
 use tonic::transport::Channel;
 
 /// Id of a lease in the source.
@@ -254,40 +255,6 @@ async fn etcd_follows_kelson() {
     follow(&source, &mut target).await;
 }
 
-/// Forwards all calls to a source. Just before the first list of leases, it writes a key there and
-/// then revokes a lease.
-#[derive(Clone)]
-struct Changing {
-    source: Channel,
-    has_changed: Arc<AtomicBool>,
-}
-
-impl Service<http::Request<Body>> for Changing {
-    type Response = http::Response<Body>;
-    type Error = tonic::transport::Error;
-    type Future = BoxFuture<Self::Response, Self::Error>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let mut source = self.source.clone();
-        let is_list = request.uri().path().ends_with("/LeaseLeases");
-        let is_first = is_list && !self.has_changed.swap(true, Ordering::Relaxed);
-        Box::pin(async move {
-            if is_first {
-                let put = pb::PutRequest { key: "new".into(), ..Default::default() };
-                KvClient::new(source.clone()).put(put).await.unwrap();
-                let revoke = pb::LeaseRevokeRequest { id: LEASE };
-                LeaseClient::new(source.clone()).lease_revoke(revoke).await.unwrap();
-            }
-            std::future::poll_fn(|context| source.poll_ready(context)).await?;
-            source.call(request).await
-        })
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_that_ends_while_leases_are_listed_is_not_revoked_early() {
     let source = Member::start(&kelson_binary(), &[]);
@@ -296,10 +263,9 @@ async fn a_lease_that_ends_while_leases_are_listed_is_not_revoked_early() {
     put(&source, "held".into(), LEASE).await;
     right(&ended(mirror(&source, &target, &["--until-caught-up"])));
 
-    let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
-    let changing = Changing { source: channel(&source), has_changed: Arc::default() };
-    tokio::spawn(tonic::transport::Server::builder().serve(address, changing));
-    let following = mirror_between(&format!("http://{address}"), &target.endpoint(), &[]);
+    let changes = &[Change::Put("new"), Change::Revoke(LEASE)];
+    let changing = meddler::before("LeaseLeases", changes, &source);
+    let following = mirror_between(&changing, &target.endpoint(), &[]);
     let until = Instant::now() + Duration::from_secs(60);
     while !has(&target, "new").await {
         assert!(Instant::now() < until, "the mirror does not follow");

@@ -80,7 +80,7 @@ struct Mirror {
     target: MirrorClient,
     leases: MirroredLeases,
     options: MirrorOptions,
-    /// Current revision of the target.
+    /// The revision that the mirror has found in the target or written there.
     target_revision: i64,
     /// Latest known revision of the source.
     source_revision: i64,
@@ -420,6 +420,7 @@ impl Mirror {
         }
         // From now on, the clients must renew their leases in the target.
         self.leases.renew_all(&self.target).await?;
+        replay::check_unchanged(&self.target, source_revision).await?;
         Ok(format!("both hold revision {source_revision}: clients can move to the target"))
     }
 }

@@ -17,6 +17,7 @@ use kelson_api::etcdserverpb::{
 use parking_lot::Mutex;
 
 use super::client::MirrorClient;
+use super::replay;
 
 /// Most concurrent requests when the TTLs of many leases are read.
 const CONCURRENT_MAX: usize = 64;
@@ -47,7 +48,7 @@ impl MirroredLeases {
     /// little time left.
     pub(super) async fn of_snapshot(target: &MirrorClient) -> Result<MirroredLeases, String> {
         let ids: Vec<i64> = lease_ids(target).await?.into_iter().collect();
-        let renewed = renew(target, &ids).await?;
+        let (renewed, _) = renew(target, &ids).await?;
         let ttls = granted_ttls(target, &ids).await?;
         let mirrored =
             ttls.into_iter().map(|(id, ttl)| (id, MirroredLease { ttl, renewed })).collect();
@@ -73,8 +74,11 @@ impl MirroredLeases {
         self.grant(id, ttl, target).await
     }
 
-    /// Grants the leases that are new in the source, and revokes those that have ended there if the
-    /// target has caught up. Returns the source's revision.
+    /// Grants the leases of the source that the target lacks, and revokes those that have ended in the
+    /// source if the target has caught up. Returns the source's revision.
+    ///
+    /// # Errors
+    /// The target is not at `target_revision`, or a cluster stays away.
     pub(super) async fn follow(
         &self,
         source: &MirrorClient,
@@ -86,7 +90,11 @@ impl MirroredLeases {
         // its keys by this revision, and a target that stands there has deleted them, too.
         let source_revision = source.revision().await?;
         let here: BTreeSet<i64> = self.mirrored.lock().keys().copied().collect();
-        let new: Vec<i64> = there.difference(&here).copied().collect();
+        let kept = &here & &lease_ids(target).await?;
+        // A lease that has ended in the target may have taken keys with it, and one that is revoked
+        // below must not take a key of somebody else.
+        replay::check_unchanged(target, target_revision).await?;
+        let new: Vec<i64> = there.difference(&kept).copied().collect();
         for (id, ttl) in granted_ttls(source, &new).await? {
             self.grant(id, ttl, target).await?;
         }
@@ -113,30 +121,33 @@ impl MirroredLeases {
             tokio::time::sleep(PAUSE).await;
             let mut due = self.ids();
             due.retain(|id| self.mirrored.lock().get(id).is_some_and(MirroredLease::is_due));
+            // `follow` deals with the leases that have ended.
             if let Err(text) = self.renew(due, &target).await {
                 return text;
             }
         }
     }
 
-    /// Renews all leases.
+    /// Renews all leases, and fails if one has ended.
     pub(super) async fn renew_all(&self, target: &MirrorClient) -> Result<(), String> {
-        self.renew(self.ids(), target).await
+        let Some(id) = self.renew(self.ids(), target).await? else { return Ok(()) };
+        Err(target.describe(&format!("lease {id:x} has just ended there: start the mirror again")))
     }
 
     fn ids(&self) -> Vec<i64> {
         self.mirrored.lock().keys().copied().collect()
     }
 
-    async fn renew(&self, ids: Vec<i64>, target: &MirrorClient) -> Result<(), String> {
-        let renewed = renew(target, &ids).await?;
+    /// Returns a lease that has ended, if there is one.
+    async fn renew(&self, ids: Vec<i64>, target: &MirrorClient) -> Result<Option<i64>, String> {
+        let (renewed, ended) = renew(target, &ids).await?;
         let mut leases = self.mirrored.lock();
         for id in ids {
             if let Some(mirrored) = leases.get_mut(&id) {
                 mirrored.renewed = renewed;
             }
         }
-        Ok(())
+        Ok(ended)
     }
 }
 
@@ -146,22 +157,22 @@ impl MirroredLease {
     }
 }
 
-/// Renews leases in the target. Returns a time before the renewals.
-async fn renew(target: &MirrorClient, ids: &[i64]) -> Result<Instant, String> {
+/// Renews leases in the target. Returns a time before the renewals, and a lease that has ended.
+async fn renew(target: &MirrorClient, ids: &[i64]) -> Result<(Instant, Option<i64>), String> {
     let since = Instant::now();
     if ids.is_empty() {
-        return Ok(since);
+        return Ok((since, None));
     }
     loop {
         let renewed = Instant::now();
         match keep_alive(target, ids).await {
-            Ok(()) => return Ok(renewed),
+            Ok(ended) => return Ok((renewed, ended)),
             Err(status) => target.prepare_retry(status, since).await?,
         }
     }
 }
 
-async fn keep_alive(target: &MirrorClient, ids: &[i64]) -> Result<(), tonic::Status> {
+async fn keep_alive(target: &MirrorClient, ids: &[i64]) -> Result<Option<i64>, tonic::Status> {
     let requests: Vec<_> = ids.iter().map(|id| LeaseKeepAliveRequest { id: *id }).collect();
     let stream = futures::stream::iter(requests);
     let late = |_: tokio::time::error::Elapsed| {
@@ -170,15 +181,17 @@ async fn keep_alive(target: &MirrorClient, ids: &[i64]) -> Result<(), tonic::Sta
     let mut client = LeaseClient::new(target.channel().await?);
     let opened = tokio::time::timeout(RENEWAL_TIME, client.lease_keep_alive(stream)).await;
     let mut answers = opened.map_err(late)??.into_inner();
+    let mut ended = None;
     for _ in ids {
-        // The response for a missing lease is ignored here. The next put with that lease would fail
-        // and end the mirror.
-        let answer = tokio::time::timeout(RENEWAL_TIME, answers.message()).await;
-        if answer.map_err(late)??.is_none() {
-            return Err(tonic::Status::unavailable("the renewals ended early"));
+        let answer =
+            tokio::time::timeout(RENEWAL_TIME, answers.message()).await.map_err(late)??;
+        let answer =
+            answer.ok_or_else(|| tonic::Status::unavailable("the renewals ended early"))?;
+        if answer.ttl <= 0 {
+            ended = Some(answer.id);
         }
     }
-    Ok(())
+    Ok(ended)
 }
 
 pub(super) async fn lease_ids(cluster: &MirrorClient) -> Result<BTreeSet<i64>, String> {

@@ -1,11 +1,13 @@
 //! Replays each revision of the source as one transaction in the target, with the same changes in
 //! the same order, so that both get the same revision number. If the number differs, the mirror
-//! ends, because revisions would no longer correspond.
+//! ends, because revisions would no longer correspond. The transaction changes no key that somebody
+//! else has written meanwhile.
 
 use std::time::Instant;
 
+use kelson_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kelson_api::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request as Op,
+    Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request as Op,
 };
 use kelson_api::mvccpb::{Event, event::EventType};
 
@@ -24,11 +26,19 @@ pub(super) async fn apply(
     revision: i64,
     events: &[Event],
 ) -> Result<(), String> {
-    let request =
-        TxnRequest { success: operations(target, events).await?, ..TxnRequest::default() };
+    let operations = operations(target, events).await?;
+    let compare = operations.iter().map(|operation| older_than(revision, operation)).collect();
+    let success = operations.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
+    let request = TxnRequest { compare, success, failure: Vec::new() };
     let since = Instant::now();
     loop {
         let error = match target.attempt(request.clone()).await {
+            Ok(reply) if !reply.succeeded => {
+                return Err(changed(
+                    target,
+                    &format!("a key of revision {revision} is newer there"),
+                ));
+            }
             Ok(reply) => {
                 let new_revision = reply.header.map_or(0, |header| header.revision);
                 return check_revision(target, new_revision, revision);
@@ -51,18 +61,42 @@ pub(super) async fn apply(
     }
 }
 
-fn check_revision(target: &MirrorClient, new_revision: i64, revision: i64) -> Result<(), String> {
-    if new_revision == revision {
-        return Ok(());
-    }
-    Err(target.describe(&format!(
-        "revision {revision} of the source became {new_revision}: somebody else writes to the \
-         target. \
-         Restore a snapshot of the source into it and begin again"
-    )))
+/// Fails unless the target is still at the revision that the mirror has written last.
+pub(super) async fn check_unchanged(target: &MirrorClient, revision: i64) -> Result<(), String> {
+    check_revision(target, target.revision().await?, revision)
 }
 
-async fn operations(target: &MirrorClient, events: &[Event]) -> Result<Vec<RequestOp>, String> {
+fn check_revision(target: &MirrorClient, found: i64, expected: i64) -> Result<(), String> {
+    if found == expected {
+        return Ok(());
+    }
+    Err(changed(target, &format!("it is at revision {found} instead of {expected}")))
+}
+
+fn changed(target: &MirrorClient, evidence: &str) -> String {
+    target.describe(&format!(
+        "{evidence}: a lease has ended there, or somebody else writes to the target. Unless clients \
+         have already moved, restore a snapshot of the source into it and begin again"
+    ))
+}
+
+/// The condition that all keys of an operation were last written before a revision.
+fn older_than(revision: i64, operation: &Op) -> Compare {
+    let (key, range_end) = match operation {
+        Op::RequestPut(put) => (put.key.clone(), Default::default()),
+        Op::RequestDeleteRange(range) => (range.key.clone(), range.range_end.clone()),
+        Op::RequestRange(_) | Op::RequestTxn(_) => unreachable!("an event is a put or a deletion"),
+    };
+    Compare {
+        result: CompareResult::Less.into(),
+        target: CompareTarget::Mod.into(),
+        key,
+        range_end,
+        target_union: Some(TargetUnion::ModRevision(revision)),
+    }
+}
+
+async fn operations(target: &MirrorClient, events: &[Event]) -> Result<Vec<Op>, String> {
     let puts: Vec<&[u8]> = events.iter().filter(|event| !is_deletion(event)).map(key).collect();
     let mut operations = Vec::new();
     let mut rest = events;
@@ -88,15 +122,14 @@ fn key(event: &Event) -> &[u8] {
     event.kv.as_ref().map_or(&[], |kv| &kv.key)
 }
 
-fn operation(event: &Event) -> RequestOp {
+fn operation(event: &Event) -> Op {
     let kv = event.kv.clone().unwrap_or_default();
-    let op = if is_deletion(event) {
+    if is_deletion(event) {
         Op::RequestDeleteRange(DeleteRangeRequest { key: kv.key, ..DeleteRangeRequest::default() })
     } else {
         let (key, value, lease) = (kv.key, kv.value, kv.lease);
         Op::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })
-    };
-    RequestOp { request: Some(op) }
+    }
 }
 
 /// Combines deletions into as few ranges as possible. A range must contain no other key, not even a
@@ -105,7 +138,7 @@ async fn deletions_of(
     target: &MirrorClient,
     events: &[Event],
     puts: &[&[u8]],
-) -> Result<Vec<RequestOp>, String> {
+) -> Result<Vec<Op>, String> {
     let mut operations = Vec::new();
     // Parts still to process, the next one last. A part that is not a range is split in half.
     let mut parts = vec![events];
@@ -125,7 +158,7 @@ async fn deletions_of(
                 range_end: end.into(),
                 ..DeleteRangeRequest::default()
             };
-            operations.push(RequestOp { request: Some(Op::RequestDeleteRange(range)) });
+            operations.push(Op::RequestDeleteRange(range));
         } else {
             let (front, back) = part.split_at(part.len() / 2);
             parts.extend([back, front]);

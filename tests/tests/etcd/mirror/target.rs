@@ -1,0 +1,105 @@
+//! The mirror notices each change of its target that it has not made, also while the source is quiet.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use kelson_api::etcdserverpb as pb;
+use kelson_testkit::member::Member;
+use kelson_tests::programs::{etcd_binary, kelson_binary};
+
+use super::meddler::{self, Change};
+use super::{
+    LEASE, channel, delete, ended, grant, has, kv, left, level, mirror, mirror_between, put,
+    refused, right, terminate,
+};
+
+fn both() -> [PathBuf; 2] {
+    [kelson_binary(), etcd_binary()]
+}
+
+/// Starts a source with a lease and a key, and an empty target. `attached` is the lease of the key.
+async fn pair(target: &Path, attached: i64) -> (Member, Member) {
+    let source = Member::start(&kelson_binary(), &[]);
+    grant(&source, LEASE, 600).await;
+    put(&source, "key".into(), attached).await;
+    (source, Member::start(target, &[]))
+}
+
+async fn wait_for_grant(target: &Member) {
+    let until = Instant::now() + Duration::from_secs(20);
+    while left(target, LEASE).await < 0 {
+        assert!(Instant::now() < until, "the target lacks the lease");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_that_ends_in_the_target_with_its_keys_ends_the_mirror() {
+    for binary in both() {
+        let (source, target) = pair(&binary, LEASE).await;
+        let following = mirror(&source, &target, &[]);
+        level(&source, &target).await;
+        Change::Revoke(LEASE).make(channel(&target)).await;
+        let text = refused(&ended(following));
+        assert!(text.contains("at revision 3 instead of 2: a lease has ended there"), "{text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_without_keys_is_granted_again() {
+    for binary in both() {
+        let (source, target) = pair(&binary, 0).await;
+        let following = mirror(&source, &target, &[]);
+        wait_for_grant(&target).await;
+        Change::Revoke(LEASE).make(channel(&target)).await;
+        wait_for_grant(&target).await;
+        level(&source, &target).await;
+        terminate(&following);
+        right(&ended(following));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_during_the_last_comparison_is_noticed() {
+    let cases: [(&[Change], &str); 2] = [
+        (&[Change::Put("other")], "at revision 3 instead of 2"),
+        (&[Change::Revoke(LEASE)], "lease 4d has just ended"),
+    ];
+    for binary in both() {
+        for (changes, expected) in cases {
+            let (source, target) = pair(&binary, 0).await;
+            let changing = meddler::before("HashKV", changes, &target);
+            let once = mirror_between(&source.endpoint(), &changing, &["--until-caught-up"]);
+            let text = refused(&ended(once));
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_write_of_somebody_else_is_neither_overwritten_nor_deleted() {
+    for binary in both() {
+        // The source puts the key, deletes it alone, or deletes so many that the mirror uses a range.
+        for deleted in [None, Some(""), Some("kez")] {
+            let (source, target) = pair(&binary, 0).await;
+            for i in 0..70 {
+                put(&source, format!("key{i:02}"), 0).await;
+            }
+            right(&ended(mirror(&source, &target, &["--until-caught-up"])));
+            match deleted {
+                None => put(&source, "key35".into(), 0).await,
+                Some("") => delete(&source, "key35", "").await,
+                Some(end) => delete(&source, "key", end).await,
+            }
+            let changing = meddler::before("Txn", &[Change::Put("key35")], &target);
+            let once = mirror_between(&source.endpoint(), &changing, &["--until-caught-up"]);
+            let text = refused(&ended(once));
+            assert!(text.contains("somebody else writes to the target"), "{text}");
+            let request = pb::RangeRequest { key: "key35".into(), ..Default::default() };
+            let found = kv(&target).range(request).await.unwrap().into_inner().kvs;
+            let values = Vec::from_iter(found.iter().map(|kv| &kv.value));
+            assert_eq!(values, [meddler::VALUE], "{deleted:?}");
+            assert!(has(&target, "key").await);
+        }
+    }
+}
