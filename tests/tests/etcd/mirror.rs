@@ -6,6 +6,7 @@
 
 mod distinct;
 mod meddler;
+mod sizes;
 mod target;
 
 use std::io::{BufRead, BufReader};

@@ -16,14 +16,14 @@ use kelson_api::mvccpb::Event;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::args::MirrorOptions;
 use super::client::{MESSAGE_MAX, MirrorClient};
 use super::leases::MirroredLeases;
 use super::{distinct, replay};
 
-/// Interval at which leases are synchronized and the source's revision is read.
+/// Pause between two checks, which synchronize the leases and read the revisions of both clusters.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of the progress messages.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -33,6 +33,8 @@ const SILENCE: Duration = Duration::from_secs(30);
 const SAME_SIGNAL: Duration = Duration::from_secs(1);
 /// How many watches in a row may end without bringing a new revision.
 const FAILED_WATCHES_MAX: u32 = 30;
+/// Largest watch response that is accepted without fragments. Unit: bytes.
+const WHOLE_MAX: usize = 64 << 20;
 /// Most events that one revision may have. A server cannot produce nearly as many in one revision.
 const EVENTS_MAX: usize = 10_000_000;
 
@@ -217,7 +219,9 @@ impl Mirror {
     async fn follow(&mut self, stop_signals: &mut StopSignals) -> Result<StopReason, String> {
         let mut failed_watches = 0;
         loop {
-            let failed = match self.watch().await {
+            // etcd needs a minute to split 30,000 deletions into fragments, but a whole response can
+            // be too large. So a watch that has brought nothing is followed by one of the other kind.
+            let failed = match self.watch(failed_watches % 2 == 1).await {
                 Ok(source_watch) => {
                     let before = self.target_revision;
                     let ended = self.listen(source_watch, stop_signals).await?;
@@ -251,20 +255,21 @@ impl Mirror {
     }
 
     /// Opens a watch on all keys, from the revision after the target's.
-    async fn watch(&mut self) -> Result<SourceWatch, Status> {
+    async fn watch(&mut self, fragment: bool) -> Result<SourceWatch, Status> {
         let (requests, waiting) = mpsc::channel(4);
         let create = WatchCreateRequest {
             key: "\0".into(),
             range_end: "\0".into(),
             start_revision: self.target_revision + 1,
-            fragment: true,
+            fragment,
             ..WatchCreateRequest::default()
         };
         let union = Some(RequestUnion::CreateRequest(create));
         // This cannot fail: the channel is empty.
         let _ = requests.try_send(WatchRequest { request_union: union });
         let client = WatchClient::new(self.source.channel().await?);
-        let mut client = client.max_decoding_message_size(MESSAGE_MAX);
+        let mut client =
+            client.max_decoding_message_size(if fragment { MESSAGE_MAX } else { WHOLE_MAX });
         let responses = client.watch(ReceiverStream::new(waiting)).await?.into_inner();
         Ok(SourceWatch { requests, responses, last_message: Instant::now() })
     }
@@ -277,7 +282,6 @@ impl Mirror {
         stop_signals: &mut StopSignals,
     ) -> Result<Result<StopReason, Status>, String> {
         let mut ticks = tokio::time::interval(CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 biased;
@@ -286,18 +290,24 @@ impl Mirror {
                     if self.check(&source_watch).await? {
                         return Ok(Ok(StopReason::CaughtUp));
                     }
+                    // The watch gets its turn, however long a check takes.
+                    ticks.reset();
                     if source_watch.last_message.elapsed() > SILENCE {
                         return Ok(Err(Status::unavailable("nothing came any more")));
                     }
                 }
                 message = source_watch.responses.message() => match message {
                     Ok(Some(response)) => {
-                        source_watch.last_message = Instant::now();
                         if let Err(status) = self.handle_response(response).await? {
                             return Ok(Err(status));
                         }
+                        // The time of the replay is no silence of the source.
+                        source_watch.last_message = Instant::now();
                     }
                     Ok(None) => return Ok(Err(Status::unavailable("the server closed it"))),
+                    Err(status) if status.code() == Code::OutOfRange => {
+                        return Ok(Err(Status::unavailable("a response is too large")));
+                    }
                     Err(status) => return Ok(Err(status)),
                 },
             }
@@ -418,6 +428,7 @@ impl Mirror {
                 "users or roles may differ (revision {there:?} and {here:?}): they are not followed"
             );
         }
+        self.leases.check_ttls(&self.source).await?;
         // From now on, the clients must renew their leases in the target.
         self.leases.renew_all(&self.target).await?;
         replay::check_unchanged(&self.target, source_revision).await?;

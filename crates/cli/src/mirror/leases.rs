@@ -115,6 +115,21 @@ impl MirroredLeases {
         Ok(())
     }
 
+    /// Fails if a lease would end too early in the target. A client of the source can revoke a lease
+    /// and grant its id again between two lists. A longer TTL passes: it can be the target's minimum.
+    pub(super) async fn check_ttls(&self, source: &MirrorClient) -> Result<(), String> {
+        for (id, there) in granted_ttls(source, &self.ids()).await? {
+            let here = self.mirrored.lock().get(&id).map_or(0, |lease| lease.ttl);
+            if here < there {
+                return Err(format!(
+                    "lease {id:x} lasts {there} s in the source, but {here} s in the target, because its \
+                     id was used again. Restore a newer snapshot of the source into the target"
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Renews each lease after a third of its TTL, until that fails. Returns the reason.
     pub(super) async fn renew_until_failure(self, target: MirrorClient) -> String {
         loop {

@@ -1,9 +1,10 @@
-//! A proxy that changes a member at a chosen moment of the mirror's work.
+//! A proxy that changes a member at a chosen moment of the mirror's work, or delays a method.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
 use kelson_testkit::free_port;
@@ -24,9 +25,23 @@ pub(super) enum Change {
 
 /// Starts a proxy that makes the changes just before the first call of a method. Returns its URL.
 pub(super) fn before(method: &'static str, changes: &'static [Change], member: &Member) -> String {
+    start(method, changes, Duration::ZERO, member)
+}
+
+/// Starts a proxy that delays each call of a method. Returns its URL.
+pub(super) fn slow(method: &'static str, delay: Duration, member: &Member) -> String {
+    start(method, &[], delay, member)
+}
+
+fn start(
+    method: &'static str,
+    changes: &'static [Change],
+    delay: Duration,
+    member: &Member,
+) -> String {
     let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let member = super::channel(member);
-    let meddler = Meddler { member, method, changes, has_changed: Arc::default() };
+    let meddler = Meddler { member, method, changes, delay, has_changed: Arc::default() };
     tokio::spawn(tonic::transport::Server::builder().serve(address, meddler));
     format!("http://{address}")
 }
@@ -36,6 +51,7 @@ struct Meddler {
     member: Channel,
     method: &'static str,
     changes: &'static [Change],
+    delay: Duration,
     has_changed: Arc<AtomicBool>,
 }
 
@@ -68,7 +84,9 @@ impl Service<http::Request<Body>> for Meddler {
         let is_method = request.uri().path().rsplit('/').next() == Some(self.method);
         let is_first = is_method && !self.has_changed.swap(true, Ordering::Relaxed);
         let changes = if is_first { self.changes } else { &[] };
+        let delay = if is_method { self.delay } else { Duration::ZERO };
         Box::pin(async move {
+            tokio::time::sleep(delay).await;
             for change in changes {
                 change.make(member.clone()).await;
             }

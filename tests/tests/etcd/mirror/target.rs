@@ -1,4 +1,4 @@
-//! The mirror notices each change of its target that it has not made, also while the source is quiet.
+//! The mirror notices if its target loses keys or leases or gets other keys, also while the source is quiet.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -102,4 +102,14 @@ async fn the_write_of_somebody_else_is_neither_overwritten_nor_deleted() {
             assert!(has(&target, "key").await);
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_that_is_shorter_in_the_target_is_noticed() {
+    let (source, target) = pair(&kelson_binary(), 0).await;
+    right(&ended(mirror(&source, &target, &["--until-caught-up"])));
+    Change::Revoke(LEASE).make(channel(&source)).await;
+    grant(&source, LEASE, 3600).await;
+    let text = refused(&ended(mirror(&source, &target, &["--until-caught-up"])));
+    assert!(text.contains("lasts 3600 s in the source, but 600 s in the target"), "{text}");
 }
