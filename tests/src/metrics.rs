@@ -11,7 +11,16 @@ use kelson_testkit::member::Member;
 ///
 /// If the member does not answer.
 pub fn metrics(server: &Member) -> BTreeMap<String, f64> {
-    let (status, text) = http_get(server.client_port, "/metrics").expect("an answer");
+    metrics_at(server.client_port)
+}
+
+/// The [`metrics`] of the member with this client port.
+///
+/// # Panics
+///
+/// If the member does not answer.
+pub fn metrics_at(port: u16) -> BTreeMap<String, f64> {
+    let (status, text) = http_get(port, "/metrics").expect("an answer");
     assert_eq!(status, 200);
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     let pairs = lines.filter_map(|line| line.rsplit_once(' '));

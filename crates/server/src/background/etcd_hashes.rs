@@ -19,6 +19,9 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_PART: u32 = 20;
 /// Longest such pause. An etcd that hangs must not end the comparisons with the others.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
+/// etcd applies no write while it hashes. So it gets a second of rest for each so many bytes of data, up to
+/// the longest pause.
+const REST_BYTES: i64 = 1 << 20;
 
 /// This member has other keys than a majority of the voters.
 #[derive(Debug, thiserror::Error)]
@@ -64,9 +67,28 @@ pub(crate) struct Results {
     /// Of the last comparison with another member; 0 = there was none.
     pub(crate) revision: i64,
     pub(crate) doubts: BTreeMap<u64, Doubt>,
+    /// For each etcd that has answered in a comparison with a majority: the end of its rest.
+    rests: BTreeMap<u64, Instant>,
 }
 
 impl Results {
+    /// Whether some etcd is connected, and each of them rests.
+    fn all_rest(&mut self, app: &App, members: &[u64]) -> bool {
+        let now = Instant::now();
+        // A member that comes back from Kelson has new files.
+        self.rests.retain(|id, end| now < *end && app.node.may_run_etcd(*id));
+        let mut etcds = members.iter().filter(|id| app.node.runs_etcd(**id)).peekable();
+        etcds.peek().is_some() && etcds.all(|id| self.rests.contains_key(id))
+    }
+
+    /// Begins the rest of each etcd that has answered.
+    fn begin_rests(&mut self, app: &App, tally: &Tally<u32>) {
+        let seconds = (app.reader.sizes().in_use / REST_BYTES).unsigned_abs();
+        let end = Instant::now() + Duration::from_secs(seconds).min(PAUSE_MAX);
+        let etcds = tally.groups().flatten().filter(|id| app.node.may_run_etcd(**id));
+        self.rests.extend(etcds.map(|id| (*id, end)));
+    }
+
     fn count(&mut self, tally: &Tally<u32>) {
         if let Some(right) = tally.right() {
             self.doubts.retain(|id, _| !right.contains(id));
@@ -114,6 +136,9 @@ pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), D
     if members.is_empty() || (watched.is_empty() && before.is_empty() && !is_new) {
         return Ok(());
     }
+    if results.lock().all_rest(app, &members) && !is_new {
+        return Ok(());
+    }
     let Some(mut poll) = Poll::begin(app).await else { return Ok(()) };
     // Each answer costs its member a hash, so the rest is asked only if it is needed for a majority.
     let is_outvoted = |tally: &Tally<u32>| tally.wrong().contains(&own);
@@ -130,6 +155,7 @@ pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), D
         if is_new {
             confirm(app, since).await;
         }
+        results.lock().begin_rests(app, tally);
     }
     let answers = tally.groups().flatten().count() - 1;
     let doubts = {

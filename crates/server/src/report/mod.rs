@@ -100,7 +100,7 @@ impl Reporter {
     pub(crate) async fn state(self: &Arc<Self>, for_support: bool) -> Result<State, Status> {
         self.blocking(move |Self { app, config, history, comparisons, .. }| {
             let mut state = state::state(app, config, history);
-            let Results { revision, doubts } = comparisons.lock().clone();
+            let Results { revision, doubts, .. } = comparisons.lock().clone();
             state.compared_revision = Some(revision);
             for (id, doubt) in doubts {
                 match doubt {

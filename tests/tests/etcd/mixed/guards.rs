@@ -1,8 +1,11 @@
 //! What a member tells about a cluster of both kinds, and what makes it stop there.
 
+use std::time::Duration;
+
 use kelson_api::etcdserverpb as pb;
 use kelson_api::nested::LEVELS_MAX;
 use kelson_testkit::cluster::Cluster;
+use kelson_tests::metrics::metrics_at;
 use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::{peer, run};
 use pb::auth_client::AuthClient;
@@ -116,6 +119,31 @@ fn a_member_with_other_keys_than_etcd_stops() {
     assert!(log.contains("differ from those of etcd"), "{}", mixed.cluster.log_tail(0));
     assert!(log.contains("\"the member stops\""), "{}", mixed.cluster.log_tail(0));
     assert_eq!(mixed.ctl(1, &["get", "key"]), "key\nthe right value\n");
+}
+
+/// etcd applies no write while it hashes. With these data, its rest is longer than this test.
+#[test]
+fn an_etcd_with_much_data_rests_between_hashes() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    for number in 0..160 {
+        let (key, value) = (format!("key{number}").into(), vec![7; 1 << 20].into());
+        let put = pb::PutRequest { key, value, ..Default::default() };
+        let written = async { KvClient::new(mixed.cluster.channel(0)).put(put).await };
+        kelson_tests::run(written).expect("etcd takes it");
+    }
+    let hashes = |mixed: &Mixed, member| metrics_at(mixed.cluster.client_port(member))["etcd_mvcc_hash_rev_duration_seconds_count"];
+    (0..2).for_each(|member| mixed.swap_in(member));
+    retry(|| {
+        let before = hashes(&mixed, 2);
+        std::thread::sleep(Duration::from_secs(20));
+        match hashes(&mixed, 2) {
+            after if before > 0.0 && after <= before => Ok(()),
+            after => Err(format!("etcd has gone from {before} to {after} hashes")),
+        }
+    });
+    // A member that goes back to etcd has new files, so it does not wait for the end of its former rest.
+    mixed.swap_out(1);
+    retry(|| if hashes(&mixed, 1) > 0.0 { Ok(()) } else { Err("it is not compared".to_owned()) });
 }
 
 /// Without any key, etcd's hash covers the rows that its compaction has not reached.
