@@ -22,6 +22,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(600);
 /// etcd applies no write while it hashes. So it gets a second of rest for each so many bytes of data, up to
 /// the longest pause.
 const REST_BYTES: i64 = 1 << 20;
+/// Time between two looks at which etcds are connected. It is shorter than the restart of one that rests.
+const LOOK: Duration = Duration::from_millis(250);
 
 /// This member has other keys than a majority of the voters.
 #[derive(Debug, thiserror::Error)]
@@ -67,25 +69,24 @@ pub(crate) struct Results {
     /// Of the last comparison with another member; 0 = there was none.
     pub(crate) revision: i64,
     pub(crate) doubts: BTreeMap<u64, Doubt>,
-    /// For each etcd that has answered in a comparison with a majority: the end of its rest.
+    /// For each etcd that has answered in a comparison with a majority, and has been connected since: the
+    /// end of its rest.
     rests: BTreeMap<u64, Instant>,
 }
 
 impl Results {
-    /// Whether some etcd is connected, and each of them rests.
-    fn all_rest(&mut self, app: &App, members: &[u64]) -> bool {
-        let now = Instant::now();
-        // A member that comes back from Kelson has new files.
-        self.rests.retain(|id, end| now < *end && app.node.may_run_etcd(*id));
+    /// Whether some etcd is connected, and each connected one rests.
+    fn all_rest(&self, app: &App, members: &[u64]) -> bool {
+        let rests = |id| self.rests.get(id).is_some_and(|end| Instant::now() < *end);
         let mut etcds = members.iter().filter(|id| app.node.runs_etcd(**id)).peekable();
-        etcds.peek().is_some() && etcds.all(|id| self.rests.contains_key(id))
+        etcds.peek().is_some() && etcds.all(rests)
     }
 
     /// Begins the rest of each etcd that has answered.
     fn begin_rests(&mut self, app: &App, tally: &Tally<u32>) {
         let seconds = (app.reader.sizes().in_use / REST_BYTES).unsigned_abs();
         let end = Instant::now() + Duration::from_secs(seconds).min(PAUSE_MAX);
-        let etcds = tally.groups().flatten().filter(|id| app.node.may_run_etcd(**id));
+        let etcds = tally.groups().flatten().filter(|id| app.node.runs_etcd(**id));
         self.rests.extend(etcds.map(|id| (*id, end)));
     }
 
@@ -108,7 +109,12 @@ impl Results {
 pub(crate) async fn until_different(app: &App, results: &Mutex<Results>) -> DiffersFromEtcd {
     let mut pause = PAUSE_MIN;
     loop {
-        tokio::time::sleep(pause).await;
+        let due = Instant::now() + pause;
+        while Instant::now() < due {
+            tokio::time::sleep(LOOK).await;
+            // An etcd that comes back can have other files.
+            results.lock().rests.retain(|id, _| app.node.runs_etcd(*id));
+        }
         let begun = Instant::now();
         if let Err(difference) = compare(app, results).await {
             return difference;
@@ -136,7 +142,7 @@ pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), D
     if members.is_empty() || (watched.is_empty() && before.is_empty() && !is_new) {
         return Ok(());
     }
-    if results.lock().all_rest(app, &members) && !is_new {
+    if !is_new && results.lock().all_rest(app, &members) {
         return Ok(());
     }
     let Some(mut poll) = Poll::begin(app).await else { return Ok(()) };

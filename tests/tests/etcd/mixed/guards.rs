@@ -131,19 +131,23 @@ fn an_etcd_with_much_data_rests_between_hashes() {
         let written = async { KvClient::new(mixed.cluster.channel(0)).put(put).await };
         kelson_tests::run(written).expect("etcd takes it");
     }
-    let hashes = |mixed: &Mixed, member| metrics_at(mixed.cluster.client_port(member))["etcd_mvcc_hash_rev_duration_seconds_count"];
-    (0..2).for_each(|member| mixed.swap_in(member));
+    let port = mixed.cluster.client_port(2);
+    let hashes = || metrics_at(port)["etcd_mvcc_hash_rev_duration_seconds_count"];
+    mixed.swap_in(0);
     retry(|| {
-        let before = hashes(&mixed, 2);
+        let before = hashes();
         std::thread::sleep(Duration::from_secs(20));
-        match hashes(&mixed, 2) {
+        match hashes() {
             after if before > 0.0 && after <= before => Ok(()),
             after => Err(format!("etcd has gone from {before} to {after} hashes")),
         }
     });
-    // A member that goes back to etcd has new files, so it does not wait for the end of its former rest.
-    mixed.swap_out(1);
-    retry(|| if hashes(&mixed, 1) > 0.0 { Ok(()) } else { Err("it is not compared".to_owned()) });
+    // An etcd that comes back can have other files, so its rest has ended.
+    mixed.cluster.stop(2);
+    std::thread::sleep(Duration::from_secs(2));
+    mixed.cluster.spawn(2);
+    mixed.wait_healthy(2);
+    retry(|| if hashes() > 0.0 { Ok(()) } else { Err("it is not compared".to_owned()) });
 }
 
 /// Without any key, etcd's hash covers the rows that its compaction has not reached.
