@@ -145,8 +145,7 @@ fn an_etcd_with_much_data_rests_between_hashes() {
     // An etcd that comes back can have other files, so its rest has ended.
     mixed.cluster.stop(2);
     std::thread::sleep(Duration::from_secs(2));
-    mixed.cluster.spawn(2);
-    mixed.wait_healthy(2);
+    mixed.start_etcd(2);
     retry(|| if hashes() > 0.0 { Ok(()) } else { Err("it is not compared".to_owned()) });
 }
 
