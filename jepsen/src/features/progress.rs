@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use crate::history::Outcome;
 use crate::report::Extra;
@@ -12,9 +12,14 @@ use crate::schedule::fault;
 /// The longest wait without an excuse. It allows for an election, a start, and the retries of TCP after
 /// a cut. Unit: seconds.
 const PATIENCE: f64 = 20.0;
+/// A longer write of an etcd is no excuse, because it may have waited for a hash that Kelson has asked for.
+/// Unit: seconds.
+const SLOW_WRITE_MAX: f64 = 5.0;
+/// Unit: seconds.
+const DAY: f64 = 86_400.0;
 
 /// Judges the cluster as a whole, which only the lack of a majority excuses, and the clients of each
-/// member, which any fault or swap excuses, and the start of an etcd.
+/// member, which any fault or swap excuses, and the time in which an etcd starts or applies a write.
 pub(super) fn judge(run: &Run) -> io::Result<Extra> {
     let mut answers: BTreeMap<Option<usize>, Vec<f64>> = BTreeMap::new();
     let steps = run.steps.all()?;
@@ -43,10 +48,12 @@ pub(super) fn judge(run: &Run) -> io::Result<Extra> {
     let mut longest = 0_f64;
     for (member, mut times) in answers {
         times.sort_by(f64::total_cmp);
-        let excuses = member.map_or_else(
-            || without_majority.clone(),
-            |member| with_starts(&attacks, &starts, member),
-        );
+        let excuses = match member {
+            None => without_majority.clone(),
+            Some(member) => {
+                with_starts(&[attacks.clone(), slow_writes(run, member)?].concat(), &starts, member)
+            }
+        };
         let (seconds, since) = longest_wait(&times, &excuses);
         if seconds > PATIENCE {
             let who = member.map_or("any member".to_owned(), |member| format!("member {member}"));
@@ -55,6 +62,31 @@ pub(super) fn judge(run: &Run) -> io::Result<Extra> {
         longest = longest.max(seconds);
     }
     Ok(vec![("longest wait for an answer without an excuse".into(), longest, "s".into())])
+}
+
+/// The spans in which a member that runs etcd has worked through its writes slowly. It answers no
+/// linearizable call while it lags. An etcd that gets no entries from its leader logs no such span.
+fn slow_writes(run: &Run, member: usize) -> io::Result<Vec<(f64, f64)>> {
+    let log = std::fs::read(run.cluster.lock().folder(member).join("log"))?;
+    let now = SystemTime::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_secs_f64();
+    let began = now - run.clock.seconds();
+    Ok(String::from_utf8_lossy(&log).lines().filter_map(|line| slow_write(line, began)).collect())
+}
+
+/// The span of the run that a line of etcd's log names. The run `began` at that Unix time.
+fn slow_write(line: &str, began: f64) -> Option<(f64, f64)> {
+    let line: serde_json::Value = serde_json::from_str(line).ok()?;
+    // A read has another prefix, and Kelson's line has none.
+    if line["msg"] != "apply request took too long" || line["prefix"] != "" {
+        return None;
+    }
+    let took = line["took"].as_str()?.strip_suffix('s')?;
+    let (number, unit) = took.strip_suffix('m').map_or((took, 1.0), |number| (number, 1e-3));
+    let took = number.parse::<f64>().ok()? * unit;
+    let (_, time) = line["ts"].as_str()?.strip_suffix('Z')?.split_once('T')?;
+    let add = |sum: f64, part: &str| Some(sum * 60.0 + part.parse::<f64>().ok()?);
+    let end = (time.split(':').try_fold(0.0, add)? - began).rem_euclid(DAY);
+    (took <= SLOW_WRITE_MAX).then_some((end - took, end))
 }
 
 /// Adds the time in which a member that runs etcd reads its own files, which is not up to Kelson. That
@@ -99,6 +131,21 @@ mod tests {
         assert_eq!(longest_wait(&answers, &[]), (30.0, 1.0));
         assert_eq!(longest_wait(&answers, &[(0.0, 5.0), (10.0, 12.0)]), (24.0, 1.0));
         assert_eq!(longest_wait(&answers, &[(1.0, 32.0)]), (5.0, 31.0));
+    }
+
+    #[test]
+    fn a_slow_write_of_an_etcd_is_an_excuse_but_a_stall_is_none() {
+        let span = |took: &str, more: &str| {
+            let line = format!(
+                r#"{{"ts":"2027-01-01T00:01:30.500000Z","msg":"apply request took too long","took":"{took}",{more}}}"#
+            );
+            // The run begins 10 s before midnight.
+            slow_write(&line, 5.0 * DAY - 10.0)
+        };
+        let of_write = ["250ms", "3.5s", "24s", "1m3s"].map(|took| span(took, r#""prefix":"""#));
+        assert_eq!(of_write, [Some((100.25, 100.5)), Some((97.0, 100.5)), None, None]);
+        assert_eq!(span("3s", r#""prefix":"read-only range ""#), None);
+        assert_eq!(span("3s", r#""op":"Txn""#), None);
     }
 
     #[test]
