@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::unix::process::ExitStatusExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::time::Instant;
@@ -97,6 +97,7 @@ pub(crate) struct Cluster {
 
 struct Member {
     flags: Vec<String>,
+    log: PathBuf,
     image: Option<Image>,
     page: Option<Page>,
     child: Option<Child>,
@@ -115,8 +116,25 @@ impl Member {
     fn death(&mut self) -> io::Result<Option<ExitStatus>> {
         let Some(child) = self.child.as_mut().filter(|_| !self.excused) else { return Ok(None) };
         let status = child.try_wait()?;
-        Ok(status.filter(|status| !(self.terminated && is_graceful(*status))))
+        let has_stopped = |status| is_graceful(status) || late_read(&last_log(&self.log)).is_some();
+        Ok(status.filter(|status| !(self.terminated && has_stopped(*status))))
     }
+}
+
+/// The part of a log since the last start.
+fn last_log(path: &Path) -> String {
+    let bytes = std::fs::read(path).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    text.rsplit(STARTED).next().unwrap_or_default().to_owned()
+}
+
+/// Where the log of one start has the panic of an etcd that stops, and reads a key after it has closed its
+/// database. That is a known error of etcd, and no peer has a part in it.
+fn late_read(log: &str) -> Option<usize> {
+    let signal = log.find("received signal; shutting down")?;
+    let panic = signal + log[signal..].find("\npanic: runtime error: invalid memory address")?;
+    let (_, stack) = log[panic..].split_once("[running]:\n")?;
+    stack.starts_with("go.etcd.io/bbolt.(*Tx).Bucket(").then_some(panic)
 }
 
 /// True for the exit statuses of a server that shut down after SIGTERM.
@@ -208,7 +226,8 @@ impl Cluster {
         let (excused, fallen) =
             before.map_or_else(Default::default, |before| (before.excused, before.fallen));
         let (child, paused, terminated) = (None, false, false);
-        let state = Member { flags, image, page, child, paused, excused, terminated, fallen };
+        let log = self.folder(member).join("log");
+        let state = Member { flags, log, image, page, child, paused, excused, terminated, fallen };
         self.members.insert(member, state);
         Ok(())
     }
@@ -310,9 +329,7 @@ impl Cluster {
 
     /// The part of a member's log since its last start.
     pub(crate) fn last_log(&self, member: usize) -> String {
-        let bytes = std::fs::read(self.folder(member).join("log")).unwrap_or_default();
-        let text = String::from_utf8_lossy(&bytes);
-        text.rsplit(STARTED).next().unwrap_or_default().to_owned()
+        last_log(&self.folder(member).join("log"))
     }
 
     /// Allows a member to exit by itself from now on, until it is killed, because it was removed
@@ -433,7 +450,8 @@ impl Cluster {
             let Ok(log) = std::fs::read(self.folder(*member).join("log")) else { continue };
             let text = String::from_utf8_lossy(&log);
             for part in text.split(STARTED) {
-                let end = part.find(EXCUSED).filter(|_| !excused).unwrap_or(part.len());
+                let excuses = [part.find(EXCUSED), late_read(part)].into_iter().flatten();
+                let end = excuses.min().filter(|_| !excused).unwrap_or(part.len());
                 for line in part[..end].lines().filter(|line| fits(line)) {
                     let short: String = line.chars().take(300).collect();
                     found.push(format!("{}: {short}", name(*member)));
@@ -459,8 +477,6 @@ fn unknown(member: usize) -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use kelson_testkit::eventually;
 
     use super::*;
@@ -489,6 +505,16 @@ mod tests {
         Cluster::new(setup, Fabric::loopback()).expect("a cluster")
     }
 
+    /// Starts each member, and ends it with SIGTERM.
+    fn stop_in_order(cluster: &mut Cluster, members: &[usize]) {
+        for &member in members {
+            cluster.start(member, members, false).expect("starts");
+            eventually("it is ready", || cluster.last_log(member).contains("ready"));
+            cluster.terminate(member).expect("takes the signal");
+            eventually("it ends", || cluster.ended(member).is_some());
+        }
+    }
+
     #[test]
     fn a_crash_during_a_shutdown_is_reported() {
         let dir = tempfile::tempdir().expect("a directory");
@@ -497,16 +523,29 @@ mod tests {
                       echo ready\n\
                       while :; do sleep 0.01; done";
         let mut cluster = cluster(dir.path(), script);
-        for member in [1, 2] {
-            cluster.start(member, &[1, 2], false).expect("starts");
-            eventually("it is ready", || cluster.last_log(member).contains("ready"));
-            cluster.terminate(member).expect("takes the signal");
-            eventually("it ends", || cluster.ended(member).is_some());
-        }
+        stop_in_order(&mut cluster, &[1, 2]);
         let deaths = cluster.deaths();
         let codes: Vec<_> =
             deaths.iter().map(|(member, status)| (*member, status.code())).collect();
         assert_eq!(codes, [(1, Some(3))]);
+    }
+
+    #[test]
+    fn only_the_late_read_of_an_etcd_that_stops_is_excused() {
+        let dir = tempfile::tempdir().expect("a directory");
+        // The second member panics in another place, and the third before the signal.
+        let script = "case $1 in --name=m2) at=raft;; *) at='bbolt.(*Tx).Bucket';; esac\n\
+                      stop() { echo 'received signal; shutting down'; }\n\
+                      crash() { echo 'panic: runtime error: invalid memory address'\n\
+                      echo 'goroutine 7 [running]:'; echo \"go.etcd.io/$at(...)\"; }\n\
+                      case $1 in --name=m3) end='crash; stop';; *) end='stop; crash';; esac\n\
+                      trap \"$end; exit 2\" TERM\n\
+                      echo ready\n\
+                      while :; do sleep 0.01; done";
+        let mut cluster = cluster(dir.path(), script);
+        stop_in_order(&mut cluster, &[1, 2, 3]);
+        assert_eq!(Vec::from_iter(cluster.deaths().iter().map(|(member, _)| *member)), [2, 3]);
+        assert_eq!(Vec::from_iter(cluster.alarms().iter().map(|line| &line[..2])), ["m2", "m3"]);
     }
 
     #[test]
