@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use kelson_api::command::{Batch, Command, MembersChange, command::Op};
 use kelson_api::etcdserverpb::Member;
@@ -28,7 +28,6 @@ use tokio::sync::watch;
 
 use crate::core::config::NodeConfig;
 use crate::core::etcd_entry::conf_change;
-use crate::core::identity::added_member_id;
 use crate::core::propose_error::ProposeError;
 use crate::core::types::{
     Commands, Membership, Payload, Peer, RaftLogId, TypeConfig, storage_log_id,
@@ -39,68 +38,6 @@ use crate::peers::moved::PeerUrls;
 use crate::requests::read_index::{ConsensusStopped, LeadershipCheck};
 use crate::storage::state_machine::Raft;
 use crate::storage::status::Status;
-
-/// A change of the cluster membership.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MemberChange {
-    /// Adds a member, like etcd's MemberAdd.
-    Add {
-        /// The peer URLs of the new member.
-        peer_urls: Vec<String>,
-        /// Whether it joins as a learner, without a vote until it is promoted.
-        is_learner: bool,
-    },
-    /// Makes a learner a voter.
-    Promote(u64),
-    /// Changes the peer URLs of a member.
-    Update {
-        /// Id of the member.
-        id: u64,
-        /// The new peer URLs.
-        peer_urls: Vec<String>,
-    },
-    /// Removes a member permanently.
-    Remove(u64),
-}
-
-impl MemberChange {
-    /// The message to the leader, and the id of the member concerned. The id of a new member is
-    /// computed here from the clock of the requesting member, as in etcd.
-    pub(crate) fn request(self) -> (u64, ChangeMembersRequest) {
-        let (id, change) = match self {
-            MemberChange::Add { peer_urls, is_learner } => {
-                let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
-                let id = added_member_id(&peer_urls, now);
-                (id, Change::Add(AddMember { id, peer_urls, is_learner }))
-            }
-            MemberChange::Promote(id) => (id, Change::Promote(id)),
-            MemberChange::Update { id, peer_urls } => {
-                (id, Change::Update(UpdateMember { id, peer_urls }))
-            }
-            MemberChange::Remove(id) => (id, Change::Remove(id)),
-        };
-        (id, ChangeMembersRequest { change: Some(change) })
-    }
-}
-
-/// Whether a refusal only means that the change was already made. For a caller that repeats its
-/// request because the first outcome was unknown. Ids are never reused, so the change cannot be
-/// another caller's.
-pub(crate) fn is_already_made(
-    change: &ChangeMembersRequest,
-    refusal: Error,
-    reader: &Reader,
-) -> bool {
-    let members = reader.members();
-    match (&change.change, refusal) {
-        (Some(Change::Add(added)), Error::MemberExists | Error::PeerUrlExists) => {
-            members.iter().any(|member| member.id == added.id)
-        }
-        (Some(Change::Promote(_)), Error::MemberNotLearner) => true,
-        (Some(Change::Remove(_)), Error::MemberNotFound) => true,
-        _ => false,
-    }
-}
 
 /// Pause before a retry when another change is in progress.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);

@@ -9,5 +9,6 @@ pub(crate) mod etcd_rule;
 pub(crate) mod force_new_cluster;
 pub(crate) mod join;
 pub(crate) mod leaving;
+pub(crate) mod member_change;
 pub(crate) mod sole_voter;
 pub(crate) mod transfer;
