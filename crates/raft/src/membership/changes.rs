@@ -391,10 +391,19 @@ impl MembershipChanger {
     /// acknowledged one.
     ///
     /// # Errors
-    /// `NotLeader`, `Stopped`.
+    /// `NotLeader`, also for a leader that is removed. `Stopped`.
     pub(crate) async fn applied_membership_id(&self) -> Result<Option<RaftLogId>, Error> {
+        let own = *self.raft.node_id();
+        let is_member = move |state: &RaftState<TypeConfig>| {
+            state.membership_state.effective().get_node(&own).is_some()
+        };
         loop {
             let newest = self.newest_membership_id().await?;
+            // openraft lets a removed leader lead a little longer, but panics if it changes the
+            // membership. A removal after this look fails the precondition on `newest`.
+            if !self.raft.with_raft_state(is_member).await.map_err(|_| Error::Stopped)? {
+                return Err(Error::NotLeader);
+            }
             let applied = self.reader.applied().index;
             if newest.is_none_or(|newest| storage_log_id(&newest).index <= applied) {
                 return Ok(newest);

@@ -242,6 +242,37 @@ async fn members_come_and_go() {
     }
 }
 
+/// openraft lets a removed leader lead a little longer, and panics if it then changes the membership.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_leader_leaves_a_further_change_to_the_next() {
+    let (_listener, url) = bind().await;
+    for kind in ["add", "update", "remove"] {
+        let test_cluster = TestCluster::new();
+        let mut members = test_cluster.start(&["a", "b", "c"]).await;
+        let gone = members.remove(leader(&members).await);
+        let (id, peer_urls) = (members[1].id(), vec![url.clone()]);
+        let change = match kind {
+            "add" => MemberChange::Add { peer_urls, is_learner: true },
+            "update" => {
+                let row = gone.reader.members().into_iter().find(|row| row.id == id);
+                let peer_urls = [row.expect("it is listed").peer_ur_ls, peer_urls].concat();
+                MemberChange::Update { id, peer_urls }
+            }
+            _ => MemberChange::Remove(id),
+        };
+        gone.node.change_members(MemberChange::Remove(gone.id())).await.expect("removed");
+        // No member listens to a removed one, so the change waits for its timeout.
+        let late = gone.node.change_members(change.clone());
+        let late = tokio::time::timeout(Duration::from_secs(1), late).await;
+        assert!(!matches!(late, Ok(Ok(_))), "{kind}: a removed member has made a change");
+        gone.stop().await;
+        members[0].node.change_members(change).await.expect("the next leader makes the change");
+        for member in members {
+            member.stop().await;
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_voter_gets_its_vote_by_itself() {
     let test_cluster = TestCluster::steady();
