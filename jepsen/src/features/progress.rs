@@ -45,13 +45,16 @@ pub(super) fn judge(run: &Run) -> io::Result<Extra> {
         (member, is_etcd, run.clock.seconds() - at.elapsed().as_secs_f64())
     };
     let starts: Vec<_> = run.cluster.lock().starts.iter().map(second).collect();
+    let now = SystemTime::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_secs_f64();
+    let began = now - run.clock.seconds();
     let mut longest = 0_f64;
     for (member, mut times) in answers {
         times.sort_by(f64::total_cmp);
         let excuses = match member {
             None => without_majority.clone(),
             Some(member) => {
-                with_starts(&[attacks.clone(), slow_writes(run, member)?].concat(), &starts, member)
+                let log = std::fs::read(run.cluster.lock().folder(member).join("log"))?;
+                with_starts(&with_slow_writes(&attacks, &log, began), &starts, member)
             }
         };
         let (seconds, since) = longest_wait(&times, &excuses);
@@ -64,13 +67,11 @@ pub(super) fn judge(run: &Run) -> io::Result<Extra> {
     Ok(vec![("longest wait for an answer without an excuse".into(), longest, "s".into())])
 }
 
-/// The spans in which a member that runs etcd has worked through its writes slowly. It answers no
+/// Adds the spans in which a member that runs etcd has worked through its writes slowly. It answers no
 /// linearizable call while it lags. An etcd that gets no entries from its leader logs no such span.
-fn slow_writes(run: &Run, member: usize) -> io::Result<Vec<(f64, f64)>> {
-    let log = std::fs::read(run.cluster.lock().folder(member).join("log"))?;
-    let now = SystemTime::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_secs_f64();
-    let began = now - run.clock.seconds();
-    Ok(String::from_utf8_lossy(&log).lines().filter_map(|line| slow_write(line, began)).collect())
+fn with_slow_writes(attacks: &[(f64, f64)], log: &[u8], began: f64) -> Vec<(f64, f64)> {
+    let log = String::from_utf8_lossy(log);
+    attacks.iter().copied().chain(log.lines().filter_map(|line| slow_write(line, began))).collect()
 }
 
 /// The span of the run that a line of etcd's log names. The run `began` at that Unix time.
@@ -146,6 +147,18 @@ mod tests {
         assert_eq!(of_write, [Some((100.25, 100.5)), Some((97.0, 100.5)), None, None]);
         assert_eq!(span("3s", r#""prefix":"read-only range ""#), None);
         assert_eq!(span("3s", r#""op":"Txn""#), None);
+    }
+
+    #[test]
+    fn time_that_is_both_a_slow_write_and_a_fault_is_excused_once() {
+        let line = |end: u32, took: u32| {
+            format!(
+                r#"{{"ts":"2027-01-01T00:00:{end}.0Z","msg":"apply request took too long","took":"{took}s","prefix":""}}"#
+            )
+        };
+        let log = [line(12, 4), "no JSON".to_owned(), line(20, 3), line(50, 24)].join("\n");
+        let spans = with_slow_writes(&[(5.0, 10.0)], log.as_bytes(), DAY);
+        assert_eq!(longest_wait(&[0.0, 60.0], &with_starts(&spans, &[], 7)), (50.0, 0.0));
     }
 
     #[test]
