@@ -18,20 +18,28 @@ const SLOW_WRITE_MAX: f64 = 5.0;
 /// Unit: seconds.
 const DAY: f64 = 86_400.0;
 
+/// A linearizable call of a client. Unit of the times: seconds since the run began.
+struct Asked {
+    member: usize,
+    from: f64,
+    to: f64,
+    is_answered: bool,
+}
+
 /// Judges the cluster as a whole, which only the lack of a majority excuses, and the clients of each
 /// member, which any fault or swap excuses, and the time in which an etcd starts or applies a write.
 pub(super) fn judge(run: &Run) -> io::Result<Extra> {
-    let mut answers: BTreeMap<Option<usize>, Vec<f64>> = BTreeMap::new();
     let steps = run.steps.all()?;
     // The load stops after the last step.
-    let end = steps.last().map_or(f64::MAX, |step| step.to * 1e9);
-    run.load.ops.with(|ops| {
-        let ops = ops.iter().filter(|op| op.end as f64 <= end);
-        for op in ops.filter(|op| op.outcome == Outcome::Ok && !op.call.is_serializable()) {
-            for member in [None, Some(op.member)] {
-                answers.entry(member).or_default().push(op.end as f64 / 1e9);
-            }
-        }
+    let end = steps.last().map_or(f64::MAX, |step| step.to);
+    let calls = run.load.ops.with(|ops| {
+        let ops = ops.iter().filter(|op| !op.call.is_serializable());
+        Vec::from_iter(ops.map(|op| Asked {
+            member: op.member,
+            from: op.start as f64 / 1e9,
+            to: op.end as f64 / 1e9,
+            is_answered: op.outcome == Outcome::Ok,
+        }))
     });
     let (mut attacks, mut without_majority) = (Vec::new(), Vec::new());
     for step in steps {
@@ -48,8 +56,7 @@ pub(super) fn judge(run: &Run) -> io::Result<Extra> {
     let now = SystemTime::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_secs_f64();
     let began = now - run.clock.seconds();
     let mut longest = 0_f64;
-    for (member, mut times) in answers {
-        times.sort_by(f64::total_cmp);
+    for (member, times) in bounds_of_waits(&calls, end) {
         let excuses = match member {
             None => without_majority.clone(),
             Some(member) => {
@@ -65,6 +72,26 @@ pub(super) fn judge(run: &Run) -> io::Result<Extra> {
         longest = longest.max(seconds);
     }
     Ok(vec![("longest wait for an answer without an excuse".into(), longest, "s".into())])
+}
+
+/// The sorted times up to `end` at which a wait begins or ends, for each member and for the cluster. These
+/// are the answers, the start of the first call, and the end of the last one.
+fn bounds_of_waits(calls: &[Asked], end: f64) -> BTreeMap<Option<usize>, Vec<f64>> {
+    let mut asked: BTreeMap<Option<usize>, Vec<&Asked>> = BTreeMap::new();
+    for call in calls.iter().filter(|call| call.from <= end) {
+        for member in [None, Some(call.member)] {
+            asked.entry(member).or_default().push(call);
+        }
+    }
+    let bounds = |calls: Vec<&Asked>| {
+        let first = calls.iter().map(|call| call.from).reduce(f64::min);
+        let last = calls.iter().map(|call| call.to).reduce(f64::max);
+        let answers = calls.iter().filter(|call| call.is_answered).map(|call| call.to);
+        let mut times = Vec::from_iter(answers.chain(first).chain(last).map(|at| at.min(end)));
+        times.sort_by(f64::total_cmp);
+        times
+    };
+    asked.into_iter().map(|(member, calls)| (member, bounds(calls))).collect()
 }
 
 /// Adds the spans in which a member that runs etcd has worked through its writes slowly. It answers no
@@ -113,9 +140,9 @@ fn with_starts(
     spans
 }
 
-/// The longest time between two answers, without the excused spans, and when it began.
-fn longest_wait(answers: &[f64], excuses: &[(f64, f64)]) -> (f64, f64) {
-    let waits = answers.windows(2).map(|pair| {
+/// The longest time between two bounds, without the excused spans, and when it began.
+fn longest_wait(bounds: &[f64], excuses: &[(f64, f64)]) -> (f64, f64) {
+    let waits = bounds.windows(2).map(|pair| {
         let overlap = |(from, to): &(f64, f64)| (to.min(pair[1]) - from.max(pair[0])).max(0.0);
         (pair[1] - pair[0] - excuses.iter().map(overlap).sum::<f64>(), pair[0])
     });
@@ -132,6 +159,27 @@ mod tests {
         assert_eq!(longest_wait(&answers, &[]), (30.0, 1.0));
         assert_eq!(longest_wait(&answers, &[(0.0, 5.0), (10.0, 12.0)]), (24.0, 1.0));
         assert_eq!(longest_wait(&answers, &[(1.0, 32.0)]), (5.0, 31.0));
+    }
+
+    #[test]
+    fn a_wait_counts_although_no_answer_precedes_or_ends_it() {
+        let calls = [
+            // Stalls until after the load.
+            (1, 0.0, 1.0, true),
+            (1, 1.0, 70.0, true),
+            // Joins, and never answers.
+            (2, 20.0, 25.0, false),
+            (2, 40.0, 45.0, false),
+            // Is removed, so nobody waits for it.
+            (3, 0.0, 2.0, true),
+            (3, 2.0, 7.0, false),
+            (3, 61.0, 62.0, false),
+        ];
+        let calls =
+            calls.map(|(member, from, to, is_answered)| Asked { member, from, to, is_answered });
+        let bounds = bounds_of_waits(&calls, 60.0);
+        let waits = [None, Some(1), Some(2), Some(3)].map(|who| longest_wait(&bounds[&who], &[]));
+        assert_eq!(waits, [(58.0, 2.0), (59.0, 1.0), (25.0, 20.0), (5.0, 2.0)]);
     }
 
     #[test]
