@@ -128,13 +128,14 @@ fn last_log(path: &Path) -> String {
     text.rsplit(STARTED).next().unwrap_or_default().to_owned()
 }
 
-/// Where the log of one start has the panic of an etcd that stops, and reads a key after it has closed its
-/// database. That is a known error of etcd, and no peer has a part in it.
+/// Where the log of one start has the panic of an etcd that stops, and reads a key for a watch after it has
+/// closed its database. That is a known error of etcd, and no peer has a part in it.
 fn late_read(log: &str) -> Option<usize> {
     let signal = log.find("received signal; shutting down")?;
     let panic = signal + log[signal..].find("\npanic: runtime error: invalid memory address")?;
     let (_, stack) = log[panic..].split_once("[running]:\n")?;
-    stack.starts_with("go.etcd.io/bbolt.(*Tx).Bucket(").then_some(panic)
+    let is_of_watch = stack.split("\n\n").next()?.contains("(*serverWatchStream).sendLoop(");
+    (is_of_watch && stack.starts_with("go.etcd.io/bbolt.(*Tx).Bucket(")).then_some(panic)
 }
 
 /// True for the exit statuses of a server that shut down after SIGTERM.
@@ -533,19 +534,22 @@ mod tests {
     #[test]
     fn only_the_late_read_of_an_etcd_that_stops_is_excused() {
         let dir = tempfile::tempdir().expect("a directory");
-        // The second member panics in another place, and the third before the signal.
+        // The second member panics in another place, the third before the signal, and the fourth for a peer.
         let script = "case $1 in --name=m2) at=raft;; *) at='bbolt.(*Tx).Bucket';; esac\n\
+                      case $1 in --name=m4) by=hashKVHandler;; *) by=serverWatchStream;; esac\n\
                       stop() { echo 'received signal; shutting down'; }\n\
                       crash() { echo 'panic: runtime error: invalid memory address'\n\
-                      echo 'goroutine 7 [running]:'; echo \"go.etcd.io/$at(...)\"; }\n\
+                      echo 'goroutine 7 [running]:'; echo \"go.etcd.io/$at(...)\"\n\
+                      echo \"v3rpc.(*$by).sendLoop(...)\"; }\n\
                       case $1 in --name=m3) end='crash; stop';; *) end='stop; crash';; esac\n\
                       trap \"$end; exit 2\" TERM\n\
                       echo ready\n\
                       while :; do sleep 0.01; done";
         let mut cluster = cluster(dir.path(), script);
-        stop_in_order(&mut cluster, &[1, 2, 3]);
-        assert_eq!(Vec::from_iter(cluster.deaths().iter().map(|(member, _)| *member)), [2, 3]);
-        assert_eq!(Vec::from_iter(cluster.alarms().iter().map(|line| &line[..2])), ["m2", "m3"]);
+        stop_in_order(&mut cluster, &[1, 2, 3, 4]);
+        assert_eq!(Vec::from_iter(cluster.deaths().iter().map(|(member, _)| *member)), [2, 3, 4]);
+        let alarms = cluster.alarms();
+        assert_eq!(Vec::from_iter(alarms.iter().map(|line| &line[..2])), ["m2", "m3", "m4"]);
     }
 
     #[test]
