@@ -132,10 +132,9 @@ fn remove_beside_defragmentation(stage: &mut Stage) -> Result<(), String> {
     stage.lead(kelsons[0])?;
     stage.kill(etcds[0]);
     etcds.iter().for_each(|id| stage.etcd(*id).lock().is_defragmenting = true);
-    stage.propose(kelsons[0], Change::Remove(etcds[0]));
-    stage.wait(1_000)?;
+    stage.make_through(&kelsons[..1], Change::Remove(etcds[0]))?;
     etcds.iter().for_each(|id| stage.etcd(*id).lock().is_defragmenting = false);
-    stage.make(Change::Remove(etcds[0]))
+    Ok(())
 }
 
 /// Promotes learners until half of the voters run Kelson.
