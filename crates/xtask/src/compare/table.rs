@@ -122,10 +122,10 @@ impl Table {
     }
 }
 
-/// Sorts the figures, and returns the one in the middle.
+/// Sorts the figures, and returns the one in the middle, or the mean of the two there.
 pub(super) fn median(figures: &mut [f64]) -> f64 {
     figures.sort_by(f64::total_cmp);
-    figures[figures.len() / 2]
+    figures[(figures.len() - 1) / 2].midpoint(figures[figures.len() / 2])
 }
 
 fn figure(value: f64) -> String {
@@ -146,16 +146,21 @@ mod tests {
         let mut table = Table::default();
         for (etcd, kelson) in [(100.0, 10.0), (50.0, 10.0), (80.0, 12.0)] {
             for (peer, cpu) in [("Kelson", kelson), ("etcd", etcd)] {
-                let sample = Sample { cpu, per_second: 1.0, p99_ms: 1.0, failed: 0 };
+                let failed = u64::from(peer == "etcd" && cpu < 100.0);
+                let sample = Sample { cpu, per_second: 1.0, p99_ms: 1.0, failed };
                 table.add("put", peer, &sample);
             }
         }
-        table.add("put", "etcd", &Sample { cpu: 1.0, per_second: 1.0, p99_ms: 1.0, failed: 2 });
         let text = table.text();
         let row = "| Put of 256 B | 80.0 | 10.0 | **0.150** | 0.10 to 0.20 | at most 0.198 | met |";
         assert!(text.contains(row), "{text}");
         assert!(text.contains("at least 5 | missed"), "{text}");
         assert!(text.contains("put, etcd: 2 calls failed"), "{text}");
+    }
+
+    #[test]
+    fn the_median_of_an_even_number_of_rounds_takes_no_side() {
+        assert_eq!(figure(median(&mut [9.5, 8.0, 8.5, 9.0])), "8.75");
     }
 
     #[test]
