@@ -136,7 +136,6 @@ impl Ledger {
                 .expect("text grows");
         }
         let mut rows: Vec<((&str, u64), [u64; 8])> = Vec::new();
-        let mut features = BTreeMap::new();
         for hour in self.current() {
             let key = (hour.commit.as_str(), hour.members);
             let at = rows.iter().position(|(known, _)| *known == key).unwrap_or_else(|| {
@@ -165,22 +164,36 @@ impl Ledger {
                 violations,
             ];
             rows[at].1.iter_mut().zip(cells).for_each(|(sum, cell)| *sum += cell);
-            hour.features
-                .iter()
-                .for_each(|(name, count)| *features.entry(name).or_insert(0) += count);
         }
-        if rows.is_empty() {
+        let Some(Hour { commit: last, .. }) = self.current().last() else {
             return out + "It has no recorded run.\n";
-        }
+        };
         out += "| Commit | Members | Minutes | Of them static | Episodes | Tries not counted | Faults | Operations | \
                 Watch events | Violations |\n|---|---|---|---|---|---|---|---|---|---|\n";
         for ((commit, members), cells) in rows {
             let cells = cells.map(|cell| cell.to_string()).join(" | ");
             writeln!(out, "| {commit} | {members} | {cells} |").expect("text grows");
         }
-        let features =
-            Vec::from_iter(features.iter().map(|(name, count)| format!("{name} {count}")));
-        out + &format!("\nEpisodes with each feature: {}.\n", features.join(", "))
+        out + &format!(
+            "\nOnly the minutes that are not static have faults of clocks and syncs. They run on a build of the same commit that can\n\
+             load the library for these. Some violations below come from episodes that ran alone or before these runs.\n\n\
+             Episodes with each feature, and in brackets those of {last}, the latest commit:\n{}.\n",
+            self.features(last)
+        )
+    }
+
+    /// How many episodes had each feature, in all and on one commit.
+    fn features(&self, commit: &str) -> String {
+        let mut sums: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
+        for hour in self.current() {
+            for (name, count) in &hour.features {
+                let (all, own) = sums.entry(name).or_default();
+                *all += count;
+                *own += if hour.commit == commit { *count } else { 0 };
+            }
+        }
+        let sums = sums.iter().map(|(name, (all, own))| format!("{name} {all} ({own})"));
+        Vec::from_iter(sums).join(", ")
     }
 }
 
@@ -222,6 +235,14 @@ mod tests {
                 && page.contains("tls 4")
         );
         assert!(Ledger::parse(r#"{"target":"kelson","members":3}"#).is_err());
+    }
+
+    #[test]
+    fn the_page_shows_a_feature_that_the_latest_commit_lacks() {
+        let mut ledger = ledger(&[(VERSION, "a", 3, 30, "valid"), (VERSION, "b", 3, 20, "valid")]);
+        ledger.0[0].features.insert("swaps".to_owned(), 3);
+        let page = ledger.page();
+        assert!(page.ends_with("of b, the latest commit:\nswaps 3 (0), tls 4 (2).\n"), "{page}");
     }
 
     #[test]
