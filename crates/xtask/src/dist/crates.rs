@@ -8,6 +8,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use super::program::Program;
 use crate::peers::capture;
 use crate::programs::root;
 
@@ -140,11 +141,10 @@ fn checksums(lock: &str) -> BTreeMap<String, String> {
     found
 }
 
-/// The bill of materials as JSON (CycloneDX 1.5). `time` is that of the commit, and `c_library` the
-/// name of the C library, with its version if that is known.
+/// The bill of materials as JSON (CycloneDX 1.5). `time` is that of the commit.
 pub(super) fn bill_of_materials(
     crates: &Crates,
-    c_library: &str,
+    program: &Program,
     time: &str,
 ) -> Result<String, String> {
     let main = Crate::reference("kelson", env!("CARGO_PKG_VERSION"));
@@ -156,12 +156,7 @@ pub(super) fn bill_of_materials(
             components.push(component(reference, found, "library"));
         }
     }
-    let (name, version) = c_library.split_once(' ').unwrap_or((c_library, ""));
-    let mut c_library = json!({ "type": "library", "bom-ref": name, "name": name });
-    if !version.is_empty() {
-        c_library["version"] = version.into();
-    }
-    components.push(c_library);
+    components.extend(of_toolchain(program));
     let kelson = crates.get(&main).ok_or("the program does not contain the crate kelson")?;
     let bill = json!({
         "bomFormat": "CycloneDX",
@@ -172,6 +167,22 @@ pub(super) fn bill_of_materials(
         "dependencies": dependencies,
     });
     serde_json::to_string_pretty(&bill).map_err(|e| format!("write the bill of materials: {e}"))
+}
+
+/// The libraries that cargo does not know of: that of C, and Rust's standard library.
+fn of_toolchain(program: &Program) -> [Value; 2] {
+    let (name, version) = program.c_library.split_once(' ').unwrap_or((&program.c_library, ""));
+    let license = if name == "glibc" { "LGPL-2.1-or-later" } else { "MIT" };
+    let both = [(name, version, license), ("rust-std", &program.rust_version, "MIT OR Apache-2.0")];
+    both.map(|(name, version, license)| {
+        let mut library = json!({
+            "type": "library", "bom-ref": name, "name": name, "licenses": [{ "expression": license }],
+        });
+        if !version.is_empty() {
+            library["version"] = version.into();
+        }
+        library
+    })
 }
 
 fn component(reference: &str, found: &Crate, kind: &str) -> Value {
@@ -191,7 +202,7 @@ fn component(reference: &str, found: &Crate, kind: &str) -> Value {
 }
 
 /// The license texts of all crates, each text once.
-pub(super) fn licenses(crates: &Crates, c_library: &str) -> Result<String, String> {
+pub(super) fn licenses(crates: &Crates, program: &Program) -> Result<String, String> {
     let mut users: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut without = BTreeSet::new();
     for found in crates.values().filter(|found| found.is_published) {
@@ -210,9 +221,13 @@ pub(super) fn licenses(crates: &Crates, c_library: &str) -> Result<String, Strin
         .map(|(text, titles)| (titles.into_iter().collect::<Vec<_>>().join(", "), text))
         .collect();
     sections.sort();
-    let mut page =
-        String::from("The program contains the libraries below, under these licenses.\n");
-    if c_library.starts_with("glibc") {
+    let mut page = format!(
+        "The program contains the libraries below, under these licenses.\n\n\
+         It also contains the standard library of Rust {}, under the MIT License or the\n\
+         Apache License 2.0. COPYRIGHT-library.html of that Rust names the crates in it.\n",
+        program.rust_version
+    );
+    if program.c_library.starts_with("glibc") {
         page.push_str(
             "\nIt also contains parts of the GNU C library, under the GNU Lesser General Public\n\
              License 2.1 or later (https://www.gnu.org/licenses/old-licenses/lgpl-2.1.html). To use\n\
@@ -252,6 +267,30 @@ fn license_texts(directory: &Path, depth: usize) -> Result<Vec<String>, String> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn both_lists_have_the_libraries_of_the_toolchain() {
+        let program = super::super::Release::sample().program;
+        let version = env!("CARGO_PKG_VERSION");
+        let kelson = json!({ "id": "", "name": "kelson", "version": version, "manifest_path": "" });
+        let selected = [Crate::reference("kelson", version)].into();
+        let crates = collect(&json!({ "packages": [kelson] }), &selected, &BTreeMap::new());
+        let bill = bill_of_materials(&crates, &program, "now").expect("a bill");
+        let bill: Value = serde_json::from_str(&bill).expect("JSON");
+        let components = bill["components"].as_array().expect("a list");
+        for (name, version, license) in
+            [("glibc", "2.36", "LGPL-2.1-or-later"), ("rust-std", "1.90.1", "MIT OR Apache-2.0")]
+        {
+            let found = components.iter().find(|it| it["name"] == name).expect(name);
+            assert_eq!(found["version"], version);
+            assert_eq!(found["licenses"][0]["expression"], license);
+        }
+        let page = licenses(&crates, &program).expect("a page");
+        assert!(
+            page.contains("library of Rust 1.90.1") && page.contains("GNU C library"),
+            "{page}"
+        );
+    }
 
     #[test]
     fn crates_have_their_checksums_licenses_and_dependencies() {

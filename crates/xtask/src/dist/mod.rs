@@ -143,7 +143,7 @@ pub(crate) fn run(request: Request) -> Result<(), String> {
         date: commit_date("%Y-%m-%dT%H:%M:%SZ")?,
         long_date: commit_date("%a, %d %b %Y %H:%M:%S +0000")?,
         license: read(&root().join("LICENSE"))?,
-        libraries: crates::licenses(&crates, &program.c_library)?,
+        libraries: crates::licenses(&crates, &program)?,
         program,
     };
     let folder = root().join("target/dist");
@@ -155,8 +155,7 @@ pub(crate) fn run(request: Request) -> Result<(), String> {
             "deb" => (deb::file_name(&release), deb::package(&release)?),
             "image" => (format!("{name}.oci.tar"), image::archive(&release)?),
             _ => {
-                let c_library = &release.program.c_library;
-                let bill = crates::bill_of_materials(&crates, c_library, &release.date)?;
+                let bill = crates::bill_of_materials(&crates, &release.program, &release.date)?;
                 (format!("{name}.cdx.json"), bill.into_bytes())
             }
         };
@@ -223,6 +222,7 @@ mod tests {
                     bytes: b"#!/bin/sh\necho help of \"$0\"\n".to_vec(),
                     target,
                     c_library: "glibc 2.36".to_string(),
+                    rust_version: "1.90.1".to_string(),
                     etcd_version: "3.9.1".to_string(),
                     kelson_version: "0.4.2".to_string(),
                 },

@@ -21,6 +21,8 @@ pub(super) struct Program {
     pub(super) target: Target,
     /// The C library that the program contains, with its version if that is known.
     pub(super) c_library: String,
+    /// The version of Rust, whose standard library the program contains.
+    pub(super) rust_version: String,
     pub(super) etcd_version: String,
     pub(super) kelson_version: String,
 }
@@ -28,12 +30,10 @@ pub(super) struct Program {
 impl Target {
     /// The target with this name. Without a name, that of this machine, as a release takes it.
     pub(super) fn choose(wanted: Option<&str>) -> Result<Self, String> {
-        if let Some(triple) = wanted {
-            return Self::named(triple);
+        match wanted {
+            Some(triple) => Self::named(triple),
+            None => Self::named(&of_compiler("host")?),
         }
-        let version = capture(Command::new("rustc").arg("-vV"))?;
-        let host = version.lines().find_map(|line| line.strip_prefix("host: "));
-        Self::named(host.ok_or("`rustc -vV` names no host")?)
     }
 
     fn named(triple: &str) -> Result<Self, String> {
@@ -47,6 +47,13 @@ impl Target {
         }
         Ok(Self { triple: triple.to_string(), architecture })
     }
+}
+
+/// One field of `rustc -vV`.
+fn of_compiler(field: &str) -> Result<String, String> {
+    let fields = capture(Command::new("rustc").arg("-vV"))?;
+    let value = fields.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(": "));
+    value.map(str::to_owned).ok_or(format!("`rustc -vV` names no {field}"))
 }
 
 /// Builds the program with the flags that all packages need, and returns its path.
@@ -98,6 +105,7 @@ pub(super) fn read(target: Target, path: &Path) -> Result<Program, String> {
         bytes,
         target,
         c_library,
+        rust_version: of_compiler("release")?,
         etcd_version: etcd_version(&versions)?,
         kelson_version: env!("CARGO_PKG_VERSION").to_string(),
     })
