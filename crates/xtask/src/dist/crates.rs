@@ -8,7 +8,6 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::program::Program;
 use crate::peers::capture;
 use crate::programs::root;
 
@@ -26,6 +25,14 @@ pub(super) struct Crate {
     checksum: Option<String>,
     /// The references of the crates that it uses.
     uses: Vec<String>,
+}
+
+/// The libraries of the program that cargo does not know of.
+pub(super) struct Toolchain {
+    /// The name of the C library, with its version if that is known.
+    pub(super) c_library: String,
+    /// The version of Rust, and so of its standard library.
+    pub(super) rust: String,
 }
 
 impl Crate {
@@ -144,7 +151,7 @@ fn checksums(lock: &str) -> BTreeMap<String, String> {
 /// The bill of materials as JSON (CycloneDX 1.5). `time` is that of the commit.
 pub(super) fn bill_of_materials(
     crates: &Crates,
-    program: &Program,
+    toolchain: &Toolchain,
     time: &str,
 ) -> Result<String, String> {
     let main = Crate::reference("kelson", env!("CARGO_PKG_VERSION"));
@@ -156,7 +163,7 @@ pub(super) fn bill_of_materials(
             components.push(component(reference, found, "library"));
         }
     }
-    components.extend(of_toolchain(program));
+    components.extend(of_toolchain(toolchain));
     let kelson = crates.get(&main).ok_or("the program does not contain the crate kelson")?;
     let bill = json!({
         "bomFormat": "CycloneDX",
@@ -169,11 +176,10 @@ pub(super) fn bill_of_materials(
     serde_json::to_string_pretty(&bill).map_err(|e| format!("write the bill of materials: {e}"))
 }
 
-/// The libraries that cargo does not know of: that of C, and Rust's standard library.
-fn of_toolchain(program: &Program) -> [Value; 2] {
-    let (name, version) = program.c_library.split_once(' ').unwrap_or((&program.c_library, ""));
+fn of_toolchain(Toolchain { c_library, rust }: &Toolchain) -> [Value; 2] {
+    let (name, version) = c_library.split_once(' ').unwrap_or((c_library, ""));
     let license = if name == "glibc" { "LGPL-2.1-or-later" } else { "MIT" };
-    let both = [(name, version, license), ("rust-std", &program.rust_version, "MIT OR Apache-2.0")];
+    let both = [(name, version, license), ("rust-std", rust, "MIT OR Apache-2.0")];
     both.map(|(name, version, license)| {
         let mut library = json!({
             "type": "library", "bom-ref": name, "name": name, "licenses": [{ "expression": license }],
@@ -202,7 +208,7 @@ fn component(reference: &str, found: &Crate, kind: &str) -> Value {
 }
 
 /// The license texts of all crates, each text once.
-pub(super) fn licenses(crates: &Crates, program: &Program) -> Result<String, String> {
+pub(super) fn licenses(crates: &Crates, toolchain: &Toolchain) -> Result<String, String> {
     let mut users: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut without = BTreeSet::new();
     for found in crates.values().filter(|found| found.is_published) {
@@ -225,9 +231,9 @@ pub(super) fn licenses(crates: &Crates, program: &Program) -> Result<String, Str
         "The program contains the libraries below, under these licenses.\n\n\
          It also contains the standard library of Rust {}, under the MIT License or the\n\
          Apache License 2.0. COPYRIGHT-library.html of that Rust names the crates in it.\n",
-        program.rust_version
+        toolchain.rust
     );
-    if program.c_library.starts_with("glibc") {
+    if toolchain.c_library.starts_with("glibc") {
         page.push_str(
             "\nIt also contains parts of the GNU C library, under the GNU Lesser General Public\n\
              License 2.1 or later (https://www.gnu.org/licenses/old-licenses/lgpl-2.1.html). To use\n\
@@ -270,12 +276,12 @@ mod tests {
 
     #[test]
     fn both_lists_have_the_libraries_of_the_toolchain() {
-        let program = super::super::Release::sample().program;
+        let toolchain = Toolchain { c_library: "glibc 2.36".into(), rust: "1.90.1".into() };
         let version = env!("CARGO_PKG_VERSION");
         let kelson = json!({ "id": "", "name": "kelson", "version": version, "manifest_path": "" });
         let selected = [Crate::reference("kelson", version)].into();
         let crates = collect(&json!({ "packages": [kelson] }), &selected, &BTreeMap::new());
-        let bill = bill_of_materials(&crates, &program, "now").expect("a bill");
+        let bill = bill_of_materials(&crates, &toolchain, "now").expect("a bill");
         let bill: Value = serde_json::from_str(&bill).expect("JSON");
         let components = bill["components"].as_array().expect("a list");
         for (name, version, license) in
@@ -285,7 +291,7 @@ mod tests {
             assert_eq!(found["version"], version);
             assert_eq!(found["licenses"][0]["expression"], license);
         }
-        let page = licenses(&crates, &program).expect("a page");
+        let page = licenses(&crates, &toolchain).expect("a page");
         assert!(
             page.contains("library of Rust 1.90.1") && page.contains("GNU C library"),
             "{page}"

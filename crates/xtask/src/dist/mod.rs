@@ -143,7 +143,7 @@ pub(crate) fn run(request: Request) -> Result<(), String> {
         date: commit_date("%Y-%m-%dT%H:%M:%SZ")?,
         long_date: commit_date("%a, %d %b %Y %H:%M:%S +0000")?,
         license: read(&root().join("LICENSE"))?,
-        libraries: crates::licenses(&crates, &program)?,
+        libraries: crates::licenses(&crates, &program.toolchain)?,
         program,
     };
     let folder = root().join("target/dist");
@@ -155,7 +155,8 @@ pub(crate) fn run(request: Request) -> Result<(), String> {
             "deb" => (deb::file_name(&release), deb::package(&release)?),
             "image" => (format!("{name}.oci.tar"), image::archive(&release)?),
             _ => {
-                let bill = crates::bill_of_materials(&crates, &release.program, &release.date)?;
+                let bill =
+                    crates::bill_of_materials(&crates, &release.program.toolchain, &release.date)?;
                 (format!("{name}.cdx.json"), bill.into_bytes())
             }
         };
@@ -221,8 +222,10 @@ mod tests {
                 program: Program {
                     bytes: b"#!/bin/sh\necho help of \"$0\"\n".to_vec(),
                     target,
-                    c_library: "glibc 2.36".to_string(),
-                    rust_version: "1.90.1".to_string(),
+                    toolchain: crates::Toolchain {
+                        c_library: "glibc 2.36".to_string(),
+                        rust: "1.90.1".to_string(),
+                    },
                     etcd_version: "3.9.1".to_string(),
                     kelson_version: "0.4.2".to_string(),
                 },

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::crates::{Crates, source_directories};
+use super::crates::{Crates, Toolchain, source_directories};
 use crate::peers::capture;
 use crate::programs::{cargo, root, run_command};
 
@@ -19,10 +19,7 @@ pub(super) struct Target {
 pub(super) struct Program {
     pub(super) bytes: Vec<u8>,
     pub(super) target: Target,
-    /// The C library that the program contains, with its version if that is known.
-    pub(super) c_library: String,
-    /// The version of Rust, whose standard library the program contains.
-    pub(super) rust_version: String,
+    pub(super) toolchain: Toolchain,
     pub(super) etcd_version: String,
     pub(super) kelson_version: String,
 }
@@ -104,8 +101,7 @@ pub(super) fn read(target: Target, path: &Path) -> Result<Program, String> {
     Ok(Program {
         bytes,
         target,
-        c_library,
-        rust_version: of_compiler("release")?,
+        toolchain: Toolchain { c_library, rust: of_compiler("release")? },
         etcd_version: etcd_version(&versions)?,
         kelson_version: env!("CARGO_PKG_VERSION").to_string(),
     })
