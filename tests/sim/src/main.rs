@@ -121,7 +121,7 @@ fn member(words: &[String]) -> Result<ExitCode, String> {
 
 fn log_to_stderr() {
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false);
-    log.with_env_filter("warn").init();
+    log.with_max_level(tracing::Level::WARN).init();
 }
 
 fn work(words: &[String]) -> Result<ExitCode, String> {

@@ -39,8 +39,12 @@ pub struct AppendRequest {
     #[prost(message, optional, tag = "4")]
     pub committed: ::core::option::Option<LogId>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AppendReply {
+    /// With a conflict: ids from the receiver's log in ascending order, up to its last entry, which
+    /// tell the leader where to go on. An empty log has the one id 0. Older members send none.
+    #[prost(message, repeated, tag = "4")]
+    pub log_samples: ::prost::alloc::vec::Vec<LogId>,
     #[prost(oneof = "append_reply::Outcome", tags = "1, 2, 3")]
     pub outcome: ::core::option::Option<append_reply::Outcome>,
 }

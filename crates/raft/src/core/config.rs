@@ -155,7 +155,7 @@ impl NodeConfig {
             cluster_name: self.initial_cluster_token.clone(),
             // The timeout of a heartbeat call. `heartbeats` decides when one is sent.
             heartbeat_interval: election_timeout * 9 / 20,
-            // The timeout of a vote request. `campaign` decides when to ask for votes.
+            // `campaign` decides when to ask for votes.
             election_timeout_min: election_timeout - 1,
             // For this time after a heartbeat, a member votes for no other candidate.
             election_timeout_max: election_timeout,

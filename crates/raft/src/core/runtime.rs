@@ -1,6 +1,4 @@
-//! The runtime that openraft uses: tokio, with longer timeouts. openraft limits a vote request to
-//! one election timeout, but the voter may need longer to save its vote on a slow disk. The network
-//! client sets a suitable limit for each call, so that openraft's are only a last resort.
+//! The runtime that openraft uses: tokio.
 //!
 //! A panic in any task ends the process. openraft notices only that of its core: without the task that
 //! sends entries to a member, the leader would go on and that member would never get another one.
@@ -14,9 +12,6 @@ use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
 
 use crate::core::abort::abort;
-
-/// Factor by which this runtime extends openraft's timeouts.
-const LONGER: u32 = 10;
 
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
@@ -57,7 +52,7 @@ impl AsyncRuntime for Runtime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration * LONGER, future)
+        TokioRuntime::timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

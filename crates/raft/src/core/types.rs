@@ -26,6 +26,8 @@ impl RaftTypeConfig for TypeConfig {
     // A term has one leader, so a log id is (term, index), as in etcd.
     type LeaderId = leader_id_std::LeaderId<u64, u64>;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, Peer>;
     type Payload = Payload;
     type Entry = Entry;
     type AsyncRuntime = Runtime;
@@ -53,11 +55,11 @@ pub(crate) type RaftLogId = openraft::LogId<CommittedLeaderId>;
 /// The voters and learners.
 pub(crate) type Membership = openraft::Membership<u64, Peer>;
 /// A membership with the log id of its entry.
-pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, Peer>;
+pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
 /// The last log id and the membership of a snapshot.
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, Peer>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
 /// A snapshot in openraft's form.
-pub(crate) type Snapshot = openraft::Snapshot<CommittedLeaderId, u64, Peer, SnapshotHandle>;
+pub(crate) type Snapshot = openraft::Snapshot<CommittedLeaderId, Membership, SnapshotHandle>;
 
 /// An error of openraft. The other crates do not know its types.
 pub(crate) type OpenraftError = Box<dyn std::error::Error + Send + Sync>;
@@ -131,8 +133,7 @@ impl fmt::Display for Payload {
 
 impl RaftPayload for Payload {
     type D = Commands;
-    type NodeId = u64;
-    type Node = Peer;
+    type Membership = Membership;
 
     fn blank() -> Self {
         Payload::Blank

@@ -5,8 +5,8 @@
 use kelson_api::peer;
 use kelson_storage::{LogId, log};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, TransferLeaderRequest,
+    VoteRequest, VoteResponse,
 };
 use tonic::Status;
 
@@ -92,50 +92,42 @@ pub(crate) fn decode_append_request(
     })
 }
 
-fn append_reply(outcome: peer::append_reply::Outcome) -> peer::AppendReply {
-    peer::AppendReply { outcome: Some(outcome) }
-}
-
-/// Encodes a result from a stream of append requests.
-pub(crate) fn encode_append_result(result: &StreamAppendResult<TypeConfig>) -> peer::AppendReply {
+pub(crate) fn encode_append_result(result: &AppendResult<TypeConfig>) -> peer::AppendReply {
     use peer::append_reply::Outcome;
-    append_reply(match result {
+    let encode = |id: &RaftLogId| encode_log_id(storage_log_id(id));
+    let mut log_samples = Vec::new();
+    let outcome = match result {
         Ok(matched) => Outcome::Matched(encode_raft_log_id(matched.as_ref()).unwrap_or_default()),
-        Err(StreamAppendError::Conflict(id)) => {
-            Outcome::Conflict(encode_log_id(storage_log_id(id)))
+        Err(AppendError::Conflict { log_id, hint }) => {
+            if let Some(ConflictHint { log_ids, .. }) = hint {
+                log_samples.extend(log_ids.iter().map(encode));
+                log_samples.extend(log_ids.is_empty().then(peer::LogId::default));
+            }
+            Outcome::Conflict(encode(log_id))
         }
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::Higher(encode_vote(vote)),
-    })
-}
-
-/// Encodes the response to a separate append call whose entries follow `previous` and end at
-/// `last`.
-pub(crate) fn encode_append_response(
-    response: AppendEntriesResponse<TypeConfig>,
-    previous: Option<RaftLogId>,
-    last: Option<RaftLogId>,
-) -> peer::AppendReply {
-    match (response, previous) {
-        // An append at the start of the log cannot conflict. Handle it anyway instead of relying on
-        // that.
-        (AppendEntriesResponse::Conflict, None) => encode_append_result(&Ok(None)),
-        (response, previous) => encode_append_result(&response.into_stream_result(previous, last)),
-    }
+        Err(AppendError::HigherVote(vote)) => Outcome::Higher(encode_vote(vote)),
+    };
+    peer::AppendReply { outcome: Some(outcome), log_samples }
 }
 
 pub(crate) fn decode_append_reply(
     reply: &peer::AppendReply,
-) -> Result<StreamAppendResult<TypeConfig>, Status> {
+) -> Result<AppendResult<TypeConfig>, Status> {
     use peer::append_reply::Outcome;
     match &reply.outcome {
         Some(Outcome::Matched(id)) => Ok(Ok(decode_raft_log_id(Some(id)))),
-        Some(Outcome::Conflict(id)) => match decode_raft_log_id(Some(id)) {
-            Some(id) => Ok(Err(StreamAppendError::Conflict(id))),
-            None => Err(Status::internal("a conflict before the first entry")),
-        },
-        Some(Outcome::Higher(vote)) => {
-            Ok(Err(StreamAppendError::HigherVote(decode_vote(Some(vote))?)))
+        Some(Outcome::Conflict(id)) => {
+            let log_id = decode_raft_log_id(Some(id))
+                .ok_or_else(|| Status::internal("a conflict before the first entry"))?;
+            let samples = &reply.log_samples;
+            if !samples.is_sorted_by(|one, next| one.index < next.index && one.term <= next.term) {
+                return Err(Status::internal("the log ids of a conflict are out of order"));
+            }
+            let log_ids = samples.iter().filter_map(|id| decode_raft_log_id(Some(id)));
+            let hint = (!samples.is_empty()).then(|| ConflictHint::new(log_ids.collect()));
+            Ok(Err(AppendError::Conflict { log_id, hint }))
         }
+        Some(Outcome::Higher(vote)) => Ok(Err(AppendError::HigherVote(decode_vote(Some(vote))?))),
         None => Err(Status::internal("an append reply without an outcome")),
     }
 }
@@ -147,17 +139,23 @@ pub(crate) fn encode_vote_request(
     peer::VoteRequest {
         candidate: Some(encode_vote(&request.vote)),
         last_log_id: encode_raft_log_id(request.last_log_id.as_ref()),
-        is_transfer: request.leadership_transfer,
+        is_transfer: request.leadership_transfer_from.is_some(),
         is_pre_vote,
     }
 }
 
+/// `followed` is the member that has the receiver's vote. Neither this wire nor etcd's names the leader
+/// behind a transfer, but it has led the term before the candidate's, and a term has one leader.
 pub(crate) fn decode_vote_request(
     request: &peer::VoteRequest,
+    followed: u64,
 ) -> Result<VoteRequest<TypeConfig>, Status> {
     let last_log_id = decode_raft_log_id(request.last_log_id.as_ref());
-    let mut decoded = VoteRequest::new(decode_vote(request.candidate.as_ref())?, last_log_id);
-    decoded.leadership_transfer = request.is_transfer;
+    let candidate = decode_vote(request.candidate.as_ref())?;
+    let mut decoded = VoteRequest::new(candidate, last_log_id);
+    let former_term = candidate.leader_id.term.saturating_sub(1);
+    decoded.leadership_transfer_from =
+        request.is_transfer.then(|| Vote::new_committed(former_term, followed));
     Ok(decoded)
 }
 
@@ -243,8 +241,10 @@ mod tests {
         let results = [
             Ok(None),
             Ok(Some(id)),
-            Err(StreamAppendError::Conflict(id)),
-            Err(StreamAppendError::HigherVote(Vote::new(5, 6))),
+            Err(AppendError::Conflict { log_id: id, hint: None }),
+            Err(AppendError::Conflict { log_id: id, hint: Some(ConflictHint::new(vec![])) }),
+            Err(AppendError::Conflict { log_id: id, hint: Some(ConflictHint::new(vec![id])) }),
+            Err(AppendError::HigherVote(Vote::new(5, 6))),
         ];
         for result in results {
             let decoded = decode_append_reply(&encode_append_result(&result)).expect("just made");
@@ -252,16 +252,20 @@ mod tests {
         }
         assert!(decode_append_reply(&peer::AppendReply::default()).is_err());
         let nowhere = peer::append_reply::Outcome::Conflict(peer::LogId::default());
-        assert!(decode_append_reply(&append_reply(nowhere)).is_err());
+        let nowhere = peer::AppendReply { outcome: Some(nowhere), log_samples: Vec::new() };
+        assert!(decode_append_reply(&nowhere).is_err());
+        let twice =
+            AppendError::Conflict { log_id: id, hint: Some(ConflictHint::new(vec![id, id])) };
+        assert!(decode_append_reply(&encode_append_result(&Err(twice))).is_err());
     }
 
     #[test]
     fn votes_and_transfers_survive() {
         let mut asked = VoteRequest::new(Vote::new(5, 6), Some(RaftLogId::new_term_index(4, 0)));
-        asked.leadership_transfer = true;
+        asked.leadership_transfer_from = Some(Vote::new_committed(4, 9));
         let wire = encode_vote_request(&asked, true);
         assert!(wire.is_pre_vote);
-        assert_eq!(decode_vote_request(&wire).expect("just made"), asked);
+        assert_eq!(decode_vote_request(&wire, 9).expect("just made"), asked);
         let response = VoteResponse::new(Vote::new(5, 6), None, true);
         assert_eq!(
             decode_vote_reply(&encode_vote_response(&response)).expect("just made"),

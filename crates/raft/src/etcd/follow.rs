@@ -8,9 +8,7 @@ use http::Method;
 use kelson_api::peer::DescribeReply;
 use kelson_storage::LogId;
 use kelson_storage::etcd::{CONF_CHANGE, RaftEntry};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use prost::Message as _;
 
 use super::link::{EtcdLink, SILENCE};
@@ -24,7 +22,7 @@ use crate::core::types::{Entry, Vote, raft_log_id};
 use crate::membership::join;
 use crate::peers::link::lost_log_text;
 use crate::storage::log_store::memberships;
-use crate::transport::peer_service::wait_until_written;
+use crate::transport::peer_service::{followed, wait_until_written};
 
 /// Waiting entries are appended together, up to this size.
 const APPEND_BYTES: usize = 4 << 20;
@@ -169,12 +167,12 @@ async fn accept(
         leader_commit: committed.and_then(raft_log_id),
     };
     match local.raft.append_entries(request).await {
-        Ok(AppendEntriesResponse::Success) => {
+        Ok(Ok(_)) => {
             local.progress.note_leader_contact();
             local.followed.store(link.id, Ordering::Relaxed);
             true
         }
-        Ok(AppendEntriesResponse::HigherVote(vote)) => {
+        Ok(Err(AppendError::HigherVote(vote))) => {
             refuse_leader(link, term, &vote);
             false
         }
@@ -210,7 +208,8 @@ pub(super) async fn heartbeat(link: &EtcdLink, message: Message) {
 pub(super) async fn vote(link: &EtcdLink, message: Message) {
     let last = raft_log_id(previous(&message));
     let mut request = VoteRequest::new(Vote::new(message.term, link.id), last);
-    request.leadership_transfer = message.context == CAMPAIGN_TRANSFER;
+    let leader = Vote::new_committed(message.term.saturating_sub(1), followed(&link.local.raft));
+    request.leadership_transfer_from = (message.context == CAMPAIGN_TRANSFER).then_some(leader);
     let (kind, response) = match message.kind() {
         Kind::PreVote => (Kind::PreVoteReply, link.local.raft.pre_vote(request).await),
         _ => (Kind::VoteReply, link.local.raft.vote(request).await),

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kelson_storage::LogId;
-use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest, VoteResponse};
 use tonic::Status;
 
 use super::link::{EtcdLink, in_time};
@@ -24,7 +22,7 @@ use crate::storage::log_store::membership_entries;
 const REPEAT_PART: u32 = 4;
 
 type Request = AppendEntriesRequest<TypeConfig>;
-type Outcome = StreamAppendResult<TypeConfig>;
+type Outcome = AppendResult<TypeConfig>;
 
 enum Reply {
     Matched(u64),
@@ -38,7 +36,7 @@ fn id(id: Option<RaftLogId>) -> LogId {
 
 /// etcd does not tell whom it has voted for. A vote for the etcd itself only prevents another one.
 fn higher(link: &EtcdLink, term: u64) -> Outcome {
-    Err(StreamAppendError::HigherVote(Vote::new(term, link.id)))
+    Err(AppendError::HigherVote(Vote::new(term, link.id)))
 }
 
 pub(super) async fn append(link: &Arc<EtcdLink>, request: Request) -> Result<Outcome, Status> {
@@ -67,7 +65,7 @@ pub(super) async fn append(link: &Arc<EtcdLink>, request: Request) -> Result<Out
             }
             (Reply::Rejected, None) => {
                 let at = request.prev_log_id.ok_or_else(|| Status::internal("no log fits"))?;
-                return Ok(Err(StreamAppendError::Conflict(at)));
+                return Ok(Err(AppendError::Conflict { log_id: at, hint: None }));
             }
             (Reply::Rejected, Some(_)) => {
                 snapshot::send_in_background(link, term, previous.index);
@@ -149,7 +147,8 @@ pub(super) async fn vote(
     } else {
         (Kind::Vote, Kind::VoteReply)
     };
-    let context = if request.leadership_transfer { CAMPAIGN_TRANSFER.to_vec() } else { Vec::new() };
+    let context =
+        request.leadership_transfer_from.map_or_else(Vec::new, |_| CAMPAIGN_TRANSFER.to_vec());
     let message =
         Message { index: last.index, log_term: last.term, context, ..Message::new(kind, term) };
     let pick = |answer: &Message| match answer.reject {

@@ -90,7 +90,7 @@ impl Peer for PeerStandIn {
     async fn vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteReply>, Status> {
         let request = request.into_inner();
         let response =
-            replicate::vote(&self.0, wire::decode_vote_request(&request)?, request.is_pre_vote);
+            replicate::vote(&self.0, wire::decode_vote_request(&request, 0)?, request.is_pre_vote);
         self.reply(wire::encode_vote_response(&response.await?))
     }
 

@@ -20,7 +20,7 @@ use kelson_api::{Error, Message};
 use kelson_storage::Reader;
 use kelson_storage::etcd::RaftEntry;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ChangeMembershipError, ClientWriteError, PreconditionFailed, RaftError};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::metrics::WaitError;
 use openraft::raft::{ChangeMembershipRequest, Precondition};
 use openraft::{ChangeMembers, RaftState, ServerState};
@@ -46,11 +46,18 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of log entries that a new member may still lack when it becomes a voter.
 const CAUGHT_UP_GAP: u64 = 1_000;
 
+fn lost_leadership(is_refused: bool) -> ProposeError {
+    match is_refused {
+        true => ProposeError::NotProposed(Error::NotLeader),
+        false => ProposeError::Unknown(Error::TimeoutLeaderFailure),
+    }
+}
+
 /// How openraft changes its membership.
 enum RaftChange {
-    /// With two entries if the voters change.
-    Steps(ChangeMembers<u64, Peer>),
-    /// With one entry. The voters may differ in one member.
+    /// An edit of the newest membership.
+    Edit(ChangeMembers<u64, Peer>),
+    /// A joint membership, or one whose voters differ in one member.
     AtOnce(Membership),
 }
 
@@ -211,11 +218,11 @@ impl MembershipChanger {
         let change = match members.iter().any(is_update) {
             true => {
                 let nodes = next.nodes().map(|(id, peer)| (*id, peer.clone()));
-                RaftChange::Steps(ChangeMembers::SetNodes(nodes.collect()))
+                RaftChange::Edit(ChangeMembers::SetNodes(nodes.collect()))
             }
             false => RaftChange::AtOnce(next),
         };
-        let index = self.submit(newest, change, rows).await?;
+        let index = storage_log_id(&self.submit(newest, change, rows).await?).index;
         leaving.inspect(|row| etcd.take_leave(row.id, index));
         Ok(index)
     }
@@ -320,7 +327,42 @@ impl MembershipChanger {
         let change =
             Command { op: Some(Op::MembersChange(table_change.clone())), ..Command::default() };
         let rows = Commands(Batch { commands: vec![change] }.encode_to_vec().into());
-        self.submit(newest, RaftChange::Steps(raft_change), rows).await
+        let joint = self.joint_membership(&raft_change).await;
+        let last = RaftChange::Edit(raft_change);
+        let written = match joint.map_err(ProposeError::NotProposed)? {
+            None => self.submit(newest, last, rows).await?,
+            Some(joint) => {
+                let first = self.submit(newest, RaftChange::AtOnce(joint), Commands::default());
+                self.submit(Some(first.await?), last, rows).await.map_err(|error| match error {
+                    ProposeError::NotProposed(_) => lost_leadership(false),
+                    error => error,
+                })?
+            }
+        };
+        Ok(storage_log_id(&written).index)
+    }
+
+    /// The first entry of a change of voters. openraft would skip it for a single voter, but then
+    /// one of two voters could remove the other without its consent.
+    async fn joint_membership(
+        &self,
+        change: &ChangeMembers<u64, Peer>,
+    ) -> Result<Option<Membership>, Error> {
+        let newest =
+            |state: &RaftState<TypeConfig>| state.membership_state.effective().membership().clone();
+        let newest = self.raft.with_raft_state(newest).await.map_err(|_| Error::Stopped)?;
+        let old = BTreeSet::from_iter(newest.voter_ids());
+        let new = match change {
+            ChangeMembers::AddVoterIds(ids) => &old | ids,
+            ChangeMembers::RemoveVoters(ids) => &old - ids,
+            _ => return Ok(None),
+        };
+        if new == old {
+            return Ok(None);
+        }
+        let nodes = BTreeMap::from_iter(newest.nodes().map(|(id, node)| (*id, node.clone())));
+        // openraft refuses the edit, too, if its result is invalid.
+        Ok(Membership::new(vec![old, new], nodes).ok())
     }
 
     async fn submit(
@@ -328,17 +370,13 @@ impl MembershipChanger {
         newest: Option<RaftLogId>,
         change: RaftChange,
         rows: Commands,
-    ) -> Result<u64, ProposeError> {
-        let lost_leadership = |is_refused| match is_refused {
-            true => ProposeError::NotProposed(Error::NotLeader),
-            false => ProposeError::Unknown(Error::TimeoutLeaderFailure),
-        };
+    ) -> Result<RaftLogId, ProposeError> {
         let is_unchanged = Precondition::LastMembershipLogId { last_membership_log_id: newest };
         loop {
             let (is_unchanged, payload) = ([is_unchanged.clone()], Payload::Commands(rows.clone()));
             let written = match &change {
-                RaftChange::Steps(steps) => {
-                    let request = ChangeMembershipRequest::new(steps.clone(), false)
+                RaftChange::Edit(edit) => {
+                    let request = ChangeMembershipRequest::new(edit.clone(), false)
                         .with_preconditions(is_unchanged)
                         .with_payload(Payload::Blank, payload);
                     self.raft.change_membership_with_payload(request).await.map(|it| it.uniform)
@@ -348,26 +386,21 @@ impl MembershipChanger {
                 }
             };
             match written {
-                Ok(last) => return Ok(last.log_id.index + 1),
+                Ok(last) => return Ok(last.log_id),
                 Err(RaftError::Fatal(_)) => return Err(ProposeError::Unknown(Error::Stopped)),
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                    // openraft returns this error for either entry.
+                    // openraft returns this error also after it has appended the entry.
                     let newest_now = self.newest_membership_id().await;
                     let is_refused = newest_now.map_err(ProposeError::Unknown)? == newest;
                     return Err(lost_leadership(is_refused));
                 }
-                Err(RaftError::APIError(ClientWriteError::PreconditionFailed(failed))) => {
-                    // Another leader has changed the membership, either before this change or
-                    // between its two entries.
-                    let is_refused = matches!(
-                        failed,
-                        PreconditionFailed::LastMembershipLogIdMismatch { expected, .. }
-                            if expected == newest
-                    );
-                    return Err(lost_leadership(is_refused));
+                // Another leader has changed the membership.
+                Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_))) => {
+                    return Err(lost_leadership(true));
                 }
                 Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
-                    ChangeMembershipError::InProgress(_),
+                    ChangeMembershipError::InProgress(_)
+                    | ChangeMembershipError::UncommittedLeaderLog(_),
                 ))) => tokio::time::sleep(RETRY_PAUSE).await,
                 Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
                     return Err(lost_leadership(false));
@@ -471,7 +504,10 @@ impl MembershipChanger {
             table_change.put.push(row);
         }
         tracing::info!(?old, ?new, moved = nodes.len(), "finishing a change of members");
-        self.write(newest, ChangeMembers::SetNodes(nodes), &table_change).await.map(drop)
+        // Only an edit of the voters, even an empty one, ends a joint membership.
+        let edits =
+            vec![ChangeMembers::SetNodes(nodes), ChangeMembers::AddVoterIds(BTreeSet::new())];
+        self.write(newest, ChangeMembers::Batch(edits), &table_change).await.map(drop)
     }
 
     /// While this member leads, promotes new voters that have caught up, and completes unfinished

@@ -2,7 +2,7 @@
 //! etcd that voter counts until the change is committed.
 
 use kelson_storage::log::Log;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, VoteRequest};
 use tonic::Status;
 
 use crate::core::programs::Programs;
@@ -69,7 +69,7 @@ impl Leaving {
                 Ok(Some(matched)) if matched.index + 1 >= next => {
                     storage_log_id(&matched).index + 1
                 }
-                Err(StreamAppendError::Conflict(_)) if next > log.first_index() => {
+                Err(AppendError::Conflict { .. }) if next > log.first_index() => {
                     step *= 2;
                     next.saturating_sub(step).max(log.first_index())
                 }

@@ -29,7 +29,7 @@ pub(crate) async fn lead_unless_outdated(
     mut rows: Vec<Member>,
 ) -> Result<(), StartError> {
     let learners = campaign.raft.with_raft_state(|state| {
-        Vec::from_iter(state.membership_state.effective().membership().learner_ids())
+        Vec::from_iter(state.membership_state.effective().membership().non_write_voter_ids())
     });
     // The table may be older than the log. And Raft counts a new voter only once it has caught up.
     let learners = learners.await.map_err(StartError::consensus)?;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use kelson_api::Error;
 use kelson_api::command::AuthInfo;
 use kelson_api::command::command::Op;
@@ -103,12 +104,16 @@ impl Node {
     /// [`Node::peer_routes`] to the others; use [`Node::ready`] to wait.
     ///
     /// The member runs until [`Node::shutdown`]. Dropping all handles does not stop it.
-    pub async fn start(config: NodeConfig) -> Result<(Node, Reader), StartError> {
-        let volume =
-            config.simulated.is_none().then(|| kelson_storage::volume_bytes(&config.data_dir));
-        let retention = Retention::keeping(config.snapshot_catchup_entries);
-        let retention = retention.on_volume(volume.unwrap_or(u64::MAX));
-        Self::start_with(config, retention).await
+    #[inline(never)]
+    pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
+        // The body of an `async fn` would be compiled in each caller's crate, and openraft with it.
+        Box::pin(async {
+            let volume =
+                config.simulated.is_none().then(|| kelson_storage::volume_bytes(&config.data_dir));
+            let retention = Retention::keeping(config.snapshot_catchup_entries);
+            let retention = retention.on_volume(volume.unwrap_or(u64::MAX));
+            Self::start_with(config, retention).await
+        })
     }
 
     /// Waits until this member has a leader and has applied everything that was committed at that

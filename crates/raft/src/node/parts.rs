@@ -195,9 +195,10 @@ impl<'a> Base<'a> {
         };
         let heartbeats = self.start_heartbeats(&raft);
         let stopping = Arc::new(AtomicBool::new(false));
+        let (status, data_dir) = (self.start_status(&raft), self.data_dir.clone());
         let watch =
-            abort_when_consensus_ends(raft.clone(), stopping.clone(), self.data_dir.clone());
-        let (watch, status) = (tokio::spawn(watch), self.start_status(&raft));
+            abort_when_consensus_ends(raft.clone(), status.clone(), stopping.clone(), data_dir);
+        let watch = tokio::spawn(watch);
         Ok(Consensus { raft, log_store, campaign, heartbeats, status, stopping, watch })
     }
 
@@ -211,7 +212,6 @@ impl<'a> Base<'a> {
         Network {
             rule,
             peers: self.peers.clone(),
-            log: self.log.clone(),
             progress: self.progress.clone(),
             transfers: self.transfers.clone(),
             election_timeout: self.config.election_timeout,
@@ -361,9 +361,13 @@ impl<'a> Base<'a> {
 }
 
 /// Aborts the process when consensus ends without a shutdown.
-async fn abort_when_consensus_ends(raft: Raft, stopping: Arc<AtomicBool>, _data_dir: Arc<DataDir>) {
-    let mut metrics = raft.server_metrics();
-    while metrics.changed().await.is_ok() {}
+async fn abort_when_consensus_ends(
+    raft: Raft,
+    mut status: watch::Receiver<Status>,
+    stopping: Arc<AtomicBool>,
+    _data_dir: Arc<DataDir>,
+) {
+    while status.changed().await.is_ok() {}
     if !stopping.load(Ordering::SeqCst) {
         // Dropping the runtime also ends consensus, but then it stops this task at its next await.
         tokio::time::sleep(Duration::from_millis(1)).await;

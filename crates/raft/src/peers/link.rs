@@ -13,7 +13,6 @@ use tonic::{Response, Status};
 use crate::core::ids::{LogIndex, MemberId};
 use crate::core::types::Vote;
 use crate::peers::route::StandIn;
-use crate::peers::voter_log::VoterLog;
 use crate::peers::{MESSAGE_MAX, PeerChannel};
 
 /// The connections to one member.
@@ -32,8 +31,6 @@ pub(crate) struct Link {
     acknowledged_committed: AtomicU64,
     /// The highest index that the member has acknowledged to this one as leader, committed or not.
     matched: MatchIndex,
-    /// What the member's last vote for this one revealed about its log.
-    pub(crate) voter_log: VoterLog,
     /// Whether a failure was logged and no call has succeeded since.
     is_failure_logged: AtomicBool,
     counters: Mutex<PeerCounters>,
@@ -109,7 +106,6 @@ impl Link {
             active_since: Mutex::new(None),
             acknowledged_committed: AtomicU64::new(0),
             matched: MatchIndex::default(),
-            voter_log: VoterLog::default(),
             is_failure_logged: AtomicBool::new(false),
             counters: Mutex::default(),
         }

@@ -11,7 +11,6 @@ pub(crate) mod link;
 pub(crate) mod moved;
 mod outdated;
 pub(crate) mod route;
-pub(crate) mod voter_log;
 
 use std::collections::BTreeMap;
 use std::io;

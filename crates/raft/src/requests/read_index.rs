@@ -5,8 +5,7 @@
 //!
 //! Each voter has one open stream with at most one request in flight; a reply serves all readers
 //! that were waiting when the request was sent. openraft's own check is not used: it sends each
-//! member a separate heartbeat call, and it trusts the replies of `voter_log`, which say nothing
-//! about the present.
+//! member a separate heartbeat call.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

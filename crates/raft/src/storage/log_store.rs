@@ -185,6 +185,12 @@ impl LogStore {
         entries.into_iter().map(|e| codec::decode_entry(e).map_err(io::Error::other)).collect()
     }
 
+    /// Reads at least one entry.
+    fn read_chunk(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+        let chunk = Some(self.read(from, to, READ_CHUNK_BYTES)?).filter(|chunk| !chunk.is_empty());
+        chunk.ok_or_else(|| io::Error::other(format!("log entry {from} is missing")))
+    }
+
     /// Converts an openraft range to storage indexes `[from, to)`, limited to what the log holds.
     fn storage_range<R: RangeBounds<u64>>(&self, range: &R) -> (u64, u64) {
         let from = match range.start_bound() {
@@ -211,10 +217,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let (mut from, to) = self.storage_range(&range);
         let mut entries = Vec::new();
         while from < to {
-            let chunk = self.read(from, to, READ_CHUNK_BYTES)?;
-            if chunk.is_empty() {
-                return Err(io::Error::other(format!("log entry {from} is missing")));
-            }
+            let chunk = self.read_chunk(from, to)?;
             from += chunk.len() as u64;
             entries.extend(chunk);
         }
@@ -230,43 +233,51 @@ impl RaftLogReader<TypeConfig> for LogStore {
         if from < to { self.read(from, to, READ_CHUNK_BYTES) } else { Ok(Vec::new()) }
     }
 
-    // The stream reads as it is consumed, because after a restart the range may be the whole log.
+    // openraft collects this stream before it applies the first entry, and after a restart the range
+    // may be the whole log. So only the first chunk has its commands, and `Backlog` reads the others.
     async fn entries_stream<R>(&mut self, range: R) -> impl Stream<Item = io::Result<Entry>> + Send
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (next_index, end) = self.storage_range(&range);
-        let reader = EntryReader { store: self.clone(), ready: VecDeque::new(), next_index, end };
-        futures::stream::try_unfold(reader, |mut reader| {
-            let next = reader.next_entry();
-            std::future::ready(next.map(|entry| entry.map(|entry| (entry, reader))))
-        })
+        let (from, to) = self.storage_range(&range);
+        let mut entries = Vec::new();
+        while from + (entries.len() as u64) < to {
+            let mut chunk = match self.read_chunk(from + entries.len() as u64, to) {
+                Ok(chunk) => chunk,
+                Err(error) => return futures::stream::iter(vec![Err(error)]),
+            };
+            if !entries.is_empty() {
+                for entry in &mut chunk {
+                    if let Payload::Commands(commands) = &mut entry.payload {
+                        *commands = Commands::default();
+                    }
+                }
+                tokio::task::yield_now().await;
+            }
+            entries.extend(chunk.into_iter().map(Ok));
+        }
+        futures::stream::iter(entries)
     }
 }
 
-/// Reads the entries of a range one by one, in chunks from the log.
-struct EntryReader {
-    store: LogStore,
-    /// Entries of the last chunk that were not returned yet.
-    ready: VecDeque<Entry>,
-    /// Index of the first entry after that chunk.
-    next_index: u64,
-    /// The end of the range, exclusive.
-    end: u64,
-}
+/// Reads the commands that `entries_stream` has left out, a chunk at a time.
+#[derive(Default)]
+pub(crate) struct Backlog(std::vec::IntoIter<Entry>);
 
-impl EntryReader {
-    /// The next entry; `None` at the end of the range.
-    fn next_entry(&mut self) -> io::Result<Option<Entry>> {
-        if self.ready.is_empty() && self.next_index < self.end {
-            self.ready = self.store.read(self.next_index, self.end, READ_CHUNK_BYTES)?.into();
-            if self.ready.is_empty() {
-                let text = format!("log entry {} is missing", self.next_index);
-                return Err(io::Error::other(text));
-            }
-            self.next_index += self.ready.len() as u64;
+impl Backlog {
+    pub(crate) fn complete(&mut self, entry: Entry, store: &LogStore) -> io::Result<Entry> {
+        if entry.payload != Payload::Commands(Commands::default()) {
+            return Ok(entry);
         }
-        Ok(self.ready.pop_front())
+        let is_same = |whole: &Entry| whole.log_id == entry.log_id;
+        if let Some(whole) = self.0.find(is_same) {
+            return Ok(whole);
+        }
+        let index = storage_log_id(&entry.log_id).index;
+        self.0 = store.read_chunk(index, store.progress.committed().max(index) + 1)?.into_iter();
+        self.0
+            .find(is_same)
+            .ok_or_else(|| io::Error::other(format!("log entry {index} has changed")))
     }
 }
 
@@ -398,7 +409,33 @@ impl LogSizes {
 
 #[cfg(test)]
 mod tests {
+    use futures::TryStreamExt;
+
     use super::*;
+    use crate::core::ids::{MemberId, Term};
+
+    #[tokio::test]
+    async fn a_backlog_is_applied_whole_but_never_in_memory_at_once() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let log = Log::open(log::LogOptions::new(dir.path(), [1; 16])).expect("a log").log;
+        let written = Vec::from_iter((0..20).map(|index| Entry {
+            log_id: RaftLogId::new_term_index(1, index),
+            payload: Payload::Commands(Commands(vec![index as u8; READ_CHUNK_BYTES / 4].into())),
+        }));
+        let vote = codec::encode_vote(&Vote::new(1, 1));
+        run_durably(|done| log.save_vote(vote, done)).expect("voted");
+        run_durably(|done| log.append(written.iter().map(codec::encode_entry).collect(), done))
+            .expect("appended");
+        let progress = Progress::new(MemberId(1), Term(1), LogId::default(), log.last_id());
+        progress.set_committed(20);
+        let mut store = LogStore::new(log, None, Arc::new(progress), None, None);
+        let held: Vec<Entry> = store.entries_stream(..).await.try_collect().await.expect("read");
+        let bytes: usize = held.iter().map(|entry| codec::encode_entry(entry).payload.len()).sum();
+        assert!(bytes <= 2 * READ_CHUNK_BYTES, "{bytes}");
+        let mut backlog = Backlog::default();
+        let applied = held.into_iter().map(|entry| backlog.complete(entry, &store).expect("read"));
+        assert_eq!(Vec::from_iter(applied), written);
+    }
 
     #[test]
     fn sizes_tell_where_to_cut() {

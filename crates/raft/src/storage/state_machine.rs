@@ -27,7 +27,7 @@ use crate::core::types::{
     StoredMembership, TypeConfig, raft_log_id, storage_log_id,
 };
 use crate::peers::Peers;
-use crate::storage::log_store::{LogStore, READ_CHUNK_BYTES};
+use crate::storage::log_store::{Backlog, LogStore, READ_CHUNK_BYTES};
 use crate::storage::waiters::Waiters;
 
 /// Pause before the next look whether the store's write queue has room.
@@ -265,13 +265,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
         let _guard = AbortOnPanic;
+        let mut backlog = Backlog::default();
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             // `apply_entry` would wait for room as well, but block a worker thread meanwhile.
             while self.reader.is_writer_behind() {
                 tokio::time::sleep(ROOM_POLL).await;
             }
-            self.apply_entry(entry).await?;
+            self.apply_entry(backlog.complete(entry, &self.log_store)?).await?;
             if let Some(responder) = responder {
                 responder.send(());
             }

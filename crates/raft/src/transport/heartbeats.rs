@@ -11,7 +11,7 @@ use kelson_storage::log::Log;
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use parking_lot::Mutex;
 
 use crate::core::progress::Progress;
@@ -67,7 +67,7 @@ impl Heartbeats {
     pub(crate) async fn answer(
         &self,
         heartbeat: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RaftError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RaftError<TypeConfig>> {
         let (term, previous) = (heartbeat.vote.leader_id.term, heartbeat.prev_log_id);
         let is_empty = heartbeat.entries.is_empty();
         let since = *self.unanswered_since.lock().get_or_insert_with(Instant::now);
@@ -86,7 +86,7 @@ impl Heartbeats {
         }
         // openraft still has to learn of the leader and of its commit index.
         tokio::spawn(answer);
-        Ok(AppendEntriesResponse::Success)
+        Ok(Ok(previous))
     }
 
     /// Whether an answer promises nothing new: this member is in the leader's term, and has the entry that

@@ -11,13 +11,12 @@ use std::time::{Duration, Instant};
 
 use futures::{Stream, StreamExt};
 use kelson_api::{Message, peer};
-use kelson_storage::log::Log;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -44,7 +43,6 @@ const SLOW_LINE_BYTES: u64 = 1 << 20;
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) peers: Peers,
-    pub(crate) log: Log,
     pub(crate) progress: Arc<Progress>,
     pub(crate) transfers: Transfers,
     pub(crate) election_timeout: Duration,
@@ -91,7 +89,7 @@ pub(crate) struct MemberClient {
     purpose: Purpose,
 }
 
-type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type AppendOutcome = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// openraft pauses before a retry only after `Unreachable`, not after other errors.
 fn unreachable_error(status: &Status) -> RPCError<TypeConfig> {
@@ -114,7 +112,7 @@ impl MemberClient {
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
         ttl: Duration,
-    ) -> AppendResult {
+    ) -> AppendOutcome {
         let begun = Instant::now();
         // In a heartbeat, openraft puts the last entry here that it knows the member to have.
         if let Some(previous) = &request.prev_log_id {
@@ -130,18 +128,6 @@ impl MemberClient {
         let result = self.await_reply(ttl, call).await;
         self.link.note_heartbeat(result.is_ok().then(|| begun.elapsed()));
         result.map_err(|status| unreachable_error(&status))
-    }
-
-    /// The answer to a new leader's first entries, if the member's vote has already revealed it.
-    fn reply_known_from_vote(
-        &self,
-        request: &AppendEntriesRequest<TypeConfig>,
-    ) -> Option<AppendResult> {
-        let answer = self.link.voter_log.answer(request)?;
-        if let Ok(Some(last)) = &answer {
-            self.link.note_matched(&request.vote, storage_log_id(last).index);
-        }
-        Some(Ok(answer))
     }
 
     async fn open_stream(
@@ -239,10 +225,12 @@ fn check_result(
     link: &Link,
     vote: &Vote,
     reply: &peer::AppendReply,
-) -> Result<StreamAppendResult<TypeConfig>, Status> {
-    let result = wire::decode_append_reply(reply)?;
-    if let Err(StreamAppendError::Conflict(at)) = &result {
-        link.check_conflict(vote, at.index + 1)?;
+) -> Result<AppendResult<TypeConfig>, Status> {
+    let mut result = wire::decode_append_reply(reply)?;
+    if let Err(AppendError::Conflict { log_id, hint }) = &mut result {
+        link.check_conflict(vote, log_id.index + 1)?;
+        // A hint could take back an acknowledgment, too.
+        hint.take_if(|_| link.acknowledged_at_least(vote, 0).is_some());
     }
     Ok(result)
 }
@@ -275,7 +263,7 @@ struct AppendReplies {
 
 impl AppendReplies {
     /// The next reply; `None` at the end of the stream.
-    async fn next(&mut self) -> Option<AppendResult> {
+    async fn next(&mut self) -> Option<AppendOutcome> {
         let result = self.reply().await?;
         Some(result.map_err(|status| {
             self.link.note_failure(&status);
@@ -287,7 +275,7 @@ impl AppendReplies {
         }))
     }
 
-    async fn reply(&mut self) -> Option<Result<StreamAppendResult<TypeConfig>, Status>> {
+    async fn reply(&mut self) -> Option<Result<AppendResult<TypeConfig>, Status>> {
         let mut message = pin!(self.replies.message());
         // In steps, because a request may be sent just before one of them ends.
         let (step, mut silence) = (self.reply_timeout / REPLY_ELECTION_TIMEOUTS, Duration::ZERO);
@@ -355,19 +343,15 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match self.heartbeat(&request, option.hard_ttl()).await? {
-            Ok(_) => Ok(AppendEntriesResponse::Success),
-            Err(StreamAppendError::Conflict(_)) => Ok(AppendEntriesResponse::Conflict),
-            Err(StreamAppendError::HigherVote(vote)) => Ok(AppendEntriesResponse::HigherVote(vote)),
-        }
+    ) -> AppendOutcome {
+        self.heartbeat(&request, option.hard_ttl()).await
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         mut input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendOutcome>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -377,15 +361,10 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                 while let Some(request) = input.next().await {
                     results.push(Ok(self.heartbeat(&request, option.hard_ttl()).await?));
                 }
-                return Ok(Box::pin(futures::stream::iter(results)) as BoxStream<'s, AppendResult>);
+                return Ok(Box::pin(futures::stream::iter(results)) as BoxStream<'s, AppendOutcome>);
             }
             let input = while_leading(self.network.progress.clone(), input);
             let (first, rest) = wait_for_first(input).await;
-            if let Some(answer) =
-                first.as_ref().and_then(|request| self.reply_known_from_vote(request))
-            {
-                return Ok(Box::pin(futures::stream::iter([answer])) as BoxStream<'s, AppendResult>);
-            }
             let replies = self.open_stream(first, rest).await?;
             let results = futures::stream::unfold(Some(replies), |replies| async {
                 let mut replies = replies?;
@@ -394,7 +373,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                 let is_accepted = matches!(result, Ok(Ok(_)));
                 Some((result, is_accepted.then_some(replies)))
             });
-            Ok(Box::pin(results) as BoxStream<'s, AppendResult>)
+            Ok(Box::pin(results) as BoxStream<'s, AppendOutcome>)
         })
     }
 
@@ -494,23 +473,11 @@ impl MemberClient {
             waiting.await.map_err(|status| unreachable_error(&status))?;
         }
         match (response.vote_granted, is_pre_vote) {
-            (true, false) => self.note_vote(&request.vote, &response),
             (true, true) => response.vote_granted = !vote_requests.is_superseded(),
             (false, true) => vote_requests.note_refused_pre_vote(),
-            (false, false) => {}
+            (_, false) => {}
         }
         Ok(response)
-    }
-
-    fn note_vote(&self, vote: &Vote, response: &VoteResponse<TypeConfig>) {
-        let Some(raft_last) = response.last_log_id else { return };
-        let last = storage_log_id(&raft_last);
-        let log = &self.network.log;
-        if log.id_at(last.index) == Some(last) {
-            let is_complete = log.last_id() == last;
-            let until = Instant::now() + self.network.election_timeout / 5;
-            self.link.voter_log.note(vote, raft_last, is_complete, until);
-        }
     }
 }
 

@@ -19,8 +19,9 @@ use kelson_api::peer::{
 use kelson_api::{Error, Message};
 use kelson_storage::log::Log;
 use kelson_storage::{Identity, Reader, failpoint};
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
-use openraft::raft::{AppendEntriesResponse, ClientWriteResult, StreamAppendError};
+use openraft::raft::{AppendError, ClientWriteResult};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -91,6 +92,11 @@ fn is_written(log: &Log, index: u64) -> bool {
     log.durable().index() >= index
 }
 
+/// The leader or candidate that has this member's vote.
+pub(crate) fn followed(raft: &Raft) -> u64 {
+    raft.server_metrics().borrow_watched().vote.leader_id.voted_for
+}
+
 fn consensus_stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("consensus has stopped: {error}"))
 }
@@ -143,7 +149,7 @@ impl Peer for PeerService {
             let (progress, log) = (progress.clone(), log.clone());
             async move {
                 let result = result.map_err(consensus_stopped)?;
-                if !matches!(&result, Err(StreamAppendError::HigherVote(_))) {
+                if !matches!(&result, Err(AppendError::HigherVote(_))) {
                     progress.note_leader_contact();
                 }
                 if let Ok(Some(last)) = &result {
@@ -165,18 +171,16 @@ impl Peer for PeerService {
         let from = self.peers.check_sender(request.metadata())?;
         let request = wire::decode_append_request(request.into_inner())?;
         self.peers.check_term(from, request.vote.leader_id.term)?;
-        let previous = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let response = self.heartbeats.answer(request).await.map_err(consensus_stopped)?;
-        if let (AppendEntriesResponse::Conflict, Some(previous)) = (&response, previous) {
+        if let Err(AppendError::Conflict { log_id, .. }) = &response {
             // This heartbeat names an entry that this member had acknowledged to the same leader. A
             // member that has lost such an entry must not vote anymore. etcd also stops a member
             // that lacks entries it should have.
             let own = MemberId(self.identity.member_id);
-            let acknowledged = LogIndex(storage_log_id(&previous).index);
+            let acknowledged = LogIndex(storage_log_id(log_id).index);
             abort("follow the leader", &lost_log_text(own, acknowledged));
         }
-        let reply = wire::encode_append_response(response, previous, last);
+        let reply = wire::encode_append_result(&response);
         if !matches!(reply.outcome, Some(kelson_api::peer::append_reply::Outcome::Higher(_))) {
             self.progress.note_leader_contact();
         }
@@ -186,7 +190,7 @@ impl Peer for PeerService {
     async fn vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteReply>, Status> {
         let from = self.peers.check_sender(request.metadata())?;
         let message = request.into_inner();
-        let request = wire::decode_vote_request(&message)?;
+        let request = wire::decode_vote_request(&message, followed(&self.raft))?;
         self.peers.check_term(from, request.vote.leader_id.term)?;
         let response = if message.is_pre_vote {
             self.raft.pre_vote(request).await
@@ -202,7 +206,7 @@ impl Peer for PeerService {
         {
             self.campaign.vote_requests.note_granted_pre_vote(from);
         }
-        // The candidate counts these entries as replicated, see `voter_log`.
+        // A candidate of an older version counts these entries as replicated.
         let is_written = |last: &RaftLogId| is_written(&self.log, storage_log_id(last).index);
         if response.vote_granted && !response.last_log_id.as_ref().is_some_and(is_written) {
             response.last_log_id = None;

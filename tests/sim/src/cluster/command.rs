@@ -10,7 +10,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tracing_subscriber::filter::{EnvFilter, LevelFilter};
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -481,7 +481,7 @@ pub fn cluster(words: &[String]) -> Result<ExitCode, String> {
     let shown = tracing_subscriber::fmt::layer()
         .with_ansi(false)
         .with_writer(std::io::stderr)
-        .with_filter(EnvFilter::new(log));
+        .with_filter(log.parse::<Targets>().map_err(|error| format!("--log {log}: {error}"))?);
     let endings = run.walk.is_some().then(|| Endings.with_filter(LevelFilter::ERROR));
     tracing_subscriber::registry().with(shown).with(endings).init();
     let home = Path::new(home);

@@ -131,7 +131,8 @@ async fn the_state_of_a_deposed_leader_makes_way_for_its_successor() {
     let [deposed, vote] = [0, 1].map(|later| vote(&pair.leader, later));
     let heartbeat =
         AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-    pair.joined.inner.raft.append_entries(heartbeat).await.expect("it follows");
+    let answer = pair.joined.inner.raft.append_entries(heartbeat).await.expect("it runs");
+    answer.expect("it follows");
     assert_eq!(pair.finish(&deposed, 1, 0).await.expect("an answer"), vote);
     assert_eq!(count(pair.joined.reader()), 0);
     assert_eq!(pair.finish(&vote, 2, 0).await.expect("it is installed"), vote);
