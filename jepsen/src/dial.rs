@@ -6,11 +6,12 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use hyper_util::rt::TokioIo;
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
+use kelson_testkit::certs::Authority;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
@@ -124,21 +125,15 @@ pub(crate) fn use_tls(dir: &Path) -> io::Result<Vec<String>> {
     if let Some(tls) = TLS.get() {
         return Ok(tls.member_flags.clone());
     }
-    let mut authority = CertificateParams::new(Vec::new()).map_err(io::Error::other)?;
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    authority.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    authority.distinguished_name.push(DnType::CommonName, "jepsen authority");
-    let key = KeyPair::generate().map_err(io::Error::other)?;
-    let root = authority.self_signed(&key).map_err(io::Error::other)?;
-    let issuer = Issuer::new(authority, key);
+    let root = Authority::new("jepsen authority");
     let names: Vec<String> =
         (0..ADDRESSES).map(|place| fabric::address(place).to_string()).collect();
-    let key = KeyPair::generate().map_err(io::Error::other)?;
-    let member = CertificateParams::new(names).map_err(io::Error::other)?;
-    let member = member.signed_by(&key, &issuer).map_err(io::Error::other)?;
+    let (member, key) = root.issue("member", &names.join(","), 2);
 
     let mut roots = RootCertStore::empty();
-    roots.add(root.der().clone()).map_err(io::Error::other)?;
+    roots
+        .add(CertificateDer::from_pem_slice(root.pem.as_bytes()).map_err(io::Error::other)?)
+        .map_err(io::Error::other)?;
     let mut client = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
     client.alpn_protocols = vec![b"h2".to_vec()];
 
@@ -146,9 +141,8 @@ pub(crate) fn use_tls(dir: &Path) -> io::Result<Vec<String>> {
         let path = dir.join(name);
         std::fs::write(&path, text).map(|()| path.display().to_string())
     };
-    let authority = write("ca.crt", root.pem())?;
-    let (certificate, key) =
-        (write("member.crt", member.pem())?, write("member.key", key.serialize_pem())?);
+    let authority = write("ca.crt", root.pem)?;
+    let (certificate, key) = (write("member.crt", member)?, write("member.key", key)?);
     let member_flags = vec![
         format!("--cert-file={certificate}"),
         format!("--key-file={key}"),

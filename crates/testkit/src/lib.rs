@@ -4,6 +4,7 @@
 //! Each module uses only those above it in this list:
 //!
 //! - `basics`: free ports and waits.
+//! - `certs`: certificates.
 //! - `http`: plain HTTP requests.
 //! - `page`: orders for the library that hurts system calls.
 //! - `member`: one member as a process.
@@ -11,6 +12,7 @@
 //! - `ledger`: writes, and finds out whether an acknowledged write is lost.
 
 mod basics;
+pub mod certs;
 #[cfg(feature = "grpc")]
 pub mod cluster;
 pub mod http;

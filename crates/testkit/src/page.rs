@@ -141,12 +141,9 @@ pub fn library() -> Result<PathBuf, String> {
     if beside.exists() {
         return Ok(beside);
     }
-    let profile = if program.components().any(|part| part.as_os_str() == "release") {
-        " --release"
-    } else {
-        ""
-    };
-    let hint = format!("build it with `cargo build{profile} -p kelson-shim`");
+    let is_used = |profile: &&str| program.iter().any(|part| part == *profile);
+    let profile = ["release", "fast"].into_iter().find(is_used).unwrap_or("dev");
+    let hint = format!("build it with `cargo build --profile={profile} -p kelson-shim`");
     Err(format!("{} is missing; {hint}", beside.display()))
 }
 

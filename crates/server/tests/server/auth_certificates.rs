@@ -20,10 +20,7 @@ use kelson_server::metrics::Metrics;
 use kelson_server::shutdown::Shutdown;
 use kelson_server::tls::ServerTls;
 use kelson_server::{background, services};
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
-};
+use kelson_testkit::certs::Authority;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -33,33 +30,9 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Request, Status};
 
-/// A certificate authority, and its certificate as PEM.
-fn authority() -> (Issuer<'static, KeyPair>, String) {
-    let key = KeyPair::generate().expect("a key");
-    let mut params = CertificateParams::new(Vec::new()).expect("parameters");
-    params.distinguished_name.push(DnType::CommonName, "ca");
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    let pem = params.self_signed(&key).expect("a certificate").pem();
-    (Issuer::new(params, key), pem)
-}
-
-/// Issues a certificate with its key. `None` leaves out the common name.
-fn issue(issuer: &Issuer<'_, KeyPair>, cn: Option<&str>) -> (String, String) {
-    let key = KeyPair::generate().expect("a key");
-    let mut params = CertificateParams::new(vec!["localhost".to_owned()]).expect("parameters");
-    params.distinguished_name = rcgen::DistinguishedName::new();
-    if let Some(cn) = cn {
-        params.distinguished_name.push(DnType::CommonName, cn);
-    }
-    params.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    (params.signed_by(&key, issuer).expect("a certificate").pem(), key.serialize_pem())
-}
-
 /// A member with a TLS listener.
 struct Member {
-    issuer: Issuer<'static, KeyPair>,
+    issuer: Authority,
     ca: String,
     address: std::net::SocketAddr,
     shutdown: Shutdown,
@@ -71,8 +44,9 @@ struct Member {
 impl Member {
     async fn start(more: &[&str]) -> Member {
         let dir = tempfile::tempdir().expect("a directory");
-        let (issuer, ca) = authority();
-        let (cert, key) = issue(&issuer, Some("server"));
+        let issuer = Authority::new("ca");
+        let ca = issuer.pem.clone();
+        let (cert, key) = issuer.issue("server", "localhost", 2);
         let file = |name: &str, text: &str| {
             let path = dir.path().join(name);
             std::fs::write(&path, text).expect("written");
@@ -146,7 +120,7 @@ impl Member {
 
     /// The TLS settings of a client whose certificate has the common name `cn`.
     fn client(&self, cn: Option<&str>, protocol: &str) -> TlsConnector {
-        let (cert, key) = issue(&self.issuer, cn);
+        let (cert, key) = self.issuer.issue(cn.unwrap_or_default(), "localhost", 3);
         let mut roots = RootCertStore::empty();
         for root in CertificateDer::pem_slice_iter(self.ca.as_bytes()) {
             roots.add(root.expect("a certificate")).expect("a root");

@@ -12,11 +12,12 @@ use kelson_server::discovery::service::discover;
 use kelson_server::listen::{ConnectionLimit, ConnectionRules, Listener, OverTls};
 use kelson_server::shutdown::Shutdown;
 use kelson_server::tls::{ClientTls, ServerTls, ensure_self_signed};
+use kelson_testkit::certs::Authority;
 use kelson_testkit::free_port;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
-    RevokedCertParams, SerialNumber, date_time_ymd,
+    ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber,
+    date_time_ymd,
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -25,66 +26,22 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// A certificate authority, and its certificate as PEM.
-struct Authority {
-    issuer: Issuer<'static, KeyPair>,
-    pem: String,
-}
-
-fn authority(name: &str) -> Authority {
-    let key = KeyPair::generate().expect("a key");
-    let params = authority_params(name);
-    let pem = params.self_signed(&key).expect("a certificate").pem();
-    Authority { issuer: Issuer::new(params, key), pem }
-}
-
-fn authority_params(name: &str) -> CertificateParams {
-    let mut params = CertificateParams::new(Vec::new()).expect("parameters");
-    params.distinguished_name.push(DnType::CommonName, name);
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params
-}
-
-impl Authority {
-    /// Creates an intermediate authority, whose certificate this one signs.
-    fn intermediate(&self, name: &str, serial: u64) -> Authority {
-        let key = KeyPair::generate().expect("a key");
-        let mut params = authority_params(name);
-        params.serial_number = Some(SerialNumber::from(serial));
-        let pem = params.signed_by(&key, &self.issuer).expect("a certificate").pem();
-        Authority { issuer: Issuer::new(params, key), pem }
-    }
-
-    /// Issues a certificate for a common name and a host name. Returns it with its key.
-    fn issue(&self, cn: &str, host: &str, serial: u64) -> (String, String) {
-        let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new(vec![host.to_owned()]).expect("parameters");
-        params.distinguished_name.push(DnType::CommonName, cn);
-        params.serial_number = Some(SerialNumber::from(serial));
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
-        (certificate.pem(), key.serialize_pem())
-    }
-
-    fn revoke(&self, serial: u64) -> String {
-        let revoked = RevokedCertParams {
-            serial_number: SerialNumber::from(serial),
-            revocation_time: date_time_ymd(2024, 1, 1),
-            reason_code: None,
-            invalidity_date: None,
-        };
-        let params = CertificateRevocationListParams {
-            this_update: date_time_ymd(2024, 1, 1),
-            next_update: date_time_ymd(2044, 1, 1),
-            crl_number: SerialNumber::from(1),
-            issuing_distribution_point: None,
-            revoked_certs: vec![revoked],
-            key_identifier_method: KeyIdMethod::Sha256,
-        };
-        params.signed_by(&self.issuer).expect("a list").pem().expect("PEM")
-    }
+fn revoke(authority: &Authority, serial: u64) -> String {
+    let revoked = RevokedCertParams {
+        serial_number: SerialNumber::from(serial),
+        revocation_time: date_time_ymd(2024, 1, 1),
+        reason_code: None,
+        invalidity_date: None,
+    };
+    let params = CertificateRevocationListParams {
+        this_update: date_time_ymd(2024, 1, 1),
+        next_update: date_time_ymd(2044, 1, 1),
+        crl_number: SerialNumber::from(1),
+        issuing_distribution_point: None,
+        revoked_certs: vec![revoked],
+        key_identifier_method: KeyIdMethod::Sha256,
+    };
+    params.signed_by(&authority.issuer).expect("a list").pem().expect("PEM")
 }
 
 /// A directory with the TLS files of one server.
@@ -208,15 +165,15 @@ async fn is_let_in(server: &Server, config: ClientConfig) -> bool {
 
 #[tokio::test]
 async fn without_client_auth_anyone_who_trusts_us_gets_in() {
-    let ca = authority("ca");
+    let ca = Authority::new("ca");
     let server = Server::start(&Files::new(&ca).config(&[]));
     assert!(is_let_in(&server, client(&ca.pem, None)).await);
-    assert!(!is_let_in(&server, client(&authority("other").pem, None)).await);
+    assert!(!is_let_in(&server, client(&Authority::new("other").pem, None)).await);
 }
 
 #[tokio::test]
 async fn client_certificates_are_demanded_and_verified() {
-    let (ca, other) = (authority("ca"), authority("other"));
+    let (ca, other) = (Authority::new("ca"), Authority::new("other"));
     let files = Files::new(&ca);
     let server = Server::start(&files.config(&files.client_auth()));
     assert!(is_let_in(&server, client(&ca.pem, Some(&ca.issue("c", "c", 7)))).await);
@@ -226,7 +183,7 @@ async fn client_certificates_are_demanded_and_verified() {
 
 #[tokio::test]
 async fn a_trusted_authority_alone_demands_certificates() {
-    let ca = authority("ca");
+    let ca = Authority::new("ca");
     let files = Files::new(&ca);
     let config = files.config(&files.client_auth()[1..]);
     let server = Server::start(&config);
@@ -249,7 +206,7 @@ fn self_signed(year: i32, usages: &[ExtendedKeyUsagePurpose]) -> (String, String
 #[tokio::test]
 async fn a_trusted_authority_may_be_its_own_client() {
     use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-    let ca = authority("ca");
+    let ca = Authority::new("ca");
     let files = Files::new(&ca);
     let server = Server::start(&files.config(&files.client_auth()));
     for (year, usages, is_taken) in [
@@ -297,7 +254,7 @@ fn client_with_foreign_key(
 /// Two client URLs may have the same address, one with http and one with https.
 #[tokio::test]
 async fn one_address_serves_with_and_without_tls() {
-    let ca = authority("ca");
+    let ca = Authority::new("ca");
     let files = Files::new(&ca);
     let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let config = files.config(&[
@@ -330,7 +287,7 @@ async fn one_address_serves_with_and_without_tls() {
 
 #[tokio::test]
 async fn names_are_checked_after_the_chain() {
-    let ca = authority("ca");
+    let ca = Authority::new("ca");
     let files = Files::new(&ca);
     for (flag, good, bad) in [
         ("--client-cert-allowed-cn=alice,bob", ("bob", "h"), ("eve", "alice")),
@@ -348,24 +305,24 @@ async fn names_are_checked_after_the_chain() {
 
 #[tokio::test]
 async fn revoked_serial_numbers_are_refused_once_the_list_names_them() {
-    let ca = authority("ca");
+    let ca = Authority::new("ca");
     let files = Files::new(&ca);
-    files.write("crl.pem", &ca.revoke(99));
+    files.write("crl.pem", &revoke(&ca, 99));
     let mut arguments = files.client_auth();
     arguments.push(format!("--client-crl-file={}", files.path("crl.pem")));
     let server = Server::start(&files.config(&arguments));
     let (kept, revoked) = (ca.issue("k", "k", 7), ca.issue("r", "r", 42));
     assert!(is_let_in(&server, client(&ca.pem, Some(&revoked))).await);
-    files.write("crl.pem", &format!("{}{}", ca.revoke(99), ca.revoke(42)));
+    files.write("crl.pem", &format!("{}{}", revoke(&ca, 99), revoke(&ca, 42)));
     assert!(!is_let_in(&server, client(&ca.pem, Some(&revoked))).await);
     assert!(is_let_in(&server, client(&ca.pem, Some(&kept))).await);
 }
 
 #[tokio::test]
 async fn clients_of_a_revoked_intermediate_authority_are_refused() {
-    let ca = authority("ca");
+    let ca = Authority::new("ca");
     let files = Files::new(&ca);
-    files.write("crl.pem", &ca.revoke(42));
+    files.write("crl.pem", &revoke(&ca, 42));
     let mut arguments = files.client_auth();
     arguments.push(format!("--client-crl-file={}", files.path("crl.pem")));
     let server = Server::start(&files.config(&arguments));
@@ -380,7 +337,7 @@ async fn clients_of_a_revoked_intermediate_authority_are_refused() {
 
 #[tokio::test]
 async fn renewed_files_are_used_without_a_restart() {
-    let (ca, next) = (authority("ca"), authority("next"));
+    let (ca, next) = (Authority::new("ca"), Authority::new("next"));
     let files = Files::new(&ca);
     let server = Server::start(&files.config(&files.client_auth()));
     let identity = ca.issue("c", "c", 7);
@@ -408,7 +365,7 @@ async fn renewed_files_are_used_without_a_restart() {
 
 #[tokio::test]
 async fn versions_and_suites_of_the_flags_are_kept() {
-    let ca = authority("ca");
+    let ca = Authority::new("ca");
     let files = Files::new(&ca);
     let versions = |only| {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -434,7 +391,7 @@ async fn versions_and_suites_of_the_flags_are_kept() {
 
 #[tokio::test]
 async fn clients_without_alpn_and_with_it_are_served() {
-    let ca = authority("ca");
+    let ca = Authority::new("ca");
     let server = Server::start(&Files::new(&ca).config(&[]));
     let mut http1 = client(&ca.pem, None);
     http1.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -450,7 +407,7 @@ async fn clients_without_alpn_and_with_it_are_served() {
 /// Connections that send nothing must not use up the TLS handshakes of a listener.
 #[tokio::test]
 async fn silent_clients_do_not_hold_up_others() {
-    let ca = authority("ca");
+    let ca = Authority::new("ca");
     let server = Server::start(&Files::new(&ca).config(&[]));
     // The test opens more connections than TLS handshakes may run at once. Each connection takes
     // two open files in this process.
@@ -473,8 +430,8 @@ async fn silent_clients_do_not_hold_up_others() {
 
 #[tokio::test]
 async fn discovery_that_skips_the_verification_needs_no_fitting_authority() {
-    let files = Files::new(&authority("ca"));
-    files.write("other.crt", &authority("other").pem);
+    let files = Files::new(&Authority::new("ca"));
+    files.write("other.crt", &Authority::new("other").pem);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let config = files.config(&[
         format!("--discovery-endpoints=https://{}", listener.local_addr().expect("an address")),
@@ -527,12 +484,12 @@ async fn self_signed_certificates_are_made_once() {
     assert_eq!(first, second);
     // A server can use the certificate, but no client trusts it.
     let server = Server::start(&config);
-    assert!(!is_let_in(&server, client(&authority("ca").pem, None)).await);
+    assert!(!is_let_in(&server, client(&Authority::new("ca").pem, None)).await);
 }
 
 #[test]
 fn unusable_files_stop_the_start() {
-    let ca = authority("ca");
+    let ca = Authority::new("ca");
     let files = Files::new(&ca);
     let config = files.config(&[]);
     files.write("server.key", "nothing");

@@ -4,12 +4,12 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::path::Path;
 
+use kelson_testkit::certs::Authority;
 use kelson_testkit::cluster::Cluster;
 use kelson_testkit::free_port;
 use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::{Said, files, peer, run};
 use kelson_tests::users::CHEAP;
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
 use super::guards::with_damaged;
 use super::{Mixed, actual, etcd, retry};
@@ -57,21 +57,13 @@ fn says_no(said: &Said, text: &str, fix: &str) {
 /// Makes a CA and one certificate for each name, which is valid for 127.0.0.1.
 fn certify(dir: &Path, authority: &str, names: &[&str]) {
     let write = |name: String, text: String| std::fs::write(dir.join(name), text).expect("writes");
-    let named = |name: &str| {
-        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).expect("an address");
-        params.distinguished_name.push(DnType::CommonName, name);
-        params
-    };
-    let mut params = named(authority);
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let issuer =
-        CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key")).expect("a CA");
-    write(format!("{authority}.crt"), issuer.pem());
-    for name in names {
-        let key = KeyPair::generate().expect("a key");
-        write(format!("{name}.crt"), named(name).signed_by(&key, &issuer).expect("signs").pem());
-        write(format!("{name}.key"), key.serialize_pem());
+    let issuer = Authority::new(authority);
+    for (serial, name) in (2..).zip(names) {
+        let (certificate, key) = issuer.issue(name, "127.0.0.1", serial);
+        write(format!("{name}.crt"), certificate);
+        write(format!("{name}.key"), key);
     }
+    write(format!("{authority}.crt"), issuer.pem);
 }
 
 #[test]
