@@ -4,6 +4,7 @@
 //!
 //! Each module uses only those above it in this list:
 //!
+//! - `unary`: the code that all unary methods share.
 //! - `generated`: the messages and stubs that `cargo xtask codegen` makes of proto/.
 //! - `error`: etcd's errors, with their codes and texts.
 //! - `nested`: decodes transactions with a limit on their depth.
@@ -12,6 +13,8 @@
 mod error;
 pub mod nested;
 mod range;
+#[cfg(feature = "rpc")]
+pub mod unary;
 
 pub use error::{Code, Error};
 pub use range::prefix_end;

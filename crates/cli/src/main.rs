@@ -81,7 +81,7 @@ fn main() -> ExitCode {
                 false => format!("{flags}\n{commands}"),
             })
         }
-        Ok(Invocation::Version) => print(&version::version_text()),
+        Ok(Invocation::Version) => print(&version::version_text_of(option_env!("KELSON_GIT_SHA"))),
         Ok(Invocation::Run(loaded)) => match changed_variable(&loaded.notices) {
             Some(name) => refuse_bytes(name),
             None => run(*loaded),

@@ -4,9 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::select_ok;
-use kelson_api::etcdserverpb::AuthenticateRequest;
-use kelson_api::{Error, Message};
+use bytes::Bytes;
+use futures::future::{BoxFuture, select_ok};
+use kelson_api::Error;
+use kelson_api::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use kelson_api::unary::{AnyCodec, AnyMessage, decode, erase};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::client::Grpc;
@@ -14,7 +16,6 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
-use tonic_prost::ProstCodec;
 
 use crate::calls::Call;
 use crate::connect::{Address, AuthToken, AuthenticatedChannel, Connector, TlsOptions};
@@ -148,7 +149,8 @@ impl Client {
     /// # Errors
     /// The server refuses the request, or the time is over.
     pub async fn call<C: Call>(&self, request: C) -> Result<C::Response, CallError> {
-        self.in_time(self.attempts(request, C::IS_REPEATABLE)).await
+        self.check_size(request.encoded_len())?;
+        Ok(decode(self.call_any(C::PATH, erase(request), C::IS_REPEATABLE).await?)?)
     }
 
     /// As [`Client::call`], for a request that is idempotent.
@@ -156,7 +158,19 @@ impl Client {
     /// # Errors
     /// As [`Client::call`].
     pub async fn call_idempotent<C: Call>(&self, request: C) -> Result<C::Response, CallError> {
-        self.in_time(self.attempts(request, true)).await
+        self.check_size(request.encoded_len())?;
+        Ok(decode(self.call_any(C::PATH, erase(request), true).await?)?)
+    }
+
+    /// Not generic, and boxed, so that it is compiled once and not for each request type of each caller.
+    #[inline(never)]
+    fn call_any(
+        &self,
+        path: &'static str,
+        request: AnyMessage,
+        is_repeatable: bool,
+    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(self.in_time(self.attempts(path, request, is_repeatable)))
     }
 
     /// Ends other work, such as a stream, with the time limit of this client.
@@ -181,15 +195,15 @@ impl Client {
         }
     }
 
-    async fn attempts<C: Call>(
+    async fn attempts(
         &self,
-        request: C,
+        path: &'static str,
+        request: AnyMessage,
         is_repeatable: bool,
-    ) -> Result<C::Response, CallError> {
-        self.check_size(&request)?;
+    ) -> Result<Bytes, CallError> {
         let mut attempt = 1;
         loop {
-            let status = match self.send(request.clone()).await {
+            let status = match self.send(path, request.clone()).await {
                 Ok(response) => return Ok(response),
                 Err(status) => status,
             };
@@ -208,11 +222,11 @@ impl Client {
         }
     }
 
-    async fn send<C: Call>(&self, message: C) -> Result<C::Response, Status> {
+    async fn send(&self, path: &'static str, message: AnyMessage) -> Result<Bytes, Status> {
         let (index, channel) = self.channel().await;
         let options = &self.shared.options;
         // etcd 3.4 refuses a login that carries an expired token.
-        let is_login = C::PATH == AuthenticateRequest::PATH;
+        let is_login = path == AuthenticateRequest::PATH;
         let token = if is_login { AuthToken::default() } else { self.shared.token.clone() };
         let mut grpc = Grpc::new(InterceptedService::new(channel, token))
             .max_encoding_message_size(usize::MAX)
@@ -224,8 +238,8 @@ impl Client {
         let sent = async {
             let broken = |error: tonic::transport::Error| Status::from_error(Box::new(error));
             grpc.ready().await.map_err(broken)?;
-            let path = PathAndQuery::from_static(C::PATH);
-            grpc.unary(request, path, ProstCodec::<C, C::Response>::default()).await
+            let path = PathAndQuery::from_static(path);
+            grpc.unary(request, path, AnyCodec).await
         };
         let sent = sent.await.map(tonic::Response::into_inner);
         match &sent {
@@ -242,8 +256,8 @@ impl Client {
     }
 
     /// Source of the text: gRPC for Go.
-    fn check_size(&self, request: &impl Message) -> Result<(), Status> {
-        let (size, max) = (request.encoded_len(), self.shared.options.send_max);
+    fn check_size(&self, size: usize) -> Result<(), Status> {
+        let max = self.shared.options.send_max;
         if size <= max {
             return Ok(());
         }
@@ -277,8 +291,10 @@ impl Client {
         let mut attempt = 1;
         loop {
             let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
-            let status = match self.send(request).await {
-                Ok(response) => return self.set_token(&response.token),
+            let status = match self.send(AuthenticateRequest::PATH, erase(request)).await {
+                Ok(response) => {
+                    return self.set_token(&decode::<AuthenticateResponse>(response)?.token);
+                }
                 Err(status) => status,
             };
             if status.message() == Error::AuthNotEnabled.text() {

@@ -15,10 +15,16 @@ pub const KELSON_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The text of `--version`: the four lines of etcd, which scripts parse, then Kelson's own version.
 #[must_use]
 pub fn version_text() -> String {
+    version_text_of(None)
+}
+
+/// The same with the commit. The binary passes it in, so that a new commit does not recompile this crate.
+#[must_use]
+pub fn version_text_of(commit: Option<&str>) -> String {
     format!(
         "etcd Version: {ETCD_VERSION}\nGit SHA: {}\nGo Version: {}\nGo OS/Arch: {}/{}\n\
          Kelson Version: {KELSON_VERSION}\n",
-        option_env!("KELSON_GIT_SHA").unwrap_or("not recorded"),
+        commit.unwrap_or("not recorded"),
         "none (Rust)",
         std::env::consts::OS,
         go_architecture(),

@@ -25,7 +25,10 @@ pub(crate) fn run(check: bool) -> Result<(), String> {
     for entry in fs::read_dir(scratch.path()).map_err(|e| format!("list generated files: {e}"))? {
         let path = entry.map_err(|e| format!("list generated files: {e}"))?.path();
         let name = path.file_name().expect("a listed file has a name").to_owned();
-        let fresh = fs::read(&path).map_err(|e| format!("read {}: {e}", path.display()))?;
+        let mut fresh = fs::read(&path).map_err(|e| format!("read {}: {e}", path.display()))?;
+        if path.extension().is_some_and(|end| end == "rs") {
+            fresh = share_unary_calls(&String::from_utf8_lossy(&fresh))?.into_bytes();
+        }
         let committed = target.join(&name);
         let same = fs::read(&committed).is_ok_and(|old| old == fresh);
         if same {
@@ -53,6 +56,39 @@ fn generate(out: &std::path::Path) -> Result<(), String> {
         .build_transport(true)
         .compile_fds(descriptors)
         .map_err(|e| format!("generate code: {e}"))
+}
+
+/// Sends the unary calls of tonic's stubs through `kelson_api::unary`.
+fn share_unary_calls(code: &str) -> Result<String, String> {
+    const CODEC: &str = "let codec = tonic_prost::ProstCodec::default();";
+    const CLIENT: &str = "self.inner.unary(req, path, codec)";
+    const SERVER: &str =
+        "let res = grpc.unary(method, req).await;\n                        Ok(res)";
+    const BLOCK: &str = "let fut = async move {";
+    let mut methods = code.split(CODEC);
+    let mut shared = methods.next().unwrap_or_default().to_owned();
+    for method in methods {
+        if method.contains(CLIENT) {
+            shared += &method
+                .trim_start()
+                .replace(CLIENT, "crate::unary::call(&mut self.inner, req, path)");
+        } else if method.contains(SERVER)
+            && let Some(at) = shared.rfind(BLOCK)
+        {
+            shared.replace_range(at..at + BLOCK.len(), "let fut = {");
+            shared += "let codec = crate::unary::AnyCodec;";
+            shared += &method
+                .replace(SERVER, "crate::unary::Method::new(method).serve(grpc, req)")
+                .replacen("mut grpc", "grpc", 1)
+                .replacen("Box::pin(fut)", "fut", 1);
+        } else {
+            shared.extend([CODEC, method]);
+        }
+    }
+    match shared.contains(".unary(") {
+        true => Err("tonic's stubs have changed: adapt `share_unary_calls`".to_owned()),
+        false => Ok(shared),
+    }
 }
 
 /// Encodes etcd's packages as a FileDescriptorSet, without comments and source locations.

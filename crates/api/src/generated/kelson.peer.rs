@@ -584,14 +584,13 @@ pub mod peer_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/kelson.peer.Peer/Heartbeat",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("kelson.peer.Peer", "Heartbeat"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
         pub async fn vote(
             &mut self,
@@ -605,11 +604,10 @@ pub mod peer_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/kelson.peer.Peer/Vote");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kelson.peer.Peer", "Vote"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
         pub async fn transfer_leader(
             &mut self,
@@ -626,14 +624,13 @@ pub mod peer_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/kelson.peer.Peer/TransferLeader",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("kelson.peer.Peer", "TransferLeader"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
         /// A batch of commands for the leader's log; answered when the entry is applied by the leader, or
         /// refused before it was appended.
@@ -649,11 +646,10 @@ pub mod peer_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/kelson.peer.Peer/Forward");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kelson.peer.Peer", "Forward"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
         /// Followers ask the leader for the index that a linearizable read must wait for. The leader replies
         /// after a quorum has confirmed that it leads. Requests and replies in order.
@@ -719,14 +715,13 @@ pub mod peer_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/kelson.peer.Peer/ChangeMembers",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("kelson.peer.Peer", "ChangeMembers"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
         /// The whole state of the leader for a member that lacks more than the log has.
         pub async fn snapshot(
@@ -762,13 +757,12 @@ pub mod peer_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/kelson.peer.Peer/Describe",
             );
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kelson.peer.Peer", "Describe"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
     }
 }
@@ -1010,10 +1004,10 @@ pub mod peer_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = HeartbeatSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -1022,10 +1016,9 @@ pub mod peer_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 "/kelson.peer.Peer/Vote" => {
                     #[allow(non_camel_case_types)]
@@ -1053,10 +1046,10 @@ pub mod peer_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = VoteSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -1065,10 +1058,9 @@ pub mod peer_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 "/kelson.peer.Peer/TransferLeader" => {
                     #[allow(non_camel_case_types)]
@@ -1098,10 +1090,10 @@ pub mod peer_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = TransferLeaderSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -1110,10 +1102,9 @@ pub mod peer_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 "/kelson.peer.Peer/Forward" => {
                     #[allow(non_camel_case_types)]
@@ -1141,10 +1132,10 @@ pub mod peer_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = ForwardSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -1153,10 +1144,9 @@ pub mod peer_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 "/kelson.peer.Peer/ReadIndex" => {
                     #[allow(non_camel_case_types)]
@@ -1280,10 +1270,10 @@ pub mod peer_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = ChangeMembersSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -1292,10 +1282,9 @@ pub mod peer_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 "/kelson.peer.Peer/Snapshot" => {
                     #[allow(non_camel_case_types)]
@@ -1370,10 +1359,10 @@ pub mod peer_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = DescribeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -1382,10 +1371,9 @@ pub mod peer_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 _ => {
                     Box::pin(async move {
@@ -1533,11 +1521,10 @@ pub mod donor_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/kelson.peer.Donor/Donate");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kelson.peer.Donor", "Donate"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
     }
 }
@@ -1664,10 +1651,10 @@ pub mod donor_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = DonateSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -1676,10 +1663,9 @@ pub mod donor_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 _ => {
                     Box::pin(async move {
@@ -1827,14 +1813,13 @@ pub mod watches_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/kelson.peer.Watches/NoteReads",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("kelson.peer.Watches", "NoteReads"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
     }
 }
@@ -1961,10 +1946,10 @@ pub mod watches_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = NoteReadsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -1973,10 +1958,9 @@ pub mod watches_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 _ => {
                     Box::pin(async move {
@@ -2126,14 +2110,13 @@ pub mod side_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/kelson.peer.Side/LeaseRenew",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("kelson.peer.Side", "LeaseRenew"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
         pub async fn lease_time_to_live(
             &mut self,
@@ -2152,14 +2135,13 @@ pub mod side_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/kelson.peer.Side/LeaseTimeToLive",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("kelson.peer.Side", "LeaseTimeToLive"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
         pub async fn hash_kv(
             &mut self,
@@ -2178,11 +2160,10 @@ pub mod side_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/kelson.peer.Side/HashKv");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kelson.peer.Side", "HashKv"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
         /// The hash chain over applied entries.
         pub async fn chain(
@@ -2197,11 +2178,10 @@ pub mod side_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/kelson.peer.Side/Chain");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kelson.peer.Side", "Chain"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
         pub async fn version(
             &mut self,
@@ -2215,11 +2195,10 @@ pub mod side_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/kelson.peer.Side/Version");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kelson.peer.Side", "Version"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
         /// A process whose data are damaged asks to become a new member.
         pub async fn replace(
@@ -2234,11 +2213,10 @@ pub mod side_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/kelson.peer.Side/Replace");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kelson.peer.Side", "Replace"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
         /// The receiver's part of a report.
         pub async fn state(
@@ -2253,11 +2231,10 @@ pub mod side_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/kelson.peer.Side/State");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kelson.peer.Side", "State"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
     }
 }
@@ -2418,10 +2395,10 @@ pub mod side_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = LeaseRenewSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -2430,10 +2407,9 @@ pub mod side_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 "/kelson.peer.Side/LeaseTimeToLive" => {
                     #[allow(non_camel_case_types)]
@@ -2466,10 +2442,10 @@ pub mod side_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = LeaseTimeToLiveSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -2478,10 +2454,9 @@ pub mod side_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 "/kelson.peer.Side/HashKv" => {
                     #[allow(non_camel_case_types)]
@@ -2514,10 +2489,10 @@ pub mod side_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = HashKvSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -2526,10 +2501,9 @@ pub mod side_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 "/kelson.peer.Side/Chain" => {
                     #[allow(non_camel_case_types)]
@@ -2557,10 +2531,10 @@ pub mod side_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = ChainSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -2569,10 +2543,9 @@ pub mod side_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 "/kelson.peer.Side/Version" => {
                     #[allow(non_camel_case_types)]
@@ -2600,10 +2573,10 @@ pub mod side_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = VersionSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -2612,10 +2585,9 @@ pub mod side_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 "/kelson.peer.Side/Replace" => {
                     #[allow(non_camel_case_types)]
@@ -2643,10 +2615,10 @@ pub mod side_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = ReplaceSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -2655,10 +2627,9 @@ pub mod side_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 "/kelson.peer.Side/State" => {
                     #[allow(non_camel_case_types)]
@@ -2686,10 +2657,10 @@ pub mod side_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = StateSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -2698,10 +2669,9 @@ pub mod side_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 _ => {
                     Box::pin(async move {
@@ -2848,14 +2818,13 @@ pub mod insight_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/kelson.peer.Insight/Report",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("kelson.peer.Insight", "Report"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
     }
 }
@@ -2981,10 +2950,10 @@ pub mod insight_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = ReportSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -2993,10 +2962,9 @@ pub mod insight_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 _ => {
                     Box::pin(async move {
@@ -3144,11 +3112,10 @@ pub mod backup_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/kelson.peer.Backup/Now");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kelson.peer.Backup", "Now"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
     }
 }
@@ -3275,10 +3242,10 @@ pub mod backup_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = NowSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -3287,10 +3254,9 @@ pub mod backup_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 _ => {
                     Box::pin(async move {
@@ -3438,14 +3404,13 @@ pub mod migration_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/kelson.peer.Migration/HandBack",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("kelson.peer.Migration", "HandBack"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, req, path).await
         }
     }
 }
@@ -3574,10 +3539,10 @@ pub mod migration_server {
                     let max_decoding_message_size = self.max_decoding_message_size;
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
-                    let fut = async move {
+                    let fut = {
                         let method = HandBackSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
+                        let codec = crate::unary::AnyCodec;
+                        let grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
                                 send_compression_encodings,
@@ -3586,10 +3551,9 @@ pub mod migration_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
+                        crate::unary::Method::new(method).serve(grpc, req)
                     };
-                    Box::pin(fut)
+                    fut
                 }
                 _ => {
                     Box::pin(async move {

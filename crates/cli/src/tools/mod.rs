@@ -129,7 +129,7 @@ fn run_command(called_as: CalledAs, matches: &ArgMatches) -> Result<(), ToolErro
         "completion" => complete(matches),
         _ => {
             out(&match called_as {
-                CalledAs::Kelson => version::version_text(),
+                CalledAs::Kelson => version::version_text_of(option_env!("KELSON_GIT_SHA")),
                 CalledAs::Etcdutl => tool_version("etcdutl"),
                 CalledAs::Etcdctl => tool_version("etcdctl"),
             });

@@ -35,7 +35,8 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(AssertUnwindSafe(future).catch_unwind().map(|outcome| {
+        // Boxed, because tokio compiles its code for tasks once for each type of future.
+        TokioRuntime::spawn(AssertUnwindSafe(future.boxed()).catch_unwind().map(|outcome| {
             outcome.unwrap_or_else(|_| abort("run consensus", &"one of its tasks has panicked"))
         }))
     }

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use futures::FutureExt;
 use http::{HeaderMap, HeaderValue};
 use kelson_storage::etcd::{Release, RequestTranslator};
 use kelson_storage::log::Log;
@@ -63,13 +64,16 @@ impl Local {
     /// Runs a task until it ends or the member stops.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut is_closed = self.is_closed.subscribe();
-        tokio::spawn(async move {
-            tokio::select! {
-                biased;
-                _ = is_closed.wait_for(|is_closed| *is_closed) => {}
-                () = task => {}
+        tokio::spawn(
+            async move {
+                tokio::select! {
+                    biased;
+                    _ = is_closed.wait_for(|is_closed| *is_closed) => {}
+                    () = task => {}
+                }
             }
-        });
+            .boxed(),
+        );
     }
 
     /// Whether this member takes part in elections and replication with this etcd.

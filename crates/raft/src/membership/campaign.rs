@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
@@ -141,7 +142,7 @@ pub(crate) struct Campaign {
 impl Campaign {
     /// Allows this member to campaign from now on.
     pub(crate) fn start(&self) {
-        tokio::spawn(self.clone().run());
+        tokio::spawn(self.clone().run().boxed());
     }
 
     /// The time for the next attempt. It is random, so that another member is unlikely to choose

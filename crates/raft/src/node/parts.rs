@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::FutureExt;
 use kelson_storage::log::Log;
 use kelson_storage::{DataDir, Identity, Reader};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -198,7 +199,7 @@ impl<'a> Base<'a> {
         let (status, data_dir) = (self.start_status(&raft), self.data_dir.clone());
         let watch =
             abort_when_consensus_ends(raft.clone(), status.clone(), stopping.clone(), data_dir);
-        let watch = tokio::spawn(watch);
+        let watch = tokio::spawn(watch.boxed());
         Ok(Consensus { raft, log_store, campaign, heartbeats, status, stopping, watch })
     }
 
@@ -240,7 +241,7 @@ impl<'a> Base<'a> {
             election_timeout: self.config.election_timeout,
             unanswered_since: Arc::default(),
         };
-        tokio::spawn(heartbeats.clone().send(self.config.heartbeat_interval));
+        tokio::spawn(heartbeats.clone().send(self.config.heartbeat_interval).boxed());
         heartbeats
     }
 
@@ -250,7 +251,9 @@ impl<'a> Base<'a> {
         let NodeConfig { heartbeat_interval, election_timeout, .. } = *self.config;
         let timing = StatusTiming { heartbeat_interval, election_timeout };
         let (progress, reader) = (self.progress.clone(), self.reader.clone());
-        tokio::spawn(status::publish_changes(raft.clone(), progress, sender, timing, reader));
+        tokio::spawn(
+            status::publish_changes(raft.clone(), progress, sender, timing, reader).boxed(),
+        );
         status
     }
 
@@ -266,14 +269,11 @@ impl<'a> Base<'a> {
         let reads =
             ReadBarriers::new(progress.clone(), leadership_check.clone(), status.clone(), timeout);
         let programs = peers.programs().clone();
-        tokio::spawn(proposer.clone().run(
-            raft.clone(),
-            programs,
-            forwarder.clone(),
-            reads.clone(),
-        ));
-        tokio::spawn(proposer.clone().expire());
-        tokio::spawn(reads.clone().run(raft.clone(), forwarder.clone()));
+        tokio::spawn(
+            proposer.clone().run(raft.clone(), programs, forwarder.clone(), reads.clone()).boxed(),
+        );
+        tokio::spawn(proposer.clone().expire().boxed());
+        tokio::spawn(reads.clone().run(raft.clone(), forwarder.clone()).boxed());
         Requests { proposer, forwarder, leadership_check, reads }
     }
 
@@ -345,7 +345,7 @@ impl<'a> Base<'a> {
         membership_changer: &Arc<MembershipChanger>,
         retention: Retention,
     ) {
-        tokio::spawn(membership_changer.clone().promote_new_voters(status.clone()));
+        tokio::spawn(membership_changer.clone().promote_new_voters(status.clone()).boxed());
         let disk_stall = DiskStallMonitor {
             raft: raft.clone(),
             log: self.log.clone(),
@@ -354,9 +354,11 @@ impl<'a> Base<'a> {
             status: status.clone(),
             election_timeout: self.config.election_timeout,
         };
-        tokio::spawn(disk_stall.run());
+        tokio::spawn(disk_stall.run().boxed());
         let (reader, transfers) = (self.reader.clone(), self.transfers.clone());
-        tokio::spawn(purge::run(raft.clone(), log_store.clone(), reader, transfers, retention));
+        tokio::spawn(
+            purge::run(raft.clone(), log_store.clone(), reader, transfers, retention).boxed(),
+        );
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use futures::FutureExt;
 use kelson_api::otlp::trace_service_client::TraceServiceClient;
 use kelson_api::otlp::{
     Attribute, ExportRequest, Resource, ResourceSpans, ScopeSpans, Span, SpanStatus, Value,
@@ -71,7 +72,7 @@ impl Tracer {
         ]);
         let (spans, waiting) = mpsc::channel(WAITING_MAX);
         let channel = endpoint.timeout(ANSWER_TIME).connect_timeout(ANSWER_TIME).connect_lazy();
-        tokio::spawn(export(channel, Resource { attributes }, waiting));
+        tokio::spawn(export(channel, Resource { attributes }, waiting).boxed());
         let per_million = config.distributed_tracing_sampling_rate.into();
         Some(Self { per_million, spans, seed: Default::default(), draws: AtomicU64::new(0) })
     }

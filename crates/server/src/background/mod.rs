@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use futures::FutureExt;
 use kelson_config::Config;
 use tokio::task::JoinSet;
 
@@ -64,24 +65,27 @@ impl CorruptionChecks {
 pub fn start(app: &App, checks: &CorruptionChecks) -> Tasks {
     let lessor = Arc::new(Lessor::new(app));
     let mut tasks = JoinSet::new();
-    tasks.spawn(Arc::clone(&lessor).run());
-    tasks.spawn(Arc::clone(&lessor).watch_for_suspensions());
-    tasks.spawn(probe::run(app.clone()));
-    tasks.spawn(leadership::run(app.clone()));
-    tasks.spawn(corruption::compare_chains(app.clone()));
+    // Boxed, because tokio compiles its code for tasks once for each type of future.
+    tasks.spawn(Arc::clone(&lessor).run().boxed());
+    tasks.spawn(Arc::clone(&lessor).watch_for_suspensions().boxed());
+    tasks.spawn(probe::run(app.clone()).boxed());
+    tasks.spawn(leadership::run(app.clone()).boxed());
+    tasks.spawn(corruption::compare_chains(app.clone()).boxed());
     if let Some(every) = checks.corrupt_check_time {
-        tasks.spawn(corruption::compare_hashes(app.clone(), every));
+        tasks.spawn(corruption::compare_hashes(app.clone(), every).boxed());
     }
     if let Some(every) = checks.compact_hash_check_time {
-        tasks.spawn(corruption::compare_after_compactions(app.clone(), every));
+        tasks.spawn(corruption::compare_after_compactions(app.clone(), every).boxed());
     }
-    tasks.spawn(compact::run(app.node.clone(), app.reader.clone(), app.limits.auto_compaction));
-    tasks.spawn(version::run(app.clone()));
-    tasks.spawn(Arc::clone(&app.authenticator).run());
-    tasks.spawn(disk::run(app.clone()));
-    tasks.spawn(space::run(app.clone()));
-    tasks.spawn(peer_reads::run(app.clone()));
-    tasks.spawn(tick_activity(app.clone()));
+    tasks.spawn(
+        compact::run(app.node.clone(), app.reader.clone(), app.limits.auto_compaction).boxed(),
+    );
+    tasks.spawn(version::run(app.clone()).boxed());
+    tasks.spawn(Arc::clone(&app.authenticator).run().boxed());
+    tasks.spawn(disk::run(app.clone()).boxed());
+    tasks.spawn(space::run(app.clone()).boxed());
+    tasks.spawn(peer_reads::run(app.clone()).boxed());
+    tasks.spawn(tick_activity(app.clone()).boxed());
     Tasks { lessor, tasks }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::FutureExt;
 use kelson_api::peer::watches_client::WatchesClient;
 use kelson_api::peer::watches_server::{Watches, WatchesServer};
 use kelson_api::peer::{KeyRead, NoteReadsReply, NoteReadsRequest};
@@ -44,7 +45,7 @@ pub(super) async fn run(app: App) {
         for member in members.iter().filter(|member| member.id != own) {
             let queue = queues.entry(member.id).or_insert_with(|| {
                 let (queue, reads) = mpsc::channel(READS_MAX);
-                tasks.spawn(tell(app.node.clone(), member.id, reads));
+                tasks.spawn(tell(app.node.clone(), member.id, reads).boxed());
                 queue
             });
             for read in &reads {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use kelson_backup::changes::Lineage;
 use kelson_backup::{BackupError, BucketSettings, Cluster, Folder, Keep, Seen, Turn, UtcTime};
 use kelson_config::{Config, Interval};
@@ -114,17 +115,14 @@ impl Backups {
         let ((requests, asked), (orders, ordered)) = (mpsc::channel(1), mpsc::channel(1));
         let maker =
             Maker { app: app.clone(), schedule: schedule.clone(), lineage: Arc::clone(&lineage) };
-        tasks.spawn(maker.run(saved.clone(), ordered));
+        tasks.spawn(maker.run(saved.clone(), ordered).boxed());
         if !lag.is_zero() {
             Upkeep::of(&app.reader).keep_table_changes(JOURNAL_BYTES);
-            tasks.spawn(await_other_leader(app.clone(), Arc::clone(&lineage)));
-            tasks.spawn(task::run(
-                (app.clone(), lineage),
-                move || schedule.folder(),
-                lag,
-                sender,
-                asked,
-            ));
+            tasks.spawn(await_other_leader(app.clone(), Arc::clone(&lineage)).boxed());
+            tasks.spawn(
+                task::run((app.clone(), lineage), move || schedule.folder(), lag, sender, asked)
+                    .boxed(),
+            );
         }
         Self { app: app.clone(), saved, requests, orders }
     }

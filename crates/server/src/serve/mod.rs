@@ -11,6 +11,7 @@ mod server;
 
 use std::path::Path;
 
+use futures::future::BoxFuture;
 use kelson_config::{ByteSize, Config, InvalidValue, Url};
 use kelson_net::tls::{TlsError, ensure_self_signed};
 use kelson_raft::{Ending, StartError};
@@ -97,7 +98,13 @@ pub enum ExitReason {
 ///
 /// # Errors
 /// The member could not start, or must not serve clients. Nothing is left running.
-pub async fn run(mut config: Config) -> Result<ExitReason, ServeError> {
+#[inline(never)]
+pub fn run(config: Config) -> BoxFuture<'static, Result<ExitReason, ServeError>> {
+    // The body of an `async fn` would be compiled in the caller's crate, with all that it awaits.
+    Box::pin(serve(config))
+}
+
+async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
     let mut signals = Signals::new().map_err(ServeError::Signals)?;
     config.memory_limit = ByteSize(memory_limit(&config));
     if config.chooses_quota {

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::OptionFuture;
 use http::Request;
 use kelson_api::command::{MemberPublish, command::Op};
@@ -201,7 +202,8 @@ impl Server {
             ClientRole::GrpcOnly | ClientRole::HttpOnly => self.rules.clone(),
         };
         let limit = Some(limit.clone());
-        self.tasks.spawn(listener.serve(rules, limit, self.shutdown.clone(), direct, handler));
+        self.tasks
+            .spawn(listener.serve(rules, limit, self.shutdown.clone(), direct, handler).boxed());
     }
 
     fn serve_metrics(&mut self, listener: Listener) {
@@ -211,7 +213,7 @@ impl Server {
             async move { http.call(ListenerKind::Metrics, request).await }
         };
         let rules = self.rules.without_ping_limit();
-        self.tasks.spawn(listener.serve(rules, None, self.shutdown.clone(), None, handler));
+        self.tasks.spawn(listener.serve(rules, None, self.shutdown.clone(), None, handler).boxed());
     }
 
     fn serve_peers(&mut self, listener: Listener, checks_addresses: bool) {
@@ -234,7 +236,7 @@ impl Server {
             rules = rules.checking_addresses();
         }
         let shutdown = self.peer_shutdown.clone();
-        self.peer_tasks.spawn(listener.serve(rules, None, shutdown, None, handler));
+        self.peer_tasks.spawn(listener.serve(rules, None, shutdown, None, handler).boxed());
     }
 
     /// Opens the data directory, or finds the initial members of the cluster, and starts the
@@ -274,10 +276,10 @@ impl Server {
         let background = background::start(&app, &background::CorruptionChecks::new(config));
         let mut tasks = JoinSet::new();
         if let Some(events) = &events {
-            tasks.spawn(events.clone().run());
+            tasks.spawn(events.clone().run().boxed());
         }
         let reporter = Reporter::new(&app, config);
-        tasks.spawn(Arc::clone(&reporter).run());
+        tasks.spawn(Arc::clone(&reporter).run().boxed());
         self.http.show(Arc::clone(&reporter));
         self.http.serve_etcd_peers(app.clone(), background.lessor());
         let backups =

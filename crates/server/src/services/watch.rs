@@ -45,8 +45,10 @@ pub fn server(app: &App) -> WatchServer {
     let member = MemberSource { node: app.node.clone(), reader: app.reader.clone() };
     let (hub, handle) = Hub::new(member.clone(), Tuning::default());
     let hub = hub.counting_in(&app.activity.budget).following(&app.activity.read_notices);
-    tokio::spawn(run_hub(hub, app.stopping.clone()));
-    tokio::spawn(export_stats(handle.stats().clone(), app.metrics.clone(), app.stopping.clone()));
+    tokio::spawn(run_hub(hub, app.stopping.clone()).boxed());
+    tokio::spawn(
+        export_stats(handle.stats().clone(), app.metrics.clone(), app.stopping.clone()).boxed(),
+    );
     let options = StreamOptions {
         fragment_bytes: app.limits.max_decoding_bytes(),
         progress_interval: app.limits.progress_notify_interval,
