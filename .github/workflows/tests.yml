@@ -27,15 +27,31 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
-      - name: The gate, and what CI adds
+      - uses: actions/cache@v4
+        with:
+          path: |
+            target/debug
+            target/clients
+            target/kube
+            target/peers
+            target/tools
+            ~/.cache/go-build
+            ~/.cargo/registry
+            ~/go/pkg/mod
+          key: builds-${{ hashFiles('Cargo.toml', '**/Cargo.lock', '**/go.sum') }}
+          restore-keys: builds-
+      # A restored build is newer than the checkout.
+      - run: mkdir -p target && git ls-files -z '*.rs' | xargs -0 touch
+      - name: Pre-commit checks and CI
         run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
-      - name: The night
+      - name: Nightly suite
         if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
         run: |
           sudo apt-get install -y strace
           rustup toolchain install nightly --profile minimal
-          : > jepsen/night.txt # so that no step is left out
-          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask night
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask night --all
+      - name: Let the cache read what root has built
+        run: sudo chown -R "$USER" target ~/.cache ~/.cargo ~/go
 
   libraries:
     runs-on: ubuntu-24.04

@@ -1,23 +1,25 @@
 //! `cargo xtask faults [OPTION...]`: builds what `jepsen soak` needs, and runs it on the program of the
 //! packages.
 
+use std::path::Path;
 use std::process::Command;
 
-use crate::programs::{self, cargo, root, run_command};
+use crate::programs::{self, root, run_command};
 use crate::{dist, operator, peers};
 
 pub(crate) fn run(options: &[String]) -> Result<(), String> {
     dist::demand_commit()?;
+    let with_shim = programs::build_fast(&["jepsen"])?;
+    let mut soak = soak(&with_shim)?;
+    soak.arg("--bin").arg(dist::static_program()?).arg("--shim-bin").arg(with_shim);
+    run_command(soak.args(options))
+}
+
+/// The command that lies beside this server. Debug builds are too slow for its deadlines.
+pub(crate) fn soak(server: &Path) -> Result<Command, String> {
     peers::ensure()?;
-    // A debug build of the server is too slow for the deadlines of a swap or a defragmentation.
-    let (old, with_shim, shipped) =
-        (operator::build_old()?, programs::build_release()?, dist::static_program()?);
-    // A debug build of the harness takes the processor from the members.
-    let harness =
-        ["build", "--locked", "--release", "--package=kelson-jepsen", "--package=kelson-shim"];
-    run_command(cargo().args(harness).current_dir(root()))?;
-    let mut soak = Command::new(with_shim.with_file_name("jepsen"));
-    soak.args(["soak", "--store=target/jepsen", "--bin"]).arg(shipped);
-    soak.arg("--shim-bin").arg(with_shim).arg("--old-bin").arg(old);
-    run_command(soak.args(options).current_dir(root()))
+    let mut soak = Command::new(server.with_file_name("jepsen"));
+    soak.args(["soak", "--store=target/jepsen", "--old-bin"]).arg(operator::build_old()?);
+    soak.current_dir(root());
+    Ok(soak)
 }

@@ -45,6 +45,11 @@ pub(crate) fn run(is_check: bool) -> Result<(), String> {
     std::fs::write(&path, document).map_err(|error| format!("{DOCUMENT}: {error}"))
 }
 
+/// The tests of all promises.
+pub(crate) fn cited_tests() -> Result<BTreeSet<String>, String> {
+    Ok(claims(&read(CLAIMS)?)?.into_iter().flat_map(|claim| claim.tests).collect())
+}
+
 fn read(path: &str) -> Result<String, String> {
     std::fs::read_to_string(root().join(path)).map_err(|error| format!("{path}: {error}"))
 }

@@ -10,15 +10,11 @@ use crate::programs::{VERSION, root};
 const FILE: &str = "jepsen/ledger.jsonl";
 /// What a version needs: members and minutes.
 const NEEDED: [(u64, u64); 2] = [(3, 180), (5, 60)];
-/// What the product needs after its last change, and after the last mend of the soak. Unit: minutes.
-const AFTER_CHANGE: u64 = 60;
 
 /// One line. Older ones lack the fields that have a default.
 #[derive(Deserialize)]
 struct Hour {
-    /// When the soak of this hour started. Unit: seconds since 1970, as for `ended`.
-    #[serde(default)]
-    began: u64,
+    /// Unit: seconds since 1970.
     ended: u64,
     target: String,
     #[serde(default)]
@@ -95,27 +91,16 @@ impl Ledger {
         is_same: impl Fn(&str) -> bool,
         time_of: impl Fn(&str) -> Option<u64>,
     ) -> Result<(), String> {
-        let mut lacks = self.lacks();
-        let (clean, broken): (Vec<&Hour>, Vec<&Hour>) = self
-            .current()
-            .filter(|hour| is_same(&hour.commit))
-            .partition(|hour| hour.verdict == "valid");
-        let mut last_mend = 0;
-        for hour in broken {
-            let mend = hour.soak_mended_in.as_deref().and_then(&time_of);
-            let Some(mend) = mend.filter(|mend| *mend >= hour.ended) else {
+        for hour in self.current().filter(|hour| hour.verdict != "valid" && is_same(&hour.commit)) {
+            let fixed = hour.soak_mended_in.as_deref().and_then(&time_of);
+            if fixed.is_none_or(|fixed| fixed < hour.ended) {
                 return Err(format!(
                     "the product is that of {}, which had a violation",
                     hour.commit
                 ));
-            };
-            last_mend = last_mend.max(mend);
+            }
         }
-        let later = clean.iter().filter(|hour| hour.began >= last_mend);
-        let clean: u64 = later.map(|hour| hour.minutes).sum();
-        if clean < AFTER_CHANGE {
-            lacks.push(format!("{} minutes after the last change", AFTER_CHANGE - clean));
-        }
+        let lacks = self.lacks();
         match lacks.is_empty() {
             true => Ok(()),
             false => Err(format!("{FILE} lacks {}: run `cargo xtask faults`", lacks.join(", "))),
@@ -128,7 +113,7 @@ impl Ledger {
             "\n## Long runs under faults\n\n\
              `cargo xtask faults --hours H --members N` runs [the soak](../jepsen/README.md#the-soak) on the static program of the\n\
              packages. Only the runs of version {VERSION} count here. A release needs three hours on three members and one on five.\n\
-             After a change of the product or a mend of the soak, it needs one further hour without a violation.\n\n"
+             A later change needs only [the nightly steps for its paths](../CONTRIBUTING.md#a-release).\n\n"
         );
         let lacks = self.lacks();
         if !lacks.is_empty() {
@@ -210,7 +195,7 @@ mod tests {
                 "target": "kelson", "kelson_version": version, "commit": commit, "checkout": "",
                 "members": members, "minutes": minutes, "static_minutes": 9, "features": {"tls": 2},
                 "episodes": 6, "faults": 40, "operations": 5, "events": 7, "inconclusive": 1,
-                "verdict": verdict, "began": ended - minutes * 60, "ended": ended,
+                "verdict": verdict, "ended": ended,
             });
             format!("{hour}\n")
         });
@@ -246,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_needs_its_hours_and_a_clean_one_after_the_last_change() {
+    fn a_release_needs_its_hours_and_a_fix_for_each_violation() {
         let hours = [
             (VERSION, "a", 3, 170, "VIOLATED"),
             (VERSION, "b", 3, 10, "valid"),
@@ -254,10 +239,9 @@ mod tests {
         ];
         let refusal =
             |hours, today| ledger(hours).allows_release(|commit| commit == today, |_| None).err();
-        assert_eq!(refusal(&hours, "c"), None);
+        assert_eq!(refusal(&hours, "a later fix"), None);
         for (hours, today, words) in [
             (&hours[..], "a", "had a violation"),
-            (&hours[..], "b", "lacks 50 minutes after the last change"),
             (&hours[1..], "c", "lacks 170 minutes on 3 members"),
         ] {
             assert!(refusal(hours, today).is_some_and(|error| error.contains(words)), "{words}");
@@ -265,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_mend_of_the_soak_only_runs_that_began_later_count() {
+    fn only_a_later_fix_of_the_soak_excuses_a_violation() {
         let mut ledger = ledger(&[
             (VERSION, "a", 3, 180, "valid"),
             (VERSION, "a", 3, 4, "VIOLATED"),
@@ -277,16 +261,12 @@ mod tests {
             (None, Some(violated), "had a violation"),
             (Some("unknown"), None, "had a violation"),
             (Some("earlier"), Some(violated - 1), "had a violation"),
-            (Some("later"), Some(violated + 1), "lacks 40 minutes"),
         ] {
             ledger.0[1].soak_mended_in = commit.map(str::to_owned);
             let error = ledger.allows_release(|_| true, |_| mend).expect_err(refusal);
             assert!(error.contains(refusal), "{error}");
         }
         assert_eq!(ledger.allows_release(|_| true, |_| Some(violated)), Ok(()));
-        // Tries that do not count make a run longer than its minutes.
-        ledger.0[2].began -= 1;
-        assert!(ledger.allows_release(|_| true, |_| Some(violated)).is_err());
     }
 
     /// The first episode may run on the program with the shim, or end within a minute.

@@ -5,6 +5,7 @@
 //!
 //! - `programs`: runs commands, and builds this workspace.
 //! - `peers`: builds etcd and other programs of others.
+//! - `changes`: the files whose code has changed since a commit.
 //! - `codegen`: Rust code from proto/.
 //! - `ledger`: the hours under faults.
 //! - `guarantees`: docs/GUARANTEES.md.
@@ -29,6 +30,7 @@
 //! - `release`: all files of a release, and their checks.
 
 mod bench;
+mod changes;
 mod codegen;
 mod compare;
 mod dist;
@@ -69,8 +71,8 @@ enum Command {
     },
     /// What CI adds: kube-apiserver, etcd, clients, faults
     Ci { steps: Vec<String> },
-    /// All other tests; leaves out the steps that jepsen/night.txt has for this product
-    Night { steps: Vec<String> },
+    /// The nightly suite: the steps that are due, or all if none is
+    Night(tiers::night::Args),
     /// Rust code from proto/
     Codegen(Check),
     /// Golden scripts
@@ -169,7 +171,7 @@ fn run(command: Command) -> Result<(), String> {
     match command {
         Command::Test { words } => tiers::gate::run(&words),
         Command::Ci { steps } => tiers::ci::run(&steps),
-        Command::Night { steps } => tiers::night::run(&steps),
+        Command::Night(args) => tiers::night::run(args),
         Command::Codegen(Check { check }) => codegen::run(check),
         Command::Golden(args) => golden::run(args),
         Command::Dist(request) => dist::run(request),
@@ -185,7 +187,9 @@ fn run(command: Command) -> Result<(), String> {
             kube::test(&server.path()?, &run, if next { kube::NEXT } else { kube::CURRENT })
         }
         Command::Releases(it) => releases::run(&it.server.path()?, &it.versions),
-        Command::Pasts(it) => pasts::run(&it.server.path()?, &it.versions),
+        Command::Pasts(it) => {
+            programs::run_command(&mut pasts::command(&it.server.path()?, &it.versions)?)
+        }
         Command::Operator { flags } => operator::tired(&flags),
         Command::Upgrade { old } => operator::upgrade(old),
         Command::Compare(args) => compare::run(args),

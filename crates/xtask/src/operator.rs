@@ -11,7 +11,7 @@ use crate::{peers, programs};
 const OLD_COMMIT: &str = "f9b9dbb";
 
 pub(crate) fn tired(args: &[String]) -> Result<(), String> {
-    run_command(operator()?.arg("tired").args(args))
+    run_command(command()?.arg("tired").args(args))
 }
 
 pub(crate) fn upgrade(old: Option<PathBuf>) -> Result<(), String> {
@@ -19,10 +19,10 @@ pub(crate) fn upgrade(old: Option<PathBuf>) -> Result<(), String> {
         None => build_old()?,
         Some(path) => path.canonicalize().map_err(|e| format!("--old {}: {e}", path.display()))?,
     };
-    run_command(operator()?.arg("upgrade").arg(old))
+    run_command(command()?.arg("upgrade").arg(old))
 }
 
-fn operator() -> Result<Command, String> {
+pub(crate) fn command() -> Result<Command, String> {
     peers::ensure()?;
     // The libraries include the shim.
     let built = programs::build(&["--lib", "--bin=operator"])?;

@@ -7,20 +7,17 @@ use std::process::Command;
 
 use crate::peers::{self, capture};
 use crate::programs;
-use crate::programs::{root, run_command};
-use crate::releases::{build, listed};
+use crate::releases::{build, folder, listed};
 
 /// Debian 12 has this release, which Go's module proxy does not.
 const DEBIANS: &str = "v3.4.23";
 
-pub(crate) fn run(server: &Path, named: &[String]) -> Result<(), String> {
+pub(crate) fn command(server: &Path, named: &[String]) -> Result<Command, String> {
     let built = programs::build(&["--bin=pasts"])?;
     let mut command = Command::new(built.with_file_name("pasts"));
     command.env("KELSON_BIN", server);
     peers::ensure()?;
-    let dir = root().join("target/releases");
-    fs::create_dir_all(&dir).map_err(|e| format!("make {}: {e}", dir.display()))?;
-    let usual = usual(&dir)?;
+    let (dir, usual) = (folder()?, usual()?);
     let program = |version: &str| match version {
         DEBIANS => unpack(&dir.join(version)),
         _ => build(&dir.join(version), version),
@@ -31,12 +28,12 @@ pub(crate) fn run(server: &Path, named: &[String]) -> Result<(), String> {
         }
         command.arg(program(version)?);
     }
-    run_command(&mut command)
+    Ok(command)
 }
 
 /// The releases of Debian 12 and 13, the newest of each known series, and one that is not known.
-fn usual(dir: &Path) -> Result<Vec<String>, String> {
-    let all = listed(dir)?;
+pub(crate) fn usual() -> Result<Vec<String>, String> {
+    let all = listed(&folder()?)?;
     let mut usual = vec![DEBIANS.to_owned(), "v3.5.16".to_owned()];
     for series in ["v3.5.", "v3.6.", "v3.7."] {
         let newest = all.iter().rfind(|version| version.starts_with(series));

@@ -5,13 +5,11 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-/// All packages but the benchmarks, which only clippy compiles. The selection is always the same:
-/// another one would change the features of the dependencies, and cargo would build most of them
-/// again.
-pub(crate) const PACKAGES: [&str; 3] = ["--workspace", "--exclude", "kelson-benches"];
-
 /// The version of all crates of the workspace.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// With `--workspace`, all builds have the same features.
+const BUILD: [&str; 4] = ["build", "--locked", "--workspace", "--bin=kelson"];
 
 /// Root of the checkout: two levels above this crate.
 pub(crate) fn root() -> PathBuf {
@@ -19,24 +17,33 @@ pub(crate) fn root() -> PathBuf {
     crate_dir.ancestors().nth(2).expect("crates/xtask lies two levels below the root").to_path_buf()
 }
 
-/// Builds all programs and tests. Returns the server, beside which the other programs lie.
+/// Builds and lints all targets. Returns the server, beside which the other programs lie.
 pub(crate) fn build_all() -> Result<PathBuf, String> {
-    build(&["--lib", "--bins", "--tests"])
+    build(&["--all-targets"])
 }
 
 /// Builds the server and these targets, and returns the server. It is a debug build, because the tests
 /// build most of it anyway.
 pub(crate) fn build(targets: &[&str]) -> Result<PathBuf, String> {
-    let mut command = cargo();
-    // With a test, the dependencies have the same features as for all tests. This one is the smallest.
-    command
-        .args(["build", "--locked", "--bin=kelson", "--test=fuzz_short"])
-        .args(PACKAGES)
-        .args(targets);
-    built_server(&mut command)
+    built_server(with_clippy(cargo()).args(BUILD).args(targets))
 }
 
-/// Builds the optimized server. Unlike the program of the packages, it can load the shim.
+/// Lets clippy compile the crates of the workspace. A run of its own would analyze them and all their
+/// dependencies a second time.
+pub(crate) fn with_clippy(mut cargo: Command) -> Command {
+    cargo.env("RUSTC_WORKSPACE_WRAPPER", root().join("crates/xtask/clippy-rustc"));
+    cargo
+}
+
+/// Builds the server, the shim and these harnesses with the incremental, optimized profile. Returns
+/// the server, beside which the others lie.
+pub(crate) fn build_fast(harnesses: &[&str]) -> Result<PathBuf, String> {
+    run_command(cargo().args(["build", "--locked", "--profile=fast", "--package=kelson-shim"]))?;
+    let harnesses = harnesses.iter().flat_map(|name| ["--bin", name]);
+    built_server(cargo().args(BUILD).arg("--profile=fast").args(harnesses))
+}
+
+/// Builds the server as the README does.
 pub(crate) fn build_release() -> Result<PathBuf, String> {
     built_server(cargo().args(["build", "--locked", "--release", "--package=kelson"]))
 }

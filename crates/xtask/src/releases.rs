@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use crate::peers::{self, capture};
-use crate::programs::{PACKAGES, cargo, root, run_command};
+use crate::programs::{cargo, root, run_command};
 
 const MODULE: &str = "go.etcd.io/etcd/server/v3";
 const AGE_MAX: Duration = Duration::from_secs(2 * 366 * 24 * 3600);
@@ -29,15 +29,14 @@ pub(crate) fn version(text: &str) -> Result<String, String> {
 
 pub(crate) fn run(server: &Path, named: &[String]) -> Result<(), String> {
     peers::ensure()?;
-    let dir = root().join("target/releases");
-    fs::create_dir_all(&dir).map_err(|e| format!("make {}: {e}", dir.display()))?;
+    let dir = folder()?;
     let versions = if named.is_empty() { recent(&dir)? } else { named.to_vec() };
     let (mut failed, mut unbuilt) = (Vec::new(), Vec::new());
     for version in &versions {
         println!("etcd {version}");
         let outcome = build(&dir.join(version), version).map(|etcd| {
             let mut test = cargo();
-            test.args(["test", "--quiet"]).args(PACKAGES).args(["--test", "etcd", "--"]);
+            test.args(["test", "--quiet", "--workspace", "--test", "etcd", "--"]);
             test.args(TESTS).env("KELSON_BIN", server).env("KELSON_MIXED_ETCD", etcd);
             run_command(test.current_dir(root()))
         });
@@ -55,6 +54,13 @@ pub(crate) fn run(server: &Path, named: &[String]) -> Result<(), String> {
     let lists = lists.iter().filter(|(_, list)| !list.is_empty());
     let lines: Vec<_> = lists.map(|(what, list)| format!("{what}: {}", list.join(" "))).collect();
     if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }
+}
+
+/// Where the releases are built.
+pub(crate) fn folder() -> Result<PathBuf, String> {
+    let dir = root().join("target/releases");
+    fs::create_dir_all(&dir).map_err(|e| format!("make {}: {e}", dir.display()))?;
+    Ok(dir)
 }
 
 fn go(dir: &Path, words: &[&str]) -> Result<String, String> {

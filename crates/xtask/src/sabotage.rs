@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use crate::guarantees::{MUTANTS, VARIANTS, variants};
-use crate::programs::{PACKAGES, cargo, root, run_command};
+use crate::programs::{cargo, root, run_command};
 
 const PATCHES: &str = "jepsen/mutants";
 /// The patch that is no variant: it connects the programs with [`VARIANTS`], which selects one.
@@ -38,8 +38,7 @@ pub(crate) fn build() -> Result<(), String> {
     update(&source, patched.path()).map_err(|e| format!("copy to {}: {e}", source.display()))?;
     let target = dir.join("build");
     let mut build = cargo();
-    // With a test, the dependencies have the features that the tests of `jepsen mutants` need.
-    build.args(["build", "--bin=kelson", "--bin=kelson-sim", "--test=fuzz_short"]).args(PACKAGES);
+    build.args(["build", "--workspace", "--bins", "--tests"]);
     run_command(build.current_dir(source).env("CARGO_TARGET_DIR", &target))?;
     for program in ["kelson", "kelson-sim"] {
         let (new, path) = (dir.join(format!("{program}.new")), dir.join(program));

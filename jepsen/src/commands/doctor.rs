@@ -14,11 +14,14 @@ pub(crate) struct Args {
     /// Requested operations per second
     #[arg(long, default_value_t = 100)]
     rate: u64,
+    /// Only print the names of the cases
+    #[arg(long)]
+    list: bool,
     #[command(flatten)]
     plan: PlanArgs,
 }
 
-pub(crate) fn run(Args { names, rate, plan }: Args) -> Result<bool, String> {
+pub(crate) fn run(Args { names, rate, list, plan }: Args) -> Result<bool, String> {
     let plan = plan.plan("doctor")?;
     let dir = plan.into.clone().unwrap_or_else(|| plan.store.join(format!("doctor-{}", plan.seed)));
     let faults = Fault::all().map(|fault| (fault.name(), fault.class().name(), "--fault"));
@@ -31,6 +34,10 @@ pub(crate) fn run(Args { names, rate, plan }: Args) -> Result<bool, String> {
         return Err(format!("{name} is no fault, class or workload"));
     }
     cases.retain(|case| names.is_empty() || names.iter().any(|name| is_named(name, case)));
+    if list {
+        cases.iter().for_each(|(name, ..)| println!("{name}"));
+        return Ok(true);
+    }
     let mut table =
         "| class | fault | about | what the doctor said | verdict |\n|---|---|---|---|---|\n"
             .to_owned();

@@ -18,22 +18,12 @@ use std::process::Command;
 use program::{Program, Target};
 use sha2::{Digest, Sha256};
 
+use crate::changes::PRODUCT;
 use crate::peers::capture;
 use crate::programs::root;
 
 /// The names under which the program is installed: it is the server and both of etcd's tools.
 const PROGRAMS: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
-
-/// What the program is made of, for git.
-const PRODUCT: [&str; 7] = [
-    "Cargo.toml",
-    "Cargo.lock",
-    "crates",
-    ":!crates/xtask",
-    ":!crates/testkit",
-    ":!crates/*/tests/*",
-    ":!crates/cli/dist",
-];
 
 /// What all packages contain.
 struct Release {
@@ -119,11 +109,6 @@ pub(crate) fn static_program() -> Result<PathBuf, String> {
 /// tests, pages or the ledger ships the very bytes that were tested.
 pub(crate) fn product_commit() -> Result<String, String> {
     git(&[&["log", "-1", "--abbrev=7", "--format=%h", "--"], &PRODUCT[..]].concat())
-}
-
-/// Whether a commit has the product of HEAD, apart from the paths that are left out.
-pub(crate) fn is_same_product(commit: &str, left_out: &[&str]) -> bool {
-    git(&[&["diff", "--quiet", commit, "HEAD", "--"], &PRODUCT[..], left_out].concat()).is_ok()
 }
 
 pub(crate) fn run(request: Request) -> Result<(), String> {

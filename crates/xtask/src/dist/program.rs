@@ -63,7 +63,14 @@ pub(super) fn build(target: &Target, crates: &Crates, revision: &str) -> Result<
         flags.push(format!("--remap-path-prefix={}=", directory.display()));
     }
     let mut cargo = cargo();
-    cargo.args(["build", "--locked", "--release", "--package=kelson", "--target", &target.triple]);
+    cargo.args([
+        "build",
+        "--locked",
+        "--profile=dist",
+        "--package=kelson",
+        "--target",
+        &target.triple,
+    ]);
     let linker = format!("CARGO_TARGET_{}_LINKER", target.triple.to_uppercase().replace('-', "_"));
     if !target.triple.starts_with(std::env::consts::ARCH) && std::env::var_os(&linker).is_none() {
         cargo.env(linker, target.triple.replace("-unknown", "") + "-gcc");
@@ -73,11 +80,11 @@ pub(super) fn build(target: &Target, crates: &Crates, revision: &str) -> Result<
     cargo.env("CARGO_INCREMENTAL", "0");
     // mimalloc contains the time at which it is compiled. Later commits reuse that build, so the time is fixed.
     cargo.env("SOURCE_DATE_EPOCH", "0");
-    cargo.env("CARGO_PROFILE_RELEASE_DEBUG", "false").env("KELSON_GIT_SHA", revision);
+    cargo.env("KELSON_GIT_SHA", revision);
     run_command(cargo.current_dir(root()))?;
     let folder =
         std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), Into::into);
-    Ok(folder.join(&target.triple).join("release/kelson"))
+    Ok(folder.join(&target.triple).join("dist/kelson"))
 }
 
 /// Reads the program and finds out what packages say about it.

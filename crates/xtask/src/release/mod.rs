@@ -7,6 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::changes;
 use crate::dist::{self, Request, git, read};
 use crate::ledger::Ledger;
 use crate::programs::{VERSION, cargo, root, run_command};
@@ -53,7 +54,8 @@ fn soak() -> Result<(), String> {
     let time_of = |commit: &str| {
         git(&["log", "-1", "--format=%ct", commit, "--", "jepsen/src"]).ok()?.parse().ok()
     };
-    Ledger::read()?.allows_release(|commit| dist::is_same_product(commit, &[]), time_of)
+    Ledger::read()?
+        .allows_release(|commit| changes::since(&root(), commit) == Ok(Vec::new()), time_of)
 }
 
 /// The rules of deny.toml, the oldest Rust, and the documentation of the crates.

@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use super::nextest;
 use super::steps::{self, Step};
+use super::{lints, nextest};
 use crate::interop::{self, Extent};
 use crate::programs::{self, root, run_command};
 use crate::{kube, peers};
@@ -16,9 +16,11 @@ const NOT_COVERED: i32 = 2;
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let tests = |profile| run_command(&mut nextest::command(profile, &programs::build_all()?)?);
     // The steps that need programs of others come late, because those are built meanwhile.
-    let all: [Step; 5] = [
+    let all: [Step; 7] = [
+        ("features", &lints::features),
+        ("go", &lints::go),
         ("members", &|| tests("ci")),
-        ("faults", &|| smoke_run(&programs::build_all()?, &[])),
+        ("faults", &|| smoke_run(&programs::build_all()?)),
         ("swap", &|| peers::ensure_newest().and_then(|_| tests("swap"))),
         ("kube", &|| kube::test(&programs::build_all()?, "^TestKube$", kube::CURRENT)),
         ("clients", &|| interop::test(&programs::build_all()?, "", Extent::Once)),
@@ -37,18 +39,21 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
 }
 
 /// Injects faults into a cluster of three members for a minute. `jepsen` lies beside the server.
-pub(super) fn smoke_run(server: &Path, flags: &[&str]) -> Result<(), String> {
+fn smoke_run(server: &Path) -> Result<(), String> {
     let mut smoke = Command::new(server.with_file_name("jepsen"));
-    smoke.args(["run", "--smoke", "--bin"]).arg(server).args(flags);
-    smoke.arg("--store").arg(root().join("target/jepsen/ci"));
-    // On a busy machine a planned fault may not take effect. That is neither a pass nor a
-    // violation, so the run is repeated, with faults at other times.
+    smoke.args(["run", "--smoke", "--bin"]).arg(server);
+    until_covered(smoke.arg("--store").arg(root().join("target/jepsen/ci")))
+}
+
+/// On a busy machine a planned fault may not take effect. That is neither a pass nor a violation, so
+/// the run is repeated.
+pub(super) fn until_covered(jepsen: &mut Command) -> Result<(), String> {
     for _ in 0..3 {
-        match smoke.status().map_err(|error| format!("run {smoke:?}: {error}"))?.code() {
+        match jepsen.status().map_err(|error| format!("run {jepsen:?}: {error}"))?.code() {
             Some(0) => return Ok(()),
             Some(NOT_COVERED) => println!("not all faults were in force, once more"),
-            _ => return Err(format!("{smoke:?} found a violation or could not run")),
+            _ => return Err(format!("{jepsen:?} found a violation or could not run")),
         }
     }
-    Err(format!("{smoke:?} could not put all faults in force, three times"))
+    Err(format!("{jepsen:?} could not put all faults in force, three times"))
 }

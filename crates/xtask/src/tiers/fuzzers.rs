@@ -1,4 +1,4 @@
-//! The night's step `fuzzers`: each target of tests/fuzz for five minutes.
+//! The nightly step `fuzzers`: the targets of tests/fuzz.
 
 use std::path::Path;
 use std::process::Command;
@@ -6,6 +6,7 @@ use std::{fs, io};
 
 use kelson_testkit::member::Member;
 
+use super::budget::Budget;
 use crate::peers::{self, capture};
 use crate::programs::{cargo, root, run_command};
 
@@ -21,7 +22,7 @@ const PAST: [&str; 8] = [
     "compaction 3",
 ];
 
-pub(super) fn run() -> Result<(), String> {
+pub(super) fn run(budget: &Budget) -> Result<(), String> {
     let fuzz = |words: &[&str]| {
         let mut command = cargo();
         command.args(["+nightly", "fuzz"]).args(words).current_dir(root().join("tests"));
@@ -30,15 +31,18 @@ pub(super) fn run() -> Result<(), String> {
         command
     };
     if capture(&mut fuzz(&["--version"])).is_err() {
-        run_command(cargo().args(["install", "--locked", "cargo-fuzz"]))?;
+        budget.build(|| run_command(cargo().args(["install", "--locked", "cargo-fuzz"])))?;
     }
     // The targets must run the versions of the libraries that the product has. Cargo adds libFuzzer.
     fs::copy(root().join("Cargo.lock"), root().join("tests/fuzz/Cargo.lock"))
         .map_err(|error| format!("copy Cargo.lock to tests/fuzz: {error}"))?;
-    seed_with_files_of_etcd()?;
-    let limits = ["-max_total_time=300", "-rss_limit_mb=2048", "-timeout=20", "-max_len=65536"];
-    let run = |target| run_command(fuzz(&["run", target, "--"]).args(limits));
-    capture(&mut fuzz(&["list"]))?.lines().try_for_each(run)
+    budget.build(seed_with_files_of_etcd)?;
+    let time = budget.size("-max_total_time=55", "-max_total_time=300");
+    let limits = [time, "-rss_limit_mb=2048", "-timeout=20", "-max_len=65536"];
+    budget.rotate(capture(&mut fuzz(&["list"]))?.lines(), |target| {
+        budget.build(|| run_command(&mut fuzz(&["build", target])))?;
+        run_command(fuzz(&["run", target, "--", &format!("-seed={}", budget.seed())]).args(limits))
+    })
 }
 
 /// Random bytes hardly get past the first pages of a database.

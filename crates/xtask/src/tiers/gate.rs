@@ -9,17 +9,17 @@ use crate::programs::{self, cargo, run_command};
 use crate::{codegen, guarantees, layers, sabotage};
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let checks: [Step; 7] = [
+    let checks: [Step; 6] = [
         ("fmt", &format),
         ("codegen", &|| codegen::run(true)),
         ("guarantees", &|| guarantees::run(true)),
         ("layers", &layers::run),
         ("variants", &sabotage::check),
-        ("clippy", &lints),
-        ("build", &|| programs::build_all().map(drop)),
+        ("build", &build),
     ];
     let is_step = |word: &String| word == "tests" || checks.iter().any(|(name, _)| name == word);
-    let (mut names, patterns): (Vec<_>, Vec<_>) = args.iter().cloned().partition(is_step);
+    let words = args.iter().map(|word| if word == "clippy" { "build" } else { word });
+    let (mut names, patterns): (Vec<_>, Vec<_>) = words.map(str::to_owned).partition(is_step);
     if !patterns.is_empty() {
         names.push("tests".to_owned());
     }
@@ -48,10 +48,9 @@ fn format() -> Result<(), String> {
         .map_err(|_| "the code has another format: run `cargo fmt --all`".to_owned())
 }
 
-/// Runs clippy with the lints of the workspace, and treats warnings as errors.
-fn lints() -> Result<(), String> {
+fn build() -> Result<(), String> {
     require("clippy", "clippy")?;
-    run_command(cargo().args(["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]))
+    programs::build_all().map(drop)
 }
 
 /// Installs a component of Rust if cargo does not have its command.

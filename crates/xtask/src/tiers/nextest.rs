@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::programs::{PACKAGES, cargo, root, run_command, without_package_variables};
+use crate::programs::{cargo, root, run_command, with_clippy, without_package_variables};
 
 const VERSION: &str = "0.9.132";
 
 /// The command that runs the tests of a profile in `.config/nextest.toml` on this server.
 pub(super) fn command(profile: &str, server: &Path) -> Result<Command, String> {
-    let mut command = without_package_variables(Command::new(program()?));
-    command.args(["nextest", "run", "--profile", profile]).args(PACKAGES);
+    let mut command = with_clippy(without_package_variables(Command::new(program()?)));
+    command.args(["nextest", "run", "--profile", profile, "--workspace"]);
     command.current_dir(root()).env("KELSON_BIN", server);
     Ok(command)
 }

@@ -1,87 +1,81 @@
-//! `cargo xtask night [STEP...]`: all tests that are too slow for CI, on the static program of the
-//! packages. A step that has passed is not repeated until the product changes or all steps have passed.
-//!
-//! A static program loads no library, so the steps that preload the shim take the debug build.
+//! `cargo xtask night [STEP...]`: the tests that are too slow for CI. Without names, it runs the steps
+//! that are due, or all if none is.
 
-use std::fs;
-use std::path::Path;
-use std::process::Command;
+use std::time::{Duration, SystemTime};
 
+use super::budget::Budget;
+use super::due;
+use super::nightly_steps::{NightlyStep, STEPS};
 use super::record::{self, Record};
 use super::steps::{self, Step};
-use super::{ci, fuzzers, nextest};
-use crate::dist::{self, static_program as shipped};
-use crate::interop::{self, Extent};
-use crate::programs::{self, cargo, root, run_command};
-use crate::{kube, operator, pasts, peers, sabotage};
+use crate::dist;
+use crate::programs::root;
 
-/// The tests that preload the shim.
-const WITH_SHIM: &str =
-    "test(/^(clock|cluster_disk|moments)::|::updates_after_a_move_/) & package(kelson-tests)";
-
-/// The long forms of tests that also have short ones.
-const LONG: [(&str, &str); 4] = [
-    ("KELSON_BACKUP_SEEDS", "1..1001"),
-    ("KELSON_DRILLS", "all"),
-    ("KELSON_FUZZ_SECONDS", "60"),
-    ("KELSON_MIXED_SECONDS", "300"),
-];
-
-const STEPS: [Step; 19] = [
-    ("packages", &|| dist::run(dist::Request::default())),
-    ("crates", &|| tests(&programs::build_all()?, "not (package(kelson-tests) & kind(test))")),
-    ("members", &|| real("members")),
-    ("shim", &|| tests(&programs::build_all()?, WITH_SHIM)),
-    ("etcd", &|| real("etcd")),
-    ("faults", &faults),
-    ("doctor", &doctor),
-    ("clients", &|| interop::test(&shipped()?, "", Extent::All)),
-    ("kube", &|| kube::test(&shipped()?, kube::EVERYDAY, kube::CURRENT)),
-    ("kube-next", &|| kube::test(&shipped()?, kube::EVERYDAY, kube::NEXT)),
-    ("kube-swap", &|| kube::test(&shipped()?, "TestSwapUnderAPIServer", kube::CURRENT)),
-    ("status-page", &|| kube::test(&programs::build_all()?, "TestStatusPage", kube::CURRENT)),
-    ("pasts", &|| pasts::run(&shipped()?, &[])),
-    ("upgrade", &|| operator::upgrade(None)),
-    ("operator", &|| {
-        let tired = |members| operator::tired(&words(&["--minutes", "45", "--members", members]));
-        ["3", "5"].into_iter().try_for_each(tired)
-    }),
-    ("simulation", &simulation),
-    ("variants", &variants),
-    ("fuzzers", &fuzzers::run),
-    ("failpoints", &|| failpoints(&shipped()?)),
-];
-
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let (record, mut chosen) = (record(), steps::chosen(&STEPS, args)?);
-    if args.is_empty()
-        && let Ok(product) = tested_product()
-    {
-        let lacking = record.lacking(&names(), &product)?;
-        println!("{product} lacks {} of the {} steps", lacking.len(), STEPS.len());
-        chosen.retain(|(name, _)| lacking.is_empty() || lacking.contains(name));
-    }
-    let record = &record;
-    let runs = Vec::from_iter(chosen.iter().map(|step| move || record.run(*step, tested_product)));
-    let recorded = chosen.iter().zip(&runs).map(|((name, _), run)| -> Step { (name, run) });
-    steps::run(&Vec::from_iter(recorded), |_, _| true)
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    steps: Vec<String>,
+    /// Run all steps, due or not
+    #[arg(long, conflicts_with = "steps")]
+    all: bool,
+    /// Ignore the time budgets: all targets and many more seeds, for about ten hours
+    #[arg(long)]
+    full: bool,
+    /// Take the seeds and targets of the run that printed this day
+    #[arg(long)]
+    day: Option<u16>,
+    /// Only print the steps with their budgets, and which are due
+    #[arg(long, exclusive = true)]
+    list: bool,
 }
 
-/// Refuses a release whose product has not passed each step.
-pub(crate) fn demand_passed() -> Result<(), String> {
-    let product = dist::product_commit()?;
-    match record().lacking(&names(), &product)?.join(", ") {
-        steps if steps.is_empty() => Ok(()),
-        steps => Err(format!("{product} has not passed {steps}: run `cargo xtask night`")),
+pub(crate) fn run(Args { steps: mut names, all, full, day, list }: Args) -> Result<(), String> {
+    if list {
+        let due = due_steps()?;
+        for (name, minutes, _) in STEPS {
+            println!("{name:12} {minutes:3} min {}", if due.contains(&name) { "due" } else { "" });
+        }
+        return Ok(());
     }
+    if names.is_empty() && !all && tested_product().is_ok() {
+        names.extend(due_steps()?.into_iter().map(str::to_owned));
+    }
+    let today = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / (24 * 3600);
+    let day = day.map_or(today, u64::from);
+    println!("seeds and targets of --day={day}");
+    let runs = STEPS.map(|step| {
+        (step.0, move || record().run(step.0, || timed(step, day, full), tested_product))
+    });
+    let runs = runs.each_ref().map(|(name, run)| -> Step { (name, run) });
+    steps::run(&steps::chosen(&runs, &names)?, |_, _| true)
+}
+
+/// Returns how long the step took after its builds.
+fn timed((name, minutes, test): NightlyStep, day: u64, is_full: bool) -> Result<Duration, String> {
+    let time = (!is_full).then_some(Duration::from_secs(60 * minutes));
+    let budget = Budget::new(time, day);
+    test(&budget)?;
+    let used = budget.used();
+    if time.is_some_and(|time| used > time) {
+        println!("warning: {name} took {} s, and its budget is {minutes} minutes", used.as_secs());
+    }
+    Ok(used)
+}
+
+/// Refuses a release while a step is due.
+pub(crate) fn demand_passed() -> Result<(), String> {
+    match due_steps()?.join(", ") {
+        steps if steps.is_empty() => Ok(()),
+        steps => Err(format!("these steps are due: {steps}. Run `cargo xtask night`")),
+    }
+}
+
+fn due_steps() -> Result<Vec<&'static str>, String> {
+    record()
+        .lacking(&STEPS.map(|(name, ..)| name), |step, commit| due::is_due(&root(), step, commit))
 }
 
 fn record() -> Record {
     Record(root().join(record::FILE))
-}
-
-fn names() -> [&'static str; STEPS.len()] {
-    STEPS.map(|(name, _)| name)
 }
 
 /// The commit of the product, if a step that runs now tests it in full.
@@ -96,63 +90,71 @@ fn tested_product() -> Result<String, String> {
     dist::demand_commit().and_then(|()| dist::product_commit())
 }
 
-fn real(binary: &str) -> Result<(), String> {
-    tests(&shipped()?, &format!("binary_id(kelson-tests::{binary}) - ({WITH_SHIM})"))
-}
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::process::Command;
 
-fn words(texts: &[&str]) -> Vec<String> {
-    texts.iter().map(|text| (*text).to_owned()).collect()
-}
+    use super::*;
+    use crate::peers::capture;
 
-fn tests(server: &Path, filter: &str) -> Result<(), String> {
-    peers::ensure_with_packages()?;
-    run_command(nextest::command("night", server)?.args(["--filterset", filter]).envs(LONG))
-}
+    const SOURCE: &str = "//! Module.\n/// Item.\nfn limit() -> &'static str {\n    // Why.\n    \"// 1\"\n}\n\
+        #[cfg(test)]\nmod tests { fn check() {} }\nconst LAST: u8 = 7;\n";
 
-/// Checks that the harness detects planted errors, and runs it with TLS. CI runs it without.
-fn faults() -> Result<(), String> {
-    let server = programs::build_all()?;
-    run_command(Command::new(server.with_file_name("jepsen")).arg("selftest"))?;
-    ci::smoke_run(&server, &["--tls"])
-}
-
-/// Judges `kelson doctor` under each fault and workload. Some faults preload the shim.
-fn doctor() -> Result<(), String> {
-    let server = programs::build_all()?;
-    let mut jepsen = Command::new(server.with_file_name("jepsen"));
-    jepsen.args(["doctor", "--bin"]).arg(&server);
-    run_command(jepsen.arg("--store").arg(root().join("target/jepsen")))
-}
-
-fn simulation() -> Result<(), String> {
-    let runs = [
-        "turmoil --seeds 1..501",
-        "walk --seeds 1..2001",
-        "mixed --seeds 1..2001",
-        "links --members 5",
-        "links --members 5 --sync 700",
-    ];
-    runs.into_iter().try_for_each(|words| {
-        let run = ["run", "--release", "--package=kelson-sim", "--"];
-        run_command(cargo().args(run).args(words.split(' ')))
-    })
-}
-
-fn variants() -> Result<(), String> {
-    sabotage::build()?;
-    let server = programs::build_all()?;
-    run_command(Command::new(server.with_file_name("jepsen")).arg("mutants"))?;
-    let ignored = ["--run-ignored=only", "broken_variants_are_found"];
-    run_command(nextest::command("night", &server)?.args(ignored))
-}
-
-/// Tests the failpoints that etcd's robustness suite uses, and checks that the packages have none.
-fn failpoints(shipped: &Path) -> Result<(), String> {
-    let bytes = fs::read(shipped).map_err(|error| format!("{}: {error}", shipped.display()))?;
-    let name = b"GOFAIL_HTTP";
-    if bytes.windows(name.len()).any(|window| window == name) {
-        return Err(format!("{} was built with failpoints", shipped.display()));
+    /// The steps that are due after a commit that replaces a word of [`SOURCE`] in this file.
+    fn due_after(path: &str, old: &str, new: &str) -> Vec<&'static str> {
+        let dir = tempfile::tempdir().expect("a directory");
+        let git = |line: &str| {
+            let mut git = Command::new("git");
+            git.args(["-c", "user.name=test", "-c", "user.email=", "-c", "commit.gpgsign=false"]);
+            capture(git.args(line.split(' ')).current_dir(&dir)).expect(line);
+        };
+        git("init");
+        let file = dir.path().join(path);
+        fs::create_dir_all(file.parent().expect("a parent")).expect("made");
+        for text in [SOURCE.to_owned(), SOURCE.replace(old, new)] {
+            fs::write(&file, text).expect("written");
+            git("add .");
+            git("commit -m change");
+        }
+        assert!(due::is_due(dir.path(), "soak", "0123abc"), "an unknown commit proves nothing");
+        let names = STEPS.iter().map(|(name, ..)| *name);
+        names.filter(|name| due::is_due(dir.path(), name, "HEAD~")).collect()
     }
-    let features = "--features=kelson/failpoints,kelson-storage/failpoints";
-    run_command(nextest::command("night", shipped)?.args([features, "--test=failpoints"]))
+
+    #[test]
+    fn a_change_makes_only_its_own_steps_due() {
+        let (raft, nothing) = ("crates/raft/src/node/mod.rs", [""; 0]);
+        for comment_or_test in ["Module", "Item", "Why", "check"] {
+            assert_eq!(due_after(raft, comment_or_test, "other"), nothing, "{comment_or_test}");
+        }
+        for path in ["docs/a.md", "crates/raft/tests/a.rs", "crates/raft/src/a/tests.rs"] {
+            assert_eq!(due_after(path, "7", "8"), nothing, "{path}");
+        }
+        assert_eq!(due_after("crates/client/src/cluster.rs", "7", "8"), ["clients"]);
+        assert_eq!(due_after(raft, "7", "8"), ["simulation", "soak"]);
+        assert_eq!(due_after(raft, "// 1", "// 2"), ["simulation", "soak"], "a string is code");
+        assert_eq!(due_after("Cargo.lock", "7", "8").len(), STEPS.len());
+    }
+
+    #[test]
+    fn the_table_names_real_paths_and_steps() {
+        for (prefix, steps) in due::TABLE {
+            assert!(root().join(prefix).is_dir(), "{prefix}");
+            assert!(
+                steps.iter().all(|step| STEPS.iter().any(|(name, ..)| name == step)),
+                "{prefix}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_budgets_are_those_of_the_manual_and_add_up_to_100_minutes() {
+        assert_eq!(STEPS.iter().map(|(_, minutes, _)| minutes).sum::<u64>(), 100);
+        let manual =
+            dist::read(&root().join("CONTRIBUTING.md")).expect("the page").replace('*', "");
+        for (name, minutes, _) in STEPS {
+            assert!(manual.contains(&format!("| `{name}` | {minutes} |")), "{name}");
+        }
+    }
 }

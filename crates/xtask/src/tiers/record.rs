@@ -1,47 +1,53 @@
-//! Which step of the night has passed on which product. The record is committed, because the night takes
-//! longer than many machines live, and because a release must be able to ask for it.
+//! Which nightly step has passed on which commit. The record is committed, because a release asks for it.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use super::steps::Step;
 use crate::dist::read;
 
 pub(super) const FILE: &str = "jepsen/night.txt";
-const HEADING: &str = "# `cargo xtask night` writes this: each step whose last run passed, and the product that it tested.\n";
+const HEADING: &str = "# `cargo xtask night` writes this: each step whose last run passed, the commit that it tested, and its seconds.\n";
 
 /// The record holds only its path, because several runs of the night can write the file.
 pub(super) struct Record(pub(super) PathBuf);
 
+#[derive(Debug, PartialEq)]
+struct Pass {
+    commit: String,
+    seconds: Option<u64>,
+}
+
 impl Record {
-    /// Those of the steps that this product has not passed.
+    /// Those of the steps that have not passed, or that `is_due` again since the commit of their pass.
     pub(super) fn lacking<'a>(
         &self,
         steps: &[&'a str],
-        product: &str,
+        is_due: impl Fn(&str, &str) -> bool,
     ) -> Result<Vec<&'a str>, String> {
         let passed = self.read()?;
-        let lacks = |step: &&str| passed.get(*step).is_none_or(|commit| commit != product);
+        let lacks = |step: &&str| passed.get(*step).is_none_or(|pass| is_due(step, &pass.commit));
         Ok(steps.iter().copied().filter(lacks).collect())
     }
 
     /// Runs a step. It is recorded only if `tested` names the same product before and after it.
     pub(super) fn run(
         &self,
-        (name, step): Step,
+        name: &str,
+        step: impl FnOnce() -> Result<Duration, String>,
         tested: impl Fn() -> Result<String, String>,
     ) -> Result<(), String> {
         let Ok(product) =
             tested().inspect_err(|reason| println!("{name} is not recorded: {reason}"))
         else {
-            return step();
+            return step().map(drop);
         };
         // An earlier pass must not hide a run that hangs and is killed.
         self.set(name, None)?;
-        step()?;
+        let seconds = Some(step()?.as_secs());
         match tested() {
-            Ok(now) if now == product => self.set(name, Some(product)),
+            Ok(now) if now == product => self.set(name, Some(Pass { commit: product, seconds })),
             now => Err(format!(
                 "passed, but {product} has changed meanwhile: {}",
                 now.unwrap_or_else(|it| it)
@@ -49,26 +55,35 @@ impl Record {
         }
     }
 
-    /// The commit of the product, by step.
-    fn read(&self) -> Result<BTreeMap<String, String>, String> {
+    fn read(&self) -> Result<BTreeMap<String, Pass>, String> {
         let mut passed = BTreeMap::new();
         for line in read(&self.0)?.lines() {
             match line.split_whitespace().collect::<Vec<_>>()[..] {
                 [] | ["#", ..] => {}
-                [step, commit] => drop(passed.insert(step.to_owned(), commit.to_owned())),
-                _ => return Err(format!("{}: {line:?} is no step and commit", self.0.display())),
+                [step, commit, seconds] => {
+                    let pass = Pass { commit: commit.to_owned(), seconds: seconds.parse().ok() };
+                    passed.insert(step.to_owned(), pass);
+                }
+                _ => {
+                    return Err(format!(
+                        "{}: {line:?} is no step, commit and seconds",
+                        self.0.display()
+                    ));
+                }
             }
         }
         Ok(passed)
     }
 
-    fn set(&self, step: &str, product: Option<String>) -> Result<(), String> {
+    fn set(&self, step: &str, pass: Option<Pass>) -> Result<(), String> {
         let mut passed = self.read()?;
-        match product {
-            Some(commit) => passed.insert(step.to_owned(), commit),
+        match pass {
+            Some(pass) => passed.insert(step.to_owned(), pass),
             None => passed.remove(step),
         };
-        let lines = passed.iter().map(|(step, commit)| format!("{step} {commit}\n"));
+        let lines = passed.iter().map(|(step, Pass { commit, seconds })| {
+            format!("{step} {commit} {}\n", seconds.map_or("-".to_owned(), |it| it.to_string()))
+        });
         fs::write(&self.0, HEADING.to_owned() + &lines.collect::<String>())
             .map_err(|error| format!("write {}: {error}", self.0.display()))
     }
@@ -89,19 +104,27 @@ mod tests {
 
     #[test]
     fn only_the_last_run_of_a_step_counts_and_only_for_its_product() {
-        let (_dir, record) = record("# a heading\r\n\r\nold aaa\r\nagain aaa\r\nfailed bbb");
+        let (_dir, record) = record("# a heading\r\n\r\nold aaa -\r\nagain aaa -\r\nfailed bbb 3");
         let tested = || Ok("bbb".to_owned());
         let fails = || {
-            assert_eq!(record.lacking(&["failed"], "bbb"), Ok(vec!["failed"]), "while it runs");
+            assert_eq!(
+                record.lacking(&["failed"], |_, commit| commit != "bbb"),
+                Ok(vec!["failed"]),
+                "while it runs"
+            );
             Err("broken".to_owned())
         };
-        assert_eq!(record.run(("failed", &fails), tested), Err("broken".to_owned()));
+        assert_eq!(record.run("failed", fails, tested), Err("broken".to_owned()));
         for name in ["again", "new"] {
-            assert_eq!(record.run((name, &|| Ok(())), tested), Ok(()));
+            assert_eq!(record.run(name, || Ok(Duration::from_secs(7)), tested), Ok(()));
+            assert_eq!(record.read().expect("a record")[name].seconds, Some(7));
         }
         let steps = ["old", "again", "new", "failed"];
-        assert_eq!(record.lacking(&steps, "bbb"), Ok(vec!["old", "failed"]));
-        assert_eq!(record.lacking(&steps, "aaa"), Ok(vec!["again", "new", "failed"]));
+        assert_eq!(record.lacking(&steps, |_, commit| commit != "bbb"), Ok(vec!["old", "failed"]));
+        assert_eq!(
+            record.lacking(&steps, |_, commit| commit != "aaa"),
+            Ok(vec!["again", "new", "failed"])
+        );
     }
 
     #[test]
@@ -112,10 +135,10 @@ mod tests {
             let ((_dir, record), now) = (record(""), Cell::new(before));
             let step = || {
                 now.set(after);
-                Ok(())
+                Ok(Duration::ZERO)
             };
             let outcome =
-                record.run(("step", &step), || now.get().map(Into::into).map_err(Into::into));
+                record.run("step", step, || now.get().map(Into::into).map_err(Into::into));
             assert_eq!((now.get(), outcome.is_ok()), (after, before.is_err()));
             assert_eq!(record.read(), Ok(BTreeMap::new()), "{before:?}, then {after:?}");
         }
@@ -123,7 +146,11 @@ mod tests {
 
     #[test]
     fn a_damaged_record_is_refused() {
-        let (_dir, record) = record("step aaa\n=======\n");
-        assert!(record.lacking(&["step"], "aaa").is_err_and(|error| error.contains("=======")));
+        let (_dir, record) = record("step aaa 3\n=======\n");
+        assert!(
+            record
+                .lacking(&["step"], |_, commit| commit != "aaa")
+                .is_err_and(|error| error.contains("======="))
+        );
     }
 }

@@ -139,8 +139,7 @@ fn built(
     prefix: &str,
 ) -> Result<BTreeMap<String, PathBuf>, String> {
     cargo.args(["test", "--no-run", "--message-format", "json"]).args(selection);
-    // With the packages of `cargo xtask test`, the dependencies always have the same features, and are built once.
-    cargo.args(["--workspace", "--exclude=kelson-benches"]);
+    cargo.arg("--workspace");
     let built = cargo.stderr(Stdio::inherit()).output();
     let built = built.map_err(|error| format!("{cargo:?}: {error}"))?;
     if !built.status.success() {
