@@ -181,9 +181,30 @@ pub(super) fn duration_error(text: &str) -> String {
     }
 }
 
+/// Splits the value of a list flag, which Go reads as a line of CSV.
+pub(super) fn csv_fields(line: &str) -> Vec<String> {
+    let (mut fields, mut field, mut is_quoted) = (Vec::new(), String::new(), false);
+    let mut chars = line.chars().peekable();
+    while let Some(char) = chars.next() {
+        match char {
+            '"' if is_quoted && chars.next_if_eq(&'"').is_some() => field.push('"'),
+            '"' if is_quoted || field.is_empty() => is_quoted = !is_quoted,
+            ',' if !is_quoted => fields.push(std::mem::take(&mut field)),
+            char => field.push(char),
+        }
+    }
+    fields.push(field);
+    fields
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_list_is_read_as_csv() {
+        assert_eq!(csv_fields(r#""a:1",b,"c,""d""",,"""#), ["a:1", "b", "c,\"d\"", "", ""]);
+    }
 
     #[test]
     fn quoted_strings_are_those_of_go() {

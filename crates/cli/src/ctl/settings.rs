@@ -293,7 +293,7 @@ impl Source<'_> {
         texts
             .iter()
             .filter(|text| !text.is_empty())
-            .flat_map(|text| text.split(','))
+            .flat_map(|text| go::csv_fields(text))
             .map(|part| part.trim().to_owned())
             .collect()
     }

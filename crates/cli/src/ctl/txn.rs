@@ -146,7 +146,7 @@ fn parse_request(line: &str) -> Result<RequestOp, Failure> {
 pub(super) fn split(line: &str) -> Option<Vec<std::ffi::OsString>> {
     use std::os::unix::ffi::OsStringExt;
     let mut words = Vec::new();
-    let mut rest = line.trim_start();
+    let mut rest = line.trim_ascii_start();
     while let Some(first) = rest.chars().next() {
         let quoted = match first {
             '"' if has_end(&rest[1..]) => Some(go::unquote(rest)?),
@@ -157,16 +157,16 @@ pub(super) fn split(line: &str) -> Option<Vec<std::ffi::OsString>> {
             Some(found) => found,
             // An opening quote without a closing one is skipped.
             None if first == '"' || first == '\'' => {
-                rest = rest[1..].trim_start();
+                rest = rest[1..].trim_ascii_start();
                 continue;
             }
             None => {
-                let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
+                let end = rest.find(|it: char| it.is_ascii_whitespace()).unwrap_or(rest.len());
                 (rest.as_bytes()[..end].to_vec(), &rest[end..])
             }
         };
         words.push(std::ffi::OsString::from_vec(word));
-        rest = after.trim_start();
+        rest = after.trim_ascii_start();
     }
     Some(words)
 }
@@ -190,7 +190,8 @@ mod tests {
 
     #[test]
     fn lines_are_split_as_by_etcdctl() {
-        let cases: [(&str, &[&str]); 5] = [
+        let cases: [(&str, &[&str]); 6] = [
+            ("put \u{3000}a\t10\u{a0}kg", &["put", "\u{3000}a", "10\u{a0}kg"]),
             (
                 r#"put key "four words and \"quotes\"""#,
                 &["put", "key", "four words and \"quotes\""],
