@@ -11,9 +11,9 @@ mod self_signed;
 mod verify;
 
 use std::fs;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use kelson_config::cipher_suites::{SUITES, WEAK_SUITES};
 use kelson_config::{Config, TlsSettings};
@@ -135,13 +135,8 @@ impl<C> LoadedTls<C> {
     }
 }
 
-/// Detects that a file has changed, without reading it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct FileStamp {
-    modified: Option<SystemTime>,
-    len: u64,
-    inode: u64,
-}
+/// A hash of the contents of a file. Its size and date can stay the same when it is renewed.
+type FileStamp = u64;
 
 impl ServerTls {
     /// Reads all files once, so that an invalid one prevents the start.
@@ -193,10 +188,11 @@ fn stamps(settings: &TlsSettings) -> Vec<Option<FileStamp>> {
         &settings.trusted_ca_file,
         &settings.crl_file,
     ];
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
     let stamp = |path: &&String| {
-        use std::os::unix::fs::MetadataExt;
-        let found = fs::metadata(path).ok()?;
-        Some(FileStamp { modified: found.modified().ok(), len: found.len(), inode: found.ino() })
+        // A pipe can be read only once.
+        fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
+        Some(hasher.hash_one(fs::read(path).ok()?))
     };
     files.iter().map(stamp).collect()
 }
@@ -291,6 +287,19 @@ fn read_file(path: &str) -> Result<Vec<u8>, TlsError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_renewed_file_with_the_old_size_and_date_is_noticed() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let settings =
+            TlsSettings { cert_file: file.path().display().to_string(), ..TlsSettings::default() };
+        let [old, new] = ["old", "new"].map(|text| {
+            fs::write(&file, text).expect("written");
+            file.as_file().set_modified(std::time::UNIX_EPOCH).expect("dated");
+            stamps(&settings)
+        });
+        assert_ne!(old, new);
+    }
 
     #[test]
     fn version_limits_choose_the_versions() {
