@@ -120,6 +120,13 @@ fn root_files(release: &Release) -> Vec<Entry<'_>> {
         Entry::file(&format!("{documents}/LICENSE"), 0o644, release.license.as_bytes()),
         Entry::file(&format!("{documents}/LIBRARIES"), 0o644, release.libraries.as_bytes()),
     ];
+    match &release.authorities {
+        Ok(all) => entries.extend([
+            Entry::file("etc/ssl/certs/ca-certificates.crt", 0o644, all.pem.as_bytes()),
+            Entry::file("usr/share/doc/ca-certificates/copyright", 0o644, all.license.as_bytes()),
+        ]),
+        Err(error) => println!("warning: the image has no CA certificates: {error}"),
+    }
     let [first, others @ ..] = PROGRAMS;
     let path = |name: &str| format!("usr/local/bin/{name}");
     entries.push(Entry::file(&path(first), 0o755, release.program.bytes.as_slice()));
@@ -161,5 +168,6 @@ mod tests {
         let unpacked =
             Command::new("gzip").arg("-dc").arg(&layer).output().expect("gzip runs").stdout;
         assert_eq!(config["rootfs"]["diff_ids"][0], format!("sha256:{}", sha256(&unpacked)));
+        assert!(String::from_utf8_lossy(&unpacked).contains("some CAs"));
     }
 }

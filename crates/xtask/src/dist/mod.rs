@@ -4,6 +4,7 @@
 //! gives the same bytes with the same compiler.
 
 mod archive;
+mod authorities;
 mod crates;
 mod deb;
 mod image;
@@ -18,6 +19,7 @@ use std::process::Command;
 use program::{Program, Target};
 use sha2::{Digest, Sha256};
 
+use self::authorities::Authorities;
 use crate::changes::PRODUCT;
 use crate::peers::capture;
 use crate::programs::root;
@@ -41,6 +43,7 @@ struct Release {
     license: String,
     /// The licenses of the libraries in the program.
     libraries: String,
+    authorities: Result<Authorities, String>,
 }
 
 impl Release {
@@ -129,6 +132,7 @@ pub(crate) fn run(request: Request) -> Result<(), String> {
         long_date: commit_date("%a, %d %b %Y %H:%M:%S +0000")?,
         license: read(&root().join("LICENSE"))?,
         libraries: crates::licenses(&crates, &program.toolchain)?,
+        authorities: Authorities::read(),
         program,
     };
     let folder = root().join("target/dist");
@@ -221,6 +225,7 @@ mod tests {
                 long_date: "Tue, 14 Nov 2023 22:13:20 +0000".to_string(),
                 license: "a license\n".to_string(),
                 libraries: "licenses of libraries\n".to_string(),
+                authorities: Ok(Authorities { pem: "some CAs\n".into(), license: String::new() }),
             }
         }
     }
