@@ -25,9 +25,11 @@ mod transfer;
 mod wal;
 
 pub use backend::addresses::Addresses;
-pub use backend::dir::{DataDir, Identity};
+pub use backend::dir::{DataDir, Identity, is_foreign};
 pub use backend::disk_space::{DiskSpace, volume_bytes};
 pub use backend::exchange::{check_movable, place_member};
+pub use backend::marks::Fence;
+pub use backend::pin::with_real_paths;
 pub use backend::rewrite::DefragmentError;
 pub use base::error::OpenError;
 pub use base::failpoint;
@@ -47,7 +49,7 @@ pub use mvcc::reader::{Reader, StreamChunk, StreamedRange};
 pub use mvcc::store::Store;
 pub use mvcc::upkeep::Upkeep;
 pub use mvcc::usage::{Figures, Usage, kind_and_group};
-pub use open::open;
+pub use open::{open, open_in};
 pub use transfer::{ReceivedState, StateReceiver, StateSender, TRANSFER_VERSION, TransferError};
 
 /// The raft log. Other crates know the module `wal` by this name.

@@ -15,7 +15,8 @@ use crate::backend::generation::StateDir;
 use crate::backend::recover;
 use crate::base::error::OpenError;
 use crate::base::options::Options;
-use crate::base::types::LogId;
+use crate::base::types::{Fatal, LogId};
+use crate::etcd::REVISION_MAX;
 use crate::mvcc::load::{Loader, RowRun};
 use crate::mvcc::reader::Reader;
 use crate::mvcc::store::Store;
@@ -37,6 +38,20 @@ pub struct StoppedMember {
     pub data_dir: DataDir,
     /// Reports the whole log as durable, because the state is opened without it.
     _log: DurableIndexPublisher,
+}
+
+impl StoppedMember {
+    /// Raises the revision and marks all earlier ones as compacted, in the place of the log entry `id`.
+    /// No other member may get that entry from the log.
+    ///
+    /// # Errors
+    /// The revision is too high, or the state cannot be written.
+    pub fn bump_revision(mut self, id: LogId, revision: i64) -> Result<(), Fatal> {
+        if !(self.reader.revision() + 1..=REVISION_MAX).contains(&revision) {
+            return Err(Fatal(format!("the revision cannot be raised to {revision}")));
+        }
+        self.store.as_mut().map_or(Ok(()), |store| store.bump_revision_on_disk(id, revision))
+    }
 }
 
 impl Drop for StoppedMember {
@@ -63,7 +78,7 @@ pub fn open_stopped(data_dir: &Path) -> Result<StoppedMember, OpenError> {
     let log_purged = if is_empty { LogId::default() } else { LogId { term: 1, index: 1 } };
     let options = Options { log_purged, keys_bytes: KEYS_BYTES, ..Options::new(data_dir) };
     let (durable, publisher) = DurableIndex::manual(u64::MAX);
-    let (store, reader) = open_for(Use::Tool, &options, durable)?;
+    let (store, reader) = open_for(Use::Tool, dir.state_dir(), &options, durable)?;
     Ok(StoppedMember { reader, store: Some(store), data_dir: dir, _log: publisher })
 }
 

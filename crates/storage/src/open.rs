@@ -1,7 +1,9 @@
 //! Opens the state of a member. The caller must have locked the data directory and opened the log.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::backend::dir::DataDir;
 use crate::backend::engine::Values;
 use crate::backend::generation::StateDir;
 use crate::backend::persist::{PersistConfig, PersistProgress, Persister};
@@ -23,7 +25,19 @@ use crate::wal::DurableIndex;
 /// See `OpenError`. After an error the directory is unchanged, with one exception: a damaged state
 /// that the log can rebuild has been moved to `member/state.bad-N`.
 pub fn open(options: &Options, durable: DurableIndex) -> Result<(Store, Reader), OpenError> {
-    open_for(Use::Member, options, durable)
+    open_for(Use::Member, options.data_dir.join("member").join("state"), options, durable)
+}
+
+/// As [`open`], but in this directory instead of `options.data_dir`.
+///
+/// # Errors
+/// As [`open`].
+pub fn open_in(
+    dir: &DataDir,
+    options: &Options,
+    durable: DurableIndex,
+) -> Result<(Store, Reader), OpenError> {
+    open_for(Use::Member, dir.state_dir(), options, durable)
 }
 
 /// Who opens a state.
@@ -36,14 +50,12 @@ pub(crate) enum Use {
 
 pub(crate) fn open_for(
     user: Use,
+    path: PathBuf,
     options: &Options,
     durable: DurableIndex,
 ) -> Result<(Store, Reader), OpenError> {
-    let state_dir = StateDir {
-        path: options.data_dir.join("member").join("state"),
-        cache_bytes: options.sled_cache_bytes,
-        claimed: Arc::default(),
-    };
+    let state_dir =
+        StateDir { path, cache_bytes: options.sled_cache_bytes, claimed: Arc::default() };
     let persist = PersistConfig {
         checkpoint_bytes: options.checkpoint_bytes,
         checkpoint_interval: options.checkpoint_interval,

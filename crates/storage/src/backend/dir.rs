@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
+use super::pin::{names_file, pin};
 use crate::base::error::OpenError;
 use crate::base::timeout::Timeout;
 
@@ -19,6 +20,10 @@ use crate::base::timeout::Timeout;
 const MAGIC: &str = "kelson member";
 /// Format version of the data directory that this version writes.
 const FORMAT: u32 = 1;
+
+/// The contents of `snap/db`.
+const PLACEHOLDER: &[u8] =
+    b"This is no database and no backup: the member runs Kelson. Use `etcdctl snapshot save`.\n";
 
 /// How long to wait for another process to release the lock. A forked child also holds the lock
 /// until it runs its own program.
@@ -39,8 +44,10 @@ pub struct Identity {
 #[derive(Debug)]
 pub struct DataDir {
     member_dir: PathBuf,
+    /// The lock file by the name under which the directory was opened.
+    lock_path: PathBuf,
     /// Holds the lock. The kernel releases it whenever the process ends.
-    _lock: File,
+    lock: File,
     storage_uuid: [u8; 16],
     identity: parking_lot::Mutex<Option<Identity>>,
 }
@@ -74,7 +81,44 @@ impl DataDir {
         // directory.
         sync_dir(&member_dir)?;
         let identity = parking_lot::Mutex::new(identity);
-        Ok(Self { member_dir, _lock: lock, storage_uuid, identity })
+        Ok(Self { lock_path: member_dir.join("lock"), member_dir, lock, storage_uuid, identity })
+    }
+
+    /// As [`Self::open`], but all paths that it gives follow the locked directory if that is moved. It
+    /// stays open until the process ends. Messages need [`crate::with_real_paths`].
+    ///
+    /// # Errors
+    /// As [`Self::open`], or the directory has just been replaced.
+    pub fn open_pinned(path: &Path) -> Result<Self, OpenError> {
+        let opened = Self::open(path)?;
+        let pinned = pin(&opened.member_dir).and_then(|dir| {
+            match names_file(&dir.join("lock"), &opened.lock)? {
+                true => Ok(dir),
+                false => Err(io::Error::other("it was replaced during the start")),
+            }
+        });
+        let member_dir =
+            pinned.map_err(|error| OpenError::io("open", &opened.member_dir, error))?;
+        Ok(Self { member_dir, ..opened })
+    }
+
+    /// Whether the path under which this was opened provably names another directory now, or none.
+    pub fn is_displaced(&self) -> bool {
+        matches!(names_file(&self.lock_path, &self.lock), Ok(false))
+    }
+
+    /// Writes `snap/db`, by which installers tell a member from an empty volume. It is no database, so
+    /// neither etcd nor a restore takes it.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn write_placeholder(&self) -> Result<(), OpenError> {
+        let snap = self.member_dir.join("snap");
+        if is_there(&snap.join("db"))? {
+            return Ok(());
+        }
+        make_dir(&snap)?;
+        replace_file(&snap.join("db"), PLACEHOLDER)
     }
 
     /// Random UUID of this data directory. It stays the same as long as the member keeps its promises.
@@ -95,7 +139,7 @@ impl DataDir {
     }
 
     /// The directory that has all files of the member.
-    pub(crate) fn member_dir(&self) -> &Path {
+    pub fn member_dir(&self) -> &Path {
         &self.member_dir
     }
 
@@ -162,7 +206,13 @@ pub(crate) fn is_there(path: &Path) -> Result<bool, OpenError> {
     }
 }
 
-/// Names of all entries in a directory. Empty if the directory does not exist.
+/// Whether a name is one that file systems and file servers add, and that no member makes.
+#[must_use]
+pub fn is_foreign(name: &str) -> bool {
+    name.starts_with(['.', '@', '#', '~']) || name == "lost+found"
+}
+
+/// Names of the entries in a directory that are not foreign. Empty if the directory does not exist.
 pub(crate) fn names(path: &Path) -> Result<Vec<String>, OpenError> {
     let failed = |error| OpenError::unread("list", path, error);
     let entries = match fs::read_dir(path) {
@@ -170,7 +220,9 @@ pub(crate) fn names(path: &Path) -> Result<Vec<String>, OpenError> {
         other => other.map_err(failed)?,
     };
     let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into());
-    entries.map(name).collect::<io::Result<_>>().map_err(failed)
+    let mut names: Vec<String> = entries.map(name).collect::<io::Result<_>>().map_err(failed)?;
+    names.retain(|name| !is_foreign(name));
+    Ok(names)
 }
 
 /// Creates a directory with mode 0700 if it is missing, and makes its name durable. The parent is
@@ -218,13 +270,20 @@ pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), OpenError> {
 /// Refuses a data directory of etcd. etcd keeps a bbolt file in `snap`, and the names of its log
 /// files consist of two numbers.
 fn refuse_etcd(member_dir: &Path) -> Result<(), OpenError> {
-    // If etcd was started on a Kelson directory by mistake, it leaves a `snap` directory. The data
-    // directory still belongs to Kelson.
+    // An etcd that was started by mistake may have left a `snap` directory.
     let is_ours = is_there(&identity_path(member_dir))?;
-    if !is_ours && (is_there(&member_dir.join("snap"))? || has_etcd_log(&member_dir.join("wal"))?) {
+    if !is_ours && (has_etcd_snap(member_dir)? || has_etcd_log(&member_dir.join("wal"))?) {
         return Err(OpenError::ForeignData { path: member_dir.to_owned() });
     }
     Ok(())
+}
+
+pub(crate) fn has_etcd_snap(member_dir: &Path) -> Result<bool, OpenError> {
+    let database = member_dir.join("snap/db");
+    let is_placeholder = fs::metadata(&database)
+        .is_ok_and(|file| file.len() == PLACEHOLDER.len() as u64)
+        && fs::read(&database).is_ok_and(|bytes| bytes == PLACEHOLDER);
+    Ok(!is_placeholder && is_there(&member_dir.join("snap"))?)
 }
 
 pub(crate) fn has_etcd_log(wal_dir: &Path) -> Result<bool, OpenError> {

@@ -48,7 +48,10 @@ impl DiskSpace {
 /// Unit: bytes.
 pub(crate) fn used_bytes(dir: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(dir) else { return 0 };
-    let used = entries.flatten().map(|entry| match entry.metadata() {
+    let own = entries
+        .flatten()
+        .filter(|entry| !super::dir::is_foreign(&entry.file_name().to_string_lossy()));
+    let used = own.map(|entry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => used_bytes(&entry.path()),
         // Holes do not count, and neither do blocks behind the end: XFS reserves as much again there
         // while a file that has grown is open. The unit of `blocks` is always 512 bytes.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::dir::{replace_file, sync_dir};
+use super::dir::{is_foreign, replace_file, sync_dir};
 use super::engine::EngineError;
 use super::state_error::StateError;
 use crate::base::error::OpenError;
@@ -189,6 +189,9 @@ pub(crate) fn sync_tree(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let path = entry.path();
+        if is_foreign(&entry.file_name().to_string_lossy()) {
+            continue;
+        }
         if entry.file_type()?.is_dir() {
             sync_tree(&path)?;
         } else {

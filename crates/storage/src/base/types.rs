@@ -346,6 +346,9 @@ pub struct Stats {
 /// versions keep such a row and refuse unknown tables.
 pub(crate) const ETCD_MARK: u64 = 0;
 
+/// Nor has any this one. Its row has the revision at which the cluster was restored.
+pub(crate) const RESTORE_MARK: u64 = 1 << 63;
+
 /// The row which says that an etcd may share the membership of this entry: it comes from etcd's files, a
 /// restore or a change in etcd's form.
 pub(crate) fn etcd_mark(membership: LogId) -> (u64, Bytes) {

@@ -17,6 +17,7 @@ use sha2::Digest as _;
 use super::EtcdFileError;
 use super::bolt::{Bolt, BucketLocation};
 use super::hash::{HashKv, append_row, is_hashed};
+use super::names::{OF_USER_OR_ROLE, escape, in_fields};
 use super::record::ConfState;
 use crate::backend::keys::{decode_lease, parse_revision};
 use crate::base::row;
@@ -528,13 +529,15 @@ impl Database {
             Ok(())
         })?;
         self.pairs("authUsers", |key, value| {
-            let user = User::decode(value).ok().filter(|user| is_name(key, &user.name));
+            let value = in_fields(value, OF_USER_OR_ROLE, escape);
+            let user = User::decode(&*value).ok().filter(|user| is_name(key, &user.name));
             let user = user.ok_or_else(|| self.invalid("authUsers", key, "it is not a user"))?;
             auth.users.push(user);
             Ok(())
         })?;
         self.pairs("authRoles", |key, value| {
-            let role = Role::decode(value).ok().filter(|role| is_name(key, &role.name));
+            let value = in_fields(value, OF_USER_OR_ROLE, escape);
+            let role = Role::decode(&*value).ok().filter(|role| is_name(key, &role.name));
             let role = role.ok_or_else(|| self.invalid("authRoles", key, "it is not a role"))?;
             auth.roles.push(role);
             Ok(())
@@ -562,7 +565,7 @@ fn is_version(text: &str) -> bool {
 
 /// Whether the key of a user or a role equals its name.
 fn is_name(key: &[u8], name: &[u8]) -> bool {
-    key == name && !name.is_empty() && str::from_utf8(name).is_ok()
+    escape(key) == name && !name.is_empty()
 }
 
 fn hex_id(key: &[u8]) -> Option<u64> {

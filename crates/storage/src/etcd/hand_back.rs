@@ -155,7 +155,6 @@ pub fn finish_hand_back(data_dir: &Path) -> Result<Option<PathBuf>, OpenError> {
         false => Ok(()),
     };
     if is_there(&part.join("snap"))? {
-        // An etcd that was started by mistake has left a `snap`.
         ["snap", Note::Compared.file(), Note::Quota.file(), "state", "identity"]
             .into_iter()
             .try_for_each(set_aside)?;

@@ -25,7 +25,7 @@ use crate::backend::values;
 use crate::base::error::OpenError;
 use crate::base::options::Options;
 use crate::base::row;
-use crate::base::types::{HashChain, LogId, Row};
+use crate::base::types::{HashChain, LogId, RESTORE_MARK, Row, etcd_mark};
 use crate::mvcc::index::IndexEntry;
 
 /// Limits, in pairs and bytes, of what is written and flushed together.
@@ -33,7 +33,7 @@ const STEP_PAIRS: usize = 4096;
 const STEP_BYTES: usize = 4 << 20;
 
 /// Largest revision that is accepted. No store reaches it, and later increments cannot overflow.
-const REVISION_MAX: i64 = i64::MAX / 4;
+pub(crate) const REVISION_MAX: i64 = i64::MAX / 4;
 
 /// Why a state could not be filled. The source is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -130,6 +130,31 @@ pub fn import(
     plan: ImportPlan,
     progress: &mut dyn FnMut(Imported),
 ) -> Result<Imported, ImportError> {
+    import_with(database, data_dir, &plan, progress, |_| None)
+}
+
+/// As [`import`], but the state begins a new incarnation of its cluster.
+///
+/// # Errors
+/// As [`import`].
+pub fn import_restored(
+    database: &Database,
+    data_dir: &DataDir,
+    plan: &ImportPlan,
+    progress: &mut dyn FnMut(Imported),
+) -> Result<Imported, ImportError> {
+    import_with(database, data_dir, plan, progress, |revision| {
+        Some((RESTORE_MARK, revision.to_be_bytes().to_vec().into()))
+    })
+}
+
+fn import_with(
+    database: &Database,
+    data_dir: &DataDir,
+    plan: &ImportPlan,
+    progress: &mut dyn FnMut(Imported),
+    mark_of_revision: fn(i64) -> Option<(u64, Bytes)>,
+) -> Result<Imported, ImportError> {
     let metadata = database.metadata()?;
     let path = data_dir.state_dir();
     make_dir(&path)?;
@@ -169,8 +194,9 @@ pub fn import(
         return Err(kept.misfit(&dir));
     }
     let mut done = state_import.done;
-    let tables =
-        tables(database.path(), metadata, &plan, state_import.bump_marker_revision, &mut done)?;
+    let mut tables =
+        tables(database.path(), metadata, plan, state_import.bump_marker_revision, &mut done)?;
+    tables.uuids.extend(mark_of_revision(done.revision));
     for pair in keys::encode_tables(&tables) {
         state_import.put(pair)?;
     }
@@ -244,7 +270,7 @@ pub(super) fn tables(
         members: plan.members.clone(),
         removed: plan.removed.clone(),
         membership: Some((plan.applied, plan.membership.clone())),
-        uuids: vec![crate::base::types::etcd_mark(plan.applied)],
+        uuids: vec![etcd_mark(plan.applied)],
         cluster_version: plan.cluster_version.clone(),
         scheduled_compaction: scheduled,
         finished_compaction: metadata.compactions.finished,

@@ -9,7 +9,7 @@
 //!   writes a snapshot file from rows of several sources.
 //! - `wal` reads the log, whose records are in `record`; `requests` translates its entries into
 //!   commands, and back. `v2_store` reads the members in a Raft snapshot.
-//! - `release` says which releases of etcd are known.
+//! - `release` says which releases of etcd are known, and `names` makes text of any name of a user or role.
 //! - `import` creates a state of this store from a database, in the directory that `target`
 //!   prepares. `takeover` does this beside the files of an etcd, and later replaces them.
 //!   `outside_log` keeps etcd from a log that is not in the data directory.
@@ -27,6 +27,7 @@ mod hand_back;
 pub(crate) mod hash;
 mod import;
 mod marker;
+mod names;
 mod notes;
 mod outside_log;
 mod quota;
@@ -51,7 +52,8 @@ pub use database::{
 pub use export::{EtcdVersion, NewClusterSpec, export, export_if};
 pub(crate) use fuzz::restore as fuzz_restore;
 pub use hand_back::{HandedBack, finish_hand_back, prepare_hand_back};
-pub use import::{ImportError, ImportPlan, Imported, import};
+pub(crate) use import::REVISION_MAX;
+pub use import::{ImportError, ImportPlan, Imported, import, import_restored};
 pub use notes::Note;
 pub use outside_log::OutsideLog;
 pub use quota::{OverQuota, QuotaNeed, QuotaRule};

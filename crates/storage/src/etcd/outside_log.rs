@@ -63,6 +63,31 @@ impl OutsideLog {
         Ok(())
     }
 
+    /// Moves the log of an export here from `data_dir`, also to another file system. Can be repeated.
+    ///
+    /// # Errors
+    /// A file cannot be copied, or another log is here.
+    pub fn receive(&self, data_dir: &Path) -> Result<(), OpenError> {
+        let from = data_dir.join("member/wal");
+        let exported = log_files(&from)?;
+        let Some(name) = exported.first() else { return Ok(()) };
+        let (source, target) = (from.join(name), self.dir.join(name));
+        let read =
+            |path: &Path| fs::read(path).map_err(|error| OpenError::unread("read", path, error));
+        let (bytes, here) = (read(&source)?, log_files(&self.dir)?);
+        if exported.len() > 1 || !here.is_empty() && (here != exported || read(&target)? != bytes) {
+            let reason = format!(
+                "etcd has written to it or to {}: keep only the newer log",
+                self.dir.display()
+            );
+            return Err(OpenError::io("move", &from, std::io::Error::other(reason)));
+        }
+        make_dir(&self.dir)?;
+        replace_file(&target, &bytes)?;
+        fs::remove_file(&source).map_err(|error| OpenError::io("remove", &source, error))?;
+        sync_dir(&from)
+    }
+
     fn write_note(&self) -> Result<(), OpenError> {
         let note = self.dir.join(NOTE_FILE);
         if is_there(&note)? {

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
-use crate::backend::dir::{DataDir, has_etcd_log, is_there, make_dir, names, sync_dir};
+use crate::backend::dir::{
+    DataDir, has_etcd_log, has_etcd_snap, is_there, make_dir, names, sync_dir,
+};
 use crate::base::error::OpenError;
 
 /// Name of the directory while the member is built.
@@ -154,7 +156,7 @@ fn remove_part(part_dir: &Path) -> Result<(), OpenError> {
 pub fn is_etcd_dir(data_dir: &Path) -> bool {
     let member = data_dir.join("member");
     matches!(is_there(&member.join("identity")), Ok(false))
-        && (matches!(is_there(&member.join("snap")), Ok(true))
+        && (matches!(has_etcd_snap(&member), Ok(true))
             || matches!(has_etcd_log(&member.join("wal")), Ok(true)))
 }
 

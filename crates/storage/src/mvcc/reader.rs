@@ -31,8 +31,8 @@ use crate::backend::persist::Scan;
 use crate::base::row;
 use crate::base::times::StoreTimes;
 use crate::base::types::{
-    Changes, CompactionTicket, Fatal, FeedEvent, GrantedLease, LeaseRow, LogId, RevisionEvents,
-    RevisionKey, Row, Sizes, Stats,
+    Changes, CompactionTicket, ETCD_MARK, Fatal, FeedEvent, GrantedLease, LeaseRow, LogId,
+    RESTORE_MARK, RevisionEvents, RevisionKey, Row, Sizes, Stats,
 };
 
 /// Rows of history read from disk in one batch.
@@ -352,6 +352,32 @@ impl Reader {
     /// Ids of removed members, which can never be used again.
     pub fn removed_members(&self) -> Vec<u64> {
         self.state.cluster.read().removed.iter().copied().collect()
+    }
+
+    /// The revision at which the cluster was restored. Earlier versions and etcd do not record it.
+    pub fn restored_at(&self) -> Option<i64> {
+        Some(i64::from_be_bytes(self.storage_uuid(RESTORE_MARK)?[..].try_into().ok()?))
+    }
+
+    /// Whether the state comes from a restore or from an etcd, or was ever shared with one.
+    pub fn is_imported(&self) -> bool {
+        self.storage_uuid(ETCD_MARK).is_some()
+    }
+
+    /// Ids of the members that are no learners.
+    pub fn voters(&self) -> Vec<u64> {
+        let cluster = self.state.cluster.read();
+        cluster.members.values().filter(|row| !row.is_learner).map(|row| row.id).collect()
+    }
+
+    /// Whether a member has published client URLs.
+    pub fn has_served(&self, member: u64) -> bool {
+        self.state
+            .cluster
+            .read()
+            .members
+            .get(&member)
+            .is_some_and(|row| !row.client_ur_ls.is_empty())
     }
 
     /// Identity of a member's data directory, if it has published one.

@@ -156,6 +156,13 @@ impl Store {
         self.set_membership(delta, membership, change)
     }
 
+    /// It takes effect when the state is opened next, whose revision is never below its compaction.
+    pub(crate) fn bump_revision_on_disk(&mut self, id: LogId, revision: i64) -> Result<(), Fatal> {
+        let mut delta = self.begin(id)?;
+        delta.meta.push(MetaChange::ScheduledCompaction(revision));
+        self.finish(delta, Vec::new())
+    }
+
     fn set_membership(
         &mut self,
         mut delta: Delta,

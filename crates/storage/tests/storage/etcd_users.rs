@@ -91,7 +91,6 @@ fn what_etcd_never_writes_is_refused() {
         // A key that differs from the user's name, a name that is not UTF-8, and a value that is
         // not a user.
         ("authUsers", b"ann\x0a\x03ann", b"ann\x0a\x03amn"),
-        ("authUsers", b"ann\x0a\x03ann", b"a\xffn\x0a\x03a\xffn"),
         ("authUsers", b"ann\x0a\x03ann", b"ann\x0a\xf3ann"),
         ("authRoles", b"plain\x0a\x05plain", b"plain\x0a\x05plaim"),
     ] {
@@ -99,5 +98,28 @@ fn what_etcd_never_writes_is_refused() {
         let error = error.expect_err("it must be refused").to_string();
         assert!(error.contains(&format!("bucket {bucket:?}")), "{error}");
         assert!(error.contains("db, bucket"), "it names the file: {error}");
+    }
+}
+
+#[test]
+fn names_in_latin_1_are_imported_and_go_back_as_they_were() {
+    let changes: [(&[u8], &[u8]); 3] = [
+        (b"ann\x0a\x03ann", b"a\xf1n\x0a\x03a\xf1n"),
+        (b"\x1a\x05plain", b"\x1a\x05pl\xe4in"),
+        (b"plain\x0a\x05plain", b"pl\xe4in\x0a\x05pl\xe4in"),
+    ];
+    let bytes = changes.iter().fold(database(), |bytes, (from, to)| replaced(&bytes, from, to));
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let target = ImportTarget::empty(&dir.path().join("data")).expect("an empty directory");
+    let database = open(dir.path(), &bytes);
+    import(&database, target.dir().expect("open"), ImportPlan::default(), &mut |_| {})
+        .expect("an import");
+    target.finish().expect("it gets its place");
+    let ours = Fixture::at(&dir.path().join("data"), 0);
+    assert_eq!(ours.reader.user("a\u{10fff1}n").expect("the user").roles, ours.reader.roles());
+    let chunks = ours.reader.snapshot().expect("a snapshot").chunks;
+    let back = Vec::from_iter(chunks.flat_map(|chunk| chunk.expect("a chunk")));
+    for (_, name) in changes {
+        assert!(back.windows(name.len()).any(|window| window == name), "{name:?}");
     }
 }

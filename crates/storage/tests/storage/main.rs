@@ -14,6 +14,7 @@ mod log_dump;
 mod log_format;
 mod log_recovery;
 mod log_support;
+mod marks;
 mod recovery_damage;
 mod snapshot_etcd;
 mod state_auth;

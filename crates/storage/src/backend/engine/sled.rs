@@ -101,7 +101,7 @@ pub(crate) fn check_files(path: &Path) -> Result<(), EngineError> {
         return missing(format!("the snapshot is missing in {}", metadata.display()));
     }
     let slabs = path.join("slabs");
-    let found = file_names(&slabs)?.len();
+    let found = file_names(&slabs)?.iter().filter(|name| name.parse::<u64>().is_ok()).count();
     if found < SLABS {
         let absent = SLABS - found;
         return missing(format!("{absent} of {SLABS} files are missing in {}", slabs.display()));
@@ -126,7 +126,9 @@ fn read_metadata(metadata: &Path) -> Result<(), EngineError> {
     if !metadata.try_exists().map_err(|error| unread(metadata, &error))? {
         return Ok(());
     }
-    file_names(metadata)?.iter().try_for_each(|name| {
+    let is_sleds =
+        |name: &&String| parse_number(name, "snapshot_").or(parse_number(name, "log_")).is_some();
+    file_names(metadata)?.iter().filter(is_sleds).try_for_each(|name| {
         let path = metadata.join(name);
         fs::read(&path).map(drop).map_err(|error| unread(&path, &error))
     })

@@ -23,6 +23,7 @@ use self::messages::{
     VersionSet,
 };
 use super::database::parse_member;
+use super::names;
 use super::record::{CONF_CHANGE, ConfChangeRecord, NORMAL, RaftEntry};
 
 /// Cost of the bcrypt hashes created here; etcd's default.
@@ -183,15 +184,18 @@ impl RequestTranslator {
     ) -> Result<EtcdPayload, TranslateError> {
         match entry.kind {
             NORMAL if entry.data.is_empty() => Ok(EtcdPayload::Blank),
-            NORMAL => match EtcdRequest::decode(entry.data.as_slice()) {
+            NORMAL => match EtcdRequest::decode(&*names::in_request(&entry.data)) {
                 Ok(request) => self.command(request, &Salt { cluster_id, index: entry.index }),
                 // etcd 3.4 and 3.5 log v2 requests without the union.
-                Err(source) => match RequestV2::decode(entry.data.as_slice()) {
-                    // Without a method it is a request of the union. To skip it would lose its
-                    // writes.
-                    Ok(request) if !request.method.is_empty() => v2_command(request),
-                    _ => Err(TranslateError::Request(source)),
-                },
+                Err(source) => {
+                    match RequestV2::decode(&*names::in_fields(&entry.data, &[3, 4], names::escape))
+                    {
+                        // Without a method it is a request of the union. To skip it would lose its
+                        // writes.
+                        Ok(request) if !request.method.is_empty() => v2_command(request),
+                        _ => Err(TranslateError::Request(source)),
+                    }
+                }
             },
             CONF_CHANGE => members(&entry.data).map(EtcdPayload::Members),
             kind => Err(TranslateError::EntryKind(kind)),

@@ -178,3 +178,42 @@ fn the_number_of_hashed_passwords_is_limited() {
     let error = error.expect_err("too many").to_string();
     assert!(error.contains("256 passwords") && error.contains("start etcd"), "{error}");
 }
+
+#[test]
+fn no_text_in_latin_1_is_refused() {
+    let text = || "b~ro".to_owned();
+    let (add, grant) = (AuthUserAddRequest::default(), AuthRoleGrantPermissionRequest::default());
+    let request = EtcdRequest {
+        header: of(&text(), 1),
+        authenticate: Some(Authenticate { name: text(), simple_token: text() }),
+        user_add: Some(AuthUserAddRequest {
+            name: text(),
+            password: text(),
+            hashed_password: text(),
+            ..add
+        }),
+        user_delete: Some(AuthUserDeleteRequest { name: text() }),
+        user_change_password: Some(AuthUserChangePasswordRequest {
+            name: text(),
+            password: text(),
+            hashed_password: text(),
+        }),
+        user_grant_role: Some(AuthUserGrantRoleRequest { user: text(), role: text() }),
+        user_revoke_role: Some(AuthUserRevokeRoleRequest { name: text(), role: text() }),
+        role_add: Some(AuthRoleAddRequest { name: text() }),
+        role_delete: Some(AuthRoleDeleteRequest { role: text() }),
+        role_grant_permission: Some(AuthRoleGrantPermissionRequest { name: text(), ..grant }),
+        role_revoke_permission: Some(AuthRoleRevokePermissionRequest {
+            role: text(),
+            ..Default::default()
+        }),
+        put: Some(PutRequest { key: text().into(), ..Default::default() }),
+        ..Default::default()
+    };
+    let data =
+        request.encode_to_vec().into_iter().map(|byte| if byte == b'~' { 0xfc } else { byte });
+    let entry = RaftEntry { kind: NORMAL, term: 1, index: 1, data: data.collect() };
+    let command = command_in(RequestTranslator::default().translate(7, &entry));
+    assert_eq!(command.auth_info, auth_info("b\u{10fffc}ro", 1));
+    assert!(matches!(command.op, Some(Op::Put(put)) if put.key == b"b\xfcro"[..]));
+}

@@ -8,6 +8,7 @@ use kelson_api::etcdserverpb::Member;
 
 use crate::backend::keys::{Tables, encode_lease, revision_bytes};
 use crate::base::types::RevisionKey;
+use crate::etcd::names::{OF_USER_OR_ROLE, in_fields, unescape};
 
 /// Name of the bucket with the rows.
 pub(crate) const KEY_BUCKET: &str = "key";
@@ -39,9 +40,9 @@ impl Buckets {
         let version = tables.cluster_version.iter();
         let version = version.map(|text| (b"clusterVersion".to_vec(), text.clone().into_bytes()));
         let users = tables.auth.users.iter();
-        let users = users.map(|user| (user.name.to_vec(), user.encode_to_vec()));
+        let users = users.map(|user| named(&user.name, &user.encode_to_vec()));
         let roles = tables.auth.roles.iter();
-        let roles = roles.map(|role| (role.name.to_vec(), role.encode_to_vec()));
+        let roles = roles.map(|role| named(&role.name, &role.encode_to_vec()));
         Self(BTreeMap::from([
             ("alarm", alarms.collect()),
             ("auth", auth(tables)),
@@ -55,6 +56,10 @@ impl Buckets {
             ("meta", meta(tables)),
         ]))
     }
+}
+
+fn named(name: &[u8], user_or_role: &[u8]) -> (Vec<u8>, Vec<u8>) {
+    (unescape(name), in_fields(user_or_role, OF_USER_OR_ROLE, unescape).into())
 }
 
 /// If users and roles were never changed, the bucket contains only revision 1, as in etcd.

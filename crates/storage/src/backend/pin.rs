@@ -1,0 +1,70 @@
+//! Lets a running member reach its files only through the directory that it has locked, even if that
+//! is moved or replaced. sled takes nothing but paths, so they go through `/proc/self/fd`.
+
+use std::borrow::Cow;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+
+const HANDLES: &str = "/proc/self/fd/";
+
+/// The directories with their names. They stay open, so that a path never comes to mean another file.
+static PINNED: Mutex<Vec<(File, PathBuf)>> = Mutex::new(Vec::new());
+
+/// A path that will always name the directory that `dir` names now; `dir` itself without `/proc`.
+pub(super) fn pin(dir: &Path) -> io::Result<PathBuf> {
+    let handle = File::open(dir)?;
+    let pinned = PathBuf::from(format!("{HANDLES}{}", handle.as_raw_fd()));
+    if !names_file(&pinned, &handle).unwrap_or(false) {
+        return Ok(dir.to_owned());
+    }
+    PINNED.lock().push((handle, dir.to_owned()));
+    Ok(pinned)
+}
+
+/// Whether a path names this open file.
+pub(super) fn names_file(path: &Path, file: &File) -> io::Result<bool> {
+    let named = match fs::metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        named => named?,
+    };
+    file.metadata().map(|open| (open.dev(), open.ino()) == (named.dev(), named.ino()))
+}
+
+/// A message with the paths that the operator knows in the place of pinned ones.
+#[must_use]
+pub fn with_real_paths(text: &str) -> Cow<'_, str> {
+    let Some((head, rest)) = text.split_once(HANDLES) else { return text.into() };
+    let (pinned, mut shown) = (PINNED.lock(), head.to_owned());
+    for part in rest.split(HANDLES) {
+        let tail = part.trim_start_matches(|it: char| it.is_ascii_digit());
+        let number = part[..part.len() - tail.len()].parse();
+        shown += &match pinned.iter().find(|(handle, _)| number == Ok(handle.as_raw_fd())) {
+            Some((_, name)) => format!("{}{tail}", name.display()),
+            None => format!("{HANDLES}{part}"),
+        };
+    }
+    shown.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pinned_path_follows_its_directory_and_is_shown_by_its_name() {
+        let temp = tempfile::tempdir().expect("a directory");
+        let (dir, moved) = (temp.path().join("member"), temp.path().join("moved"));
+        fs::create_dir(&dir).expect("made");
+        let file = pin(&dir).expect("pinned").join("file");
+        fs::rename(&dir, &moved).and_then(|()| fs::create_dir(&dir)).expect("replaced");
+        fs::write(&file, "text").expect("written");
+        assert!(moved.join("file").exists() && !dir.join("file").exists());
+        let text = |path: &Path| format!("open {}: /proc/self/fd/x", path.display());
+        assert_eq!(with_real_paths(&text(&file)), text(&dir.join("file")));
+    }
+}
