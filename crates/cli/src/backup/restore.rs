@@ -101,12 +101,13 @@ pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, S
         others.iter().for_each(|command| text += &format!("  {command}\n"));
         text += "\n";
     }
-    let start = start_command(place, &request, &former_members);
+    let start = start_command(&request, &former_members);
     text += "Start this member with its usual flags, or with:\n\n";
     text += &format!("  {start}\n");
     if start.contains("https://") {
         text += "\nAdd the flags for its certificates.\n";
     }
+    text += &format!("\nUnless this is a rehearsal, add {}\n", backup_flags(place));
     Ok(text)
 }
 
@@ -244,7 +245,7 @@ fn restore_command(
 
 /// The command that starts the member. Its client URLs are those that a member of this name had when
 /// the backup was made.
-fn start_command(mut place: Vec<Flag>, request: &Restore, former_members: &[Member]) -> String {
+fn start_command(request: &Restore, former_members: &[Member]) -> String {
     let peer_urls = &request.advertise_peer_urls;
     let mut flags = vec![
         ("name", request.name.clone()),
@@ -257,9 +258,18 @@ fn start_command(mut place: Vec<Flag>, request: &Restore, former_members: &[Memb
         flags.push(("listen-client-urls", listen_urls(&former.client_ur_ls)));
         flags.push(("advertise-client-urls", former.client_ur_ls.join(",")));
     }
-    place[0].0 = "backup-to";
-    flags.extend(place);
     command(&["kelson"], &flags)
+}
+
+/// No part of the start command: a rehearsal that saves to the place would pass for the cluster's
+/// successor, and the key file of a restore has the secret key.
+fn backup_flags(place: Vec<Flag>) -> String {
+    let flags = place.into_iter().map(|(name, value)| match name {
+        "from" => ("backup-to", value),
+        "backup-key-file" => (name, "FILE_WITH_THE_PUBLIC_KEY".to_owned()),
+        _ => (name, value),
+    });
+    command(&[], &Vec::from_iter(flags))
 }
 
 /// URLs to listen on, for those that are advertised. A name may belong to another machine, such as a
