@@ -4,6 +4,7 @@
 //! Each module uses only those above it in this list:
 //!
 //! - `core`: what everything else uses: openraft's types, their encoding, settings, errors.
+//! - `admission`: the rule that keeps out members that lost data, and former incarnations.
 //! - `peers`: the other members: their URLs, their identities and the connections to them.
 //! - `storage`: openraft's log and state machine, the callers that wait for them, the status.
 //! - `snapshot`: sends and receives the whole state, and purges the log that it replaces.
@@ -24,6 +25,7 @@
 //! Only this crate uses openraft, and only `codec` defines how consensus data is encoded on disk.
 //! The crate does not talk to clients and does not decide what a command does.
 
+mod admission;
 mod core;
 mod etcd;
 mod former_paths;
@@ -57,10 +59,12 @@ pub use offline::export::{
     Export, ExportError, HandBack, export, export_within, hand_back, hand_back_within,
 };
 pub use offline::readdress::readdress;
-pub use offline::recover::{make_survivor, replace_member};
+pub use offline::recover::{bump_revision, make_survivor, replace_member};
+pub use offline::replay::replay_into;
 pub use offline::restore::{Restore, RestoreError, restore, restore_unpacked};
 pub use offline::survey::{PeerAnswer, Survey, ask_member, survey};
 pub use offline::takeover::{PreparedTakeover, prepare_takeover};
+pub use peers::admit::disputed_revision;
 pub use peers::link::PeerCounters;
 pub use peers::route::Route;
 pub use peers::{Credentials, PeerChannel};

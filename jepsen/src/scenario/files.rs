@@ -18,7 +18,7 @@ use crate::run::Run;
 /// The file that names the current state.
 const CURRENT: &str = "state/CURRENT";
 /// Other files and directories that a member opens at its start.
-const OTHERS: [&str; 3] = ["member/identity", "member/wal", "member/state"];
+const OTHERS: [&str; 3] = ["/identity", "/wal", "/state"];
 /// Exceeds the number of times that a member opens one file at a start or during a defragmentation.
 const TURNS_MAX: u64 = 20;
 

@@ -1,6 +1,5 @@
 //! Runs blocking disk work outside the async runtime. Sending and receiving a snapshot takes
-//! seconds or minutes, so it runs in steps on a low-priority thread and leaves the processor to
-//! client requests.
+//! seconds or minutes, so it runs in steps on a thread of its own.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
@@ -9,9 +8,6 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::JoinError;
 use tonic::Status;
-
-/// Added to the nice value of the thread, which lowers its priority.
-const NICENESS: i32 = 10;
 
 /// Runs work that may block on the disk. In a simulation it runs on the calling thread, so that
 /// nothing happens at an unpredictable time.
@@ -50,8 +46,6 @@ impl<T: Send + 'static> BackgroundWorker<T> {
         }
         let (steps, waiting) = channel::<Step<T>>();
         let thread = std::thread::Builder::new().name("snapshot".to_owned()).spawn(move || {
-            // If this fails, the thread works at normal priority.
-            let _ = rustix::process::nice(NICENESS);
             for step in waiting {
                 step(&mut value);
             }

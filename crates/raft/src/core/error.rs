@@ -3,9 +3,9 @@
 
 use std::error::Error;
 
-use kelson_storage::OpenError;
 use kelson_storage::etcd::{EtcdFileError, ImportError};
 use kelson_storage::log::LogError;
+use kelson_storage::{Fence, OpenError};
 
 use crate::core::codec::DecodeError;
 use crate::core::types::OpenraftError;
@@ -31,7 +31,7 @@ pub enum StartError {
          from the cluster and add it again"
     )]
     AlreadyBootstrapped(u64),
-    /// The data directory is an old copy from a time when this member was the only voter.
+    /// The data directory lacks entries that it has acknowledged.
     #[error("{}", outdated_text(*.0))]
     Outdated(u64),
     /// The directory has an identity but no vote, which is written before the identity: the log is
@@ -147,9 +147,19 @@ impl StartError {
         Self::Consensus(Box::new(error))
     }
 
+    /// The error of a member that is fenced.
+    pub(crate) fn fenced(member: u64, fence: Fence) -> Self {
+        match fence {
+            Fence::Emptied => Self::AlreadyBootstrapped(member),
+            Fence::Reverted => Self::Outdated(member),
+            // No loss of data, so `--auto-heal` leaves it to the operator.
+            Fence::Diverged => Self::Consensus(diverged_text(member).into()),
+        }
+    }
+
     /// Adds the id of the member that the data directory belongs to.
     pub(crate) fn for_member(self, member: Option<u64>) -> Self {
-        match member {
+        match member.filter(|_| self.member().is_none()) {
             Some(member) => Self::Unusable { member, source: Box::new(self) },
             None => self,
         }
@@ -166,7 +176,7 @@ impl StartError {
 
     /// True if the cluster has other members, although the flags may name none.
     pub fn has_other_members(&self) -> bool {
-        matches!(self, Self::Outdated(_))
+        matches!(self, Self::Outdated(_) | Self::AlreadyBootstrapped(_))
     }
 
     /// True if acknowledged data of this member is damaged or lost. In a cluster, the member can
@@ -191,13 +201,20 @@ impl StartError {
     }
 }
 
-/// Message for the operator: this member was once the only voter and was started on a copy of its
-/// directory from that time.
 fn outdated_text(member: u64) -> String {
     format!(
-        "the data directory of member {member:x} is an older copy, from a time when it was alone: the \
-         cluster has gone on with other members; remove it with `etcdctl member remove {member:x}` and \
-         add it again with an empty directory"
+        "the data directory of member {member:x} is an older copy, or its disk lost what it had synced: \
+         it lacks entries that it has acknowledged; remove it with `etcdctl member remove {member:x}` \
+         and add it again with an empty directory"
+    )
+}
+
+fn diverged_text(member: u64) -> String {
+    format!(
+        "the leader's log contradicts that of member {member:x}: other members were reverted to older \
+         copies, and this one may have acknowledged writes that they lack; save its data with `kelson \
+         export`, then remove it with `etcdctl member remove {member:x}` and add it again with an empty \
+         directory"
     )
 }
 

@@ -55,6 +55,10 @@ pub(crate) struct Progress {
     /// Time of the last vote for another member, in the same form.
     vote_ms: AtomicU64,
     vote_save: Mutex<VoteSave>,
+    /// The highest `last_index` since the start. The log is cut before a snapshot replaces it.
+    highest_index: AtomicU64,
+    /// The term and the id of the last leader that this member knows to be elected.
+    elected: Mutex<Option<(u64, u64)>>,
 }
 
 /// How long the disk takes to save a vote.
@@ -132,6 +136,8 @@ impl Progress {
             leader_contact_ms: AtomicU64::new(0),
             vote_ms: AtomicU64::new(0),
             vote_save: Mutex::default(),
+            highest_index: AtomicU64::new(last.index.max(applied.index)),
+            elected: Mutex::default(),
         }
     }
 
@@ -175,7 +181,25 @@ impl Progress {
     }
 
     pub(crate) fn set_last_index(&self, index: u64) {
+        self.highest_index.fetch_max(index, Ordering::AcqRel);
         self.last_index.store(index, Ordering::Release);
+    }
+
+    /// Whether this process has ever had the log up to this index.
+    pub(crate) fn has_reached(&self, index: u64) -> bool {
+        index <= self.highest_index.load(Ordering::Acquire).max(self.applied())
+    }
+
+    pub(crate) fn note_elected(&self, vote: &Vote) {
+        if vote.committed {
+            *self.elected.lock() = Some((vote.leader_id.term, vote.leader_id.voted_for));
+        }
+    }
+
+    /// Whether this vote makes a second leader of one term. Some voter has then lost its vote.
+    pub(crate) fn knows_other_leader(&self, vote: &Vote) -> bool {
+        let is_other = |(term, id)| term == vote.leader_id.term && id != vote.leader_id.voted_for;
+        vote.committed && self.elected.lock().is_some_and(is_other)
     }
 
     pub(crate) fn set_committed(&self, index: u64) {
@@ -199,6 +223,7 @@ impl Progress {
 
     /// The log store calls this with each vote before it saves the vote.
     pub(crate) fn set_vote(&self, vote: &Vote) {
+        self.note_elected(vote);
         let leads = vote.committed && vote.leader_id.voted_for == self.member_id;
         let leading_term = if leads { vote.leader_id.term } else { 0 };
         // Update this before the vote can reach the candidate: the `Confirm` call reports it to the

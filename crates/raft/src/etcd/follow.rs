@@ -16,11 +16,9 @@ use super::member::Local;
 use super::message::{CAMPAIGN_TRANSFER, Kind, Message};
 use crate::core::abort::abort;
 use crate::core::etcd_entry::MembersAt;
-use crate::core::ids::{LogIndex, MemberId};
 use crate::core::queue;
 use crate::core::types::{Entry, Vote, raft_log_id};
 use crate::membership::join;
-use crate::peers::link::lost_log_text;
 use crate::storage::log_store::memberships;
 use crate::transport::peer_service::{followed, wait_until_written};
 
@@ -133,19 +131,15 @@ fn translate(local: &Local, previous: LogId, entries: Vec<RaftEntry>) -> Option<
 /// which case it has forgotten its votes. Without an answer, it asks again at the next message.
 pub(super) async fn may_follow(link: &EtcdLink) -> bool {
     let local = &link.local;
-    let is_empty = || join::is_empty(&local.log, &local.reader);
-    if !is_empty() {
-        return true;
+    let mut has_served = None;
+    if local.peers.is_empty() {
+        let answer = link.call(Method::GET, "/members", "", SILENCE).await.ok();
+        has_served = answer.and_then(|answer| answer.members()).map(|members| {
+            let described = DescribeReply { members, ..DescribeReply::default() };
+            join::knows_data_dir(&described, local.identity.member_id)
+        });
     }
-    let answer = link.call(Method::GET, "/members", "", SILENCE).await.ok();
-    let Some(members) = answer.and_then(|answer| answer.members()) else { return false };
-    let described = DescribeReply { members, ..DescribeReply::default() };
-    // The answer may be late, so that it tells of this very process.
-    let is_emptied = join::knows_data_dir(&described, local.identity.member_id) && is_empty();
-    if is_emptied {
-        local.peers.outdated().send_replace(true);
-    }
-    !is_emptied
+    local.peers.admit_etcd(link.id, has_served).is_ok()
 }
 
 /// Returns whether openraft has accepted the request. Tells a deposed leader the newer term.
@@ -157,11 +151,14 @@ async fn accept(
     committed: Option<LogId>,
 ) -> bool {
     let local = &link.local;
-    if !may_follow(link).await {
+    let (vote, followed) = (Vote::new_committed(term, link.id), || local.status.borrow().leader);
+    if !may_follow(link).await
+        || local.peers.admit_leader(&vote, previous.into_iter(), followed).is_err()
+    {
         return false;
     }
     let request = AppendEntriesRequest {
-        vote: Vote::new_committed(term, link.id),
+        vote,
         prev_log_id: previous.and_then(raft_log_id),
         entries,
         leader_commit: committed.and_then(raft_log_id),
@@ -194,9 +191,8 @@ pub(super) async fn heartbeat(link: &EtcdLink, message: Message) {
     if !accept(link, message.term, committed, Vec::new(), committed).await {
         return;
     }
-    if is_lost {
-        let own = MemberId(local.identity.member_id);
-        abort("follow the leader", &lost_log_text(own, LogIndex(message.commit)));
+    if is_lost && local.peers.admit_loss(link.id, message.commit).is_err() {
+        return;
     }
     // The context confirms the leader for its reads.
     link.send(Message {
@@ -206,6 +202,9 @@ pub(super) async fn heartbeat(link: &EtcdLink, message: Message) {
 }
 
 pub(super) async fn vote(link: &EtcdLink, message: Message) {
+    if !may_follow(link).await {
+        return;
+    }
     let last = raft_log_id(previous(&message));
     let mut request = VoteRequest::new(Vote::new(message.term, link.id), last);
     let leader = Vote::new_committed(message.term.saturating_sub(1), followed(&link.local.raft));

@@ -232,7 +232,7 @@ impl EtcdLink {
             }
             StatusCode::NOT_FOUND => Found::Etcd,
             StatusCode::GONE if is_own => {
-                self.local.peers.removed().send_replace(true);
+                self.local.peers.note_removal(Some(self.id));
                 Found::Other
             }
             _ => Found::Other,

@@ -45,7 +45,7 @@ type Replies<T> = BoxStream<'static, Result<T, Status>>;
 
 impl PeerStandIn {
     fn reply<T>(&self, message: T) -> Result<Response<T>, Status> {
-        Ok(self.0.local.peers.reply_of_etcd(self.0.id, message))
+        Ok(Response::new(message))
     }
 
     /// Answers the requests of a stream one after the other.

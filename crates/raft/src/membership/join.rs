@@ -42,12 +42,27 @@ pub(crate) async fn prepare_first_start(config: &NodeConfig) -> Result<FirstStar
 /// lost.
 async fn bootstrap(config: &NodeConfig) -> Result<FirstStart, StartError> {
     let (identity, members) = config.initial_identity_and_members()?;
+    check_never_served(config, identity).await?;
+    Ok(FirstStart { identity, members })
+}
+
+/// Asks the members of `--initial-cluster` about a member that has no data.
+pub(crate) async fn check_never_served(
+    config: &NodeConfig,
+    identity: Identity,
+) -> Result<(), StartError> {
+    let own_urls = sorted(&config.advertise_peer_urls);
     let others = other_member_urls(config);
     let descriptions =
         futures::future::join_all(others.iter().map(|url| describe(&config.connect, url)));
     for description in descriptions.await.into_iter().flatten() {
         if description.removed.contains(&identity.member_id) {
-            return Err(StartError::Removed(identity.member_id));
+            // After a replacement, the flags still give the id of the founder.
+            let mut rows = description.members.iter();
+            let successor =
+                rows.find(|row| row.name == config.name && sorted(&row.peer_ur_ls) == own_urls);
+            let removed = StartError::Removed(identity.member_id);
+            return Err(successor.map_or(removed, |row| StartError::AlreadyBootstrapped(row.id)));
         }
         if description.cluster_id == identity.cluster_id
             && knows_data_dir(&description, identity.member_id)
@@ -55,7 +70,7 @@ async fn bootstrap(config: &NodeConfig) -> Result<FirstStart, StartError> {
             return Err(StartError::AlreadyBootstrapped(identity.member_id));
         }
     }
-    Ok(FirstStart { identity, members })
+    Ok(())
 }
 
 async fn join(config: &NodeConfig) -> Result<FirstStart, StartError> {

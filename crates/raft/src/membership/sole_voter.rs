@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use kelson_api::etcdserverpb::Member;
 
+use crate::admission::Evidence;
 use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
 use crate::membership::campaign::Campaign;
@@ -34,7 +35,7 @@ pub(crate) async fn lead_unless_outdated(
     // The table may be older than the log. And Raft counts a new voter only once it has caught up.
     let learners = learners.await.map_err(StartError::consensus)?;
     rows.retain(|row| row.is_learner && learners.contains(&row.id));
-    let mut outdated = peers.outdated().subscribe();
+    let mut outdated = peers.fenced();
     let asking = ask_known_members(peers, config, &rows);
     tokio::select! {
         // The sender lives as long as `peers`.
@@ -65,14 +66,13 @@ async fn ask_known_members(peers: &Peers, config: &NodeConfig, learners: &[Membe
     let urls = other_member_urls(config).into_iter().chain(peers.urls_of_others());
     let questions = urls.map(|url| async move {
         if let Ok(description) = describe(&config.connect, &url).await {
-            peers.check_description(&description);
             // Only a learner counts: a member that has left may belong to the cluster that was lost.
             let is_learner = |id| learners.iter().any(|row| row.id == id);
-            if learners.iter().any(|row| row.peer_ur_ls.contains(&url))
-                && description.members.iter().any(|row| !row.is_learner && is_learner(row.id))
-            {
+            let is_promoted = learners.iter().any(|row| row.peer_ur_ls.contains(&url))
+                && description.members.iter().any(|row| !row.is_learner && is_learner(row.id));
+            if is_promoted || peers.is_outgrown(&description) {
                 tracing::error!(url, "this member is the only voter by its files, but not there");
-                peers.outdated().send_replace(true);
+                drop(peers.admit(description.member_id, Evidence::LostEntries));
             }
         }
     });

@@ -104,15 +104,29 @@ impl Node {
     /// [`Node::peer_routes`] to the others; use [`Node::ready`] to wait.
     ///
     /// The member runs until [`Node::shutdown`]. Dropping all handles does not stop it.
-    #[inline(never)]
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
+        Self::start_boxed(config, DataDir::open)
+    }
+
+    /// The same with [`DataDir::open_pinned`], for a process that runs one member.
+    pub fn start_pinned(
+        config: NodeConfig,
+    ) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
+        Self::start_boxed(config, DataDir::open_pinned)
+    }
+
+    #[inline(never)]
+    fn start_boxed(
+        config: NodeConfig,
+        open_dir: start::OpenDir,
+    ) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
         // The body of an `async fn` would be compiled in each caller's crate, and openraft with it.
-        Box::pin(async {
+        Box::pin(async move {
             let volume =
                 config.simulated.is_none().then(|| kelson_storage::volume_bytes(&config.data_dir));
             let retention = Retention::keeping(config.snapshot_catchup_entries);
             let retention = retention.on_volume(volume.unwrap_or(u64::MAX));
-            Self::start_with(config, retention).await
+            Self::start_with(config, retention, open_dir).await
         })
     }
 
@@ -148,6 +162,7 @@ impl Node {
             transfers: inner.transfers.clone(),
             campaign: inner.campaign.clone(),
             heartbeats: inner.heartbeats.clone(),
+            status: inner.status.clone(),
         };
         let donor = DonorService {
             transfers: inner.transfers.clone(),
@@ -166,7 +181,12 @@ impl Node {
     /// removed from the cluster. A removed learner needs this: it never asks for votes, and no
     /// leader contacts it.
     pub fn check_refusal(&self, status: &tonic::Status) {
-        self.inner.peers.check_refusal(status);
+        self.inner.peers.check_refusal(None, status);
+    }
+
+    /// The same, but a restored member ignores the notice of a member from before the restore.
+    pub fn check_refusal_by(&self, member: u64, status: &tonic::Status) {
+        self.inner.peers.check_refusal(Some(member), status);
     }
 
     /// A request over [`Node::peer_channel`] that tells its receiver that the cluster has removed
@@ -221,15 +241,15 @@ impl Node {
         self.inner.peers.removed().subscribe()
     }
 
-    /// Becomes true when this member learns that its data directory is an old copy from a time when
-    /// it was the only voter, or has been emptied. It must then stop.
+    /// Becomes true when this member is fenced, because its data directory is an old copy or has been
+    /// emptied. It must then stop.
     pub fn outdated(&self) -> watch::Receiver<bool> {
-        self.inner.peers.outdated().subscribe()
+        self.inner.peers.fenced()
     }
 
     /// The reason to stop, once [`Self::outdated`] is true.
     pub fn outdated_error(&self) -> StartError {
-        self.inner.peers.outdated_error()
+        self.inner.peers.fence_error()
     }
 
     /// The voters in the Raft membership that this member knows. A newly added voter is missing
@@ -458,6 +478,11 @@ impl Node {
     /// name, so that other members notice if it returns with an empty directory.
     pub fn storage_uuid(&self) -> [u8; 16] {
         self.inner.storage_uuid
+    }
+
+    /// The locked data directory, until the shutdown.
+    pub fn data_dir(&self) -> Option<Arc<DataDir>> {
+        self.inner.data_dir.lock().clone()
     }
 
     /// Read access to this member's state.

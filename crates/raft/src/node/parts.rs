@@ -30,8 +30,8 @@ use crate::membership::etcd_rule::EtcdRule;
 use crate::membership::join::{self, FirstStart};
 use crate::membership::transfer::LeadershipTransfer;
 use crate::offline::open::OpenedFiles;
-use crate::peers::Peers;
 use crate::peers::moved::Moved;
+use crate::peers::{Directory, Peers};
 use crate::requests::forward::Forwarder;
 use crate::requests::proposer::{Proposer, ProposerLimits, first_request_id};
 use crate::requests::read_index::LeadershipCheck;
@@ -128,6 +128,7 @@ impl<'a> Base<'a> {
         let OpenedFiles { log, vote, store, reader, identity, .. } = files;
         let (own, term) = (MemberId(identity.member_id), Term(vote.leader_id.term));
         let progress = Arc::new(Progress::new(own, term, store.applied(), log.last_id()));
+        progress.note_elected(&vote);
         progress.note_etcd_change(files.last_etcd_change);
         let data_dir = Arc::new(files.data_dir);
         let moved = Moved {
@@ -136,9 +137,15 @@ impl<'a> Base<'a> {
             reader: reader.clone(),
             has_asked: false.into(),
         };
+        let directory = Directory {
+            uuid: data_dir.storage_uuid(),
+            began_empty: files.began_empty,
+            was_empty_at_start: join::is_empty(&log, &reader),
+            data_dir: Arc::downgrade(&data_dir),
+        };
         let peers = Peers::new(
             identity,
-            (data_dir.storage_uuid(), join::is_empty(&log, &reader)),
+            directory,
             reader.clone(),
             config.connect.clone(),
             config.election_timeout,

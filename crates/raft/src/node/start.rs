@@ -1,13 +1,14 @@
 //! Starts a member: opens its files, starts its parts, and founds a cluster if there is none yet.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
-use kelson_storage::{DataDir, Reader};
+use kelson_storage::{DataDir, Fence, OpenError, Reader};
 use openraft::ServerState;
 
 use super::ending::Waiting;
-use super::{Inner, Node, parts};
+use super::{Inner, Node, close, parts};
 use crate::core::config::NodeConfig;
 use crate::core::error::{StartError, TakeoverError};
 use crate::core::types::Peer;
@@ -18,17 +19,20 @@ use crate::offline::takeover::{self, PendingTakeover};
 use crate::requests::read_index;
 use crate::snapshot::purge::Retention;
 
+pub(super) type OpenDir = fn(&Path) -> Result<DataDir, OpenError>;
+
 impl Node {
     pub(super) async fn start_with(
         mut config: NodeConfig,
         retention: Retention,
+        open_dir: OpenDir,
     ) -> Result<(Node, Reader), StartError> {
         let openraft_config = config.openraft_config()?;
         let takeover = take_over_etcd(&config).await?;
         if let Some(takeover) = &takeover {
             config.data_dir = takeover.data_dir();
         }
-        let (files, first_start) = open(&config, takeover.is_none()).await?;
+        let (files, first_start) = open(&config, open_dir, takeover.is_none()).await?;
         let reader = files.reader.clone();
         let waiting = takeover.map(|takeover| Waiting::new(takeover, &config));
         let inner =
@@ -64,25 +68,50 @@ async fn take_over_etcd(config: &NodeConfig) -> Result<Option<PendingTakeover>, 
 /// Opens the files. An empty directory first gets its identity, from the flags or the other members.
 async fn open(
     config: &NodeConfig,
+    open_dir: OpenDir,
     is_in_place: bool,
 ) -> Result<(OpenedFiles, Option<FirstStart>), StartError> {
     let (is_simulated, path) = (config.simulated.is_some(), config.data_dir.clone());
-    let data_dir = run_blocking(is_simulated, move || Ok(DataDir::open(&path)?)).await?;
+    let data_dir = run_blocking(is_simulated, move || Ok(open_dir(&path)?)).await?;
     let stored_member_id = data_dir.identity().map(|identity| identity.member_id);
     let first_start = match stored_member_id {
         Some(_) => None,
-        None => Some(join::prepare_first_start(config).await?),
+        None => Some(join::prepare_first_start(config).await.map_err(|it| record(&data_dir, it))?),
     };
     let first_identity = first_start.as_ref().map(|first_start| first_start.identity);
-    let config = config.clone();
+    let own = config.clone();
     let files = run_blocking(is_simulated, move || {
-        let files = open_files(&config, data_dir, first_identity)?;
+        let files = open_files(&own, data_dir, first_identity)?;
         if is_in_place {
-            takeover::keep_etcd_out(&config, files.identity);
+            if let Err(error) = files.data_dir.write_placeholder() {
+                tracing::warn!(%error, "installers may take this member's volume for an empty one");
+            }
+            takeover::keep_etcd_out(&own, files.identity);
         }
         Ok(files)
     });
-    Ok((files.await.map_err(|error| error.for_member(stored_member_id))?, first_start))
+    let files = files.await.map_err(|error| error.for_member(stored_member_id))?;
+    // Nobody may have answered at the first start.
+    if first_start.is_none()
+        && is_in_place
+        && join::is_empty(&files.log, &files.reader)
+        && let Err(error @ StartError::AlreadyBootstrapped(_)) =
+            join::check_never_served(config, files.identity).await
+    {
+        close(&Arc::new(Some(files.store).into()), &files.log).await;
+        return Err(record(&files.data_dir, error));
+    }
+    Ok((files, first_start))
+}
+
+/// Fences an empty directory if the error says that its member has served before.
+fn record(data_dir: &DataDir, error: StartError) -> StartError {
+    if let StartError::AlreadyBootstrapped(member) = error
+        && let Err(unwritten) = data_dir.set_fence(member, Fence::Emptied)
+    {
+        return unwritten.into();
+    }
+    error
 }
 
 impl Inner {

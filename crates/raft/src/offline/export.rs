@@ -97,8 +97,8 @@ fn check_quota(reader: &Reader, quota: QuotaRule, bytes: u64) -> Result<QuotaNee
     quota.check(members_flag, bytes).map_err(|over| ExportError::Refused(over.to_string()))
 }
 
-/// Memory for keys and values while a member is handed back. Unit: bytes.
-const KEYS_BYTES: i64 = 256 << 20;
+/// Memory for keys and values while a member is exported. Unit: bytes.
+pub(super) const KEYS_BYTES: i64 = 256 << 20;
 /// Bytes of entries that are read at a time.
 const READ_BYTES: usize = 4 << 20;
 

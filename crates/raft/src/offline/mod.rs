@@ -6,6 +6,7 @@ pub(crate) mod export;
 pub(crate) mod open;
 pub(crate) mod readdress;
 pub(crate) mod recover;
+pub(crate) mod replay;
 pub(crate) mod restore;
 pub(crate) mod roster;
 pub(crate) mod seed;

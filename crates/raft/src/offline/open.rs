@@ -22,6 +22,7 @@ pub(crate) struct OpenedFiles {
     pub(crate) store: Store,
     pub(crate) reader: Reader,
     pub(crate) identity: Identity,
+    pub(crate) began_empty: bool,
     /// The memberships in the state and in the log after it, in order, with their log ids.
     pub(crate) memberships: Vec<(LogId, Membership)>,
     /// The index of the last change of members by an etcd that is not applied; 0 = none.
@@ -48,6 +49,9 @@ pub(crate) fn open_files(
     let Some(identity) = stored_identity.or(first_identity) else {
         return Err(StartError::NoIdentity);
     };
+    if let Some(fence) = data_dir.fence(identity.member_id)?.filter(|_| !config.force_new_cluster) {
+        return Err(StartError::fenced(identity.member_id, fence));
+    }
     let volume_bytes = match config.simulated {
         Some(_) => u64::MAX,
         None => kelson_storage::volume_bytes(&data_dir.wal_dir()),
@@ -75,6 +79,7 @@ pub(crate) fn open_files(
         None => save_first_vote(&opened.log, identity.member_id)?,
     };
     if stored_identity.is_none() {
+        data_dir.set_began_empty()?;
         // Save the identity after the first vote. If a directory later has an identity but no vote,
         // its log was lost, and the member must not vote as if it were new.
         data_dir.set_identity(identity)?;
@@ -84,7 +89,7 @@ pub(crate) fn open_files(
         log_purged: opened.purged,
         ..config.storage.clone()
     };
-    let (mut store, reader) = kelson_storage::open(&options, opened.log.durable())?;
+    let (mut store, reader) = kelson_storage::open_in(&data_dir, &options, opened.log.durable())?;
     let applied = store.applied().index;
     let purged = opened.purged.index;
     let last = opened.last.index.max(purged);
@@ -109,6 +114,7 @@ pub(crate) fn open_files(
         let addresses = addresses.as_ref();
         let forced = make_sole_member(&opened.log, &reader, identity, peer, addresses, &mut vote)?;
         saved = saved.max(forced);
+        data_dir.lift_fence(identity.member_id)?;
     }
     let commit = implied_commit(&opened.log, saved.max(applied))?;
     replay(&opened.log, &mut store, &reader, commit).map_err(StartError::consensus)?;
@@ -118,6 +124,7 @@ pub(crate) fn open_files(
         unapplied.map_or(Ok(0), |(id, _)| last_etcd_change(&opened.log, id.index))?;
     let log = opened.log;
     Ok(OpenedFiles {
+        began_empty: data_dir.began_empty()?,
         data_dir,
         log,
         vote,

@@ -1,17 +1,24 @@
 //! `kelson recover`: lets one stopped member go on alone after its cluster has lost the quorum, and
 //! prepares the other machines to join it again.
 
+use std::num::NonZeroU64;
 use std::path::Path;
 
 use kelson_storage::log::{Log, LogOptions};
-use kelson_storage::{DataDir, Identity, OpenError, place_member};
+use kelson_storage::offline::open_stopped;
+use kelson_storage::{DataDir, Identity, LogId, OpenError, place_member};
 
 use crate::core::codec;
 use crate::core::config::NodeConfig;
 use crate::core::error::{SeedError, StartError};
-use crate::core::types::Vote;
+use crate::core::history::history_of;
+use crate::core::types::{Entry, Payload, Vote, raft_log_id};
 use crate::offline::open::{OpenedFiles, open_files};
 use crate::storage::log_store::run_durably;
+
+/// More revisions than a member lags behind, and more than any cluster makes in a second.
+const BUMP: i64 = 1_000_000_000;
+const REVISIONS_PER_SECOND: u64 = 1_000_000;
 
 /// Makes the member in `data_dir` the only one of its cluster, as a start with
 /// `--force-new-cluster` does. `name` and `peer_urls` are its own. Blocks about as long as a
@@ -37,6 +44,38 @@ pub fn make_survivor(
     Ok(identity)
 }
 
+/// Raises the revision of a member that [`make_survivor`] has just left alone, and compacts the earlier
+/// ones, so that no client sees a revision twice. Without `by`, it also passes those of any earlier
+/// recovery of the same copy. Returns the new revision.
+///
+/// # Errors
+/// As for a start of this member. The revision is unchanged.
+pub fn bump_revision(data_dir: &Path, by: Option<NonZeroU64>) -> Result<i64, StartError> {
+    let stopped = open_stopped(data_dir)?;
+    let (dir, applied) = (&stopped.data_dir, stopped.reader.applied());
+    let by_time = history_of(applied.term).saturating_mul(REVISIONS_PER_SECOND);
+    let revision = match by {
+        Some(by) => stopped.reader.revision().saturating_add_unsigned(by.get()),
+        None => (stopped.reader.revision() + BUMP).max(by_time.try_into().unwrap_or(i64::MAX)),
+    };
+    let volume_bytes = kelson_storage::volume_bytes(data_dir);
+    let log = Log::open(LogOptions {
+        volume_bytes,
+        ..LogOptions::new(dir.wal_dir(), dir.storage_uuid())
+    })?
+    .log;
+    let id = LogId { index: applied.index + 1, ..applied };
+    let blank =
+        Entry { log_id: raft_log_id(id).expect("the index is above 0"), payload: Payload::Blank };
+    // The append fails unless the whole log is applied. After the purge, each new member needs a snapshot.
+    let written = run_durably(|done| log.append(vec![codec::encode_entry(&blank)], done))
+        .and_then(|()| run_durably(|done| log.purge(applied, done)));
+    log.shutdown();
+    written?;
+    stopped.bump_revision(id, revision).map_err(OpenError::from)?;
+    Ok(revision)
+}
+
 /// Puts a new member into `data_dir`. It has no data, but an identity that the cluster has already
 /// added, so whatever the flags of its start say, it waits for the leader of that cluster. The old
 /// member moves to `aside`, which becomes its data directory.
@@ -58,5 +97,6 @@ pub fn replace_member(data_dir: &Path, aside: &Path, identity: Identity) -> Resu
     run_durably(|done| log.save_vote(vote, done))?;
     log.shutdown();
     new.set_identity(identity)?;
+    new.write_placeholder()?;
     Ok(place_member(aside, data_dir)?)
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use kelson_api::etcdserverpb::Member;
 use kelson_storage::etcd::{
     Database, DigestCheck, EtcdFileError, ImportError, ImportPlan, ImportTarget, Imported, Release,
-    check_digest, import,
+    check_digest, import_restored,
 };
 use kelson_storage::{Identity, LogId, OpenError};
 
@@ -144,9 +144,10 @@ pub fn restore_unpacked(
         raise: request.bump_revision,
         ..ImportPlan::default()
     };
-    let imported = import(&database, target.dir()?, plan, progress)?;
+    let imported = import_restored(&database, target.dir()?, &plan, progress)?;
     let vote = Vote::new(FIRST_TERM, identity.member_id);
     seed::write(&target, identity, &vote, (applied, applied), Vec::new())?;
+    target.dir()?.write_placeholder()?;
     target.finish()?;
     Ok((identity, imported))
 }

@@ -1,7 +1,7 @@
 //! The connections to one other member, their counters, and how much of the log that member has
 //! acknowledged. If its log later ends before that point, the member has lost data.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kelson_api::peer::peer_client::PeerClient;
@@ -31,10 +31,13 @@ pub(crate) struct Link {
     acknowledged_committed: AtomicU64,
     /// The highest index that the member has acknowledged to this one as leader, committed or not.
     matched: MatchIndex,
-    /// Whether a failure was logged and no call has succeeded since.
-    is_failure_logged: AtomicBool,
+    /// The highest kind of failure that was logged since a call has succeeded; 0 = none.
+    logged: AtomicU8,
     counters: Mutex<PeerCounters>,
 }
+
+const FAILED: u8 = 1;
+const REFUSED: u8 = 2;
 
 /// Maximum number of samples of each kind kept between two collections of metrics.
 const SAMPLES: usize = 4096;
@@ -106,7 +109,7 @@ impl Link {
             active_since: Mutex::new(None),
             acknowledged_committed: AtomicU64::new(0),
             matched: MatchIndex::default(),
-            is_failure_logged: AtomicBool::new(false),
+            logged: AtomicU8::new(0),
             counters: Mutex::default(),
         }
     }
@@ -175,7 +178,7 @@ impl Link {
                 "established TCP streaming connection with remote peer"
             );
         }
-        if self.is_failure_logged.swap(false, Ordering::Relaxed) {
+        if self.logged.swap(0, Ordering::Relaxed) != 0 {
             tracing::info!("remote-peer-id" = format!("{:x}", self.id), "peer became active");
         }
     }
@@ -184,10 +187,18 @@ impl Link {
     pub(crate) fn note_failure(&self, status: &Status) {
         *self.active_since.lock() = None;
         self.counters.lock().send_failures += 1;
-        if !self.is_failure_logged.swap(true, Ordering::Relaxed) {
+        // A refusal has a reason, which an earlier failure to connect must not hide.
+        let kind = if status.code() == tonic::Code::FailedPrecondition { REFUSED } else { FAILED };
+        if self.logged.fetch_max(kind, Ordering::Relaxed) < kind {
+            // Start scripts look for this whole field.
+            let (error, reason) = match status.message().split_once(": ") {
+                Some((error @ "cluster ID mismatch", reason)) => (error, Some(reason)),
+                _ => (status.message(), None),
+            };
             tracing::warn!(
                 "remote-peer-id" = format!("{:x}", self.id),
-                error = status.message(),
+                error,
+                reason,
                 "peer became inactive"
             );
         }
@@ -241,6 +252,10 @@ impl Link {
     /// Records that the member has acknowledged the log up to `index`, which is committed.
     pub(crate) fn note_acknowledged(&self, index: u64) {
         self.acknowledged_committed.fetch_max(index, Ordering::AcqRel);
+    }
+
+    pub(crate) fn acknowledged(&self) -> u64 {
+        self.acknowledged_committed.load(Ordering::Acquire)
     }
 
     /// Checks the end of the member's log.

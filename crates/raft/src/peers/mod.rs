@@ -3,23 +3,21 @@
 //! a snapshot. The messages themselves are handled in `network` and `peer_service`.
 //!
 //! Every call names the cluster, the sender and the receiver, and both sides name their data
-//! directory. A member that restarts with an empty directory has forgotten its votes and could vote
-//! again in the same term; a measurement showed that this loses acknowledged writes. Calls from and
-//! to such a member are therefore refused.
+//! directory, for the admission rule.
 
+pub(crate) mod admit;
 pub(crate) mod link;
 pub(crate) mod moved;
-mod outdated;
 pub(crate) mod route;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
 use kelson_api::command::MembersChange;
-use kelson_storage::{Identity, Reader};
+use kelson_storage::{DataDir, Identity, Reader};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
@@ -28,6 +26,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Request, Response, Status};
 
+use crate::admission::{Admission, Record};
 use crate::core::connect::{PeerConnector, PeerIo};
 use crate::core::history::history_of;
 use crate::core::programs::Programs;
@@ -44,6 +43,15 @@ const RECEIVER: &str = "kelson-to";
 const STORAGE: &str = "kelson-storage";
 /// Id of the receiver's data directory, as the sender knows it.
 const KNOWN_STORAGE: &str = "kelson-known";
+/// The sender knows that the receiver has served, but not with which directory. The value is `both` if
+/// the sender has served, too.
+const SERVED: &str = "kelson-served";
+/// The sender's incarnation, if it knows it.
+const INCARNATION: &str = "kelson-incarnation";
+/// In a refusal: the two members are of different incarnations. The value is a revision.
+const DISPUTED: &str = "kelson-disputed";
+/// In a heartbeat: the highest committed index that the receiver has acknowledged to the sender.
+pub(crate) const ACKNOWLEDGED: &str = "kelson-acknowledged";
 /// Index of the sender's last log entry, in the reply that opens a stream of entries.
 const LAST_INDEX: &str = "kelson-last";
 /// The history that the sender's log belongs to. Older versions do not tell it.
@@ -67,7 +75,9 @@ pub type PeerChannel = InterceptedService<Route, Credentials>;
 #[derive(Clone)]
 pub struct Credentials {
     values: [(&'static str, MetadataValue<Ascii>); 4],
+    from: u64,
     to: u64,
+    began_empty: bool,
     reader: Reader,
     progress: Arc<Progress>,
 }
@@ -87,7 +97,9 @@ impl Credentials {
                 (RECEIVER, ascii(&format!("{to:x}"))),
                 (STORAGE, ascii(&hex(&storage_uuid))),
             ],
+            from: from.member_id,
             to,
+            began_empty: false,
             reader,
             progress,
         }
@@ -100,8 +112,15 @@ impl Interceptor for Credentials {
             request.metadata_mut().insert(*name, value.clone());
         }
         request.metadata_mut().insert(HISTORY, ascii(&format!("{:x}", self.progress.history())));
+        let has_served = self.reader.has_served(self.to);
         if let Some(known) = self.reader.storage_uuid(self.to) {
             request.metadata_mut().insert(KNOWN_STORAGE, ascii(&hex(&known)));
+        } else if has_served {
+            let who = if self.reader.has_served(self.from) { "both" } else { "receiver" };
+            request.metadata_mut().insert(SERVED, ascii(who));
+        }
+        if let Some(incarnation) = admit::incarnation_of(&self.reader, self.began_empty) {
+            request.metadata_mut().insert(INCARNATION, incarnation.0.into());
         }
         Ok(request)
     }
@@ -115,6 +134,16 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
+/// This member's data directory.
+pub(crate) struct Directory {
+    pub(crate) uuid: [u8; 16],
+    /// It was made by a start without data.
+    pub(crate) began_empty: bool,
+    /// At the start of this process, it had nothing from any leader.
+    pub(crate) was_empty_at_start: bool,
+    pub(crate) data_dir: Weak<DataDir>,
+}
+
 /// All other members. Clones share the connections.
 #[derive(Clone)]
 pub(crate) struct Peers {
@@ -123,9 +152,8 @@ pub(crate) struct Peers {
 
 struct Inner {
     identity: Identity,
-    storage_uuid: [u8; 16],
-    /// At the start of this process, the directory had nothing from any leader.
-    began_empty: bool,
+    directory: Directory,
+    admission: Mutex<Admission>,
     reader: Reader,
     connect: PeerConnector,
     election_timeout: Duration,
@@ -135,7 +163,7 @@ struct Inner {
     /// One link for each member contacted so far. There are few members, and ids are not reused.
     links: Mutex<BTreeMap<u64, Arc<Link>>>,
     removed: watch::Sender<bool>,
-    outdated: watch::Sender<bool>,
+    fenced: watch::Sender<bool>,
     progress: Arc<Progress>,
     programs: Programs,
     moved: Moved,
@@ -144,7 +172,7 @@ struct Inner {
 impl Peers {
     pub(crate) fn new(
         identity: Identity,
-        (storage_uuid, began_empty): ([u8; 16], bool),
+        directory: Directory,
         reader: Reader,
         connect: PeerConnector,
         election_timeout: Duration,
@@ -155,15 +183,15 @@ impl Peers {
         let inner = Inner {
             programs: Programs { reader: reader.clone(), progress: progress.clone() },
             identity,
-            storage_uuid,
-            began_empty,
+            directory,
+            admission: Mutex::default(),
             reader,
             connect,
             election_timeout,
             recorded_urls: Mutex::default(),
             links: Mutex::default(),
             removed,
-            outdated: watch::Sender::new(false),
+            fenced: watch::Sender::new(false),
             progress,
             moved,
         };
@@ -292,10 +320,9 @@ impl Peers {
         {
             self.check_history(from, history)?;
         }
-        self.check_data_dir(from, metadata)?;
-        self.check_not_outdated(from, metadata)?;
+        self.admit_request(from, metadata)?;
         if metadata.contains_key(REMOVED) {
-            inner.removed.send_replace(true);
+            self.note_removal(Some(from));
         }
         Ok(from)
     }
@@ -324,7 +351,7 @@ impl Peers {
         reply: Result<Response<T>, Status>,
     ) -> Result<T, Status> {
         let checked = reply.and_then(|reply| {
-            self.check_data_dir(link.id, reply.metadata())?;
+            self.named_data_dir(link.id, reply.metadata()).check()?;
             let last = reply.metadata().get(LAST_INDEX).and_then(|value| value.to_str().ok());
             if let Some(last) = last.and_then(|text| text.parse().ok()) {
                 link.check_acknowledged_log(last)?;
@@ -335,7 +362,7 @@ impl Peers {
             Ok(_) => link.note_alive(),
             Err(status) => {
                 link.note_failure(status);
-                self.check_refusal(status);
+                self.check_refusal(Some(link.id), status);
             }
         }
         checked
@@ -349,25 +376,17 @@ impl Peers {
     }
 
     /// Checks a refused call for the notice that this member was removed.
-    pub(crate) fn check_refusal(&self, status: &Status) {
+    pub(crate) fn check_refusal(&self, from: Option<u64>, status: &Status) {
         if status.metadata().contains_key(REMOVED) {
-            self.inner.removed.send_replace(true);
+            self.note_removal(from);
         }
     }
 
     /// A reply that names this member's data directory.
     pub(crate) fn reply<T>(&self, message: T) -> Response<T> {
         let mut response = Response::new(message);
-        let uuid = ascii(&hex(&self.inner.storage_uuid));
+        let uuid = ascii(&hex(&self.inner.directory.uuid));
         response.metadata_mut().insert(STORAGE, uuid);
-        response
-    }
-
-    /// A reply in the name of an etcd, which has no id for its data directory.
-    pub(crate) fn reply_of_etcd<T>(&self, id: u64, message: T) -> Response<T> {
-        let mut response = Response::new(message);
-        let known = self.inner.reader.storage_uuid(id).unwrap_or_default();
-        response.metadata_mut().insert(STORAGE, ascii(&hex(&known)));
         response
     }
 
@@ -379,27 +398,20 @@ impl Peers {
         response
     }
 
-    fn check_data_dir(&self, id: u64, metadata: &MetadataMap) -> Result<(), Status> {
-        self.named_data_dir(id, metadata).check()
-    }
-
     /// The data directory that member `id` names in this metadata.
     pub(crate) fn named_data_dir(&self, id: u64, metadata: &MetadataMap) -> NamedDataDir {
         let named = metadata.get(STORAGE).and_then(|value| value.to_str().ok());
         let uuid = named.and_then(|text| u128::from_str_radix(text, 16).ok());
-        NamedDataDir {
-            programs: self.inner.programs.clone(),
-            id,
-            uuid: uuid.map(u128::to_be_bytes),
-        }
+        NamedDataDir { reader: self.inner.reader.clone(), id, uuid: uuid.map(u128::to_be_bytes) }
     }
 }
 
 /// The data directory that a member named at the beginning of a call.
 #[derive(Clone)]
 pub(crate) struct NamedDataDir {
-    programs: Programs,
+    reader: Reader,
     id: u64,
+    /// `None` for an etcd.
     uuid: Option<[u8; 16]>,
 }
 
@@ -407,19 +419,14 @@ impl NamedDataDir {
     /// Checks that this is the directory that the member has published. Streams check this with each
     /// message: the log may bring the published id only after the stream was opened.
     pub(crate) fn check(&self) -> Result<(), Status> {
-        let id = self.id;
-        let Some(known) = self.programs.reader.storage_uuid(id) else { return Ok(()) };
-        if self.uuid.is_some_and(|uuid| uuid[..] == known[..]) {
-            return Ok(());
+        match self.record() {
+            Record::OtherDirectory => Err(admit::dispute(&self.reader, self.id)),
+            _ => Ok(()),
         }
-        // A member that goes to etcd and back gets a new directory with all its promises.
-        if self.programs.is_mixed() {
-            return Ok(());
-        }
-        Err(Status::failed_precondition(format!(
-            "member {id:x} has another data directory than before, so it may have lost what it \
-             promised: remove it with `etcdctl member remove {id:x}` and add it again as a new member"
-        )))
+    }
+
+    fn record(&self) -> Record {
+        admit::record_of(&self.reader, self.id, self.uuid)
     }
 }
 
@@ -427,7 +434,8 @@ impl Inner {
     fn open_link(self: Arc<Self>, id: u64) -> Link {
         let reader = self.reader.clone();
         let credentials =
-            Credentials::new(self.identity, self.storage_uuid, id, reader, self.progress.clone());
+            Credentials::new(self.identity, self.directory.uuid, id, reader, self.progress.clone());
+        let credentials = Credentials { began_empty: self.directory.began_empty, ..credentials };
         let stand_in = StandIn::default();
         Link::new(id, stand_in.clone(), || {
             let inner = self.clone();

@@ -24,7 +24,7 @@ use crate::core::{codec, wire};
 use crate::peers::link::{Direction, Link};
 use crate::storage::state_machine::Raft;
 
-/// Maximum time for the receiver's last step, which makes everything durable.
+/// Longest time without progress in the receiver's last step, which makes everything durable.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A chunk with its number. `None` follows the last one.
@@ -242,9 +242,26 @@ async fn receive_state(
         received = receive_chunks(&transfers.reader, chunks, &files) => received?,
         canceled = incoming.canceled() => return Err(canceled),
     }
-    let late = || Status::deadline_exceeded("the snapshot could not be made durable in time");
-    let finished = tokio::time::timeout(FINISH_TIMEOUT, files.step(finish)).await;
-    finished.unwrap_or_else(|_| Err(late()))?.map_err(invalid_state)
+    let (report, progress) = watch::channel(());
+    while_progressing(files.step(move |files| finish(files, &report)), progress)
+        .await?
+        .map_err(invalid_state)
+}
+
+/// Gives up only after [`FINISH_TIMEOUT`] without a report.
+async fn while_progressing<T>(
+    work: impl Future<Output = Result<T, Status>>,
+    mut progress: watch::Receiver<()>,
+) -> Result<T, Status> {
+    let mut work = std::pin::pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            done = &mut work => return done,
+            Ok(()) = progress.changed() => {}
+            () = tokio::time::sleep(FINISH_TIMEOUT) => return Err(Status::deadline_exceeded("the check of the snapshot makes no progress")),
+        }
+    }
 }
 
 fn invalid_state(error: TransferError) -> Status {
@@ -274,12 +291,15 @@ async fn receive_chunks(
 
 /// Verifies the received state and makes it durable. If the last chunk is missing, this fails and
 /// the files are deleted.
-fn finish(files: &mut IncomingFiles) -> Result<(ReceivedState, IncomingSlot), TransferError> {
+fn finish(
+    files: &mut IncomingFiles,
+    report: &watch::Sender<()>,
+) -> Result<(ReceivedState, IncomingSlot), TransferError> {
     let (Some(receiver), Some(slot)) = (files.receiver.take(), files.slot.take()) else {
         return Err(TransferError::Incomplete);
     };
     // A failed `finish` deletes the files while this function still holds the slot.
-    let received = receiver.finish()?;
+    let received = receiver.finish_paced(|_| report.send_replace(()))?;
     Ok((received, slot))
 }
 
@@ -288,6 +308,21 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_check_fails_only_without_progress() {
+        for (pause, is_done) in [(FINISH_TIMEOUT / 2, true), (FINISH_TIMEOUT * 2, false)] {
+            let (report, progress) = watch::channel(());
+            let work = async {
+                for _ in 0..10 {
+                    tokio::time::sleep(pause).await;
+                    report.send_replace(());
+                }
+                Ok(())
+            };
+            assert_eq!(while_progressing(work, progress).await.is_ok(), is_done);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_state_is_answered_for_when_the_log_or_the_state_has_it_on_disk() {

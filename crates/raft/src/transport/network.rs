@@ -27,7 +27,7 @@ use crate::core::wire;
 use crate::membership::campaign::VoteRequests;
 use crate::membership::etcd_rule::{EtcdRule, FormerVoters};
 use crate::peers::link::Link;
-use crate::peers::{NamedDataDir, Peers};
+use crate::peers::{ACKNOWLEDGED, NamedDataDir, Peers};
 use crate::snapshot::{self, Transfers};
 
 /// A stream is dropped when its peer leaves a request unanswered for this number of election
@@ -121,7 +121,9 @@ impl MemberClient {
         note_committed(&self.network.progress, request);
         let mut client = self.link.control();
         let call = async {
-            let reply = client.heartbeat(wire::encode_append_request(request)).await?;
+            let mut message = tonic::Request::new(wire::encode_append_request(request));
+            message.metadata_mut().insert(ACKNOWLEDGED, self.link.acknowledged().into());
+            let reply = client.heartbeat(message).await?;
             let result = check_result(&self.link, &request.vote, reply.get_ref())?;
             Ok(reply.map(|_| result))
         };
@@ -468,6 +470,10 @@ impl MemberClient {
         let reply = reply.map_err(|status| unreachable_error(&status))?;
         let mut response =
             wire::decode_vote_reply(&reply).map_err(|status| unreachable_error(&status))?;
+        if progress.knows_other_leader(&response.vote) {
+            // openraft would panic. That leader's own requests bring the verdict.
+            return Err(unreachable_error(&Status::failed_precondition("a term has two leaders")));
+        }
         if response.vote_granted {
             let waiting = rule.wait_for_votes(request, is_pre_vote, self.target, *election_timeout);
             waiting.await.map_err(|status| unreachable_error(&status))?;

@@ -21,27 +21,26 @@ use kelson_storage::log::Log;
 use kelson_storage::{Identity, Reader, failpoint};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
-use openraft::raft::{AppendError, ClientWriteResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, ClientWriteResult};
+use tokio::sync::watch;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::core::abort::abort;
 use crate::core::etcd_entry::original_in;
-use crate::core::ids::{LogIndex, MemberId};
 use crate::core::progress::Progress;
 use crate::core::queue;
 use crate::core::types::{CallbackResponder, Commands, RaftLogId, TypeConfig, storage_log_id};
 use crate::core::wire;
 use crate::membership::campaign::Campaign;
 use crate::membership::changes::MembershipChanger;
-use crate::peers::link::lost_log_text;
-use crate::peers::{MESSAGE_MAX, Peers};
+use crate::peers::{ACKNOWLEDGED, MESSAGE_MAX, Peers};
 use crate::requests::for_etcd::entry_of;
 use crate::requests::forward::NO_SPACE;
 use crate::requests::proposer::Proposer;
 use crate::requests::read_index::LeadershipCheck;
 use crate::snapshot::{self, Transfers};
 use crate::storage::state_machine::Raft;
+use crate::storage::status;
 use crate::transport::heartbeats::Heartbeats;
 use crate::transport::replies::with_repeats_held;
 
@@ -67,9 +66,22 @@ pub(crate) struct PeerService {
     pub(crate) transfers: Transfers,
     pub(crate) campaign: Campaign,
     pub(crate) heartbeats: Heartbeats,
+    pub(crate) status: watch::Receiver<status::Status>,
 }
 
 impl PeerService {
+    fn admit_append(
+        &self,
+        request: AppendRequest,
+    ) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
+        let request = wire::decode_append_request(request)?;
+        let entries = request.entries.iter().map(|entry| &entry.log_id);
+        let ids =
+            entries.chain(&request.prev_log_id).chain(&request.leader_commit).map(storage_log_id);
+        self.peers.admit_leader(&request.vote, ids, || self.status.borrow().leader)?;
+        Ok(request)
+    }
+
     pub(crate) fn server(self) -> PeerServer<PeerService> {
         PeerServer::new(self)
             .max_decoding_message_size(MESSAGE_MAX)
@@ -115,8 +127,8 @@ impl Peer for PeerService {
         let data_dir = self.peers.named_data_dir(from, request.metadata());
         let (taken, mut unanswered) = queue::channel(UNWRITTEN_BYTES);
         let requests = futures::stream::unfold(
-            (request.into_inner(), data_dir, self.peers.clone(), taken),
-            move |(mut requests, data_dir, peers, taken)| async move {
+            (request.into_inner(), data_dir, Arc::new(self.clone()), taken),
+            move |(mut requests, data_dir, service, taken)| async move {
                 let request = requests.message().await;
                 if let Ok(Some(request)) = &request
                     && !taken.send((), request.encoded_len()).await
@@ -124,14 +136,10 @@ impl Peer for PeerService {
                     return None;
                 }
                 let request = data_dir.check().and(request);
-                let request = request
-                    .and_then(|request| request.map(wire::decode_append_request).transpose());
-                let request = request.and_then(|request| {
-                    let mut terms = request.iter().map(|request| request.vote.leader_id.term);
-                    terms.try_for_each(|term| peers.check_term(from, term)).map(|()| request)
-                });
+                let request =
+                    request.and_then(|it| it.map(|it| service.admit_append(it)).transpose());
                 match request {
-                    Ok(Some(request)) => Some((request, (requests, data_dir, peers, taken))),
+                    Ok(Some(request)) => Some((request, (requests, data_dir, service, taken))),
                     Ok(None) => None,
                     Err(status) => {
                         tracing::debug!(
@@ -169,21 +177,22 @@ impl Peer for PeerService {
         request: Request<AppendRequest>,
     ) -> Result<Response<AppendReply>, Status> {
         let from = self.peers.check_sender(request.metadata())?;
-        let request = wire::decode_append_request(request.into_inner())?;
-        self.peers.check_term(from, request.vote.leader_id.term)?;
+        let acknowledged =
+            request.metadata().get(ACKNOWLEDGED).and_then(|it| it.to_str().ok()?.parse().ok());
+        let request = self.admit_append(request.into_inner())?;
         let response = self.heartbeats.answer(request).await.map_err(consensus_stopped)?;
-        if let Err(AppendError::Conflict { log_id, .. }) = &response {
-            // This heartbeat names an entry that this member had acknowledged to the same leader. A
-            // member that has lost such an entry must not vote anymore. etcd also stops a member
-            // that lacks entries it should have.
-            let own = MemberId(self.identity.member_id);
-            let acknowledged = LogIndex(storage_log_id(log_id).index);
-            abort("follow the leader", &lost_log_text(own, acknowledged));
-        }
-        let reply = wire::encode_append_result(&response);
-        if !matches!(reply.outcome, Some(kelson_api::peer::append_reply::Outcome::Higher(_))) {
+        if !matches!(response, Err(AppendError::HigherVote(_))) {
+            // A heartbeat names only an entry that this member has acknowledged.
+            let lost = match &response {
+                Err(AppendError::Conflict { log_id, .. }) => Some(storage_log_id(log_id).index),
+                _ => acknowledged.filter(|index| !self.progress.has_reached(*index)),
+            };
+            if let Some(index) = lost {
+                self.peers.admit_loss(from, index)?;
+            }
             self.progress.note_leader_contact();
         }
+        let reply = wire::encode_append_result(&response);
         Ok(self.peers.reply(reply))
     }
 

@@ -101,6 +101,10 @@ mod tests {
         assert!(text.starts_with(&format!("{etcdctl} member remove ab && {etcdctl} ")), "{text}");
         assert!(commands(&config, &StartError::Removed(1)).is_none(), "no loss");
         config.initial_cluster = "m1=https://10.0.0.1:2380".into();
-        assert!(commands(&config, &StartError::AlreadyBootstrapped(0xab)).is_none(), "alone");
+        assert!(commands(&config, &StartError::NoLog).is_none(), "alone");
+        assert!(
+            commands(&config, &StartError::AlreadyBootstrapped(0xab)).is_some(),
+            "told by others"
+        );
     }
 }

@@ -1,0 +1,326 @@
+//! Checks the admission rule against every order of events up to a bound, on three members.
+//!
+//! Raft is reduced to one step: a candidate gets the vote of one other member, and commits its log and
+//! a write with it. Any pair may or may not meet, which covers all crashes and partitions. The rule is
+//! the product's; what a member knows, and the properties, are worked out here from the logs.
+
+use std::collections::HashSet;
+
+use super::*;
+
+/// Most steps of a run, and most wipes, reverts, restores and migrations among them.
+const STEPS: usize = 6;
+const FAULTS: u8 = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Step {
+    /// The first member leads with the second, or alone if they are the same.
+    Lead(usize, usize),
+    Restart(usize),
+    Wipe(usize),
+    /// To the directory that it had when the run began.
+    Revert(usize),
+    /// Of the two others, beside this member.
+    Restore(usize),
+    /// From etcd to Kelson.
+    Migrate(usize),
+}
+
+/// A check that is taken out.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Hole {
+    FenceNotSaved,
+    FormerEtcdNotTold,
+    ClaimsOnlyWhileEmpty,
+    RestoreNotMarked,
+    ContradictionIgnored,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Member {
+    /// `None` for an etcd.
+    directory: Option<u8>,
+    incarnation: Option<Incarnation>,
+    term: u8,
+    /// The term and a number of its own for each entry.
+    log: Vec<(u8, u8)>,
+    /// The directory of each member that has served, by this log.
+    published: [Option<Option<u8>>; 3],
+    is_sole_voter: bool,
+    /// What the others have acknowledged to this process.
+    acknowledged: [usize; 3],
+    admission: Admission,
+    truth: Truth,
+}
+
+/// What no member sees.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Truth {
+    /// Changes with each restore, and each founding by empty members.
+    incarnation: u8,
+    has_lost_data: bool,
+    was_fenced: bool,
+    /// The sound members that have called this process.
+    callers: [bool; 3],
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct World {
+    members: [Member; 3],
+    faults: u8,
+    writes: u8,
+    /// A member that lost data has voted before anybody could tell it, which no rule can prevent.
+    has_unwitnessed_vote: bool,
+}
+
+struct Run {
+    first: World,
+    /// The flags of member 0 name only itself, as with kubeadm.
+    has_grown: bool,
+    hole: Option<Hole>,
+}
+
+type Violation = &'static str;
+
+impl Member {
+    fn last(&self) -> (u8, usize) {
+        (self.log.last().map_or(0, |(term, _)| *term), self.log.len())
+    }
+
+    fn record(&self, id: usize, other: &Member) -> Record {
+        match self.published[id] {
+            None => Record::Nothing,
+            Some(None) => Record::Served,
+            Some(known) if known == other.directory => Record::SameDirectory,
+            Some(_) => Record::OtherDirectory,
+        }
+    }
+
+    fn admits(&mut self, id: usize, evidence: Evidence) -> bool {
+        let own = Own {
+            incarnation: self.incarnation,
+            is_empty: self.log.is_empty(),
+            has_served: self.published[id].is_some(),
+            is_sole_voter: self.is_sole_voter,
+            voters: if self.is_sole_voter { vec![id as u64] } else { vec![0, 1, 2] },
+        };
+        let verdict = self.admission.judge(&own, evidence);
+        self.truth.was_fenced |= matches!(verdict, Verdict::Fenced(_));
+        verdict == Verdict::Serve
+    }
+}
+
+impl Run {
+    fn new(directories: [Option<u8>; 3], has_grown: bool, hole: Option<Hole>) -> Self {
+        let members = directories.map(|directory| Member {
+            directory,
+            incarnation: (!directories.contains(&None)).then_some(Incarnation::FOUNDED),
+            term: 1,
+            log: vec![(1, 0)],
+            published: directories.map(Some),
+            ..Member::default()
+        });
+        Self { first: World { members, ..World::default() }, has_grown, hole }
+    }
+
+    /// Returns the number of states, or a shortest run that breaks a property.
+    fn explore(&self) -> Result<usize, (Violation, Vec<Step>)> {
+        let single = [Step::Restart, Step::Wipe, Step::Revert, Step::Restore, Step::Migrate];
+        let of =
+            |id| (0..3).map(move |other| Step::Lead(id, other)).chain(single.map(|step| step(id)));
+        let steps = Vec::from_iter((0..3).flat_map(of));
+        let (mut seen, mut frontier) = (HashSet::new(), vec![(self.first.clone(), Vec::new())]);
+        for _ in 0..STEPS {
+            for (before, path) in std::mem::take(&mut frontier) {
+                for step in &steps {
+                    let is_fault = !matches!(step, Step::Lead(..) | Step::Restart(_));
+                    if is_fault && before.faults == FAULTS {
+                        continue;
+                    }
+                    let (mut world, path) = (before.clone(), || [&path[..], &[*step]].concat());
+                    self.take(&mut world, *step).map_err(|violation| (violation, path()))?;
+                    if world != before {
+                        world.faults += u8::from(is_fault);
+                        if seen.insert(world.clone()) {
+                            frontier.push((world, path()));
+                        }
+                    }
+                }
+            }
+        }
+        Ok(seen.len())
+    }
+
+    fn take(&self, world: &mut World, step: Step) -> Result<(), Violation> {
+        let (members, fresh) = (&mut world.members, 10 + world.faults);
+        let lost = Truth { has_lost_data: true, ..Truth::default() };
+        match step {
+            Step::Lead(leader, voter) => self.lead(world, leader, voter)?,
+            Step::Restart(id) => {
+                let member = &mut members[id];
+                let fence =
+                    member.admission.fence.filter(|_| self.hole != Some(Hole::FenceNotSaved));
+                member.admission = Admission { fence, ..Admission::default() };
+                (member.acknowledged, member.truth.callers) = Default::default();
+            }
+            Step::Wipe(id) => {
+                let (directory, is_sole_voter) = (Some(fresh), self.has_grown && id == 0);
+                members[id] = Member { directory, is_sole_voter, truth: lost, ..Member::default() };
+            }
+            Step::Revert(id) if self.first.members[id].directory.is_some() => {
+                members[id] = Member { truth: lost, ..self.first.members[id].clone() };
+                // One of them then loses an election, so that only some runs use a term twice.
+                members[id].term += u8::from(id == 2);
+            }
+            Step::Restore(left) => {
+                let incarnation = Some(Incarnation(fresh.into()))
+                    .filter(|_| self.hole != Some(Hole::RestoreNotMarked));
+                let (one, other) = ((left + 1) % 3, (left + 2) % 3);
+                let truth = Truth { incarnation: fresh, ..Truth::default() };
+                members[one] = Member {
+                    directory: Some(fresh),
+                    incarnation,
+                    term: 1,
+                    log: vec![(1, 100 + fresh)],
+                    truth,
+                    ..Member::default()
+                };
+                members[other] = members[one].clone();
+            }
+            Step::Migrate(id) => drop(members[id].directory.get_or_insert(fresh)),
+            Step::Revert(_) => {}
+        }
+        for Member { admission, truth, is_sole_voter, .. } in &world.members {
+            let may_end = truth.has_lost_data
+                || world.has_unwitnessed_vote && admission.fence == Some(Fence::Diverged);
+            if admission.fence.is_some() && !may_end {
+                return Err("a sound member is fenced");
+            }
+            if *is_sole_voter && truth.callers == [false, true, true] && admission.fence.is_none() {
+                return Err("an emptied member serves beside the majority");
+            }
+        }
+        Ok(())
+    }
+
+    fn lead(&self, world: &mut World, from: usize, to: usize) -> Result<(), Violation> {
+        let mut leader = world.members[from].clone();
+        let voter = &mut world.members[to];
+        let must_join = self.has_grown && from != 0 && leader.log.is_empty();
+        if must_join || leader.admission.fence.is_some() || leader.is_sole_voter != (from == to) {
+            return Ok(());
+        }
+        if from != to && !self.is_heard((from, &leader), (to, voter)) {
+            return Ok(());
+        }
+        if leader.term >= voter.term
+            && leader.acknowledged[to] > voter.log.len()
+            && !voter.admits(to, Evidence::LostEntries)
+        {
+            return Ok(());
+        }
+        let is_new = voter.log.is_empty();
+        if !is_new && !leader.log.is_empty() && leader.truth.incarnation != voter.truth.incarnation
+        {
+            return Err("two incarnations meet");
+        }
+        if leader.last() < voter.last() {
+            return Ok(());
+        }
+        if leader.truth.was_fenced || voter.truth.was_fenced {
+            return Err("a fenced member votes");
+        }
+        if is_new && leader.published[to].is_some() {
+            return Err("an emptied member votes");
+        }
+        world.has_unwitnessed_vote |=
+            from != to && (leader.truth.has_lost_data || voter.truth.has_lost_data);
+        if leader.log.is_empty() {
+            leader.truth.incarnation = 50 + world.writes;
+            leader.incarnation = Some(Incarnation::FOUNDED);
+        }
+        (leader.term, world.writes) = (leader.term.max(voter.term) + 1, world.writes + 1);
+        leader.log.push((leader.term, world.writes));
+        let id = |(term, index): (u8, usize)| LogId { term: term.into(), index: index as u64 };
+        let mut ids = leader.log.iter().zip(1..).map(|((term, _), index)| id((*term, index)));
+        if self.hole != Some(Hole::ContradictionIgnored)
+            && ids.any(|entry| contradict(entry, id(voter.last())))
+            && !voter.admits(to, Evidence::Contradiction { has_other_leader: false })
+        {
+            return Ok(());
+        }
+        // Two leaders of one term give different entries the same ids. The hash chain finds those.
+        let terms = |member: &Member| Vec::from_iter(member.log.iter().map(|(term, _)| *term));
+        let is_disguised = world.has_unwitnessed_vote
+            && terms(&leader).get(voter.log.len().wrapping_sub(1)) == terms(voter).last();
+        if !leader.log.starts_with(&voter.log) && !is_disguised {
+            return Err("an acknowledged write is overwritten");
+        }
+        (leader.published[from], leader.published[to]) =
+            (Some(leader.directory), Some(voter.directory));
+        leader.acknowledged[to] = leader.log.len();
+        (voter.term, voter.published, voter.log) =
+            (leader.term, leader.published, leader.log.clone());
+        voter.truth.incarnation = leader.truth.incarnation;
+        (voter.incarnation, voter.is_sole_voter) = (leader.incarnation, leader.is_sole_voter);
+        world.members[from] = leader;
+        Ok(())
+    }
+
+    /// Whether the receiver takes a request, and the sender its reply.
+    fn is_heard(&self, (from, sender): (usize, &Member), (to, own): (usize, &mut Member)) -> bool {
+        let mut claim = sender.record(to, own);
+        let is_reply_taken = claim != Record::OtherDirectory;
+        if sender.directory.is_none() || own.directory.is_none() {
+            // etcd has no such rule, so a restore needs all of them stopped.
+            if !own.log.is_empty() {
+                return own.admission.fence.is_none()
+                    && sender.truth.incarnation == own.truth.incarnation;
+            }
+            claim = Record::Served;
+        }
+        own.truth.callers[from] |= own.is_sole_voter && claim != Record::Nothing;
+        let is_dropped = match self.hole {
+            Some(Hole::FormerEtcdNotTold) => claim == Record::Served && own.log.is_empty(),
+            Some(Hole::ClaimsOnlyWhileEmpty) => own.is_sole_voter && !own.log.is_empty(),
+            _ => false,
+        };
+        let request = Sender {
+            id: from as u64,
+            is_stranger: own.is_sole_voter,
+            incarnation: sender.incarnation,
+            has_served: sender.published[from].is_some(),
+            record: own.record(from, sender),
+            claim: Some(if is_dropped { Record::Nothing } else { claim }),
+        };
+        own.admits(to, Evidence::Request(request)) && is_reply_taken
+    }
+}
+
+const KELSON: [Option<u8>; 3] = [Some(0); 3];
+const MIXED: [Option<u8>; 3] = [None, None, Some(0)];
+
+#[test]
+fn no_order_of_events_breaks_a_property() {
+    for (directories, has_grown) in [(KELSON, false), (KELSON, true), (MIXED, false), (MIXED, true)]
+    {
+        let states = Run::new(directories, has_grown, None).explore();
+        println!("{directories:?}, grown: {has_grown}: {states:?}");
+        assert!(states.is_ok_and(|states| states > 1000));
+    }
+}
+
+#[test]
+fn each_check_is_needed() {
+    for (hole, directories, wanted) in [
+        (Hole::FenceNotSaved, KELSON, "a fenced member votes"),
+        (Hole::FormerEtcdNotTold, MIXED, "an emptied member votes"),
+        (Hole::ClaimsOnlyWhileEmpty, KELSON, "an emptied member serves beside the majority"),
+        (Hole::RestoreNotMarked, MIXED, "two incarnations meet"),
+        (Hole::ContradictionIgnored, KELSON, "an acknowledged write is overwritten"),
+    ] {
+        let found = Run::new(directories, true, Some(hole)).explore();
+        println!("{hole:?}: {found:?}");
+        assert_eq!(found.map_err(|(violation, _)| violation), Err(wanted));
+    }
+}

@@ -1,0 +1,228 @@
+//! Brings what other members say to the admission rule, and carries out its verdict.
+
+use kelson_api::peer::DescribeReply;
+use kelson_storage::{Fence, Identity, LogId, Reader};
+use tokio::sync::watch;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+use super::link::lost_log_text;
+use super::{DISPUTED, INCARNATION, KNOWN_STORAGE, Peers, SERVED, hex};
+use crate::admission::{Evidence, Incarnation, Own, Record, Sender, Verdict, contradict};
+use crate::core::abort::abort;
+use crate::core::error::StartError;
+use crate::core::ids::{LogIndex, MemberId};
+use crate::core::types::Vote;
+
+/// What the state has about a member that names this directory, or none.
+pub(super) fn record_of(reader: &Reader, id: u64, named: Option<[u8; 16]>) -> Record {
+    // The URLs first: both are published in one step, which may be applied between the two reads.
+    let has_served = reader.has_served(id);
+    match (reader.storage_uuid(id), named) {
+        (Some(known), Some(named)) if known[..] != named => Record::OtherDirectory,
+        (Some(_), _) => Record::SameDirectory,
+        (None, _) if has_served => Record::Served,
+        (None, _) => Record::Nothing,
+    }
+}
+
+pub(super) fn incarnation_of(reader: &Reader, began_empty: bool) -> Option<Incarnation> {
+    // In this order, because a snapshot may be installed meanwhile.
+    let is_founded = began_empty && !reader.voters().is_empty() && !reader.is_imported();
+    reader.restored_at().map(Incarnation).or(is_founded.then_some(Incarnation::FOUNDED))
+}
+
+/// The refusal of a member of another incarnation. `kelson doctor` shows the revision.
+pub(super) fn dispute(reader: &Reader, id: u64) -> Status {
+    let mut refusal = Status::failed_precondition(format!(
+        "member {id:x} or its peer has another data directory than before: one of them was emptied, \
+         reverted or restored; `kelson doctor` shows both sides"
+    ));
+    refusal.metadata_mut().insert(DISPUTED, reader.revision().into());
+    refusal
+}
+
+/// The revision of a member that has refused a request because it is of another incarnation.
+#[must_use]
+pub fn disputed_revision(refusal: &Status) -> Option<i64> {
+    refusal.metadata().get(DISPUTED)?.to_str().ok()?.parse().ok()
+}
+
+impl Peers {
+    /// True once this member is fenced.
+    pub(crate) fn fenced(&self) -> watch::Receiver<bool> {
+        self.inner.fenced.subscribe()
+    }
+
+    /// Why, once it is.
+    pub(crate) fn fence_error(&self) -> StartError {
+        let fence = self.inner.admission.lock().fence();
+        StartError::fenced(self.inner.identity.member_id, fence.unwrap_or(Fence::Reverted))
+    }
+
+    /// Whether this member has nothing from any leader.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.inner.directory.was_empty_at_start && self.inner.progress.applied() == 0
+    }
+
+    /// Succeeds if this member may act on what member `from` has said.
+    pub(crate) fn admit(&self, from: u64, evidence: Evidence) -> Result<(), Status> {
+        let inner = &self.inner;
+        let own = Own {
+            incarnation: incarnation_of(&inner.reader, inner.directory.began_empty),
+            is_empty: self.is_empty(),
+            has_served: inner.reader.has_served(inner.identity.member_id),
+            is_sole_voter: inner.progress.is_sole_voter(),
+            voters: inner.reader.voters(),
+        };
+        // Held until the fence is on disk, so that nobody acts on it earlier.
+        let mut admission = inner.admission.lock();
+        let fence = match admission.judge(&own, evidence) {
+            Verdict::Serve => return Ok(()),
+            Verdict::Wait => {
+                return Err(Status::unavailable("the sender has not told its members"));
+            }
+            Verdict::Refuse => return Err(dispute(&inner.reader, from)),
+            Verdict::Fenced(fence) => fence,
+        };
+        let error = StartError::fenced(inner.identity.member_id, fence);
+        if !*inner.fenced.borrow() {
+            let data_dir = inner.directory.data_dir.upgrade();
+            if let Some(Err(error)) =
+                data_dir.map(|dir| dir.set_fence(inner.identity.member_id, fence))
+            {
+                tracing::error!(%error, "cannot record that this member is fenced: do not start it again");
+            }
+            // An orderly stop takes time, in which it could campaign or answer clients.
+            if inner.progress.leading_term() != 0 || !(own.is_empty || own.is_sole_voter) {
+                abort("take part in the cluster", &error);
+            }
+            inner.fenced.send_replace(true);
+        }
+        Err(Status::failed_precondition(error.to_string()))
+    }
+
+    pub(super) fn admit_request(&self, id: u64, metadata: &MetadataMap) -> Result<(), Status> {
+        let claim = match metadata.get(KNOWN_STORAGE) {
+            Some(known) if *known == hex(&self.inner.directory.uuid) => Record::SameDirectory,
+            Some(_) => Record::OtherDirectory,
+            None if metadata.contains_key(SERVED) => Record::Served,
+            None => Record::Nothing,
+        };
+        let sender = Sender {
+            id,
+            is_stranger: !self.inner.knows_member(id),
+            incarnation: metadata
+                .get(INCARNATION)
+                .and_then(|it| it.to_str().ok()?.parse().ok())
+                .map(Incarnation),
+            has_served: metadata.get(SERVED).is_some_and(|who| who == "both"),
+            record: self.named_data_dir(id, metadata).record(),
+            claim: Some(claim),
+        };
+        self.admit(id, Evidence::Request(sender))
+    }
+
+    /// The same for an etcd, which tells whether this member has served only if it is asked.
+    pub(crate) fn admit_etcd(&self, id: u64, has_served: Option<bool>) -> Result<(), Status> {
+        let claim = has_served.map(|has| if has { Record::Served } else { Record::Nothing });
+        let sender = Sender {
+            id,
+            is_stranger: false,
+            incarnation: None,
+            has_served: true,
+            record: Record::Served,
+            claim,
+        };
+        self.admit(id, Evidence::Request(sender))
+    }
+
+    /// Checks the vote of a leader and ids from its log before openraft sees them, which would panic.
+    pub(crate) fn admit_leader(
+        &self,
+        vote: &Vote,
+        mut ids: impl Iterator<Item = LogId>,
+        followed: impl FnOnce() -> Option<u64>,
+    ) -> Result<(), Status> {
+        let (leader, progress) = (vote.leader_id.voted_for, &self.inner.progress);
+        self.check_term(leader, vote.leader_id.term)?;
+        // Before the term: only a leader that is not deposed must have each applied entry.
+        let applied = self.inner.reader.applied();
+        let is_current = vote.leader_id.term >= progress.voted_term();
+        if progress.knows_other_leader(vote) || is_current && ids.any(|id| contradict(id, applied))
+        {
+            let has_other_leader = followed().is_some_and(|id| id != leader);
+            return self.admit(leader, Evidence::Contradiction { has_other_leader });
+        }
+        Ok(())
+    }
+
+    /// Fences this member, which lacks an entry that it has acknowledged to this leader.
+    pub(crate) fn admit_loss(&self, leader: u64, index: u64) -> Result<(), Status> {
+        tracing::error!(
+            "{}",
+            lost_log_text(MemberId(self.inner.identity.member_id), LogIndex(index))
+        );
+        self.admit(leader, Evidence::LostEntries)
+    }
+
+    /// Takes the word of member `from` that this one was removed.
+    pub(crate) fn note_removal(&self, from: Option<u64>) {
+        let record = from.map_or(Record::Served, |id| record_of(&self.inner.reader, id, None));
+        if self.admit(from.unwrap_or(0), Evidence::Removal(record)).is_ok() {
+            self.inner.removed.send_replace(true);
+        }
+    }
+
+    /// Whether another member's description proves that the cluster has gone on since this copy of the
+    /// only voter's directory was made: it lists this directory, and a member that the copy lacks.
+    pub(crate) fn is_outgrown(&self, description: &DescribeReply) -> bool {
+        let inner = &self.inner;
+        let Identity { cluster_id, member_id } = inner.identity;
+        // Otherwise, this member has left that cluster and gone on alone.
+        let is_later = description.history >= inner.progress.history()
+            && inner.reader.removed_members().iter().all(|id| description.removed.contains(id));
+        description.cluster_id == cluster_id
+            && is_later
+            && proves_outdated(description, member_id, &inner.directory.uuid, |id| {
+                inner.knows_member(id)
+            })
+    }
+}
+
+fn proves_outdated(
+    description: &DescribeReply,
+    member: u64,
+    storage_uuid: &[u8],
+    is_known: impl Fn(u64) -> bool,
+) -> bool {
+    let mut identities = description.identities.iter();
+    identities.any(|known| known.id == member && known.storage_uuid == storage_uuid)
+        && description.members.iter().any(|other| other.id != member && !is_known(other.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use kelson_api::etcdserverpb::Member;
+    use kelson_api::peer::KnownIdentity;
+
+    use super::*;
+
+    #[test]
+    fn only_who_knows_this_directory_and_a_stranger_is_ahead() {
+        let answer = |storage_uuid: &'static [u8], members: &[u64]| DescribeReply {
+            identities: vec![KnownIdentity {
+                id: 1,
+                storage_uuid: Bytes::from_static(storage_uuid),
+            }],
+            members: members.iter().map(|id| Member { id: *id, ..Member::default() }).collect(),
+            ..DescribeReply::default()
+        };
+        let is_known = |id| id == 3;
+        assert!(proves_outdated(&answer(b"mine", &[1, 2]), 1, b"mine", is_known));
+        assert!(!proves_outdated(&answer(b"mine", &[1, 3]), 1, b"mine", is_known), "nobody new");
+        // A restored member has the ids of its original cluster, but a new data directory.
+        assert!(!proves_outdated(&answer(b"lost", &[1, 2]), 1, b"mine", is_known));
+    }
+}

@@ -1,0 +1,243 @@
+//! Members whose data were emptied, reverted or restored, beside members whose data were not.
+
+use std::fs;
+use std::path::PathBuf;
+
+use kelson_testkit::cluster::{CALM, Cluster};
+use kelson_testkit::eventually;
+use kelson_tests::programs::kelson_binary;
+use kelson_tests::run;
+use kelson_tests::tools::{self, Said, copy_dir};
+
+pub(crate) fn start(size: usize, flags: &[&str]) -> Cluster {
+    Cluster::start(
+        &kelson_binary(),
+        size,
+        "http",
+        &Vec::from_iter(flags.iter().map(|it| it.to_string())),
+    )
+}
+
+pub(crate) fn kelson(line: &str) -> Said {
+    tools::run(&kelson_binary(), line.split(' '))
+}
+
+/// Repeats a command of the client until it succeeds.
+pub(crate) fn ctl(cluster: &Cluster, member: usize, line: &str) -> String {
+    let mut out = String::new();
+    eventually(line, || {
+        let said = kelson(&format!("ctl --endpoints={} {line}", cluster.endpoint(member)));
+        out = said.out;
+        said.code == Some(0)
+    });
+    out
+}
+
+pub(crate) fn status(cluster: &Cluster, member: usize, field: &str) -> u64 {
+    let fields = ctl(cluster, member, "endpoint status -wfields");
+    let value = fields.lines().find_map(|line| line.strip_prefix(&format!("\"{field}\" : ")));
+    value.expect(field).parse().expect("a number")
+}
+
+pub(crate) fn wipe(cluster: &mut Cluster, member: usize) {
+    cluster.kill(member);
+    fs::remove_dir_all(cluster.data_dir(member)).expect("removed");
+}
+
+pub(crate) fn save(cluster: &Cluster, name: &str) {
+    ctl(cluster, 0, &format!("snapshot save {}/{name}", cluster.dir().display()));
+}
+
+pub(crate) fn restore(cluster: &Cluster, member: usize, name: &str, to: PathBuf) {
+    let (dir, all, url) =
+        (cluster.dir().display(), cluster.initial_cluster(), cluster.peer_url(member));
+    let flags =
+        format!("--name=m{member} --initial-cluster={all} --initial-advertise-peer-urls={url}");
+    kelson(&format!("snapshot restore {dir}/{name} {flags} --data-dir={}", to.display())).ok();
+}
+
+/// Leaves the member stopped.
+fn copy(cluster: &mut Cluster, member: usize) {
+    cluster.stop(member);
+    copy_dir(&cluster.data_dir(member), &cluster.data_dir(member).with_extension("copy"));
+}
+
+fn revert(cluster: &mut Cluster, member: usize) {
+    wipe(cluster, member);
+    copy_dir(&cluster.data_dir(member).with_extension("copy"), &cluster.data_dir(member));
+}
+
+pub(crate) fn ends_with(cluster: &mut Cluster, member: usize, words: &str) {
+    let (status, log) = (cluster.wait_end(member), cluster.log_tail(member));
+    assert!(!status.success() && log.contains(words) && !log.contains("panic"), "{status}: {log}");
+    fs::write(cluster.log_path(member), "").expect("emptied");
+}
+
+fn wait_for_split(cluster: &Cluster, member: usize, side: &str) {
+    eventually("doctor shows both sides", || {
+        let said = kelson(&format!("doctor --endpoints={}", cluster.endpoint(member))).out;
+        let text = Vec::from_iter(said.split_whitespace()).join(" ");
+        text.contains("refuse each other") && text.contains(side) && !text.contains("member remove")
+    });
+}
+
+#[test]
+fn a_reverted_member_stays_out_without_its_witness_until_it_rejoins() {
+    let mut cluster = start(3, &[CALM]);
+    let leader = run(cluster.leader());
+    let (victim, lagging) = ((leader + 1) % 3, (leader + 2) % 3);
+    copy(&mut cluster, victim);
+    cluster.spawn(victim);
+    cluster.wait_ready(victim);
+    cluster.pause(lagging);
+    ctl(&cluster, leader, "put acknowledged 1");
+    cluster.resume(lagging);
+    revert(&mut cluster, victim);
+    cluster.spawn(victim);
+    ends_with(&mut cluster, victim, "older copy");
+    cluster.kill(leader);
+    cluster.spawn(victim);
+    ends_with(&mut cluster, victim, "older copy");
+
+    cluster.spawn(leader);
+    ctl(&cluster, leader, "put later 1");
+    let dir = cluster.data_dir(victim);
+    kelson(&format!("recover --data-dir={} --rejoin={}", dir.display(), cluster.endpoint(leader)))
+        .ok();
+    cluster.spawn(victim);
+    assert_eq!(ctl(&cluster, victim, "get acknowledged"), "acknowledged\n1\n");
+}
+
+#[test]
+fn a_first_member_that_founded_its_cluster_again_yields_to_the_majority() {
+    let mut cluster = start(1, &[]);
+    for others in [&[0][..], &[0, 1]] {
+        let new = cluster.reserve();
+        ctl(&cluster, 0, &format!("member add m{new} --peer-urls={}", cluster.peer_url(new)));
+        cluster.join(new, others);
+        cluster.wait_ready(new);
+    }
+    ctl(&cluster, 2, "put old 1");
+    [1, 2].into_iter().for_each(|member| cluster.kill(member));
+    wipe(&mut cluster, 0);
+    cluster.spawn(0);
+    ctl(&cluster, 0, "put alone 1");
+    [1, 2].into_iter().for_each(|member| cluster.spawn(member));
+    ends_with(&mut cluster, 0, "already been bootstrapped");
+    assert_eq!(ctl(&cluster, 1, "get old"), "old\n1\n");
+    [1, 2].into_iter().for_each(|member| cluster.kill(member));
+    cluster.spawn(0);
+    ends_with(&mut cluster, 0, "already been bootstrapped");
+}
+
+#[test]
+fn the_only_copy_is_neither_ended_nor_offered_for_removal() {
+    let mut cluster = start(3, &[]);
+    ctl(&cluster, 2, "put old 1");
+    cluster.stop(2);
+    (0..2).for_each(|member| wipe(&mut cluster, member));
+    (0..2).for_each(|member| cluster.spawn(member));
+    cluster.wait_ready(0);
+    cluster.spawn(2);
+    wait_for_split(&cluster, 0, "m2 at revision 2");
+    assert!((0..3).all(|member| cluster.ended(member).is_none()));
+}
+
+#[test]
+fn a_restored_cluster_ignores_its_former_leader_and_a_member_of_another_snapshot() {
+    let mut cluster = start(3, &[]);
+    save(&cluster, "early");
+    ctl(&cluster, 0, "put undone 1");
+    save(&cluster, "late");
+    let old = run(cluster.leader());
+    let restored = [(old + 1) % 3, (old + 2) % 3];
+    cluster.pause(old);
+    for member in restored {
+        wipe(&mut cluster, member);
+        restore(&cluster, member, "early", cluster.data_dir(member));
+    }
+    cluster.resume(old);
+    restored.into_iter().for_each(|member| cluster.spawn(member));
+    ctl(&cluster, restored[0], "put new 1");
+    for (snapshot, is_last) in [("late", false), ("early", true)] {
+        wait_for_split(&cluster, restored[0], &format!("other: m{old} at revision 2"));
+        wipe(&mut cluster, old);
+        restore(&cluster, old, snapshot, cluster.data_dir(old));
+        cluster.spawn(old);
+        let reader = if is_last { old } else { restored[1] };
+        assert_eq!(ctl(&cluster, reader, "get a z"), "new\n1\n");
+    }
+}
+
+#[test]
+fn a_member_that_is_ahead_of_a_reverted_majority_ends_and_keeps_its_data() {
+    let mut cluster = start(3, &["--auto-heal"]);
+    (0..3).for_each(|member| copy(&mut cluster, member));
+    (0..3).for_each(|member| cluster.spawn(member));
+    (0..20).for_each(|key| drop(ctl(&cluster, 2, &format!("put {key} 1"))));
+    cluster.stop(2);
+    (0..2).for_each(|member| revert(&mut cluster, member));
+    // Each round takes a term, so the reverted members get beyond that of the third.
+    for _ in 0..4 {
+        (0..2).for_each(|member| cluster.kill(member));
+        (0..2).for_each(|member| cluster.spawn(member));
+        cluster.wait_ready(0);
+    }
+    for _ in 0..2 {
+        cluster.spawn(2);
+        ends_with(&mut cluster, 2, "kelson export");
+    }
+    assert!(!cluster.data_dir(2).join("before-heal-1").exists());
+    ctl(&cluster, 0, "put later 1");
+}
+
+#[test]
+fn a_member_heals_after_each_lost_volume_even_if_it_starts_first() {
+    let mut cluster = start(3, &["--auto-heal"]);
+    ctl(&cluster, 2, "put key 1");
+    for others in [&[0, 1][..], &[], &[0, 1]] {
+        wipe(&mut cluster, 2);
+        others.iter().for_each(|member| cluster.stop(*member));
+        cluster.spawn(2);
+        eventually("it has its files", || cluster.data_dir(2).join("member/snap/db").exists());
+        others.iter().for_each(|member| cluster.spawn(*member));
+        eventually("it is healed", || {
+            if cluster.ended(2).is_some() {
+                cluster.spawn(2);
+            }
+            kelson(&format!("get key --command-timeout=1s --endpoints={}", cluster.endpoint(2))).out
+                == "key\n1\n"
+        });
+    }
+}
+
+#[test]
+fn no_recovery_repeats_a_revision() {
+    let mut cluster = start(3, &[]);
+    ctl(&cluster, 2, "put old 1");
+    copy(&mut cluster, 2);
+    (0..5).for_each(|_| drop(ctl(&cluster, 0, "put lost 1")));
+    let mut seen = status(&cluster, 0, "Revision");
+    (0..2).for_each(|member| cluster.kill(member));
+    for _ in 0..2 {
+        revert(&mut cluster, 2);
+        kelson(&format!("recover --survivor --yes --data-dir={}", cluster.data_dir(2).display()))
+            .ok();
+        cluster.spawn(2);
+        assert!(status(&cluster, 2, "Revision") > seen);
+        let resumed = kelson(&format!("get old --rev={seen} --endpoints={}", cluster.endpoint(2)));
+        assert!(resumed.err.contains("compacted"), "{resumed:?}");
+        ctl(&cluster, 2, "put new 1");
+        seen = status(&cluster, 2, "Revision");
+    }
+    assert!(status(&cluster, 2, "RaftIndex") >= seen, "restore scripts derive their bump from it");
+    kelson(&format!(
+        "recover --rejoin={} --data-dir={}",
+        cluster.endpoint(2),
+        cluster.data_dir(0).display()
+    ))
+    .ok();
+    cluster.spawn(0);
+    assert_eq!(ctl(&cluster, 0, "get a z"), "new\n1\nold\n1\n");
+    assert_eq!(status(&cluster, 0, "Revision"), seen);
+}
