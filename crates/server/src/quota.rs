@@ -153,6 +153,23 @@ pub(super) async fn set(app: &App, action: AlarmAction) -> Result<(), ProposeErr
     set_alarm(app, AlarmMember { member_id, alarm }, action).await
 }
 
+/// Clears the NOSPACE alarms of members that a restore or a removal has left behind. If the cause
+/// remains, a member raises its own. Alarms that an operator has raised for other ids stay, as in etcd.
+pub(super) async fn clear_orphans(app: &App) {
+    for alarm in app.reader.alarms() {
+        let is_unknown = alarm.member_id != 0
+            && app.reader.members().iter().all(|row| row.id != alarm.member_id);
+        let is_orphan = is_unknown && app.reader.restored_at().is_some()
+            || app.reader.removed_members().contains(&alarm.member_id);
+        if alarm.alarm() == AlarmType::Nospace
+            && is_orphan
+            && let Err(error) = set_alarm(app, alarm, AlarmAction::Deactivate).await
+        {
+            tracing::warn!(%error, "cannot clear the NOSPACE alarm of a former member yet");
+        }
+    }
+}
+
 /// Raises or clears an alarm.
 pub(super) async fn set_alarm(
     app: &App,

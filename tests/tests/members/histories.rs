@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use kelson_api::etcdserverpb as pb;
-use kelson_testkit::cluster::Cluster;
+use kelson_testkit::cluster::{CALM, Cluster};
 use kelson_testkit::eventually;
 use kelson_testkit::member::Member;
 use kelson_tests::programs::kelson_binary;
@@ -204,7 +204,10 @@ async fn members_need_no_secret_key() {
     assert!(refused.contains("encrypted for another key"), "{refused}");
     backup("verify", folder.path(), &[&secret]).ok();
     let to = format!("--data-dir={}", target.path().join("data").display());
-    backup("restore", folder.path(), &[&secret, &to, &format!("--to-revision={before}")]).ok();
+    let said =
+        backup("restore", folder.path(), &[&secret, &to, &format!("--to-revision={before}")]).ok();
+    let start = said.lines().find(|line| line.contains("kelson --name")).expect("a command");
+    assert!(!start.contains("--backup-") && !said.contains(&secret), "{said}");
 }
 
 /// The program `age` of Debian, which `.ci/run` installs.
@@ -433,4 +436,27 @@ async fn a_leader_that_is_stopped_last_has_saved_its_changes() {
     eventually("no leader", || !run(&kelson_binary(), status).out.contains("\"leader\":"));
     cluster.stop(leader);
     has_file(folder.path(), &format!("-until-{revision}-"));
+}
+
+#[tokio::test]
+async fn another_member_saves_the_changes_if_the_leader_loses_the_place() {
+    let (folder, mounts) = (dir(), dir());
+    let mount = |member: usize| mounts.path().join(member.to_string());
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &[CALM.to_owned()]);
+    for member in 0..3 {
+        std::os::unix::fs::symlink(folder.path(), mount(member)).expect("a link");
+        cluster.stop(member);
+        cluster.spawn_with(member, &hourly(&mount(member)));
+        cluster.wait_ready(member);
+    }
+    let leader = cluster.leader().await;
+    let channel = cluster.channel(leader);
+    eventually("a backup", || backup("list", folder.path(), &[]).out.contains("  yes  "));
+    fs::remove_file(mount(leader)).expect("removed");
+    let revision = put(&channel, "key", 0).await;
+    let doctor = || run(&kelson_binary(), ["doctor", "--endpoints", &cluster.endpoint(leader)]);
+    eventually("doctor reports it", || doctor().out.contains("cannot write backups"));
+    has_file(folder.path(), &format!("-until-{revision}-"));
+    let to = format!("--data-dir={}", mount(3).display());
+    backup("restore", folder.path(), &[&to, &format!("--to-revision={revision}")]).ok();
 }

@@ -2,6 +2,7 @@
 //! store, the limits and the metrics. Clones share the same state, and nothing here changes after
 //! startup.
 
+mod backup_health;
 mod header;
 mod probes;
 
@@ -18,6 +19,7 @@ use crate::activity::Activity;
 use crate::auth::authenticator::Authenticator;
 use crate::metrics::Metrics;
 use crate::metrics::peers::TrafficByUrl;
+pub(crate) use backup_health::{BackupAbility, BackupHealth};
 pub use header::header;
 pub use probes::Probes;
 

@@ -3,11 +3,14 @@
 //! answers.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+use super::backup_health::{BackupAbility, BackupHealth};
 
 /// How long a member that has never answered does not count as down: after a start, the first
 /// connection may need several attempts.
@@ -21,6 +24,7 @@ pub struct Probes {
     pub(crate) unexpected_call: Notify,
     /// This member has published itself since its start. It tells that to those who ask.
     pub(crate) has_published: AtomicBool,
+    pub(crate) own_backups: Arc<BackupHealth>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -33,6 +37,7 @@ struct PeerState {
     last_heard: Option<Instant>,
     /// From its last answer.
     version: Option<String>,
+    backups: BackupAbility,
     round_trip: Duration,
     /// Why it takes no calls of this member.
     refusal: Option<String>,
@@ -68,6 +73,20 @@ impl Probes {
             .iter()
             .filter_map(|(id, peer)| peer.active_since.map(|_| (*id, peer.round_trip)))
             .collect()
+    }
+
+    pub(crate) fn record_backup_ability(&self, member: u64, ability: BackupAbility) {
+        self.members.lock().entry(member).or_default().backups = ability;
+    }
+
+    /// `None` if the member is down.
+    pub(crate) fn backup_ability(&self, member: u64) -> Option<BackupAbility> {
+        let told = self
+            .members
+            .lock()
+            .get(&member)
+            .and_then(|peer| peer.active_since.map(|_| peer.backups));
+        told.or_else(|| self.is_unknown(member, Instant::now()).then_some(BackupAbility::Unknown))
     }
 
     pub(crate) fn record_round_trip(&self, member: u64, time: Duration) {

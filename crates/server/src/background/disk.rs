@@ -44,6 +44,7 @@ pub(super) async fn run(app: App) {
             }
             continue;
         }
+        quota::clear_orphans(&app).await;
         let disks = Disks::ask(&app, is_short).await;
         silent_checks = if disks.silent == 0 { 0 } else { silent_checks + 1 };
         let has_left = is_short && hand_over_leadership(&app, &disks.with_space).await;

@@ -15,7 +15,7 @@ use kelson_raft::{Node, member_name};
 use tokio::task::{Id, JoinSet};
 use tonic::Code;
 
-use crate::app::App;
+use crate::app::{App, BackupAbility};
 use crate::events::{tell, tell_trouble};
 use crate::text::shortened;
 
@@ -95,6 +95,7 @@ async fn ask(app: App, member: u64) -> u64 {
         Ok(Ok(answer)) => {
             peers.round_trip.with_label_values(&[&to]).observe(started.elapsed().as_secs_f64());
             app.probes.record_round_trip(member, started.elapsed());
+            app.probes.record_backup_ability(member, BackupAbility::read(answer.metadata()));
             let answer = answer.into_inner();
             if app.probes.version(member).is_some() && app.probes.active_since(member).is_none() {
                 let detail = format!("{} answers again", member_name(&app.reader, member));
@@ -111,7 +112,7 @@ async fn ask(app: App, member: u64) -> u64 {
         }
         Ok(Err(_)) | Err(_) => {
             if let Ok(Err(refusal)) = &answer {
-                app.node.check_refusal(refusal);
+                app.node.check_refusal_by(member, refusal);
                 let reason = shortened(refusal.message().as_bytes());
                 // A new member applies the past of its cluster, in which another one may have its address.
                 // It may have caught up while it waited for the answer.

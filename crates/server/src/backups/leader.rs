@@ -1,6 +1,7 @@
 //! Which member makes the backups, what it knows about its cluster, and how it reports that they fail.
 //! The other modules call it the leader.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -12,25 +13,55 @@ use kelson_backup::changes::{Lineage, Member};
 use kelson_backup::{Cluster, UtcTime};
 use tokio::runtime::Handle;
 
-use crate::app::App;
+use crate::app::{App, BackupAbility, BackupHealth};
 use crate::events::tell;
 
 /// Pause after the first failure. It doubles with each further one.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 
+/// Longer than the retries of the member on duty, so that it mostly keeps the duty after an outage of the place.
+const STAND_BY_RETRY: Duration = Duration::from_secs(120);
+
 /// How often a member looks whether its duty or its cluster has changed.
 pub(super) const LOOK: Duration = Duration::from_secs(1);
 
-/// Whether this member makes the backups. An etcd makes none, so while one leads, the Kelson voter with
-/// the lowest id stands in.
-pub(crate) fn is_on_duty(app: &App) -> bool {
-    let status = app.node.status();
-    let stands_in = || {
-        let voters = app.reader.members().into_iter().filter(|member| !member.is_learner);
-        let kelsons = voters.map(|member| member.id).filter(|id| !app.node.may_run_etcd(*id));
-        kelsons.min() == Some(status.member_id)
+/// The voters that run Kelson and answer, by id.
+fn candidates(app: &App) -> BTreeMap<u64, BackupAbility> {
+    let own = app.node.status().member_id;
+    let ability = |id| match id == own {
+        true => Some(app.probes.own_backups.ability()),
+        false => app.probes.backup_ability(id),
     };
-    status.is_leader || (status.leader.is_some_and(|id| app.node.runs_etcd(id)) && stands_in())
+    let kelsons = app.reader.voters().into_iter().filter(|id| !app.node.may_run_etcd(*id));
+    kelsons.filter_map(|id| Some((id, ability(id)?))).collect()
+}
+
+/// Whether this member makes the backups. That is the leader's duty, or while an etcd leads, that of
+/// the first candidate. If that member fails, the first one that can read the place stands in.
+pub(crate) fn is_on_duty(app: &App) -> bool {
+    let (status, candidates) = (app.node.status(), candidates(app));
+    let first = match status.leader {
+        _ if status.is_leader => Some(status.member_id),
+        Some(id) if app.node.runs_etcd(id) => candidates.keys().next().copied(),
+        leader => leader.filter(|id| *id != status.member_id),
+    };
+    let fails = first.and_then(|id| candidates.get(&id)) == Some(&BackupAbility::Failing);
+    let stand_in =
+        candidates.iter().find(|(_, ability)| fails && **ability == BackupAbility::Ready);
+    stand_in.map(|(id, _)| *id).or(first) == Some(status.member_id)
+}
+
+/// While some member fails, finds out whether this one could stand in. `reads_place` blocks.
+pub(super) async fn stand_by(app: App, reads_place: impl Fn() -> bool + Clone + Send + 'static) {
+    let mut is_ready = false;
+    loop {
+        let is_needed = candidates(&app).values().any(|it| *it == BackupAbility::Failing);
+        is_ready = is_needed
+            && (is_ready
+                || tokio::task::spawn_blocking(reads_place.clone()).await.unwrap_or(false));
+        app.probes.own_backups.set_reads_place(is_ready);
+        tokio::time::sleep(if is_needed { STAND_BY_RETRY } else { LOOK }).await;
+    }
 }
 
 /// Waits until this member makes the backups. Returns false if it stops instead.
@@ -120,6 +151,7 @@ pub(super) fn as_member<T>(app: &App, lineage: &Lineage, work: impl FnOnce(&Memb
 pub(super) struct Failures {
     /// What failed, and what works again.
     texts: (&'static str, &'static str),
+    health: Arc<BackupHealth>,
     last: String,
     pause: Duration,
     longest: Duration,
@@ -127,12 +159,14 @@ pub(super) struct Failures {
 
 impl Failures {
     /// No pause is longer than `longest`.
-    pub(super) fn new(texts: (&'static str, &'static str), longest: Duration) -> Self {
-        Self { texts, last: String::new(), pause: Duration::ZERO, longest }
+    pub(super) fn new(app: &App, texts: (&'static str, &'static str), longest: Duration) -> Self {
+        let health = Arc::clone(&app.probes.own_backups);
+        Self { texts, health, last: String::new(), pause: Duration::ZERO, longest }
     }
 
     /// Returns the pause until the next attempt.
     pub(super) fn add(&mut self, error: String) -> Duration {
+        self.health.record_failure(self.texts.0);
         if self.last != error {
             let (event, detail) = ("backup-trouble", self.texts.0);
             tracing::error!(error, event, detail, "{}; trying again until it works", self.texts.0);
@@ -146,6 +180,7 @@ impl Failures {
         if !self.last.is_empty() {
             tell("backup-trouble", None, self.texts.1, self.texts.1);
         }
-        *self = Self::new(self.texts, self.longest);
+        self.health.record_success(self.texts.0);
+        (self.last, self.pause) = Default::default();
     }
 }

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 
 use super::leader::{
     Failures, LOOK, as_member, await_other_leader, check_disk, cluster, is_on_duty, must_end,
-    shares_disk, until_on_duty,
+    shares_disk, stand_by, until_on_duty,
 };
 use super::task::{self, Saved};
 use crate::app::App;
@@ -116,6 +116,9 @@ impl Backups {
         let maker =
             Maker { app: app.clone(), schedule: schedule.clone(), lineage: Arc::clone(&lineage) };
         tasks.spawn(maker.run(saved.clone(), ordered).boxed());
+        let own = schedule.clone();
+        let reads_place = move || own.folder().and_then(|folder| folder.place().names()).is_ok();
+        tasks.spawn(stand_by(app.clone(), reads_place).boxed());
         if !lag.is_zero() {
             Upkeep::of(&app.reader).keep_table_changes(JOURNAL_BYTES);
             tasks.spawn(await_other_leader(app.clone(), Arc::clone(&lineage)).boxed());
@@ -188,7 +191,7 @@ impl Maker {
         let longest = interval.longest(UtcTime::now().seconds());
         metrics.interval.set(i64::try_from(longest.as_secs()).unwrap_or(i64::MAX));
         let texts = ("the scheduled backup failed", "scheduled backups work again");
-        let mut failures = Failures::new(texts, RETRY_MAX.min(longest));
+        let mut failures = Failures::new(&self.app, texts, RETRY_MAX.min(longest));
         let check = if self.schedule.to.starts_with("s3://") { BUCKET_CHECK } else { FOLDER_CHECK };
         let (mut order, mut told, mut last) = (None::<Order>, BTreeSet::new(), None);
         while until_on_duty(&self.app).await {

@@ -57,7 +57,7 @@ pub(super) async fn run<F>(
         "saving the changes since the last backup failed",
         "the changes since the last backup are saved again",
     );
-    let (failures, marks) = (Failures::new(texts, RETRY_MAX), Marks::default());
+    let (failures, marks) = (Failures::new(&app, texts, RETRY_MAX), Marks::default());
     let tick = (lag / 4).min(TICK_MAX);
     let mut task =
         Task { app, lineage, folder, lag, tick, saved, requests, failures, marks, late: None };

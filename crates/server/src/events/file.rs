@@ -35,7 +35,11 @@ pub struct Stored {
 /// # Errors
 /// The file is there, and cannot be read.
 pub fn read(data_dir: &Path) -> io::Result<Stored> {
-    let mut file = match File::open(path_in(data_dir)) {
+    read_file(&path_in(data_dir))
+}
+
+fn read_file(path: &Path) -> io::Result<Stored> {
+    let mut file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Stored::default()),
         file => file?,
     };
@@ -81,8 +85,8 @@ fn append(path: &Path, events: &[Event]) -> io::Result<u64> {
     Ok(file.metadata()?.len())
 }
 
-fn shorten(data_dir: &Path) -> io::Result<()> {
-    let (path, kept) = (path_in(data_dir), read(data_dir)?.events);
+fn shorten(path: &Path) -> io::Result<()> {
+    let kept = read_file(path)?.events;
     let part = path.with_extension("part");
     let mut options = OpenOptions::new();
     let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&part)?;
@@ -94,19 +98,20 @@ fn shorten(data_dir: &Path) -> io::Result<()> {
 /// Writes the events of a running member.
 #[derive(Clone)]
 pub(crate) struct EventFile {
-    data_dir: PathBuf,
+    path: PathBuf,
     /// Whether the last write has failed. The lock keeps the lines in order.
     has_failed: Arc<Mutex<bool>>,
 }
 
 impl EventFile {
     /// Also returns what it has.
-    pub(super) fn open(data_dir: &Path) -> (Self, Vec<Event>) {
-        let earlier = read(data_dir).map(|stored| stored.events).unwrap_or_else(|error| {
+    pub(super) fn open(member_dir: &Path) -> (Self, Vec<Event>) {
+        let path = member_dir.join("events");
+        let earlier = read_file(&path).map(|stored| stored.events).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read member/events; earlier events are not shown");
             Vec::new()
         });
-        (Self { data_dir: data_dir.to_owned(), has_failed: Arc::default() }, earlier)
+        (Self { path, has_failed: Arc::default() }, earlier)
     }
 
     /// Writes each new event, until the future is dropped.
@@ -129,8 +134,8 @@ impl EventFile {
         if new.is_empty() {
             return;
         }
-        let written = append(&path_in(&self.data_dir), &new)
-            .and_then(|size| if size > REPLACE_AT { shorten(&self.data_dir) } else { Ok(()) });
+        let written = append(&self.path, &new)
+            .and_then(|size| if size > REPLACE_AT { shorten(&self.path) } else { Ok(()) });
         if let (Err(error), false) = (&written, *has_failed) {
             tracing::warn!(%error, "cannot write member/events; a restart forgets new events");
         }
@@ -176,7 +181,7 @@ mod tests {
         fs::create_dir(dir.path().join("member")).expect("a directory");
         let many: Vec<_> = (0..600).map(|at| Event::now("a", &at.to_string())).collect();
         let size = append(&path_in(dir.path()), &many).expect("writes");
-        shorten(dir.path()).expect("writes");
+        shorten(&path_in(dir.path())).expect("writes");
         assert_eq!(read(dir.path()).expect("reads").events, many[100..]);
         assert!(append(&path_in(dir.path()), &[]).expect("opens") < size);
     }

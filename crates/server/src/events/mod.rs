@@ -128,8 +128,8 @@ pub(crate) fn all() -> Vec<Event> {
 }
 
 /// Reads the events of earlier runs, and tells this start. Blocks.
-pub(crate) fn begin(data_dir: &Path, name: &str, id: u64) -> EventFile {
-    let (file, earlier) = EventFile::open(data_dir);
+pub(crate) fn begin(member_dir: &Path, name: &str, id: u64) -> EventFile {
+    let (file, earlier) = EventFile::open(member_dir);
     let last = earlier.last().cloned();
     let is_end = |event: &Event| [STOP, RESTORE].contains(&&event.code[..]);
     let is_orderly =

@@ -4,6 +4,7 @@
 
 mod rotation;
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::fmt;
 use std::fs::{self, File};
@@ -13,6 +14,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use kelson_config::Config;
+use kelson_storage::with_real_paths;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use time::OffsetDateTime;
@@ -201,7 +203,12 @@ struct EventFields {
 }
 
 impl EventFields {
-    fn insert(&mut self, field: &Field, value: Value) {
+    fn insert(&mut self, field: &Field, mut value: Value) {
+        if let Value::String(text) = &mut value
+            && let Cow::Owned(shown) = with_real_paths(text)
+        {
+            *text = shown;
+        }
         match field.name() {
             "message" => self.message = value.as_str().map_or(value.to_string(), str::to_owned),
             // Records of the `log` crate carry their origin in fields with this prefix.

@@ -250,7 +250,12 @@ impl Reporter {
             {
                 member.error = "the connection fails".to_owned()
             }
-            Ok(Err(status)) => member.error = shortened(status.message().as_bytes()),
+            Ok(Err(status)) => {
+                member.error = match kelson_raft::disputed_revision(&status) {
+                    Some(revision) => format!("{}{revision}", model::OTHER_INCARNATION),
+                    None => shortened(status.message().as_bytes()),
+                };
+            }
             Err(_) => member.error = format!("no answer within {ANSWER_TIME:?}"),
         }
         member

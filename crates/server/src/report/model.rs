@@ -168,6 +168,8 @@ pub struct Backups {
     pub gaps: i64,
     /// Whether this member makes them.
     pub on_duty: bool,
+    /// For how long it has failed to save changes or backups.
+    pub failing_seconds: Option<u64>,
 }
 
 /// What the clients of a member do.
@@ -279,7 +281,14 @@ pub struct Prefix {
 /// The error of a member that answers, but makes no reports.
 pub(super) const OLDER_VERSION: &str = "it runs an older version";
 
+/// How [`Member::error`] begins if the member refuses the one that has made the report.
+pub(super) const OTHER_INCARNATION: &str = "another incarnation of the cluster, at revision ";
+
 impl Member {
+    pub(super) fn disputed_revision(&self) -> Option<i64> {
+        self.error.strip_prefix(OTHER_INCARNATION)?.parse().ok()
+    }
+
     /// Whether it has not answered the member that has made the report.
     #[must_use]
     pub fn is_silent(&self) -> bool {

@@ -62,6 +62,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
             failures: backups.failures.get(),
             gaps: backups.gaps.get(),
             on_duty: crate::backups::is_on_duty(app),
+            failing_seconds: app.probes.own_backups.failing_for().map(|time| time.as_secs()),
         }),
         history,
         load: load(app),

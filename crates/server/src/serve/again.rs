@@ -5,13 +5,13 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-pub(super) fn start_again() -> ! {
-    tracing::info!("this member takes part in its cluster; starting again with the data of etcd");
+pub(super) fn start_again(reason: &str) -> ! {
+    tracing::info!("{reason}");
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let program = program.unwrap_or_else(|| "/proc/self/exe".into());
     // The first argument stays too: the program may be installed as `etcd`, and recognizes that by this name.
     let Err(error) = exec(program, std::env::args_os());
-    tracing::error!(%error, "cannot start again; the next start completes the takeover");
+    tracing::error!(%error, "cannot start again; the next start goes on from here");
     std::process::abort()
 }
 

@@ -34,7 +34,7 @@ pub(super) async fn start(
     config: NodeConfig,
     may_heal: bool,
 ) -> Result<(Node, Reader), StartError> {
-    let mut started = Node::start(config.clone()).await;
+    let mut started = Node::start_pinned(config.clone()).await;
     if !may_heal {
         return started;
     }
@@ -44,7 +44,7 @@ pub(super) async fn start(
         if damage.is_data_loss() || is_outside && request_file.exists() {
             tracing::warn!(%damage, "asking the other members to replace this one");
             match heal(&config, damage.member()).await {
-                Ok(()) => started = Node::start(config).await,
+                Ok(()) => started = Node::start_pinned(config).await,
                 Err(error) => tracing::error!(%error, "this member cannot heal itself"),
             }
         }

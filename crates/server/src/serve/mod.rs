@@ -10,11 +10,13 @@ mod replace;
 mod server;
 
 use std::path::Path;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use kelson_config::{ByteSize, Config, InvalidValue, Url};
 use kelson_net::tls::{TlsError, ensure_self_signed};
-use kelson_raft::{Ending, StartError};
+use kelson_raft::{Ending, Node, StartError};
+use kelson_storage::OpenError;
 
 use crate::auth::authenticator::TokenProvider;
 use crate::background::corruption::Inconsistent;
@@ -28,6 +30,9 @@ use crate::version::{ETCD_VERSION, KELSON_VERSION};
 pub use memory::memory_limit;
 pub use replace::quoted;
 use server::Server;
+
+/// How often a member checks that its data directory is still in place.
+const DISPLACED_CHECK: Duration = Duration::from_millis(250);
 
 /// Why the process could not start serving.
 #[derive(Debug, thiserror::Error)]
@@ -135,6 +140,7 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
     let served = tokio::select! {
         error = server.serve_member(&member, &config) => Err(error),
         signal = signals.received() => Ok(ExitReason::Signal(signal)),
+        error = until_displaced(&member.app.node, &config) => Err(error),
         ending = member.app.node.ended() => match ending {
             Ending::Removed => Ok(ExitReason::Removed),
             Ending::Outdated => {
@@ -142,12 +148,32 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
                 log_replacement_commands(&config, &error);
                 Err(error.into())
             }
-            Ending::Restart => again::start_again(),
+            Ending::Restart => again::start_again("this member takes part in its cluster; starting again with the data of etcd"),
         },
     };
     log_exit_reason(&config.name, &served);
     server.stop(Some(member)).await;
+    if config.auto_heal && matches!(&served, Err(ServeError::Start(error)) if error.is_data_loss())
+    {
+        again::start_again("this member has lost data; starting again to have it replaced");
+    }
     served
+}
+
+/// Waits until `--data-dir` names another directory than the one that this member uses. Its next start
+/// would not have what it acknowledges from then on.
+async fn until_displaced(node: &Node, config: &Config) -> ServeError {
+    loop {
+        tokio::time::sleep(DISPLACED_CHECK).await;
+        let dir = node.data_dir();
+        let check = tokio::task::spawn_blocking(|| dir.is_some_and(|dir| dir.is_displaced()));
+        if check.await.unwrap_or(false) {
+            let path = Path::new(&config.data_dir).join("member");
+            let source =
+                std::io::Error::other("it was moved, replaced or removed while this member ran");
+            return StartError::from(OpenError::Io { doing: "use", path, source }).into();
+        }
+    }
 }
 
 /// Logs why the member shuts down.

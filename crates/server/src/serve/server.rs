@@ -1,6 +1,5 @@
 //! The listeners of the process, and the member that they serve.
 
-use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -254,10 +253,9 @@ impl Server {
         let started = heal::start(node_config(config, dialer).await?, config.auto_heal).await;
         let (node, reader) =
             started.inspect_err(|error| log_replacement_commands(config, error))?;
-        let events = (!node.waits_for_majority()).then(|| {
-            let (dir, id) = (Path::new(&config.data_dir), node.status().member_id);
-            events::begin(dir, &config.name, id)
-        });
+        let own_dir = node.data_dir().filter(|_| !node.waits_for_majority());
+        let events = own_dir
+            .map(|dir| events::begin(dir.member_dir(), &config.name, node.status().member_id));
         defragment_at_start(config, &reader).await?;
         let authenticator =
             Authenticator::new(node.clone(), reader.clone()).with_flags(token_provider, config);

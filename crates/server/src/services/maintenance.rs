@@ -83,17 +83,26 @@ impl Maintenance for MaintenanceService {
         errors.extend(self.app.reader.alarms().iter().map(alarm_text));
         if self.app.node.is_short_of_disk() {
             let dir = self.app.reader.disk_space().map(|space| space.dir.display().to_string());
-            let dir = dir.unwrap_or_default();
+            let dir = kelson_storage::with_real_paths(dir.as_deref().unwrap_or_default());
             errors.push(format!("the disk of this member is nearly full: free space for {dir}"));
         }
+        // Restore scripts derive a revision bump from the index, because in etcd each revision takes an
+        // entry. Beside etcd members, tools compare the index with theirs.
+        let revision = self.app.reader.revision();
+        let least_index =
+            if self.app.node.voters().into_iter().any(|id| self.app.node.runs_etcd(id)) {
+                0
+            } else {
+                revision.cast_unsigned()
+            };
         Ok(Response::new(StatusResponse {
-            header: self.app.header(self.app.reader.revision()),
+            header: self.app.header(revision),
             version: ETCD_VERSION.to_owned(),
             db_size: sizes.total,
             leader: status.leader.unwrap_or(0),
-            raft_index: status.committed_index,
+            raft_index: status.committed_index.max(least_index),
             raft_term: status.term,
-            raft_applied_index: status.applied_index,
+            raft_applied_index: status.applied_index.max(least_index),
             errors,
             db_size_in_use: sizes.in_use_of_total(),
             is_learner: status.is_learner,
@@ -206,7 +215,13 @@ impl Maintenance for MaintenanceService {
         let (caller, request) = self.admission.admit(request)?;
         caller.require_admin().await?;
         let stored = self.app.reader.cluster_version();
-        let version = downgrade::answer(request.action, &request.version, stored.as_deref())?;
+        let version = downgrade::answer(request.action, &request.version, stored.as_deref());
+        let version = version.map_err(|error| match error {
+            Error::NotCapable => Status::failed_precondition(format!(
+                "{error}: this cluster runs Kelson; `kelson hand-back` rolls it back to etcd"
+            )),
+            error => error.into(),
+        })?;
         let header = self.app.header(self.app.reader.revision());
         Ok(Response::new(DowngradeResponse { header, version }))
     }

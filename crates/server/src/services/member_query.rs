@@ -137,6 +137,7 @@ impl Side for MemberQueryService {
             speaks_etcd: true,
             takes_caller_for_etcd: self.app.node.may_run_etcd(caller),
         });
+        self.app.probes.own_backups.ability().write(response.metadata_mut());
         if !self.app.probes.has_published.load(Ordering::Relaxed) {
             response.metadata_mut().insert(STARTING, MetadataValue::from(1));
         }

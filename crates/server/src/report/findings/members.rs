@@ -23,7 +23,7 @@ fn has_leader(report: &Report) -> bool {
 
 impl Findings {
     pub(super) fn leader(&mut self, report: &Report) {
-        if has_leader(report) {
+        if has_leader(report) || report.members.iter().any(|it| it.disputed_revision().is_some()) {
             return;
         }
         let served = report.members.iter().filter(|member| member.has_other_leader);
@@ -124,6 +124,9 @@ impl Findings {
 
     pub(super) fn contact(&mut self, report: &Report, member: &Member) {
         let Member { id, name, lag_entries, lag_seconds, .. } = member;
+        if member.disputed_revision().is_some() {
+            return self.split(report);
+        }
         if member.is_silent() {
             return self.silence(report, member);
         }
@@ -159,6 +162,31 @@ impl Findings {
             let title = format!("{name} is still a learner");
             self.add("membership", false, title, "It has caught up.".to_owned(), &fix);
         }
+    }
+
+    /// Either side may have the only copy of the wanted data, so the fix removes nothing.
+    fn split(&mut self, report: &Report) {
+        let side = |revision: fn(&Member) -> Option<i64>| {
+            let each = report
+                .members
+                .iter()
+                .filter_map(|it| Some(format!("{} at revision {}", it.name, revision(it)?)));
+            Vec::from_iter(each).join(", ")
+        };
+        let evidence = format!(
+            "One side: {}. The other: {}. One of them was emptied, reverted or restored.",
+            side(|member| Some(member.state.as_ref()?.revision)),
+            side(Member::disputed_revision)
+        );
+        let fix = "Delete nothing yet: the smaller side may have the only copy of your data. Stop a \
+                   member of each side, copy its data directory, and compare them with `kelson inspect`.";
+        self.add(
+            "split",
+            true,
+            "Two sides of the cluster refuse each other".to_owned(),
+            evidence,
+            fix,
+        );
     }
 
     /// Nobody can tell from one link which of its ends is at fault, so the finding names both.

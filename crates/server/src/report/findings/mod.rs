@@ -249,8 +249,27 @@ impl Findings {
                 fix,
             );
         }
-        let backups = state.backups.as_ref().filter(|backups| state.is_leader || backups.on_duty);
-        let Some(backups) = backups else { return };
+        let Some(backups) = &state.backups else { return };
+        if let Some(seconds) = backups.failing_seconds {
+            let effect = match backups.on_duty {
+                true => "Changes since then may be unsaved.",
+                false => "Another member makes them now.",
+            };
+            let evidence =
+                format!("It has failed for {}. {effect}", duration(seconds as f64 * 1e3));
+            let fix = format!("The log of {name} says why.");
+            self.add(
+                "backup-failure",
+                backups.on_duty,
+                format!("{name} cannot write backups"),
+                evidence,
+                &fix,
+            );
+        }
+        // A leader of an earlier version does not tell that it is on duty.
+        if !(backups.on_duty || state.is_leader && backups.failing_seconds.is_none()) {
+            return;
+        }
         if backups.gaps > 0 {
             let evidence = format!("Gaps in the changes between the backups: {}.", backups.gaps);
             let fix = format!(

@@ -82,6 +82,8 @@ fn each_problem_is_found_by_itself() {
     };
     assert_eq!(codes(|_, leader| leader.backups = backups(30)), "");
     assert_eq!(codes(|_, leader| leader.backups = backups(31)), "old-backup");
+    let failing = Some(Backups { failing_seconds: Some(20), on_duty: true, ..Backups::default() });
+    assert_eq!(codes(|_, leader| leader.backups = failing), "backup-failure");
     let gap = Some(Backups { gaps: 1, ..Backups::default() });
     assert_eq!(codes(|_, leader| leader.backups = gap), "backup-gap");
 }

@@ -1,0 +1,81 @@
+//! Whether a member can write backups. It tells that with each answer to a probe.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tonic::metadata::{MetadataMap, MetadataValue};
+
+const HEADER: &str = "kelson-backups";
+/// How long a job must have failed before another member takes over.
+const GIVE_UP: Duration = Duration::from_secs(15);
+/// After this time without an attempt, the member tries again. Longer than the pause between retries.
+const FORGET: Duration = Duration::from_secs(660);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum BackupAbility {
+    /// Also of earlier versions, and of members without `--backup-to`.
+    #[default]
+    Unknown,
+    /// It can read the place, while another member fails.
+    Ready,
+    Failing,
+}
+
+impl BackupAbility {
+    pub(crate) fn read(metadata: &MetadataMap) -> Self {
+        match metadata.get(HEADER).map(MetadataValue::as_bytes) {
+            Some(b"ready") => Self::Ready,
+            Some(b"failing") => Self::Failing,
+            _ => Self::Unknown,
+        }
+    }
+
+    pub(crate) fn write(self, metadata: &mut MetadataMap) {
+        let word = match self {
+            Self::Unknown => return,
+            Self::Ready => "ready",
+            Self::Failing => "failing",
+        };
+        metadata.insert(HEADER, MetadataValue::from_static(word));
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct BackupHealth {
+    /// The first and the last failure of each job since its last success.
+    failures: Mutex<BTreeMap<&'static str, (Instant, Instant)>>,
+    reads_place: Mutex<bool>,
+}
+
+impl BackupHealth {
+    pub(crate) fn record_failure(&self, job: &'static str) {
+        let now = Instant::now();
+        self.failures.lock().entry(job).or_insert((now, now)).1 = now;
+    }
+
+    pub(crate) fn record_success(&self, job: &'static str) {
+        self.failures.lock().remove(job);
+    }
+
+    pub(crate) fn set_reads_place(&self, reads_place: bool) {
+        *self.reads_place.lock() = reads_place;
+    }
+
+    /// For how long a job has failed, if that is more than a hiccup.
+    pub(crate) fn failing_for(&self) -> Option<Duration> {
+        let failures = self.failures.lock();
+        let lasting = failures
+            .values()
+            .filter(|(first, last)| *last - *first >= GIVE_UP && last.elapsed() < FORGET);
+        lasting.map(|(first, _)| first.elapsed()).max()
+    }
+
+    pub(crate) fn ability(&self) -> BackupAbility {
+        match self.failing_for() {
+            Some(_) => BackupAbility::Failing,
+            None if *self.reads_place.lock() => BackupAbility::Ready,
+            None => BackupAbility::Unknown,
+        }
+    }
+}
