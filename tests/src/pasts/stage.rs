@@ -138,9 +138,12 @@ impl Stage {
     /// Converts the files of a stopped member for etcd.
     pub fn hand_back(&self, member: usize) {
         let dir = format!("--data-dir={}", self.cluster.data_dir(member).display());
-        run(&kelson_binary(), ["export", "--in-place", "--etcd-version", &self.etcd.release, &dir])
-            .ok();
-        self.move_log_out(member);
+        let wal_dir = format!("--wal-dir={}", self.wal_dir(member).display());
+        let mut words = vec!["export", "--in-place", "--etcd-version", &self.etcd.release, &dir];
+        words.extend(self.has_wal_dir.then_some(&wal_dir[..]));
+        for _repeated in 0..2 {
+            run(&kelson_binary(), &words).ok();
+        }
     }
 
     /// Moves the log of an export to `--wal-dir`, if the members have that flag.

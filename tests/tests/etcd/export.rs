@@ -102,8 +102,9 @@ fn a_member_alone_is_exported_as_it_is() {
         let asked = run(&kelson_binary(), ["hashkv", "--data-dir", &from]);
         is_behind = asked.err.contains("would add what is missing");
         if is_behind {
-            let words = ["export", "--data-dir", &from, "--to", &to];
-            assert!(run(&kelson_binary(), words).failure(1).contains("would be missing"));
+            let early = format!("{to}.early");
+            let said = run(&kelson_binary(), ["export", "--data-dir", &from, "--to", &early]);
+            assert!(said.err.contains(&format!("revision {};", at + round + 1)), "{said:?}");
         }
         cluster.spawn(0);
         cluster.wait_ready(0);

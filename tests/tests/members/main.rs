@@ -1,5 +1,6 @@
 //! The tests of real members and clusters. docs/TESTING.md says what each module proves.
 
+mod admission;
 mod auth_matrix;
 mod auth_tokens;
 mod backup;
@@ -11,6 +12,7 @@ mod cluster_disk;
 mod compatibility;
 mod contests;
 mod crash;
+mod data_dir;
 mod events;
 mod full_disk;
 mod golden;

@@ -99,7 +99,7 @@ fn way_back(config: &Config, cluster: &Cluster, bytes: u64, answers: &Answers) {
     }
     if !config.wal_dir.is_empty() {
         let text = format!(
-            "Kelson keeps its log in {dir}, not in --wal-dir. After the export, move the files of {dir}/member/wal to {}",
+            "Kelson keeps its log in {dir}, not in --wal-dir. Give the export --wal-dir {}",
             config.wal_dir
         );
         answers.note("way back", text);

@@ -52,7 +52,7 @@ pub(super) fn recover() -> Command {
                 .required(true)
                 .action(ArgAction::Append),
         )
-        .arg(switch("survivor", "make this member the only one of its cluster; it loses nothing"))
+        .arg(switch("survivor", "make this member the only one of its cluster; it keeps all keys"))
         .arg(
             text("rejoin", "URL", "add this member again to the cluster that serves clients there")
                 .conflicts_with("survivor"),
@@ -62,6 +62,8 @@ pub(super) fn recover() -> Command {
             "URLS",
             "with --rejoin: its peer URLs, if its data do not tell them",
         ))
+        .arg(text("bump-revision", "N", "with --survivor: raise the revision by N instead of past all that clients may have seen; 0 keeps it and the history")
+.value_parser(clap::value_parser!(u64).range(..1 << 60)).default_value(None).conflicts_with("rejoin"))
         .arg(switch("dry-run", "say what would be done, and change nothing"))
         .arg(switch("yes", "do not ask"))
         .arg(text("peer-trusted-ca-file", "FILE", "CAs of the other members"))

@@ -11,7 +11,7 @@ use kelson_api::etcdserverpb::{
 };
 use kelson_client::{CallError, Client};
 use kelson_raft::{Survey, replace_member};
-use kelson_storage::{Identity, OpenError, check_movable};
+use kelson_storage::{DataDir, Identity, OpenError, check_movable};
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
@@ -33,12 +33,19 @@ pub(super) fn rejoin(flags: Flags<'_>, dir: &str, runtime: &Runtime) -> Result<(
         found => found.map_err(|error| unreadable(dir, &error))?,
     };
     check_movable(Path::new(dir)).map_err(Failure::error)?;
+    let is_fenced = match survey.identity {
+        Some(own) => DataDir::open_existing(Path::new(dir))
+            .and_then(|dir| dir.fence(own.member_id))
+            .map_err(Failure::error)?
+            .is_some(),
+        None => false,
+    };
     let aside = unused_dir(Path::new(dir))?;
     let identity = runtime.block_on(async {
         let settings = Settings::read(flags.0).await?;
         let endpoints = flags.text("rejoin").split(',').map(str::to_owned).collect();
         let client = settings.client_of(endpoints, Some(Instant::now() + ANSWER_WITHIN)).await?;
-        add(flags, dir, &survey, client).await
+        add(flags, dir, &survey, is_fenced, client).await
     })?;
     let Some(identity) = identity else { return Ok(()) };
     replace_member(Path::new(dir), &aside, identity).map_err(Failure::error)?;
@@ -60,11 +67,14 @@ async fn add(
     flags: Flags<'_>,
     dir: &str,
     survey: &Survey,
+    is_fenced: bool,
     client: Client,
 ) -> Result<Option<Identity>, Failure> {
     let soon = || client.until(Some(Instant::now() + ANSWER_WITHIN));
     let listed = soon().call(MemberListRequest { linearizable: true }).await?;
     let cluster_id = cluster_of(listed.header.as_ref());
+    // The row that this directory claims, but cannot fill.
+    let mut lost = None;
     if let Some(own) = survey.identity {
         if own.cluster_id != cluster_id {
             return Err(Failure::error(format!(
@@ -73,17 +83,20 @@ async fn add(
                 flags.text("rejoin")
             )));
         }
-        if listed.members.iter().any(|member| member.id == own.member_id) {
+        let row = listed.members.iter().find(|member| member.id == own.member_id);
+        let is_empty = survey.last.is_some_and(|last| last.term == 0);
+        lost = row.filter(|row| is_fenced || is_empty && !row.client_ur_ls.is_empty());
+        if row.is_some() && lost.is_none() {
             eprintln!(
                 "{dir} already belongs to a member of this cluster: start it with its usual flags"
             );
             return Ok(None);
         }
     }
-    let peer_urls = peer_urls(flags, dir, survey)?;
+    let peer_urls = peer_urls(flags, dir, lost.or(survey.own()))?;
     let is_taken = |member: &&Member| member.peer_ur_ls.iter().any(|url| peer_urls.contains(url));
-    let before = listed.members.iter().find(is_taken);
-    if let Some(other) = before.filter(|member| !member.name.is_empty()) {
+    let before = lost.or(listed.members.iter().find(is_taken));
+    if let Some(other) = before.filter(|member| lost.is_none() && !member.name.is_empty()) {
         return Err(Failure::error(format!(
             "member {} of the cluster has the peer URLs {}: if they belong to this machine, remove \
              that member with `etcdctl member remove {:x}` first",
@@ -96,10 +109,15 @@ async fn add(
     if flags.is_on("dry-run") {
         return Ok(None);
     }
-    if let Some(unstarted) = before {
-        // An attempt before this one was interrupted. Its id may be in a directory that is lost, so
-        // it is not used again.
-        soon().call(MemberRemoveRequest { id: unstarted.id }).await?;
+    if let Some(former) = before {
+        // It has lost its data, or is left from an interrupted attempt, whose directory may be lost.
+        let until = Instant::now() + HEALTHY_WITHIN;
+        while let Err(error) = soon().call(MemberRemoveRequest { id: former.id }).await {
+            if !error.is(Error::UnhealthyCluster) || Instant::now() >= until {
+                return Err(error.into());
+            }
+            tokio::time::sleep(RETRY).await;
+        }
     }
     let until = Instant::now() + HEALTHY_WITHIN;
     loop {
@@ -135,9 +153,9 @@ fn cluster_of(header: Option<&ResponseHeader>) -> u64 {
 }
 
 /// The peer URLs of this member, from the flag or its old data.
-fn peer_urls(flags: Flags<'_>, dir: &str, survey: &Survey) -> Result<Vec<String>, Failure> {
+fn peer_urls(flags: Flags<'_>, dir: &str, own: Option<&Member>) -> Result<Vec<String>, Failure> {
     let given = flags.text("peer-urls");
-    let known = survey.own().map(|own| own.peer_ur_ls.clone()).unwrap_or_default();
+    let known = own.map(|own| own.peer_ur_ls.clone()).unwrap_or_default();
     match (given.is_empty(), known.is_empty()) {
         (false, _) => Ok(given.split(',').map(|url| url.trim().to_owned()).collect()),
         (true, false) => Ok(known),

@@ -1,9 +1,10 @@
 //! `kelson recover --survivor`: makes a stopped member the only one of its cluster.
 
 use std::io::{BufRead, IsTerminal, Write};
+use std::num::NonZeroU64;
 use std::path::Path;
 
-use kelson_raft::{PeerAnswer, make_survivor};
+use kelson_raft::{PeerAnswer, bump_revision, make_survivor};
 
 use super::args::Flags;
 use super::look::{Found, Look, name};
@@ -13,10 +14,20 @@ use crate::tools::progress::report_io;
 pub(super) fn survivor(flags: Flags<'_>, look: &Look) -> Result<(), Failure> {
     let found = choose(look)?;
     let dir = &found.dir;
+    let bump = flags.0.get_one::<u64>("bump-revision").copied();
     let go_on_alone = || {
         let own = found.survey.own().cloned().unwrap_or_default();
         let made = report_io(|| make_survivor(Path::new(dir), &own.name, &own.peer_ur_ls));
         made.map_err(Failure::error)?;
+        if bump != Some(0) {
+            let bumped =
+                report_io(|| bump_revision(Path::new(dir), bump.and_then(NonZeroU64::new)));
+            let revision = bumped
+                .map_err(|error| Failure::error(format!("{error}: run this again with --yes")))?;
+            eprintln!(
+                "Its revision is now {revision}. Earlier ones are compacted, so watchers list again."
+            );
+        }
         let event = format!("{} is recovered as the only member of its cluster", own.name);
         kelson_server::events::leave(Path::new(dir), &event);
         Ok::<_, Failure>(())
@@ -44,7 +55,7 @@ pub(super) fn survivor(flags: Flags<'_>, look: &Look) -> Result<(), Failure> {
     let removed = found.survey.members.iter().filter(|member| member.id != id).map(name);
     let removed: Vec<String> = removed.collect();
     eprintln!(
-        "{} in {dir} becomes the only member of its cluster and keeps all its data.\nRemoved for \
+        "{} in {dir} becomes the only member of its cluster and keeps all its keys.\nRemoved for \
          good: {}. Writes that only they had are lost, and they cannot start on their data again.",
         found.name(),
         removed.join(", "),

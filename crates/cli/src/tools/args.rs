@@ -261,6 +261,7 @@ fn export() -> Command {
                 .conflicts_with_all(["to", "each-member", "name", "initial-cluster", "initial-cluster-token", "initial-advertise-peer-urls"])
                 .help("give this member of a running cluster to etcd, with its ids, vote and log"),
         )
+        .arg(Arg::new("wal-dir").long("wal-dir").conflicts_with("to").help("etcd's --wal-dir, with --in-place"))
         .arg(
             text("etcd-version", "3.7")
                 .value_parser(PossibleValuesParser::new(["3.4", "3.5", "3.6", "3.7"]))

@@ -9,6 +9,7 @@ use kelson_storage::log::{LogOptions, verify};
 use kelson_storage::offline::{StoppedMember, open_stopped};
 use kelson_storage::{HashKv, OpenError, Upkeep};
 use serde_json::Value;
+use tempfile::TempDir;
 
 use super::ToolError;
 use super::print::{self, ResultColumn};
@@ -135,41 +136,43 @@ fn behind(stopped: &StoppedMember) -> Result<Option<(u64, u64)>, ToolError> {
     Ok((last > applied).then_some((applied, last)))
 }
 
-/// Warns if the state lacks entries of the log. Returns whether it does.
-fn warn_if_behind(stopped: &StoppedMember) -> Result<bool, ToolError> {
-    let behind = behind(stopped)?;
-    if let Some((applied, last)) = behind {
+/// Warns if the state lacks entries of the log.
+fn warn_if_behind(stopped: &StoppedMember) -> Result<(), ToolError> {
+    if let Some((applied, last)) = behind(stopped)? {
         eprintln!(
             "warning: the state ends with entry {applied}, the log with {last}: if the member was \
              killed, a start would add what is missing"
         );
     }
-    Ok(behind.is_some())
+    Ok(())
 }
 
-/// Refuses an export that would lack acknowledged writes. A single voter has committed its whole
-/// log, so its state must have all entries. With several voters, the last entries may be
-/// uncommitted, and a member cannot find that out alone. It is exported with a warning, because it
-/// may be the only one left.
-pub(super) fn check_complete(stopped: &StoppedMember) -> Result<(), ToolError> {
-    let members = stopped.reader.members();
-    if members.iter().filter(|member| !member.is_learner).count() > 1 {
-        if warn_if_behind(stopped)? {
-            eprintln!(
-                "warning: if a member was killed, the export may lack acknowledged writes: to have all \
-                 of them, start the cluster, end its members with SIGTERM, and export the one with \
-                 the highest revision"
-            );
-        }
-        return Ok(());
+/// Opens a state that has each entry of the log. After a kill, that is a copy in a temporary directory
+/// beside `target`, which is returned first so that it is dropped last.
+pub(super) fn open_complete(
+    dir: &Path,
+    target: &Path,
+) -> Result<(Option<TempDir>, StoppedMember), ToolError> {
+    let stopped = open(dir)?;
+    let Some((applied, last)) = behind(&stopped)? else { return Ok((None, stopped)) };
+    if stopped.reader.voters().len() > 1 {
+        eprintln!(
+            "warning: a member that lagged may lack acknowledged writes: export the one that `kelson \
+             recover` shows as the most advanced"
+        );
     }
-    match behind(stopped)? {
-        None => Ok(()),
-        Some((applied, last)) => Err(ToolError::new(format!(
-            "the state ends with entry {applied}, the log with {last}: the member was not stopped in \
-             order, and acknowledged writes would be missing; start it once and end it with SIGTERM"
-        ))),
-    }
+    drop(stopped);
+    let target = std::path::absolute(target).map_err(ToolError::new)?;
+    let within = |parent: &Path| TempDir::with_prefix_in(".kelson-export-", parent);
+    let parent = target.ancestors().skip(1).find(|parent| parent.exists()).unwrap_or(dir);
+    let copy = within(parent).or_else(|_| within(dir)).map_err(ToolError::new)?;
+    eprintln!(
+        "applying log entries {} to {last} to a copy in {}",
+        applied + 1,
+        copy.path().display()
+    );
+    kelson_raft::replay_into(dir, copy.path()).map_err(ToolError::new)?;
+    open(copy.path()).map(|stopped| (Some(copy), stopped))
 }
 
 pub(super) fn open(dir: &Path) -> Result<StoppedMember, ToolError> {

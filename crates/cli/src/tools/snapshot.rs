@@ -9,7 +9,9 @@ use clap::parser::ValueSource;
 use kelson_api::etcdserverpb::Member;
 use kelson_config::{Config, FlagValue as _, Url, parse_members};
 use kelson_raft::{Export, HandBack, Restore, RestoreError};
-use kelson_storage::etcd::{Database, DigestCheck, EtcdVersion, Imported, QuotaRule, check_digest};
+use kelson_storage::etcd::{
+    Database, DigestCheck, EtcdVersion, Imported, OutsideLog, QuotaRule, check_digest,
+};
 use kelson_storage::offline::StoppedMember;
 use serde_json::Value;
 
@@ -103,12 +105,13 @@ pub(super) fn export(matches: &ArgMatches) -> Result<(), ToolError> {
     if matches.get_one::<bool>("in-place").copied().unwrap_or_default() {
         return export_in_place(
             Path::new(&text("data-dir")),
+            &text("wal-dir"),
             &text("etcd-version"),
             quota_rule(matches),
         );
     }
-    let stopped = offline::open(Path::new(&text("data-dir")))?;
-    offline::check_complete(&stopped)?;
+    let (_copy, stopped) =
+        offline::open_complete(Path::new(&text("data-dir")), Path::new(&text("to")))?;
     let (to, token) = (PathBuf::from(text("to")), text("initial-cluster-token"));
     if matches.get_one::<bool>("each-member").copied().unwrap_or_default() {
         // All are checked before the first one is written.
@@ -125,7 +128,12 @@ pub(super) fn export(matches: &ArgMatches) -> Result<(), ToolError> {
     export_member(&stopped, matches, member, to)
 }
 
-fn export_in_place(dir: &Path, version: &str, quota: QuotaRule) -> Result<(), ToolError> {
+fn export_in_place(
+    dir: &Path,
+    wal_dir: &str,
+    version: &str,
+    quota: QuotaRule,
+) -> Result<(), ToolError> {
     if version == "3.4" {
         return Err(ToolError::new(
             "etcd 3.4 cannot share a cluster with Kelson: export with --each-member",
@@ -134,7 +142,17 @@ fn export_in_place(dir: &Path, version: &str, quota: QuotaRule) -> Result<(), To
     super::refuse_root_for_others(dir, "member/identity").map_err(ToolError::new)?;
     let (done, need) =
         kelson_raft::hand_back_within(dir, version, quota).map_err(ToolError::new)?;
+    let outside = OutsideLog::at(dir, Path::new(wal_dir)).filter(|_| !wal_dir.is_empty());
+    if let Some(outside) = &outside {
+        let _no_etcd_runs =
+            Database::open_locked(&dir.join("member/snap/db")).map_err(ToolError::new)?;
+        outside.receive(dir).map_err(ToolError::new)?;
+    }
     let text = match done {
+        HandBack::Done(aside) if outside.is_some() => {
+            format!("Kelson's files are in {}, and are of no further use", aside.display())
+        }
+        HandBack::IsEtcd if outside.is_some() => format!("its log is in {wal_dir}"),
         HandBack::Done(aside) => {
             format!(
                 "Kelson's files are in {}, and are of no further use\n\

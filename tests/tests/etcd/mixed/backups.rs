@@ -32,5 +32,11 @@ fn one_member_makes_the_backups_while_an_etcd_leads() {
         retry(|| if has_saved(maker) { Ok(()) } else { Err(mixed.cluster.log_tail(maker)) });
         assert!(!has_saved(1 - maker), "two members make backups");
     }
+    mixed.cluster.stop(lower);
+    let revision = &mixed.json(2, &["put", "key", "y"])["header"]["revision"];
+    retry(|| match mixed.log(higher).contains(&format!("\"revision\":{revision},")) {
+        true => Ok(()),
+        false => Err(mixed.cluster.log_tail(higher)),
+    });
     run(&kelson_binary(), ["backup", "verify", "--from", &place]).ok();
 }

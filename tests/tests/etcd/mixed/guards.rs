@@ -345,3 +345,21 @@ fn an_emptied_member_that_starts_first_ends_whichever_program_leads() {
         assert!(mixed.log(0).contains("its data directory was lost"), "{}", mixed.log(0));
     }
 }
+
+#[test]
+fn an_emptied_former_etcd_helps_no_lagging_member_to_lead() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    mixed.swap_in(1);
+    mixed.cluster.stop(1);
+    mixed.ctl(0, &["put", "acknowledged", "1"]);
+    [0, 2].into_iter().for_each(|member| mixed.cluster.kill(member));
+    std::fs::remove_dir_all(mixed.cluster.data_dir(2)).expect("it is removed");
+    mixed.cluster.spawn(2);
+    let events = mixed.cluster.data_dir(2).join("member/events");
+    retry(|| events.metadata().map_err(|error| error.to_string()));
+    mixed.cluster.spawn(1);
+    assert_eq!(mixed.cluster.wait_end(2).code(), Some(1), "{}", mixed.log(2));
+    mixed.cluster.become_of(&etcd(mixed.release));
+    mixed.cluster.spawn(0);
+    assert_eq!(mixed.ctl(1, &["get", "acknowledged"]), "acknowledged\n1\n");
+}

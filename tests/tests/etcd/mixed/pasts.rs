@@ -171,7 +171,10 @@ fn a_member_that_was_prepared_by_other_rules_is_made_anew() {
 fn assert_etcd_fails(stage: &mut Stage) {
     stage.spawn(0, &etcd_binary());
     let ended = stage.cluster.try_ready(0).expect_err("etcd serves");
-    assert!(ended.contains("file not found"), "{ended}");
+    assert!(
+        ["invalid database", "file not found"].iter().any(|text| ended.contains(text)),
+        "{ended}"
+    );
 }
 
 #[test]
