@@ -9,19 +9,17 @@ use kelson_testkit::page::{Count, Order, Page};
 use rustix::process::Signal;
 
 use crate::checks::{a_majority_serves, nothing_is_lost};
-use crate::journal::{count, say};
+use crate::journal::{FAULTS, count, say};
 use crate::locks::lock;
 use crate::site::{PATIENCE, Site};
-
-const FAULTS: &str = "faults that took effect";
 
 pub(crate) fn sleep(rng: &mut Rng, millis: std::ops::Range<u64>) {
     std::thread::sleep(Duration::from_millis(rng.u64(millis)));
 }
 
-/// Plays the faults of a round. The three kinds overlap.
+/// Plays the faults of a round. The kinds overlap.
 pub(crate) fn play(site: &Site, rng: &mut Rng) {
-    let kinds: [fn(&Site, &mut Rng); 3] = [kill, split, hang];
+    let kinds: [fn(&Site, &mut Rng); 4] = [kill, crash_loop, split, hang];
     let certain = rng.usize(..kinds.len());
     std::thread::scope(|scope| {
         for (kind, fault) in kinds.into_iter().enumerate() {
@@ -121,6 +119,19 @@ fn kill(site: &Site, rng: &mut Rng) {
         count(FAULTS, format!("kill of {name}"), 1);
     }
     std::thread::sleep(time);
+}
+
+/// Kills one member again and again while it starts.
+fn crash_loop(site: &Site, rng: &mut Rng) {
+    let damaged = site.wanted().into_iter().find(|at| site.state(*at).is_damaged);
+    let machines = damaged.map_or_else(|| victims(site, rng, 1).0, |at| vec![at]);
+    let kills = (0..4).filter(|_| {
+        sleep(rng, 200..1200);
+        kill_for(site, &machines, Duration::ZERO)
+    });
+    if kills.count() > 1 {
+        count(FAULTS, "repeated restarts", 1);
+    }
 }
 
 fn split(site: &Site, rng: &mut Rng) {

@@ -8,6 +8,8 @@ use crate::locks::lock;
 
 static COUNTS: Mutex<BTreeMap<&str, BTreeMap<String, usize>>> = Mutex::new(BTreeMap::new());
 
+pub(crate) const FAULTS: &str = "faults that took effect";
+
 /// The steps since the last call of [`take_steps`].
 static STEPS: Mutex<String> = Mutex::new(String::new());
 

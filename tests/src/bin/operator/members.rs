@@ -4,9 +4,11 @@ use std::sync::OnceLock;
 use std::time::Instant;
 
 use fastrand::Rng;
+use kelson_tests::tools::copy_dir;
 
 use crate::checks::must;
 use crate::job::{Halt, Job, Outcome};
+use crate::journal::{FAULTS, count};
 use crate::locks::lock;
 use crate::site::{PATIENCE, Program, Row, Site};
 
@@ -248,11 +250,10 @@ pub(crate) fn defragment(job: &mut Job, machine: usize) -> Outcome {
     job.until_healthy(machine)
 }
 
-/// Damages the files of a Kelson member, which `--auto-heal` then replaces. Only a cluster without
-/// etcd promises to notice an emptied directory, hence `may_wipe`.
-pub(crate) fn heal(job: &mut Job, row: &Row, may_wipe: bool) -> Outcome {
+/// Damages the files of a Kelson member, which `--auto-heal` then replaces.
+pub(crate) fn heal(job: &mut Job, row: &Row) -> Outcome {
     let (site, machine) = (job.site, row.machine);
-    let (data, damage) = (site.data_dir(machine), job.rng.u8(..2 + u8::from(may_wipe)));
+    let (data, damage) = (site.data_dir(machine), job.rng.u8(..3));
     let member = data.join("member");
     job.retry(|job| {
         job.on(machine, || {
@@ -260,8 +261,6 @@ pub(crate) fn heal(job: &mut Job, row: &Row, may_wipe: bool) -> Outcome {
                 return Err("the takeover is not complete".to_owned());
             }
             site.kill(machine);
-            // Flags for a new cluster would describe another one than the present.
-            site.set(machine, |it| (it.is_damaged, it.is_founder) = (true, false));
             let (what, done) = match damage {
                 0 => ("identity", std::fs::write(member.join("identity"), "?\n")),
                 1 => ("log", std::fs::remove_dir_all(member.join("wal"))),
@@ -269,21 +268,64 @@ pub(crate) fn heal(job: &mut Job, row: &Row, may_wipe: bool) -> Outcome {
             };
             done.expect("damage the files");
             job.say(format!("m{machine} loses its {what}"));
-            for number in 1..=3 {
-                let _absent = std::fs::remove_dir_all(data.join(format!("before-heal-{number}")));
-            }
-            site.start(machine);
+            count(FAULTS, format!("loss of a member's {what}"), 1);
+            start_damaged(site, machine);
             Ok(())
         })
     })?;
+    until_healed(job, row, || true)
+}
+
+/// Reverts a follower to a copy that lacks a write which it has acknowledged.
+pub(crate) fn revert(job: &mut Job) -> Outcome {
+    let site = job.site;
+    // Another Kelson has to answer the reverted one.
+    if site.voters().len() < site.etcd_voters() + 2 {
+        return Ok(());
+    }
+    let row =
+        job.claim(|row| !row.is_learner && !site.is_etcd(row.machine) && !site.leads(row.machine))?;
+    let (machine, member) = (row.machine, site.data_dir(row.machine).join("member"));
+    let copy = site.data_dir(machine).with_extension("copy");
+    let hand = site.hand(machine);
+    site.kill(machine);
+    copy_dir(&member, &copy);
+    site.start(machine);
+    job.until_healthy(machine)?;
+    let term = job.retry(|_| site.status(machine))?.raft_term;
+    // It may apply the last one before its acknowledgement is out.
+    for _ in 0..3 {
+        job.retry(|_| site.takes_write(machine).then_some(()).ok_or("no write".to_owned()))?;
+    }
+    site.kill(machine);
+    std::fs::remove_dir_all(&member).and_then(|()| std::fs::rename(copy, &member)).expect("revert");
+    count(FAULTS, "revert of a member", 1);
+    start_damaged(site, machine);
+    drop(hand);
+    // Only the leader is a witness.
+    until_healed(job, &row, || site.status(machine).is_ok_and(|status| status.raft_term == term))
+}
+
+fn start_damaged(site: &Site, machine: usize) {
+    // Flags for a new cluster would describe another one than the present.
+    site.set(machine, |it| (it.is_damaged, it.is_founder) = (true, false));
+    for number in 1..=3 {
+        let _absent =
+            std::fs::remove_dir_all(site.data_dir(machine).join(format!("before-heal-{number}")));
+    }
+    site.start(machine);
+}
+
+fn until_healed(job: &mut Job, row: &Row, is_witnessed: impl Fn() -> bool) -> Outcome {
+    let (site, machine) = (job.site, row.machine);
     job.until_healthy(machine)?;
     let id = job.retry(|_| site.status(machine))?.header.unwrap_or_default().member_id;
-    if id == row.id {
+    if id == row.id && is_witnessed() {
         site.violate(format!("m{machine} has lost its files, and serves with its old id"));
     }
     job.retry(|job| {
         job.on(machine, || {
-            lock(&site.removed).push(row.id);
+            lock(&site.removed).extend((id != row.id).then_some(row.id));
             site.set(machine, |it| it.is_damaged = false);
             Ok(())
         })

@@ -120,6 +120,8 @@ pub(crate) struct Site {
     pub(crate) floor: RwLock<()>,
     /// Rises when a new cluster takes the place of the former one.
     pub(crate) era: AtomicU32,
+    /// Numbers the cluster token.
+    pub(crate) token: AtomicU32,
     /// The number of commands that have succeeded.
     pub(crate) commands: AtomicU32,
     cluster: Mutex<Cluster>,
@@ -168,6 +170,7 @@ impl Site {
             removed: Mutex::default(),
             floor: RwLock::default(),
             era: AtomicU32::new(0),
+            token: AtomicU32::new(0),
             commands: AtomicU32::new(0),
             cluster: Mutex::new(cluster),
             states: (0..MACHINES).map(|_| Mutex::default()).collect(),
@@ -268,7 +271,7 @@ impl Site {
     }
 
     pub(crate) fn token(&self) -> String {
-        format!("--initial-cluster-token=era{}", self.era.load(Ordering::SeqCst))
+        format!("--initial-cluster-token=era{}", self.token.load(Ordering::SeqCst))
     }
 
     pub(crate) fn runs(&self, machine: usize) -> bool {
@@ -426,6 +429,9 @@ impl Site {
         if state.is_leaving && is_gone {
             self.set(machine, |it| it.is_wanted = false);
             return Some("removed, with a panic of etcd");
+        }
+        if state.is_damaged && log.contains("is an older copy") {
+            return Some("reverted");
         }
         let code = status.code().filter(|code| *code <= 1)?;
         let end: String = log.lines().rev().take(3).collect();

@@ -142,7 +142,7 @@ impl Action {
             }
             Heal => {
                 let row = job.claim(|row| !row.is_learner && !site.is_etcd(row.machine))?;
-                members::heal(job, &row, !site.has_etcd() && !matches!(other, HandBack | Swap))
+                members::heal(job, &row)
             }
             Export => whole::export(job),
             Readdress => whole::readdress(job),
@@ -204,6 +204,11 @@ fn play(site: &Site, rng: &mut Rng, end: Instant) -> Option<()> {
         nothing_is_lost(site)?;
         if rng.u8(..3) == 0 {
             faults::blackout(site, rng)?;
+        }
+        if rng.u8(..3) == 0 {
+            calmly(site, "tidy", rng, tidy)?;
+            calmly(site, "revert", rng, members::revert)?;
+            nothing_is_lost(site)?;
         }
         count("in all", "rounds", 1);
         if Instant::now() >= end {

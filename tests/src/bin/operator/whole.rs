@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use crate::faults::{kill_for, sleep};
 use crate::job::{Halt, Job, Outcome};
+use crate::journal::{FAULTS, count};
 use crate::locks::lock;
 use crate::members::start_as_founders;
 use crate::site::{Program, Site};
@@ -95,8 +96,10 @@ fn new_dir(site: &Site, machine: usize) -> PathBuf {
 fn make_dirs(
     site: &Site,
     machines: &[usize],
+    keeps_token: bool,
     make: impl Fn(usize, &str, &[&str]) -> Result<String, String>,
 ) -> Result<(), String> {
+    let token = site.token.load(Ordering::SeqCst) + u32::from(!keeps_token);
     let all: Vec<_> = machines.iter().map(|at| format!("m{at}={}", site.peer_url(*at))).collect();
     machines.iter().try_for_each(|&machine| {
         let _absent = std::fs::remove_dir_all(new_dir(site, machine));
@@ -104,19 +107,36 @@ fn make_dirs(
             &format!("--name=m{machine}"),
             &format!("--initial-cluster={}", all.join(",")),
             &format!("--initial-advertise-peer-urls={}", site.peer_url(machine)),
-            &format!("--initial-cluster-token=era{}", site.era.load(Ordering::SeqCst) + 1),
+            &format!("--initial-cluster-token=era{token}"),
         ];
         let dir = new_dir(site, machine).display().to_string();
         make(machine, &dir, &flags.map(String::as_str)).map(drop)
-    })
+    })?;
+    site.token.store(token, Ordering::SeqCst);
+    // The same token brings the same ids back.
+    lock(&site.removed).retain(|_| !keeps_token);
+    Ok(())
+}
+
+fn place_new_dir(site: &Site, machine: usize) {
+    set_aside(site, machine);
+    std::fs::rename(new_dir(site, machine), site.data_dir(machine)).expect("move a directory");
 }
 
 fn start_on_new_dirs(site: &Site, machines: &[usize]) {
-    for &machine in machines {
-        set_aside(site, machine);
-        std::fs::rename(new_dir(site, machine), site.data_dir(machine)).expect("move a directory");
-    }
+    machines.iter().for_each(|machine| place_new_dir(site, *machine));
     start_as_founders(site, machines);
+}
+
+/// The same, but one member first runs for a while with its data from before the restore.
+fn start_beside(site: &Site, machines: &[usize], late: usize) {
+    machines.iter().filter(|at| **at != late).for_each(|machine| place_new_dir(site, *machine));
+    start_as_founders(site, machines);
+    std::thread::sleep(Duration::from_secs(5));
+    site.kill(late);
+    place_new_dir(site, late);
+    site.start(late);
+    count(FAULTS, "restore beside a running member", 1);
 }
 
 /// Takes the cluster back to a snapshot. Exactly the writes after it are lost.
@@ -150,7 +170,16 @@ pub(crate) fn restore(job: &mut Job) -> Outcome {
             site.machines().for_each(|machine| _ = site.kill(machine));
             let machines = founders(site);
             let tool_of = |machine| etcd_tool.clone().filter(|_| site.is_etcd(machine));
-            make_dirs(site, &machines, |machine, dir, flags| {
+            let voters = site.voters();
+            let is_sound = |at: &usize| {
+                voters.contains(at) && !site.state(*at).is_damaged && !site.state(*at).is_leaving
+            };
+            let late = machines
+                .iter()
+                .copied()
+                .find(is_sound)
+                .filter(|_| voters.len() >= 3 && !site.has_etcd());
+            make_dirs(site, &machines, late.is_some(), |machine, dir, flags| {
                 let words = [&["snapshot", "restore", &file, "--data-dir", dir], flags].concat();
                 job.tool(&tool_of(machine).unwrap_or_else(kelson_binary), &words)
             })?;
@@ -159,7 +188,10 @@ pub(crate) fn restore(job: &mut Job) -> Outcome {
             for &machine in machines.iter().filter(|machine| tool_of(**machine).is_none()) {
                 site.set(machine, |it| it.program = Program::Kelson);
             }
-            start_on_new_dirs(site, &machines);
+            match late {
+                Some(late) => start_beside(site, &machines, late),
+                None => start_on_new_dirs(site, &machines),
+            }
             Ok(machines)
         });
         restored.map_err(Halt::Refused)
@@ -189,7 +221,7 @@ pub(crate) fn export(job: &mut Job) -> Outcome {
                 highest = highest.max((revision.expect("a revision"), site.data_flag(machine)));
             }
             let machines = founders(site);
-            make_dirs(site, &machines, |_, dir, flags| {
+            make_dirs(site, &machines, false, |_, dir, flags| {
                 job.kelson(&[&["export", &highest.1, &release, "--to", dir], flags].concat())
             })?;
             end_era(site, |_| {});
@@ -303,7 +335,8 @@ fn go_on_alone(job: &Job, left: &[usize], is_killed: bool) -> Result<(usize, Vec
     let survivor = left[best];
     let applied = found[best]["revision"].as_i64().unwrap_or(0).max(served[best]);
     let logged = logged_writes(&job.kelson(&["log", &site.data_dir(survivor).to_string_lossy()])?);
-    job.kelson(&["recover", dirs[best], "--survivor", "--yes"])?;
+    // The ledger needs the whole history.
+    job.kelson(&["recover", dirs[best], "--survivor", "--yes", "--bump-revision=0"])?;
     end_era(site, |ledger| {
         let revisions = ledger.revisions();
         let logged = logged.iter().filter_map(|number| revisions.get(number)).max();
