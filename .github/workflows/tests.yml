@@ -44,6 +44,8 @@ jobs:
       - run: mkdir -p target && git ls-files -z '*.rs' | xargs -0 touch
       - name: Pre-commit checks and CI
         run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
+      - name: kube-apiserver
+        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask ci kube
       - name: Nightly suite
         if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
         run: |

@@ -25,13 +25,14 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         ("kube", &|| kube::test(&programs::build_all()?, "^TestKube$", kube::CURRENT)),
         ("clients", &|| interop::test(&programs::build_all()?, "", Extent::Once)),
     ];
-    let chosen = steps::chosen(&all, args)?;
+    let mut chosen = steps::chosen(&all, args)?;
     if args.is_empty() {
-        // The first steps leave processor time unused. The later ones wait for these programs, and
+        // The build of kube-apiserver does not fit into half an hour beside the rest.
+        chosen.retain(|(name, _)| *name != "kube");
+        // The first steps leave CPU unused. The later ones wait for these programs, and
         // report what cannot be built.
         std::thread::spawn(|| {
             let _reported_later = peers::ensure_newest();
-            let _reported_later = kube::apiserver(kube::CURRENT);
             interop::prepare();
         });
     }
