@@ -89,7 +89,7 @@ impl DataDir {
         let mut file =
             File::create(&path).map_err(|error| OpenError::io("create", &path, error))?;
         // Only for people, and for tools that copy no empty files.
-        let _may_lack_space = file.write_all(b"Deleting this file can lose acknowledged writes.\n");
+        let _may_lack_space = file.write_all(b"Removing this file can lose acknowledged writes.\n");
         sync_dir(self.member_dir())
     }
 }
