@@ -48,7 +48,7 @@ impl History {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Cause {
-    /// The place had no history of this cluster.
+    /// The place had no history of this cluster, or none that it provably continues.
     Start,
     /// `kelson backup restore`.
     Restore,

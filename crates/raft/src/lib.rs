@@ -69,5 +69,6 @@ pub use peers::link::PeerCounters;
 pub use peers::route::Route;
 pub use peers::{Credentials, PeerChannel};
 pub use snapshot::pace::Pace;
+pub use storage::last_request::last_request;
 pub use storage::status::{NodeCounters, Status};
 pub use storage::waiters::ProposalTimes;

@@ -318,6 +318,8 @@ async fn a_rollback_that_passes_the_saved_end_is_not_joined_to_it() {
         let mut server = Member::start_on(&kelson_binary(), &flags, copy);
         ["put new x", "del gone", "put later x"].iter().for_each(|line| drop(ctl(&server, line)));
         if restarts {
+            // No row is left that differs between the two lives.
+            ctl(&server, "compaction 4 --physical");
             server.stop();
         }
         fs::rename(&away, &folder).expect("brings it back");

@@ -10,6 +10,7 @@ use kelson_api::authpb::{Role, User};
 use kelson_storage::{Position, Reader, Row, TableChange};
 use sha2::{Digest, Sha256};
 
+use super::lineage::Lineage;
 use crate::error::BackupError;
 use crate::utc::UtcTime;
 
@@ -84,12 +85,27 @@ pub struct Seal {
     /// The entry after which that chain begins.
     #[prost(uint64, tag = "4")]
     pub log_since: u64,
+    /// Identifies the last request in the Raft log, and thereby all before it. Unlike `log`, a member
+    /// still knows it after a restart.
+    #[prost(fixed64, optional, tag = "5")]
+    pub request: Option<u64>,
 }
 
 impl Seal {
-    pub(super) fn new(reader: &Reader, at: Position, rows: Option<u64>, tables: u64) -> Self {
+    pub(super) fn new(
+        (reader, lineage): (&Reader, &Lineage),
+        at: Position,
+        rows: Option<u64>,
+        tables: u64,
+    ) -> Self {
         let log = reader.chain_at(at.entry).filter(|_| at.entry > 0);
-        Self { rows, tables, log, log_since: reader.chain_since() }
+        Self {
+            rows,
+            tables,
+            log,
+            log_since: reader.chain_since(),
+            request: lineage.request_at(at.entry),
+        }
     }
 
     /// The digest of those rows that have this revision.
@@ -101,7 +117,8 @@ impl Seal {
 
     /// The hashes of both logs, if they can be compared.
     pub(super) fn logs(&self, other: &Self) -> Option<(u64, u64)> {
-        self.log.zip(other.log).filter(|_| self.log_since == other.log_since)
+        let chains = self.log.zip(other.log).filter(|_| self.log_since == other.log_since);
+        chains.or(self.request.zip(other.request))
     }
 
     pub(super) fn has_other_past(&self, other: &Self) -> bool {

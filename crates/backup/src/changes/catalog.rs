@@ -65,7 +65,8 @@ impl fmt::Display for Listed {
             let how = match cause {
                 Cause::Restore => "restored from",
                 Cause::Recover => "recovered from",
-                Cause::Start | Cause::Rollback => "rolled back from",
+                Cause::Start => "after",
+                Cause::Rollback => "rolled back from",
             };
             if let Some(parent) = parent {
                 write!(out, ", {how} {} at revision {}", parent.id, parent.revision)?;
@@ -215,7 +216,9 @@ fn sort_in_former(backups: &mut [Backup]) {
         let own: Vec<&History> = own.filter_map(|listed| listed.history.as_ref()).collect();
         for index in indexes {
             let time = backups[index].found.time;
-            let begun = own.iter().filter(|it| it.began <= time || it.cause == Cause::Start);
+            let begun = own
+                .iter()
+                .filter(|it| it.began <= time || it.cause == Cause::Start && it.parent.is_none());
             let last = begun.max_by_key(|history| history.number);
             backups[index].history = last.map_or(&own_id, |history| &history.id).clone();
         }

@@ -32,13 +32,29 @@ pub struct Lineage {
     data_dir: PathBuf,
     last: Mutex<Option<History>>,
     has_followed: AtomicBool,
+    requests: Box<dyn Fn(u64) -> Option<u64> + Send + Sync>,
 }
 
 impl Lineage {
     /// The history is not known yet.
     #[must_use]
     pub fn new(data_dir: PathBuf) -> Self {
-        Self { data_dir, last: Mutex::default(), has_followed: AtomicBool::new(false) }
+        Self {
+            data_dir,
+            last: Mutex::default(),
+            has_followed: AtomicBool::new(false),
+            requests: Box::new(|_| None),
+        }
+    }
+
+    /// Proves continuity across restarts. `requests` identifies the last request up to a log index.
+    #[must_use]
+    pub fn with_log(self, requests: impl Fn(u64) -> Option<u64> + Send + Sync + 'static) -> Self {
+        Self { requests: Box::new(requests), ..self }
+    }
+
+    pub(super) fn request_at(&self, index: u64) -> Option<u64> {
+        (self.requests)(index)
     }
 
     /// Notes that the cluster has served under another leader while this process ran.
@@ -128,14 +144,17 @@ impl Member<'_> {
                 .collect();
             History { id, number, began: now, cause, epoch: *epoch, parent, follows }
         };
-        let fit = |id| fit(folder.place(), catalog, id, self.reader, self.lineage.has_followed());
+        let fit = |id| fit(folder.place(), catalog, id, self.reader, self.lineage);
+        let mut is_unproven = false;
         for listed in &open {
             let is_behind = at.revision < listed.end.revision || at.entry < listed.end.entry;
             if is_behind || listed.history.as_ref().is_some_and(|history| history.epoch != *epoch) {
                 continue;
             }
             // Nothing goes back while a process runs.
-            if is_last(listed) || !matches!(fit(&listed.id)?, Fit::Differs) {
+            let fit = if is_last(listed) { Fit::Later } else { fit(&listed.id)? };
+            is_unproven |= matches!(fit, Fit::Unproven);
+            if matches!(fit, Fit::Later | Fit::Continues(_)) {
                 let former = || last.filter(|_| is_last(listed)).cloned();
                 let history = listed.history.clone().or_else(former);
                 return Ok(history.unwrap_or_else(|| begin(listed.id.clone(), Cause::Start, None)));
@@ -153,15 +172,24 @@ impl Member<'_> {
             ));
         };
         let is_recovered = left.history.as_ref().is_some_and(|history| history.epoch < *epoch);
-        if !is_recovered {
+        let cause = if is_recovered {
+            Cause::Recover
+        } else if is_unproven {
+            tracing::warn!(
+                history = left.id,
+                "the log does not reach back to the last saved change; the backups stay, and a new history begins"
+            );
+            Cause::Start
+        } else {
             tracing::warn!(
                 history = left.id,
                 "this cluster lacks changes that are in its backups, so it was rolled back or copied; \
                  those backups stay, and a new history begins"
             );
-        }
+            Cause::Rollback
+        };
         let revision = at.revision.min(left.end.revision);
         let parent = Parent { id: left.id.clone(), revision, ..Parent::default() };
-        Ok(begin(id, if is_recovered { Cause::Recover } else { Cause::Rollback }, Some(parent)))
+        Ok(begin(id, cause, Some(parent)))
     }
 }

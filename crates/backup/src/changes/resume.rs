@@ -5,27 +5,26 @@ use std::collections::BTreeSet;
 
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
-use kelson_storage::{Position, Reader, RevisionPin, Row, TableOp};
+use kelson_storage::{Position, Reader, RevisionPin, TableOp};
 
-use super::block::{Block, Mark, Seal};
+use super::block::{Mark, Seal};
 use super::catalog::Catalog;
-use super::file::{ChangeFile, distinct};
+use super::file::ChangeFile;
+use super::lineage::Lineage;
 use crate::error::BackupError;
 use crate::folder::Backup;
 use crate::place::Place;
 
 /// Rows that are read in one step. Unit: bytes.
 const STEP: usize = 4 << 20;
-/// Most files that are compared row by row. No change is saved meanwhile.
-const COMPARED_FILES: usize = 40;
-/// The comparison also ends after so many rows. Unit: bytes.
-const COMPARED_BYTES: usize = 16 << 20;
 
 /// How a member fits a history.
 pub(super) enum Fit {
     /// It has another state at one of its positions.
     Differs,
-    /// Nothing speaks against it, but it cannot continue the changes.
+    /// Its log does not reach back to the end of the history, so it may have been rolled back.
+    Unproven,
+    /// It cannot continue the changes, and begins again with a full backup.
     Later,
     /// It has all changes after the last file.
     Continues(Box<Start>),
@@ -45,7 +44,11 @@ pub(super) struct Start {
 
 impl Start {
     /// `None`: a compaction has passed this position.
-    pub(super) fn new(reader: &Reader, at: Position) -> Result<Option<Self>, BackupError> {
+    pub(super) fn new(
+        reader: &Reader,
+        lineage: &Lineage,
+        at: Position,
+    ) -> Result<Option<Self>, BackupError> {
         let tables_from = at.max(reader.journal_start());
         let (Ok(pin), Some(tables)) = (reader.pin(at.revision), reader.tables_digest(tables_from))
         else {
@@ -56,7 +59,7 @@ impl Start {
         let rows = (at.revision > reader.compacted()).then(|| Seal::of_rows(&rows, at.revision));
         Ok(Some(Self {
             at,
-            seal: Seal::new(reader, at, rows, tables),
+            seal: Seal::new((reader, lineage), at, rows, tables),
             pin,
             tables_from,
             file: None,
@@ -65,23 +68,22 @@ impl Start {
     }
 }
 
-/// The caller has made sure that the member is not behind the end of the history. `has_followed` says that
-/// the cluster has served under another leader since this member started.
+/// The caller has made sure that the member is not behind the end of the history.
 pub(super) fn fit(
     place: &Place,
     catalog: &Catalog,
     history: &str,
     reader: &Reader,
-    has_followed: bool,
+    lineage: &Lineage,
 ) -> Result<Fit, BackupError> {
     let Some(file) = catalog.last_file(history) else { return Ok(Fit::Later) };
-    let Some(mut start) = Start::new(reader, file.to)? else { return Ok(Fit::Later) };
+    let own = Seal::new((reader, lineage), file.to, None, 0);
     let last =
         file.blocks(place).and_then(|mut blocks| blocks.try_fold(None, |_, it| it.map(Some)));
     let last = match last {
         Ok(Some(block)) if block.to() == file.to => Some(block),
         Err(error) if error.is_other_key() && place.keys().is_some_and(|keys| keys.is_public()) => {
-            if !has_followed {
+            if !lineage.has_followed() || own.log.or(own.request).is_none() {
                 // Its election has added an entry, which no earlier leader can have saved.
                 let is_behind = reader.position().entry <= file.to.entry;
                 return Ok(if is_behind { Fit::Differs } else { Fit::Later });
@@ -93,19 +95,17 @@ pub(super) fn fit(
         _ => return Ok(Fit::Later),
     };
     let seal = last.as_ref().and_then(|block| block.last_seal);
+    match seal.map(|seal| seal.logs(&own)) {
+        Some(Some((saved, own))) if saved != own => return Ok(Fit::Differs),
+        Some(None) => return Ok(Fit::Unproven),
+        _ => {}
+    }
+    let Some(mut start) = Start::new(reader, lineage, file.to)? else { return Ok(Fit::Later) };
     let is_in_journal = start.tables_from == start.at;
     if seal.is_some_and(|seal| {
         seal.has_other_past(&start.seal) || is_in_journal && seal.differs(&start.seal)
     }) {
         return Ok(Fit::Differs);
-    }
-    if seal.is_some_and(|seal| seal.logs(&start.seal).is_none()) {
-        match has_other_rows(place, &distinct(catalog.exact_files(history)), reader) {
-            Ok(true) => return Ok(Fit::Differs),
-            Err(error) if !error.is_lasting() => return Err(error),
-            // The comparison ends at a file that is damaged or has a former key.
-            Ok(false) | Err(_) => {}
-        }
     }
     // The member has started since. The tables must be as they were, and must have been so in between.
     let has_same_tables = seal.is_some_and(|seal| seal.tables == start.seal.tables);
@@ -128,35 +128,6 @@ pub(super) fn fit(
     (start.file, start.mark) =
         (Some(file.clone()), last.and_then(|block| block.marks.last().copied()));
     Ok(Fit::Continues(Box::new(start)))
-}
-
-/// Whether the last of these files have other rows than this member, as far as no compaction has passed them.
-fn has_other_rows(
-    place: &Place,
-    files: &[ChangeFile],
-    reader: &Reader,
-) -> Result<bool, BackupError> {
-    let with_rows = files.iter().rev().filter(|file| file.from.revision < file.to.revision);
-    let mut compared = 0;
-    for file in with_rows.take(COMPARED_FILES) {
-        if compared >= COMPARED_BYTES || file.to.revision <= reader.compacted() {
-            break;
-        }
-        for block in file.blocks(place)? {
-            let Block { after, mut rows, .. } = block?;
-            let after = after.max(reader.compacted());
-            let Ok(_pin) = reader.pin(after) else { continue };
-            rows.retain(|row| after < row.revision && row.revision <= file.to.revision);
-            let bytes = rows.iter().map(|row| row.kv.len() + size_of::<Row>()).sum();
-            let own = reader.rows_after(after, bytes).map_err(BackupError::state)?.0;
-            let own = own.iter().take(rows.len()).map(|row| (row.key.main, &row.kv));
-            if !own.eq(rows.iter().map(|row| (row.revision, &row.kv))) {
-                return Ok(true);
-            }
-            compared += bytes;
-        }
-    }
-    Ok(false)
 }
 
 /// Whether this member had the state of a backup; `None` if it cannot tell.

@@ -67,11 +67,12 @@ impl Shipper {
         let (place, reader) = (folder.place().clone(), member.reader.clone());
         let catalog = Catalog::read(folder)?;
         let history = member.history(folder, &catalog)?.id;
-        let start = match fit(&place, &catalog, &history, &reader, member.lineage.has_followed())? {
+        let start = match fit(&place, &catalog, &history, &reader, member.lineage)? {
             Fit::Continues(start) => *start,
-            Fit::Later | Fit::Differs => {
+            Fit::Later | Fit::Unproven | Fit::Differs => {
                 let at = reader.position();
-                Start::new(&reader, at)?.ok_or(BackupError::Gap { after: at.revision })?
+                Start::new(&reader, member.lineage, at)?
+                    .ok_or(BackupError::Gap { after: at.revision })?
             }
         };
         let Start { at: saved, seal, pin, tables_from, file, mark } = start;
@@ -142,7 +143,7 @@ impl Shipper {
             // A file covers its seconds without a pause.
             let count = 1 + all.windows(2).take_while(|pair| pair[0].leads_to(&pair[1])).count();
             let next = &all[..count.min(all.len())];
-            let mut block = self.read(next.last().map_or(until, Mark::position))?;
+            let mut block = self.read(lineage, next.last().map_or(until, Mark::position))?;
             let taken = &next[..next.partition_point(|mark| mark.position() <= block.to())];
             let before =
                 self.mark.filter(|mark| taken.first().is_some_and(|first| mark.leads_to(first)));
@@ -158,7 +159,7 @@ impl Shipper {
     }
 
     /// The next changes until a position, or as many as fit in a block.
-    fn read(&self, until: Position) -> Result<Block, BackupError> {
+    fn read(&self, lineage: &Lineage, until: Position) -> Result<Block, BackupError> {
         let gap = || BackupError::Gap { after: self.saved.revision };
         let mut pin = self.hold.0.lock().unwrap_or_else(PoisonError::into_inner);
         if pin.is_none() {
@@ -171,8 +172,12 @@ impl Shipper {
         let (from, end) = (self.saved.max(self.tables_from), to.max(self.tables_from));
         let digest =
             if rows.is_empty() { self.seal.rows } else { Some(Seal::of_rows(&rows, to.revision)) };
-        let seal =
-            Seal::new(&self.reader, to, digest, self.reader.tables_digest(end).ok_or_else(gap)?);
+        let seal = Seal::new(
+            (&self.reader, lineage),
+            to,
+            digest,
+            self.reader.tables_digest(end).ok_or_else(gap)?,
+        );
         let compacted = self.reader.compacted();
         let changed = |Row { key, tombstone, kv }| ChangedRow {
             revision: key.main,

@@ -2,6 +2,7 @@
 //! applied command and the status of the member are here too, because applying entries serves
 //! both.
 
+pub(crate) mod last_request;
 mod leaders;
 pub(crate) mod log_store;
 #[cfg(test)]

@@ -109,7 +109,10 @@ pub(crate) struct Backups {
 impl Backups {
     /// Makes backups, and saves the changes between them, while this member leads, until `tasks` end.
     pub(crate) fn start(app: &App, schedule: Schedule, tasks: &mut JoinSet<()>) -> Self {
-        let (lag, lineage) = (schedule.lag, Arc::new(Lineage::new(schedule.data_dir.clone())));
+        let log = app.node.log().clone();
+        let lineage = Lineage::new(schedule.data_dir.clone())
+            .with_log(move |index| kelson_raft::last_request(&log, index));
+        let (lag, lineage) = (schedule.lag, Arc::new(lineage));
         let (sender, saved) =
             watch::channel(if lag.is_zero() { Saved::Nothing } else { Saved::Unknown });
         let ((requests, asked), (orders, ordered)) = (mpsc::channel(1), mpsc::channel(1));
