@@ -2,14 +2,18 @@
 
 use http::{Method, StatusCode};
 use kelson_api::Error;
-use kelson_api::etcdserverpb::Member;
+use kelson_api::etcdserverpb::{HashKvRequest, Member};
+use kelson_api::peer::ChainRequest;
 use kelson_api::peer::change_members_request::Change;
+use kelson_api::peer::side_client::SideClient;
 use kelson_storage::etcd::{ConfChange, ConfChangeKind};
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::link::EtcdLink;
 use super::message::{Kind, Message};
 use crate::core::etcd_entry::{MembersAt, conf_change};
+
+const PROGRESS_POLLS: u32 = 5;
 
 /// Returns once this member has applied the change, or has removed itself.
 pub(super) async fn change(link: &EtcdLink, change: Change) -> Result<(), Error> {
@@ -27,10 +31,9 @@ pub(super) async fn change(link: &EtcdLink, change: Change) -> Result<(), Error>
     let mut status = local.status.clone();
     let term = status.borrow().term;
     // The leader checks that the learner has caught up, but with users it wants the client's token.
-    // Then it has to do that the learner has published itself, and answers.
     if change.is_promote && !local.reader.is_auth_enabled() {
         promote(link, id).await?;
-    } else if change.is_promote && !has_started(link, before).await {
+    } else if change.is_promote && !has_caught_up(link, before).await {
         return Err(Error::LearnerNotReady);
     } else if !link
         .send(Message { entries: vec![change.entry()], ..Message::new(Kind::Propose, 0) })
@@ -70,10 +73,30 @@ fn refusal(change: &ConfChange, known: Option<&Member>) -> Error {
     }
 }
 
-async fn has_started(link: &EtcdLink, learner: Option<Member>) -> bool {
+/// Whether the learner applies within an election timeout what this member has applied by now.
+async fn has_caught_up(link: &EtcdLink, learner: Option<Member>) -> bool {
     let Some(learner) = learner.filter(|row| !row.client_ur_ls.is_empty()) else { return false };
     let local = &link.local;
-    local.peers.link(learner.id).describe(local.election_timeout / 2).await.is_some()
+    let (index, revision) = (local.reader.applied().index, local.reader.revision());
+    if local.peers.link(learner.id).describe(local.election_timeout / 2).await.is_none() {
+        return false;
+    }
+    let mut client = SideClient::new(local.peers.channel(learner.id));
+    for _ in 0..PROGRESS_POLLS {
+        let is_level = match client.chain(ChainRequest::default()).await {
+            Ok(reply) => reply.get_ref().applied_index >= index,
+            // An etcd tells its position on the peer port only by refusing to hash a future revision.
+            Err(_) => client
+                .hash_kv(HashKvRequest { revision })
+                .await
+                .map_or_else(|status| status.message().contains("has been compacted"), |_| true),
+        };
+        if is_level {
+            return true;
+        }
+        tokio::time::sleep(local.election_timeout / PROGRESS_POLLS).await;
+    }
+    false
 }
 
 async fn promote(link: &EtcdLink, id: u64) -> Result<(), Error> {

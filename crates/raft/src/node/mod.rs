@@ -2,6 +2,7 @@
 //! passes each call to the module that implements it.
 
 mod ending;
+mod membership;
 mod parts;
 mod start;
 #[cfg(test)]
@@ -38,7 +39,6 @@ use crate::core::types::{RaftLogId, storage_log_id};
 use crate::etcd::EtcdPeers;
 use crate::membership::campaign::Campaign;
 use crate::membership::changes::MembershipChanger;
-use crate::membership::member_change::{MemberChange, is_already_made};
 use crate::membership::transfer::LeadershipTransfer;
 use crate::peers::link::PeerCounters;
 use crate::peers::{PeerChannel, Peers};
@@ -267,70 +267,6 @@ impl Node {
         matched.map(|(id, matched)| (MemberId(*id), LogIndex(index(matched)))).collect()
     }
 
-    /// Changes the cluster membership through the leader. Returns the id of the added or changed
-    /// member once the change is applied locally; a member that removes itself need not apply it.
-    ///
-    /// # Errors
-    /// The change was refused, or its outcome is unknown.
-    ///
-    /// # Cancel safety
-    /// Dropping the future leaves the outcome unknown.
-    pub async fn change_members(&self, change: MemberChange) -> Result<u64, ProposeError> {
-        let inner = &self.inner;
-        let removes_itself = change == MemberChange::Remove(inner.member_id);
-        let (id, request) = change.request();
-        let deadline = tokio::time::Instant::now() + inner.timeout;
-        let mut status = inner.status.clone();
-        let mut may_be_made = false;
-        let index = loop {
-            let (leader, is_leader) = {
-                let status = status.borrow_and_update();
-                (status.leader, status.is_leader)
-            };
-            let result = match leader {
-                Some(leader) if !is_leader => {
-                    inner.forwarder.change_members(leader, request.clone()).await
-                }
-                _ => inner.membership_changer.change(request.clone()).await,
-            };
-            match result {
-                // The change was not made: the leader has changed, or there is none.
-                Err(ProposeError::NotProposed(Error::NotLeader)) => {}
-                // The change may be made, completely or in part. The next leader completes it, so
-                // ask again.
-                Err(ProposeError::Unknown(reason)) if reason != Error::Stopped => {
-                    may_be_made = true;
-                }
-                // The leader may refuse because the first attempt succeeded. Check once this member
-                // has applied everything that the leader had.
-                Err(refusal) if may_be_made => match self.read_barrier().await {
-                    Ok(_) if is_already_made(&request, refusal.into(), &inner.reader) => {
-                        return Ok(id);
-                    }
-                    Ok(_) => return Err(refusal),
-                    Err(Error::Stopped) => return Err(ProposeError::Unknown(Error::Stopped)),
-                    // The outcome is still unknown. Returning the refusal would claim that the
-                    // change failed.
-                    Err(_) => {}
-                },
-                result => break result?,
-            }
-            let status_change = tokio::time::timeout(Duration::from_millis(500), status.changed());
-            if tokio::time::Instant::now() >= deadline {
-                return Err(ProposeError::Unknown(Error::Timeout));
-            }
-            // The sender lives as long as consensus.
-            if let Ok(Err(_)) = status_change.await {
-                return Err(ProposeError::Unknown(Error::Stopped));
-            }
-        };
-        // No leader sends a removed member the entry that removes it.
-        if !removes_itself {
-            self.applied_at_least(index).await.map_err(ProposeError::Unknown)?;
-        }
-        Ok(id)
-    }
-
     /// Waits until this member has applied the log up to `index`, for at most the request timeout.
     ///
     /// # Errors
@@ -493,38 +429,6 @@ impl Node {
     /// This member's log, for statistics.
     pub fn log(&self) -> &Log {
         &self.inner.log
-    }
-
-    /// Transfers leadership to another voter and waits until that voter leads.
-    ///
-    /// # Errors
-    /// `NotLeader`, `BadLeaderTransferee` (not a voter), `TimeoutLeaderTransfer`.
-    pub async fn move_leader(&self, target: u64) -> Result<(), Error> {
-        let inner = &self.inner;
-        if !self.status().is_leader {
-            return Err(Error::NotLeader);
-        }
-        let is_voter = {
-            let metrics = inner.raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.membership_config.voter_ids().any(|id| id == target)
-        };
-        if !is_voter {
-            return Err(Error::BadLeaderTransferee);
-        }
-        if target == inner.member_id {
-            return Ok(());
-        }
-        inner.leadership_transfer.to(target).await
-    }
-
-    /// If this member leads, passes leadership to a voter that runs etcd.
-    ///
-    /// # Errors
-    /// `NotLeader`, `BadLeaderTransferee` (no such voter is connected), `TimeoutLeaderTransfer`.
-    pub async fn move_leader_to_etcd(&self) -> Result<(), Error> {
-        let etcd = self.voters().into_iter().find(|voter| self.runs_etcd(*voter));
-        self.move_leader(etcd.ok_or(Error::BadLeaderTransferee)?).await
     }
 
     /// Whether any member may run etcd, see [`Node::may_run_etcd`].

@@ -4,8 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use kelson_testkit::cluster::Cluster;
+use kelson_testkit::cluster::Place;
 use kelson_testkit::http::http_get;
+use kelson_testkit::page::{Order, Page};
 use kelson_tests::programs::kelson_binary;
+use kelson_tests::programs::shim;
 use kelson_tests::tools::{peer, run, try_etcdctl};
 
 use super::{Mixed, etcd, retry};
@@ -341,4 +344,33 @@ fn the_member_that_is_swapped_last_learns_that_no_etcd_is_left() {
         Some((412, _)) => Ok(()),
         other => Err(format!("{other:?}")),
     });
+}
+
+#[test]
+fn with_users_a_learner_is_promoted_only_once_it_has_caught_up() {
+    let mut mixed = Mixed::start("3.7", 2, &[AT_ONCE]);
+    mixed.swap_in(1);
+    mixed.lead(0);
+    mixed.enable_users(0);
+    let new = mixed.cluster.reserve();
+    let url = mixed.cluster.peer_url(new);
+    let added = mixed.json(0, &["member", "add", "new", "--learner", "--peer-urls", &url]);
+    let id = format!("{:x}", added["member"]["ID"].as_u64().expect("an id"));
+    let page = Page::create(&mixed.cluster.dir().join("page")).expect("a page");
+    let env = vec![("LD_PRELOAD", shim()), ("KELSON_FAULT_PAGE", page.path().into())];
+    mixed.cluster.set_place(new, Place { env, ..Place::default() });
+    mixed.cluster.join(new, &mixed.members);
+    retry(|| {
+        let list = mixed.ctl(1, &["member", "list"]);
+        if list.contains("unstarted") { Err(list) } else { Ok(()) }
+    });
+    page.set(Order::DelaySyncs, 8_000_000).expect("an order");
+    (0..5).for_each(|_| drop(mixed.ctl(1, &["put", "ahead", "x"])));
+    let said = mixed.try_ctl(1, &["member", "promote", &id]);
+    assert!(said.err.contains("in sync with leader"), "{said:?}");
+    page.set(Order::DelaySyncs, 0).expect("an order");
+    mixed.ctl(1, &["member", "promote", &id]);
+    mixed.members.push(new);
+    let program = super::etcd(mixed.release);
+    join(&mut mixed, 1, &program);
 }

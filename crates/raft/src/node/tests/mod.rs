@@ -9,6 +9,7 @@ use kelson_api::etcdserverpb::{PutRequest, RangeRequest};
 use tonic::service::Interceptor as _;
 
 use super::*;
+use crate::MemberChange;
 use crate::core::types::Vote;
 use crate::peers::Credentials;
 use crate::snapshot;
