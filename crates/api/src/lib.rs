@@ -41,4 +41,8 @@ pub use generated::{
 /// of messages and fields. Source: proto/etcd.
 pub const ETCD_DESCRIPTORS: &[u8] = include_bytes!("generated/etcd_descriptors.bin");
 
+/// While a lease with this id exists, no other one expires. `kelson mirror` grants it in its target, where
+/// an expiry would add a revision that the source lacks.
+pub const MIRROR_LEASE: i64 = i64::from_be_bytes(*b"kelsonmi");
+
 pub use prost::Message;

@@ -93,6 +93,7 @@ struct Connection {
     refusals: Vec<String>,
     /// One of the calls that wait has printed them.
     is_told: bool,
+    avoided: Vec<String>,
 }
 
 impl Connection {
@@ -387,6 +388,9 @@ impl Client {
         let connections = shared.addresses.iter().enumerate().map(|(index, address)| {
             let refusals = &refusals;
             Box::pin(async move {
+                if shared.connection.lock().avoided.contains(&shared.options.endpoints[index]) {
+                    return Err(());
+                }
                 let handicap = shared.connection.lock().handicap(index, shared.addresses.len());
                 if !handicap.is_zero() {
                     tokio::time::sleep(handicap).await;
@@ -416,6 +420,11 @@ impl Client {
     /// How often the client has connected. While this stays, the same member answers.
     pub fn connections(&self) -> u64 {
         self.shared.connection.lock().count
+    }
+
+    /// Makes no new connection to these endpoints, until the next call of this method.
+    pub fn avoid(&self, endpoints: &[String]) {
+        self.shared.connection.lock().avoided = endpoints.to_vec();
     }
 
     /// Stops using the present endpoint, so that the next request prefers another one.

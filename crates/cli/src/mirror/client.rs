@@ -28,6 +28,7 @@ const PING: Duration = Duration::from_secs(10);
 pub(super) const MESSAGE_MAX: usize = 512 << 20;
 
 /// A client of one cluster.
+#[derive(Clone)]
 pub(super) struct MirrorClient {
     name: &'static str,
     client: Client,
@@ -63,6 +64,15 @@ impl MirrorClient {
         }
         opened.revision().await?;
         Ok(opened)
+    }
+
+    /// Makes no new connection to these endpoints.
+    pub(super) fn avoid(&self, endpoints: &[String]) {
+        self.client.avoid(endpoints);
+    }
+
+    pub(super) fn endpoint(&self) -> &str {
+        self.client.endpoint()
     }
 
     /// A connection for a stream.

@@ -20,7 +20,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::args::MirrorOptions;
 use super::client::{MESSAGE_MAX, MirrorClient};
-use super::leases::MirroredLeases;
+use super::leases::{MirroredLeases, pause_expiry, resume_expiry};
 use super::{distinct, replay};
 
 /// Pause between two checks, which synchronize the leases and read the revisions of both clusters.
@@ -122,8 +122,8 @@ async fn connect_and_follow(
     let source = MirrorClient::open(options.source.clone()).await?;
     let target = MirrorClient::open(options.target.clone()).await?;
     let leases = MirroredLeases::of_snapshot(&target).await?;
-    let renewals =
-        leases.clone().renew_until_failure(MirrorClient::open(options.target.clone()).await?);
+    let renewer = MirrorClient::open(options.target.clone()).await?;
+    let renewals = leases.clone().renew_until_failure(renewer.clone());
     let (source_revision, target_revision) = (source.revision().await?, target.revision().await?);
     let now = Instant::now();
     let mut mirror = Mirror {
@@ -139,17 +139,31 @@ async fn connect_and_follow(
         last_comparison: now,
     };
     tokio::select! {
-        ended = mirror.run(&mut stop_signals) => ended,
+        ended = mirror.run(&renewer, &mut stop_signals) => ended,
         text = renewals => Err(text),
     }
 }
 
 impl Mirror {
-    async fn run(&mut self, stop_signals: &mut StopSignals) -> Result<String, String> {
-        distinct::check(&self.options, &self.source, &self.target).await?;
-        self.begin().await?;
-        let end = self.follow(stop_signals).await?;
-        self.finish(&end).await
+    async fn run(
+        &mut self,
+        renewer: &MirrorClient,
+        stop_signals: &mut StopSignals,
+    ) -> Result<String, String> {
+        let (options, source, target) =
+            (self.options.clone(), self.source.clone(), self.target.clone());
+        let unchecked = distinct::check(&options, &source, &target).await?;
+        let mirroring = async {
+            self.begin().await?;
+            pause_expiry(&self.target).await;
+            let end = self.follow(stop_signals).await?;
+            self.finish(&end).await
+        };
+        tokio::select! {
+            biased;
+            why = distinct::check_later(&options, [&source, &target, renewer], unchecked) => Err(why),
+            ended = mirroring => ended,
+        }
     }
 
     /// Checks that the target is empty or holds an earlier state of the source.
@@ -432,6 +446,7 @@ impl Mirror {
         // From now on, the clients must renew their leases in the target.
         self.leases.renew_all(&self.target).await?;
         replay::check_unchanged(&self.target, source_revision).await?;
+        resume_expiry(&self.target).await?;
         Ok(format!("both hold revision {source_revision}: clients can move to the target"))
     }
 }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, TryStreamExt};
-use kelson_api::Error;
 use kelson_api::etcdserverpb::lease_client::LeaseClient;
 use kelson_api::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
 };
+use kelson_api::{Error, MIRROR_LEASE};
 use parking_lot::Mutex;
 
 use super::client::MirrorClient;
@@ -29,6 +29,10 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Longest wait for the response to a renewal, before another endpoint is asked. A lease may last
 /// only seconds, and a member that hangs refuses nothing.
 const RENEWAL_TIME: Duration = Duration::from_secs(3);
+
+/// For how long a Kelson target keeps its leases for a mirror that has stopped. Unit: seconds.
+const RESUME_TTL: i64 = 3600;
+const RESUME_RENEWAL: Duration = Duration::from_secs(60);
 
 /// The leases in the target. Clones share them.
 #[derive(Clone)]
@@ -132,10 +136,15 @@ impl MirroredLeases {
 
     /// Renews each lease after a third of its TTL, until that fails. Returns the reason.
     pub(super) async fn renew_until_failure(self, target: MirrorClient) -> String {
+        let mut own_due = Instant::now();
         loop {
             tokio::time::sleep(PAUSE).await;
             let mut due = self.ids();
             due.retain(|id| self.mirrored.lock().get(id).is_some_and(MirroredLease::is_due));
+            if own_due <= Instant::now() {
+                due.push(MIRROR_LEASE);
+                own_due = Instant::now() + RESUME_RENEWAL;
+            }
             // `follow` deals with the leases that have ended.
             if let Err(text) = self.renew(due, &target).await {
                 return text;
@@ -170,6 +179,21 @@ impl MirroredLease {
     fn is_due(&self) -> bool {
         self.renewed.elapsed() >= Duration::from_secs(self.ttl.max(0) as u64) / 3
     }
+}
+
+/// See [`MIRROR_LEASE`]. The mirror works without it, as it does with etcd.
+pub(super) async fn pause_expiry(target: &MirrorClient) {
+    let grant = LeaseGrantRequest { id: MIRROR_LEASE, ttl: RESUME_TTL };
+    if let Err(why) = target.call_or(grant, Some(Error::LeaseExists)).await {
+        eprintln!("warning: leases can expire in the target while the mirror is stopped: {why}");
+    }
+}
+
+pub(super) async fn resume_expiry(target: &MirrorClient) -> Result<(), String> {
+    target
+        .call_or(LeaseRevokeRequest { id: MIRROR_LEASE }, Some(Error::LeaseNotFound))
+        .await
+        .map(drop)
 }
 
 /// Renews leases in the target. Returns a time before the renewals, and a lease that has ended.
@@ -211,7 +235,7 @@ async fn keep_alive(target: &MirrorClient, ids: &[i64]) -> Result<Option<i64>, t
 
 pub(super) async fn lease_ids(cluster: &MirrorClient) -> Result<BTreeSet<i64>, String> {
     let listed = cluster.call_current(LeaseLeasesRequest {}, None).await?.unwrap_or_default();
-    Ok(listed.leases.into_iter().map(|lease| lease.id).collect())
+    Ok(listed.leases.into_iter().map(|lease| lease.id).filter(|id| *id != MIRROR_LEASE).collect())
 }
 
 /// Returns the granted TTLs of the leases that still exist. Unit: seconds.

@@ -5,6 +5,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
+use kelson_api::MIRROR_LEASE;
 use kelson_api::etcdserverpb::LeaseCheckpoint;
 use kelson_raft::Term;
 use kelson_storage::GrantedLease;
@@ -108,7 +109,7 @@ impl Deadlines {
         self.reconcile_one(lease, now);
         let known = self.leases.get(&id).copied();
         if self.open_proposals.revoked_ids.contains(&id)
-            || known.is_some_and(|deadline| deadline.ends <= now)
+            || known.is_some_and(|deadline| deadline.ends <= now) && self.may_expire(id)
         {
             return DeadlineRenewal::Ending;
         }
@@ -136,8 +137,9 @@ impl Deadlines {
             self.order.remove(&(deadline.check_at, id));
             deadline.check_at = now + retry;
             self.order.insert((deadline.check_at, id));
-            if self.open_proposals.revoked_ids.insert(id) {
-                given.push((id, deadline.grant));
+            let grant = deadline.grant;
+            if self.may_expire(id) && self.open_proposals.revoked_ids.insert(id) {
+                given.push((id, grant));
             }
         }
         given
@@ -184,6 +186,10 @@ impl Deadlines {
         if let Some(deadline) = known.filter(|deadline| deadline.grant == lease.grant) {
             deadline.has_checkpoint = false;
         }
+    }
+
+    fn may_expire(&self, id: i64) -> bool {
+        id == MIRROR_LEASE || !self.leases.contains_key(&MIRROR_LEASE)
     }
 
     fn set(&mut self, lease: &GrantedLease, ends: Instant) {

@@ -126,6 +126,14 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseGrantResponse>, Status> {
         let (caller, mut request) = self.admission.admit(request)?;
         self.quota.admit(LEASE_COST).await?;
+        if request.id == kelson_api::MIRROR_LEASE {
+            caller.require_admin().await?;
+            let lease = format!("{:x}", request.id);
+            tracing::warn!(
+                lease,
+                "a mirror writes to this cluster: no lease expires until this one ends"
+            );
+        }
         let is_chosen = request.id != 0;
         if !is_chosen {
             request.id = self.ids.next();

@@ -86,3 +86,16 @@ async fn a_full_target_is_refused_with_the_flag_of_its_quota() {
     let text = refused(&ended(mirror(&source, &target, &["--until-caught-up"])));
     assert!(text.contains("--quota-backend-bytes") && text.contains("disarm"), "{text}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_endpoint_that_answers_late_is_checked_then() {
+    let [source, target, mut other] = with_one_id(&kelson_binary());
+    other.stop();
+    put(&source, "key".into(), 0).await;
+    let both = format!("{},{}", target.endpoint(), other.endpoint());
+    let following = mirror_between(&source.endpoint(), &both, &[]);
+    super::level(&source, &target).await;
+    other.spawn();
+    let text = refused(&ended(following));
+    assert!(text.contains("--target names two clusters"), "{text}");
+}

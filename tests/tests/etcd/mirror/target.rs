@@ -113,3 +113,21 @@ async fn a_lease_that_is_shorter_in_the_target_is_noticed() {
     let text = refused(&ended(mirror(&source, &target, &["--until-caught-up"])));
     assert!(text.contains("lasts 3600 s in the source, but 600 s in the target"), "{text}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_resumes_after_a_pause_that_is_longer_than_a_lease() {
+    let (source, target) = pair(&kelson_binary(), 0).await;
+    grant(&source, super::SHORT, 4).await;
+    put(&source, "short".into(), super::SHORT).await;
+    let _renewals = super::renew(&source);
+    let following = mirror(&source, &target, &[]);
+    level(&source, &target).await;
+    rustix::process::kill_process(following.pid, rustix::process::Signal::KILL).unwrap();
+    tokio::time::sleep(Duration::from_secs(7)).await;
+    right(&ended(mirror(&source, &target, &["--until-caught-up"])));
+    let until = Instant::now() + Duration::from_secs(30);
+    while has(&target, "short").await {
+        assert!(Instant::now() < until, "leases do not expire after the mirror");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
