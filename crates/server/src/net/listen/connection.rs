@@ -34,6 +34,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest wait for the first byte on an address that serves both TLS and plain connections.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// With or without TLS. As a trait object, it lets the HTTP servers be compiled once.
+trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
+
 /// An accepted connection, with all it needs.
 pub(super) struct Connection<H> {
     pub(super) handshakes: Arc<Semaphore>,
@@ -56,7 +61,7 @@ where
         let _open = self.shutdown.connection();
         let (peer_name, address) = (stream.peer_name(), stream.address());
         let Some(tls) = &self.tls else {
-            return self.serve(stream, address, None, false).await;
+            return self.serve(Box::new(stream), address, None, false).await;
         };
         // The connection waits for the first byte before it takes one of the permits for
         // handshakes, so that silent clients cannot use them up.
@@ -69,7 +74,7 @@ where
             Err(_) => return self.log_rejected(&peer_name, "the TLS handshake took too long"),
         };
         if !is_tls && self.takes_plain {
-            return self.serve(stream, address, None, false).await;
+            return self.serve(Box::new(stream), address, None, false).await;
         }
         if !is_tls {
             let error = "tls: first record does not look like a TLS handshake; the client has to use \
@@ -85,7 +90,7 @@ where
             Ok(Ok(stream)) => match self.check(&stream, address).await {
                 Ok(()) => {
                     let name = client_name(&stream);
-                    return self.serve(stream, address, name, true).await;
+                    return self.serve(Box::new(stream), address, name, true).await;
                 }
                 Err(error) => error,
             },
@@ -119,15 +124,13 @@ where
         }
     }
 
-    async fn serve<S>(
+    async fn serve(
         &self,
-        stream: S,
+        stream: Box<dyn Socket>,
         address: Option<SocketAddr>,
         common_name: Option<ClientCommonName>,
         is_tls: bool,
-    ) where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
+    ) {
         let remote = Arc::new(Remote::new(address, common_name.clone().map(|name| name.0)));
         let client = Client { common_name, is_tls, remote };
         let mut stream = stream;

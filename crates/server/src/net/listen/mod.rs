@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use http::{Request, Response};
 use kelson_config::{Config, Url};
 use kelson_net::tls::ServerTls;
@@ -180,6 +181,21 @@ impl Listener {
         H: Fn(Request<tonic::body::Body>) -> F + Clone + Send + Sync + 'static,
         F: Future<Output = HttpResponse> + Send + 'static,
     {
+        let handler = Arc::new(move |request| Box::pin(handler(request)) as BoxFuture<'static, _>);
+        self.serve_boxed(rules, limit, shutdown, grpc, handler).await;
+    }
+
+    async fn serve_boxed(
+        self,
+        rules: ConnectionRules,
+        limit: Option<ConnectionLimit>,
+        shutdown: Shutdown,
+        grpc: Option<GrpcSource>,
+        handler: Arc<
+            dyn Fn(Request<tonic::body::Body>) -> BoxFuture<'static, HttpResponse> + Send + Sync,
+        >,
+    ) {
+        let handler = move |request| handler(request);
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         loop {
             let (stream, permit) = tokio::select! {
