@@ -85,6 +85,7 @@ pub(super) const GATES: &[FeatureGate] = &[
         false,
         Some("the log is always written beside the other work of Raft"),
     ),
+    gate("CompareWithEtcd", FeatureStage::Beta, true, None),
     gate("ProgressAfterReads", FeatureStage::Beta, true, None),
 ];
 

@@ -82,11 +82,33 @@ impl Results {
         etcds.peek().is_some() && etcds.all(rests)
     }
 
-    /// Begins the rest of each etcd that has answered.
+    /// The members that are asked in any case, and then the Kelsons and the etcds that are asked only if
+    /// needed. A hash pauses the writes of an etcd. So after its first answer only the Kelson member
+    /// with the lowest id asks it, and only while it does not lead.
+    fn rounds(&self, app: &App, members: &[u64]) -> [Vec<u64>; 3] {
+        let (node, status) = (&app.node, app.node.status());
+        let is_running_kelson = |id: u64| !node.may_run_etcd(id) && node.active_since(id).is_some();
+        let is_asker = !members.iter().any(|id| *id < status.member_id && is_running_kelson(*id));
+        let mut rounds: [Vec<u64>; 3] = Default::default();
+        for id in members {
+            let is_due = !self.rests.contains_key(id) || is_asker && status.leader != Some(*id);
+            let round = match node.runs_etcd(*id) {
+                _ if self.doubts.contains_key(id) => 0,
+                true if is_due => 0,
+                false => 1,
+                true => 2,
+            };
+            rounds[round].push(*id);
+        }
+        rounds
+    }
+
+    /// Begins the rest of each etcd that has answered, now or before.
     fn begin_rests(&mut self, app: &App, tally: &Tally<u32>) {
         let seconds = (app.reader.sizes().in_use / REST_BYTES).unsigned_abs();
         let end = Instant::now() + Duration::from_secs(seconds).min(PAUSE_MAX);
         let etcds = tally.groups().flatten().filter(|id| app.node.runs_etcd(**id));
+        self.rests.values_mut().for_each(|rest| *rest = end);
         self.rests.extend(etcds.map(|id| (*id, end)));
     }
 
@@ -135,11 +157,11 @@ pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), D
         }
         doubts.clone()
     };
-    let (watched, rest): (Vec<u64>, Vec<u64>) =
-        members.iter().partition(|id| app.node.runs_etcd(**id) || before.contains_key(id));
     let since = app.reader.chain_since() as i64;
     let is_new = since != 0 && !is_confirmed(app, since).await;
-    if members.is_empty() || (watched.is_empty() && before.is_empty() && !is_new) {
+    if members.is_empty()
+        || (!members.iter().any(|id| app.node.runs_etcd(*id)) && before.is_empty() && !is_new)
+    {
         return Ok(());
     }
     if !is_new && results.lock().all_rest(app, &members) {
@@ -148,8 +170,15 @@ pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), D
     let Some(mut poll) = Poll::begin(app).await else { return Ok(()) };
     // Each answer costs its member a hash, so the rest is asked only if it is needed for a majority.
     let is_outvoted = |tally: &Tally<u32>| tally.wrong().contains(&own);
+    let [watched, kelsons, etcds] = results.lock().rounds(app, &members);
+    let is_routine = !is_new && watched.is_empty();
+    let is_settled = |tally: &Tally<u32>| {
+        tally.right().is_some()
+            || is_routine && !tally.differs() && tally.groups().flatten().count() > 1
+    };
     poll.ask(&watched, is_outvoted).await;
-    poll.ask(&rest, |tally| tally.right().is_some()).await;
+    poll.ask(&kelsons, is_settled).await;
+    poll.ask(&etcds, is_settled).await;
     if poll.tally.differs() && !poll.is_proof().await {
         return Ok(());
     }
@@ -161,6 +190,8 @@ pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), D
         if is_new {
             confirm(app, since).await;
         }
+    }
+    if is_settled(tally) {
         results.lock().begin_rests(app, tally);
     }
     let answers = tally.groups().flatten().count() - 1;

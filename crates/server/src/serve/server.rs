@@ -321,8 +321,10 @@ impl Server {
             return error.into();
         }
         let results = &member.reporter.comparisons;
-        if let Ok(Err(difference)) =
-            tokio::time::timeout(FIRST_COMPARISON, etcd_hashes::compare(app, results)).await
+        let compares = config.feature_gates.enabled("CompareWithEtcd");
+        if compares
+            && let Ok(Err(difference)) =
+                tokio::time::timeout(FIRST_COMPARISON, etcd_hashes::compare(app, results)).await
         {
             return difference.into();
         }
@@ -355,7 +357,7 @@ impl Server {
         log_status_page(config);
         notify::log_failure(notify::notify("READY=1"));
         tokio::select! {
-            difference = etcd_hashes::until_different(app, results) => difference.into(),
+            difference = etcd_hashes::until_different(app, results), if compares => difference.into(),
             never = changes => match never {},
         }
     }
