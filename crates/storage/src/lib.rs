@@ -41,6 +41,7 @@ pub use base::types::{
 };
 pub use etcd::hash::HashKv;
 pub use etcd::snapshot::{SnapshotFile, storage_version};
+pub use mvcc::changed::PreviousRows;
 pub use mvcc::compact::RevisionPin;
 pub use mvcc::feed::Feed;
 pub use mvcc::journal::{LeaseTimes, TableChange, TableOp};

@@ -43,6 +43,8 @@ struct Block {
     /// The tag of each entry.
     tags: Vec<u16>,
     live: u32,
+    /// No entry has a later revision.
+    newest: i64,
 }
 
 /// Position of an existing entry, or the position where a new one belongs. Valid until the next
@@ -100,6 +102,7 @@ impl Blocks {
     /// Replaces the entry at a position by one with the same key.
     pub(super) fn replace(&mut self, position: Position, entry: IndexEntry) {
         let block = &mut self.blocks[position.block];
+        block.newest = block.newest.max(entry.main());
         let old = &mut block.entries[position.at];
         let (is_live, was_live) = (entry.is_live(), old.is_live());
         *old = entry;
@@ -192,6 +195,7 @@ impl Blocks {
         left.entries.extend(right.entries);
         left.tags.extend(right.tags);
         left.live += right.live;
+        left.newest = left.newest.max(right.newest);
         left.shrink();
     }
 
@@ -201,6 +205,15 @@ impl Blocks {
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
     ) -> impl Iterator<Item = &IndexEntry> {
         self.runs(bounds).flat_map(|(_, run)| run)
+    }
+
+    /// As [`Self::range`], without the blocks that have not changed from revision `from` on.
+    pub(super) fn range_since(
+        &self,
+        bounds: (Bound<&[u8]>, Bound<&[u8]>),
+        from: i64,
+    ) -> impl Iterator<Item = &IndexEntry> {
+        self.runs(bounds).filter(move |(block, _)| block.newest >= from).flat_map(|(_, run)| run)
     }
 
     /// The entries of one block. The caller may change how their rows are kept, but no key and not
@@ -303,6 +316,7 @@ impl Block {
             self.reserve(GROWTH);
         }
         self.live += u32::from(entry.is_live());
+        self.newest = self.newest.max(entry.main());
         self.tags.insert(at, tag(key));
         self.entries.insert(at, entry);
     }
@@ -314,7 +328,7 @@ impl Block {
 
     /// Splits the block: keeps the first `at` entries and returns the others.
     fn split_off(&mut self, at: usize) -> Self {
-        let mut upper = Self::default();
+        let mut upper = Self { newest: self.newest, ..Self::default() };
         upper.reserve(self.entries.len() - at + GROWTH);
         upper.entries.extend(self.entries.drain(at..));
         upper.tags.extend(self.tags.drain(at..));

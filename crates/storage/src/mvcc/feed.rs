@@ -204,6 +204,11 @@ impl Feed {
         ring.events(successor.main)?.get(position)?.prev_kv.clone()
     }
 
+    /// The change at a position, if it is still in the ring.
+    pub(super) fn event(&self, at: RevisionKey) -> Option<FeedEvent> {
+        self.ring.read().events(at.main)?.get(usize::try_from(at.sub).ok()?).cloned()
+    }
+
     /// Keys created minus keys deleted in `span` after `revision`. Staged changes count too, unless
     /// `revision` is the staged revision itself. `None` if the ring does not go back that far.
     pub(crate) fn keys_added_since(&self, revision: i64, span: &KeySpan) -> Option<i64> {

@@ -12,7 +12,7 @@ use super::blocks::{Blocks, Position};
 pub(crate) use super::entry::IndexEntry;
 use super::entry::{self, NO_HISTORY};
 use super::slots::Slots;
-use super::span::KeySpan;
+use super::span::{Bounds, KeySpan};
 use super::usage::Usage;
 use crate::base::row;
 use crate::base::types::{RevisionKey, Row};
@@ -71,8 +71,9 @@ pub(crate) enum Visible {
     Absent,
     /// The newest row.
     Newest,
-    /// An older row: its revision key, that of the change that replaced it, and its size.
-    Older { at: RevisionKey, successor: RevisionKey, size: u32 },
+    /// An older row: its revision key, that of the change that replaced it, its size, and the number
+    /// of later rows.
+    Older { at: RevisionKey, successor: RevisionKey, size: u32, later: u32 },
 }
 
 /// Position of a key, or as an error the position where it belongs.
@@ -193,6 +194,31 @@ impl Index {
         self.entries.range(bounds)
     }
 
+    /// As [`Self::range`], but entries that have not changed from revision `from` on may be left out.
+    pub(super) fn range_since(
+        &self,
+        bounds: Bounds<'_>,
+        from: i64,
+    ) -> impl Iterator<Item = &IndexEntry> {
+        self.entries.range_since(bounds, from)
+    }
+
+    pub(super) fn count_within(&self, bounds: Bounds<'_>) -> u64 {
+        self.entries.count(bounds)
+    }
+
+    /// The rows of a key from revision `from` on, oldest first: position, size, and whether it is a deletion.
+    pub(super) fn rows_since(
+        &self,
+        entry: &IndexEntry,
+        from: i64,
+    ) -> impl Iterator<Item = (RevisionKey, u32, bool)> {
+        let history = self.history(entry);
+        let older = history[history.partition_point(|old| old.main < from)..].iter().copied();
+        let newest = Some(OldRevision::of(entry)).filter(|newest| newest.main >= from);
+        older.chain(newest).map(|row| (row.at(), row.size(), row.is_tombstone()))
+    }
+
     /// Every entry in key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &IndexEntry> {
         self.entries.iter()
@@ -210,7 +236,8 @@ impl Index {
             return Visible::Absent;
         }
         let successor = history.get(first_newer).map_or(entry.at(), |next| next.at());
-        Visible::Older { at: old.at(), successor, size: old.size() }
+        let later = (history.len() - first_newer + 1) as u32;
+        Visible::Older { at: old.at(), successor, size: old.size(), later }
     }
 
     /// Whether a read at the revision returns this row for its key.

@@ -16,7 +16,7 @@ use super::reader::{Reader, client_error};
 use super::span::KeySpan;
 use super::state::{RequestError, State, count};
 use super::txn;
-use super::walk::{FoundRow, KeyWalk, count_keys};
+use super::walk::{FoundRow, KeyWalk, count_keys, resolve_all};
 
 /// A chunk ends with the row that makes it this long. Unit: bytes.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -105,9 +105,12 @@ fn list(
         state: Arc::clone(state),
         pin: RevisionPin::new(Arc::clone(state), revision)?,
         request: request.clone(),
-        walk: KeyWalk::new(span.clone(), revision),
+        walk: KeyWalk::new(span.clone(), revision).with_values(!request.keys_only),
         found: Vec::new(),
-        measuring: Some(KeyWalk::new(span.clone(), revision)),
+        measuring: Some(
+            KeyWalk::new(span.clone(), revision)
+                .with_values(!request.keys_only && !range::has_filters(request)),
+        ),
         is_cut: false,
         remaining: 0,
         encoded_len: 0,
@@ -179,7 +182,7 @@ impl Listing {
         }
         let is_in_memory = |row: &FoundRow| match row {
             FoundRow::Newest(entry) => !entry.is_only_on_disk() || self.request.keys_only,
-            FoundRow::Older { .. } => false,
+            FoundRow::Older { .. } => self.request.keys_only && row.without_value().is_some(),
         };
         Ok(self.found.iter().all(is_in_memory))
     }
@@ -203,11 +206,8 @@ impl Listing {
     fn measure_some(&mut self) -> Result<(), RequestError> {
         let Some(mut walk) = self.measuring.take() else { return Ok(()) };
         let limit = usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0);
-        let mut found = Vec::new();
         for _ in 0..MEASURED_STEPS {
-            walk.step(&self.state, usize::MAX, &mut found)?;
-            for row in found.drain(..) {
-                let Some(len) = self.len_of(&row)? else { continue };
+            for len in self.lengths(&mut walk)? {
                 if Some(self.remaining) == limit {
                     self.is_cut = true;
                     return Ok(());
@@ -225,15 +225,20 @@ impl Listing {
         Ok(())
     }
 
-    /// The length of a row in the response; `None` if a filter leaves it out.
-    fn len_of(&self, row: &FoundRow) -> Result<Option<usize>, RequestError> {
-        let request = &self.request;
+    /// Walks one step, and returns the lengths that its rows have in the response.
+    fn lengths(&self, walk: &mut KeyWalk) -> Result<Vec<usize>, RequestError> {
+        let (request, mut found) = (&self.request, Vec::new());
         if !request.keys_only && !range::has_filters(request) {
-            return Ok(Some(row.size()));
+            walk.step(&self.state, usize::MAX, &mut found)?;
+            return Ok(found.iter().map(FoundRow::size).collect());
         }
-        let (mut kv, _) = row.resolve_fields(&self.state, self.revision())?;
-        range::clear_unrequested(request, &mut kv);
-        let len = if request.keys_only { kv.encoded_len() } else { row.size() };
-        Ok(range::passes_filters(request, &kv).then_some(len))
+        walk.step_within(&self.state, usize::MAX, range::READ_BYTES, &mut found)?;
+        let (sizes, mut kvs) = (Vec::from_iter(found.iter().map(FoundRow::size)), Vec::new());
+        resolve_all(&self.state, self.revision(), false, found, &mut kvs)?;
+        kvs.iter_mut().for_each(|kv| range::clear_unrequested(request, kv));
+        let passing = kvs.iter().zip(sizes).filter(|(kv, _)| range::passes_filters(request, kv));
+        Ok(passing
+            .map(|(kv, size)| if request.keys_only { kv.encoded_len() } else { size })
+            .collect())
     }
 }

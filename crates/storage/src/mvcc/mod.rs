@@ -5,6 +5,7 @@ pub(crate) mod apply;
 pub(crate) mod auth;
 mod blocks;
 pub(crate) mod cache;
+pub(crate) mod changed;
 pub(crate) mod compact;
 mod entry;
 pub(crate) mod feed;

@@ -3,7 +3,6 @@
 
 use std::cmp::Ordering;
 
-use bytes::Bytes;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kelson_api::etcdserverpb::{RangeRequest, RangeResponse};
@@ -11,7 +10,10 @@ use kelson_api::mvccpb::KeyValue;
 
 use super::span::KeySpan;
 use super::state::{RequestError, State};
-use super::walk::{FoundRow, KeyWalk, STEP, count_keys, find, find_row, read_rows};
+use super::walk::{FoundRow, KeyWalk, STEP, count_keys, find, find_row, resolve_all};
+
+/// About the most that is read from disk at once. Unit: bytes.
+pub(super) const READ_BYTES: usize = 1 << 20;
 
 /// Answers a request. `current` is the newest revision that the caller may see.
 pub(crate) fn range(
@@ -58,8 +60,8 @@ pub(super) fn range_within(
         kvs.truncate(limit);
     }
     if defers_values && !request.keys_only {
-        for kv in kvs.iter_mut().filter(|kv| kv.value.is_empty()) {
-            kv.value = find(state, &kv.key, revision)?.unwrap_or_default().value;
+        for kv in &mut kvs {
+            *kv = find(state, &kv.key, revision)?.unwrap_or_default();
         }
     }
     kvs.iter_mut().for_each(|kv| clear_unrequested(request, kv));
@@ -103,15 +105,17 @@ fn collect(
         resolve(state, request, revision, found, &mut kvs)?;
         return Ok(Some(Collected { kvs, key_count: Some(key_count) }));
     }
-    let mut walk = KeyWalk::new(span, revision);
+    let mut walk = KeyWalk::new(span, revision).with_values(needs_values(request));
     let mut found = Vec::with_capacity(STEP.min(wanted));
     let mut key_count = 0;
     while !walk.is_done() {
         if kvs.len() >= wanted {
             return Ok(Some(Collected { kvs, key_count: None }));
         }
-        walk.step(state, wanted - kvs.len(), &mut found)?;
-        let Some(left) = room.checked_sub(found.iter().map(FoundRow::size).sum()) else {
+        walk.step_within(state, wanted - kvs.len(), READ_BYTES, &mut found)?;
+        let Some(left) =
+            room.checked_sub(found.iter().map(|row| row.cost(needs_values(request))).sum())
+        else {
             return Ok(None);
         };
         *room = left;
@@ -129,32 +133,20 @@ pub(crate) fn resolve(
     found: impl IntoIterator<Item = FoundRow>,
     kvs: &mut Vec<KeyValue>,
 ) -> Result<(), RequestError> {
-    // Where the values are that are missing in `kvs`.
-    let (mut missing, mut wanted) = (Vec::new(), Vec::new());
-    for row in found {
-        let (mut kv, value_at) = row.resolve_fields(state, revision)?;
-        if !passes_filters(request, &kv) {
-            continue;
-        }
-        if !needs_values(request) && matches!(row, FoundRow::Older { .. }) {
-            // The key is a part of a row that may come from disk, and would keep all of it in memory.
-            (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
-        } else if let Some(at) = value_at.filter(|_| needs_values(request)) {
-            match row.unpack() {
-                Some(value) => kv.value = value,
-                None => {
-                    missing.push(kvs.len());
-                    wanted.push(at);
-                }
-            }
-        }
-        kvs.push(kv);
+    if !has_filters(request) {
+        return resolve_all(state, revision, needs_values(request), found, kvs);
     }
-    if !wanted.is_empty() {
-        for (number, kv) in missing.into_iter().zip(read_rows(state, wanted, revision)?) {
-            kvs[number] = kv;
-        }
-    }
+    let may_pass =
+        |row: &FoundRow| row.without_value().is_none_or(|kv| passes_filters(request, &kv));
+    let mut read = Vec::new();
+    resolve_all(
+        state,
+        revision,
+        needs_values(request),
+        found.into_iter().filter(may_pass),
+        &mut read,
+    )?;
+    kvs.extend(read.into_iter().filter(|kv| passes_filters(request, kv)));
     Ok(())
 }
 

@@ -140,7 +140,7 @@ impl Reader {
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
         Ok(StreamedRange {
             state: self.state.clone(),
-            walk: KeyWalk::new(span, revision),
+            walk: KeyWalk::new(span, revision).with_values(range::needs_values(request)),
             revision,
             started,
             request: request.clone(),
@@ -562,7 +562,12 @@ impl StreamedRange {
         while found.len() < wanted && room > 0 && !self.walk.is_done() {
             let before = found.len();
             self.walk.step_within(&self.state, wanted - before, room, &mut found)?;
-            room = room.saturating_sub(found[before..].iter().map(|row| row.size()).sum());
+            room = room.saturating_sub(
+                found[before..]
+                    .iter()
+                    .map(|row| row.cost(range::needs_values(&self.request)))
+                    .sum(),
+            );
         }
         let mut kvs = Vec::with_capacity(found.len());
         range::resolve(&self.state, &self.request, self.revision, found, &mut kvs)

@@ -3,12 +3,14 @@
 //! This is correct because the revision is fixed: later changes are skipped by their revision, and
 //! only a compaction removes rows, which the walk checks for after each step.
 
+use std::ops::Bound;
+
 use bytes::Bytes;
 use kelson_api::Error;
 use kelson_api::mvccpb::KeyValue;
 
 use super::index::{Index, IndexEntry, Visible};
-use super::span::KeySpan;
+use super::span::{Bounds, KeySpan};
 use super::state::{RequestError, State, count};
 use crate::base::row;
 use crate::base::types::{Fatal, RevisionKey};
@@ -16,21 +18,28 @@ use crate::base::types::{Fatal, RevisionKey};
 /// Keys per step: enough to amortize the lock, and few enough that the writer does not wait long.
 pub(super) const STEP: usize = 256;
 
+/// Entries per step of a walk that only looks at their revisions.
+const CHANGES_STEP: usize = 4096;
+/// About the size of the revisions and the version in a row.
+const FIELDS_BYTES: usize = 16;
+
 /// A key that existed at the revision of the walk.
 pub(crate) enum FoundRow {
     /// Its row is still the newest one.
     Newest(IndexEntry),
     /// Its row has been replaced since then.
-    Older { at: RevisionKey, successor: RevisionKey, size: u32 },
+    Older { at: RevisionKey, successor: RevisionKey, size: u32, newest: IndexEntry, later: u32 },
 }
 
 impl FoundRow {
     /// What a reader at `revision` finds for the key of `entry`.
-    fn of(index: &Index, entry: &IndexEntry, revision: i64) -> Option<Self> {
+    pub(super) fn of(index: &Index, entry: &IndexEntry, revision: i64) -> Option<Self> {
         match index.visible(entry, revision) {
             Visible::Absent => None,
             Visible::Newest => Some(Self::Newest(entry.clone())),
-            Visible::Older { at, successor, size } => Some(Self::Older { at, successor, size }),
+            Visible::Older { at, successor, size, later } => {
+                Some(Self::Older { at, successor, size, newest: entry.clone(), later })
+            }
         }
     }
 
@@ -42,23 +51,44 @@ impl FoundRow {
         }
     }
 
-    /// Returns the row as a `KeyValue`. Reads the disk if the value is not in memory.
-    pub(crate) fn resolve(&self, state: &State, revision: i64) -> Result<KeyValue, RequestError> {
-        match self.resolve_fields(state, revision)? {
-            (kv, None) => Ok(kv),
-            (kv, Some(at)) => match self.unpack() {
-                Some(value) => Ok(KeyValue { value, ..kv }),
-                None => read_row(state, at, revision),
-            },
+    /// The row without its value and perhaps its lease, if the index knows that much. The versions of a
+    /// key count up from its creation.
+    pub(super) fn without_value(&self) -> Option<KeyValue> {
+        let (Self::Newest(newest) | Self::Older { newest, .. }) = self;
+        let kv = KeyValue { value: Bytes::new(), ..newest.key_value() };
+        let Self::Older { at, later, .. } = self else { return Some(kv) };
+        let version = kv.version - i64::from(*later);
+        (newest.is_live() && version > 0).then_some(KeyValue {
+            mod_revision: at.main,
+            version,
+            lease: 0,
+            ..kv
+        })
+    }
+
+    /// The row if memory has it, or else where the disk does.
+    fn in_memory(&self, state: &State, needs_value: bool) -> Result<KeyValue, RevisionKey> {
+        if !needs_value && let Some(kv) = self.without_value() {
+            return Ok(kv);
+        }
+        match self {
+            Self::Newest(entry) if entry.is_loaded() => Ok(entry.key_value()),
+            Self::Newest(entry) => {
+                Ok(KeyValue { value: entry.unpack().ok_or(entry.at())?, ..entry.key_value() })
+            }
+            Self::Older { at, successor, .. } => state.feed.replaced_by(*successor).ok_or(*at),
         }
     }
 
-    /// The value, if it is in memory in packed form.
-    pub(super) fn unpack(&self) -> Option<Bytes> {
-        match self {
-            Self::Newest(entry) => entry.unpack(),
-            Self::Older { .. } => None,
-        }
+    /// About the bytes that a read of this row touches.
+    pub(super) fn cost(&self, needs_value: bool) -> usize {
+        let fields = if needs_value { None } else { self.without_value() };
+        fields.map_or_else(|| self.size(), |kv| kv.key.len() + FIELDS_BYTES)
+    }
+
+    /// Returns the row as a `KeyValue`. Reads the disk if the value is not in memory.
+    pub(crate) fn resolve(&self, state: &State, revision: i64) -> Result<KeyValue, RequestError> {
+        self.in_memory(state, true).or_else(|at| read_row(state, at, revision))
     }
 
     /// Like `resolve`, but the value of a newest row stays missing unless it is loaded. The second
@@ -78,6 +108,35 @@ impl FoundRow {
             },
         }
     }
+}
+
+/// Appends the rows to `kvs`. Those that are only on disk are read together.
+pub(super) fn resolve_all(
+    state: &State,
+    revision: i64,
+    needs_values: bool,
+    found: impl IntoIterator<Item = FoundRow>,
+    kvs: &mut Vec<KeyValue>,
+) -> Result<(), RequestError> {
+    let (mut missing, mut wanted) = (Vec::new(), Vec::new());
+    for row in found {
+        kvs.push(row.in_memory(state, needs_values).unwrap_or_else(|at| {
+            missing.push(kvs.len());
+            wanted.push(at);
+            KeyValue::default()
+        }));
+    }
+    if wanted.is_empty() {
+        return Ok(());
+    }
+    for (number, mut kv) in missing.into_iter().zip(read_rows(state, wanted, revision)?) {
+        if !needs_values {
+            // The key is a part of the row, and would keep all of it in memory.
+            (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
+        }
+        kvs[number] = kv;
+    }
+    Ok(())
 }
 
 /// Reads one row from disk for a read at `revision`.
@@ -128,12 +187,18 @@ pub(crate) struct KeyWalk {
     /// The last visited entry. Keeping the entry avoids copying its key.
     last: Option<IndexEntry>,
     done: bool,
+    needs_values: bool,
 }
 
 impl KeyWalk {
     /// Starts at the beginning of the span. The caller has checked the revision.
     pub(crate) fn new(span: KeySpan, revision: i64) -> Self {
-        Self { span, revision, last: None, done: false }
+        Self { span, revision, last: None, done: false, needs_values: true }
+    }
+
+    /// Says whether values count as bytes in [`Self::step_within`].
+    pub(super) fn with_values(self, needs_values: bool) -> Self {
+        Self { needs_values, ..self }
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -177,7 +242,7 @@ impl KeyWalk {
                 visited += 1;
                 last = Some(entry);
                 if let Some(row) = FoundRow::of(&index, entry, self.revision) {
-                    room = room.saturating_sub(row.size());
+                    room = room.saturating_sub(row.cost(self.needs_values));
                     found.push(row);
                 }
             }
@@ -215,7 +280,7 @@ pub(crate) fn find(
 }
 
 /// Number of keys in a span at a revision. The counts of the index blocks are corrected by the
-/// later changes in the feed. If the feed does not go back that far, a walk counts the keys.
+/// later changes in the feed. If the feed does not go back that far, a walk finds those changes.
 pub(crate) fn count_keys(state: &State, span: &KeySpan, revision: i64) -> Result<i64, Error> {
     if let Some(key) = span.single() {
         let index = state.index.read();
@@ -229,13 +294,38 @@ pub(crate) fn count_keys(state: &State, span: &KeySpan, revision: i64) -> Result
             return Ok(index.count(span).cast_signed() - added);
         }
     }
-    let mut walk = KeyWalk::new(span.clone(), revision);
-    let mut found = Vec::new();
     let mut total = 0;
-    while !walk.is_done() {
-        walk.step(state, usize::MAX, &mut found)?;
-        total += found.len();
-        found.clear();
+    walk_changes(state, span, revision + 1, |index, bounds, changed| {
+        total += index.count_within(bounds).cast_signed();
+        for entry in changed {
+            let existed = index.visible(entry, revision) != Visible::Absent;
+            total += i64::from(existed) - i64::from(entry.is_live());
+        }
+        true
+    });
+    state.compaction.check_present(revision).map(|()| total)
+}
+
+/// Passes the span to `step` in parts, each with its keys that have changed from revision `from` on,
+/// as long as that returns true. Returns whether it always has.
+pub(super) fn walk_changes(
+    state: &State,
+    span: &KeySpan,
+    from: i64,
+    mut step: impl FnMut(&Index, Bounds<'_>, &[&IndexEntry]) -> bool,
+) -> bool {
+    let mut after: Option<IndexEntry> = None;
+    while let Some((start, end)) = span.bounds(after.as_ref().map(IndexEntry::key)) {
+        let index = state.index.read();
+        let mut entries = Vec::from_iter(index.range_since((start, end), from).take(CHANGES_STEP));
+        let last = entries.get(CHANGES_STEP - 1).copied().cloned();
+        entries.retain(|entry| entry.main() >= from);
+        let end = last.as_ref().map_or(end, |last| Bound::Included(last.key()));
+        if !step(&index, (start, end), &entries) {
+            return false;
+        }
+        let Some(last) = last else { break };
+        after = Some(last);
     }
-    Ok(i64::try_from(total).expect("fewer keys than 2^63"))
+    true
 }
