@@ -3,8 +3,10 @@
 
 use std::sync::Arc;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tonic::Status;
+
+use super::job::Job;
 
 /// Most long reads at a time. More would only compete for the CPU and hold more results in memory.
 /// Further callers wait, and leave the queue when their client disconnects.
@@ -39,17 +41,28 @@ impl BlockingPool {
         F: FnOnce() -> T + Send + 'static,
         T: Send + 'static,
     {
-        let permit = Arc::clone(&self.running).acquire_owned().await;
-        let permit = permit.expect("the semaphore is never closed");
-        let task = tokio::task::spawn_blocking(move || {
-            let result = work();
-            drop(permit);
-            result
-        });
-        task.await.map_err(|error| {
-            tracing::error!(%error, "a blocking read ended unexpectedly");
+        let (sender, result) = oneshot::channel();
+        let _queued = self.start(Box::new(move || drop(sender.send(work()))));
+        result.await.map_err(|_| {
+            tracing::error!("a blocking read ended unexpectedly");
             Status::internal("read ended unexpectedly")
         })
+    }
+
+    /// The caller never owns a permit or a place in the queue, because it may be parked.
+    fn start(&self, work: Box<dyn FnOnce() + Send>) -> Option<Job<()>> {
+        let run = |permit: Option<OwnedSemaphorePermit>| {
+            tokio::task::spawn_blocking(move || {
+                work();
+                drop(permit);
+            });
+        };
+        let running = Arc::clone(&self.running);
+        if let Ok(permit) = Arc::clone(&running).try_acquire_owned() {
+            run(Some(permit));
+            return None;
+        }
+        Some(Job::spawn(async move { run(running.acquire_owned().await.ok()) }))
     }
 }
 
@@ -58,6 +71,20 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_parked_caller_keeps_no_permit() {
+        let pool = BlockingPool::with(1);
+        let (open, gate) = std::sync::mpsc::channel::<()>();
+        let (mut first, mut parked) =
+            (Box::pin(pool.run(move || gate.recv())), Box::pin(pool.run(|| ())));
+        assert!(
+            futures::poll!(&mut first).is_pending() && futures::poll!(&mut parked).is_pending()
+        );
+        drop(open);
+        let served = tokio::time::timeout(std::time::Duration::from_secs(20), pool.run(|| 7)).await;
+        assert_eq!(served.expect("no stall").expect("no panic"), 7);
+    }
 
     #[tokio::test]
     async fn no_more_than_the_bound_run_at_once() {

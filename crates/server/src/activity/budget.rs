@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tonic::Status;
 
+use super::job::Job;
 pub use super::share::Share;
 
 /// A response is large from this size on, and so is a holder. Unit: bytes.
@@ -231,16 +232,16 @@ impl Holder {
         if hold.try_set(bytes) {
             return Ok(hold);
         }
-        let _waiting = Arc::clone(&self.budget.waiting);
-        let room = async {
-            let _turn = self.line.lock().await;
+        let (holder, waiting) = (Arc::clone(self), Arc::clone(&self.budget.waiting));
+        let room = async move {
+            let _waiting = waiting;
+            let _turn = holder.line.lock().await;
             while !hold.try_set(bytes) {
                 tokio::time::sleep(WAIT_STEP).await;
             }
             hold
         };
-        // The box keeps the futures of small calls small.
-        Box::pin(tokio::time::timeout(WAIT_MAX, room)).await.map_err(|_| self.budget.refuse())
+        Job::spawn(tokio::time::timeout(WAIT_MAX, room)).await?.map_err(|_| self.budget.refuse())
     }
 }
 
@@ -253,10 +254,6 @@ pub(crate) struct Hold {
 }
 
 impl Hold {
-    pub(crate) fn holder(&self) -> &Arc<Holder> {
-        &self.holder
-    }
-
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }

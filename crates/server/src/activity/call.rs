@@ -3,7 +3,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize};
 use std::task::Waker;
 use std::time::Duration;
@@ -52,8 +51,8 @@ pub struct Notes {
     /// What it is about, if that is not a key.
     pub(crate) target: String,
     pub(crate) audited: Audited,
-    /// The gateway makes JSON of its response.
-    pub(crate) is_json: bool,
+    /// Takes the place of the response that its service returns.
+    pub(crate) body: Option<tonic::body::Body>,
     pub(crate) headers: Option<Hold>,
     pub(crate) request: Option<Hold>,
     pub(crate) response: Option<Hold>,
@@ -178,14 +177,5 @@ impl Call {
     /// Counts a response that exists already.
     pub(crate) fn hold_response(&self, bytes: usize) {
         self.notes().response.get_or_insert_with(|| self.holder.hold(Use::Response)).set(bytes);
-    }
-
-    /// How often the bytes of its response are in memory at once: as rows, encoded, and twice for JSON.
-    pub(crate) fn copies(&self) -> usize {
-        match self.takes_pieces.load(Relaxed) {
-            true => 1,
-            false if self.notes().is_json => 4,
-            false => 2,
-        }
     }
 }

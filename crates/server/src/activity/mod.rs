@@ -8,6 +8,7 @@ pub(crate) mod blocking;
 pub mod budget;
 pub mod call;
 pub mod client;
+pub(crate) mod job;
 pub(crate) mod pace;
 pub(crate) mod read_notices;
 mod share;

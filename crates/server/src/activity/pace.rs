@@ -1,71 +1,80 @@
-//! Large responses give way to calls that wait for Raft. Each connection sends them in short turns.
-//! While such calls come, a pause follows each turn, in the order in which the turns ended.
-//! Otherwise they have all processors.
+//! Large responses use idle CPU, and yield while they delay the requests that wait for Raft. Each
+//! connection sends them in short turns. A request that takes much longer than it would without them
+//! lengthens the pauses between the turns, and each other request shortens them a little.
 
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// While they give way, large responses get one part in this many of the processors.
-const PARTS: u32 = 8;
-/// They give way for this long after the last call has ended. The next one is known only once it has had a
-/// processor, so it would otherwise wait behind all of them. Unit: microseconds.
-const LINGER: u64 = 3000;
-/// A turn counts for at most this long. A longer one was interrupted.
-const TURN_TIME_MAX: Duration = Duration::from_millis(1);
+/// Large responses always get one part in this many of the CPUs.
+const PARTS: f32 = 8.0;
+/// A request counts as delayed from this multiple of the usual p99 latency on.
+const TOLERANCE: f32 = 1.3;
+/// The pauses settle where one in this many requests is delayed.
+const DELAYED_ONE_IN: f32 = 150.0;
+/// How far one slow request moves the estimate of the p99 latency.
+const QUANTILE_STEP: f32 = 0.1;
+/// Turns and requests that lie further apart have not competed.
+const OVERLAP: Duration = Duration::from_millis(50);
+/// The resolution of timers. A turn counts for at most this long, because a longer one was interrupted.
+const TICK: Duration = Duration::from_millis(1);
 
 /// What all connections share.
 pub(crate) struct Pace {
-    processors: u32,
-    urgent: AtomicUsize,
-    start: Instant,
-    /// Until when the last call counts. Unit: microseconds after `start`.
-    lingers_until: AtomicU64,
-    /// When the pause of the last turn ends.
-    last_pause: Mutex<Instant>,
+    cpus: f32,
+    state: Mutex<State>,
 }
 
-/// A call that waits for Raft, until it is dropped.
-pub(crate) struct Urgent<'a>(&'a Pace);
+struct State {
+    /// The p99 latency of requests while large responses are absent or at their slowest. Unit: seconds.
+    usual: f32,
+    /// Large responses get one part in this many of the CPUs; up to 1, there is no limit.
+    parts: f32,
+    last_request: Instant,
+    /// When the pause of the last turn ends.
+    last_pause: Instant,
+}
 
 impl Default for Pace {
     fn default() -> Self {
-        let processors = std::thread::available_parallelism().map_or(1, usize::from) as u32;
-        let (urgent, lingers_until, start) =
-            (AtomicUsize::new(0), AtomicU64::new(0), Instant::now());
-        Self { processors, urgent, start, lingers_until, last_pause: Mutex::new(start) }
+        let (cpus, now) =
+            (std::thread::available_parallelism().map_or(1, usize::from), Instant::now());
+        let state = State { usual: 0.002, parts: 0.0, last_request: now, last_pause: now };
+        Self { cpus: cpus as f32, state: Mutex::new(state) }
     }
 }
 
 impl Pace {
-    pub(crate) fn urgent(&self) -> Urgent<'_> {
-        self.urgent.fetch_add(1, Relaxed);
-        Urgent(self)
+    /// Notes a request that has waited for Raft from `start` until `end`.
+    pub(crate) fn note_request(&self, start: Instant, end: Instant) {
+        // A sample is enough, so no request waits here.
+        let Some(mut state) = self.state.try_lock() else { return };
+        let (latency, competes) = ((end - start).as_secs_f32(), start < state.last_pause + OVERLAP);
+        let is_delayed = competes && latency > TOLERANCE * state.usual;
+        if !competes || state.parts > PARTS - 1.0 {
+            let step = if competes { QUANTILE_STEP / 20.0 } else { QUANTILE_STEP };
+            state.usual *= if latency > state.usual { 1.0 + step } else { 1.0 - step / 99.0 };
+        }
+        state.parts =
+            (state.parts + if is_delayed { 1.0 } else { -1.0 / DELAYED_ONE_IN }).clamp(0.0, PARTS);
+        state.last_request = end;
     }
 
     /// When a connection may go on whose turn has taken `time`; `None` = as soon as the other tasks
     /// have run.
     pub(crate) fn next_turn(&self, time: Duration) -> Option<Instant> {
-        if self.urgent.load(Relaxed) == 0 && self.micros() >= self.lingers_until.load(Relaxed) {
-            return None;
-        }
-        let mut last = self.last_pause.lock();
-        *last = Instant::now().max(*last) + time.min(TURN_TIME_MAX) * PARTS / self.processors;
-        Some(*last)
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        let parts = if now < state.last_request + OVERLAP { state.parts } else { 0.0 };
+        state.last_pause =
+            state.last_pause.max(now - TICK) + time.min(TICK).mul_f32(parts / self.cpus);
+        Some(state.last_pause).filter(|end| *end > now)
     }
 
-    fn micros(&self) -> u64 {
-        self.start.elapsed().as_micros() as u64
-    }
-}
-
-impl Drop for Urgent<'_> {
-    fn drop(&mut self) {
-        // Only the last of many calls reads the clock.
-        if self.0.urgent.fetch_sub(1, Relaxed) == 1 {
-            self.0.lingers_until.store(self.0.micros() + LINGER, Relaxed);
+    /// Ends a turn that has taken `time`.
+    pub(crate) async fn give_way(&self, time: Duration) {
+        match self.next_turn(time) {
+            Some(end) => tokio::time::sleep_until(end.into()).await,
+            None => tokio::task::yield_now().await,
         }
     }
 }
@@ -75,14 +84,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn turns_pause_only_beside_urgent_calls_and_in_their_order() {
-        let (pace, time) = (Pace::default(), Duration::from_secs(1));
-        assert_eq!(pace.next_turn(time), None);
-        let urgent = pace.urgent();
-        let first = pace.next_turn(time).expect("a pause");
-        assert!(pace.next_turn(time) > Some(first));
-        drop(urgent);
-        std::thread::sleep(Duration::from_micros(LINGER));
-        assert_eq!(pace.next_turn(time), None, "nothing is owed");
+    fn only_requests_that_are_slower_than_usual_throttle_large_responses() {
+        let (pace, start) = (Pace::default(), Instant::now() + Duration::from_secs(3600));
+        let requests = |count, millis| {
+            (0..count)
+                .for_each(|_| pace.note_request(start, start + Duration::from_millis(millis)));
+            pace.state.lock().parts
+        };
+        assert!(requests(1000, 20) < 1.0, "a slow disk is no reason");
+        pace.state.lock().last_pause = start;
+        assert!(requests(1000, 20) < 1.0);
+        assert!(requests(10, 50) >= PARTS);
+        let first = pace.next_turn(TICK);
+        assert!(first > Some(start) && pace.next_turn(TICK) > first);
+        assert!(requests(2000, 20) < 1.0);
     }
 }

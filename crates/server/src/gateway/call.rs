@@ -4,19 +4,17 @@
 
 use std::sync::Arc;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
-use http_body_util::{BodyExt, StreamBody};
+use http_body_util::StreamBody;
 use hyper::body::Frame;
-use tonic::{Code, Status};
+use tonic::Status;
 
-use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::{Hold, PIECE, Use};
-use crate::activity::call::Call;
 use crate::activity::client::Remote;
 use crate::net::grpc_layer::GrpcService;
+use crate::net::listen::HttpResponse;
 
 /// Compression flag and length, before each message.
 const FRAME_HEADER: usize = 5;
@@ -28,7 +26,7 @@ pub(super) async fn call(
     headers: HeaderMap,
     remote: &Arc<Remote>,
     requests: impl Stream<Item = Bytes> + Send + 'static,
-) -> CallReplies {
+) -> HttpResponse {
     let frames = requests.map(|message| Ok::<_, Status>(Frame::data(framed(&message))));
     let frames: BoxStream<'static, Result<Frame<Bytes>, Status>> = frames.boxed();
     let mut request = Request::new(tonic::body::Body::new(StreamBody::new(frames)));
@@ -41,11 +39,7 @@ pub(super) async fn call(
     let grpc = HeaderValue::from_static("application/grpc");
     request.headers_mut().insert(header::CONTENT_TYPE, grpc);
     request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
-    let (parts, body) = service.call(request).await.into_parts();
-    let status = Status::from_header_map(&parts.headers);
-    let call = parts.extensions.get().cloned().unwrap_or_default();
-    let encoders = service.encoders.clone();
-    CallReplies { body, bytes: BytesMut::new(), status, call, hold: None, encoders }
+    service.call(request).await
 }
 
 fn framed(message: &Bytes) -> Bytes {
@@ -55,91 +49,6 @@ fn framed(message: &Bytes) -> Bytes {
     frame.put_u32(u32::try_from(message.len()).unwrap_or(u32::MAX));
     frame.put_slice(message);
     frame.freeze()
-}
-
-/// The replies to a call. Dropping them cancels the call.
-pub(super) struct CallReplies {
-    body: tonic::body::Body,
-    bytes: BytesMut,
-    /// The final status of the call, once it is known.
-    status: Option<Status>,
-    call: Arc<Call>,
-    /// Counts the newest message, if it is long, and the JSON that is made of it.
-    pub(super) hold: Option<Hold>,
-    pub(super) encoders: BlockingPool,
-}
-
-impl CallReplies {
-    /// The next message; `None` when the call has ended successfully.
-    ///
-    /// # Errors
-    /// The status of a failed call.
-    ///
-    /// # Cancel safety
-    /// Safe: no message is lost.
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        loop {
-            if let Some(message) = self.take() {
-                return Ok(Some(message));
-            }
-            if let Some(status) = &self.status {
-                return if status.code() == Code::Ok { Ok(None) } else { Err(status.clone()) };
-            }
-            self.make_room().await?;
-            match self.body.frame().await {
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) if self.bytes.is_empty() && is_one_message(&data) => {
-                        return Ok(Some(self.counted(data.slice(FRAME_HEADER..))));
-                    }
-                    Ok(data) => self.bytes.extend_from_slice(&data),
-                    Err(frame) => {
-                        self.status = frame.trailers_ref().and_then(Status::from_header_map);
-                    }
-                },
-                Some(Err(status)) => self.status = Some(status),
-                None => self.status = Some(Status::internal("the call ended without a status")),
-            }
-        }
-    }
-
-    /// Waits until there is memory for the message that has begun.
-    async fn make_room(&mut self) -> Result<(), Status> {
-        if let Some(len) = announced(&self.bytes).filter(|len| *len > PIECE && self.hold.is_none())
-        {
-            let Call { holder, .. } = &*self.call;
-            // Its events hold memory for responses meanwhile, so it must not wait for that kind.
-            let bytes = (len * self.call.copies()).min(holder.budget.bytes / 4 * 3);
-            self.hold = Some(holder.wait_for(Use::Transfer, bytes).await?);
-            self.bytes.reserve(len);
-        }
-        Ok(())
-    }
-
-    fn take(&mut self) -> Option<Bytes> {
-        let len = announced(&self.bytes).filter(|len| self.bytes.len() >= FRAME_HEADER + len)?;
-        self.bytes.advance(FRAME_HEADER);
-        let message = self.bytes.split_to(len).freeze();
-        if len > PIECE {
-            self.bytes = BytesMut::from(&self.bytes[..]);
-        }
-        Some(self.counted(message))
-    }
-
-    fn counted(&mut self, message: Bytes) -> Bytes {
-        if message.len() > PIECE {
-            // A message that arrives whole was counted when it was read.
-            self.hold = self.hold.take().or_else(|| self.call.notes().response.take());
-        }
-        message
-    }
-}
-
-fn announced(bytes: &[u8]) -> Option<usize> {
-    Some(bytes.get(1..FRAME_HEADER)?.get_u32() as usize)
-}
-
-fn is_one_message(bytes: &[u8]) -> bool {
-    announced(bytes).is_some_and(|len| bytes.len() == FRAME_HEADER + len)
 }
 
 /// Standard HTTP headers. Services see them with the prefix `grpcgateway-`. Source: grpc-gateway.
@@ -323,24 +232,5 @@ mod tests {
         for bad in ["x", "5", "S", "", "5x"] {
             assert_eq!(timeout(bad), Err(format!("invalid grpc-timeout: {bad}")));
         }
-    }
-
-    #[test]
-    fn frames_are_put_together_however_they_come() {
-        let mut replies = CallReplies {
-            encoders: BlockingPool::new(),
-            body: tonic::body::Body::empty(),
-            bytes: BytesMut::new(),
-            status: None,
-            call: Arc::default(),
-            hold: None,
-        };
-        let bytes = [framed(&Bytes::from_static(b"one")), framed(&Bytes::new())].concat();
-        let mut found = Vec::new();
-        for byte in bytes {
-            replies.bytes.put_u8(byte);
-            found.extend(replies.take());
-        }
-        assert_eq!(found, ["one", ""]);
     }
 }

@@ -40,10 +40,12 @@ pub(crate) fn of_status(status: &Status) -> String {
 /// One line of a stream: the JSON as field `name`, with the characters escaped that Go escapes for
 /// HTML.
 pub(crate) fn line(name: &str, json: &str) -> String {
-    let mut line = String::with_capacity(json.len() + name.len() + 6);
-    line.push_str("{\"");
-    line.push_str(name);
-    line.push_str("\":");
+    line_part(Some(name), json, true)
+}
+
+/// A part of such a line. Only the first one has the name.
+pub(super) fn line_part(name: Option<&str>, json: &str, is_last: bool) -> String {
+    let mut line = name.map_or_else(String::new, |name| format!("{{\"{name}\":"));
     for part in json.split_inclusive(['<', '>', '&', '\u{2028}', '\u{2029}']) {
         let mut rest = part.chars();
         match rest.next_back() {
@@ -54,7 +56,9 @@ pub(crate) fn line(name: &str, json: &str) -> String {
             _ => line.push_str(part),
         }
     }
-    line.push_str("}\n");
+    if is_last {
+        line.push_str("}\n");
+    }
     line
 }
 

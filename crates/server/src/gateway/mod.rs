@@ -9,9 +9,10 @@
 mod call;
 pub(crate) mod json;
 pub(crate) mod read;
+mod replies;
 pub(crate) mod routes;
 mod socket;
-mod text;
+mod transcode;
 pub(crate) mod values;
 
 use std::sync::Arc;
@@ -19,15 +20,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
-use futures::{FutureExt, Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::body::Frame;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tonic::{Code, Status};
 
-use self::call::CallReplies;
+use self::replies::{Replies, Texts};
 use self::routes::Route;
-use self::text::Text;
+use self::transcode::Text;
 use self::values::{JsonError, JsonSplitter};
 use crate::activity::budget::{Hold, Holder, SMALL, Use};
 use crate::activity::client::Remote;
@@ -45,9 +47,6 @@ const SOCKETS_MAX: usize = 1024;
 
 /// The chunks of a request body. Ends early if the client disconnects.
 type BodyChunks = BoxStream<'static, Bytes>;
-
-/// The lines of a response.
-type ResponseLines = BoxStream<'static, Text>;
 
 /// The gateway of a member. Clones share its state.
 #[derive(Clone)]
@@ -112,13 +111,13 @@ impl Gateway {
             Ok(CallResponse::Empty) => Response::new(tonic::body::Body::empty()),
             Ok(CallResponse::Single(text)) => {
                 let len = text.json.len();
-                let frames = text::frames(stream::iter([text]));
+                let frames = frames(one_line(text));
                 let mut response = json_response(StatusCode::OK, StreamBody::new(frames));
                 response.headers_mut().insert(header::CONTENT_LENGTH, len.into());
                 response
             }
             Ok(CallResponse::Stream(lines)) => {
-                let frames = text::frames(lines.take_until(disconnected));
+                let frames = frames(lines.take_until(disconnected).boxed());
                 json_response(StatusCode::OK, StreamBody::new(frames))
             }
         }
@@ -137,20 +136,20 @@ impl Gateway {
         let (values, hold) = (JsonSplitter::new(self.value_bytes_max), holder.hold(Use::Transfer));
         let mut reader = RequestReader { route, chunks, values, hold, holder };
         let path = &route.grpc_path;
-        let mut replies = if route.takes_stream {
+        let response = if route.takes_stream {
             call::call(&service, path, metadata, &self.remote, reader.messages()).await
         } else {
             let message = reader.message().await?.unwrap_or_default();
             call::call(&service, path, metadata, &self.remote, stream::iter([message])).await
         };
+        let mut replies = Replies::new(route, response, Arc::clone(service.activity()));
         let Some(first) = replies.next().await? else { return Ok(CallResponse::Empty) };
-        let first = text_of(route, first, &mut replies).await?;
-        if !route.gives_stream {
+        if !route.gives_stream && first.is_last {
             // The status follows the message, so the call has not ended yet.
             while replies.next().await?.is_some() {}
             return Ok(CallResponse::Single(first));
         }
-        Ok(CallResponse::Stream(stream::iter([first]).chain(lines(route, replies)).boxed()))
+        Ok(CallResponse::Stream(one_line(first).chain(replies.rest()).boxed()))
     }
 
     /// Waits until the member serves clients.
@@ -181,11 +180,11 @@ impl Gateway {
     }
 
     /// The whole response as lines, whether the method returns a stream or not.
-    fn lines(self, route: &'static Route, headers: HeaderMap, chunks: BodyChunks) -> ResponseLines {
+    fn lines(self, route: &'static Route, headers: HeaderMap, chunks: BodyChunks) -> Texts {
         let response = async move { self.begin(route, &headers, chunks).await };
         stream::once(response)
             .flat_map(|response| match response {
-                Err(status) => one_line(Text::new(json::of_status(&status), None)),
+                Err(status) => one_line(Text::whole(json::of_status(&status))),
                 Ok(CallResponse::Empty) => stream::empty().boxed(),
                 Ok(CallResponse::Single(text)) => one_line(text),
                 Ok(CallResponse::Stream(lines)) => lines,
@@ -194,8 +193,8 @@ impl Gateway {
     }
 }
 
-fn one_line(text: Text) -> ResponseLines {
-    stream::iter([text]).boxed()
+fn one_line(text: Text) -> Texts {
+    stream::iter([Ok(text)]).boxed()
 }
 
 /// How a call begins to answer.
@@ -204,8 +203,8 @@ enum CallResponse {
     Empty,
     /// The only message, as JSON.
     Single(Text),
-    /// All lines of the response.
-    Stream(ResponseLines),
+    /// All lines of the response, or the parts of its long message.
+    Stream(Texts),
 }
 
 /// Reads protobuf messages from a JSON request body.
@@ -288,33 +287,16 @@ fn body_chunks(body: tonic::body::Body) -> (BodyChunks, BoxFuture<'static, ()>) 
     (chunks.boxed(), disconnected.boxed())
 }
 
-/// The newest message of `replies` as JSON.
-async fn text_of(
-    route: &'static Route,
-    message: Bytes,
-    replies: &mut CallReplies,
-) -> Result<Text, Status> {
-    let (room, is_long) = (replies.hold.take(), message.len() > SMALL);
-    let convert = move || {
-        let json = json::to_json(&route.output, message)?;
-        Ok(Text::new(if route.gives_stream { json::line("result", &json) } else { json }, room))
-    };
-    if is_long { replies.encoders.run(convert).await? } else { convert() }
-}
-
-/// The lines of all further messages, and of the error if the call fails.
-fn lines(route: &'static Route, replies: CallReplies) -> impl Stream<Item = Text> + Send + 'static {
-    stream::unfold(Some(replies), move |replies| async move {
-        let mut replies = replies?;
-        let next = match replies.next().await.transpose()? {
-            Ok(message) => text_of(route, message, &mut replies).await,
-            Err(status) => Err(status),
-        };
-        Some(match next {
-            Ok(line) => (line, Some(replies)),
-            Err(status) => (Text::new(json::line("error", &json::of_status(&status)), None), None),
-        })
-    })
+/// Short frames let the connection notice that a slow client still reads.
+fn frames(texts: Texts) -> impl Stream<Item = Result<Frame<Bytes>, Status>> {
+    let pieces = texts.map_ok(|text| {
+        let bytes = Bytes::from(text.json);
+        let starts = (0..bytes.len()).step_by(SMALL);
+        stream::iter(
+            starts.map(move |at| Ok(Frame::data(bytes.slice(at..bytes.len().min(at + SMALL))))),
+        )
+    });
+    pieces.try_flatten()
 }
 
 fn json_response<B>(code: StatusCode, body: B) -> HttpResponse

@@ -16,7 +16,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 
-use super::{BodyChunks, ResponseLines};
+use super::{BodyChunks, Texts};
 use crate::activity::budget::PIECE;
 use crate::net::listen::HttpResponse;
 
@@ -98,7 +98,7 @@ pub(super) async fn run<F>(
     closing: Arc<Notify>,
     serve: F,
 ) where
-    F: FnOnce(BodyChunks) -> ResponseLines + Send,
+    F: FnOnce(BodyChunks) -> Texts + Send,
 {
     let stream = match hyper::upgrade::on(&mut request).await {
         Ok(upgraded) => TokioIo::new(upgraded),
@@ -129,13 +129,16 @@ pub(super) async fn run<F>(
         }
     };
     let write = async move {
+        let mut is_first = true;
         while let Some(line) = lines.next().await {
+            let Ok(line) = line else { return };
             // In fragments, because tungstenite keeps a buffer of its longest frame.
             let text = line.json.trim_end_matches('\n').as_bytes();
             for (number, piece) in text.chunks(PIECE).enumerate() {
-                let kind = OpCode::Data(if number == 0 { Data::Text } else { Data::Continue });
-                let frame =
-                    Frame::message(piece.to_vec(), kind, (number + 1) * PIECE >= text.len());
+                let kind = OpCode::Data(if is_first { Data::Text } else { Data::Continue });
+                let is_last = line.is_last && (number + 1) * PIECE >= text.len();
+                let frame = Frame::message(piece.to_vec(), kind, is_last);
+                is_first = is_last;
                 if outgoing.send(Message::Frame(frame)).await.is_err() {
                     return;
                 }

@@ -42,7 +42,8 @@ pub(super) async fn time_to_live(
     keys: bool,
     deadline: Instant,
 ) -> Option<Result<LeaseTimeToLiveResponse, Error>> {
-    let mut client = SideClient::new(node.peer_channel(leader));
+    let mut client =
+        SideClient::new(node.peer_channel(leader)).max_decoding_message_size(usize::MAX);
     let asked = client.lease_time_to_live(LeaseTimeToLiveRequest { id, keys });
     match in_time(deadline, asked).await? {
         Ok(response) => Some(Ok(response)),

@@ -2,16 +2,15 @@
 //! deadline. It reads the gRPC message headers but not the messages, and does not change what a
 //! service answers.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use futures::{FutureExt, StreamExt, stream};
+use futures::FutureExt;
 use http::{HeaderMap, HeaderValue, Request, Response};
-use http_body_util::{BodyExt, BodyStream, StreamBody};
 use hyper::body::{Body, Frame, SizeHint};
 use prometheus::IntCounter;
 use tokio::time::Sleep;
@@ -21,8 +20,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use crate::activity::Activity;
-use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::{LARGE, PIECE};
+use crate::activity::budget::PIECE;
 use crate::activity::call::Call;
 use crate::activity::client::Remote;
 use crate::metrics::Metrics;
@@ -41,8 +39,6 @@ pub struct GrpcService {
     direct: Arc<dyn DirectService>,
     counters: Arc<Counters>,
     client_versions: Arc<parking_lot::Mutex<Vec<String>>>,
-    /// Encodes the long responses that are built whole, because the async workers also serve Raft.
-    pub(crate) encoders: BlockingPool,
 }
 
 impl GrpcService {
@@ -57,9 +53,7 @@ impl GrpcService {
     ) -> Self {
         let routes = routes.prepare();
         let counters = Arc::new(Counters { metrics, activity: Arc::default(), shutdown, slow });
-        let encoders =
-            BlockingPool::with(std::thread::available_parallelism().map_or(1, usize::from));
-        Self { routes, direct, counters, client_versions: Arc::default(), encoders }
+        Self { routes, direct, counters, client_versions: Arc::default() }
     }
 
     /// Records the calls in `activity`, and holds clients to its budget.
@@ -106,7 +100,9 @@ impl GrpcService {
         let call = self
             .activity()
             .begin(&remote, |name| request.headers().get(name).map(HeaderValue::as_bytes));
-        call.notes().is_json = request.headers().contains_key("grpcgateway-accept");
+        let kv_method = path.strip_prefix("/etcdserverpb.KV/");
+        call.takes_pieces
+            .store(matches!(kv_method, Some("Range" | "Put" | "DeleteRange" | "Txn")), Relaxed);
         request.extensions_mut().insert(Arc::clone(&call));
         let Some(call) = self.count(&path, Arc::clone(&call)) else {
             let status = Some(Status::cancelled(""));
@@ -133,7 +129,9 @@ impl GrpcService {
             })
         });
         let (response, shared) = (self.routes.clone().oneshot(request), Arc::clone(&call.call));
-        let response = response.then(|answer| self.encoded(answer, shared));
+        let response = response.map(move |Ok(response)| {
+            response.map(|body| shared.notes().body.take().unwrap_or(body))
+        });
         let timer = deadline.map(|limit| Box::pin(tokio::time::sleep(limit)));
         let mut response = match deadline {
             None => response.await,
@@ -156,29 +154,6 @@ impl GrpcService {
             body.body = Some(inner);
             tonic::body::Body::new(body)
         })
-    }
-
-    /// Has a large response encoded, which tonic does in one go when its first frame is asked for.
-    async fn encoded(
-        &self,
-        answer: Result<Response<tonic::body::Body>, Infallible>,
-        call: Arc<Call>,
-    ) -> Response<tonic::body::Body> {
-        let Ok(response) = answer;
-        let is_large = call.notes().response.as_ref().is_some_and(|hold| hold.bytes() >= LARGE);
-        if !is_large || response.body().is_end_stream() {
-            return response;
-        }
-        let (parts, mut body) = response.into_parts();
-        // The call keeps the memory in the account, also if its client goes away meanwhile.
-        let encode = move || (body.frame().now_or_never().flatten(), body, call);
-        match self.encoders.run(encode).await {
-            Ok((first, rest, _)) => {
-                let frames = stream::iter(first).chain(BodyStream::new(rest));
-                Response::from_parts(parts, tonic::body::Body::new(StreamBody::new(frames)))
-            }
-            Err(status) => status.into_http(),
-        }
     }
 
     /// The counter of calls from clients with this API version.

@@ -140,7 +140,7 @@ pub(super) struct CallInfo {
     /// Whether the client wants an error if there is no leader.
     requires_leader: bool,
     credentials: Credentials,
-    call: Arc<Call>,
+    pub(super) call: Arc<Call>,
 }
 
 impl CallInfo {

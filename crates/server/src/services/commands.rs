@@ -1,6 +1,8 @@
 //! The commands that clients send through the log, each with the response that belongs to it. A
 //! service gets the response and the store revision for its header.
 
+use std::time::Instant;
+
 use kelson_api::Error;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::{
@@ -111,8 +113,9 @@ impl Caller {
                 return Err(error);
             }
         };
-        let _urgent = self.app.activity.pace.urgent();
+        let start = Instant::now();
         let result = self.app.node.propose_timed(auth_info, op, is_urgent).await;
+        self.app.activity.pace.note_request(start, Instant::now());
         if let Some(pending) = pending {
             pending.finish(result.as_ref().map(|(outcome, _)| Some(outcome)));
         }

@@ -3,25 +3,28 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::Instant;
 
 use bytes::Bytes;
-use kelson_api::Error;
 use kelson_api::etcdserverpb::kv_server::Kv;
 use kelson_api::etcdserverpb::request_op::Request as Operation;
 use kelson_api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
+use kelson_api::{Error, Message};
 use tonic::{Request, Response, Status};
 
 use super::admission::{Admission, CallInfo};
 use super::{range_stream, reads, sizes, validate};
 use crate::activity::blocking::BlockingPool;
+use crate::activity::budget::PIECE;
 use crate::activity::call::{Audited, Call};
 use crate::activity::read_notices::is_further_page;
 use crate::app::App;
+use crate::net::direct::{DirectReply, Pieces};
 use crate::quota::{self, Quota};
 
 /// Serves keys and values.
@@ -44,7 +47,6 @@ impl KvService {
         if serializable {
             return Ok(());
         }
-        let _urgent = self.app.activity.pace.urgent();
         let mut barrier = pin!(self.app.node.read_barrier());
         // The only voter waits for nobody, and then has no time to note.
         if let Poll::Ready(passed) = futures::poll!(&mut barrier) {
@@ -52,7 +54,9 @@ impl KvService {
         }
         let start = Instant::now();
         let passed = barrier.await;
-        call.notes().replication = start.elapsed();
+        let end = Instant::now();
+        self.app.activity.pace.note_request(start, end);
+        call.notes().replication = end - start;
         passed.map(drop)
     }
 
@@ -191,6 +195,20 @@ fn parts<T>(request: Request<T>) -> (CallInfo, T) {
     (info, request.into_inner())
 }
 
+/// tonic would encode a long response whole. It gets an empty one, which the layer around it replaces.
+fn respond<T: Message + Default>(
+    call: &Call,
+    response: T,
+    reply: fn(T) -> DirectReply,
+) -> Result<Response<T>, Status> {
+    let listed = std::mem::take(&mut call.notes().listed);
+    if !call.takes_pieces.load(Relaxed) || listed.is_empty() && response.encoded_len() <= PIECE {
+        return Ok(Response::new(response));
+    }
+    call.notes().body = Some(Pieces::new(reply(response), listed)?.into_body());
+    Ok(Response::new(T::default()))
+}
+
 #[tonic::async_trait]
 impl Kv for KvService {
     type RangeStreamStream = range_stream::Chunks;
@@ -200,7 +218,11 @@ impl Kv for KvService {
         request: Request<RangeRequest>,
     ) -> Result<Response<RangeResponse>, Status> {
         let (info, request) = parts(request);
-        self.answer_range(info, request).await.map(Response::new)
+        respond(
+            &Arc::clone(&info.call),
+            self.answer_range(info, request).await?,
+            DirectReply::Range,
+        )
     }
 
     async fn range_stream(
@@ -226,7 +248,7 @@ impl Kv for KvService {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let (info, request) = parts(request);
-        self.answer_put(info, request).await.map(Response::new)
+        respond(&Arc::clone(&info.call), self.answer_put(info, request).await?, DirectReply::Put)
     }
 
     async fn delete_range(
@@ -234,12 +256,16 @@ impl Kv for KvService {
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let (info, request) = parts(request);
-        self.answer_delete_range(info, request).await.map(Response::new)
+        respond(
+            &Arc::clone(&info.call),
+            self.answer_delete_range(info, request).await?,
+            DirectReply::DeleteRange,
+        )
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let (info, request) = parts(request);
-        self.answer_txn(info, request).await.map(Response::new)
+        respond(&Arc::clone(&info.call), self.answer_txn(info, request).await?, DirectReply::Txn)
     }
 
     async fn compact(

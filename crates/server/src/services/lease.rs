@@ -19,6 +19,7 @@ use super::admission::{Admission, CallInfo, LeaderWatch};
 use super::caller::Caller;
 use super::error_texts;
 use crate::activity::budget::Use;
+use crate::activity::job::Job;
 use crate::app::App;
 use crate::lease::Lessor;
 use crate::quota::{LEASE_COST, Quota};
@@ -52,7 +53,7 @@ impl LeaseService {
         let (caller, leader_watch) =
             self.admission.admit_stream_call(info, false, Use::Lease).await?;
         let (app, lessor) = (self.app.clone(), Arc::clone(&self.lessor));
-        let stream = KeepAlive { app, lessor, caller, leader_watch, requests };
+        let stream = KeepAlive { app, lessor, caller: Arc::new(caller), leader_watch, requests };
         Ok(futures::stream::try_unfold(stream, |mut stream| async move {
             Ok(stream.answer().await?.map(|answer| (answer, stream)))
         }))
@@ -193,7 +194,7 @@ impl Lease for LeaseService {
 struct KeepAlive<R> {
     app: App,
     lessor: Arc<Lessor>,
-    caller: Caller,
+    caller: Arc<Caller>,
     leader_watch: LeaderWatch,
     requests: R,
 }
@@ -219,9 +220,13 @@ where
         };
         // Read the revision before renewing: a success must never look newer than a revocation.
         let revision = self.app.reader.revision();
-        self.caller.require_user().await?;
-        self.app.reader.check_renewal(&self.caller.auth_info().await?, id)?;
-        let ttl = self.lessor.renew(id).await?;
+        let (caller, lessor) = (Arc::clone(&self.caller), Arc::clone(&self.lessor));
+        let ttl = Job::run(Box::pin(async move {
+            caller.require_user().await?;
+            caller.app.reader.check_renewal(&caller.auth_info().await?, id)?;
+            lessor.renew(id).await
+        }))
+        .await??;
         let header = self.app.header(revision);
         Ok(Some(LeaseKeepAliveResponse { header, id, ttl }))
     }

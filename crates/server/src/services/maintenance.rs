@@ -26,17 +26,11 @@ pub(super) struct MaintenanceService {
     app: App,
     admission: Admission,
     blocking: BlockingPool,
-    snapshot_limit: snapshot::SnapshotLimit,
 }
 
 impl MaintenanceService {
     pub(super) fn new(app: &App) -> Self {
-        Self {
-            app: app.clone(),
-            admission: Admission::new(app),
-            blocking: BlockingPool::new(),
-            snapshot_limit: snapshot::SnapshotLimit::new(),
-        }
+        Self { app: app.clone(), admission: Admission::new(app), blocking: BlockingPool::new() }
     }
 
     fn storage_version(&self) -> String {
@@ -178,12 +172,7 @@ impl Maintenance for MaintenanceService {
             self.admission.admit_stream(request.metadata(), request.extensions(), true).await?;
         caller.require_admin().await?;
         let version = self.storage_version();
-        let reader = self.app.reader.clone();
-        let messages =
-            snapshot::start(&self.snapshot_limit, reader, &self.app.metrics, version, leader_watch)
-                .await;
-        caller.call.notes().pinned = Some(self.app.reader.revision());
-        Ok(Response::new(messages))
+        snapshot::start(&caller, &self.blocking, version, leader_watch).await.map(Response::new)
     }
 
     async fn move_leader(

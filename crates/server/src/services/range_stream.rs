@@ -14,8 +14,9 @@ use super::admission::LeaderWatch;
 use super::caller::ReadPermit;
 use super::sizes;
 use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::Use;
+use crate::activity::budget::{LARGE, Use};
 use crate::activity::call::Call;
+use crate::activity::job::Job;
 use crate::app::App;
 
 /// The responses of one call.
@@ -25,6 +26,8 @@ pub(super) type Chunks =
 /// Number of keys in the first chunk. Each further one may have twice as many, as in etcd.
 const KEYS_FIRST: usize = 10;
 
+/// A chunk is in memory as rows and encoded.
+const COPIES: usize = 2;
 /// Most keys in a chunk, however small they are.
 const KEYS_MAX: usize = 10_000;
 
@@ -43,15 +46,11 @@ pub(super) async fn start(
     let first_keys = RangeRequest { limit: KEYS_FIRST as i64, ..request.clone() };
     let expected = sizes::expected_of_range(&app.reader, &first_keys, false);
     let memory = expected.memory(&app.reader, &conditions.call, true);
-    conditions.make_room(memory.min(chunk_memory_max(app, &conditions.call))).await?;
     let reader = app.reader.clone();
-    let (range, first) = blocking
-        .run(move || {
-            let mut range = reader.range_chunks(&request)?;
-            let first = range.next_chunk_within(KEYS_FIRST, bytes)?;
-            Ok::<_, Error>((range, first))
-        })
-        .await??;
+    let room = (COPIES * memory).min(chunk_memory_max(app));
+    let open = move || reader.range_chunks(&request);
+    let (range, first) =
+        read_chunk(&conditions.call, blocking, room, (KEYS_FIRST, bytes), Box::new(open)).await??;
     let (app, blocking) = (app.clone(), blocking.clone());
     let chunks = RangeChunks {
         app,
@@ -66,13 +65,14 @@ pub(super) async fn start(
     })))
 }
 
-/// A chunk ends with the row that makes it this long.
+/// The first chunk ends with the row that makes it this long. Later ones are shorter, because a client
+/// that pauses keeps one in memory.
 fn chunk_bytes(app: &App) -> usize {
     app.limits.max_request_bytes / 2
 }
 
-fn chunk_memory_max(app: &App, call: &Call) -> usize {
-    (chunk_bytes(app) + app.limits.max_request_bytes) * call.copies()
+fn chunk_memory_max(app: &App) -> usize {
+    (chunk_bytes(app) + app.limits.max_request_bytes) * COPIES
 }
 
 /// What must remain true for the stream to continue.
@@ -82,14 +82,27 @@ pub(super) struct StreamConditions {
     pub(super) call: Arc<Call>,
 }
 
-impl StreamConditions {
-    /// Gives back the memory of the last chunk, and waits for that of the next one.
-    async fn make_room(&self, bytes: usize) -> Result<(), Status> {
-        self.call.notes().response = None;
-        let hold = self.call.holder.wait_for(Use::Response, bytes).await?;
-        self.call.notes().response = Some(hold);
-        Ok(())
-    }
+/// Gives back the memory of the last chunk, waits for `room`, and keeps as much of it as the next one takes.
+fn read_chunk(
+    call: &Arc<Call>,
+    blocking: &BlockingPool,
+    room: usize,
+    (keys, bytes): (usize, usize),
+    open: Box<dyn FnOnce() -> Result<StreamedRange, Error> + Send>,
+) -> Job<Result<(StreamedRange, StreamChunk), Status>> {
+    let (call, blocking) = (Arc::clone(call), blocking.clone());
+    call.notes().response = None;
+    Job::spawn(async move {
+        let mut hold = call.holder.wait_for(Use::Response, room).await?;
+        let read = move || {
+            let mut range = open()?;
+            let chunk = range.next_chunk_within(keys, bytes)?;
+            hold.set(COPIES * chunk.kvs.iter().map(Message::encoded_len).sum::<usize>());
+            call.notes().response = Some(hold);
+            Ok((range, chunk))
+        };
+        blocking.run(read).await?
+    })
 }
 
 /// A range that is being sent.
@@ -114,26 +127,20 @@ impl RangeChunks {
         let chunk = match self.next.take() {
             Some(first) => first,
             None => {
-                let memory = chunk_memory_max(&self.app, &self.conditions.call);
-                self.conditions.make_room(memory).await?;
-                let (keys, bytes) = (self.keys, chunk_bytes(&self.app));
-                let read = self.blocking.run(move || {
-                    let chunk = range.next_chunk_within(keys, bytes);
-                    (range, chunk)
-                });
+                let limits = (self.keys, chunk_bytes(&self.app).min(LARGE));
+                let (call, room) = (&self.conditions.call, chunk_memory_max(&self.app));
+                let read = read_chunk(call, &self.blocking, room, limits, Box::new(|| Ok(range)));
                 let (back, chunk) = tokio::select! {
                     // Send a chunk that has been read, even if the leader is lost at the same time.
                     biased;
-                    read = read => read?,
+                    read = read => read??,
                     () = self.conditions.leader_watch.lost() => return Err(Error::NoLeader.into()),
                 };
                 range = back;
-                chunk?
+                chunk
             }
         };
         let mut response = RangeResponse { kvs: chunk.kvs, ..Default::default() };
-        let len = response.encoded_len();
-        self.conditions.call.hold_response(len * self.conditions.call.copies());
         if chunk.is_last {
             response.header = self.app.header(range.started_revision());
             response.more = range.more();

@@ -196,9 +196,7 @@ async fn measured(
         };
         let (measured, time) = blocking.run(turn).await?;
         listing = noted(call, (measured, time))?;
-        if let Some(next) = pace.next_turn(time) {
-            tokio::time::sleep_until(next.into()).await;
-        }
+        pace.give_way(time).await;
     }
     Ok(listing)
 }

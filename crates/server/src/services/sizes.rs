@@ -44,8 +44,7 @@ impl Size {
         let may_share = !has_old_rows && call.takes_pieces.load(Relaxed) && reader.has_all_values();
         let sharing = may_share.then(|| call.holder.budget.share_values(reader.stats().put_bytes));
         let shared = sharing.flatten().map(|sharing| (sharing, self.bytes));
-        let memory =
-            if shared.is_some() { self.keys * KEY_BYTES } else { self.total() * call.copies() };
+        let memory = if shared.is_some() { self.keys * KEY_BYTES } else { self.total() };
         call.notes().shared = shared;
         memory
     }

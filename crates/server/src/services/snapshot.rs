@@ -1,212 +1,145 @@
-//! The Snapshot call: sends a snapshot file in pieces of a fixed size, then its SHA-256. A separate
-//! thread reads the file, so a slow client delays only that thread.
+//! The Snapshot call: sends a snapshot file in pieces of a fixed size, then its SHA-256. The file is
+//! read in steps, so a client that pauses keeps no thread.
 
 use std::io;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, ready};
-use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use futures::Stream;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
 use kelson_api::Error;
 use kelson_api::etcdserverpb::SnapshotResponse;
-use kelson_storage::Reader;
 use sha2::{Digest, Sha256};
-use tokio::sync::{Semaphore, mpsc};
-use tokio::task::JoinHandle;
 use tonic::Status;
 
 use super::admission::LeaderWatch;
-use crate::metrics::Metrics;
+use super::caller::Caller;
+use crate::activity::blocking::BlockingPool;
+use crate::activity::budget::Use;
+use crate::activity::job::Job;
 
 /// Bytes in every piece but the last. The size is etcd's; tools depend only on the whole file.
 const PIECE_BYTES: usize = 32 * 1024;
-
-/// Most pieces that are read ahead of the client; then the reading thread waits.
-const AHEAD_MAX: usize = 16;
+/// Pieces of one step. The next step is read while they are sent.
+const STEP_PIECES: usize = 16;
+/// About the memory of a snapshot that is being sent.
+const MEMORY_BYTES: usize = 4 << 20;
 
 /// The messages of one snapshot.
-pub(super) struct SnapshotMessages {
-    messages: mpsc::Receiver<Result<SnapshotResponse, Status>>,
-    thread: JoinHandle<()>,
-    /// Resolves when the stream must end; `None` once it has ended.
-    ended: Option<Pin<Box<dyn Future<Output = Error> + Send>>>,
-}
-
-impl Stream for SnapshotMessages {
-    type Item = Result<SnapshotResponse, Status>;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Some(ended) = &mut self.ended else {
-            return Poll::Ready(None);
-        };
-        if let Poll::Ready(error) = ended.as_mut().poll(context) {
-            self.ended = None;
-            return Poll::Ready(Some(Err(error.into())));
-        }
-        if let Some(message) = ready!(self.messages.poll_recv(context)) {
-            return Poll::Ready(Some(message));
-        }
-        // The channel closes when the thread ends. After a panic, that must not look like a
-        // complete file.
-        let finished = ready!(Pin::new(&mut self.thread).poll(context));
-        self.ended = None;
-        Poll::Ready(finished.err().map(|error| {
-            tracing::error!(%error, "sending a snapshot ended unexpectedly");
-            Err(Status::internal("snapshot ended unexpectedly"))
-        }))
-    }
-}
-
-/// Most snapshots that are sent at a time; further callers wait. Each occupies a thread and keeps
-/// compaction from removing rows that it still has to read.
-const SENDING_MAX: usize = 4;
-
-/// Limits how many snapshots are sent at a time.
-#[derive(Clone)]
-pub(super) struct SnapshotLimit(Arc<Semaphore>);
-
-impl SnapshotLimit {
-    pub(super) fn new() -> Self {
-        Self(Arc::new(Semaphore::new(SENDING_MAX)))
-    }
-}
+pub(super) type SnapshotMessages = BoxStream<'static, Result<SnapshotResponse, Status>>;
 
 /// Starts a snapshot of the current state.
 pub(super) async fn start(
-    limit: &SnapshotLimit,
-    reader: Reader,
-    metrics: &Metrics,
+    caller: &Caller,
+    blocking: &BlockingPool,
     version: String,
     mut leader_watch: LeaderWatch,
-) -> SnapshotMessages {
-    if limit.0.available_permits() == 0 {
-        tracing::warn!("a snapshot for a client waits until one of {SENDING_MAX} others has ended");
-    }
-    let permit = Arc::clone(&limit.0).acquire_owned().await;
-    let permit = permit.expect("the semaphore is never closed");
-    let (sender, messages) = mpsc::channel(AHEAD_MAX);
-    let duration = metrics.disk_backend_snapshot_duration.clone();
-    let thread = tokio::task::spawn_blocking(move || {
-        let _permit = permit;
-        let started = Instant::now();
-        match reader.snapshot() {
-            Ok(file) => {
-                let out = SnapshotSender { sender, version, left: file.total_bytes };
-                out.send_all(file.chunks);
-            }
-            Err(error) => {
-                tracing::error!(%error, "a snapshot could not be started");
-                let _ = sender.blocking_send(Err(Status::unknown(error.to_string())));
-            }
-        }
-        duration.observe(started.elapsed().as_secs_f64());
+) -> Result<SnapshotMessages, Status> {
+    let hold = caller.call.holder.wait_for(Use::Response, MEMORY_BYTES).await?;
+    let timer = caller.app.metrics.disk_backend_snapshot_duration.start_timer();
+    let (reader, revision) = (caller.app.reader.clone(), caller.app.reader.revision());
+    let file = blocking.run(move || reader.snapshot()).await?.map_err(failure)?;
+    let mut notes = caller.call.notes();
+    (notes.response, notes.pinned) = (Some(hold), Some(revision));
+    let pieces = Pieces::new(file.chunks, file.total_bytes, version);
+    let mut lost = Box::pin(async move {
+        let _timer = timer;
+        leader_watch.lost().await;
     });
-    SnapshotMessages {
-        messages,
-        thread,
-        ended: Some(Box::pin(async move {
-            leader_watch.lost().await;
-            Error::NoLeader
-        })),
-    }
+    let mut messages = pieces.messages(blocking.clone());
+    // tonic ends the stream at its first error.
+    Ok(Box::pin(stream::poll_fn(move |context| match lost.as_mut().poll(context).is_ready() {
+        true => Some(Err(Error::NoLeader.into())).into(),
+        false => messages.poll_next_unpin(context),
+    })))
 }
 
-/// Sends the messages, and counts the bytes that are still to come.
-struct SnapshotSender {
-    sender: mpsc::Sender<Result<SnapshotResponse, Status>>,
-    version: String,
+fn failure(error: impl ToString) -> Status {
+    let error = error.to_string();
+    tracing::error!(error, "a snapshot could not be read");
+    Status::unknown(error)
+}
+
+struct Pieces {
+    chunks: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>,
+    pending: BytesMut,
+    /// `None` after the last message.
+    digest: Option<Sha256>,
     left: u64,
+    version: String,
 }
 
-/// Why sending ended early.
-enum SendError {
-    ClientLeft,
-    Failed(Status),
-}
-
-impl SnapshotSender {
-    fn send_all(mut self, chunks: impl Iterator<Item = io::Result<Bytes>>) {
-        match self.try_send_all(chunks) {
-            Ok(()) | Err(SendError::ClientLeft) => {}
-            Err(SendError::Failed(status)) => {
-                let _ = self.sender.blocking_send(Err(status));
-            }
+impl Pieces {
+    fn new(
+        chunks: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
+        left: u64,
+        version: String,
+    ) -> Self {
+        Self {
+            chunks: Box::new(chunks.fuse()),
+            pending: BytesMut::new(),
+            digest: Some(Sha256::new()),
+            left,
+            version,
         }
     }
 
-    /// Sends the chunks in pieces of the fixed size, then the digest.
-    fn try_send_all(
-        &mut self,
-        chunks: impl Iterator<Item = io::Result<Bytes>>,
-    ) -> Result<(), SendError> {
-        let mut digest = Sha256::new();
-        let mut pending = BytesMut::with_capacity(2 * PIECE_BYTES);
-        for chunk in chunks {
-            let mut chunk = chunk.map_err(|error| {
-                tracing::error!(%error, "a snapshot could not be read to its end");
-                SendError::Failed(Status::unknown(error.to_string()))
-            })?;
-            digest.update(&chunk);
-            while !chunk.is_empty() {
-                let missing = (PIECE_BYTES - pending.len()).min(chunk.len());
-                pending.extend_from_slice(&chunk.split_to(missing));
-                if pending.len() == PIECE_BYTES {
-                    self.send_data(pending.split().freeze())?;
-                }
-            }
-        }
-        if !pending.is_empty() {
-            self.send_data(pending.freeze())?;
-        }
-        if self.left != 0 {
-            tracing::error!(missing = self.left, "a snapshot is shorter than announced");
-            return Err(SendError::Failed(Status::unknown("snapshot is shorter than announced")));
-        }
-        self.send(Bytes::copy_from_slice(&digest.finalize()))
-    }
-
-    fn send_data(&mut self, blob: Bytes) -> Result<(), SendError> {
-        let Some(left) = self.left.checked_sub(blob.len() as u64) else {
-            tracing::error!("a snapshot is longer than announced");
-            return Err(SendError::Failed(Status::unknown("snapshot is longer than announced")));
+    fn messages(self, blocking: BlockingPool) -> SnapshotMessages {
+        let step = move |mut pieces: Self| {
+            let blocking = blocking.clone();
+            let read = move || {
+                let messages = std::iter::from_fn(|| pieces.next().transpose());
+                (Vec::from_iter(messages.take(STEP_PIECES)), pieces)
+            };
+            Job::spawn(async move { blocking.run(read).await })
         };
-        self.left = left;
-        self.send(blob)
+        let steps = stream::try_unfold((step(self), step), |(read, step)| async move {
+            let (messages, pieces) = read.await??;
+            Ok::<_, Status>(
+                (!messages.is_empty()).then(|| (stream::iter(messages), (step(pieces), step))),
+            )
+        });
+        steps.try_flatten().boxed()
     }
 
-    fn send(&self, blob: Bytes) -> Result<(), SendError> {
-        let message = SnapshotResponse {
+    fn next(&mut self) -> Result<Option<SnapshotResponse>, Status> {
+        let Some(mut digest) = self.digest.take() else { return Ok(None) };
+        while self.pending.len() < PIECE_BYTES
+            && let Some(chunk) = self.chunks.next()
+        {
+            self.pending.extend_from_slice(&chunk.map_err(failure)?);
+        }
+        let mut blob = self.pending.split_to(self.pending.len().min(PIECE_BYTES)).freeze();
+        let left = self.left.checked_sub(blob.len() as u64);
+        self.left = left.ok_or_else(|| failure("snapshot is longer than announced"))?;
+        if !blob.is_empty() {
+            digest.update(&blob);
+            self.digest = Some(digest);
+        } else if self.left == 0 {
+            blob = Bytes::copy_from_slice(&digest.finalize());
+        } else {
+            return Err(failure("snapshot is shorter than announced"));
+        }
+        Ok(Some(SnapshotResponse {
             header: None,
             remaining_bytes: self.left,
             blob,
             version: self.version.clone(),
-        };
-        self.sender.blocking_send(Ok(message)).map_err(|_| SendError::ClientLeft)
+        }))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use futures::StreamExt;
-
     use super::*;
 
-    /// Sends these chunks and collects what arrives.
     async fn collect(
         total: u64,
         chunks: Vec<io::Result<Bytes>>,
     ) -> Vec<Result<SnapshotResponse, Status>> {
-        let (sender, mut messages) = mpsc::channel(1);
-        let out = SnapshotSender { sender, version: "3.7.0".to_owned(), left: total };
-        let thread = tokio::task::spawn_blocking(move || out.send_all(chunks.into_iter()));
-        let mut received = Vec::new();
-        while let Some(message) = messages.recv().await {
-            received.push(message);
-        }
-        thread.await.expect("no panic");
-        received
+        Pieces::new(chunks.into_iter(), total, "3.7.0".to_owned())
+            .messages(BlockingPool::new())
+            .collect()
+            .await
     }
 
     #[tokio::test]
@@ -240,13 +173,8 @@ mod tests {
     /// The client must not take the incomplete snapshot for a complete one.
     #[tokio::test]
     async fn a_panic_is_no_end() {
-        let (sender, messages) = mpsc::channel(1);
-        let thread = tokio::task::spawn_blocking(move || {
-            let _sender = sender;
-            panic!("on purpose");
-        });
-        let mut pieces =
-            SnapshotMessages { messages, thread, ended: Some(Box::pin(std::future::pending())) };
+        let chunks = std::iter::from_fn(|| panic!("on purpose"));
+        let mut pieces = Pieces::new(chunks, 0, String::new()).messages(BlockingPool::new());
         let status = pieces.next().await.expect("an answer").expect_err("an error");
         assert_eq!(status.code(), tonic::Code::Internal);
         assert!(pieces.next().await.is_none());

@@ -6,14 +6,17 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use futures::StreamExt;
+use http_body_util::StreamBody;
+use hyper::body::Frame;
 use kelson_api::Message;
 use kelson_api::etcdserverpb::response_op::Response;
 use kelson_api::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse, TxnResponse};
 use kelson_api::mvccpb::KeyValue;
 use prost::encoding::{WireType, encode_key, encode_varint, message};
 use tonic::Status;
+use tonic::body::Body;
 
-use super::{DirectReply, message_header};
+use super::{DirectReply, message_header, trailers};
 use crate::activity::budget::PIECE;
 use crate::activity::call::Listed;
 
@@ -50,6 +53,21 @@ impl Pieces {
         };
         let (_, message) = Self::of(response, &mut listed.into_iter());
         Ok(Self::default().bytes(message_header(message.left)?.to_vec()).then(message))
+    }
+
+    /// The body of a call that takes the way through all layers.
+    pub(crate) fn into_body(self) -> Body {
+        let mut rest = Some(self);
+        Body::new(StreamBody::new(futures::stream::poll_fn(move |context| {
+            let Some(pieces) = &mut rest else { return Poll::Ready(None) };
+            if pieces.left == 0 {
+                rest = None;
+                return Poll::Ready(Some(Ok(trailers(Status::ok("")))));
+            }
+            let mut out = Vec::new();
+            let written = ready!(pieces.poll_piece(context, &mut out));
+            Poll::Ready(Some(written.map(|()| Frame::data(Bytes::from(out)))))
+        })))
     }
 
     /// Bytes that are still to come.

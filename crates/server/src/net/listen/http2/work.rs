@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 
@@ -236,7 +237,8 @@ impl Work {
                             return Some(Self::Body(sent));
                         };
                         sent.rest = data?;
-                        sent.is_large = sent.rest.len() >= LARGE;
+                        sent.is_large =
+                            sent.rest.len() >= LARGE || sent.call.as_deref().is_some_and(is_bulk);
                         if let Some(call) = sent.call.as_ref().filter(|_| sent.is_large) {
                             call.client.share.count_sent(sent.rest.len());
                         }
@@ -251,6 +253,12 @@ impl Work {
             }
         }
     }
+}
+
+/// Whether a call sends a list or another long response of the KV service.
+fn is_bulk(call: &Call) -> bool {
+    let notes = call.notes();
+    call.takes_pieces.load(Relaxed) && (notes.response.is_some() || notes.shared.is_some())
 }
 
 fn has_passed(deadline: &mut Option<Deadline>, context: &mut Context<'_>) -> bool {
@@ -272,16 +280,22 @@ fn break_off(
     counted: &mut CountedCall,
     status: Status,
 ) {
-    // gRPC's clients translate these back. They repeat a refused call, and only reads fail half way. A read
-    // whose revision is gone then gets new data, or its error as a whole response.
-    let code = match status.code() {
-        Code::DeadlineExceeded => ErrorCode::Cancel,
-        Code::Unavailable | Code::OutOfRange => ErrorCode::RefusedStream,
-        Code::ResourceExhausted => ErrorCode::EnhanceYourCalm,
-        _ => return end_stream(connection, stream, counted, Err(status)),
+    let Some(code) = reset_code(&status) else {
+        return end_stream(connection, stream, counted, Err(status));
     };
     counted.finish(Some(&status));
     connection.reset(stream, code);
+}
+
+/// gRPC's clients translate these back. They repeat a refused call, and only reads fail half way. A read
+/// whose revision is gone then gets new data, or its error as a whole response.
+fn reset_code(status: &Status) -> Option<ErrorCode> {
+    match status.code() {
+        Code::DeadlineExceeded => Some(ErrorCode::Cancel),
+        Code::Unavailable | Code::OutOfRange => Some(ErrorCode::RefusedStream),
+        Code::ResourceExhausted => Some(ErrorCode::EnhanceYourCalm),
+        _ => None,
+    }
 }
 
 /// Sends the answer of a direct call. Returns what is left to do for a long one.
@@ -383,7 +397,9 @@ fn next_data(
         Some(Ok(Err(frame))) => {
             connection.send_end(stream, &fields(&frame.into_trailers().unwrap_or_default()))
         }
-        Some(Err(_)) => drop(connection.reset(stream, ErrorCode::InternalError)),
+        Some(Err(status)) => {
+            drop(connection.reset(stream, reset_code(&status).unwrap_or(ErrorCode::InternalError)))
+        }
         None => connection.send_end(stream, &[]),
     }
     Poll::Ready(None)

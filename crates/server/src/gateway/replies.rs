@@ -1,0 +1,145 @@
+//! The response of a call as JSON, in parts that are made as the client reads.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use http_body_util::BodyExt;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status};
+
+use super::json;
+use super::routes::Route;
+use super::transcode::{Text, Transcoder};
+use crate::activity::Activity;
+use crate::activity::budget::{Hold, Use};
+use crate::activity::call::{Blockage, Call};
+use crate::activity::job::Job;
+use crate::activity::stalls::Stalls;
+use crate::net::listen::HttpResponse;
+
+/// An error means that the response breaks off inside a value.
+pub(super) type Texts = BoxStream<'static, Result<Text, Status>>;
+
+/// Dropping it cancels the call.
+pub(super) struct Replies {
+    body: tonic::body::Body,
+    transcoder: Transcoder,
+    has_lines: bool,
+    is_inside_value: bool,
+    /// The final status of the call, once it is known.
+    status: Option<Status>,
+    call: Arc<Call>,
+    activity: Arc<Activity>,
+    hold: Hold,
+}
+
+impl Replies {
+    pub(super) fn new(route: &Route, response: HttpResponse, activity: Arc<Activity>) -> Self {
+        let (parts, body) = response.into_parts();
+        let call: Arc<Call> = parts.extensions.get().cloned().unwrap_or_default();
+        Self {
+            body,
+            transcoder: Transcoder::new(route.output.clone()),
+            has_lines: route.gives_stream,
+            is_inside_value: false,
+            status: Status::from_header_map(&parts.headers),
+            hold: call.holder.hold(Use::Response),
+            call,
+            activity,
+        }
+    }
+
+    /// The next part; `None` when the call has ended successfully.
+    pub(super) async fn next(&mut self) -> Result<Option<Text>, Status> {
+        let mut busy = Duration::ZERO;
+        loop {
+            let start = Instant::now();
+            let text = self.transcoder.next()?;
+            busy += start.elapsed();
+            self.hold
+                .set(self.transcoder.bytes.len() + text.as_ref().map_or(0, |text| text.json.len()));
+            if let Some(Text { json, is_last }) = text {
+                let is_first = !std::mem::replace(&mut self.is_inside_value, !is_last);
+                if !is_last {
+                    self.activity.pace.give_way(busy).await;
+                }
+                let json = if self.has_lines {
+                    json::line_part(is_first.then_some("result"), &json, is_last)
+                } else {
+                    json
+                };
+                return Ok(Some(Text { json, is_last }));
+            }
+            match &self.status {
+                Some(status) if status.code() == Code::Ok => return Ok(None),
+                Some(status) => return Err(status.clone()),
+                None => {}
+            }
+            let frame = self.body.frame().await;
+            match frame
+                .ok_or_else(|| Status::internal("the call ended without a status"))??
+                .into_data()
+            {
+                Ok(data) => self.transcoder.bytes.extend_from_slice(&data),
+                Err(frame) => self.status = frame.trailers_ref().and_then(Status::from_header_map),
+            }
+        }
+    }
+
+    /// All further parts, and a line for the error if a stream fails between two messages.
+    pub(super) fn rest(self) -> Texts {
+        let (call, activity) = (Arc::clone(&self.call), Arc::clone(&self.activity));
+        let texts = stream::unfold(Some(self), |replies| async move {
+            let mut replies = replies?;
+            Some(match replies.next().await.transpose()? {
+                Ok(text) => (Ok(text), Some(replies)),
+                Err(status) if replies.is_inside_value || !replies.has_lines => (Err(status), None),
+                Err(status) => {
+                    (Ok(Text::whole(json::line("error", &json::of_status(&status)))), None)
+                }
+            })
+        });
+        if call.notes().pinned.is_none() {
+            return texts.boxed();
+        }
+        // HTTP/1 does not poll a blocked response, so only a task can let go of its revision.
+        let (sender, parts) = mpsc::channel(1);
+        let pump = Job::spawn(pump(texts.boxed(), sender, call, activity));
+        let end =
+            stream::once(async move { pump.await? }).filter_map(async |end| end.err().map(Err));
+        ReceiverStream::new(parts).map(Ok).chain(end).boxed()
+    }
+}
+
+async fn pump(
+    mut texts: Texts,
+    sender: mpsc::Sender<Text>,
+    call: Arc<Call>,
+    activity: Arc<Activity>,
+) -> Result<(), Status> {
+    while let Some(text) = texts.try_next().await? {
+        call.client.share.count_sent(text.json.len());
+        let queued = text.json.len();
+        let mut sending = pin!(sender.send(text));
+        let is_sent = poll_fn(|context| {
+            let sent = sending.as_mut().poll(context).map(|sent| sent.is_ok());
+            let blockage = Blockage { task: context.waker().clone(), queued, is_shut: false };
+            if sent.is_pending() && activity.stalls.block(&call, blockage) {
+                Poll::Ready(false)
+            } else {
+                sent
+            }
+        });
+        if !is_sent.await {
+            return Err(Status::unavailable("the client does not read its response"));
+        }
+        Stalls::unblock(&call);
+    }
+    Ok(())
+}

@@ -1,0 +1,188 @@
+//! Converts the messages of a response to JSON as their bytes arrive. A long message is taken field by field,
+//! so the memory depends on its longest value and not on its size.
+
+use bytes::{Buf, BytesMut};
+use prost::encoding::{WireType, decode_key, decode_varint};
+use prost_reflect::{FieldDescriptor, MessageDescriptor};
+use tonic::Status;
+
+use super::json;
+use crate::activity::budget::{PIECE, SMALL};
+use crate::net::direct::MESSAGE_HEADER;
+
+/// A part of a JSON value or line.
+pub(super) struct Text {
+    pub(super) json: String,
+    pub(super) is_last: bool,
+}
+
+impl Text {
+    pub(super) fn whole(json: String) -> Self {
+        Self { json, is_last: true }
+    }
+}
+
+pub(super) struct Transcoder {
+    message: MessageDescriptor,
+    /// What has arrived and is not converted yet.
+    pub(super) bytes: BytesMut,
+    json: String,
+    /// The messages that have begun, the outermost first.
+    open: Vec<Object>,
+}
+
+struct Object {
+    message: MessageDescriptor,
+    /// Bytes of the fields that have not begun.
+    left: usize,
+    last_field: Option<FieldDescriptor>,
+}
+
+impl Object {
+    /// Writes what stands between the last value and one of `next`, or the end.
+    fn separate(&mut self, next: Option<FieldDescriptor>, json: &mut String) {
+        let last = std::mem::replace(&mut self.last_field, next.clone());
+        if last.as_ref().is_some_and(FieldDescriptor::is_list) {
+            if last == next {
+                return json.push(',');
+            }
+            json.push(']');
+        }
+        let Some(next) = next else { return json.push('}') };
+        let (comma, bracket) =
+            (if last.is_some() { "," } else { "" }, if next.is_list() { "[" } else { "" });
+        json.extend([comma, "\"", next.name(), "\":", bracket]);
+    }
+}
+
+impl Transcoder {
+    pub(super) fn new(message: MessageDescriptor) -> Self {
+        Self { message, bytes: BytesMut::new(), json: String::new(), open: Vec::new() }
+    }
+
+    /// The next part; `None` if that needs more bytes.
+    pub(super) fn next(&mut self) -> Result<Option<Text>, Status> {
+        if self.open.is_empty() {
+            let Some(mut len) = self.bytes.get(1..MESSAGE_HEADER) else { return Ok(None) };
+            let len = len.get_u32() as usize;
+            if len <= PIECE {
+                if self.bytes.len() < MESSAGE_HEADER + len {
+                    return Ok(None);
+                }
+                self.bytes.advance(MESSAGE_HEADER);
+                return Ok(Some(Text::whole(json::to_json(
+                    &self.message,
+                    self.bytes.split_to(len).freeze(),
+                )?)));
+            }
+            self.bytes.advance(MESSAGE_HEADER);
+            self.begin(self.message.clone(), len);
+        }
+        while !self.open.is_empty() && self.json.len() < SMALL {
+            if !self.step()? {
+                return Ok(None);
+            }
+        }
+        // An idle stream keeps no long buffer.
+        self.bytes =
+            if self.open.is_empty() { BytesMut::from(&self.bytes[..]) } else { self.bytes.split() };
+        Ok(Some(Text { json: std::mem::take(&mut self.json), is_last: self.open.is_empty() }))
+    }
+
+    fn begin(&mut self, message: MessageDescriptor, left: usize) {
+        self.json.push('{');
+        self.open.push(Object { message, left, last_field: None });
+    }
+
+    /// Converts or enters one field, or ends a message. Returns false if that needs more bytes.
+    fn step(&mut self) -> Result<bool, Status> {
+        let malformed = || Status::internal("an answer cannot be shown as JSON");
+        let object = self.open.last_mut().ok_or_else(malformed)?;
+        if object.left == 0 {
+            object.separate(None, &mut self.json);
+            self.open.pop();
+            return Ok(true);
+        }
+        let Some((number, head, len)) = field_start(&self.bytes) else { return Ok(false) };
+        let field = object.message.get_field(number).ok_or_else(malformed)?;
+        let size = len.saturating_add(head);
+        let inner = field.kind().as_message().filter(|_| len > PIECE).cloned();
+        if inner.is_none() && self.bytes.len() < size {
+            return Ok(false);
+        }
+        object.left = object.left.checked_sub(size).ok_or_else(malformed)?;
+        if let Some(inner) = inner {
+            object.separate(Some(field), &mut self.json);
+            self.bytes.advance(head);
+            self.begin(inner, len);
+            return Ok(true);
+        }
+        let alone = json::to_json(&object.message, self.bytes.split_to(size).freeze())?;
+        if let Some((_, value)) = alone.split_once(':') {
+            let bracket = usize::from(field.is_list());
+            object.separate(Some(field), &mut self.json);
+            self.json += &value[bracket..value.len() - 1 - bracket];
+        }
+        Ok(true)
+    }
+}
+
+/// The number of the first field, the bytes before its content, and the length of that.
+fn field_start(bytes: &[u8]) -> Option<(u32, usize, usize)> {
+    let mut rest = bytes;
+    let (number, kind) = decode_key(&mut rest).ok()?;
+    let len = match kind {
+        WireType::LengthDelimited => usize::try_from(decode_varint(&mut rest).ok()?).ok()?,
+        WireType::SixtyFourBit => 8,
+        WireType::ThirtyTwoBit => 4,
+        _ => decode_varint(&mut rest).map(|_| 0).ok()?,
+    };
+    Some((number, bytes.len() - rest.len(), len))
+}
+
+#[cfg(test)]
+mod tests {
+    use kelson_api::Message;
+    use kelson_api::etcdserverpb::response_op::Response;
+    use kelson_api::etcdserverpb::{RangeResponse, ResponseOp, TxnResponse};
+    use kelson_api::mvccpb::KeyValue;
+
+    use super::*;
+
+    fn draw(random: &mut fastrand::Rng, depth: u8) -> TxnResponse {
+        let mut txn = TxnResponse { succeeded: random.bool(), ..Default::default() };
+        for _ in 0..random.u8(..4) {
+            let mut range = RangeResponse { count: random.i64(0..2), ..Default::default() };
+            for _ in 0..random.u8(..5) {
+                let value = vec![b':'; [0, 9, 7000, 70_000][random.usize(..4)]].into();
+                range.kvs.push(KeyValue { value, lease: random.i64(-1..2), ..Default::default() });
+            }
+            let response = match depth > 0 && random.bool() {
+                true => Response::ResponseTxn(draw(random, depth - 1)),
+                false => Response::ResponseRange(range),
+            };
+            txn.responses.push(ResponseOp { response: Some(response) });
+        }
+        txn
+    }
+
+    #[test]
+    fn the_parts_are_the_json_of_the_whole_however_the_bytes_arrive() {
+        let message = &crate::gateway::routes::find("kv/txn").expect("a route").output;
+        let (mut random, mut transcoder) =
+            (fastrand::Rng::with_seed(1), Transcoder::new(message.clone()));
+        for round in 0..40 {
+            let bytes = draw(&mut random, 2).encode_to_vec();
+            let framed = [&[0], &(bytes.len() as u32).to_be_bytes()[..], &bytes].concat();
+            let mut text = String::new();
+            for chunk in framed.chunks([7, 1000, PIECE, usize::MAX][round % 4]) {
+                transcoder.bytes.extend_from_slice(chunk);
+                while let Some(part) = transcoder.next().expect("valid") {
+                    assert!(part.json.len() < SMALL + 100_000);
+                    text += &(part.json + if part.is_last { "\n" } else { "" });
+                }
+            }
+            assert!(text == json::to_json(message, bytes.into()).expect("valid") + "\n", "{round}");
+        }
+    }
+}
