@@ -385,3 +385,11 @@ pub(crate) struct Sighting {
     /// Member id of the leader, or 0 if the member knows none.
     pub(crate) leader: u64,
 }
+
+/// Whether a client may resume after the header of this response. etcd, which is also tested, cuts
+/// history after 1000 revisions, counted before its filters, and still names the newest one.
+pub(crate) fn header_is_position(spec: &Spec, events: &[Event]) -> bool {
+    !spec.no_put
+        && !spec.no_delete
+        && events.chunk_by(|a, b| a.revision == b.revision).count() != 1000
+}

@@ -16,7 +16,7 @@ use tonic::Streaming;
 
 use crate::client::revision;
 use crate::dial;
-use crate::history::{Clock, Event, Recorder, Spec, WatchRecord, WatchWhat};
+use crate::history::{Clock, Event, Recorder, Spec, WatchRecord, WatchWhat, header_is_position};
 use crate::wire::event;
 
 /// All watchers of a run.
@@ -134,7 +134,10 @@ impl Watchers {
         }
         let events: Vec<Event> = response.events.iter().map(event).collect();
         if let Some(last) = events.last() {
-            self.reach(member, last.revision);
+            // Every other stream resumes as grpc-proxy does.
+            let by_header =
+                stream.is_multiple_of(2) && header_is_position(&Spec::default(), &events);
+            self.reach(member, if by_header { header } else { last.revision });
         }
         let more = response.fragment;
         self.record(stream, member, WatchWhat::Events { revision: header, events, more });

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::log::brief;
 use super::{Findings, Log, Rule};
-use crate::history::{Event, Spec, WatchRecord, WatchWhat};
+use crate::history::{Event, Spec, WatchRecord, WatchWhat, header_is_position};
 
 /// The progress of one stream.
 #[derive(Default)]
@@ -40,7 +40,7 @@ pub(super) fn check(watches: &[WatchRecord], log: &Log, compacted: i64, findings
             WatchWhat::Started { from, spec } => {
                 (stream.from, stream.spec) = (*from, spec.clone());
             }
-            WatchWhat::Events { events, more, .. } => {
+            WatchWhat::Events { events, more, revision } => {
                 stream.pending.extend(events.iter().cloned());
                 if *more {
                     continue;
@@ -51,6 +51,9 @@ pub(super) fn check(watches: &[WatchRecord], log: &Log, compacted: i64, findings
                     stream.take(group[0].revision, wanted.of(&stream.spec, log), findings);
                     stream.contents(group, log, compacted, findings);
                     stream.twice(group, findings);
+                }
+                if header_is_position(&stream.spec, &events) {
+                    stream.header(*revision, wanted.of(&stream.spec, log), findings);
                 }
             }
             WatchWhat::Progress { revision } => {
@@ -165,6 +168,14 @@ impl Stream {
         }
         if self.last.is_none_or(|(last, _)| revision >= last) {
             self.last = Some((revision, self.responses));
+        }
+    }
+
+    /// A client that resumes after the revision in a header must miss nothing.
+    fn header(&self, revision: i64, wanted: &[i64], findings: &mut Findings) {
+        if let Some(missing) = self.last.and_then(|(last, _)| first(wanted, last + 1, revision)) {
+            let proof = format!("{}: a header with {revision} before {missing}", self.name());
+            findings.add(Rule::WatchGap, proof);
         }
     }
 

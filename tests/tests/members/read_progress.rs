@@ -1,4 +1,4 @@
-//! Progress after reads. The timer for notifications stays at ten minutes and nobody asks for progress, so
+//! Progress after reads. The timer for notifications stays at ten minutes and each stream asks only once, so
 //! each notification here follows a read.
 
 use std::time::Duration;
@@ -18,7 +18,7 @@ fn start(size: usize, flag: &str) -> Cluster {
     Cluster::start(&kelson_binary(), size, "http", &[flag.to_owned()])
 }
 
-/// Watches the keys of a kind as kube-apiserver does.
+/// Watches the keys of a kind as kube-apiserver does. A watcher of `/config` never asks for progress.
 async fn watch(channel: &Channel, kind: &str, progress_notify: bool) -> Watcher {
     let create = pb::WatchCreateRequest {
         key: format!("{kind}/").into(),
@@ -30,6 +30,10 @@ async fn watch(channel: &Channel, kind: &str, progress_notify: bool) -> Watcher 
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let mut watcher = Watcher::open_with(channel, request).await;
     assert!(watcher.next(PATIENCE).await.expect("a response").created);
+    if !kind.starts_with("/config") {
+        watcher.questions().send(kelson_tests::watch::progress()).await.expect("it is open");
+        assert_eq!(watcher.next(PATIENCE).await.expect("progress").watch_id, -1);
+    }
     watcher
 }
 
@@ -69,6 +73,7 @@ fn each_kind_of_read_is_told_to_the_watchers_of_its_connection() {
         let (own, other) = (cluster.channel(0), cluster.channel(0));
         let mut told = watch(&own, "/pods", true).await;
         let mut unasked = watch(&own, "/pods", false).await;
+        let mut reloading = watch(&own, "/config", true).await;
         let mut stranger = watch(&other, "/nodes", true).await;
         let mut kv = KvClient::new(own.clone());
 
@@ -97,6 +102,7 @@ fn each_kind_of_read_is_told_to_the_watchers_of_its_connection() {
         read(&own, "/pods").await;
         assert_not_told(&mut told, &other, "/pods").await;
         assert_not_told(&mut unasked, &other, "/pods").await;
+        assert_not_told(&mut reloading, &other, "/config").await;
         assert_not_told(&mut stranger, &other, "/nodes").await;
     });
 }

@@ -1,84 +1,61 @@
-//! The events of one revision, shared by all watchers. The first stream that needs an event encodes
-//! it for all others. Keys and values are not copied before that.
+//! Events that watchers share. Each watcher selects its own when they are sent, and the first one that
+//! needs an event encodes it for all others. So memory grows with events plus watchers.
 
 use std::sync::{Arc, OnceLock};
 
-use bytes::{BufMut, Bytes, BytesMut};
-use kelson_api::Message;
-use kelson_api::mvccpb::{Event, KeyValue, event::EventType};
+use bytes::Bytes;
+use futures::future::{BoxFuture, Shared};
+use kelson_api::Error;
+use kelson_api::mvccpb::{Event, KeyValue};
 use kelson_storage::{FeedEvent, RevisionEvents};
-use tokio::sync::Semaphore;
+use prost::encoding::message;
 
-use super::WatchSource;
-use super::hub::HubGone;
+use super::IdMap;
+use super::watchers::Interest;
 use crate::activity::budget::Hold;
 
-/// First byte of an event inside a `WatchResponse`: field 11, length-delimited.
-const EVENT_TAG: u8 = 11 << 3 | 2;
+/// The number of the events in a `WatchResponse`.
+const EVENTS_FIELD: u32 = 11;
+/// So many neighboring events are encoded together for the watchers that want them all.
+const RUN: usize = 256;
+/// A watcher looks at each of up to so many events; among more, it searches its keys.
+const UNSORTED_MAX: usize = 16;
 
-/// The events of one revision with their encoded bytes. Cheap to share and never changed.
+/// A running read of the previous key-value pairs that the feed lacks, by the number of their event.
+pub(super) type Completion = Shared<BoxFuture<'static, Result<Arc<IdMap<KeyValue>>, Error>>>;
+
+/// The events of one revision, or of some history that ends with it. Cheap to share and never changed.
 pub struct SharedRevision {
     revised: Arc<RevisionEvents>,
-    encoded: Box<[EncodedEvent]>,
+    /// Each event, and then each whole run.
+    encoded: Box<[Encoded]>,
+    by_key: OnceLock<Box<[u32]>>,
     bytes: usize,
-    /// Some event lacks its previous key-value pair, because the value was only on disk.
-    is_incomplete: bool,
-    /// Set if the hub counts its memory, once for all streams.
+    /// Must be awaited before a frame with `prev_kv` is made.
+    pub(super) completion: Option<Completion>,
     pub(super) hold: Option<Hold>,
 }
 
-/// The encoded bytes of one event, created on first use.
-#[derive(Default)]
-struct EncodedEvent {
-    plain: OnceLock<Bytes>,
-    with_prev_kv: OnceLock<Bytes>,
-}
+/// Without and with the previous key-value pairs.
+type Encoded = [OnceLock<Bytes>; 2];
 
 impl SharedRevision {
     /// Wraps a revision from the feed or from history.
     pub fn new(revised: Arc<RevisionEvents>) -> Self {
-        let encoded = revised.events.iter().map(|_| EncodedEvent::default()).collect();
+        let count = revised.events.len();
+        let encoded = (0..count + count / RUN).map(|_| Encoded::default()).collect();
         let bytes = revised.events.iter().map(event_bytes).sum();
-        let is_incomplete = revised.events.iter().any(FeedEvent::lacks_prev_kv);
-        SharedRevision { revised, encoded, bytes, is_incomplete, hold: None }
-    }
-
-    /// Whether `complete` must come before `frame` with `prev_kv`.
-    pub(super) fn is_incomplete(&self) -> bool {
-        self.is_incomplete
-    }
-
-    /// Reads the previous key-value pairs that the feed lacks for these events, outside the async
-    /// workers and once for all streams. Fails if the member is stopping.
-    pub(super) async fn complete<S: WatchSource>(
-        self: &Arc<Self>,
-        mut event_indexes: Vec<u32>,
-        source: &S,
-        permits: &Semaphore,
-    ) -> Result<(), HubGone> {
-        event_indexes.retain(|index| {
-            let (event, encoded) = self.event(*index);
-            event.lacks_prev_kv() && encoded.with_prev_kv.get().is_none()
-        });
-        if event_indexes.is_empty() {
-            return Ok(());
+        SharedRevision {
+            revised,
+            encoded,
+            by_key: OnceLock::new(),
+            bytes,
+            completion: None,
+            hold: None,
         }
-        let _permit = permits.acquire().await.map_err(|_| HubGone)?;
-        let (source, shared) = (source.clone(), Arc::clone(self));
-        let read = tokio::task::spawn_blocking(move || {
-            for (event, encoded) in event_indexes.into_iter().map(|index| shared.event(index)) {
-                let before = || source.kv_before(&event.kv.key, shared.revision());
-                encoded.with_prev_kv.get_or_init(|| encode(event, before().as_ref()));
-            }
-        });
-        read.await.map_err(|_| HubGone)
     }
 
-    fn event(&self, index: u32) -> (&FeedEvent, &EncodedEvent) {
-        (&self.revised.events[index as usize], &self.encoded[index as usize])
-    }
-
-    /// The revision of all these events.
+    /// No event is later, and its watchers lack none up to here.
     pub fn revision(&self) -> i64 {
         self.revised.revision
     }
@@ -88,42 +65,82 @@ impl SharedRevision {
         self.bytes
     }
 
-    /// Rough memory of the events, without their encoded form. Unit: bytes.
-    pub(super) fn memory(&self) -> usize {
-        self.bytes + self.encoded.len() * (size_of::<FeedEvent>() + size_of::<EncodedEvent>())
-    }
-
     /// Field 11 of a `WatchResponse` with event number `event_index` of the revision. It includes
     /// the previous key-value pair if `prev_kv` is set and the pair is known.
     pub fn frame(&self, event_index: u32, prev_kv: bool) -> Bytes {
-        let (event, encoded) = self.event(event_index);
-        let plain = || encoded.plain.get_or_init(|| encode(event, None));
-        match &event.prev_kv {
-            Some(before) if prev_kv => {
-                encoded.with_prev_kv.get_or_init(|| encode(event, Some(before))).clone()
-            }
-            _ => encoded.with_prev_kv.get().filter(|_| prev_kv).unwrap_or_else(plain).clone(),
+        let prev_kv = prev_kv && self.previous(event_index).is_some();
+        self.encode(event_index as usize, &[event_index], prev_kv)
+    }
+
+    /// The encoded events of a watcher from revision `from` on, and their number.
+    pub(super) fn frames(&self, interest: &Interest, from: i64) -> (Vec<Bytes>, usize) {
+        let count = self.revised.events.len();
+        let is_wanted = |index: &u32| {
+            let event = self.event(*index);
+            event.kv.mod_revision >= from && interest.filter.passes(event.kind)
+        };
+        let key = |index: &u32| &self.event(*index).kv.key[..];
+        if count <= UNSORTED_MAX {
+            let wanted =
+                (0..count as u32).filter(|it| is_wanted(it) && interest.range.contains(key(it)));
+            let frames = Vec::from_iter(wanted.map(|index| self.frame(index, interest.prev_kv)));
+            let events = frames.len();
+            return (frames, events);
         }
+        let sorted = self.by_key.get_or_init(|| {
+            let mut sorted = Box::from_iter(0..count as u32);
+            sorted.sort_unstable_by_key(key);
+            sorted
+        });
+        let above = &sorted[sorted.partition_point(|it| key(it) < interest.range.start())..];
+        let inside = &above[..above.partition_point(|it| interest.range.contains(key(it)))];
+        let mut wanted = Vec::from_iter(inside.iter().copied().filter(is_wanted));
+        wanted.sort_unstable();
+        let mut frames = Vec::new();
+        for run in wanted.chunk_by(|a, b| *a as usize / RUN == *b as usize / RUN) {
+            match run.len() {
+                RUN => {
+                    frames.push(self.encode(count + run[0] as usize / RUN, run, interest.prev_kv))
+                }
+                _ => frames.extend(run.iter().map(|index| self.frame(*index, interest.prev_kv))),
+            }
+        }
+        (frames, wanted.len())
+    }
+
+    fn event(&self, index: u32) -> &FeedEvent {
+        &self.revised.events[index as usize]
+    }
+
+    fn previous(&self, index: u32) -> Option<&KeyValue> {
+        let read = || self.completion.as_ref()?.peek()?.as_ref().ok()?.get(&u64::from(index));
+        self.event(index).prev_kv.as_ref().or_else(read)
+    }
+
+    fn encode(&self, slot: usize, indexes: &[u32], prev_kv: bool) -> Bytes {
+        let event = |index: &u32| {
+            let FeedEvent { kind, kv, .. } = self.event(*index);
+            let prev_kv = self.previous(*index).filter(|_| prev_kv).cloned();
+            Event { r#type: *kind as i32, kv: Some(kv.clone()), prev_kv }
+        };
+        let encode = || {
+            let events = Vec::from_iter(indexes.iter().map(event));
+            let mut bytes =
+                Vec::with_capacity(message::encoded_len_repeated(EVENTS_FIELD, &events));
+            message::encode_repeated(EVENTS_FIELD, &events, &mut bytes);
+            bytes.into()
+        };
+        self.encoded[slot][usize::from(prev_kv)].get_or_init(encode).clone()
     }
 }
 
-/// Bytes in the keys and values of an event, as a measure of its memory use.
+/// Bytes in the keys and values of an event.
 pub(super) fn event_bytes(event: &FeedEvent) -> usize {
     let size = |kv: &KeyValue| kv.key.len() + kv.value.len();
     size(&event.kv) + event.prev_kv.as_ref().map_or(0, size)
 }
 
-/// Whether the event created its key, so there is no previous key-value pair.
-pub(super) fn is_creation(event: &FeedEvent) -> bool {
-    event.kind == EventType::Put && event.kv.create_revision == event.kv.mod_revision
-}
-
-fn encode(event: &FeedEvent, prev_kv: Option<&KeyValue>) -> Bytes {
-    let kv = Some(event.kv.clone());
-    let message = Event { r#type: event.kind as i32, kv, prev_kv: prev_kv.cloned() };
-    let len = message.encoded_len();
-    let mut buffer = BytesMut::with_capacity(1 + 10 + len);
-    buffer.put_u8(EVENT_TAG);
-    message.encode_length_delimited(&mut buffer).expect("the buffer grows as needed");
-    buffer.freeze()
+/// Rough memory of so many shared events with so many bytes, their encoded form included.
+pub(super) fn memory(events: usize, bytes: usize) -> usize {
+    2 * bytes + events * (size_of::<FeedEvent>() + 2 * size_of::<Encoded>())
 }

@@ -1,285 +1,85 @@
 //! The hub: one task that follows the feed and routes each revision to the streams that want it. It
-//! owns the index of live watchers and the revision up to which all of them were served. It never
-//! waits for a stream and never reads history: a stream whose queue is full has to leave.
+//! owns the live watchers and the revision up to which all of them were served. It never waits for a
+//! stream: a watcher leaves at the first event for which its queue has no room.
 //!
-//! The order of deliveries is what this module must guarantee. A stream learns everything from the
-//! hub through one queue, in the order in which it happened: the events of revision 7, then "joined
-//! at 7", then "progress up to 7". So a progress response cannot overtake an event.
+//! A stream learns everything from the hub through one queue, in the order in which it happened. So a
+//! progress response cannot overtake an event.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering::Relaxed;
 
+use futures::FutureExt;
+use kelson_api::Error;
 use kelson_storage::{RecentRevisions, RevisionEvents};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 
+use super::event::memory;
 use super::listeners::Listeners;
-use super::watchers::{EventFilter, Interest};
-use super::{
-    IdMap, IntervalIndex, KeyRange, SharedRevision, StreamId, Tuning, WatchSource, WatchStats,
-    WatcherKey,
-};
+use super::router::{Router, Routes, total};
+use super::subscription::{Delivery, HubHandle, HubRequest, ProgressOrigin, Queue};
+use super::watchers::Interest;
+use super::{IdMap, SharedRevision, StreamId, Tuning, WatchSource, WatchStats, WatcherKey};
+use crate::activity::blocking::BlockingPool;
 use crate::activity::budget::{Budget, Holder, PIECE, Use};
+use crate::activity::job::Job;
 use crate::activity::read_notices::ReadNotices;
-
-/// Most requests that wait for the hub; when the inbox is full, streams have to wait.
-const INBOX_LEN: usize = 1024;
 
 /// Requests that the hub handles before it looks at the feed again.
 const REQUESTS_PER_TURN: usize = 256;
-
 /// Deliveries after which the hub lets other tasks run.
 const DELIVERIES_PER_TURN: usize = 2048;
-
-/// What the hub puts into the queue of a stream.
-pub(super) enum Delivery {
-    /// Events of one revision.
-    Events(Arc<SharedRevision>, Matches),
-    /// The answer to a join request.
-    JoinReply(JoinReply),
-    /// All events up to this revision come before this delivery in the queue.
-    Progress(i64, ProgressOrigin),
-}
-
-/// Which events of a revision go to which watchers, ordered by watcher and then by event.
-pub(super) enum Matches {
-    /// The usual case, stored without an allocation.
-    One(Match),
-    /// At least two.
-    Many(Box<[Match]>),
-}
-
-impl Matches {
-    pub(super) fn as_slice(&self) -> &[Match] {
-        match self {
-            Matches::One(matched) => std::slice::from_ref(matched),
-            Matches::Many(matches) => matches,
-        }
-    }
-}
-
-/// One event for one watcher.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Match {
-    pub(super) watcher_key: WatcherKey,
-    pub(super) event_index: u32,
-}
-
-/// The answer to a join request: which watchers joined, and which must read more history first.
-pub(super) struct JoinReply {
-    /// The hub delivers only events after this revision.
-    pub(super) position: i64,
-    pub(super) joined: Vec<WatcherKey>,
-    pub(super) behind: Vec<WatcherKey>,
-}
-
-/// What caused a progress request.
-pub(super) enum ProgressOrigin {
-    /// The client, with a progress request.
-    Client,
-    /// The timer of the stream.
-    Timer,
-    /// Reads with a topic of these watchers.
-    Read(Box<[WatcherKey]>),
-}
-
-/// Requests from streams to the hub. Those of a subscription that has ended are ignored.
-pub(super) enum HubRequest {
-    /// Begins a subscription.
-    Open { stream: StreamId, queue: mpsc::Sender<Delivery>, queue_state: Arc<QueueState> },
-    /// Adds these watchers; each wants events from its `next` on.
-    Join { stream: StreamId, interests: Vec<Interest> },
-    /// Removes this watcher.
-    Leave { stream: StreamId, watcher_key: WatcherKey },
-    /// Asks for the hub's position, which comes through the queue.
-    Progress { stream: StreamId, origin: ProgressOrigin },
-    /// Ends the subscription.
-    Close { stream: StreamId },
-}
-
-/// What the hub and the stream share about one subscription.
-#[derive(Default)]
-pub(super) struct QueueState {
-    /// Bytes of events in the queue.
-    pub(super) queued_bytes: Arc<AtomicUsize>,
-    /// Set when the hub closes the queue: the first revision that it did not deliver.
-    lost_from: AtomicI64,
-}
-
-impl QueueState {
-    /// Subtracts the bytes of a delivery that has left the queue.
-    pub(super) fn release(&self, bytes: usize) {
-        self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
-    }
-
-    /// First revision that was not delivered. Valid once the queue is closed and empty.
-    pub(super) fn lost_from(&self) -> i64 {
-        self.lost_from.load(Ordering::Acquire)
-    }
-}
-
-/// Sends requests to the hub, and holds what all streams share. Clones share it, too.
-#[derive(Clone)]
-pub struct HubHandle {
-    inbox: mpsc::Sender<HubRequest>,
-    next_stream: Arc<AtomicU64>,
-    pub(super) stats: Arc<WatchStats>,
-    pub(super) tuning: Tuning,
-    /// Permits for reads of history.
-    pub(super) slice_permits: Arc<Semaphore>,
-}
-
-impl HubHandle {
-    /// Counters of all streams.
-    pub fn stats(&self) -> &Arc<WatchStats> {
-        &self.stats
-    }
-
-    /// Begins a subscription. The hub handles this before any later request.
-    pub(super) async fn subscribe(&self) -> Result<Subscription, HubGone> {
-        let stream = self.next_stream.fetch_add(1, Ordering::Relaxed);
-        let (sender, queue) = mpsc::channel(self.tuning.queue_len);
-        let queue_state = Arc::new(QueueState::default());
-        self.send(HubRequest::Open { stream, queue: sender, queue_state: queue_state.clone() })
-            .await?;
-        Ok(Subscription { stream, queue, queue_state, hub: self.clone() })
-    }
-
-    async fn send(&self, request: HubRequest) -> Result<(), HubGone> {
-        self.inbox.send(request).await.map_err(|_| HubGone)
-    }
-}
-
-/// The hub has ended, so the member is stopping.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the watch hub has stopped")]
-pub(super) struct HubGone;
-
-/// A stream's subscription to the hub; dropping it ends the subscription.
-pub(super) struct Subscription {
-    stream: StreamId,
-    pub(super) queue: mpsc::Receiver<Delivery>,
-    pub(super) queue_state: Arc<QueueState>,
-    hub: HubHandle,
-}
-
-impl Subscription {
-    pub(super) async fn join(&self, interests: Vec<Interest>) -> Result<(), HubGone> {
-        self.hub.send(HubRequest::Join { stream: self.stream, interests }).await
-    }
-
-    pub(super) async fn leave(&self, watcher_key: WatcherKey) -> Result<(), HubGone> {
-        self.hub.send(HubRequest::Leave { stream: self.stream, watcher_key }).await
-    }
-
-    pub(super) async fn progress(&self, origin: ProgressOrigin) -> Result<(), HubGone> {
-        self.hub.send(HubRequest::Progress { stream: self.stream, origin }).await
-    }
-}
-
-impl Drop for Subscription {
-    fn drop(&mut self) {
-        let close = HubRequest::Close { stream: self.stream };
-        if let Err(mpsc::error::TrySendError::Full(close)) = self.hub.inbox.try_send(close) {
-            // At most one short task per stream that ends while the hub is busy.
-            if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-                let inbox = self.hub.inbox.clone();
-                runtime.spawn(async move { inbox.send(close).await });
-            }
-        }
-        self.queue.close();
-        while let Ok(delivery) = self.queue.try_recv() {
-            if let Delivery::Events(_, matches) = delivery {
-                self.hub.stats.move_pending_events(-(matches.as_slice().len() as i64));
-            }
-        }
-    }
-}
 
 /// The state of the hub's task.
 pub struct Hub<S> {
     source: S,
     /// Holds the revisions that wait in queues.
     holder: Arc<Holder>,
-    inbox: mpsc::Receiver<HubRequest>,
+    /// Apart from the reads of history, so that live events wait for no lagging watcher.
+    readers: BlockingPool,
+    inbox: mpsc::UnboundedReceiver<(StreamId, HubRequest)>,
     /// Every revision up to this one has been routed.
     position: i64,
-    index: IntervalIndex<LiveWatcher>,
+    router: Router,
     listeners: Listeners,
     streams: IdMap<Subscriber>,
     tuning: Tuning,
     stats: Arc<WatchStats>,
-    /// Matches of the current revision, kept to reuse the memory.
-    matches: Vec<(StreamId, Match)>,
 }
 
-/// A stream that has subscribed.
 struct Subscriber {
-    queue: mpsc::Sender<Delivery>,
-    queue_state: Arc<QueueState>,
-    ranges: IdMap<KeyRange>,
-}
-
-/// A live watcher in the index.
-#[derive(Clone, Copy)]
-struct LiveWatcher {
-    stream: StreamId,
-    watcher_key: WatcherKey,
-    filter: EventFilter,
-    /// Earlier events are not delivered: the watcher starts later or has read them from history.
-    next: i64,
-}
-
-impl LiveWatcher {
-    fn key(&self) -> (StreamId, WatcherKey) {
-        (self.stream, self.watcher_key)
-    }
-}
-
-impl PartialEq for LiveWatcher {
-    fn eq(&self, other: &Self) -> bool {
-        self.key() == other.key()
-    }
-}
-
-impl Eq for LiveWatcher {}
-
-impl PartialOrd for LiveWatcher {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for LiveWatcher {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.key().cmp(&other.key())
-    }
+    queue: Queue,
+    watchers: IdMap<Interest>,
+    /// Only a client that has asked for progress waits for it after its reads. Another one may read
+    /// again because of each notification.
+    asks_for_progress: bool,
 }
 
 impl<S: WatchSource> Hub<S> {
     /// Creates a hub at the newest revision, and a handle to it. The hub works once [`Hub::run`] is
     /// polled.
     pub fn new(source: S, tuning: Tuning) -> (Hub<S>, HubHandle) {
-        let (sender, inbox) = mpsc::channel(INBOX_LEN);
-        let stats = Arc::new(WatchStats::default());
+        let (sender, inbox) = mpsc::unbounded_channel();
+        let (stats, readers) =
+            (Arc::<WatchStats>::default(), || BlockingPool::with(tuning.slice_reads_max));
         let handle = HubHandle {
             inbox: sender,
-            next_stream: Arc::new(AtomicU64::new(0)),
+            next_stream: Arc::default(),
             stats: stats.clone(),
             tuning,
-            slice_permits: Arc::new(Semaphore::new(tuning.slice_reads_max)),
+            readers: readers(),
         };
         let position = *source.feed().borrow();
         let hub = Hub {
             source,
             holder: Arc::default(),
+            readers: readers(),
             inbox,
             position,
-            index: IntervalIndex::new(),
+            router: Router::default(),
             listeners: Listeners::default(),
             streams: IdMap::default(),
             tuning,
             stats,
-            matches: Vec::new(),
         };
         (hub, handle)
     }
@@ -300,8 +100,6 @@ impl<S: WatchSource> Hub<S> {
     pub async fn run(mut self) {
         let mut feed = self.source.feed();
         loop {
-            // All branches are short, and each iteration handles requests and the feed. So their
-            // order does not matter.
             tokio::select! {
                 changed = feed.changed() => if changed.is_err() { break },
                 request = self.inbox.recv() => match request {
@@ -317,200 +115,223 @@ impl<S: WatchSource> Hub<S> {
             self.advance().await;
             self.tell_listeners();
         }
-        self.unsubscribe_all();
     }
 
-    async fn serve(&mut self, request: HubRequest) {
+    async fn serve(&mut self, (stream, request): (StreamId, HubRequest)) {
         match request {
-            HubRequest::Open { stream, queue, queue_state } => {
-                self.streams
-                    .insert(stream, Subscriber { queue, queue_state, ranges: IdMap::default() });
+            HubRequest::Open(queue) => {
+                self.streams.insert(
+                    stream,
+                    Subscriber { queue, watchers: IdMap::default(), asks_for_progress: false },
+                );
             }
-            HubRequest::Join { stream, interests } => {
-                // Revisions applied before the watcher was created reach it as history.
-                self.advance().await;
-                self.join(stream, interests);
-            }
-            HubRequest::Leave { stream, watcher_key } => {
-                let subscriber = self.streams.get_mut(&stream);
-                if let Some(range) =
-                    subscriber.and_then(|subscriber| subscriber.ranges.remove(&watcher_key))
-                {
-                    self.index.remove(&range, &LiveWatcher::identified_by(stream, watcher_key));
-                    self.listeners.remove((stream, watcher_key));
-                }
-            }
-            HubRequest::Progress { stream, origin } => {
+            HubRequest::Join(interests) => self.join(stream, interests),
+            HubRequest::Leave(watcher_key) => self.remove(stream, watcher_key),
+            HubRequest::Progress(origin) => {
                 // The client may have seen revisions that the hub has not routed yet.
                 self.advance().await;
-                self.deliver(stream, Delivery::Progress(self.position, origin), self.position + 1);
+                let Some(subscriber) = self.streams.get_mut(&stream) else { return };
+                if matches!(origin, ProgressOrigin::Client) && !subscriber.asks_for_progress {
+                    subscriber.asks_for_progress = true;
+                    subscriber.watchers.values().for_each(|it| self.listeners.add(stream, it));
+                }
+                subscriber.queue.push(Delivery::Progress(self.position, origin));
             }
-            HubRequest::Close { stream } => self.unsubscribe(stream, self.position + 1),
+            HubRequest::Close => {
+                self.watchers_of(stream)
+                    .into_iter()
+                    .for_each(|watcher_key| self.remove(stream, watcher_key));
+                self.streams.remove(&stream);
+            }
         }
     }
 
     /// Sends the position to the watchers whose reads it has reached.
     fn tell_listeners(&mut self) {
-        let position = self.position;
-        for group in self.listeners.take_due(position).chunk_by(|left, right| left.0 == right.0) {
+        for group in
+            self.listeners.take_due(self.position).chunk_by(|left, right| left.0 == right.0)
+        {
             let Some(Subscriber { queue, .. }) = self.streams.get(&group[0].0) else { continue };
-            // What nobody has asked for must not push a slow stream out of the hub.
-            if queue.max_capacity() - queue.capacity() <= queue.max_capacity() / 8 {
+            // What nobody has asked for must not fill the queue of a slow stream.
+            if queue.fill.len.load(Relaxed) <= self.tuning.queue_len / 8 {
                 let origin = ProgressOrigin::Read(group.iter().map(|(_, key)| *key).collect());
-                self.deliver(group[0].0, Delivery::Progress(position, origin), position + 1);
+                queue.push(Delivery::Progress(self.position, origin));
             }
         }
     }
 
-    /// Adds the watchers that are close enough. They get the revisions in between from the feed.
+    /// Adds watchers, and gives them from the feed what the hub has routed since they asked.
     fn join(&mut self, stream: StreamId, interests: Vec<Interest>) {
-        let position = self.position;
         let Some(subscriber) = self.streams.get_mut(&stream) else { return };
-        let mut answer = JoinReply { position, joined: Vec::new(), behind: Vec::new() };
-        for interest in interests {
-            let Interest { watcher_key, range, filter, next, topics, .. } = interest;
-            if position - next >= self.tuning.join_gap {
-                answer.behind.push(watcher_key);
-                continue;
-            }
-            answer.joined.push(watcher_key);
-            let next = next.max(position + 1);
-            self.index.insert(&range, LiveWatcher { stream, watcher_key, filter, next });
-            subscriber.ranges.insert(watcher_key, range);
-            if let Some(topics) = topics {
-                self.listeners.insert((stream, watcher_key), topics);
-            }
-        }
-        self.deliver(stream, Delivery::JoinReply(answer), position + 1);
-    }
-
-    /// Routes the revisions in the feed that come after the current position.
-    async fn advance(&mut self) {
-        let batches = match self.source.recent(self.position) {
-            RecentRevisions::Batches(batches) => batches,
-            RecentRevisions::TooOld => return self.skip_to_newest(),
-        };
-        let mut deliveries = 0;
-        for revised in batches {
-            if revised.revision != self.position + 1 {
-                // A gap would mean lost events, so all streams have to continue from history.
-                return self.skip_to_newest();
-            }
-            deliveries += 1 + self.route(&revised);
-            self.position = revised.revision;
-            if deliveries >= DELIVERIES_PER_TURN {
-                deliveries = 0;
-                tokio::task::yield_now().await;
-            }
-        }
-    }
-
-    /// Sends one revision to all streams that want it and returns how many there were.
-    fn route(&mut self, revised: &Arc<RevisionEvents>) -> usize {
-        let mut matches = std::mem::take(&mut self.matches);
-        for (event_index, event) in revised.events.iter().enumerate() {
-            self.index.visit(&event.kv.key, |entry| {
-                if revised.revision >= entry.next && entry.filter.passes(event.kind) {
-                    matches.push((
-                        entry.stream,
-                        Match { watcher_key: entry.watcher_key, event_index: event_index as u32 },
-                    ));
-                }
-            });
-        }
-        let mut streams = 0;
-        if !matches.is_empty() {
-            matches.sort_unstable_by_key(|(stream, matched)| {
-                (*stream, matched.watcher_key, matched.event_index)
-            });
-            let mut shared = SharedRevision::new(revised.clone());
-            // Its events are in memory once more when they are encoded.
-            let mut hold = self.holder.hold_for(Use::Response, true);
-            hold.set(shared.memory() + shared.bytes());
-            let has_room = hold.is_within_limits();
-            shared.hold = Some(hold);
-            let shared = Arc::new(shared);
-            for group in matches.chunk_by(|left, right| left.0 == right.0) {
-                // Without room, a stream that is not prompt keeps a position instead of events.
-                if !has_room && self.queued_bytes(group[0].0) + shared.bytes() > PIECE {
-                    self.stats.count_overflow();
-                    self.unsubscribe(group[0].0, revised.revision);
-                    continue;
-                }
-                let matches = match group {
-                    [(_, matched)] => Matches::One(*matched),
-                    group => Matches::Many(group.iter().map(|(_, matched)| *matched).collect()),
-                };
-                let delivery = Delivery::Events(shared.clone(), matches);
-                self.deliver(group[0].0, delivery, revised.revision);
-                streams += 1;
-            }
-        }
-        matches.clear();
-        self.matches = matches;
-        streams
-    }
-
-    fn queued_bytes(&self, stream: StreamId) -> usize {
-        let subscriber = self.streams.get(&stream);
         subscriber
-            .map_or(0, |subscriber| subscriber.queue_state.queued_bytes.load(Ordering::Relaxed))
+            .queue
+            .push(Delivery::Joined(interests.iter().map(|it| it.watcher_key).collect()));
+        let (position, mut gap, mut late) = (self.position, Router::default(), Vec::new());
+        let mut next = position + 1;
+        for interest in interests {
+            self.router.insert(stream, &interest);
+            if subscriber.asks_for_progress {
+                self.listeners.add(stream, &interest);
+            }
+            if interest.next <= position
+                && !self.source.is_unchanged(&interest.range, interest.next)
+            {
+                gap.insert(stream, &interest);
+                late.push(interest.watcher_key);
+                next = next.min(interest.next);
+            }
+            subscriber.watchers.insert(interest.watcher_key, interest);
+        }
+        if (0..self.tuning.join_gap).contains(&(position - next)) {
+            for revised in self.recent(next - 1).iter().take_while(|it| it.revision <= position) {
+                let mut routes = gap.routes(revised);
+                routes
+                    .watchers
+                    .retain(|(_, key, _)| self.streams[&stream].watchers.contains_key(key));
+                self.deliver(revised, &routes);
+                next += 1;
+            }
+        }
+        if next <= position {
+            late.retain(|key| self.streams[&stream].watchers.contains_key(key));
+            self.drop_behind(stream, late, next);
+        }
     }
 
-    /// Puts a delivery into a stream's queue. If it does not fit, the subscription ends, and the
-    /// stream learns that it did not get the events from revision `lost_from` on.
-    fn deliver(&mut self, stream: StreamId, delivery: Delivery, lost_from: i64) {
-        let Some(subscriber) = self.streams.get(&stream) else { return };
-        let (bytes, events) = match &delivery {
-            Delivery::Events(revision, matches) => {
-                (revision.bytes(), matches.as_slice().len() as i64)
-            }
-            Delivery::JoinReply(_) | Delivery::Progress(..) => (0, 0),
+    /// The revisions in the feed that follow `after` without a gap.
+    fn recent(&self, after: i64) -> Vec<Arc<RevisionEvents>> {
+        let RecentRevisions::Batches(mut batches) = self.source.recent(after) else {
+            return Vec::new();
         };
-        let queued = subscriber.queue_state.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let fits = queued == 0 || queued + bytes <= self.tuning.queue_bytes;
-        self.stats.move_pending_events(events);
-        if fits && subscriber.queue.try_send(delivery).is_ok() {
+        let count =
+            batches.iter().zip(after + 1..).take_while(|(it, next)| it.revision == *next).count();
+        batches.truncate(count);
+        batches
+    }
+
+    /// Routes all revisions that exist now.
+    async fn advance(&mut self) {
+        let (newest, mut deliveries) = (self.source.revision(), 0);
+        while self.position < newest && !self.router.is_empty() {
+            let recent = self.recent(self.position);
+            let read = match recent.last() {
+                Some(last) => Some((last.revision, recent)),
+                None => self.read_history().await,
+            };
+            let Some((last, batches)) = read else {
+                for stream in Vec::from_iter(self.streams.keys().copied()) {
+                    self.drop_behind(stream, self.watchers_of(stream), self.position + 1);
+                }
+                break;
+            };
+            for revised in batches {
+                let routes = self.router.routes(&revised);
+                self.deliver(&revised, &routes);
+                deliveries += 1 + routes.watchers.len();
+                if deliveries >= DELIVERIES_PER_TURN {
+                    deliveries = 0;
+                    tokio::task::yield_now().await;
+                }
+            }
+            self.position = last;
+        }
+        self.position = self.position.max(newest);
+    }
+
+    /// After a snapshot or a huge revision, the feed lacks the next one. One read then serves all
+    /// watchers. Returns its last revision and its events, or `None` if it fails.
+    async fn read_history(&mut self) -> Option<(i64, Vec<Arc<RevisionEvents>>)> {
+        let (source, router) = (self.source.clone(), std::mem::take(&mut self.router));
+        let (from, Tuning { slice_revisions, slice_bytes, .. }) = (self.position + 1, self.tuning);
+        let read = move || {
+            (
+                source
+                    .changes_of(from, slice_revisions, slice_bytes, &|key| router.is_watched(key)),
+                router,
+            )
+        };
+        let changes;
+        (changes, self.router) = self.readers.run(read).await.ok()?;
+        changes
+            .ok()
+            .filter(|changes| changes.next > from)
+            .map(|changes| (changes.next - 1, changes.batches))
+    }
+
+    fn deliver(&mut self, revised: &Arc<RevisionEvents>, routes: &Routes) {
+        if routes.watchers.is_empty() {
             return;
         }
-        self.stats.move_pending_events(-events);
-        self.stats.count_overflow();
-        self.unsubscribe(stream, lost_from);
-    }
-
-    /// Ends a subscription: the stream reads the rest of its queue and then finds it closed.
-    fn unsubscribe(&mut self, stream: StreamId, lost_from: i64) {
-        let Some(subscriber) = self.streams.remove(&stream) else { return };
-        for (watcher_key, range) in &subscriber.ranges {
-            self.index.remove(range, &LiveWatcher::identified_by(stream, *watcher_key));
-            self.listeners.remove((stream, *watcher_key));
+        let (shared, kept) = self.share(revised, routes);
+        for group in routes.watchers.chunk_by(|left, right| left.0 == right.0) {
+            let (stream, watcher_keys) = (group[0].0, group.iter().map(|it| it.1).collect());
+            let Some(Subscriber { queue, .. }) = self.streams.get(&stream) else { continue };
+            let mut load = total(group.iter().map(|it| it.2));
+            load.bytes = load.bytes.min(shared.bytes());
+            let (len, queued) = (queue.fill.len.load(Relaxed), queue.fill.bytes.load(Relaxed));
+            let fits = len < self.tuning.queue_len
+                && (queued == 0 || queued + load.bytes <= self.tuning.queue_bytes);
+            // Without room, a stream that is not prompt keeps a position instead of events.
+            if fits && kept.is_none_or(|kept| queued + kept <= PIECE) {
+                queue.push(Delivery::Events(Arc::clone(&shared), watcher_keys, load));
+            } else {
+                self.stats.count_overflow();
+                self.drop_behind(stream, watcher_keys, revised.revision);
+            }
         }
-        subscriber.queue_state.lost_from.store(lost_from, Ordering::Release);
     }
 
-    /// Called when the feed does not have the next revision: a snapshot was installed, or the hub
-    /// was delayed for very long. All streams continue from history, and the hub from the newest
-    /// revision.
-    fn skip_to_newest(&mut self) {
-        tracing::info!(position = self.position, "watch hub goes on from the newest revision");
-        self.unsubscribe_all();
-        self.position = self.position.max(*self.source.feed().borrow());
-    }
-
-    fn unsubscribe_all(&mut self) {
-        let lost_from = self.position + 1;
-        for subscriber in self.streams.values() {
-            subscriber.queue_state.lost_from.store(lost_from, Ordering::Release);
+    /// Counts the memory of a revision, and begins to read the previous pairs that it lacks, before a
+    /// compaction takes them. Also returns its bytes if the budget has no room for them.
+    fn share(
+        &self,
+        revised: &Arc<RevisionEvents>,
+        routes: &Routes,
+    ) -> (Arc<SharedRevision>, Option<usize>) {
+        let mut shared = SharedRevision::new(Arc::clone(revised));
+        let changes = routes
+            .incomplete
+            .iter()
+            .map(|at| (revised.events[*at].kv.key.clone(), revised.revision));
+        let previous = (changes.len() > 0).then(|| self.source.previous(changes.collect()));
+        let bytes = shared.bytes() + previous.iter().flat_map(|it| &it.sizes).sum::<usize>();
+        let mut hold = self.holder.hold_for(Use::Response, true);
+        hold.set(memory(revised.events.len(), bytes) + size_of_val(&routes.watchers[..]));
+        let has_room = hold.is_within_limits();
+        shared.hold = Some(hold);
+        if let Some(previous) = previous.filter(|_| has_room || bytes <= PIECE) {
+            let (readers, indexes) = (self.readers.clone(), routes.incomplete.clone());
+            let read = move || {
+                let pairs = (previous.read)(indexes.len())?.into_iter().zip(indexes);
+                Ok(Arc::new(
+                    pairs.filter_map(|(pair, index)| Some((index as u64, pair?))).collect(),
+                ))
+            };
+            let job =
+                Job::spawn(async move { readers.run(read).await.unwrap_or(Err(Error::Stopped)) });
+            shared.completion = Some(async { job.await? }.boxed().shared());
         }
-        self.streams.clear();
-        self.index = IntervalIndex::new();
-        self.listeners.clear();
+        (Arc::new(shared), (!has_room).then_some(bytes))
     }
-}
 
-impl LiveWatcher {
-    /// An entry that equals the one of this watcher, to remove it.
-    fn identified_by(stream: StreamId, watcher_key: WatcherKey) -> LiveWatcher {
-        LiveWatcher { stream, watcher_key, filter: EventFilter::default(), next: 0 }
+    fn watchers_of(&self, stream: StreamId) -> Vec<WatcherKey> {
+        self.streams.get(&stream).into_iter().flat_map(|it| it.watchers.keys().copied()).collect()
+    }
+
+    /// Sends watchers to history, which they need from revision `from` on.
+    fn drop_behind(&mut self, stream: StreamId, watcher_keys: Vec<WatcherKey>, from: i64) {
+        watcher_keys.iter().for_each(|watcher_key| self.remove(stream, *watcher_key));
+        if let Some(subscriber) = self.streams.get(&stream).filter(|_| !watcher_keys.is_empty()) {
+            subscriber.queue.push(Delivery::Missed(watcher_keys, from));
+        }
+    }
+
+    fn remove(&mut self, stream: StreamId, watcher_key: WatcherKey) {
+        if let Some(interest) =
+            self.streams.get_mut(&stream).and_then(|it| it.watchers.remove(&watcher_key))
+        {
+            self.router.remove(stream, &interest);
+            self.listeners.remove((stream, watcher_key));
+        }
     }
 }

@@ -49,6 +49,20 @@ impl KeyRange {
         Some(KeyRange { start, end })
     }
 
+    /// Its key and range end, as in a request.
+    pub fn fields(&self) -> (Bytes, Bytes) {
+        let end = match &self.end {
+            RangeEnd::Point => Bytes::new(),
+            RangeEnd::Before(end) => end.clone(),
+            RangeEnd::Open => Bytes::from_static(&[0]),
+        };
+        (self.start.clone(), end)
+    }
+
+    pub(super) fn start(&self) -> &[u8] {
+        &self.start
+    }
+
     /// Whether `key` lies in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         match &self.end {
@@ -125,8 +139,13 @@ impl<T: Copy + Ord> IntervalIndex<T> {
     /// Calls `visit` for every entry whose range contains `key`. Within one range the entries come
     /// in their own order.
     pub fn visit(&self, key: &[u8], mut visit: impl FnMut(&T)) {
+        self.visit_ranges(key, |entries| entries.iter().for_each(&mut visit));
+    }
+
+    /// As [`Self::visit`], with all entries of a range at once.
+    pub(super) fn visit_ranges<'a>(&'a self, key: &[u8], mut visit: impl FnMut(&'a [T])) {
         if let Some(entries) = self.points.get(key) {
-            entries.iter().for_each(&mut visit);
+            visit(entries);
         }
         self.tree.visit(self.tree.root, key, &mut visit);
     }
@@ -294,7 +313,7 @@ impl<T> RangeTree<T> {
         self.nodes[at].highest_end = highest;
     }
 
-    fn visit(&self, at: Option<usize>, key: &[u8], visit: &mut impl FnMut(&T)) {
+    fn visit<'a>(&'a self, at: Option<usize>, key: &[u8], visit: &mut impl FnMut(&'a [T])) {
         let Some(index) = at else { return };
         let node = &self.nodes[index];
         if !node.highest_end.is_above(key) {
@@ -303,7 +322,7 @@ impl<T> RangeTree<T> {
         self.visit(node.left, key, visit);
         if node.range.start.as_ref() <= key {
             if node.range.end.is_above(key) {
-                node.entries.iter().for_each(&mut *visit);
+                visit(&node.entries);
             }
             self.visit(node.right, key, visit);
         }

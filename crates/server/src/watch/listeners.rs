@@ -8,6 +8,7 @@ use futures::future::OptionFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::watchers::Interest;
 use super::{StreamId, WatcherKey};
 use crate::activity::read_notices::{Notice, READS_MAX, Topic};
 
@@ -44,7 +45,15 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
-    pub(super) fn insert(&mut self, listener: Listener, topics: [Topic; 2]) {
+    /// Adds a watcher if it wants notifications.
+    pub(super) fn add(&mut self, stream: StreamId, interest: &Interest) {
+        interest
+            .topics
+            .into_iter()
+            .for_each(|topics| self.insert((stream, interest.watcher_key), topics));
+    }
+
+    fn insert(&mut self, listener: Listener, topics: [Topic; 2]) {
         self.topics.insert(listener, topics);
         for topic in topics {
             let empty = || Audience { listeners: BTreeSet::new(), paused_until: Instant::now() };
@@ -61,10 +70,6 @@ impl Listeners {
                 self.untold.remove(&topic);
             }
         }
-    }
-
-    pub(super) fn clear(&mut self) {
-        *self = Listeners { notices: self.notices.take(), ..Listeners::default() };
     }
 
     fn note_read(&mut self, topic: Topic, revision: i64) {

@@ -1,9 +1,11 @@
 //! Watches: from the feed of applied revisions to the streams of clients.
 //!
-//! One task, the `hub`, follows the feed and puts the events of each revision into the bounded
-//! queue of every stream that has a watcher for them. A stream whose queue is full leaves the hub,
-//! reads history until it is close enough, and then joins again. The position of a watcher is a
-//! single number, the first revision that it has not sent, so no event is lost or sent twice.
+//! One task, the `hub`, follows the feed and puts each revision into the queue of every stream that has
+//! a watcher for it. If that queue is full, the watcher leaves the hub, reads history until it has caught
+//! up, and joins again. Its position is a single number, the first revision that it has not sent.
+//!
+//! Live events and history both come as a [`SharedRevision`], which is complete up to its revision. Only
+//! that revision goes into the header of a response, so a client that resumes after it misses nothing.
 //!
 //! The hub waits for no stream, and each stream waits only for its own client, so no client can
 //! slow down another. Watches only read; they propose nothing.
@@ -14,18 +16,21 @@ mod hub;
 mod interval_index;
 mod listeners;
 mod response;
+mod router;
 mod source;
 mod stats;
 mod stream;
+mod subscription;
 mod watchers;
 
 pub use event::SharedRevision;
-pub use hub::{Hub, HubHandle};
+pub use hub::Hub;
 pub use interval_index::{IntervalIndex, KeyRange};
 pub use response::{WatchCodec, WatchReply};
-pub use source::{MemberSource, WatchSource};
+pub use source::{MemberSource, PreviousValues, WatchSource};
 pub use stats::WatchStats;
 pub use stream::{EndSignal, RangeAuthorizer, StreamOptions, WatchStream};
+pub use subscription::HubHandle;
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -33,9 +38,9 @@ use std::hash::{BuildHasherDefault, Hasher};
 /// Limits of queues and reads. Tests use tiny ones.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
-    /// Most deliveries in the queue of one stream; with one more the stream leaves the hub.
+    /// Most deliveries in the queue of one stream; the watchers of one more leave the hub.
     pub queue_len: usize,
-    /// Most bytes of events in the queue of one stream; with more the stream leaves the hub. All
+    /// Most bytes of events in the queue of one stream; the watchers of more leave the hub. All
     /// streams that wait for a revision share its bytes in memory.
     pub queue_bytes: usize,
     /// How far behind the hub a watcher may be and still join it. The watcher gets the revisions in
@@ -57,7 +62,8 @@ impl Default for Tuning {
             queue_len: 512,
             queue_bytes: 16 << 20,
             join_gap: 1000,
-            slice_revisions: 1000,
+            // etcd puts at most 1000 into a response.
+            slice_revisions: 960,
             slice_bytes: 2 << 20,
             slice_events: 16 * 1024,
             slice_reads_max: 4,

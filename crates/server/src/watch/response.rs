@@ -21,7 +21,7 @@ const BATCH_BYTES: usize = 32 * 1024;
 pub struct WatchReply {
     /// All fields but the events.
     pub head: WatchResponse,
-    /// The events, each as encoded field 11.
+    /// The events as encoded field 11. In a long response, one item can have several.
     pub events: Vec<Bytes>,
 }
 
@@ -53,7 +53,7 @@ impl WatchReply {
     /// Splits a response of `max_bytes` or more into smaller ones with at least one event each, and
     /// marks all but the last as fragments. Smaller responses and single events stay whole.
     pub fn into_fragments(self, max_bytes: usize) -> Vec<WatchReply> {
-        if self.events.len() < 2 || self.encoded_len() < max_bytes {
+        if self.encoded_len() < max_bytes {
             return vec![self];
         }
         let head = WatchResponse { fragment: true, ..self.head };
@@ -61,19 +61,37 @@ impl WatchReply {
         let mut pieces = Vec::new();
         let mut piece = Vec::new();
         let mut piece_len = empty_len;
-        for event in self.events {
-            if !piece.is_empty() && piece_len + event.len() >= max_bytes {
-                let events = std::mem::take(&mut piece);
-                pieces.push(WatchReply { head: head.clone(), events });
+        for mut run in self.events {
+            while piece_len + run.len() >= max_bytes {
+                let len = fitting(&run, max_bytes.saturating_sub(piece_len), piece.is_empty());
+                if len == run.len() {
+                    break;
+                }
+                piece.extend((len > 0).then(|| run.split_to(len)));
+                pieces.push(WatchReply { head: head.clone(), events: std::mem::take(&mut piece) });
                 piece_len = empty_len;
             }
-            piece_len += event.len();
-            piece.push(event);
+            piece_len += run.len();
+            piece.push(run);
         }
         let head = WatchResponse { fragment: false, ..head };
         pieces.push(WatchReply { head, events: piece });
         pieces
     }
+}
+
+/// The length of the first events that stay below `room` together. `needs_one` takes the first in any case.
+fn fitting(events: &[u8], room: usize, needs_one: bool) -> usize {
+    let mut len = 0;
+    while let Some(mut rest) = events.get(len + 1..) {
+        let size = prost::decode_length_delimiter(&mut rest).unwrap_or(usize::MAX);
+        let end = events.len() - rest.len().saturating_sub(size);
+        if end >= room && !(needs_one && len == 0) {
+            break;
+        }
+        len = end;
+    }
+    len
 }
 
 /// Decodes `WatchRequest` and encodes [`WatchReply`].

@@ -1,12 +1,26 @@
 //! Where watches get revisions and response headers from: the running member, or a model in tests.
 //! All data is what this member has applied; nothing here waits for a quorum.
 
+use bytes::Bytes;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::ResponseHeader;
 use kelson_api::mvccpb::KeyValue;
 use kelson_raft::Node;
 use kelson_storage::{Changes, Reader, RecentRevisions};
 use tokio::sync::watch;
+
+use super::{KeyRange, Tuning};
+
+/// The key-value pairs before some events. `None` = the key did not exist, or that is compacted.
+pub(super) type Previous = Result<Vec<Option<KeyValue>>, Error>;
+
+/// Previous key-value pairs that are found, and not read yet.
+pub struct PreviousValues {
+    /// About the size of each. Unit: bytes.
+    pub sizes: Vec<usize>,
+    /// Reads so many of them. May block.
+    pub read: Box<dyn FnOnce(usize) -> Previous + Send>,
+}
 
 /// What the hub and the streams read.
 pub trait WatchSource: Clone + Send + Sync + 'static {
@@ -47,6 +61,34 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
 
     /// State of `key` just before `revision`, if it existed and is not compacted. May block.
     fn kv_before(&self, key: &[u8], revision: i64) -> Option<KeyValue>;
+
+    /// As [`Self::changes_of`], for wanted keys that lie in these ranges.
+    ///
+    /// # Errors
+    /// As [`Self::changes`].
+    fn changes_in(
+        &self,
+        _ranges: &[KeyRange],
+        from: i64,
+        tuning: &Tuning,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Changes, Error> {
+        self.changes_of(from, tuning.slice_revisions, tuning.slice_bytes, wanted)
+    }
+
+    /// True only if no key of the range has changed from revision `from` on. Does not block.
+    fn is_unchanged(&self, _range: &KeyRange, _from: i64) -> bool {
+        false
+    }
+
+    /// Prepares [`Self::kv_before`] for pairs of key and revision. Does not block.
+    fn previous(&self, changes: Vec<(Bytes, i64)>) -> PreviousValues {
+        let (source, sizes) = (self.clone(), vec![0; changes.len()]);
+        let read = move |count| {
+            Ok(changes[..count].iter().map(|(key, at)| source.kv_before(key, *at)).collect())
+        };
+        PreviousValues { sizes, read: Box::new(read) }
+    }
 
     /// A response header with this revision.
     fn header(&self, revision: i64) -> ResponseHeader;
@@ -94,6 +136,41 @@ impl WatchSource for MemberSource {
 
     fn kv_before(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
         self.reader.kv_before(key, revision)
+    }
+
+    fn changes_in(
+        &self,
+        ranges: &[KeyRange],
+        from: i64,
+        tuning: &Tuning,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Changes, Error> {
+        let ranges = Vec::from_iter(ranges.iter().map(KeyRange::fields));
+        if let Some(changes) = self.reader.changes_in(&ranges, from, tuning.slice_bytes)? {
+            return Ok(changes);
+        }
+        // So many keys have changed that the scan will find some.
+        let mut next = from;
+        loop {
+            let changes =
+                self.changes_of(next, tuning.slice_revisions, tuning.slice_bytes, wanted)?;
+            let has_any =
+                changes.batches.iter().flat_map(|it| &it.events).any(|it| wanted(&it.kv.key));
+            if has_any || changes.next > changes.store_revision || changes.next <= next {
+                return Ok(changes);
+            }
+            next = changes.next;
+        }
+    }
+
+    fn is_unchanged(&self, range: &KeyRange, from: i64) -> bool {
+        let (key, range_end) = range.fields();
+        self.reader.is_unchanged(&key, &range_end, from)
+    }
+
+    fn previous(&self, changes: Vec<(Bytes, i64)>) -> PreviousValues {
+        let rows = self.reader.previous_rows(&changes);
+        PreviousValues { sizes: rows.sizes(), read: Box::new(|count| rows.read(count)) }
     }
 
     fn header(&self, revision: i64) -> ResponseHeader {

@@ -44,7 +44,7 @@ impl WatchStats {
         self.events_sent.load(Ordering::Relaxed)
     }
 
-    /// How often a stream left the hub because its queue was full.
+    /// How often watchers left the hub because the queue of their stream was full.
     pub fn streams_overflowed(&self) -> u64 {
         self.streams_overflowed.load(Ordering::Relaxed)
     }

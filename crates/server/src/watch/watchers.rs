@@ -17,7 +17,7 @@ use crate::activity::read_notices::Topic;
 pub(super) const WATCHERS_MAX: usize = 100_000;
 
 /// Kinds of events that a watcher does not want.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EventFilter {
     no_put: bool,
     no_delete: bool,
@@ -71,9 +71,6 @@ pub(super) struct Watcher {
     /// The start revision that the client gave, 0 = from creation on.
     pub(super) start_revision: i64,
     pub(super) state: WatcherState,
-    /// Store revision when it last asked to join. Events up to it are history, which may be
-    /// combined in one response; later events get one response per revision.
-    pub(super) join_revision: i64,
     pub(super) fragment: bool,
     pub(super) progress_notify: bool,
     /// Something was sent after the last tick of the progress timer.
@@ -154,7 +151,6 @@ impl Watchers {
             told: next - 1,
             start_revision: request.start_revision,
             state: WatcherState::Joining,
-            join_revision: revision,
             fragment: request.fragment,
             progress_notify: request.progress_notify,
             is_active: false,
@@ -194,11 +190,6 @@ impl Watchers {
         self.by_key.get(&watcher_key)
     }
 
-    /// Whether the watcher exists and waits for the hub's answer.
-    pub(super) fn is_joining(&self, watcher_key: WatcherKey) -> bool {
-        self.get(watcher_key).is_some_and(|watcher| watcher.state == WatcherState::Joining)
-    }
-
     /// A watcher, for changes to anything but its state: that requires [`Watchers::set_state`].
     pub(super) fn get_mut(&mut self, watcher_key: WatcherKey) -> Option<&mut Watcher> {
         self.by_key.get_mut(&watcher_key)
@@ -210,14 +201,6 @@ impl Watchers {
             self.lagging_count -= usize::from(watcher.state == WatcherState::Lagging);
             self.lagging_count += usize::from(state == WatcherState::Lagging);
             watcher.state = state;
-        }
-    }
-
-    /// Sets the state to [`WatcherState::Joining`], at this store revision.
-    pub(super) fn set_joining(&mut self, watcher_key: WatcherKey, revision: i64) {
-        self.set_state(watcher_key, WatcherState::Joining);
-        if let Some(watcher) = self.by_key.get_mut(&watcher_key) {
-            watcher.join_revision = revision;
         }
     }
 

@@ -274,6 +274,14 @@ impl Seen {
         self.is_within_fragments = response.fragment;
         assert!(!response.fragment || self.request.fragment);
         let expected = model.expected(&self.request, self.from);
+        let due = expected
+            .iter()
+            .filter(|event| mod_revision(event) <= header_revision(&response))
+            .count();
+        assert!(
+            response.fragment || self.events.len() + response.events.len() == due,
+            "the header passes an event"
+        );
         for event in response.events {
             assert!(mod_revision(&event) <= response.header.as_ref().expect("a header").revision);
             let truth = expected.get(self.events.len()).expect("no more events than happened");

@@ -68,23 +68,15 @@ async fn what_follows_the_creation_is_live() {
     for _ in 0..3 {
         world.model.put("a", "live");
     }
-    let mut seen = Vec::new();
-    for _ in 0..7 {
+    let mut seen = [Vec::new(), Vec::new()];
+    while seen[0].len() < 5 || seen[1].len() < 3 {
         let response = client.next().await;
         let revisions: Vec<i64> = brief(&response).into_iter().map(|(_, rev)| rev).collect();
-        if revisions == [3, 4] {
-            assert_eq!((response.watch_id, header_revision(&response)), (0, 7));
-        } else {
-            assert_eq!(revisions, [header_revision(&response)]);
-        }
-        seen.push((response.watch_id, revisions));
+        assert_eq!(revisions.last(), Some(&header_revision(&response)));
+        assert!(response.watch_id == 0 || revisions.len() == 1, "{revisions:?}");
+        seen[response.watch_id as usize].extend(revisions);
     }
-    seen.sort();
-    let live = |id| [5, 6, 7].map(|revision| (id, vec![revision]));
-    let mut expected = vec![(0, vec![3, 4])];
-    expected.extend(live(0));
-    expected.extend(live(1));
-    assert_eq!(seen, expected);
+    assert_eq!(seen, [vec![3, 4, 5, 6, 7], vec![5, 6, 7]]);
 }
 
 #[tokio::test]
@@ -345,12 +337,18 @@ async fn progress_is_never_behind_an_event_that_was_sent() {
     assert_eq!(header_revision(&client.next().await), 4);
     let_others_run().await;
     let newest = world.model.put("a", "new");
-    assert_eq!(header_revision(&client.next().await), 5);
-    assert_eq!(header_revision(&client.next().await), 6);
-    let_others_run().await;
-    assert_eq!(brief(&client.next().await).last(), Some(&("a".to_owned(), newest)));
-    client.ask_progress();
-    assert_eq!(header_revision(&client.next().await), newest);
+    let (mut reached, mut events) = (4, 1);
+    loop {
+        let_others_run().await;
+        client.ask_progress();
+        let response = client.next().await;
+        assert!(!is_progress(&response) || header_revision(&response) >= reached);
+        reached = reached.max(header_revision(&response));
+        events += response.events.len();
+        if is_progress(&response) && reached == newest {
+            break assert_eq!(events, 6);
+        }
+    }
 }
 
 #[tokio::test]
@@ -572,4 +570,49 @@ async fn many_watchers_on_one_stream_each_get_theirs() {
         ids.push(response.watch_id);
     }
     assert_eq!(ids, (0..300).collect::<Vec<i64>>());
+}
+
+#[tokio::test]
+async fn a_quiet_watcher_survives_the_compaction_that_ends_its_busy_neighbor() {
+    let world = World::new(2, Tuning { queue_len: 4, ..Tuning::default() });
+    let mut client = world.client();
+    created(&mut client, create("busy", "")).await;
+    created(&mut client, create("quiet", "")).await;
+    client.until_progress(1).await;
+    for _ in 0..20 {
+        let revision = world.model.put("busy", "");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        world.model.compact(revision);
+    }
+    let responses = client.until_progress(21).await;
+    assert_eq!(
+        Vec::from_iter(responses.iter().filter(|it| it.canceled).map(|it| it.watch_id)),
+        [0]
+    );
+    let revision = world.model.put("quiet", "");
+    assert_eq!(brief(&client.next().await), [("quiet".into(), revision)]);
+}
+
+#[tokio::test]
+async fn each_watcher_gets_its_part_of_a_large_revision_in_order() {
+    let mut world = World::new(10, Tuning::default());
+    world.options.fragment_bytes = 3000;
+    let keys = Vec::from_iter((0..1500).map(|n| format!("{:04}", (n + 700) % 1500)));
+    for value in [Some("v"), None] {
+        for (key, end, prev_kv) in [("0", "2", true), ("0100", "1300", false), ("0777", "", true)] {
+            let from =
+                world.model.apply(&Vec::from_iter(keys.iter().map(|it| (&it[..], Some("old")))))
+                    + 1;
+            let (mut client, request) = (
+                world.client(),
+                WatchCreateRequest { prev_kv, fragment: true, ..create(key, end) },
+            );
+            created(&mut client, request.clone()).await;
+            world.model.apply(&Vec::from_iter(keys.iter().map(|it| (&it[..], value))));
+            let responses = client.until_progress(from).await;
+            assert!(responses.iter().all(|it| kelson_api::Message::encoded_len(it) < 3000));
+            let events = Vec::from_iter(responses.into_iter().flat_map(|it| it.events));
+            assert!(events == world.model.expected(&request, from), "{key}");
+        }
+    }
 }

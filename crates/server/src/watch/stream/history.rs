@@ -1,168 +1,87 @@
-//! Reads history for the watchers that lag behind the hub.
+//! Brings the watchers that lag back to the hub.
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use kelson_api::Error;
-use kelson_api::etcdserverpb::ResponseHeader;
-use tokio::task::JoinHandle;
 
 use super::WatchStream;
-use crate::activity::budget::{Hold, Holder, SMALL, Use};
-use crate::watch::catch_up::{FoundEvent, HistorySlice, read_slice};
-use crate::watch::hub::HubHandle;
-use crate::watch::watchers::{Interest, WatcherState};
+use crate::activity::job::Job;
+use crate::watch::catch_up::{Slice, read_slice};
+use crate::watch::subscription::HubRequest;
+use crate::watch::watchers::WatcherState;
 use crate::watch::{WatchSource, WatcherKey};
 
-/// A slice, and the hold on its memory.
-type CountedSlice = (HistorySlice, Option<Hold>);
-
-/// A read of history in progress. It is a separate task: a stream whose client accepts nothing is
-/// not polled, and must not hold a permit that other streams need for their reads.
+/// A read of history in progress.
 pub(super) struct RunningSlice {
     members: Vec<WatcherKey>,
-    read: JoinHandle<CountedSlice>,
-}
-
-impl Drop for RunningSlice {
-    /// A read that still waits for its permit is not needed any more.
-    fn drop(&mut self) {
-        self.read.abort();
-    }
+    pub(super) read: Job<Result<Slice, Error>>,
 }
 
 impl<S: WatchSource, R> WatchStream<S, R> {
-    /// Starts the next read of history, if a watcher needs one and none is running.
-    pub(super) fn start_slice(&mut self) {
-        while self.slice.is_none() && !self.lagging.is_empty() {
-            let above = (Bound::Excluded(self.last_read_group), Bound::Unbounded);
-            let first = self.lagging.range(above).next().or(self.lagging.first_key_value());
-            let Some(from) = first.map(|(from, _)| *from) else { return };
-            self.last_read_group = from;
-            let mut members = self.lagging.remove(&from).unwrap_or_default();
-            members.retain(|watcher_key| self.watchers.get(*watcher_key).is_some());
-            if members.is_empty() {
-                continue;
-            }
-            // Stop where the next group begins, so that both continue as one group.
-            let next_group = self.lagging.range(from..).next();
-            let before = next_group.map_or(i64::MAX, |(from, _)| *from);
-            let watchers = members.iter().filter_map(|watcher_key| self.watchers.get(*watcher_key));
-            let interests = watchers.map(|watcher| watcher.interest.clone()).collect();
-            let (source, hub, holder) =
-                (self.source.clone(), self.hub.clone(), self.holder.clone());
-            let read = tokio::spawn(run_slice(source, hub, holder, interests, (from, before)));
-            self.slice = Some(RunningSlice { members, read });
-            self.rare_inputs.recheck();
-        }
-    }
-
-    pub(super) fn handle_slice(&mut self, slice: HistorySlice) {
-        let Some(mut running) = self.slice.take() else { return };
-        let members = std::mem::take(&mut running.members);
-        match slice {
-            HistorySlice::Read { found, next, .. } => {
-                self.send_found(found, &members, next);
-                let revision = self.source.revision();
-                for watcher_key in members {
-                    self.resume_watcher(watcher_key, revision);
-                }
-            }
-            HistorySlice::Compacted(revision) => {
-                for watcher_key in members {
-                    self.cancel_compacted(watcher_key, revision);
-                }
-            }
-            HistorySlice::Failed(error) => self.end(Err(error.into())),
-        }
-    }
-
-    /// Sends events from history or from the feed, and moves these watchers to `next`.
-    pub(super) fn send_found(
-        &mut self,
-        found: BTreeMap<WatcherKey, Vec<FoundEvent>>,
-        watcher_keys: &[WatcherKey],
-        next: i64,
-    ) {
-        let header = self.source.header(self.source.revision());
-        for (watcher_key, events) in found {
+    /// Continues watchers that are outside the hub and lack nothing before `from`. Those that have caught
+    /// up or have missed nothing join it, and the others read history.
+    pub(super) fn resume(&mut self, watcher_keys: &[WatcherKey], from: i64, has_caught_up: bool) {
+        let (revision, compacted, mut joining) =
+            (self.source.revision(), self.source.compacted(), Vec::new());
+        for &watcher_key in watcher_keys {
             let Some(watcher) = self.watchers.get_mut(watcher_key) else { continue };
-            watcher.told = events.last().map_or(watcher.told, |found| found.revision.revision());
-            let prev_kv = watcher.interest.prev_kv;
-            let history_end = if watcher.state == WatcherState::Lagging {
-                i64::MAX
+            let interest = &mut watcher.interest;
+            interest.next = interest.next.max(from);
+            if interest.next <= revision && self.source.is_unchanged(&interest.range, interest.next)
+            {
+                interest.next = revision + 1;
+            }
+            if interest.next > revision || has_caught_up && interest.next >= compacted {
+                joining.push(interest.clone());
+                self.watchers.set_state(watcher_key, WatcherState::Joining);
             } else {
-                watcher.join_revision
-            };
-            let live = events.partition_point(|found| found.revision.revision() <= history_end);
-            let (history, live) = events.split_at(live);
-            let frames = |events: &[FoundEvent]| -> Vec<Bytes> {
-                events
-                    .iter()
-                    .map(|found| found.revision.frame(found.event_index, prev_kv))
-                    .collect()
-            };
-            if !history.is_empty() {
-                self.send_events(watcher_key, header, frames(history));
-            }
-            for events in live.chunk_by(|a, b| a.revision.revision() == b.revision.revision()) {
-                let header = ResponseHeader { revision: events[0].revision.revision(), ..header };
-                self.send_events(watcher_key, header, frames(events));
+                self.lagging.insert((interest.next, watcher_key));
+                self.watchers.set_state(watcher_key, WatcherState::Lagging);
             }
         }
-        for watcher_key in watcher_keys {
-            if let Some(watcher) = self.watchers.get_mut(*watcher_key) {
-                watcher.interest.next = watcher.interest.next.max(next);
-            }
+        if !joining.is_empty() {
+            self.subscription.send(HubRequest::Join(joining));
         }
     }
-}
 
-/// Reads history on a blocking thread, once there is a permit. Events do not wait in memory for room:
-/// fewer are read, and if even these do not fit, they are read again later.
-async fn run_slice<S: WatchSource>(
-    source: S,
-    hub: HubHandle,
-    holder: Arc<Holder>,
-    interests: Arc<[Interest]>,
-    (from, before): (i64, i64),
-) -> CountedSlice {
-    let (mut tuning, mut hold) = (hub.tuning, holder.hold(Use::Response));
-    loop {
-        let permit = Arc::clone(&hub.slice_permits).acquire_owned().await;
-        // A slice ends with the revision that fills it, so it may be larger than its limit.
-        if hold.bytes() == 0 && !hold.try_set(2 * tuning.slice_bytes) {
-            tuning.slice_bytes = tuning.slice_bytes.min(SMALL);
-        }
-        let (source, interests) = (source.clone(), Arc::clone(&interests));
-        let read = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            read_slice(&source, &interests, from, before, &tuning)
-        });
-        let slice = read.await.unwrap_or(HistorySlice::Failed(Error::Stopped));
-        let HistorySlice::Read { bytes, .. } = slice else { return (slice, None) };
-        if hold.try_set(bytes) {
-            return (slice, Some(hold));
-        }
-        drop((slice, hold));
-        // A watcher has no deadline, and its client would take a refusal for the end.
-        hold = loop {
-            if let Ok(hold) = holder.wait_for(Use::Response, bytes).await {
-                break hold;
-            }
+    /// Starts the next read, if a watcher needs one and none is running. Every other read is only for the
+    /// foremost watchers, which would otherwise wait for one that may never catch up.
+    pub(super) fn start_slice(&mut self) {
+        let Some(&(foremost, _)) = self.lagging.last().filter(|_| self.slice.is_none()) else {
+            return;
         };
+        let hub = self.subscription.hub.clone();
+        self.reads_for_all = !self.reads_for_all;
+        let from = if self.reads_for_all { 0 } else { foremost - hub.tuning.join_gap };
+        let members =
+            Vec::from_iter(self.lagging.split_off(&(from, 0)).into_iter().map(|(_, key)| key));
+        let interests =
+            members.iter().filter_map(|key| Some(self.watchers.get(*key)?.interest.clone()));
+        let read =
+            read_slice(self.source.clone(), hub, Arc::clone(&self.holder), interests.collect());
+        self.slice = Some(RunningSlice { members, read: Job::spawn(read) });
+        self.rare_inputs.recheck();
     }
-}
 
-/// Waits for the running read. Cancel safe: the read continues.
-pub(super) async fn finished_slice(slice: &mut Option<RunningSlice>) -> CountedSlice {
-    match slice {
-        // A join error means that the read panicked or the runtime ends.
-        Some(slice) => {
-            (&mut slice.read).await.unwrap_or((HistorySlice::Failed(Error::Stopped), None))
+    pub(super) fn handle_slice(&mut self, slice: Result<Slice, Error>) {
+        let Some(RunningSlice { members, .. }) = self.slice.take() else { return };
+        match slice {
+            Ok(Slice { events, is_last }) => {
+                let next = events.revision() + 1;
+                self.begin_sending(events, &members);
+                self.resume(&members, next, is_last);
+            }
+            Err(Error::Compacted) => {
+                let compacted = self.source.compacted();
+                for &watcher_key in &members {
+                    if self.watchers.get(watcher_key).is_some_and(|it| it.interest.next < compacted)
+                    {
+                        self.cancel_compacted(watcher_key, compacted);
+                    }
+                }
+                self.resume(&members, 0, false);
+            }
+            Err(error) => self.end(Err(error.into())),
         }
-        None => std::future::pending().await,
     }
 }

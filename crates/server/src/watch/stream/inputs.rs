@@ -12,16 +12,14 @@ use kelson_api::etcdserverpb::WatchRequest;
 use tonic::Status;
 
 use super::WatchStream;
-use super::history::finished_slice;
 use super::progress::progress_tick;
-use crate::activity::budget::Hold;
 use crate::watch::WatchSource;
-use crate::watch::catch_up::HistorySlice;
-use crate::watch::hub::{Delivery, Subscription};
+use crate::watch::catch_up::Slice;
+use crate::watch::subscription::Delivery;
 
 /// What can happen to a stream.
 pub(super) enum StreamInput {
-    SliceRead(HistorySlice, Option<Hold>),
+    SliceRead(Result<Slice, kelson_api::Error>),
     MustEnd(Status),
     Request(Option<Result<WatchRequest, Status>>),
     ProgressTick,
@@ -72,7 +70,7 @@ where
                 self.rare_inputs.recheck();
                 return Poll::Ready(input);
             }
-            pin!(next_delivery(&mut self.subscription)).poll(context).map(StreamInput::Delivery)
+            self.subscription.poll(context).map(StreamInput::Delivery)
         })
         .await
     }
@@ -80,11 +78,16 @@ where
     fn poll_rare_inputs(&mut self) -> Option<StreamInput> {
         let waker = Waker::from(Arc::clone(&self.rare_inputs));
         let context = &mut Context::from_waker(&waker);
-        if let Poll::Ready((slice, hold)) = pin!(finished_slice(&mut self.slice)).poll(context) {
-            return Some(StreamInput::SliceRead(slice, hold));
+        if let Some(Poll::Ready(slice)) =
+            self.slice.as_mut().map(|slice| pin!(&mut slice.read).poll(context))
+        {
+            return Some(StreamInput::SliceRead(slice.flatten()));
         }
         if let Poll::Ready(status) = self.end_signal.as_mut().poll(context) {
             return Some(StreamInput::MustEnd(status));
+        }
+        if self.subscription.is_busy() {
+            return None;
         }
         if let Poll::Ready(request) = pin!(next_request(&mut self.requests)).poll(context) {
             return Some(StreamInput::Request(request));
@@ -102,14 +105,6 @@ where
 {
     match requests {
         Some(requests) => requests.next().await,
-        None => std::future::pending().await,
-    }
-}
-
-/// Waits for the next delivery; `None` once the hub has closed the queue. Cancel safe.
-async fn next_delivery(subscription: &mut Option<Subscription>) -> Option<Delivery> {
-    match subscription {
-        Some(subscription) => subscription.queue.recv().await,
         None => std::future::pending().await,
     }
 }

@@ -9,7 +9,7 @@ use kelson_api::etcdserverpb::WatchResponse;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::{NO_WATCH_ID, WatchStream};
-use crate::watch::hub::{HubGone, ProgressOrigin};
+use crate::watch::subscription::{HubRequest, ProgressOrigin};
 use crate::watch::{WatchReply, WatchSource, WatcherKey};
 
 /// Shortest time between two progress ticks, whatever the flag says.
@@ -60,16 +60,15 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         self.ready.push_back(WatchReply::bare(progress));
     }
 
-    pub(super) async fn tick(&mut self) -> Result<(), HubGone> {
+    pub(super) fn tick(&mut self) {
         let mut is_any_idle = false;
         for watcher in self.watchers.iter_mut().filter(|watcher| watcher.progress_notify) {
             watcher.was_idle = !watcher.is_active;
             watcher.is_active = false;
             is_any_idle |= watcher.was_idle;
         }
-        match &self.subscription {
-            Some(subscription) if is_any_idle => subscription.progress(ProgressOrigin::Timer).await,
-            _ => Ok(()),
+        if is_any_idle {
+            self.subscription.send(HubRequest::Progress(ProgressOrigin::Timer));
         }
     }
 }

@@ -7,8 +7,9 @@ use kelson_api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 
 use super::{NO_WATCH_ID, WatchStream};
 use crate::activity::budget::Use;
+use crate::activity::job::Job;
 use crate::activity::read_notices::Topic;
-use crate::watch::hub::{HubGone, ProgressOrigin};
+use crate::watch::subscription::{HubRequest, ProgressOrigin};
 use crate::watch::watchers::CreateError;
 use crate::watch::{WatchReply, WatchSource, WatcherKey};
 
@@ -16,22 +17,15 @@ use crate::watch::{WatchReply, WatchSource, WatcherKey};
 const WATCHER_BYTES: usize = 512;
 
 impl<S: WatchSource, R> WatchStream<S, R> {
-    pub(super) async fn answer(&mut self, request: WatchRequest) -> Result<(), HubGone> {
+    pub(super) async fn answer(&mut self, request: WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => self.create(&request).await,
-            Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id).await?,
+            Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => {
-                // As long as a watcher reads history, the request is dropped, and the client has to
-                // repeat it.
-                if let Some(subscription) = &self.subscription
-                    && self.watchers.lagging_count() == 0
-                {
-                    subscription.progress(ProgressOrigin::Client).await?;
-                }
+                self.subscription.send(HubRequest::Progress(ProgressOrigin::Client));
             }
             None => {}
         }
-        Ok(())
     }
 
     async fn create(&mut self, request: &WatchCreateRequest) {
@@ -42,7 +36,7 @@ impl<S: WatchSource, R> WatchStream<S, R> {
                     true => Bytes::from_static(b"\0"),
                     false => request.key.clone(),
                 };
-                authorizer(key, request.range_end.clone()).await.err()
+                Job::run(authorizer(key, request.range_end.clone())).await.flatten().err()
             }
             _ => None,
         };
@@ -64,8 +58,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
                 }));
             }
         };
-        self.hub.stats.move_watchers(1);
-        self.hub.stats.move_listeners(i64::from(request.progress_notify));
+        self.subscription.hub.stats.move_watchers(1);
+        self.subscription.hub.stats.move_listeners(i64::from(request.progress_notify));
         if request.progress_notify && self.watchers.progress_notify_count() == 1 {
             self.progress_timer.reset();
         }
@@ -77,7 +71,7 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         if is_gone {
             self.cancel_compacted(watcher_key, compacted);
         } else {
-            self.resume_watcher(watcher_key, revision);
+            self.resume(&[watcher_key], 0, false);
         }
     }
 
@@ -100,16 +94,13 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         Ok(watcher_key)
     }
 
-    async fn cancel(&mut self, watch_id: i64) -> Result<(), HubGone> {
-        let Some(watcher_key) = self.watchers.key_of(watch_id) else { return Ok(()) };
+    fn cancel(&mut self, watch_id: i64) {
+        let Some(watcher_key) = self.watchers.key_of(watch_id) else { return };
         self.remove_watcher(watcher_key);
         let header = Some(self.source.header(self.source.revision()));
         let canceled = WatchResponse { header, watch_id, canceled: true, ..Default::default() };
         self.ready.push_back(WatchReply::bare(canceled));
-        match &self.subscription {
-            Some(subscription) => subscription.leave(watcher_key).await,
-            None => Ok(()),
-        }
+        self.subscription.send(HubRequest::Leave(watcher_key));
     }
 
     /// Cancels a watcher because history that it needs is compacted. It must not be in the hub.
@@ -126,9 +117,9 @@ impl<S: WatchSource, R> WatchStream<S, R> {
 
     fn remove_watcher(&mut self, watcher_key: WatcherKey) -> Option<i64> {
         let watcher = self.watchers.remove(watcher_key)?;
-        self.joining.retain(|interest| interest.watcher_key != watcher_key);
-        self.hub.stats.move_watchers(-1);
-        self.hub.stats.move_listeners(-i64::from(watcher.progress_notify));
+        self.lagging.remove(&(watcher.interest.next, watcher_key));
+        self.subscription.hub.stats.move_watchers(-1);
+        self.subscription.hub.stats.move_listeners(-i64::from(watcher.progress_notify));
         Some(watcher.watch_id)
     }
 }

@@ -1,0 +1,159 @@
+//! What passes between the hub and a stream. Nobody waits for room in these queues, because a parked
+//! stream would keep its place. The hub limits the events, and the stream its unanswered requests.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::task::{Context, Poll, ready};
+
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+use super::watchers::Interest;
+use super::{SharedRevision, StreamId, Tuning, WatchStats, WatcherKey};
+use crate::activity::blocking::BlockingPool;
+
+/// With so many unanswered requests to the hub, a stream reads none from its client.
+const UNANSWERED_MAX: usize = 256;
+
+/// What the hub puts into the queue of a stream.
+pub(super) enum Delivery {
+    /// A revision, its watchers, and what they get of it.
+    Events(Arc<SharedRevision>, Vec<WatcherKey>, Load),
+    /// The answer to a join request. The events of these watchers follow.
+    Joined(Vec<WatcherKey>),
+    /// These watchers have left the hub, and lack the events from this revision on.
+    Missed(Vec<WatcherKey>, i64),
+    /// All events up to this revision come before this delivery in the queue.
+    Progress(i64, ProgressOrigin),
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct Load {
+    pub(super) events: usize,
+    pub(super) bytes: usize,
+}
+
+/// What caused a progress request.
+pub(super) enum ProgressOrigin {
+    /// The client, with a progress request.
+    Client,
+    /// The timer of the stream.
+    Timer,
+    /// Reads with a topic of these watchers.
+    Read(Box<[WatcherKey]>),
+}
+
+pub(super) enum HubRequest {
+    Open(Queue),
+    /// Adds these watchers; each wants events from its `next` on.
+    Join(Vec<Interest>),
+    Leave(WatcherKey),
+    /// Asks for the hub's position.
+    Progress(ProgressOrigin),
+    Close,
+}
+
+/// Sends requests to the hub, and holds what all streams share. Clones share it, too.
+#[derive(Clone)]
+pub struct HubHandle {
+    pub(super) inbox: UnboundedSender<(StreamId, HubRequest)>,
+    pub(super) next_stream: Arc<AtomicU64>,
+    pub(super) stats: Arc<WatchStats>,
+    pub(super) tuning: Tuning,
+    /// Runs the reads of history.
+    pub(super) readers: BlockingPool,
+}
+
+impl HubHandle {
+    /// Counters of all streams.
+    pub fn stats(&self) -> &Arc<WatchStats> {
+        &self.stats
+    }
+
+    pub(super) fn subscribe(self) -> Subscription {
+        let (sender, deliveries) = unbounded_channel();
+        let fill =
+            Fill { len: Arc::default(), bytes: Arc::default(), stats: Arc::clone(&self.stats) };
+        let (stream, queue) =
+            (self.next_stream.fetch_add(1, Relaxed), Queue { sender, fill: fill.clone() });
+        let mut subscription = Subscription { stream, deliveries, fill, unanswered: 0, hub: self };
+        subscription.send(HubRequest::Open(queue));
+        subscription
+    }
+}
+
+/// What waits in a queue.
+#[derive(Clone)]
+pub(super) struct Fill {
+    pub(super) len: Arc<AtomicUsize>,
+    pub(super) bytes: Arc<AtomicUsize>,
+    stats: Arc<WatchStats>,
+}
+
+impl Fill {
+    fn count(&self, delivery: &Delivery, sign: isize) {
+        self.len.fetch_add(sign.cast_unsigned(), Relaxed);
+        if let Delivery::Events(_, _, load) = delivery {
+            self.bytes.fetch_add(load.bytes.wrapping_mul(sign.cast_unsigned()), Relaxed);
+            self.stats.move_pending_events(sign as i64 * load.events as i64);
+        }
+    }
+}
+
+/// The hub's end of a queue.
+pub(super) struct Queue {
+    sender: UnboundedSender<Delivery>,
+    pub(super) fill: Fill,
+}
+
+impl Queue {
+    pub(super) fn push(&self, delivery: Delivery) {
+        self.fill.count(&delivery, 1);
+        if let Err(unsent) = self.sender.send(delivery) {
+            self.fill.count(&unsent.0, -1);
+        }
+    }
+}
+
+/// The stream's end; dropping it removes its watchers from the hub.
+pub(super) struct Subscription {
+    stream: StreamId,
+    deliveries: UnboundedReceiver<Delivery>,
+    pub(super) fill: Fill,
+    unanswered: usize,
+    pub(super) hub: HubHandle,
+}
+
+impl Subscription {
+    /// If the hub has ended, the stream finds its queue closed.
+    pub(super) fn send(&mut self, request: HubRequest) {
+        self.unanswered +=
+            usize::from(matches!(request, HubRequest::Join(_) | HubRequest::Progress(_)));
+        self.hub.inbox.send((self.stream, request)).ok();
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.unanswered >= UNANSWERED_MAX
+    }
+
+    pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Delivery>> {
+        Poll::Ready(ready!(self.deliveries.poll_recv(context)).inspect(|delivery| {
+            self.fill.count(delivery, -1);
+            self.unanswered -= usize::from(matches!(
+                delivery,
+                Delivery::Joined(_)
+                    | Delivery::Progress(_, ProgressOrigin::Client | ProgressOrigin::Timer)
+            ));
+        }))
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.send(HubRequest::Close);
+        self.deliveries.close();
+        while let Ok(delivery) = self.deliveries.try_recv() {
+            self.fill.count(&delivery, -1);
+        }
+    }
+}
