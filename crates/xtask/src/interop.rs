@@ -53,6 +53,14 @@ pub(crate) fn test(server: &Path, only: &str, extent: Extent) -> Result<(), Stri
     if failed == 0 { Ok(()) } else { Err("some clients failed".to_string()) }
 }
 
+/// Compares the server with etcd by seeded mixes of clients, some of which pause.
+pub(crate) fn differential(server: &Path, first: u64, seeds: u64) -> Result<(), String> {
+    let mut command = peers::go("run");
+    command.args(["./differential", &format!("-first={first}"), &format!("-seeds={seeds}")]);
+    command.arg("-etcd").arg(peers::ensure_newest()?.join("etcd")).arg("-kelson").arg(server);
+    crate::programs::run_command(command.current_dir(root().join("tests/clients/go")))
+}
+
 /// The scripts for etcdctl. What the longer one prints contains URLs, so it has no TLS.
 const SCRIPTS: [(&str, Transport); 2] = [("script", Transport::Plain), ("auth", Transport::Tls)];
 

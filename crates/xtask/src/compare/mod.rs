@@ -15,6 +15,7 @@ mod million;
 mod overload;
 mod plots;
 mod replay;
+mod resume;
 mod scale;
 mod table;
 mod target;
@@ -39,7 +40,7 @@ const KEYS: u64 = 100_000;
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The works. `load` and `size` draw plots in target/compare, and `scale`, `overload`, `clients`,
-    /// `kube`, `everyday` and `replay` print tables of their own
+    /// `kube`, `everyday`, `resume` and `replay` print tables of their own
     #[arg(value_parser = PossibleValuesParser::new(names_all()))]
     names: Vec<String>,
     /// Rounds are repeated until the next one would not end within this time
@@ -145,6 +146,9 @@ pub(crate) fn run(args: Args) -> Result<(), String> {
     }
     if options.names.iter().any(|name| name == replay::NAME) {
         replay::measure(&options).map_err(|error| error.to_string())?;
+    }
+    if options.names.iter().any(|name| name == resume::NAME) {
+        resume::measure(&options).map_err(|error| error.to_string())?;
     }
     let is_wanted =
         |name: &str| options.names.is_empty() || options.names.iter().any(|n| n == name);
@@ -253,7 +257,7 @@ fn names_all() -> impl Iterator<Item = &'static str> {
         .iter()
         .map(|work| work.name)
         .chain([million::NAME, scale::NAME, overload::NAME, clients::NAME, replay::NAME])
-        .chain([kube::NAME, everyday::NAME])
+        .chain([kube::NAME, everyday::NAME, resume::NAME])
         .chain(plots::NAMES)
 }
 

@@ -54,7 +54,7 @@ const ROWS: [(&str, &str); 10] = [
 
 const TARGETS: [(&str, Target); 6] = [
     (STREAM, AtMost(1.0)),
-    (PAGES, AtMost(1.0)),
+    (PAGES, AtMost(0.5)),
     (MEMORY, AtMost(0.5)),
     (DISK, AtMost(0.1)),
     (RESTART, AtMost(0.2)),

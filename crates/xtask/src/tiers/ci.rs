@@ -16,7 +16,7 @@ const NOT_COVERED: i32 = 2;
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let tests = |profile| run_command(&mut nextest::command(profile, &programs::build_all()?)?);
     // The steps that need programs of others come late, because those are built meanwhile.
-    let all: [Step; 7] = [
+    let all: [Step; 8] = [
         ("features", &lints::features),
         ("go", &lints::go),
         ("members", &|| tests("ci")),
@@ -24,6 +24,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         ("swap", &|| peers::ensure_newest().and_then(|_| tests("swap"))),
         ("kube", &|| kube::test(&programs::build_all()?, "^TestKube$", kube::CURRENT)),
         ("clients", &|| interop::test(&programs::build_all()?, "", Extent::Once)),
+        ("differential", &|| interop::differential(&programs::build_all()?, 1, 3)),
     ];
     let mut chosen = steps::chosen(&all, args)?;
     if args.is_empty() {

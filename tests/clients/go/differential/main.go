@@ -1,0 +1,47 @@
+// Runs seeded mixes of watches, lists, streams, large revisions, compactions and restarts on etcd and on
+// Kelson, directly and through grpc-proxy, beside clients that pause. Each client that does not pause
+// must get the same from both.
+package main
+
+import (
+	"flag"
+	"fmt"
+	"os"
+	"sync"
+)
+
+func main() {
+	etcd := flag.String("etcd", "etcd", "the etcd program, which also runs the proxies")
+	kelson := flag.String("kelson", "kelson", "the server under test")
+	first := flag.Uint64("first", 1, "the first seed")
+	seeds := flag.Uint64("seeds", 4, "the number of seeds")
+	flag.Parse()
+	failed := 0
+	for seed := *first; seed < *first+*seeds; seed++ {
+		if err := compare(seed, *etcd, *kelson); err != nil {
+			fmt.Printf("seed %d: %v\n", seed, err)
+			failed++
+		}
+	}
+	fmt.Printf("%d seeds, %d failed\n", *seeds, failed)
+	os.Exit(min(failed, 1))
+}
+
+func compare(seed uint64, etcd, kelson string) error {
+	var transcripts [2][]string
+	var errs [2]error
+	var runs sync.WaitGroup
+	for i, program := range []string{etcd, kelson} {
+		runs.Go(func() { transcripts[i], errs[i] = play(seed, program, etcd) })
+	}
+	runs.Wait()
+	if errs[0] != nil || errs[1] != nil {
+		return fmt.Errorf("etcd: %v; Kelson: %v", errs[0], errs[1])
+	}
+	for i, want := range transcripts[0] {
+		if got := transcripts[1][i]; got != want {
+			return fmt.Errorf("\n  etcd:   %s\n  Kelson: %s", want, got)
+		}
+	}
+	return nil
+}
