@@ -2,7 +2,7 @@
 //! after they were made: rows of etcd's bucket `key`, and each change of a lease, a user or a role.
 //!
 //! - `block` and `file`: what is saved, and under which names. `catalog` sorts a place into histories.
-//! - `lineage` finds the history of a member, `resume` where it can go on, and `ship` saves its changes
+//! - `member` finds the `lineage` of a member, `resume` where it can go on, and `ship` saves its changes
 //!   with the `marks` of their times. `retention` removes what no backup needs.
 //! - `moments` finds a `moment` by its revision, by `times` or by a `deletion`, and `merge` makes a snapshot
 //!   of it from a backup and the changes after that.
@@ -16,6 +16,7 @@ mod deletion;
 mod file;
 mod lineage;
 mod marks;
+mod member;
 mod merge;
 mod moment;
 mod moments;
@@ -27,8 +28,9 @@ mod times;
 pub use block::{Block, Blocks, ChangedRow, Lease, LeaseChanges, Mark, Seal, Users, fuzz};
 pub use catalog::{Catalog, Listed};
 pub use file::ChangeFile;
-pub use lineage::{Lineage, Member};
+pub use lineage::Lineage;
 pub use marks::Marks;
+pub use member::Member;
 pub use moment::Moment;
 pub use moments::{MomentError, Moments, Range, Stretch};
 pub use retention::Superseded;

@@ -1,0 +1,147 @@
+//! Finds the history that a member is in, or begins one.
+
+use std::io;
+use std::sync::PoisonError;
+
+use kelson_storage::Reader;
+
+use super::catalog::{Catalog, Listed};
+use super::lineage::Lineage;
+use super::resume::{Fit, fit};
+use crate::error::BackupError;
+use crate::folder::Folder;
+use crate::history::{Cause, History, Parent};
+use crate::record::Cluster;
+use crate::utc::UtcTime;
+
+/// A running member, as its backups see it.
+pub struct Member<'a> {
+    /// Its store.
+    pub reader: &'a Reader,
+    /// Its cluster.
+    pub cluster: Cluster,
+    /// Its history.
+    pub lineage: &'a Lineage,
+    /// Returns a time once the store has everything that was acknowledged before.
+    pub now: &'a dyn Fn() -> io::Result<UtcTime>,
+}
+
+impl Member<'_> {
+    /// The history of this member in a place. Blocking.
+    pub(crate) fn history(
+        &self,
+        folder: &Folder,
+        catalog: &Catalog,
+    ) -> Result<History, BackupError> {
+        // Only now is this member sure to have all that another leader has saved.
+        let now = (self.now)().map_err(BackupError::State)?;
+        let mut last = self.lineage.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let found = self.find(folder, catalog, last.as_ref(), now)?;
+        if last.as_ref() != Some(&found) {
+            let parent = found.parent.as_ref().map(|parent| parent.id.as_str());
+            tracing::info!(history = found.id, cause = ?found.cause, parent, "backups belong to this history");
+        }
+        Ok(last.insert(found).clone())
+    }
+
+    fn find(
+        &self,
+        folder: &Folder,
+        catalog: &Catalog,
+        last: Option<&History>,
+        now: UtcTime,
+    ) -> Result<History, BackupError> {
+        let Cluster { id, data_dirs, epoch, .. } = &self.cluster;
+        let is_last = |listed: &Listed| last.is_some_and(|last| last.id == listed.id);
+        let own = || {
+            catalog
+                .histories
+                .iter()
+                .filter(|listed| is_last(listed) || listed.has_member(id, data_dirs))
+        };
+        let mut open: Vec<&Listed> =
+            own().filter(|it| !own().any(|other| other.succeeds(it))).collect();
+        open.sort_by_key(|listed| std::cmp::Reverse((is_last(listed), listed.end)));
+        // Its first backup may be on its way, or in a folder that is not mounted.
+        let unlisted =
+            last.filter(|last| !catalog.histories.iter().any(|listed| listed.id == last.id));
+        let has_left =
+            |listed: &&Listed| unlisted.is_some_and(|last| last.follows.contains_key(&listed.id));
+        if let Some(last) =
+            unlisted.filter(|last| last.epoch == *epoch && open.iter().all(has_left))
+        {
+            return Ok(last.clone());
+        }
+        let at = self.reader.position();
+        let begin = |id, cause, parent: Option<Parent>| {
+            let relatives =
+                Vec::from_iter(parent.iter().flat_map(|parent| catalog.relatives(&parent.id)));
+            let numbers =
+                relatives.iter().map(|it| it.history.as_ref().map_or(0, |it| it.number) + 1);
+            let number = numbers.max().unwrap_or(0);
+            // A rehearsal may have begun since the restore, or while these members were in their last history.
+            let is_before = |listed: &&&Listed| {
+                parent.as_ref().is_some_and(|parent| match cause {
+                    Cause::Restore => parent.known.contains(&listed.id),
+                    _ => listed
+                        .history
+                        .as_ref()
+                        .is_none_or(|it| !it.follows.contains_key(&parent.id)),
+                })
+            };
+            let follows = relatives
+                .iter()
+                .filter(is_before)
+                .map(|listed| (listed.id.clone(), listed.end))
+                .collect();
+            History { id, number, began: now, cause, epoch: *epoch, parent, follows }
+        };
+        let fit = |id| fit(folder.place(), catalog, id, self.reader, self.lineage);
+        let mut is_unproven = false;
+        for listed in &open {
+            let is_behind = at.revision < listed.end.revision || at.entry < listed.end.entry;
+            if is_behind || listed.history.as_ref().is_some_and(|history| history.epoch != *epoch) {
+                continue;
+            }
+            // Nothing goes back while a process runs.
+            let fit = if is_last(listed) { Fit::Later } else { fit(&listed.id)? };
+            is_unproven |= matches!(fit, Fit::Unproven);
+            if matches!(fit, Fit::Later | Fit::Continues(_)) {
+                let former = || last.filter(|_| is_last(listed)).cloned();
+                let history = listed.history.clone().or_else(former);
+                return Ok(history.unwrap_or_else(|| begin(listed.id.clone(), Cause::Start, None)));
+            }
+        }
+        let id = getrandom::u32()
+            .map_err(|error| BackupError::State(io::Error::other(error.to_string())))?;
+        let id = format!("{id:08x}");
+        let Some(left) = open.first() else {
+            let parent = Parent::read(&self.lineage.data_dir);
+            return Ok(begin(
+                id,
+                if parent.is_some() { Cause::Restore } else { Cause::Start },
+                parent,
+            ));
+        };
+        let is_recovered = left.history.as_ref().is_some_and(|history| history.epoch < *epoch);
+        let cause = if is_recovered {
+            Cause::Recover
+        } else if is_unproven {
+            tracing::warn!(
+                history = left.id,
+                "the log does not reach back to the last saved change; the backups stay, and a new history begins"
+            );
+            Cause::Start
+        } else {
+            tracing::warn!(
+                history = left.id,
+                "this cluster lacks changes that are in its backups, so it was rolled back or copied; \
+                 those backups stay, and a new history begins"
+            );
+            Cause::Rollback
+        };
+        let revision = at.revision.min(left.end.revision);
+        let parent = Parent { id: left.id.clone(), revision, ..Parent::default() };
+        Ok(begin(id, cause, Some(parent)))
+    }
+}
