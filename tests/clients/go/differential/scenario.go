@@ -161,7 +161,10 @@ func (s *scenario) watch() {
 		for s.ctx.Err() == nil {
 			ctx, cancel := context.WithCancel(s.ctx)
 			for response := range client.Watch(ctx, key, append(options, clientv3.WithRev(from))...) {
-				if response.Err() != nil {
+				// The proxy refuses a new watch while its server restarts.
+				if err := response.Err(); err != nil && client == s.proxied && strings.Contains(err.Error(), "Unavailable") {
+					break
+				} else if err != nil {
 					w.markers <- reached{err: response.Err()}
 				}
 				for _, event := range response.Events {
