@@ -34,6 +34,7 @@ pub use backend::rewrite::DefragmentError;
 pub use base::error::OpenError;
 pub use base::failpoint;
 pub use base::options::Options;
+pub use base::sync_delay::SYNC_DELAY_VARIABLE;
 pub use base::times::{DurationHistogram, StoreTimes};
 pub use base::types::{
     AuthRows, Changes, CompactionTicket, Fatal, FeedEvent, GrantedLease, LeaseRow, LogId, Outcome,

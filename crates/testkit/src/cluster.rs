@@ -247,6 +247,16 @@ impl Cluster {
         self.try_ready(index).unwrap_or_else(|log| panic!("member {index}: {log}"));
     }
 
+    /// Waits until each member has applied the cluster version, the last step of a first start.
+    pub fn wait_for_version(&self) {
+        for member in 0..self.members.len() {
+            crate::basics::eventually("a cluster version", || {
+                let response = crate::http::get(self.client_port(member), "/version");
+                response.is_ok_and(|response| response.body.contains(r#""etcdcluster":"3."#))
+            });
+        }
+    }
+
     /// Waits until a GET of `path` on the member's client port returns status 200.
     pub fn wait_for(&mut self, index: usize, path: &str) {
         self.try_wait_for(index, path).unwrap_or_else(|log| panic!("member {index}: {log}"));

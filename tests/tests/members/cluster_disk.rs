@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
-use kelson_testkit::PATIENCE;
 use kelson_testkit::cluster::{Cluster, Place};
 use kelson_testkit::ledger::{Ledger, Load};
 use kelson_testkit::page::{Order, Page};
+use kelson_testkit::{PATIENCE, eventually, http};
 use kelson_tests::image::{self, Image, Kind};
 use kelson_tests::programs::{kelson_binary, shim};
 use kelson_tests::run;
@@ -112,6 +112,7 @@ impl Held {
             ..Place::default()
         });
         let cluster = Cluster::start_at(&kelson_binary(), places.collect(), flags);
+        cluster.wait_for_version();
         Held { cluster, pages, _dir: dir }
     }
 
@@ -182,52 +183,93 @@ fn without_fsync_holding_it_finds_acknowledgments() {
 }
 
 #[test]
-fn one_disk_that_hangs_stops_no_write_for_long() {
+fn a_member_serves_beside_its_hung_disk_up_to_a_bound_and_recovers() {
     run(async {
-        let held = Held::start(&[]);
+        let held = Held::start(&["--memory-limit=268435456".to_owned()]);
         for round in 0..2 {
-            let leader = held.cluster.leader().await;
             held.recover().await;
-            let victims = victims(round, leader);
-            held.hold(&victims);
-            let survivor = (0..MEMBERS).find(|member| !victims.contains(member)).expect("one");
-            let mut kv = KvClient::new(held.cluster.channel(survivor));
-            let begun = std::time::Instant::now();
-            let put =
-                || pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-            while kv.put(put()).await.is_err() {
-                assert!(begun.elapsed() < PATIENCE, "no write while {victims:?} hang");
+            let victim = victims(round, held.cluster.leader().await)[0];
+            held.hold(&[victim]);
+            // More rounds than openraft's own pipeline takes.
+            for round in 0..100 {
+                assert_eq!(held.acknowledged(round, PATIENCE).await, 4 * MEMBERS);
             }
-            held.release(&victims);
+            let put = async |member: usize| {
+                let request = pb::PutRequest {
+                    key: "large".into(),
+                    value: vec![7; 1 << 20].into(),
+                    ..Default::default()
+                };
+                KvClient::new(held.cluster.channel(member % MEMBERS)).put(request).await
+            };
+            for _ in 0..70 {
+                put(victim + 1).await.expect("the others go on");
+            }
+            let port = held.cluster.client_port(victim);
+            let metrics = || http::get(port, "/metrics").expect("metrics").body;
+            eventually("it refuses", || {
+                held.cluster.members[victim].log().contains("refuses requests until")
+            });
+            assert!(!http::http_ok(port, "/readyz"));
+            assert_eq!(
+                put(victim).await.expect_err("a refusal").message(),
+                "etcdserver: no leader"
+            );
+            assert!(!metrics().contains("\nkelson_disk_stall_seconds 0\n"));
+            held.release(&[victim]);
             held.recover().await;
+            assert!(http::http_ok(port, "/readyz"));
         }
     });
 }
 
+/// The file system takes no writes either: not of the log, the state, the events or the log output.
 #[test]
-fn a_follower_takes_few_entries_ahead_of_its_disk() {
-    run(async {
-        let held = Held::start(&[]);
-        held.recover().await;
-        let leader = held.cluster.leader().await;
-        let follower = victims(0, leader);
-        // A follower learns that an entry is committed when it has taken it, before its disk has it.
-        let committed = async || {
-            let mut client = MaintenanceClient::new(held.cluster.channel(follower[0]));
-            client.status(pb::StatusRequest {}).await.expect("a status").into_inner().raft_index
-        };
-        let before = committed().await;
-        held.hold(&follower);
-        let mut kv = KvClient::new(held.cluster.channel(leader));
-        for _ in 0..40 {
-            let (key, value) = ("large".into(), vec![7; 1 << 20].into());
-            kv.put(pb::PutRequest { key, value, ..Default::default() }).await.expect("a put");
-        }
-        let taken = committed().await - before;
-        assert!((1..=12).contains(&taken), "{taken} MiB wait for the disk");
-        held.release(&follower);
-        held.recover().await;
-        assert!(committed().await >= before + 40);
+fn a_member_serves_beside_a_frozen_file_system_and_a_power_cut_then_loses_nothing() {
+    image::nothing_is_lost(Kind::Ext4, |flags| {
+        run(async {
+            let mut images = Vec::from_iter((0..MEMBERS).map(|_| Image::new(Kind::Ext4, 512)));
+            let (mut cluster, mut ledger) =
+                (Cluster::reserved(&kelson_binary(), MEMBERS), Ledger::with_real_sizes());
+            let initial = vec![format!("--initial-cluster={}", cluster.initial_cluster())];
+            for (member, image) in cluster.members.iter_mut().zip(&images) {
+                member.initial = Some(initial.clone());
+                (member.data_dir, member.log_path) =
+                    (image.mount_point().join("data"), image.mount_point().join("log"));
+            }
+            (0..MEMBERS).for_each(|member| cluster.spawn_with(member, flags));
+            for round in 0..2 {
+                (0..MEMBERS).for_each(|member| cluster.wait_ready(member));
+                cluster.wait_for_version();
+                let victim = victims(round, cluster.leader().await)[0];
+                let freeze = |flag| {
+                    let status = std::process::Command::new("fsfreeze")
+                        .arg(flag)
+                        .arg(images[victim].mount_point())
+                        .status();
+                    assert!(status.expect("fsfreeze runs").success());
+                };
+                freeze("--freeze");
+                let load = ledger.start(&cluster.endpoint(victim), 2);
+                tokio::time::sleep(Duration::from_secs(5)).await;
+                ledger.finish(load).await;
+                images.iter().for_each(Image::cut_power);
+                freeze("--unfreeze");
+                (0..MEMBERS).for_each(|member| cluster.kill(member));
+                assert_eq!(ledger.failures(), [""; 0]);
+                for (member, image) in images.iter_mut().enumerate() {
+                    image.unmount();
+                    image.mount();
+                    cluster.spawn_with(member, flags);
+                }
+                for member in 0..MEMBERS {
+                    ledger.judge(&cluster.endpoint(member)).await?;
+                }
+            }
+            drop(cluster);
+            images.iter_mut().for_each(Image::unmount);
+            Ok(ledger.acknowledged())
+        })
     });
 }
 

@@ -14,6 +14,7 @@ mod contests;
 mod crash;
 mod data_dir;
 mod events;
+mod failover;
 mod full_disk;
 mod golden;
 mod heavy_clients;

@@ -100,6 +100,12 @@ pub(super) fn cluster_flags() -> Vec<Flag> {
             "A member with damaged or lost data joins again as a new one. Set it on all members."
         ),
         flag!(
+            "avoid-leadership",
+            avoid_leadership,
+            Full,
+            "This member leads only while no other one can."
+        ),
+        flag!(
             "pre-vote",
             pre_vote,
             Never("elections always ask first whether they can be won"),

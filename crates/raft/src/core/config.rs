@@ -116,6 +116,11 @@ impl NodeConfig {
         Duration::from_secs(5) + 2 * self.election_timeout
     }
 
+    /// How much of the log may wait for the disk. Unit: bytes.
+    pub(crate) fn unsynced_bytes_max(&self) -> u32 {
+        self.storage.written_bytes.clamp(8 << 20, 64 << 20) as u32
+    }
+
     /// Computes the identity of this member and the initial members of the cluster from the flags.
     /// All initial members compute the same cluster.
     pub(crate) fn initial_identity_and_members(

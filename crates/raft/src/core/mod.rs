@@ -6,6 +6,7 @@ pub(crate) mod background;
 pub(crate) mod codec;
 pub(crate) mod config;
 pub(crate) mod connect;
+pub(crate) mod disk;
 pub(crate) mod error;
 pub(crate) mod etcd_entry;
 pub(crate) mod etcd_http;

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use kelson_storage::LogId;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
+use crate::core::disk::DiskBacklog;
 use crate::core::history::history_of;
 use crate::core::ids::{MemberId, Term};
 use crate::core::types::{Membership, Vote};
@@ -59,6 +61,12 @@ pub(crate) struct Progress {
     highest_index: AtomicU64,
     /// The term and the id of the last leader that this member knows to be elected.
     elected: Mutex<Option<(u64, u64)>>,
+    new_term_applied: Notify,
+    /// The last term whose leader was found to have no process, and how often that has happened.
+    pub(crate) crashed_term: AtomicU64,
+    pub(crate) leader_crashes: AtomicU64,
+    pub(crate) avoids_leadership: AtomicBool,
+    pub(crate) disk: DiskBacklog,
 }
 
 /// How long the disk takes to save a vote.
@@ -138,6 +146,11 @@ impl Progress {
             vote_save: Mutex::default(),
             highest_index: AtomicU64::new(last.index.max(applied.index)),
             elected: Mutex::default(),
+            new_term_applied: Notify::new(),
+            crashed_term: AtomicU64::new(0),
+            leader_crashes: AtomicU64::new(0),
+            avoids_leadership: AtomicBool::new(false),
+            disk: DiskBacklog::default(),
         }
     }
 
@@ -218,7 +231,21 @@ impl Progress {
         // After a restart an entry may be applied before openraft reports it as committed.
         self.set_committed(id.index);
         self.applied.store(id.index, Ordering::Release);
-        self.applied_term.store(id.term, Ordering::Release);
+        if self.applied_term.swap(id.term, Ordering::SeqCst) != id.term {
+            self.new_term_applied.notify_waiters();
+        }
+    }
+
+    /// Waits until an entry of a later term is applied. Terms in a log never fall, so each entry of `term`
+    /// is applied by then or is never committed.
+    pub(crate) async fn until_applied_after(&self, Term(term): Term) {
+        loop {
+            let applied = self.new_term_applied.notified();
+            if self.applied_term.load(Ordering::SeqCst) > term {
+                return;
+            }
+            applied.await;
+        }
     }
 
     /// The log store calls this with each vote before it saves the vote.

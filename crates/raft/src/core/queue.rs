@@ -27,14 +27,6 @@ impl<T> Sender<T> {
         room.is_ok_and(|room| self.items.try_send((item, room)).is_ok())
     }
 
-    /// Waits until the item fits. Returns false if the receiver is gone.
-    pub(crate) async fn send(&self, item: T, bytes: usize) -> bool {
-        match self.bytes.clone().acquire_many_owned(self.charge(bytes)).await {
-            Ok(room) => self.items.send((item, room)).await.is_ok(),
-            Err(_) => false,
-        }
-    }
-
     pub(crate) fn is_open(&self) -> bool {
         !self.items.is_closed()
     }
@@ -56,23 +48,13 @@ impl<T> Receiver<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
-
-    use futures::FutureExt;
-
     use super::*;
 
-    #[tokio::test]
-    async fn a_sender_waits_for_room_but_not_for_a_receiver_that_is_gone() {
+    #[test]
+    fn an_item_above_the_limit_fits_only_into_an_empty_queue() {
         let (sender, mut receiver) = channel(10);
-        assert!(sender.send('a', 6).await && !sender.offer('b', 5));
-        let mut large = pin!(sender.send('c', 99));
-        assert_eq!(large.as_mut().now_or_never(), None);
+        assert!(sender.offer('a', 6) && !sender.offer('b', 5) && !sender.offer('c', 99));
         assert_eq!(receiver.waiting(), Some('a'));
-        assert_eq!(large.now_or_never(), Some(true));
-        let mut late = pin!(sender.send('d', 1));
-        assert_eq!(late.as_mut().now_or_never(), None);
-        drop(receiver);
-        assert_eq!(late.now_or_never(), Some(false));
+        assert!(sender.offer('c', 99) && !sender.offer('d', 1));
     }
 }

@@ -16,8 +16,10 @@ use futures::FutureExt;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::core::progress::Progress;
+use crate::peers::Peers;
 use crate::storage::state_machine::Raft;
 
 /// How many times per election timeout the state of a running election is checked.
@@ -105,11 +107,11 @@ fn random_part_of(time: Duration) -> Duration {
 
 /// The order of the voters after the loss of a leader.
 #[derive(Debug)]
-struct Turn {
+pub(super) struct Turn {
     /// How long this member waits after the election timeout before it campaigns.
-    delay: Duration,
+    pub(super) delay: Duration,
     /// The voters that campaign earlier.
-    earlier: BTreeSet<u64>,
+    pub(super) earlier: BTreeSet<u64>,
 }
 
 impl Turn {
@@ -130,6 +132,14 @@ impl Turn {
     }
 }
 
+/// What makes a campaign begin early.
+#[derive(Default)]
+pub(crate) struct Signals {
+    pub(super) open_streams: AtomicUsize,
+    pub(super) stream_ended: Notify,
+    pub(crate) refused_candidate: Notify,
+}
+
 /// Starts the elections of this member.
 #[derive(Clone)]
 pub(crate) struct Campaign {
@@ -137,6 +147,8 @@ pub(crate) struct Campaign {
     pub(crate) progress: Arc<Progress>,
     pub(crate) vote_requests: Arc<VoteRequests>,
     pub(crate) election_timeout: Duration,
+    pub(crate) peers: Peers,
+    pub(crate) signals: Arc<Signals>,
 }
 
 impl Campaign {
@@ -151,11 +163,20 @@ impl Campaign {
         Instant::now() + self.election_timeout / 20 + random_part_of(self.election_timeout / 5)
     }
 
-    fn turn(&self) -> Turn {
+    pub(super) fn turn(&self) -> Turn {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let leader = metrics.vote.leader_id.voted_for;
-        Turn::new(self.election_timeout, leader, metrics.id, metrics.membership_config.voter_ids())
+        let mut turn = Turn::new(
+            self.election_timeout,
+            leader,
+            metrics.id,
+            metrics.membership_config.voter_ids(),
+        );
+        if self.progress.avoids_leadership.load(Ordering::Relaxed) {
+            turn.delay += self.election_timeout / 2;
+        }
+        turn
     }
 
     /// Campaigns whenever there is no leader, until consensus stops.
@@ -165,10 +186,19 @@ impl Campaign {
         // At every second attempt, this member does not give way, because the voters before it may
         // be unable to win.
         let mut gives_way = true;
+        let mut may_go_next = false;
         // If there is a leader, the other members refuse the pre-vote.
         let mut due = self.next_attempt();
         loop {
-            tokio::time::sleep(due.saturating_duration_since(Instant::now())).await;
+            let has_refused = tokio::select! {
+                biased;
+                () = self.signals.stream_ended.notified() => {
+                    self.replace_crashed_leader().await;
+                    continue;
+                }
+                () = tokio::time::sleep(due.saturating_duration_since(Instant::now())) => false,
+                () = self.signals.refused_candidate.notified() => true,
+            };
             let new_contact = self.progress.last_contact();
             if new_contact != last_contact {
                 last_contact = new_contact;
@@ -178,8 +208,16 @@ impl Campaign {
                     + self.election_timeout
                     + turn.delay
                     + random_part_of(self.election_timeout / 20);
+                may_go_next = !self.progress.awaits_leader();
+            }
+            // The refused candidate has had its turn, and may lack entries that this member has.
+            if has_refused && may_go_next {
+                due = due.min(last_contact + self.election_timeout + turn.delay / 20);
+            }
+            if Instant::now() < due {
                 continue;
             }
+            may_go_next = false;
             if self.progress.awaits_leader() {
                 let elected = last_contact + self.election_timeout + self.disk_delay();
                 if Instant::now() < elected {
@@ -195,23 +233,32 @@ impl Campaign {
                 due = Instant::now() + self.election_timeout / 4;
                 continue;
             }
-            self.vote_requests.is_pre_vote_refused.store(false, Ordering::Release);
             let voters = if gives_way { turn.earlier.clone() } else { BTreeSet::new() };
-            *self.vote_requests.predecessors.lock() = Predecessors { since: last_contact, voters };
             gives_way = !gives_way;
-            // openraft ignores this on a member that has no vote. A member whose own log takes its
-            // vote away must campaign as long as that entry is not committed: the others may need
-            // its vote, and their logs may be shorter.
-            //
-            // After a lost election, `candidate_term` keeps the term of that election until the
-            // next one.
-            let former_term = self.progress.candidate_term();
-            if self.raft.trigger().elect(true).await.is_err() {
+            if !self.attempt(last_contact, voters).await {
                 return;
             }
-            self.wait_for_outcome(former_term).await;
             due = self.next_attempt();
         }
+    }
+
+    /// Campaigns once, but gives way to these voters if they have asked since `since`. Returns false if
+    /// consensus has stopped.
+    pub(super) async fn attempt(&self, since: Instant, voters: BTreeSet<u64>) -> bool {
+        self.vote_requests.is_pre_vote_refused.store(false, Ordering::Release);
+        *self.vote_requests.predecessors.lock() = Predecessors { since, voters };
+        // openraft ignores this on a member that has no vote. A member whose own log takes its
+        // vote away must campaign as long as that entry is not committed: the others may need
+        // its vote, and their logs may be shorter.
+        //
+        // After a lost election, `candidate_term` keeps the term of that election until the
+        // next one.
+        let former_term = self.progress.candidate_term();
+        if self.raft.trigger().elect(true).await.is_err() {
+            return false;
+        }
+        self.wait_for_outcome(former_term).await;
+        true
     }
 
     /// Whether the candidate that has this member's vote may have won, and only waits for the disks. A

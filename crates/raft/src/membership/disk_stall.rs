@@ -1,10 +1,11 @@
-//! Transfers leadership away from a leader whose disk has stalled. The cluster can commit without
-//! that disk, but the leader's own clients wait for its log, and it cannot vote.
+//! Watches for a stalled disk. The member serves beside it, also as the leader: a new term would make it
+//! wait for its vote to be saved. Once it cannot apply any more, it refuses requests and hands over.
 //!
 //! The same goes for a leader that cannot commit an open change of etcd's (`etcd_rule`). etcd would step
 //! down, and a member that knows the change to be committed can then lead without the former voters.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use kelson_storage::log::Log;
@@ -19,6 +20,8 @@ use crate::storage::status::Status;
 /// How many election timeouts written entries may wait for the disk.
 const STALL_ELECTION_TIMEOUTS: u32 = 2;
 
+/// The same until a member that cannot apply refuses requests.
+const EXHAUSTED_ELECTION_TIMEOUTS: u32 = 4;
 /// The same for the commit of an open change.
 const CHANGE_ELECTION_TIMEOUTS: u32 = 4;
 
@@ -57,32 +60,59 @@ pub(crate) struct DiskStallMonitor {
     pub(crate) peers: Peers,
     pub(crate) status: watch::Receiver<Status>,
     pub(crate) election_timeout: Duration,
+    pub(crate) bytes_max: u64,
 }
 
 impl DiskStallMonitor {
     /// Runs until consensus stops.
     pub(crate) async fn run(self) {
-        let durable = self.log.durable();
-        let (mut waiting, mut unapplied) = (None, None);
+        let (mut log, mut state, mut uncommitted, mut unapplied) = (None, None, None, None);
+        let (progress, disk) = (&self.progress, &self.progress.disk);
+        // Counted in steps, so that a pause of the process is no stall of its disk.
+        let mut now = Instant::now();
+        let mut next_attempt = now;
         loop {
             tokio::time::sleep(self.election_timeout / 4).await;
+            now += self.election_timeout / 4;
             if self.status.has_changed().is_err() {
                 return;
             }
-            let (durable, last) = (durable.index(), self.progress.last_index());
-            let stall = stall_duration(&mut waiting, durable, last, Instant::now());
-            let is_leader = self.status.borrow().is_leader;
-            let needed = if is_leader && self.progress.awaits_etcd_change() { last } else { 0 };
-            let open =
-                stall_duration(&mut unapplied, self.progress.applied(), needed, Instant::now());
-            let (stall, reason) =
-                if is_leader && stall >= self.election_timeout * STALL_ELECTION_TIMEOUTS {
-                    (stall, "the disk does not answer")
-                } else if open >= self.election_timeout * CHANGE_ELECTION_TIMEOUTS {
-                    (open, "a change of members is not committed")
-                } else {
-                    continue;
-                };
+            let (last, is_leader) = (progress.last_index(), self.status.borrow().is_leader);
+            let reader = &self.peers.programs().reader;
+            let goal = |is_waiting: bool| if is_waiting { u64::MAX } else { 0 };
+            let waits = disk.is_blocking() || self.log.durable().index() < last;
+            let log_stall = stall_duration(&mut log, disk.finished.load(Relaxed), goal(waits), now);
+            let state_stall = stall_duration(
+                &mut state,
+                progress.applied(),
+                goal(reader.is_writer_behind()),
+                now,
+            );
+            let is_at_bound = disk.is_blocking()
+                || disk.unsynced_bytes.load(Relaxed) > self.bytes_max
+                || reader.is_writer_behind();
+            // A full disk has errors of its own.
+            let is_full = || {
+                !self.log.can_grow() || reader.disk_space().is_some_and(|space| space.is_short())
+            };
+            let stall = log_stall.max(state_stall);
+            let is_exhausted = is_at_bound
+                && stall >= self.election_timeout * EXHAUSTED_ELECTION_TIMEOUTS
+                && !is_full();
+            self.publish(stall, is_exhausted);
+            let commit_stall = stall_duration(&mut uncommitted, progress.committed(), last, now);
+            let needed = if is_leader && progress.awaits_etcd_change() { last } else { 0 };
+            let open = stall_duration(&mut unapplied, progress.applied(), needed, now);
+            let limit = self.election_timeout * STALL_ELECTION_TIMEOUTS;
+            let is_stuck = is_exhausted
+                || log_stall >= limit && (is_at_bound || commit_stall >= limit || is_full());
+            let (stall, reason) = if is_leader && is_stuck && now >= next_attempt {
+                (stall, "the disk does not answer")
+            } else if open >= self.election_timeout * CHANGE_ELECTION_TIMEOUTS {
+                (open, "a change of members is not committed")
+            } else {
+                continue;
+            };
             let Some(target) = self.choose_successor().await else { continue };
             tracing::warn!(
                 stalled = ?stall,
@@ -96,8 +126,30 @@ impl DiskStallMonitor {
                 return;
             }
             // Try again only after another stall of this length.
-            (waiting, unapplied) = (None, None);
+            (next_attempt, unapplied) = (now + limit, None);
         }
+    }
+
+    fn publish(&self, stall: Duration, is_exhausted: bool) {
+        let (disk, limit) = (&self.progress.disk, self.election_timeout * STALL_ELECTION_TIMEOUTS);
+        let before = (disk.stall() >= limit, disk.is_exhausted.swap(is_exhausted, Relaxed));
+        disk.stall_ms.store(stall.as_millis() as u64, Relaxed);
+        if before == (stall >= limit, is_exhausted) {
+            return;
+        }
+        let name =
+            crate::member_name(&self.peers.programs().reader, self.status.borrow().member_id);
+        if stall < limit {
+            let detail = format!("The disk of {name} responds again");
+            return tracing::info!(event = "disk-stall", detail, "the disk responds again");
+        }
+        let effect = if is_exhausted {
+            "refuses requests until it responds"
+        } else {
+            "serves what a majority commits"
+        };
+        let detail = format!("The disk of {name} has stalled; the member {effect}");
+        tracing::warn!(event = "disk-stall", detail, ?stall, "the disk has stalled");
     }
 
     /// Selects the voter with the longest replicated log among those that answer. If the target did

@@ -8,6 +8,7 @@ pub(crate) mod etcd_changes;
 pub(crate) mod etcd_rule;
 pub(crate) mod force_new_cluster;
 pub(crate) mod join;
+pub(crate) mod leader_crash;
 pub(crate) mod leaving;
 pub(crate) mod member_change;
 pub(crate) mod sole_voter;

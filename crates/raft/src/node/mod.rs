@@ -2,6 +2,7 @@
 //! passes each call to the module that implements it.
 
 mod ending;
+mod failover;
 mod membership;
 mod parts;
 mod start;
@@ -30,6 +31,7 @@ use tonic::service::Routes;
 
 pub use self::ending::Ending;
 use self::ending::Waiting;
+pub use self::failover::FailoverState;
 use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
 use crate::core::ids::{LogIndex, MemberId, Term};
@@ -54,6 +56,7 @@ use crate::storage::status::{NodeCounters, Status};
 use crate::storage::waiters::ProposalTimes;
 use crate::transport::heartbeats::Heartbeats;
 use crate::transport::peer_service::PeerService;
+use crate::transport::pipeline::Pipeline;
 
 /// Pause between two attempts of a starting member to pass a read barrier.
 const READY_RETRY: Duration = Duration::from_millis(50);
@@ -78,6 +81,7 @@ struct Inner {
     membership_changer: Arc<MembershipChanger>,
     campaign: Campaign,
     heartbeats: Heartbeats,
+    pipeline: Pipeline,
     leadership_transfer: LeadershipTransfer,
     etcd_peers: Arc<EtcdPeers>,
     transfers: Transfers,
@@ -162,6 +166,7 @@ impl Node {
             transfers: inner.transfers.clone(),
             campaign: inner.campaign.clone(),
             heartbeats: inner.heartbeats.clone(),
+            pipeline: inner.pipeline.clone(),
             status: inner.status.clone(),
         };
         let donor = DonorService {

@@ -44,6 +44,7 @@ use crate::storage::status::{self, Status, StatusTiming};
 use crate::storage::waiters::Waiters;
 use crate::transport::heartbeats::Heartbeats;
 use crate::transport::network::Network;
+use crate::transport::pipeline::Pipeline;
 
 pub(super) async fn start(
     files: OpenedFiles,
@@ -60,6 +61,11 @@ pub(super) async fn start(
     let etcd_peers = base.start_etcd_peers(&consensus, &requests, &membership_changer);
     base.start_housekeeping(&consensus, &membership_changer, retention);
     Ok(Inner {
+        pipeline: Pipeline::new(
+            consensus.raft.clone(),
+            base.progress.clone(),
+            config.unsynced_bytes_max(),
+        ),
         raft: consensus.raft,
         store: base.store,
         log: base.log,
@@ -199,6 +205,8 @@ impl<'a> Base<'a> {
             raft: raft.clone(),
             progress: progress.clone(),
             vote_requests,
+            peers: self.peers.clone(),
+            signals: Arc::default(),
             election_timeout: config.election_timeout,
         };
         let heartbeats = self.start_heartbeats(&raft);
@@ -354,6 +362,7 @@ impl<'a> Base<'a> {
     ) {
         tokio::spawn(membership_changer.clone().promote_new_voters(status.clone()).boxed());
         let disk_stall = DiskStallMonitor {
+            bytes_max: self.config.unsynced_bytes_max().into(),
             raft: raft.clone(),
             log: self.log.clone(),
             progress: self.progress.clone(),

@@ -2,16 +2,21 @@
 //! call has a timeout. The error says whether a failed call may have had an effect; the caller
 //! decides what to do about it.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::SinkExt;
 use futures::channel::mpsc;
-use kelson_api::Error;
+use kelson_api::command::Batch;
 use kelson_api::peer::forward_reply::Outcome;
 use kelson_api::peer::{ChangeMembersRequest, ForwardRequest, ReadIndexReply, ReadIndexRequest};
+use kelson_api::{Error, Message};
 use tonic::{Response, Status, Streaming};
 
+use crate::core::ids::Term;
 use crate::core::propose_error::ProposeError;
 use crate::peers::link::Link;
 use crate::peers::{Peers, never_sent};
@@ -20,6 +25,23 @@ use crate::peers::{Peers, never_sent};
 /// It comes with the outcome `Busy`, because older members take an outcome that they do not know
 /// for `Applied`.
 pub(crate) const NO_SPACE: &str = "kelson-no-space";
+
+/// A batch that may enter the log only in this term. No protobuf message begins with a zero, so an
+/// earlier version refuses it, where it would ignore an unknown field.
+pub(crate) fn bind(Term(term): Term, batch: &Batch) -> Bytes {
+    let mut bytes = Vec::with_capacity(9 + batch.encoded_len());
+    bytes.extend([0].into_iter().chain(term.to_be_bytes()));
+    batch.encode(&mut bytes).expect("a vector grows as needed");
+    bytes.into()
+}
+
+/// The reverse of [`bind`], for a batch that is bound or not.
+pub(crate) fn unbind(bytes: Bytes) -> (Option<Term>, Bytes) {
+    match bytes.first_chunk::<9>() {
+        Some(&[0, ref term @ ..]) => (Some(Term(u64::from_be_bytes(*term))), bytes.slice(9..)),
+        _ => (None, bytes),
+    }
+}
 
 /// A stream of read index requests to the leader, one at a time.
 pub(crate) struct ReadIndexClient {
@@ -59,13 +81,20 @@ const NO_OUTCOME: ProposeError = ProposeError::Unknown(Error::TimeoutLeaderFailu
 #[derive(Clone)]
 pub(crate) struct Forwarder {
     peers: Peers,
+    /// The last term whose leader has refused a bound batch.
+    unbound_term: Arc<AtomicU64>,
     /// Maximum time for an answer.
     timeout: Duration,
 }
 
 impl Forwarder {
     pub(crate) fn new(peers: Peers, timeout: Duration) -> Forwarder {
-        Forwarder { peers, timeout }
+        Forwarder { peers, unbound_term: Arc::default(), timeout }
+    }
+
+    /// Whether the leader of this term may take a batch from [`bind`].
+    pub(crate) fn may_bind(&self, Term(term): Term) -> bool {
+        self.unbound_term.load(Relaxed) != term && !self.peers.programs().is_mixed()
     }
 
     /// Sends an encoded batch to the leader. Returns once the leader has applied it; this member
@@ -79,15 +108,17 @@ impl Forwarder {
         batch: Bytes,
     ) -> Result<(), ProposeError> {
         let link = self.peers.link(leader);
-        let mut client = link.bulk();
-        let mut lacks_space = false;
-        let call = async {
-            let answer = client.forward(ForwardRequest { batch }).await;
-            lacks_space =
-                answer.as_ref().is_ok_and(|reply| reply.metadata().contains_key(NO_SPACE));
-            answer
-        };
-        let answer = self.await_reply(&link, call).await;
+        let (mut client, (term, _)) = (link.bulk(), unbind(batch.clone()));
+        let answer = self.in_time(client.forward(ForwardRequest { batch })).await;
+        if let (Some(Term(term)), Err(status)) = (term, &answer)
+            && status.code() == tonic::Code::InvalidArgument
+        {
+            self.unbound_term.store(term, Relaxed);
+            return Err(NOT_LEADER);
+        }
+        let lacks_space =
+            answer.as_ref().is_ok_and(|reply| reply.metadata().contains_key(NO_SPACE));
+        let answer = self.checked(&link, answer);
         match answer?.outcome() {
             Outcome::Applied => Ok(()),
             Outcome::NotLeader => Err(NOT_LEADER),
@@ -128,8 +159,19 @@ impl Forwarder {
         link: &Link,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, ProposeError> {
+        self.checked(link, self.in_time(call).await)
+    }
+
+    async fn in_time<T>(&self, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
         let late = || Err(Status::deadline_exceeded("the leader did not answer in time"));
-        let answer = tokio::time::timeout(self.timeout, call).await.unwrap_or_else(|_| late());
+        tokio::time::timeout(self.timeout, call).await.unwrap_or_else(|_| late())
+    }
+
+    fn checked<T>(
+        &self,
+        link: &Link,
+        answer: Result<Response<T>, Status>,
+    ) -> Result<T, ProposeError> {
         // Classify the answer before `check_reply` can reject it: even if the answer is not
         // trusted, the leader may have done the work.
         let failure = match &answer {

@@ -71,6 +71,9 @@ impl ReadBarriers {
             wait_for_sleeping_save().await;
             return Ok(index);
         }
+        if self.progress.disk.is_exhausted() {
+            return Err(Error::NoLeader);
+        }
         let start = Instant::now();
         // In a box, because every call that may read would otherwise carry the state of this future.
         let barrier = Box::pin(self.wait_for_round()).await;

@@ -11,6 +11,8 @@ pub(super) struct Leaders {
     /// A longer time without a sign of the leader is a failure. A hand-over takes less.
     patience: Duration,
     last: Option<Last>,
+    /// The last term whose leader has crashed.
+    pub(super) crashed_term: u64,
 }
 
 struct Last {
@@ -44,7 +46,7 @@ enum Change {
 
 impl Leaders {
     pub(super) fn new(own: u64, term: u64, election_timeout: Duration) -> Self {
-        Self { own, term, patience: election_timeout * 4 / 5, last: None }
+        Self { own, term, patience: election_timeout * 4 / 5, last: None, crashed_term: 0 }
     }
 
     /// Call it several times per election timeout.
@@ -101,7 +103,9 @@ impl Leaders {
         match seen {
             None => (is_silent && !last.is_lost).then_some(Change::Lost),
             Some(seen) if seen.term == self.term => last.is_lost.then_some(Change::Same),
-            Some(_) if is_silent => Some(Change::Election(silence)),
+            Some(_) if is_silent || self.crashed_term == self.term => {
+                Some(Change::Election(silence))
+            }
             Some(_) => Some(Change::HandOver),
         }
     }

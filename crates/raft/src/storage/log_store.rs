@@ -7,6 +7,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use futures::Stream;
 use kelson_storage::log::{self, DoneCallback, Log, LogError};
@@ -160,7 +161,10 @@ impl LogStore {
         let (sender, receiver) = oneshot::channel();
         // Sending fails only if consensus has ended, and then no one waits for the result.
         start(self.with_hook(Box::new(move |result| drop(sender.send(result)))));
-        match receiver.await {
+        let _blocked = self.progress.disk.block();
+        let result = receiver.await;
+        self.progress.disk.finished.fetch_add(1, Relaxed);
+        match result {
             Ok(result) => result.map_err(io::Error::other),
             Err(_) => Err(io::Error::other("the log was shut down before the write was done")),
         }
@@ -345,7 +349,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.progress.set_last_index(index);
             self.sizes.lock().add(LogIndex(index), bytes);
         }
+        let progress = Arc::clone(&self.progress);
+        progress.disk.unsynced_bytes.fetch_add(bytes, Relaxed);
         let done = move |result: Result<(), LogError>| {
+            progress.disk.unsynced_bytes.fetch_sub(bytes, Relaxed);
+            progress.disk.finished.fetch_add(1, Relaxed);
             callback.io_completed(result.map_err(io::Error::other));
         };
         self.log.append(encoded, self.with_hook(Box::new(done)));
@@ -363,7 +371,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, log_id: RaftLogId) -> io::Result<()> {
         let upto = storage_log_id(&log_id);
         let is_replaced = upto.index > self.progress.last_index();
-        self.run_durably(|done| self.log.purge(upto, done)).await?;
+        // openraft's core waits here. If a crash undoes the purge of synced entries, the log is only longer.
+        if self.log.id_at(upto.index) == Some(upto) && upto.index <= self.log.durable().index() {
+            self.log.purge(upto, self.with_hook(Box::new(drop)));
+        } else {
+            self.run_durably(|done| self.log.purge(upto, done)).await?;
+        }
         if is_replaced {
             failpoint::hit("raftAfterWALRelease");
         }

@@ -143,7 +143,9 @@ impl LeaderSigns {
             silence: silence.filter(|_| !progress.is_sole_voter()).unwrap_or_default(),
             // The only voter is a quorum by itself.
             has_quorum: progress.is_sole_voter() || since_quorum_acked.is_some_and(is_recent),
-            has_leader_contact: since_contact.is_some_and(is_recent),
+            // Watches that require a leader then end, and their clients turn to another member.
+            has_leader_contact: since_contact.is_some_and(is_recent)
+                && !progress.disk.is_exhausted(),
         }
     }
 }
@@ -191,6 +193,7 @@ pub(crate) async fn publish_changes(
                 .filter(|peer| reader.members().is_empty() && !peer.name.is_empty());
             founder.map_or_else(|| member_name(&reader, id), |peer| peer.name.clone())
         };
+        leaders.crashed_term = progress.crashed_term.load(std::sync::atomic::Ordering::SeqCst);
         leaders.note(seen, name_of, |id| membership.get_node(&id).is_some());
         // openraft's server metrics do not report the first quorum acknowledgement of a new leader,
         // or an old leader that falls silent. So check at intervals, too.

@@ -34,6 +34,8 @@ use crate::snapshot::{self, Transfers};
 /// timeouts. The peer's disk may be slow, but then the leader should rely on other members.
 const REPLY_ELECTION_TIMEOUTS: u32 = 5;
 
+/// A peer that answers heartbeats gets this many times as long.
+const ALIVE_FACTOR: u32 = 60;
 /// Assumed speed of a slow connection, in bytes per second. A request with large entries gets the
 /// additional time that it needs at this speed. Otherwise it would time out and be sent again
 /// without end.
@@ -294,6 +296,14 @@ impl AppendReplies {
                 Ok(Err(status)) => return Some(Err(status)),
                 // No request is unanswered. An idle stream may stay silent for any time.
                 Err(_) if self.unanswered.load(Ordering::Acquire) == 0 => silence = Duration::ZERO,
+                // Its disk is slow, and a new stream would only bring it the same entries again.
+                Err(_)
+                    if silence < self.reply_timeout * ALIVE_FACTOR
+                        && self.link.active_since().is_some()
+                        && !self.link.is_etcd() =>
+                {
+                    silence += step
+                }
                 Err(_) if silence + step < self.reply_timeout + line_time(&self.largest_bytes) => {
                     silence += step
                 }

@@ -28,28 +28,26 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::core::etcd_entry::original_in;
 use crate::core::progress::Progress;
-use crate::core::queue;
-use crate::core::types::{CallbackResponder, Commands, RaftLogId, TypeConfig, storage_log_id};
+use crate::core::types::{
+    CallbackResponder, Commands, CommittedLeaderId, RaftLogId, TypeConfig, storage_log_id,
+};
 use crate::core::wire;
 use crate::membership::campaign::Campaign;
 use crate::membership::changes::MembershipChanger;
 use crate::peers::{ACKNOWLEDGED, MESSAGE_MAX, Peers};
 use crate::requests::for_etcd::entry_of;
-use crate::requests::forward::NO_SPACE;
+use crate::requests::forward::{NO_SPACE, unbind};
 use crate::requests::proposer::Proposer;
 use crate::requests::read_index::LeadershipCheck;
 use crate::snapshot::{self, Transfers};
 use crate::storage::state_machine::Raft;
 use crate::storage::status;
 use crate::transport::heartbeats::Heartbeats;
+use crate::transport::pipeline::Pipeline;
 use crate::transport::replies::with_repeats_held;
 
 /// Pause between two looks at a log that waits for disk space.
 const WRITTEN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
-
-/// A follower takes at most this much of a stream before it is on disk: two batches of the log, or
-/// one larger request. openraft only counts requests, and takes 64 of about 1 MiB each.
-const UNWRITTEN_BYTES: u32 = 8 << 20;
 
 /// Implements `kelson.peer.Peer`. Clones share the member.
 #[derive(Clone)]
@@ -66,6 +64,7 @@ pub(crate) struct PeerService {
     pub(crate) transfers: Transfers,
     pub(crate) campaign: Campaign,
     pub(crate) heartbeats: Heartbeats,
+    pub(crate) pipeline: Pipeline,
     pub(crate) status: watch::Receiver<status::Status>,
 }
 
@@ -125,21 +124,18 @@ impl Peer for PeerService {
     ) -> Result<Response<Self::AppendStream>, Status> {
         let from = self.peers.check_sender(request.metadata())?;
         let data_dir = self.peers.named_data_dir(from, request.metadata());
-        let (taken, mut unanswered) = queue::channel(UNWRITTEN_BYTES);
         let requests = futures::stream::unfold(
-            (request.into_inner(), data_dir, Arc::new(self.clone()), taken),
-            move |(mut requests, data_dir, service, taken)| async move {
+            (request.into_inner(), data_dir, Arc::new(self.clone()), self.campaign.watch_stream()),
+            move |(mut requests, data_dir, service, open)| async move {
                 let request = requests.message().await;
-                if let Ok(Some(request)) = &request
-                    && !taken.send((), request.encoded_len()).await
-                {
-                    return None;
-                }
+                let bytes = request.iter().flatten().map(Message::encoded_len).sum();
                 let request = data_dir.check().and(request);
                 let request =
                     request.and_then(|it| it.map(|it| service.admit_append(it)).transpose());
                 match request {
-                    Ok(Some(request)) => Some((request, (requests, data_dir, service, taken))),
+                    Ok(Some(request)) => {
+                        Some(((request, bytes), (requests, data_dir, service, open)))
+                    }
                     Ok(None) => None,
                     Err(status) => {
                         tracing::debug!(
@@ -153,7 +149,7 @@ impl Peer for PeerService {
             },
         );
         let (progress, log) = (self.progress.clone(), self.log.clone());
-        let replies = self.raft.stream_append(requests).then(move |result| {
+        let replies = self.pipeline.clone().run(requests).then(move |result| {
             let (progress, log) = (progress.clone(), log.clone());
             async move {
                 let result = result.map_err(consensus_stopped)?;
@@ -167,7 +163,6 @@ impl Peer for PeerService {
                 Ok(wire::encode_append_result(&result))
             }
         });
-        let replies = replies.inspect(move |_| _ = unanswered.waiting());
         let replies = with_repeats_held(replies, self.heartbeats.election_timeout / 10);
         Ok(self.peers.stream_reply(Box::pin(replies), self.progress.last_index()))
     }
@@ -201,6 +196,7 @@ impl Peer for PeerService {
         let message = request.into_inner();
         let request = wire::decode_vote_request(&message, followed(&self.raft))?;
         self.peers.check_term(from, request.vote.leader_id.term)?;
+        let keeps_leader = message.is_pre_vote && self.campaign.keeps_leader().await;
         let response = if message.is_pre_vote {
             self.raft.pre_vote(request).await
         } else {
@@ -208,6 +204,10 @@ impl Peer for PeerService {
         };
         let mut response = response.map_err(consensus_stopped)?;
         response.vote_granted &= !(message.is_pre_vote && self.campaign.awaits_disks());
+        response.vote_granted &= !keeps_leader;
+        if message.is_pre_vote && !response.vote_granted {
+            self.campaign.signals.refused_candidate.notify_one();
+        }
         // Only voters are noted, so that strangers cannot make the list grow.
         if response.vote_granted
             && message.is_pre_vote
@@ -239,7 +239,7 @@ impl Peer for PeerService {
         request: Request<ForwardRequest>,
     ) -> Result<Response<ForwardReply>, Status> {
         self.peers.check_sender(request.metadata())?;
-        let batch = request.into_inner().batch;
+        let (term, batch) = unbind(request.into_inner().batch);
         // Every member must be able to decode what enters the log, now and later.
         let malformed = |error| Status::invalid_argument(format!("a malformed batch: {error}"));
         let commands = decode_batch(batch.clone()).map_err(malformed)?.commands;
@@ -269,8 +269,11 @@ impl Peer for PeerService {
                 // Sending fails if the calling member canceled the call.
                 drop(sender.send(result));
             });
-            results
-                .push(self.raft.client_write_ff(entry, Some(responder)).await.map(|()| receiver));
+            let mut writing = self.raft.write(entry).responder(responder);
+            if let Some(term) = term {
+                writing = writing.with_leader(CommittedLeaderId::new(term.0));
+            }
+            results.push(writing.await.map(|()| receiver));
         }
         let mut outcome = None;
         for result in results {

@@ -4,6 +4,7 @@
 
 mod backup_health;
 mod header;
+pub(crate) mod leader_quality;
 mod probes;
 
 use std::sync::Arc;

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::backup_health::{BackupAbility, BackupHealth};
+use super::leader_quality::LeaderQuality;
 
 /// How long a member that has never answered does not count as down: after a start, the first
 /// connection may need several attempts.
@@ -24,6 +25,7 @@ pub struct Probes {
     pub(crate) unexpected_call: Notify,
     /// This member has published itself since its start. It tells that to those who ask.
     pub(crate) has_published: AtomicBool,
+    pub(crate) leader_quality: Mutex<LeaderQuality>,
     pub(crate) own_backups: Arc<BackupHealth>,
 }
 

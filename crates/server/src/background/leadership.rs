@@ -54,6 +54,38 @@ pub(super) async fn run(app: App) {
     }
 }
 
+/// Hands over while this member is much slower than the others or should not lead, until the future is dropped.
+pub(super) async fn yield_to_better(app: App) {
+    loop {
+        let committed = app.node.status().committed_index;
+        tokio::time::sleep(CHECK_INTERVAL / 4).await;
+        if !app.node.status().is_leader {
+            continue;
+        }
+        let (voters, quality) = (app.node.voters(), &app.probes.leader_quality);
+        let complainants = quality.lock().complainants(&voters, Instant::now());
+        let is_slow = 2 * complainants.len() > voters.len();
+        let (reason, mut candidates) = match is_slow {
+            true => ("it responds much more slowly than the others", complainants),
+            false if app.node.avoids_leadership() => ("it runs with --avoid-leadership", voters),
+            false => continue,
+        };
+        let (matched, avoiding) = (app.node.matched(), quality.lock().avoiding.clone());
+        candidates.retain(|id| {
+            let is_level = matched.get(&MemberId(*id)).is_some_and(|index| index.0 >= committed);
+            is_level && app.probes.active_since(*id).is_some() && !avoiding.contains(id)
+        });
+        if candidates.is_empty() {
+            continue;
+        }
+        match hand_over(&app, reason, |id| candidates.contains(&id)).await {
+            true => quality.lock().replacements += u64::from(is_slow),
+            // Each attempt stops writes for a while.
+            false => tokio::time::sleep(SILENCE).await,
+        }
+    }
+}
+
 /// Whether the voters that only answer are a majority and could elect another leader.
 fn is_unreached(voters: &[u64], own: u64, only_answers: impl Fn(u64) -> bool) -> bool {
     let silent = voters.iter().filter(|id| **id != own && only_answers(**id)).count();
@@ -72,7 +104,10 @@ pub(crate) async fn hand_over(app: &App, reason: &str, is_candidate: impl Fn(u64
     let others = app.node.voters().into_iter().filter(|id| *id != status.member_id);
     let mut others: Vec<u64> =
         others.filter(|id| app.node.active_since(*id).is_some() && is_candidate(*id)).collect();
-    others.sort_by_key(|id| std::cmp::Reverse(matched.get(&MemberId(*id)).copied()));
+    let avoiding = app.probes.leader_quality.lock().avoiding.clone();
+    others.sort_by_key(|id| {
+        (avoiding.contains(id), std::cmp::Reverse(matched.get(&MemberId(*id)).copied()))
+    });
     if others.is_empty() && app.node.voters().len() > 1 {
         tracing::warn!("leadership transfer failed: no other voter answers");
     }

@@ -15,6 +15,7 @@ use kelson_raft::{Node, member_name};
 use tokio::task::{Id, JoinSet};
 use tonic::Code;
 
+use crate::app::leader_quality::{AVOIDS_LEADERSHIP, SLOW_LEADER};
 use crate::app::{App, BackupAbility};
 use crate::events::{tell, tell_trouble};
 use crate::text::shortened;
@@ -26,6 +27,8 @@ pub const RETRY: Duration = Duration::from_millis(100);
 
 /// A member that answers is asked once a second.
 const TICKS_PER_ROUND: u64 = 10;
+/// The leader is asked more often, to judge its latency.
+const TICKS_FOR_LEADER: u64 = 2;
 
 /// Longest wait for an answer. Source: etcd's read timeout of peer connections.
 const ANSWER_TIME: Duration = Duration::from_secs(5);
@@ -61,9 +64,13 @@ pub(super) async fn run(app: App) {
             asking.spawn(notify_removed(app.clone(), member));
         }
         let is_round = is_tick && ticks.is_multiple_of(TICKS_PER_ROUND);
+        let leader =
+            app.node.status().leader.filter(|_| is_tick && ticks.is_multiple_of(TICKS_FOR_LEADER));
         ticks += u64::from(is_tick);
         for member in others {
-            let is_due = is_round || app.probes.active_since(member).is_none();
+            let is_due = is_round
+                || leader == Some(member) && !app.node.runs_etcd(member)
+                || app.probes.active_since(member).is_none();
             if is_due && !tasks.contains_key(&member) {
                 app.probes.record_request(member, Instant::now());
                 tasks.insert(member, asking.spawn(ask(app.clone(), member)).id());
@@ -87,7 +94,14 @@ async fn notify_removed(app: App, member: u64) -> u64 {
 async fn ask(app: App, member: u64) -> u64 {
     let started = Instant::now();
     let mut client = SideClient::new(app.node.peer_channel(member));
-    let asked = client.version(VersionRequest {});
+    let (mut request, quality) =
+        (tonic::Request::new(VersionRequest {}), &app.probes.leader_quality);
+    if app.node.status().leader == Some(member)
+        && quality.lock().complains(member, &app.node.voters(), started)
+    {
+        request.metadata_mut().insert(SLOW_LEADER, 1.into());
+    }
+    let asked = client.version(request);
     let answer = tokio::time::timeout(ANSWER_TIME, asked).await;
     let peers = &app.metrics.peers;
     let to = format!("{member:x}");
@@ -95,6 +109,11 @@ async fn ask(app: App, member: u64) -> u64 {
         Ok(Ok(answer)) => {
             peers.round_trip.with_label_values(&[&to]).observe(started.elapsed().as_secs_f64());
             app.probes.record_round_trip(member, started.elapsed());
+            quality.lock().record(member, Instant::now(), started.elapsed());
+            match answer.metadata().contains_key(AVOIDS_LEADERSHIP) {
+                true => quality.lock().avoiding.insert(member),
+                false => quality.lock().avoiding.remove(&member),
+            };
             app.probes.record_backup_ability(member, BackupAbility::read(answer.metadata()));
             let answer = answer.into_inner();
             if app.probes.version(member).is_some() && app.probes.active_since(member).is_none() {

@@ -3,6 +3,7 @@
 //! Lines go to standard error, standard output or files.
 
 mod rotation;
+mod writer;
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -11,7 +12,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use kelson_config::Config;
 use kelson_storage::with_real_paths;
@@ -25,6 +26,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use rotation::{RotatingFile, Rules, append_to};
+use writer::LineWriter;
 
 /// Libraries that log too much. Only warnings and errors are kept, also at the level `debug`.
 const QUIET_TARGETS: [&str; 9] =
@@ -71,8 +73,8 @@ fn remember(line: &str) {
 enum LogOutput {
     Stderr,
     Stdout,
-    File(Mutex<File>),
-    Rotating(Mutex<RotatingFile>),
+    File(File),
+    Rotating(RotatingFile),
 }
 
 /// Starts logging for the process.
@@ -85,7 +87,7 @@ pub fn start(config: &Config) -> io::Result<()> {
     let outputs: Vec<_> =
         config.log_outputs.iter().map(|name| open(name, usable)).collect::<io::Result<_>>()?;
     let rotates = outputs.iter().any(|output| matches!(output, LogOutput::Rotating(_)));
-    let layer = ZapLayer { outputs: Arc::new(outputs), is_json: config.log_format == "json" };
+    let layer = ZapLayer::new(outputs, config.log_format == "json")?;
     install(layer, &config.log_level);
     // etcd refuses the first two, but earlier versions of Kelson started with them.
     match rules {
@@ -105,7 +107,10 @@ pub fn start(config: &Config) -> io::Result<()> {
 
 /// Starts logging with the defaults, for messages before the settings are known.
 pub fn start_default() {
-    install(ZapLayer { outputs: Arc::new(vec![LogOutput::Stderr]), is_json: true }, "info");
+    match ZapLayer::new(vec![LogOutput::Stderr], true) {
+        Ok(layer) => install(layer, "info"),
+        Err(error) => eprintln!("cannot start the thread of the log: {error}"),
+    }
 }
 
 fn install(layer: ZapLayer, level: &str) {
@@ -155,12 +160,10 @@ fn open(name: &str, rotation: Option<Rules>) -> io::Result<LogOutput> {
             // A link such as /dev/stdout must stay where it is.
             let may_move = fs::symlink_metadata(path).ok().is_none_or(|found| found.is_file());
             match rotation.filter(|_| may_move) {
-                Some(rules) => LogOutput::Rotating(Mutex::new(
-                    RotatingFile::open(Path::new(path), rules).map_err(named)?,
-                )),
-                None => {
-                    LogOutput::File(Mutex::new(append_to(Path::new(path), 0o666).map_err(named)?))
+                Some(rules) => {
+                    LogOutput::Rotating(RotatingFile::open(Path::new(path), rules).map_err(named)?)
                 }
+                None => LogOutput::File(append_to(Path::new(path), 0o666).map_err(named)?),
             }
         }
     })
@@ -168,7 +171,7 @@ fn open(name: &str, rotation: Option<Rules>) -> io::Result<LogOutput> {
 
 /// Formats each event and writes it to every output in one call.
 struct ZapLayer {
-    outputs: Arc<Vec<LogOutput>>,
+    writer: Arc<LineWriter>,
     is_json: bool,
 }
 
@@ -183,15 +186,26 @@ impl<S: Subscriber> Layer<S> for ZapLayer {
             console_line(event.metadata(), &time, fields)
         };
         remember(&line);
-        for output in self.outputs.iter() {
-            // A full disk or a closed pipe must not stop the member.
-            let _unwritten = match output {
-                LogOutput::Stderr => io::stderr().lock().write_all(line.as_bytes()),
-                LogOutput::Stdout => io::stdout().lock().write_all(line.as_bytes()),
-                LogOutput::File(file) => file.lock().write_all(line.as_bytes()),
-                LogOutput::Rotating(file) => file.lock().write_line(line.as_bytes()),
-            };
-        }
+        // The process may end after an error.
+        let is_error = *event.metadata().level() == Level::ERROR;
+        self.writer.write(line, Duration::from_millis(if is_error { 1000 } else { 20 }));
+    }
+}
+
+impl ZapLayer {
+    fn new(mut outputs: Vec<LogOutput>, is_json: bool) -> io::Result<Self> {
+        let writer = LineWriter::start(move |line| {
+            for output in &mut outputs {
+                // A full disk or a closed pipe must not stop the member.
+                let _unwritten = match output {
+                    LogOutput::Stderr => io::stderr().lock().write_all(line.as_bytes()),
+                    LogOutput::Stdout => io::stdout().lock().write_all(line.as_bytes()),
+                    LogOutput::File(file) => file.write_all(line.as_bytes()),
+                    LogOutput::Rotating(file) => file.write_line(line.as_bytes()),
+                };
+            }
+        })?;
+        Ok(Self { writer, is_json })
     }
 }
 
@@ -318,8 +332,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("log");
         let name = path.display().to_string();
-        let outputs = Arc::new(vec![open(&name, None).expect("a file")]);
-        let subscriber = tracing_subscriber::registry().with(ZapLayer { outputs, is_json: true });
+        let layer = ZapLayer::new(vec![open(&name, None).expect("a file")], true);
+        let subscriber = tracing_subscriber::registry().with(layer.expect("a thread"));
         tracing::subscriber::with_default(subscriber, || {
             tracing::warn!("member-id" = "8e9e", took = 3u64, "slow \"disk\"");
             tracing::error!(target: FATAL, "the end");

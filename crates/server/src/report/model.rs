@@ -97,6 +97,10 @@ pub struct State {
     pub refused_by: BTreeMap<String, String>,
     /// The usual time for a sync of the log in the last seconds.
     pub sync_ms: f64,
+    /// For how long the disk has finished nothing although work waits.
+    pub disk_stall_ms: f64,
+    /// It refuses requests until its disk responds.
+    pub waits_for_disk: bool,
     pub disk_free_bytes: Option<u64>,
     pub is_disk_full: bool,
     pub database_bytes: i64,

@@ -41,6 +41,8 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
         round_trips_ms: round_trips.map(|(id, time)| (format!("{id:x}"), ms(time))).collect(),
         refused_by: refusals.map(|(id, reason)| (format!("{id:x}"), reason)).collect(),
         sync_ms: usual_sync_ms(&history),
+        disk_stall_ms: ms(app.node.failover_state().disk_stall),
+        waits_for_disk: app.node.failover_state().refuses_requests,
         disk_free_bytes: app.reader.disk_space().map(|space| space.free_bytes),
         is_disk_full: app.node.is_short_of_disk(),
         database_bytes: sizes.total,

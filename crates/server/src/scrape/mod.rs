@@ -108,7 +108,33 @@ fn consensus(families: &mut MetricFamilies, app: &App) {
         "The current number of pending proposals to commit.",
         counted.proposals_pending as f64,
     );
+    let failover = app.node.failover_state();
+    families.gauge(
+        "kelson_log_unsynced_bytes",
+        "Bytes of log entries that wait for a sync.",
+        failover.unsynced_bytes as f64,
+    );
+    families.gauge(
+        "kelson_disk_stall_seconds",
+        "For how long the disk has finished nothing although work waits.",
+        failover.disk_stall.as_secs_f64(),
+    );
     let counters = [
+        (
+            "kelson_proposals_retried_total",
+            "Proposals that were lost with a leader and proposed again.",
+            failover.proposals_retried,
+        ),
+        (
+            "kelson_leader_crashes_total",
+            "Elections begun early because the leader refused connections.",
+            failover.leader_crashes,
+        ),
+        (
+            "kelson_slow_leader_transfers_total",
+            "Transfers of leadership because this member was much slower than the others.",
+            app.probes.leader_quality.lock().replacements,
+        ),
         (
             "etcd_server_proposals_failed_total",
             "The total number of failed proposals seen.",

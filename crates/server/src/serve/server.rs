@@ -299,6 +299,9 @@ impl Server {
     /// gRPC clients. It returns only if this member must not serve.
     pub(super) async fn serve_member(&self, member: &RunningMember, config: &Config) -> ServeError {
         let app = &member.app;
+        if config.avoid_leadership {
+            app.node.avoid_leadership();
+        }
         if app.node.waits_for_majority() {
             // If the other members run, this process starts again long before.
             tokio::time::sleep(MAJORITY_WAIT).await;

@@ -21,6 +21,7 @@ use tonic::{Request, Response, Status};
 use super::cluster::ClusterService;
 use crate::activity::blocking::BlockingPool;
 use crate::app::App;
+use crate::app::leader_quality::{AVOIDS_LEADERSHIP, SLOW_LEADER};
 use crate::background::key_hashes::AS_ETCD;
 use crate::lease::Lessor;
 use crate::report::Reporter;
@@ -105,6 +106,8 @@ impl Side for MemberQueryService {
         };
         let hash = self.app.reader.chain_at(index).unwrap_or(0);
         let since = self.app.reader.chain_since();
+        // A learner that applies beside a stalled disk has not caught up.
+        let applied_index = applied_index.min(self.app.node.log().durable().index());
         let durable_index = Some(self.app.node.durable_commit());
         Ok(Response::new(ChainReply { index, hash, applied_index, since, durable_index }))
     }
@@ -137,6 +140,16 @@ impl Side for MemberQueryService {
             speaks_etcd: true,
             takes_caller_for_etcd: self.app.node.may_run_etcd(caller),
         });
+        if request.metadata().contains_key(SLOW_LEADER) {
+            self.app.probes.leader_quality.lock().record_complaint(caller, Instant::now());
+        }
+        let node = &self.app.node;
+        if node.avoids_leadership()
+            || !node.failover_state().disk_stall.is_zero()
+            || node.is_short_of_disk()
+        {
+            response.metadata_mut().insert(AVOIDS_LEADERSHIP, 1.into());
+        }
         self.app.probes.own_backups.ability().write(response.metadata_mut());
         if !self.app.probes.has_published.load(Ordering::Relaxed) {
             response.metadata_mut().insert(STARTING, MetadataValue::from(1));

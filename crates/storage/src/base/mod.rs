@@ -6,6 +6,7 @@ pub mod failpoint;
 pub(crate) mod options;
 pub(crate) mod packed;
 pub(crate) mod row;
+pub(crate) mod sync_delay;
 pub(crate) mod timeout;
 pub(crate) mod times;
 pub(crate) mod types;

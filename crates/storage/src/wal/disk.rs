@@ -152,6 +152,7 @@ impl LogFile for File {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        crate::base::sync_delay::wait();
         File::sync_data(self)
     }
 

@@ -44,7 +44,7 @@ const DELAY: Test = Test::Jepsen(&["smoke", "--only", "delay-50-ms", "--seconds"
 const SEEDS: &str = "1..41";
 
 /// All variants, in the order of the claims.
-pub(crate) const MUTANTS: [Mutant; 80] = [
+pub(crate) const MUTANTS: [Mutant; 82] = [
     of("local-reads", ALONE),
     of(
         "late-readers",
@@ -58,6 +58,14 @@ pub(crate) const MUTANTS: [Mutant; 80] = [
         Test::Cargo("cluster_disk", "nothing_is_acknowledged_while_a_majority_cannot_sync"),
     ),
     of("ack-before-commit", ALONE),
+    of(
+        "ack-before-sync",
+        Test::Cargo("cluster_disk", "nothing_is_acknowledged_while_a_majority_cannot_sync"),
+    ),
+    of(
+        "blind-retry",
+        Test::Cargo("failover", "a_lost_leader_fails_no_write_elsewhere_and_none_applies_twice"),
+    ),
     of("start-unsynced", Test::Storage("log_crash", "what_a_start_finds_survives_a_power_cut")),
     of("values-unsynced", Test::Sim(&["crash-points", "--operations=100", "--only=power"])),
     of(

@@ -4,6 +4,8 @@
 //! flight. Results do not return this way: after the local apply, `waiters` finds the caller by
 //! request id.
 
+mod attempt;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -11,13 +13,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kelson_api::command::{AuthInfo, Batch, Command, command::Op};
 use kelson_api::{Error, Message};
+use kelson_storage::Reader;
 use kelson_storage::log::Log;
-use kelson_storage::{Reader, failpoint};
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 
+use self::attempt::Attempt;
 use crate::core::ids::Term;
 use crate::core::programs::Programs;
 use crate::core::progress::Progress;
@@ -92,6 +95,8 @@ pub(crate) struct Proposer {
     /// Set when an entry was refused since the last batch was made.
     was_refused: AtomicBool,
     failed: AtomicU64,
+    /// Commands that were lost with a leader and proposed again.
+    pub(crate) retried: AtomicU64,
     next_request_id: AtomicU64,
     waiters: Arc<Waiters>,
     progress: Arc<Progress>,
@@ -151,6 +156,7 @@ impl Proposer {
             bytes_in_flight: AtomicUsize::new(0),
             was_refused: AtomicBool::new(false),
             failed: AtomicU64::new(0),
+            retried: AtomicU64::new(0),
             next_request_id: AtomicU64::new(first_request_id()),
             waiters,
             progress,
@@ -259,6 +265,9 @@ impl Proposer {
         if !self.log.can_grow() {
             return Err(Error::NoSpace);
         }
+        if self.progress.disk.is_exhausted() {
+            return Err(Error::NoLeader);
+        }
         // Urgent commands free resources, so their limit is higher. Source: etcd.
         let gap_limit = if urgency == Urgency::Urgent { 2 * APPLY_GAP } else { APPLY_GAP };
         let gap = self.progress.committed().saturating_sub(self.progress.applied());
@@ -323,26 +332,31 @@ impl Proposer {
             let Some(batch) = self.wait_for_batch().await else { continue };
             // The leader may have changed while this task waited for work. A member that does not
             // lead refuses the batch, and it returns to the queue.
-            let (leader, is_leader) = {
+            let (leader, is_leader, term) = {
                 let status = status.borrow();
-                (status.leader, status.is_leader)
+                (status.leader, status.is_leader, Term(status.term))
             };
             let is_mixed = programs.is_mixed();
             let (batch, entries) =
                 if is_mixed { self.for_etcd(&programs.reader, batch) } else { (batch, Vec::new()) };
+            let attempt = |batch| Attempt::new(&self, &programs.reader, term, batch);
             match leader {
                 _ if batch.is_empty() => {}
                 Some(leader) if !is_leader => {
-                    self.forward(&forwarder, &reads, leader, batch, permit)
+                    tokio::spawn(attempt(batch).forward(
+                        forwarder.clone(),
+                        reads.clone(),
+                        leader,
+                        permit,
+                    ));
                 }
                 _ if is_mixed => {
                     let permit = Arc::new(permit);
                     for (queued, entry) in batch.into_iter().zip(entries) {
-                        self.propose_locally(&raft, vec![queued], Some(entry), permit.clone())
-                            .await;
+                        attempt(vec![queued]).append(&raft, Some(entry), permit.clone()).await;
                     }
                 }
-                _ => self.propose_locally(&raft, batch, None, permit).await,
+                _ => attempt(batch).append(&raft, None, permit).await,
             }
         }
     }
@@ -380,48 +394,6 @@ impl Proposer {
             }
         }
         None
-    }
-
-    /// Sends one entry to the leader. `permit` is released when the leader has answered.
-    fn forward(
-        self: &Arc<Self>,
-        forwarder: &Forwarder,
-        reads: &Arc<ReadBarriers>,
-        leader: u64,
-        batch: Vec<QueuedCommand>,
-        permit: OwnedSemaphorePermit,
-    ) {
-        let bytes: usize = batch.iter().map(|queued| queued.bytes).sum();
-        let batch = Batch { commands: batch.into_iter().map(|queued| queued.command).collect() };
-        let encoded = batch.encode_to_vec().into();
-        let (proposer, forwarder, reads) = (self.clone(), forwarder.clone(), reads.clone());
-        tokio::spawn(async move {
-            let outcome = forwarder.forward_batch(leader, encoded).await;
-            proposer.bytes_in_flight.fetch_sub(bytes, Ordering::Relaxed);
-            let ids = batch.commands.iter().map(|command| command.request_id);
-            match outcome {
-                // The local apply answers the callers.
-                Ok(()) => {}
-                Err(ProposeError::NotProposed(Error::NotLeader)) => proposer.requeue(batch),
-                Err(refusal @ ProposeError::NotProposed(_)) => proposer.waiters.fail(ids, refusal),
-                Err(unknown @ ProposeError::Unknown(_)) => {
-                    drop(permit);
-                    let ids: Vec<u64> = ids.collect();
-                    return proposer.fail_after_barrier(&reads, &ids, unknown).await;
-                }
-            }
-            drop(permit);
-        });
-    }
-
-    /// Handles a batch that was sent to a leader that then failed. If the batch was committed, it
-    /// is applied here by the time the next read barrier returns. Callers that still wait after
-    /// that are told that the outcome is unknown, instead of waiting for their timeout.
-    async fn fail_after_barrier(&self, reads: &ReadBarriers, ids: &[u64], unknown: ProposeError) {
-        // After an error, the shutdown or the deadline answers the callers.
-        if reads.barrier().await.is_ok() {
-            self.waiters.fail(ids.iter().copied(), unknown);
-        }
     }
 
     /// Reserves capacity for a batch from a follower, until the returned value is dropped.
@@ -485,50 +457,6 @@ impl Proposer {
             self.bytes_in_flight.fetch_sub(bytes - kept, Ordering::Relaxed);
             if !batch.is_empty() {
                 return Some(batch);
-            }
-        }
-    }
-
-    /// Gives one entry to consensus: the encoded batch, unless there is another `entry` for it.
-    /// `permit` is released when the entry is applied or refused.
-    async fn propose_locally(
-        self: &Arc<Self>,
-        raft: &Raft,
-        batch: Vec<QueuedCommand>,
-        entry: Option<Commands>,
-        permit: impl Send + 'static,
-    ) {
-        let bytes: usize = batch.iter().map(|queued| queued.bytes).sum();
-        let batch = Batch { commands: batch.into_iter().map(|queued| queued.command).collect() };
-        let entry = entry.unwrap_or_else(|| Commands(batch.encode_to_vec().into()));
-        let proposer = self.clone();
-        let responder = CallbackResponder::new(move |result: ClientWriteResult<TypeConfig>| {
-            proposer.bytes_in_flight.fetch_sub(bytes, Ordering::Relaxed);
-            if let Err(error) = result {
-                proposer.handle_refusal(error, batch);
-            }
-            drop(permit);
-        });
-        failpoint::hit("raftBeforeLeaderSend");
-        if raft.client_write_ff(entry, Some(responder)).await.is_err() {
-            // Consensus has ended: the process is stopping or about to abort.
-            self.close();
-        }
-    }
-
-    fn handle_refusal(&self, error: ClientWriteError<TypeConfig>, batch: Batch) {
-        let ids = batch.commands.iter().map(|command| command.request_id);
-        match error {
-            // Refused before it was appended.
-            ClientWriteError::ForwardToLeader(_) => self.requeue(batch),
-            // Another leader's log replaced the entry, or may still commit it: the outcome is
-            // unknown.
-            ClientWriteError::LogEntryDiscarded(_) => {
-                self.waiters.fail(ids, ProposeError::Unknown(Error::TimeoutLeaderFailure));
-            }
-            ClientWriteError::ChangeMembershipError(_)
-            | ClientWriteError::PreconditionFailed(_) => {
-                self.waiters.fail(ids, ProposeError::Unknown(Error::Timeout));
             }
         }
     }

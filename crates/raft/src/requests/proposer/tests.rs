@@ -153,22 +153,16 @@ async fn without_a_leader_a_proposal_is_surely_not_accepted() {
 }
 
 #[tokio::test]
-async fn refused_entries_go_first_and_discarded_ones_are_unknown() {
-    use openraft::errors::ForwardToLeader;
+async fn refused_entries_go_first() {
     let rig = rig(Duration::from_secs(60));
-    let mut callers: Vec<_> = (1..=3).map(|id| rig.enqueue(id, 1, Urgency::Normal)).collect();
+    let _callers: Vec<_> = (1..=3).map(|id| rig.enqueue(id, 1, Urgency::Normal)).collect();
     let batch = |batch: Vec<QueuedCommand>| Batch {
         commands: batch.into_iter().map(|queued| queued.command).collect(),
     };
     let taken = batch(rig.proposer.next_batch().expect("three wait"));
     let _late = rig.enqueue(4, 1, Urgency::Normal);
-    rig.proposer.handle_refusal(ForwardToLeader::empty().into(), taken);
+    rig.proposer.requeue(taken);
     let again = rig.proposer.next_batch().expect("they came back");
     let ids: Vec<u64> = again.iter().map(|queued| queued.command.request_id).collect();
     assert_eq!(ids, [1, 2, 3, 4]);
-    let discarded = ClientWriteError::LogEntryDiscarded(ForwardToLeader::empty());
-    rig.proposer.handle_refusal(discarded, batch(again));
-    let answer = callers[0].try_recv().expect("answered");
-    let unknown = ProposeError::Unknown(Error::TimeoutLeaderFailure);
-    assert_eq!(answer.expect_err("it may still be committed"), unknown);
 }

@@ -180,11 +180,29 @@ impl Findings {
                 evidence,
                 fix,
             );
+        } else if state.disk_stall_ms >= 1000.0 {
+            let effect = if state.waits_for_disk {
+                "refuses requests"
+            } else {
+                "still serves, but the cluster tolerates one failure less"
+            };
+            let evidence = format!(
+                "It has finished no write for {}. The member {effect}.",
+                duration(state.disk_stall_ms)
+            );
+            let fix = "Check the volume and `dmesg`. The member recovers by itself once the disk responds.";
+            self.add(
+                "slow-disk",
+                state.waits_for_disk,
+                format!("The disk of {name} has stalled"),
+                evidence,
+                fix,
+            );
         } else if state.sync_ms >= SLOW_SYNC_MS {
             let evidence =
                 format!("A sync takes {}; a good disk needs under 10 ms.", duration(state.sync_ms));
-            let fix = "Find what else uses it with `pidstat -d 1`, or move the member to a faster disk. \
-                       If it leads, run `kelson move-leader ID`.";
+            let fix =
+                "Find what else uses it with `pidstat -d 1`, or move the member to a faster disk.";
             self.add("slow-disk", false, format!("The disk of {name} is slow"), evidence, fix);
         }
         if state.is_disk_full {

@@ -35,7 +35,7 @@ pub(crate) struct Watchdog {
 
 impl Watchdog {
     /// Starts the thread. If a call takes longer than `limit`, the thread calls `on_timeout` with
-    /// the name of the call.
+    /// the name of the call. If that returns, the time begins again.
     pub(crate) fn start(
         limit: Duration,
         on_timeout: impl Fn(&'static str) + Send + 'static,
@@ -50,6 +50,11 @@ impl Watchdog {
                 let elapsed = timer.step(Instant::now());
                 if let Some(doing) = find_overdue(&checked_calls, elapsed, limit) {
                     on_timeout(doing);
+                    let calls =
+                        Vec::from_iter(checked_calls.lock().iter().filter_map(Weak::upgrade));
+                    calls.iter().for_each(|call| {
+                        call.lock().iter_mut().for_each(|call| call.1 = Duration::ZERO)
+                    });
                 }
             }
         };
@@ -68,6 +73,16 @@ impl Watchdog {
         self.calls.lock().push(Arc::downgrade(&current));
         call()
     }
+}
+
+/// Waits until the disk takes a write. Returns whether it was stalled, which a restart would not fix.
+pub(crate) fn wait_out_disk_stall(dir: &std::path::Path) -> bool {
+    let start = Instant::now();
+    let synced = std::fs::File::open(dir).and_then(|dir| {
+        dir.set_modified(std::time::SystemTime::now())?;
+        dir.sync_all()
+    });
+    synced.is_ok() && start.elapsed() > Duration::from_millis(200)
 }
 
 /// Adds `elapsed` to the duration of all current calls. Returns the name of one that took longer

@@ -26,7 +26,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use tokio::sync::watch;
 
 use crate::backend::disk_space::{self, DiskSpace};
-use crate::backend::engine::watchdog::{CALL_MAX, Watchdog};
+use crate::backend::engine::watchdog::{CALL_MAX, Watchdog, wait_out_disk_stall};
 use crate::backend::engine::{Backend, Values};
 use crate::backend::generation::{self, StateDir};
 use crate::backend::keys::{Tables, Tally};
@@ -170,6 +170,9 @@ impl Persister {
         let path = state_dir.as_ref().map(|state_dir| state_dir.path.clone()).unwrap_or_default();
         let state_path = path.clone();
         let watchdog = Watchdog::start(CALL_MAX, move |doing| {
+            if wait_out_disk_stall(&state_path) {
+                return;
+            }
             let text = format!("the state database does not come back from a {doing}");
             die(&state_path, &Fatal(text));
         })?;

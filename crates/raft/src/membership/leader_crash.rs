@@ -1,0 +1,101 @@
+//! Elects at once when the leader's process is gone: its stream of entries has ended, and its peer port
+//! refuses connections. Each voter checks both for itself before it grants a pre-vote, so one bad link
+//! moves no leader. No read trusts the lease that this ends, so a false alarm costs only an election.
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Instant;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::TransferLeaderRequest;
+
+use super::campaign::{Campaign, Signals};
+
+/// The turns of the voters are closer together by this factor than after a timeout.
+const SPEEDUP: u32 = 12;
+/// How often the leader is dialed after its stream has ended. A dying process may still accept.
+const DIALS: u32 = 5;
+
+/// A stream of entries from a leader, until it is dropped.
+pub(crate) struct OpenStream(Arc<Signals>);
+
+impl Drop for OpenStream {
+    fn drop(&mut self) {
+        self.0.open_streams.fetch_sub(1, SeqCst);
+        self.0.stream_ended.notify_one();
+    }
+}
+
+impl Campaign {
+    pub(crate) fn watch_stream(&self) -> OpenStream {
+        self.signals.open_streams.fetch_add(1, SeqCst);
+        OpenStream(Arc::clone(&self.signals))
+    }
+
+    pub(super) async fn replace_crashed_leader(&self) {
+        let (begun, turn) = (Instant::now(), self.turn());
+        let since = self.progress.last_contact();
+        tokio::time::sleep(turn.delay / SPEEDUP).await;
+        for dial in 0..DIALS {
+            if self.end_lease_if_crashed().await {
+                self.attempt(since, turn.earlier.clone()).await;
+            }
+            if begun.elapsed() > self.election_timeout / 4 {
+                return;
+            }
+            tokio::time::sleep(self.election_timeout / 500 * (1 << dial)).await;
+        }
+    }
+
+    /// Whether to refuse a pre-vote in openraft's place, whose lease stays off for the rest of the term.
+    pub(crate) async fn keeps_leader(&self) -> bool {
+        !self.end_lease_if_crashed().await
+            && self.has_lease()
+            && self.progress.crashed_term.load(SeqCst) == self.progress.voted_term()
+    }
+
+    fn has_lease(&self) -> bool {
+        self.progress.since_leader_contact().is_some_and(|since| since < self.election_timeout)
+    }
+
+    /// Returns whether the leader is gone.
+    async fn end_lease_if_crashed(&self) -> bool {
+        let vote = self.raft.server_metrics().borrow_watched().vote;
+        let (leader, term) = (vote.leader_id.voted_for, vote.leader_id.term);
+        let is_suspect = || {
+            let follows = vote.committed
+                && self.progress.voted_term() == term
+                && self.progress.leading_term() == 0;
+            follows && self.has_lease() && self.signals.open_streams.load(SeqCst) == 0
+        };
+        // etcd's voters keep their lease.
+        if !is_suspect() || self.peers.programs().is_mixed() {
+            return false;
+        }
+        let dialed =
+            tokio::time::timeout(self.election_timeout / 4, self.peers.connect(leader)).await;
+        if !matches!(dialed, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+            || !is_suspect()
+        {
+            return false;
+        }
+        if self.progress.crashed_term.swap(term, SeqCst) != term {
+            self.progress.leader_crashes.fetch_add(1, SeqCst);
+            let name = crate::member_name(&self.peers.programs().reader, leader);
+            let detail =
+                format!("The leader {name} refuses connections, so an election begins at once");
+            let own = self.raft.node_id();
+            tracing::warn!(
+                event = "leader-lost",
+                detail,
+                "raft.node: {own:x} lost leader {leader:x} at term {term}"
+            );
+        }
+        // A transfer to the leader itself only ends its lease here.
+        self.raft
+            .handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None))
+            .await
+            .is_ok()
+    }
+}

@@ -1,0 +1,143 @@
+//! One attempt to get a batch into the log. It is bound to a term, so the first applied entry of a later
+//! term settles it: a command that is not applied by then is lost, and is proposed again.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use kelson_api::command::Batch;
+use kelson_api::{Error, Message};
+use kelson_storage::{LogId, Reader, failpoint};
+use openraft::errors::ClientWriteError;
+use openraft::raft::ClientWriteResult;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::{Proposer, QueuedCommand};
+use crate::core::ids::Term;
+use crate::core::propose_error::ProposeError;
+use crate::core::types::{CallbackResponder, Commands, CommittedLeaderId, TypeConfig};
+use crate::requests::forward::{Forwarder, bind};
+use crate::requests::reads::ReadBarriers;
+use crate::storage::state_machine::Raft;
+
+const UNKNOWN: ProposeError = ProposeError::Unknown(Error::TimeoutLeaderFailure);
+
+pub(super) struct Attempt {
+    proposer: Arc<Proposer>,
+    reader: Reader,
+    /// The last snapshot before it.
+    installed: LogId,
+    term: Term,
+    batch: Batch,
+    bytes: usize,
+}
+
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        self.proposer.bytes_in_flight.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
+impl Attempt {
+    pub(super) fn new(
+        proposer: &Arc<Proposer>,
+        reader: &Reader,
+        term: Term,
+        batch: Vec<QueuedCommand>,
+    ) -> Self {
+        let bytes = batch.iter().map(|queued| queued.bytes).sum();
+        let batch = Batch { commands: batch.into_iter().map(|queued| queued.command).collect() };
+        Self {
+            proposer: proposer.clone(),
+            reader: reader.clone(),
+            installed: reader.installed(),
+            term,
+            batch,
+            bytes,
+        }
+    }
+
+    /// Sends the batch to the leader. `permit` is released when that has answered or is replaced.
+    pub(super) async fn forward(
+        self,
+        forwarder: Forwarder,
+        reads: Arc<ReadBarriers>,
+        leader: u64,
+        permit: OwnedSemaphorePermit,
+    ) {
+        let (progress, is_bound) = (&self.proposer.progress, forwarder.may_bind(self.term));
+        let encoded =
+            if is_bound { bind(self.term, &self.batch) } else { self.batch.encode_to_vec().into() };
+        let outcome = tokio::select! {
+            biased;
+            outcome = forwarder.forward_batch(leader, encoded) => outcome,
+            () = progress.until_applied_after(self.term), if is_bound => Err(UNKNOWN),
+        };
+        match outcome {
+            // The local apply answers the callers.
+            Ok(()) => {}
+            Err(ProposeError::NotProposed(Error::NotLeader)) => self.requeue(),
+            Err(refusal @ ProposeError::NotProposed(_)) => self.fail(refusal),
+            Err(unknown @ ProposeError::Unknown(_)) => {
+                drop(permit);
+                // A committed batch is applied when the barrier returns. After an error, the shutdown or
+                // the deadline answers the callers.
+                match reads.barrier().await {
+                    Ok(_) if is_bound && progress.voted_term() > self.term.0 => self.retry().await,
+                    Ok(_) => self.fail(unknown),
+                    Err(_) => {}
+                }
+            }
+        }
+    }
+
+    /// Gives one entry to consensus: the encoded batch, unless there is another `entry` for it.
+    /// `permit` is released when the entry is applied or refused.
+    pub(super) async fn append(
+        self,
+        raft: &Raft,
+        entry: Option<Commands>,
+        permit: impl Send + 'static,
+    ) {
+        let entry = entry.unwrap_or_else(|| Commands(self.batch.encode_to_vec().into()));
+        let (proposer, leader) = (self.proposer.clone(), CommittedLeaderId::new(self.term.0));
+        let responder = CallbackResponder::new(move |result: ClientWriteResult<TypeConfig>| {
+            match result {
+                Ok(_) => {}
+                // Refused before it was appended.
+                Err(ClientWriteError::ForwardToLeader(_)) => self.requeue(),
+                // It has left this log, but another leader may still commit it.
+                Err(ClientWriteError::LogEntryDiscarded(_)) => drop(tokio::spawn(self.retry())),
+                Err(_) => self.fail(ProposeError::Unknown(Error::Timeout)),
+            }
+            drop(permit);
+        });
+        failpoint::hit("raftBeforeLeaderSend");
+        if raft.write(entry).with_leader(leader).responder(responder).await.is_err() {
+            // Consensus has ended: the process is stopping or about to abort.
+            proposer.close();
+        }
+    }
+
+    async fn retry(mut self) {
+        let Proposer { progress, limits, waiters, retried, .. } = &*self.proposer;
+        let settled =
+            tokio::time::timeout(limits.timeout, progress.until_applied_after(self.term)).await;
+        // A snapshot does not tell which commands it has.
+        if settled.is_err() || self.reader.installed() != self.installed {
+            return self.fail(UNKNOWN);
+        }
+        self.batch.commands.retain(|command| waiters.has_any(&[command.request_id]));
+        retried.fetch_add(self.batch.commands.len() as u64, Relaxed);
+        self.requeue();
+    }
+
+    fn requeue(mut self) {
+        self.proposer.requeue(std::mem::take(&mut self.batch));
+    }
+
+    fn fail(self, error: ProposeError) {
+        self.proposer
+            .waiters
+            .fail(self.batch.commands.iter().map(|command| command.request_id), error);
+    }
+}

@@ -1,0 +1,101 @@
+//! Whether the leader is much slower than the others. Each follower judges that by the round trips of its
+//! probes, and says so in them. A member that should not lead says that in its answers.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+/// Metadata of a probe to the leader.
+pub(crate) const SLOW_LEADER: &str = "kelson-slow-leader";
+/// Metadata of an answer.
+pub(crate) const AVOIDS_LEADERSHIP: &str = "kelson-avoids-leadership";
+
+const WINDOW_SECONDS: u64 = 6;
+/// In so many seconds of the window, a round trip must have been slow. One long pause is not enough.
+const SLOW_SECONDS: usize = 4;
+const SLOW: Duration = Duration::from_millis(50);
+/// How many times as slow as a majority of the others the leader must be.
+const FACTOR: u32 = 10;
+/// After a complaint, there is none about another leader for this long, because the load may follow the role.
+const COOLDOWN: Duration = Duration::from_secs(60);
+const COMPLAINT_LASTS: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(crate) struct LeaderQuality {
+    /// The end and the duration of the round trips in the window.
+    round_trips: BTreeMap<u64, VecDeque<(Instant, Duration)>>,
+    own_complaint: Option<(u64, Instant)>,
+    complaints: BTreeMap<u64, Instant>,
+    pub(crate) avoiding: BTreeSet<u64>,
+    /// How often this member has handed over because of complaints.
+    pub(crate) replacements: u64,
+}
+
+impl LeaderQuality {
+    pub(crate) fn record(&mut self, member: u64, now: Instant, round_trip: Duration) {
+        self.round_trips.entry(member).or_default().push_back((now, round_trip));
+        self.round_trips.retain(|_, samples| {
+            samples.retain(|(end, _)| (now - *end).as_secs() < WINDOW_SECONDS);
+            !samples.is_empty()
+        });
+    }
+
+    fn mean(&self, member: u64) -> Option<Duration> {
+        let samples = self.round_trips.get(&member)?;
+        Some(samples.iter().map(|(_, time)| *time).sum::<Duration>() / samples.len() as u32)
+    }
+
+    /// Whether to tell the leader that it is slow.
+    pub(crate) fn complains(&mut self, leader: u64, voters: &[u64], now: Instant) -> bool {
+        let mut others = Vec::from_iter(
+            voters.iter().filter(|id| **id != leader).filter_map(|id| self.mean(*id)),
+        );
+        others.sort_unstable();
+        // With this member, they are a majority.
+        let Some(usual) = others.get((voters.len() / 2).saturating_sub(1)) else { return false };
+        let slow =
+            self.round_trips.get(&leader).into_iter().flatten().filter(|(_, time)| *time > SLOW);
+        let is_lasting =
+            BTreeSet::from_iter(slow.map(|(end, _)| (now - *end).as_secs())).len() >= SLOW_SECONDS;
+        let may_complain =
+            self.own_complaint.is_none_or(|(id, at)| id == leader || now - at >= COOLDOWN);
+        let complains =
+            may_complain && is_lasting && self.mean(leader) > Some(SLOW.max(*usual * FACTOR));
+        self.own_complaint = complains.then_some((leader, now)).or(self.own_complaint);
+        complains
+    }
+
+    pub(crate) fn record_complaint(&mut self, member: u64, now: Instant) {
+        self.complaints.insert(member, now);
+    }
+
+    /// The voters that find this member slow.
+    pub(crate) fn complainants(&self, voters: &[u64], now: Instant) -> Vec<u64> {
+        let complains =
+            |id: &u64| self.complaints.get(id).is_some_and(|at| now - *at < COMPLAINT_LASTS);
+        voters.iter().copied().filter(complains).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_leader_that_stays_much_slower_than_the_others_is_reported() {
+        let (mut quality, mut now) = (LeaderQuality::default(), Instant::now());
+        let mut complains = |leader, millis: [u64; 2], seconds| {
+            for _ in 0..seconds {
+                now += Duration::from_secs(1);
+                [1, 2]
+                    .into_iter()
+                    .zip(millis)
+                    .for_each(|(id, ms)| quality.record(id, now, Duration::from_millis(ms)));
+            }
+            quality.complains(leader, &[1, 2, 3], now)
+        };
+        assert!(!complains(1, [300, 100], 9), "all are slow");
+        assert!(!complains(1, [40, 1], 9) && !complains(1, [900, 1], 1));
+        assert!(complains(1, [150, 1], 4));
+        assert!(!complains(2, [1, 150], 30) && complains(2, [1, 150], 30));
+    }
+}

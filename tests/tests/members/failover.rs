@@ -1,0 +1,84 @@
+//! What the clients of the other members notice when the leader crashes, freezes or is slow.
+
+use std::time::{Duration, Instant};
+
+use kelson_testkit::cluster::Cluster;
+use kelson_testkit::ledger::Ledger;
+use kelson_testkit::{PATIENCE, eventually, http};
+use kelson_tests::programs::kelson_binary;
+use kelson_tests::run;
+
+fn start() -> Cluster {
+    Cluster::start(&kelson_binary(), 3, "http", &[])
+}
+
+fn metric(cluster: &Cluster, member: usize, name: &str) -> u64 {
+    let page = http::get(cluster.client_port(member % 3), "/metrics").expect("metrics").body;
+    page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect("the metric")
+}
+
+fn of_others(cluster: &Cluster, member: usize, name: &str) -> u64 {
+    metric(cluster, member + 1, name) + metric(cluster, member + 2, name)
+}
+
+#[test]
+fn a_lost_leader_fails_no_write_elsewhere_and_none_applies_twice() {
+    run(async {
+        let (mut cluster, mut ledger, mut retried, mut crashes) =
+            (start(), Ledger::default(), 0, 0);
+        for is_killed in [true, true, false, true, true, true] {
+            let leader = cluster.leader().await;
+            let endpoints = [1, 2].map(|step| cluster.endpoint((leader + step) % 3));
+            let loads = endpoints.each_ref().map(|endpoint| ledger.start(endpoint, 8));
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            if is_killed {
+                cluster.kill(leader)
+            } else {
+                cluster.pause(leader)
+            }
+            ledger.write_once(&endpoints[0]).await;
+            for load in loads {
+                ledger.finish(load).await;
+            }
+            assert_eq!(ledger.failures(), [""; 0]);
+            retried += of_others(&cluster, leader, "kelson_proposals_retried_total");
+            crashes += of_others(&cluster, leader, "kelson_leader_crashes_total");
+            // The frozen leader now finds the writes that were sent to it.
+            if is_killed {
+                cluster.spawn(leader)
+            } else {
+                cluster.resume(leader)
+            }
+            cluster.wait_ready(leader);
+        }
+        assert_eq!(ledger.judge(&cluster.endpoint(0)).await, Ok(()));
+        assert!(retried > 0 && crashes > 0, "{retried} retries, {crashes} crashes");
+    });
+}
+
+#[test]
+fn a_starved_leader_hands_over() {
+    let cluster = start();
+    let (leader, begun) = (run(cluster.leader()), Instant::now());
+    while of_others(&cluster, leader, "etcd_server_is_leader") == 0 {
+        assert!(begun.elapsed() < PATIENCE, "it still leads");
+        cluster.pause(leader);
+        std::thread::sleep(Duration::from_millis(300));
+        cluster.resume(leader);
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    eventually("it is counted", || {
+        metric(&cluster, leader, "kelson_slow_leader_transfers_total") == 1
+    });
+}
+
+#[test]
+fn a_member_that_avoids_leadership_leads_only_while_no_other_can() {
+    let mut cluster = start();
+    (0..3).for_each(|member| cluster.kill(member));
+    (0..2).for_each(|member| cluster.spawn_with(member, &["--avoid-leadership".to_owned()]));
+    cluster.wait_ready(0);
+    cluster.spawn(2);
+    cluster.wait_ready(2);
+    eventually("the third leads", || metric(&cluster, 2, "etcd_server_is_leader") == 1);
+}
