@@ -361,7 +361,7 @@ fn drills_keep_their_promises() {
         assert!(result["passed"] == true && result["lost"] == 0, "{line}");
         assert!(result["acknowledged"].as_u64() > Some(0), "{line}");
     }
-    assert_eq!(lines.lines().count(), if all { 8 } else { names.len() });
+    assert_eq!(lines.lines().count(), if all { 9 } else { names.len() });
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
     assert!(is_empty(temp.path()));
 }

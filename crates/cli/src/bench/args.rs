@@ -228,6 +228,13 @@ fn plot() -> Command {
         .arg(text("title", "TEXT", "title of the plot").default_value(""))
         .arg(text("x", "FIELD", "as in per_second, on a logarithmic axis").requires("y"))
         .arg(text("y", "FIELD", "as in server_cpu_us or kinds.put.p99_ms").requires("x"))
+        .arg(
+            Arg::new("timeline")
+                .long("timeline")
+                .action(clap::ArgAction::SetTrue)
+                .requires("x")
+                .help("makes x linear and y logarithmic"),
+        )
 }
 
 /// The flags of one command.

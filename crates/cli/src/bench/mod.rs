@@ -84,7 +84,7 @@ fn plot(flags: Flags<'_>) -> Result<String, String> {
     let (title, x, y) = (flags.text("title"), flags.text("x"), flags.text("y"));
     match x.is_empty() {
         true => plot::latencies(&title, &results),
-        false => plot::fields(&title, &results, &x, &y),
+        false => plot::fields(&title, &results, &x, &y, flags.matches.get_flag("timeline")),
     }
 }
 

@@ -43,7 +43,13 @@ fn distribution(calls: &Value) -> Vec<(f64, f64)> {
 ///
 /// # Errors
 /// A result does not have the fields.
-pub(super) fn fields(title: &str, results: &str, x: &str, y: &str) -> Result<String, String> {
+pub(super) fn fields(
+    title: &str,
+    results: &str,
+    x: &str,
+    y: &str,
+    is_timeline: bool,
+) -> Result<String, String> {
     let mut lines: BTreeMap<String, Vec<(f64, f64)>> = BTreeMap::new();
     for result in parse(results)? {
         let field = |name: &str| {
@@ -54,8 +60,10 @@ pub(super) fn fields(title: &str, results: &str, x: &str, y: &str) -> Result<Str
         lines.entry(label).or_default().push((field(x)?, field(y)?));
     }
     let lines: Vec<_> = lines.into_iter().map(|(name, points)| Line { name, points }).collect();
-    let x = Axis { title: x.replace('_', " "), scale: Scale::Log };
-    let y = Axis { title: y.replace('_', " "), scale: Scale::Linear };
+    let [x_scale, y_scale] =
+        if is_timeline { [Scale::Linear, Scale::Log] } else { [Scale::Log, Scale::Linear] };
+    let x = Axis { title: x.replace('_', " "), scale: x_scale };
+    let y = Axis { title: y.replace('_', " "), scale: y_scale };
     Ok(svg(title, &x, &y, &lines))
 }
 
@@ -76,11 +84,14 @@ mod tests {
     #[test]
     fn each_label_has_a_line() {
         for drawn in
-            [latencies("t", RESULTS), fields("t", RESULTS, "per_second", "kinds.put.count")]
+            [latencies("t", RESULTS), fields("t", RESULTS, "per_second", "kinds.put.count", false)]
         {
             assert_eq!(drawn.expect("drawn").matches("<polyline").count(), 2);
         }
-        assert!(fields("t", RESULTS, "per_second", "else").is_err_and(|why| why.contains("else")));
+        assert!(
+            fields("t", RESULTS, "per_second", "else", false)
+                .is_err_and(|why| why.contains("else"))
+        );
         assert!(latencies("t", "{}").is_err());
     }
 

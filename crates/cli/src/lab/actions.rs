@@ -85,6 +85,7 @@ impl RunningLab {
             MemberAction::Promote => return self.promote(number, reply),
             MemberAction::Remove => return self.remove(number, reply),
             MemberAction::Start => self.start_again(number),
+            MemberAction::SlowDisk(millis) => self.slow_disk(number, millis),
             MemberAction::Pause => self.set_paused(number, true),
             MemberAction::Resume => self.set_paused(number, false),
             MemberAction::Isolate if self.links.is_isolated(number) => {
@@ -140,6 +141,20 @@ impl RunningLab {
         }
         let pid = self.start(number)?;
         Ok(format!("{} started as process {pid}", name(number)))
+    }
+
+    fn slow_disk(&self, number: u16, millis: u16) -> Result<String, String> {
+        if self.folder.server != self.folder.program {
+            return Err("slow-disk does not work with --server-bin".to_owned());
+        }
+        let (name, path) = (name(number), self.folder.sync_delay(number));
+        self.members
+            .get(&number)
+            .and_then(|member| member.process.as_ref())
+            .ok_or_else(|| format!("{name} does not run"))?;
+        std::fs::write(&path, millis.to_string())
+            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        Ok(format!("the syncs of {name} take {millis} ms longer"))
     }
 
     fn set_paused(&mut self, number: u16, pause: bool) -> Result<String, String> {

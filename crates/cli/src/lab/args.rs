@@ -64,6 +64,7 @@ Commands (MEMBER is m2, 2, or the word leader):
   resume MEMBER       let it go on
   isolate MEMBER      cut it off from all other members; clients still reach it
   heal [MEMBER]       end its isolation, or everyone's
+  slow-disk MEMBER MS make each sync of its log take longer, until 0 or its next start
   add [--learner]     add a member: a learner first, promoted once it has caught up;
                       with --learner it stays one
   promote MEMBER      make a learner a voting member

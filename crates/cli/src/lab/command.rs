@@ -45,6 +45,8 @@ pub(crate) enum MemberAction {
     Resume,
     /// Cut its peer traffic.
     Isolate,
+    /// Make each sync of its log take so many milliseconds longer.
+    SlowDisk(u16),
     /// Make a learner a voter.
     Promote,
     /// Remove it from the cluster.
@@ -61,9 +63,23 @@ pub(crate) enum MemberSelector {
 }
 
 /// Names of all commands, for the error message and the check that the help is complete.
-pub(crate) const WORDS: [&str; 15] = [
-    "status", "lines", "wait", "kill", "stop", "start", "restart", "pause", "resume", "isolate",
-    "heal", "add", "promote", "remove", "quit",
+pub(crate) const WORDS: [&str; 16] = [
+    "status",
+    "lines",
+    "wait",
+    "kill",
+    "stop",
+    "start",
+    "restart",
+    "pause",
+    "resume",
+    "isolate",
+    "slow-disk",
+    "heal",
+    "add",
+    "promote",
+    "remove",
+    "quit",
 ];
 
 impl LabCommand {
@@ -90,6 +106,21 @@ impl LabCommand {
                 return member_selector(first, rest).map(|selector| Self::Heal(Some(selector)));
             }
             "start" if rest.is_empty() => return Ok(Self::StartAll),
+            "slow-disk" => {
+                let [member, millis] = rest else {
+                    return Err(
+                        "slow-disk needs a member and milliseconds, as in: slow-disk m2 300"
+                            .to_owned(),
+                    );
+                };
+                let millis = millis.parse().map_err(|_| {
+                    format!("'{millis}' is no number of milliseconds from 0 to 65535")
+                })?;
+                return Ok(Self::On(
+                    MemberAction::SlowDisk(millis),
+                    member_selector(first, &[member])?,
+                ));
+            }
             "kill" => MemberAction::Kill,
             "stop" => MemberAction::Stop,
             "start" => MemberAction::Start,

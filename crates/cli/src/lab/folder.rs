@@ -200,6 +200,11 @@ impl Folder {
         self.path.join(format!("m{number}.log"))
     }
 
+    /// The file that slows the disk of a member.
+    pub(crate) fn sync_delay(&self, number: u16) -> PathBuf {
+        self.path.join(format!("m{number}.sync-delay"))
+    }
+
     /// Directory of the certificates.
     pub(crate) fn tls_dir(&self) -> PathBuf {
         self.path.join("tls")
@@ -360,6 +365,7 @@ fn reset(path: &Path, record: &LabRecord) -> std::io::Result<()> {
 
 fn delete_member(path: &Path, number: u16) -> std::io::Result<()> {
     ignore_missing(fs::remove_dir_all(path.join(name(number))))?;
+    ignore_missing(fs::remove_file(path.join(format!("m{number}.sync-delay"))))?;
     ignore_missing(fs::remove_file(path.join(format!("m{number}.log"))))?;
     ignore_missing(fs::remove_file(path.join(format!("m{number}.log.old"))))
 }

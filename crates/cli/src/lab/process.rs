@@ -64,8 +64,16 @@ impl MemberProcess {
         let path = folder.log(entry.number);
         let log = open_log(&path)
             .map_err(|error| format!("cannot open the log {}: {error}", path.display()))?;
+        let delay = folder.sync_delay(entry.number);
+        let _absent = fs::remove_file(&delay);
         command(&folder.program, &folder.server, log)
-            .and_then(|mut command| Self::spawn(command.args(flags(folder, entry, certs))))
+            .and_then(|mut command| {
+                Self::spawn(
+                    command
+                        .env(kelson_storage::SYNC_DELAY_VARIABLE, delay)
+                        .args(flags(folder, entry, certs)),
+                )
+            })
             .map_err(|error| format!("cannot start {}: {error}", name(entry.number)))
     }
 

@@ -45,6 +45,9 @@ struct Ledger {
     newest: [i64; WRITERS],
     /// Time of the last acknowledged write.
     last: Instant,
+    /// Since the last observation began: the failed writes, and the highest latency.
+    failed: usize,
+    slowest: Duration,
     away: Duration,
     longest: Duration,
     problem: Option<String>,
@@ -132,6 +135,26 @@ impl Load {
         Ok(())
     }
 
+    /// Says what the clients notice within this time.
+    pub(super) async fn observe(&self, time: Duration) -> String {
+        let take = || {
+            let mut ledger = self.ledger.lock();
+            (
+                ledger.acknowledged.len(),
+                std::mem::take(&mut ledger.failed),
+                std::mem::take(&mut ledger.slowest),
+            )
+        };
+        let (before, ..) = take();
+        sleep(time).await;
+        let (after, failed, slowest) = take();
+        format!(
+            "Clients noticed: {} writes succeeded, {failed} failed, and the slowest took {} ms.",
+            after - before,
+            slowest.as_millis()
+        )
+    }
+
     /// All data have gone back to this revision. No member may run.
     pub(super) fn goes_back_to(&self, revision: i64) {
         let mut ledger = self.ledger.lock();
@@ -190,6 +213,8 @@ impl Ledger {
             undone: BTreeSet::new(),
             newest: [0; WRITERS],
             last: Instant::now(),
+            failed: 0,
+            slowest: Duration::ZERO,
             away: Duration::ZERO,
             longest: Duration::ZERO,
             problem: None,
@@ -228,6 +253,7 @@ async fn write(writer: usize, ledger: Arc<Mutex<Ledger>>, members: Arc<Mutex<Vec
         };
         let request =
             PutRequest { key: key.clone().into(), value: key.clone().into(), ..Default::default() };
+        let begun = Instant::now();
         // Without an answer, nobody knows whether the write has an effect. So it may be there or not,
         // and the next one has another key.
         match timeout(ANSWER_WITHIN, client.call(request)).await {
@@ -235,7 +261,14 @@ async fn write(writer: usize, ledger: Arc<Mutex<Ledger>>, members: Arc<Mutex<Vec
                 let revision = response.header.map_or(0, |header| header.revision);
                 ledger.lock().acknowledge(writer, key, revision);
             }
-            _ => member += 1,
+            _ => {
+                member += 1;
+                ledger.lock().failed += 1;
+            }
+        }
+        {
+            let mut ledger = ledger.lock();
+            ledger.slowest = ledger.slowest.max(begun.elapsed());
         }
         sleep(PAUSE).await;
     }

@@ -110,3 +110,21 @@ pub(super) async fn zone_loss(stage: &mut Stage) -> Result<(), String> {
     stage.kelson("lab wait").await?;
     stage.kelson_soon("endpoint health --cluster").await.map(drop)
 }
+
+/// The clients of that member are served by the disks of the others.
+pub(super) async fn slow_disk(stage: &mut Stage) -> Result<(), String> {
+    stage.prepare(false, &[])?;
+    stage.begin().await?;
+    let (leader, [follower, _]) = stage.leader().await?;
+    for (slow, role) in [(name(follower), "a follower"), (name(leader), "the leader")] {
+        stage.tell(&format!("The disk of {slow}, {role}, becomes slow."));
+        stage.kelson(&format!("lab slow-disk {slow} 2000")).await?;
+        let noticed = stage.load()?.observe(Duration::from_secs(4)).await;
+        stage.kelson("lab status").await?;
+        stage.tell(&noticed);
+        stage.kelson(&format!("lab slow-disk {slow} 0")).await?;
+        // The last slow sync must end before another disk slows down.
+        sleep(Duration::from_millis(2500)).await;
+    }
+    Ok(())
+}

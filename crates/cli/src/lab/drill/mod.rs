@@ -137,6 +137,7 @@ async fn act(drill: Drill, stage: &mut Stage, can_mount: bool) -> Result<(), Str
         Drill::ExpiredCertificate => certificates::expired_certificate(stage).await,
         Drill::MovedAddresses => members::moved_addresses(stage).await,
         Drill::Restore => backups::restore(stage).await,
+        Drill::SlowDisk => members::slow_disk(stage).await,
         Drill::ZoneLoss => members::zone_loss(stage).await,
     }
 }

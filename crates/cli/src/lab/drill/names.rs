@@ -11,9 +11,10 @@ pub(crate) enum Drill {
     MovedAddresses,
     Restore,
     ZoneLoss,
+    SlowDisk,
 }
 
-const ALL: [(Drill, &str, &str); 8] = [
+const ALL: [(Drill, &str, &str); 9] = [
     (Drill::DeadMember, "dead-member", "the disk of a member is gone"),
     (Drill::LostQuorum, "lost-quorum", "two of three machines are gone for good"),
     (Drill::FullDisk, "full-disk", "the volume of a member is full"),
@@ -22,6 +23,7 @@ const ALL: [(Drill, &str, &str); 8] = [
     (Drill::MovedAddresses, "moved-addresses", "all machines have new addresses"),
     (Drill::Restore, "restore", "all data have to go back to an earlier backup"),
     (Drill::ZoneLoss, "zone-loss", "a zone with one member cannot be reached for a while"),
+    (Drill::SlowDisk, "slow-disk", "each sync of one member takes two seconds"),
 ];
 
 /// What the words ask for.
