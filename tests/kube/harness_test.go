@@ -74,6 +74,8 @@ type world struct {
 	storeBinary    string
 	apiserverBin   string
 	apiserverFlags []string
+	// onlyStore, if it is set, is the one member that the next apiserver knows.
+	onlyStore string
 
 	clients *kubernetes.Clientset
 	dynamic *dynamic.DynamicClient
@@ -229,7 +231,7 @@ func (w *world) launchAPIServer(t *testing.T, log string, port int, address stri
 	line := adminToken + ",admin,admin-uid,system:masters\n"
 	must(t, os.WriteFile(tokens, []byte(line), 0o600), "write the token file")
 	args := []string{
-		"--etcd-servers=" + strings.Join(w.storeURLs(), ","),
+		"--etcd-servers=" + cmp.Or(w.onlyStore, strings.Join(w.storeURLs(), ",")),
 		"--etcd-compaction-interval=" + compactionInterval.String(),
 		"--event-ttl=" + eventTTL.String(),
 		// One worker would have 30 ms for each object of a bulk delete, with members restarting meanwhile.

@@ -10,6 +10,7 @@
 mod clients;
 mod columns;
 mod everyday;
+mod failover;
 mod kube;
 mod million;
 mod overload;
@@ -40,7 +41,7 @@ const KEYS: u64 = 100_000;
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The works. `load` and `size` draw plots in target/compare, and `scale`, `overload`, `clients`,
-    /// `kube`, `everyday`, `resume` and `replay` print tables of their own
+    /// `kube`, `everyday`, `resume`, `failover` and `replay` print tables of their own
     #[arg(value_parser = PossibleValuesParser::new(names_all()))]
     names: Vec<String>,
     /// Rounds are repeated until the next one would not end within this time
@@ -58,7 +59,7 @@ pub(crate) struct Args {
     /// Size of the Kubernetes cluster for `everyday` and `replay`
     #[arg(long, default_value_t = 5000)]
     nodes: u64,
-    /// Number of members that take the `replay`
+    /// Number of members that take the `replay`; `failover` has at least three
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
     members: u8,
     /// Gives `kube`, `everyday` and the `replay` to only one of the two
@@ -73,6 +74,8 @@ pub(crate) struct Args {
     /// A folder with `etcd` and `benchmark`, instead of new builds
     #[arg(long, value_name = "DIR")]
     peers: Option<PathBuf>,
+    #[command(flatten)]
+    failover: failover::Settings,
 }
 
 /// What to measure, and with which programs.
@@ -88,6 +91,7 @@ struct Options {
     finds_largest: bool,
     pair: [Peer; 2],
     benchmark: PathBuf,
+    failover: failover::Settings,
 }
 
 /// A program to measure.
@@ -149,6 +153,9 @@ pub(crate) fn run(args: Args) -> Result<(), String> {
     }
     if options.names.iter().any(|name| name == resume::NAME) {
         resume::measure(&options).map_err(|error| error.to_string())?;
+    }
+    if options.names.iter().any(|name| name == failover::NAME) {
+        failover::measure(&options).map_err(|error| error.to_string())?;
     }
     let is_wanted =
         |name: &str| options.names.is_empty() || options.names.iter().any(|n| n == name);
@@ -219,6 +226,7 @@ impl Options {
             largest,
             bin,
             peers,
+            failover,
         }: Args,
     ) -> Result<Options, String> {
         let folder = peers.map_or_else(peers::ensure_measured, Ok)?;
@@ -232,6 +240,7 @@ impl Options {
             members: members.into(),
             only,
             finds_largest: largest,
+            failover,
             pair: [
                 Peer { name: "etcd", binary: folder.join("etcd") },
                 Peer { name: "Kelson", binary },
@@ -257,7 +266,7 @@ fn names_all() -> impl Iterator<Item = &'static str> {
         .iter()
         .map(|work| work.name)
         .chain([million::NAME, scale::NAME, overload::NAME, clients::NAME, replay::NAME])
-        .chain([kube::NAME, everyday::NAME, resume::NAME])
+        .chain([kube::NAME, everyday::NAME, resume::NAME, failover::NAME])
         .chain(plots::NAMES)
 }
 

@@ -48,6 +48,16 @@ pub(super) fn draw(name: &str, options: &Options) -> Result<(), String> {
         "load" => ("per_second", "Server CPU per call, us, against calls per second"),
         _ => ("keys", "Server CPU per call, us, against the number of keys of 256 B"),
     };
+    plot(name, options, &results, &["--y=server_cpu_us", "--x", x, "--title", title])
+}
+
+/// Writes the results and their plot to target/compare.
+pub(super) fn plot(
+    name: &str,
+    options: &Options,
+    results: &[Value],
+    flags: &[&str],
+) -> Result<(), String> {
     let folder = root().join("target/compare");
     let file = folder.join(format!("{name}.json"));
     let lines: String = results.iter().map(|result| format!("{result}\n")).collect();
@@ -55,8 +65,8 @@ pub(super) fn draw(name: &str, options: &Options) -> Result<(), String> {
         .and_then(|()| fs::write(&file, lines))
         .map_err(|error| format!("write {}: {error}", file.display()))?;
     let plot = Command::new(options.bench())
-        .args(["bench", "plot", "--y=server_cpu_us"])
-        .args([format!("--x={x}"), format!("--title={title}")])
+        .args(["bench", "plot"])
+        .args(flags)
         .arg(&file)
         .output()
         .map_err(|error| format!("draw the plot: {error}"))?;

@@ -16,13 +16,13 @@ use crate::{faults, guarantees, kube, operator, pasts, sabotage};
 /// A name, the budget in minutes, and the test.
 pub(super) type NightlyStep = (&'static str, u64, fn(&Budget) -> Result<(), String>);
 
-pub(super) const STEPS: [NightlyStep; 22] = [
+pub(super) const STEPS: [NightlyStep; 23] = [
     ("packages", 1, |budget| budget.build(shipped).and_then(|_| dist::run(Default::default()))),
     ("promises", 15, promises),
     ("crates", 5, crates),
-    ("members", 7, |budget| real(budget, "members")),
+    ("members", 6, |budget| real(budget, "members")),
     ("shim", 2, |budget| tests(budget, &budget.build(|| build_fast(&[]))?, WITH_SHIM)),
-    ("etcd", 7, |budget| real(budget, "etcd")),
+    ("etcd", 6, |budget| real(budget, "etcd")),
     ("simulation", 5, simulation),
     ("soak", 22, soak),
     ("faults", 2, harness),
@@ -33,6 +33,7 @@ pub(super) const STEPS: [NightlyStep; 22] = [
         apiserver(budget, budget.size("^TestKube$", kube::EVERYDAY), kube::NEXT)
     }),
     ("kube-swap", 3, |budget| apiserver(budget, "TestSwapUnderAPIServer", kube::CURRENT)),
+    ("kube-failover", 2, |budget| apiserver(budget, "TestFailover", kube::CURRENT)),
     ("status-page", 2, status_page),
     ("pasts", 2, histories),
     ("upgrade", 4, upgrade),
