@@ -122,8 +122,9 @@ fn a_first_member_that_founded_its_cluster_again_yields_to_the_majority() {
     wipe(&mut cluster, 0);
     cluster.spawn(0);
     ctl(&cluster, 0, "put alone 1");
-    [1, 2].into_iter().for_each(|member| cluster.spawn(member));
+    cluster.spawn(1);
     ends_with(&mut cluster, 0, "already been bootstrapped");
+    cluster.spawn(2);
     assert_eq!(ctl(&cluster, 1, "get old"), "old\n1\n");
     [1, 2].into_iter().for_each(|member| cluster.kill(member));
     cluster.spawn(0);
@@ -219,7 +220,12 @@ fn no_recovery_repeats_a_revision() {
     (0..5).for_each(|_| drop(ctl(&cluster, 0, "put lost 1")));
     let mut seen = status(&cluster, 0, "Revision");
     (0..2).for_each(|member| cluster.kill(member));
-    for _ in 0..2 {
+    for round in 0..4 {
+        if round == 2 {
+            cluster.stop(2);
+            fs::remove_dir_all(cluster.data_dir(2).with_extension("copy")).expect("removed");
+            copy_dir(&cluster.data_dir(2), &cluster.data_dir(2).with_extension("copy"));
+        }
         revert(&mut cluster, 2);
         kelson(&format!("recover --survivor --yes --data-dir={}", cluster.data_dir(2).display()))
             .ok();
@@ -240,4 +246,28 @@ fn no_recovery_repeats_a_revision() {
     cluster.spawn(0);
     assert_eq!(ctl(&cluster, 0, "get a z"), "new\n1\nold\n1\n");
     assert_eq!(status(&cluster, 0, "Revision"), seen);
+}
+
+#[test]
+fn a_directory_from_before_a_restore_removes_nobody_and_can_rejoin() {
+    let mut cluster = start(3, &[]);
+    save(&cluster, "snapshot");
+    (0..3).for_each(|member| cluster.stop(member));
+    let (former, dir) = (cluster.data_dir(1), cluster.data_dir(2));
+    kelson(&format!("recover --survivor --yes --data-dir={}", dir.display())).ok();
+    copy_dir(&dir, &dir.with_extension("copy"));
+    for member in [0, 2] {
+        wipe(&mut cluster, member);
+        restore(&cluster, member, "snapshot", cluster.data_dir(member));
+        cluster.spawn(member);
+    }
+    ctl(&cluster, 2, "put new 1");
+    kelson(&format!("recover --data-dir={} --rejoin={}", former.display(), cluster.endpoint(0)))
+        .ok();
+    cluster.spawn(1);
+    cluster.wait_ready(1);
+    revert(&mut cluster, 2);
+    cluster.spawn(2);
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    assert_eq!(ctl(&cluster, 0, "get new"), "new\n1\n");
 }

@@ -85,10 +85,15 @@ async fn add(
         }
         let row = listed.members.iter().find(|member| member.id == own.member_id);
         let is_empty = survey.last.is_some_and(|last| last.term == 0);
-        lost = row.filter(|row| is_fenced || is_empty && !row.client_ur_ls.is_empty());
+        let has_served = |row: &Member| !row.client_ur_ls.is_empty();
+        // A directory that has served where its member never has is from before a restore.
+        let is_former = survey.own().is_some_and(has_served);
+        lost = row.filter(|row| is_fenced || if has_served(row) { is_empty } else { is_former });
         if row.is_some() && lost.is_none() {
             eprintln!(
-                "{dir} already belongs to a member of this cluster: start it with its usual flags"
+                "{dir} already belongs to a member of this cluster: start it with its usual flags. \
+                 If the others refuse it, run `etcdctl member remove {:x}` and this command again",
+                own.member_id
             );
             return Ok(None);
         }

@@ -103,6 +103,7 @@ impl Admission {
             (_, Evidence::Removal(Record::Nothing)) if is_restored(own.incarnation) => {
                 Verdict::Refuse
             }
+            (_, Evidence::Removal(Record::OtherDirectory)) => Verdict::Refuse,
             (_, Evidence::Removal(_)) => Verdict::Serve,
             (_, Evidence::LostEntries) => Verdict::Fenced(Fence::Reverted),
             (_, Evidence::Contradiction { has_other_leader: true }) => Verdict::Refuse,
@@ -149,14 +150,15 @@ impl Admission {
     }
 
     /// A member that was emptied may have founded its cluster again. It gives up once the former
-    /// cluster outnumbers its own. A restore is deliberate, so a restored member never does.
+    /// cluster outnumbers its own, or at once if it is alone.
+    /// A restore is deliberate, so a restored member never does.
     fn add_witness(&mut self, own: &Own, witness: u64) -> Verdict {
         if own.incarnation != Some(Incarnation::FOUNDED) {
             return Verdict::Refuse;
         }
         self.witnesses.insert(witness);
         let own_side = own.voters.iter().filter(|id| !self.witnesses.contains(id)).count();
-        if self.witnesses.len() > own_side {
+        if own.is_sole_voter || self.witnesses.len() > own_side {
             Verdict::Fenced(Fence::Emptied)
         } else {
             Verdict::Refuse

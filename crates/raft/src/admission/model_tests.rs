@@ -196,7 +196,7 @@ impl Run {
             if admission.fence.is_some() && !may_end {
                 return Err("a sound member is fenced");
             }
-            if *is_sole_voter && truth.callers == [false, true, true] && admission.fence.is_none() {
+            if *is_sole_voter && truth.callers.contains(&true) && admission.fence.is_none() {
                 return Err("an emptied member serves beside the majority");
             }
         }
@@ -271,12 +271,11 @@ impl Run {
     fn is_heard(&self, (from, sender): (usize, &Member), (to, own): (usize, &mut Member)) -> bool {
         let mut claim = sender.record(to, own);
         let is_reply_taken = claim != Record::OtherDirectory;
-        if sender.directory.is_none() || own.directory.is_none() {
-            // etcd has no such rule, so a restore needs all of them stopped.
-            if !own.log.is_empty() {
-                return own.admission.fence.is_none()
-                    && sender.truth.incarnation == own.truth.incarnation;
-            }
+        if own.directory.is_none() {
+            // What an etcd accepts is beyond the rule.
+            return own.admission.fence.is_none()
+                && sender.truth.incarnation == own.truth.incarnation;
+        } else if sender.directory.is_none() {
             claim = Record::Served;
         }
         own.truth.callers[from] |= own.is_sole_voter && claim != Record::Nothing;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use http::Method;
-use kelson_api::peer::DescribeReply;
 use kelson_storage::LogId;
 use kelson_storage::etcd::{CONF_CHANGE, RaftEntry};
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use prost::Message as _;
 
@@ -18,7 +18,6 @@ use crate::core::abort::abort;
 use crate::core::etcd_entry::MembersAt;
 use crate::core::queue;
 use crate::core::types::{Entry, Vote, raft_log_id};
-use crate::membership::join;
 use crate::storage::log_store::memberships;
 use crate::transport::peer_service::{followed, wait_until_written};
 
@@ -127,19 +126,32 @@ fn translate(local: &Local, previous: LogId, entries: Vec<RaftEntry>) -> Option<
     entries.into_iter().map(convert).collect()
 }
 
-/// etcd knows no data directories. So a member that has nothing asks whether it has served before, in
-/// which case it has forgotten its votes. Without an answer, it asks again at the next message.
-pub(super) async fn may_follow(link: &EtcdLink) -> bool {
+/// Whether an etcd has yet to show that it is no member from before a restore.
+pub(super) fn is_doubted(link: &EtcdLink) -> bool {
     let local = &link.local;
-    let mut has_served = None;
-    if local.peers.is_empty() {
-        let answer = link.call(Method::GET, "/members", "", SILENCE).await.ok();
-        has_served = answer.and_then(|answer| answer.members()).map(|members| {
-            let described = DescribeReply { members, ..DescribeReply::default() };
-            join::knows_data_dir(&described, local.identity.member_id)
-        });
+    local.peers.doubts_etcd()
+        && *link.is_admitted.lock() != Some(true)
+        && local.raft.server_metrics().borrow_watched().vote.leader_id.voted_for != link.id
+}
+
+/// etcd knows no data directories. So a member that has nothing, or has begun anew, asks who has served
+/// there. Without an answer, it asks again at the next message.
+pub(super) async fn may_follow(link: &EtcdLink) -> bool {
+    let (peers, is_doubted) = (&link.local.peers, is_doubted(link));
+    if !is_doubted && !peers.is_empty() {
+        return peers.admit_etcd(link.id, false, None).is_ok();
     }
-    local.peers.admit_etcd(link.id, has_served).is_ok()
+    let answer = link.call(Method::GET, "/members", "", SILENCE).await.ok();
+    let Some(members) = answer.and_then(|answer| answer.members()) else { return false };
+    let served = members.iter().filter(|row| !row.client_ur_ls.is_empty()).map(|row| row.id);
+    let is_admitted = peers.admit_etcd(link.id, is_doubted, Some(served.collect())).is_ok();
+    if link.is_admitted.lock().replace(is_admitted).is_none() && !is_admitted && is_doubted {
+        tracing::warn!(
+            "remote-peer-id" = format!("{:x}", link.id),
+            "this etcd has data from before this cluster was restored or founded, and is ignored"
+        );
+    }
+    is_admitted
 }
 
 /// Returns whether openraft has accepted the request. Tells a deposed leader the newer term.

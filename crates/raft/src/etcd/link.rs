@@ -51,6 +51,8 @@ pub(super) struct EtcdLink {
     answers: broadcast::Sender<Arc<Message>>,
     /// Whether an etcd has answered the last attempt to open a stream.
     pub(super) is_found: AtomicBool,
+    /// The last verdict of the admission rule on its list of members.
+    pub(super) is_admitted: Mutex<Option<bool>>,
     /// Ends the pause before the next attempt.
     pub(super) has_called: Notify,
     pub(super) is_sending_snapshot: AtomicBool,
@@ -86,6 +88,7 @@ impl EtcdLink {
             idle: Mutex::default(),
             answers: broadcast::Sender::new(ANSWERS_MAX),
             is_found: AtomicBool::new(false),
+            is_admitted: Mutex::default(),
             has_called: Notify::new(),
             is_sending_snapshot: AtomicBool::new(false),
             matched: Mutex::default(),
@@ -232,7 +235,7 @@ impl EtcdLink {
             }
             StatusCode::NOT_FOUND => Found::Etcd,
             StatusCode::GONE if is_own => {
-                self.local.peers.note_removal(Some(self.id));
+                self.local.peers.note_removal(Some(self.id), &Default::default());
                 Found::Other
             }
             _ => Found::Other,

@@ -213,6 +213,11 @@ impl EtcdPeers {
         }
         let (peers, link) = (self.clone(), link.clone());
         match message.kind() {
+            _ if follow::is_doubted(&link) => self.spawn(&self.controls, async move {
+                if follow::may_follow(&link).await {
+                    peers.deliver(&link, message);
+                }
+            }),
             Kind::Append => {
                 let bytes = message.encoded_len();
                 self.appends.offer((link, message), bytes);

@@ -53,10 +53,12 @@ pub fn make_survivor(
 pub fn bump_revision(data_dir: &Path, by: Option<NonZeroU64>) -> Result<i64, StartError> {
     let stopped = open_stopped(data_dir)?;
     let (dir, applied) = (&stopped.data_dir, stopped.reader.applied());
-    let by_time = history_of(applied.term).saturating_mul(REVISIONS_PER_SECOND);
+    let by_time =
+        BUMP.saturating_add_unsigned(history_of(applied.term).saturating_mul(REVISIONS_PER_SECOND));
     let revision = match by {
         Some(by) => stopped.reader.revision().saturating_add_unsigned(by.get()),
-        None => (stopped.reader.revision() + BUMP).max(by_time.try_into().unwrap_or(i64::MAX)),
+        None if by_time > stopped.reader.revision() => by_time,
+        None => stopped.reader.revision().saturating_add(by_time),
     };
     let volume_bytes = kelson_storage::volume_bytes(data_dir);
     let log = Log::open(LogOptions {

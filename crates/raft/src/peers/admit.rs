@@ -123,16 +123,40 @@ impl Peers {
         self.admit(id, Evidence::Request(sender))
     }
 
-    /// The same for an etcd, which tells whether this member has served only if it is asked.
-    pub(crate) fn admit_etcd(&self, id: u64, has_served: Option<bool>) -> Result<(), Status> {
-        let claim = has_served.map(|has| if has { Record::Served } else { Record::Nothing });
+    /// Whether this cluster was founded or restored by Kelson, and has seen no etcd serve. An etcd that calls
+    /// may then belong to the cluster before it.
+    pub(crate) fn doubts_etcd(&self) -> bool {
+        let reader = &self.inner.reader;
+        incarnation_of(reader, self.inner.directory.began_empty).is_some()
+            && !reader.etcd_members().into_iter().any(|id| reader.has_served(id))
+    }
+
+    /// The same as `admit_request` for an etcd, which tells who has `served` only if it is asked.
+    pub(crate) fn admit_etcd(
+        &self,
+        id: u64,
+        is_doubted: bool,
+        served: Option<Vec<u64>>,
+    ) -> Result<(), Status> {
+        let (reader, own) = (&self.inner.reader, self.inner.identity.member_id);
+        let record = match record_of(reader, id, None) {
+            Record::Nothing if is_doubted => Record::Nothing,
+            // A hand-back waits for each member that has served.
+            Record::SameDirectory
+                if is_doubted && reader.has_served(own) && !self.programs().is_mixed() =>
+            {
+                Record::OtherDirectory
+            }
+            _ => Record::Served,
+        };
         let sender = Sender {
             id,
-            is_stranger: false,
+            is_stranger: is_doubted && reader.members().iter().all(|member| member.id != id),
             incarnation: None,
-            has_served: true,
-            record: Record::Served,
-            claim,
+            has_served: served.as_ref().is_none_or(|served| served.contains(&id)),
+            record,
+            claim: served
+                .map(|served| if served.contains(&own) { Record::Served } else { Record::Nothing }),
         };
         self.admit(id, Evidence::Request(sender))
     }
@@ -167,8 +191,8 @@ impl Peers {
     }
 
     /// Takes the word of member `from` that this one was removed.
-    pub(crate) fn note_removal(&self, from: Option<u64>) {
-        let record = from.map_or(Record::Served, |id| record_of(&self.inner.reader, id, None));
+    pub(crate) fn note_removal(&self, from: Option<u64>, metadata: &MetadataMap) {
+        let record = from.map_or(Record::Served, |id| self.named_data_dir(id, metadata).record());
         if self.admit(from.unwrap_or(0), Evidence::Removal(record)).is_ok() {
             self.inner.removed.send_replace(true);
         }

@@ -312,6 +312,7 @@ impl Peers {
                 "member {from:x} has been permanently removed from the cluster"
             ));
             refusal.metadata_mut().insert(REMOVED, ascii("1"));
+            refusal.metadata_mut().insert(STORAGE, ascii(&hex(&inner.directory.uuid)));
             return Err(refusal);
         }
         // A new member has no log yet, but it is known.
@@ -322,7 +323,7 @@ impl Peers {
         }
         self.admit_request(from, metadata)?;
         if metadata.contains_key(REMOVED) {
-            self.note_removal(Some(from));
+            self.note_removal(Some(from), metadata);
         }
         Ok(from)
     }
@@ -378,7 +379,7 @@ impl Peers {
     /// Checks a refused call for the notice that this member was removed.
     pub(crate) fn check_refusal(&self, from: Option<u64>, status: &Status) {
         if status.metadata().contains_key(REMOVED) {
-            self.note_removal(from);
+            self.note_removal(from, status.metadata());
         }
     }
 

@@ -64,7 +64,7 @@ fn applies_the_same(release: &'static str) {
         let clients = (0..CLIENTS).map(|number| {
             let member = number % 3;
             let _entered = runtime.enter();
-            // The requests that docs/SWAP.md lists must not go to an etcd, but may go to Kelson.
+            // The requests that docs/internals/MIGRATION.md lists must not go to an etcd, but may go to Kelson.
             let (to_etcd, to_old_etcd) =
                 (member == ETCD, member == ETCD && chosen_etcd().is_some());
             let is_root = number < 3 || to_old_etcd;

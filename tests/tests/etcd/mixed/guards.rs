@@ -363,3 +363,36 @@ fn an_emptied_former_etcd_helps_no_lagging_member_to_lead() {
     mixed.cluster.spawn(0);
     assert_eq!(mixed.ctl(1, &["get", "acknowledged"]), "acknowledged\n1\n");
 }
+
+#[test]
+fn restored_members_ignore_their_former_etcd_leader() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    [0, 1, 0, 2].into_iter().for_each(|member| mixed.lead(member));
+    let (file, kelson) = (
+        mixed.cluster.dir().join("snapshot").display().to_string(),
+        kelson_tests::programs::kelson_binary(),
+    );
+    mixed.ctl(2, &["snapshot", "save", &file]);
+    (0..20).for_each(|_| drop(mixed.ctl(2, &["put", "undone", "1"])));
+    let cluster = &mut mixed.cluster;
+    cluster.pause(2);
+    cluster.become_of(&kelson);
+    (0..2).for_each(|member| cluster.kill(member));
+    for member in 0..2 {
+        let (dir, all, url) =
+            (cluster.data_dir(member), cluster.initial_cluster(), cluster.peer_url(member));
+        std::fs::remove_dir_all(&dir).expect("it is removed");
+        let line = format!(
+            "snapshot restore {file} --initial-cluster={all} --initial-advertise-peer-urls={url} --data-dir={}",
+            dir.display()
+        );
+        kelson_tests::tools::run(&kelson, line.split(' ')).ok();
+        cluster.spawn(member);
+    }
+    mixed.ctl(0, &["put", "new", "1"]);
+    mixed.cluster.resume(2);
+    kelson_testkit::eventually("it is refused", || {
+        (0..2).any(|member| mixed.log(member).contains("and is ignored"))
+    });
+    assert_eq!(mixed.ctl(1, &["get", "n", "z"]), "new\n1\n");
+}
