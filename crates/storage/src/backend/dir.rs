@@ -14,6 +14,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::pin::{names_file, pin};
 use crate::base::error::OpenError;
+pub use crate::base::foreign::is_foreign;
 use crate::base::timeout::Timeout;
 
 /// First line of the identity file.
@@ -204,12 +205,6 @@ pub(crate) fn is_there(path: &Path) -> Result<bool, OpenError> {
         Err(error) if is_absent(&error) => Ok(false),
         is_there => is_there.map_err(|error| OpenError::unread("look for", path, error)),
     }
-}
-
-/// Whether a name is one that file systems and file servers add, and that no member makes.
-#[must_use]
-pub fn is_foreign(name: &str) -> bool {
-    name.starts_with(['.', '@', '#', '~']) || name == "lost+found"
 }
 
 /// Names of the entries in a directory that are not foreign. Empty if the directory does not exist.

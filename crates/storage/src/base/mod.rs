@@ -3,6 +3,7 @@
 
 pub(crate) mod error;
 pub mod failpoint;
+pub(crate) mod foreign;
 pub(crate) mod options;
 pub(crate) mod packed;
 pub(crate) mod row;

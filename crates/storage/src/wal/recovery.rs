@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::base::foreign::is_foreign;
 use crate::base::types::LogId;
 
 use super::disk::{Disk, LogFile, read_all, write_all};
@@ -85,7 +86,7 @@ pub(super) fn recover(disk: &dyn Disk, options: &LogOptions) -> Result<Recovered
 /// Returns the numbers of all segments in order. Refuses a gap and `.wal` files with other names.
 pub(super) fn segment_numbers(dir: &Path, names: &[String]) -> Result<Vec<u64>, LogError> {
     let mut numbers = BTreeSet::new();
-    for name in names.iter().filter(|name| name.ends_with(".wal")) {
+    for name in names.iter().filter(|name| name.ends_with(".wal") && !is_foreign(name)) {
         let foreign = || LogError::Foreign { file: dir.join(name) };
         numbers.insert(parse_segment_name(name).ok_or_else(foreign)?);
     }

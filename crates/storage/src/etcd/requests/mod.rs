@@ -6,6 +6,7 @@
 mod encode;
 mod messages;
 mod portable;
+mod unknown;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -178,6 +179,20 @@ impl RequestTranslator {
     /// # Errors
     /// Why it cannot be translated.
     pub fn translate(
+        &mut self,
+        cluster_id: u64,
+        entry: &RaftEntry,
+    ) -> Result<EtcdPayload, TranslateError> {
+        match self.translate_strictly(cluster_id, entry) {
+            Err(error @ (TranslateError::Request(_) | TranslateError::Txn(_))) => {
+                let data = unknown::stripped(&entry.data).ok_or(error)?;
+                self.translate_strictly(cluster_id, &RaftEntry { data, ..*entry })
+            }
+            translated => translated,
+        }
+    }
+
+    fn translate_strictly(
         &mut self,
         cluster_id: u64,
         entry: &RaftEntry,
