@@ -223,6 +223,20 @@ fn a_member_serves_beside_its_hung_disk_up_to_a_bound_and_recovers() {
     });
 }
 
+#[test]
+fn a_member_serves_beside_its_hung_disk_after_another_has_restarted() {
+    run(async {
+        let mut held = Held::start(&[kelson_testkit::cluster::CALM.to_owned()]);
+        held.recover().await;
+        let followers = victims(3, held.cluster.leader().await);
+        held.hold(&followers[..1]);
+        held.cluster.kill(followers[1]);
+        held.cluster.spawn_with(followers[1], &[]);
+        held.cluster.wait_ready(followers[1]);
+        assert_eq!(held.acknowledged(0, PATIENCE).await, 4 * MEMBERS);
+    });
+}
+
 /// The file system takes no writes either: not of the log, the state, the events or the log output.
 #[test]
 fn a_member_serves_beside_a_frozen_file_system_and_a_power_cut_then_loses_nothing() {

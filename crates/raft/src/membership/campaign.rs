@@ -245,6 +245,16 @@ impl Campaign {
     /// Campaigns once, but gives way to these voters if they have asked since `since`. Returns false if
     /// consensus has stopped.
     pub(super) async fn attempt(&self, since: Instant, voters: BTreeSet<u64>) -> bool {
+        // A member whose disk lags would win the pre-vote and then keep all waiting. The others go first.
+        let last_turn = Instant::now() + self.election_timeout / 2;
+        while self.progress.disk.unsynced_bytes.load(Ordering::Relaxed) > 0
+            && Instant::now() < last_turn
+        {
+            tokio::time::sleep(self.election_timeout / 500).await;
+            if self.progress.awaits_leader() && self.progress.last_contact() > since {
+                return true;
+            }
+        }
         self.vote_requests.is_pre_vote_refused.store(false, Ordering::Release);
         *self.vote_requests.predecessors.lock() = Predecessors { since, voters };
         // openraft ignores this on a member that has no vote. A member whose own log takes its

@@ -70,7 +70,7 @@ impl DiskStallMonitor {
         let (progress, disk) = (&self.progress, &self.progress.disk);
         // Counted in steps, so that a pause of the process is no stall of its disk.
         let mut now = Instant::now();
-        let mut next_attempt = now;
+        let (mut next_attempt, mut saturated) = (now, None);
         loop {
             tokio::time::sleep(self.election_timeout / 4).await;
             now += self.election_timeout / 4;
@@ -95,7 +95,16 @@ impl DiskStallMonitor {
             let is_full = || {
                 !self.log.can_grow() || reader.disk_space().is_some_and(|space| space.is_short())
             };
-            let stall = log_stall.max(state_stall);
+            // A very slow disk finishes a sync now and then, and yet keeps the member at its bound.
+            let is_saturated = disk.is_blocking()
+                && disk.unsynced_bytes.load(Relaxed) > self.bytes_max / 2
+                && (saturated.is_some() || log_stall >= self.election_timeout);
+            let stall = log_stall.max(state_stall).max(stall_duration(
+                &mut saturated,
+                0,
+                goal(is_saturated),
+                now,
+            ));
             let is_exhausted = is_at_bound
                 && stall >= self.election_timeout * EXHAUSTED_ELECTION_TIMEOUTS
                 && !is_full();
@@ -105,7 +114,10 @@ impl DiskStallMonitor {
             let open = stall_duration(&mut unapplied, progress.applied(), needed, now);
             let limit = self.election_timeout * STALL_ELECTION_TIMEOUTS;
             let is_stuck = is_exhausted
-                || log_stall >= limit && (is_at_bound || commit_stall >= limit || is_full());
+                || log_stall >= limit
+                    && (is_at_bound
+                        || commit_stall >= limit && self.has_quorum_of_others()
+                        || is_full());
             let (stall, reason) = if is_leader && is_stuck && now >= next_attempt {
                 (stall, "the disk does not answer")
             } else if open >= self.election_timeout * CHANGE_ELECTION_TIMEOUTS {
@@ -128,6 +140,11 @@ impl DiskStallMonitor {
             // Try again only after another stall of this length.
             (next_attempt, unapplied) = (now + limit, None);
         }
+    }
+
+    fn has_quorum_of_others(&self) -> bool {
+        let answering = self.raft.voter_ids().filter(|id| self.peers.active_since(*id).is_some());
+        2 * answering.count() > self.raft.voter_ids().count()
     }
 
     fn publish(&self, stall: Duration, is_exhausted: bool) {

@@ -80,7 +80,7 @@ impl StateMachine {
                 writing.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
             }
         }
-        if step.concerns_cluster() {
+        if step.concerns_cluster() && !step.only_repeats(&self.reader) {
             self.log_store.save_commit(id).await?;
         }
         let mut store = self.store.lock();
@@ -130,6 +130,21 @@ impl Step {
         let Step::Commands(commands) = self else { return true };
         let mut ops = commands.iter().map(|command| &command.op);
         ops.any(|op| matches!(op, Some(Op::MemberPublish(_) | Op::ClusterVersionSet(_))))
+    }
+
+    /// Whether it says only what the state knows of the cluster, as the restart of a member does.
+    fn only_repeats(&self, reader: &Reader) -> bool {
+        let Step::Commands(commands) = self else { return false };
+        commands.iter().all(|command| match &command.op {
+            Some(Op::MemberPublish(new)) => {
+                reader.storage_uuid(new.id).as_ref() == Some(&new.storage_uuid)
+                    && reader.members().iter().any(|row| {
+                        (row.id, &row.name, &row.client_ur_ls)
+                            == (new.id, &new.name, &new.client_urls)
+                    })
+            }
+            op => !matches!(op, Some(Op::ClusterVersionSet(_))),
+        })
     }
 
     /// Only the commands from `waiting` get whole replies.

@@ -134,6 +134,14 @@ impl Peer for PeerService {
                     request.and_then(|it| it.map(|it| service.admit_append(it)).transpose());
                 match request {
                     Ok(Some(request)) => {
+                        // A new stream repeats the entries that wait for the disk, and they count already.
+                        let last =
+                            request.entries.last().map(|entry| storage_log_id(&entry.log_id));
+                        let is_repeated = last.is_some_and(|id| {
+                            id.index <= service.progress.last_index()
+                                && service.log.id_at(id.index) == Some(id)
+                        });
+                        let bytes = if is_repeated { 0 } else { bytes };
                         Some(((request, bytes), (requests, data_dir, service, open)))
                     }
                     Ok(None) => None,

@@ -374,6 +374,9 @@ impl Lessor {
 
     /// Waits until there is a leader and returns where it is.
     async fn find_leader(&self, deadline: Instant) -> Result<LeaderLocation, Error> {
+        if self.app.node.failover_state().refuses_requests {
+            return Err(Error::NoLeader);
+        }
         let mut roles = self.app.node.watch_status();
         let known = roles.wait_for(|status| status.leader.is_some());
         let status = match tokio::time::timeout_at(deadline, known).await {

@@ -26,9 +26,8 @@ use super::segment::{
 use super::spare::{Spare, fill};
 use super::{DoneCallback, Entry, LogError, LogOptions, LogShared};
 
-/// Limit for one write, which one record may exceed. Larger writes are no faster, and an
-/// interrupted one loses more.
-const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Limit for one write, which one record may exceed. With syncs of 300 ms, it allows 50 MiB/s.
+const BATCH_BYTES_MAX: usize = 16 << 20;
 
 /// A page of the kernel's cache.
 const PAGE_BYTES: u64 = 4096;
@@ -281,7 +280,7 @@ impl LogWriter {
         self.records = 0;
         self.buffer.clear();
         // A rare huge entry must not keep its memory allocated forever.
-        self.buffer.shrink_to(2 * BATCH_BYTES_MAX);
+        self.buffer.shrink_to(BATCH_BYTES_MAX / 2);
     }
 
     /// If the buffer reaches into a new page, adds zeros up to the end of that page. The kernel would
