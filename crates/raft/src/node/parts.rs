@@ -113,7 +113,6 @@ struct Base<'a> {
 /// openraft, and the tasks that drive and watch it.
 struct Consensus {
     raft: Raft,
-    log_store: LogStore,
     campaign: Campaign,
     heartbeats: Heartbeats,
     status: watch::Receiver<Status>,
@@ -194,7 +193,7 @@ impl<'a> Base<'a> {
         let (network, state_machine) = (self.network(), self.state_machine(&log_store));
         let vote_requests = Arc::clone(&network.vote_requests);
         let (own, settings) = (self.identity.member_id, Arc::new(openraft_config));
-        let raft = match Raft::new(own, settings, network, log_store.clone(), state_machine).await {
+        let raft = match Raft::new(own, settings, network, log_store, state_machine).await {
             Ok(raft) => raft,
             Err(error) => {
                 close(&self.store, log).await;
@@ -215,7 +214,7 @@ impl<'a> Base<'a> {
         let watch =
             abort_when_consensus_ends(raft.clone(), status.clone(), stopping.clone(), data_dir);
         let watch = tokio::spawn(watch.boxed());
-        Ok(Consensus { raft, log_store, campaign, heartbeats, status, stopping, watch })
+        Ok(Consensus { raft, campaign, heartbeats, status, stopping, watch })
     }
 
     fn network(&self) -> Network {
@@ -356,7 +355,7 @@ impl<'a> Base<'a> {
 
     fn start_housekeeping(
         &self,
-        Consensus { raft, log_store, status, .. }: &Consensus,
+        Consensus { raft, status, .. }: &Consensus,
         membership_changer: &Arc<MembershipChanger>,
         retention: Retention,
     ) {
@@ -372,9 +371,7 @@ impl<'a> Base<'a> {
         };
         tokio::spawn(disk_stall.run().boxed());
         let (reader, transfers) = (self.reader.clone(), self.transfers.clone());
-        tokio::spawn(
-            purge::run(raft.clone(), log_store.clone(), reader, transfers, retention).boxed(),
-        );
+        tokio::spawn(purge::run(raft.clone(), reader, transfers, retention).boxed());
     }
 }
 

@@ -46,6 +46,8 @@ pub(crate) struct Transfers {
     /// kept.
     outgoing: Arc<Mutex<BTreeMap<u64, u64>>>,
     next_id: Arc<AtomicU64>,
+    /// The last index of which a purge was requested.
+    purge_target: Arc<AtomicU64>,
     pub(crate) incoming: IncomingSnapshots,
     /// The newest incoming transfer that its sender can continue.
     resumable: Arc<Mutex<Option<Reception>>>,
@@ -72,6 +74,7 @@ impl Transfers {
             send_slots: Arc::new(Semaphore::new(CONCURRENT_SENDS)),
             outgoing: Arc::default(),
             next_id: Arc::default(),
+            purge_target: Arc::default(),
             incoming: IncomingSnapshots::new(),
             resumable: Arc::default(),
             is_simulated,

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::SinkExt;
 use futures::channel::mpsc;
+use futures::{FutureExt, SinkExt};
 use kelson_api::peer::{SnapshotHeader, SnapshotPart, TransferPosition, snapshot_part::Part};
 use kelson_storage::log::Log;
 use kelson_storage::{Fatal, StateSender};
@@ -100,8 +100,8 @@ impl Outgoing {
             let (parts, stream) = mpsc::channel(CHUNKS_AHEAD);
             let mut client = link.snapshot();
             // If one side ends, so does the other: sending fails on a stream without a receiver.
-            let (reply, read) = futures::join!(client.snapshot(stream), self.feed(parts, chunk));
-            read?;
+            let (reply, ()) =
+                futures::try_join!(client.snapshot(stream).map(Ok), self.feed(parts, chunk, link))?;
             let broken = match peers.check_reply(link, reply) {
                 Ok(reply) => return wire::decode_vote(reply.vote.as_ref()),
                 Err(status) => status,
@@ -129,16 +129,22 @@ impl Outgoing {
     }
 
     /// Passes the chunks from `first` on to the network, with the pauses that the throttle asks for. Fails
-    /// only if the state cannot be read.
+    /// if the state cannot be read, or if the receiver makes no progress.
     async fn feed(
         &mut self,
         mut parts: mpsc::Sender<SnapshotPart>,
         first: u64,
+        link: &Link,
     ) -> Result<(), Status> {
         let position = Some(TransferPosition { id: self.id, chunk: first });
         let header = Part::Header(SnapshotHeader { position, ..self.header.clone() });
         let (mut part, mut number) = (header, first);
-        while parts.send(SnapshotPart { part: Some(part) }).await.is_ok() {
+        loop {
+            tokio::select! {
+                biased;
+                sent = parts.send(SnapshotPart { part: Some(part) }) => if sent.is_err() { break },
+                error = stall(link) => return Err(error),
+            }
             let now = Instant::now().into_std();
             let pause = self.throttle.pause(|| Fsyncs::of(&self.log.stats()), now);
             if !pause.is_zero() {
@@ -169,9 +175,21 @@ impl Outgoing {
     }
 }
 
+/// Ends when the receiver stays at one chunk. A slow link alone can keep HTTP/2's window shut for longer.
+async fn stall(link: &Link) -> Status {
+    let mut last = None;
+    loop {
+        tokio::time::sleep(if last.is_none() { DESCRIBE_TIMEOUT } else { CHUNK_TIMEOUT }).await;
+        let position = link.describe(DESCRIBE_TIMEOUT).await.and_then(|reply| reply.incoming);
+        if last.replace(position) == Some(position) {
+            return Status::deadline_exceeded("the receiver of the snapshot makes no progress");
+        }
+    }
+}
+
 /// Limits a wait for this member's disk to the time for which the receiver waits for a chunk.
 pub(super) async fn in_time<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = |_| Status::deadline_exceeded("the state cannot be read in time");
+    let late = |_| Status::deadline_exceeded("the state cannot be read or written in time");
     tokio::time::timeout(CHUNK_TIMEOUT, work).await.map_err(late)?
 }
 

@@ -3,14 +3,14 @@
 //! latest snapshot, so each round purges up to the existing snapshot and requests a newer one for
 //! the next.
 
-use std::time::Duration;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use kelson_storage::Reader;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::core::types::RaftLogId;
 use crate::snapshot::Transfers;
-use crate::storage::log_store::LogStore;
 use crate::storage::state_machine::Raft;
 
 /// etcd's default number of entries kept for members that were offline.
@@ -29,8 +29,6 @@ pub(crate) struct Retention {
     /// Above this size, entries are purged even if `catch_up_entries` would keep them, so that
     /// large values do not fill the disk.
     pub(crate) keep_bytes_max: u64,
-    /// Minimum number of entries to purge at a time. Fewer are not worth the writes.
-    pub(crate) min_purge_entries: u64,
     /// Number of entries to keep for members that were offline.
     pub(crate) catch_up_entries: u64,
 }
@@ -40,22 +38,15 @@ impl Retention {
     /// log, so then no more is kept for the sake of size or slow members.
     pub(crate) fn keeping(catch_up_entries: u64) -> Retention {
         let usual = Retention {
-            check_interval: Duration::from_secs(5),
+            check_interval: Duration::from_secs(1),
             keep_bytes: 16 * 1024 * 1024,
             keep_bytes_max: 256 * 1024 * 1024,
-            min_purge_entries: 1_000,
             catch_up_entries,
         };
         if catch_up_entries >= CATCH_UP_ENTRIES {
             return usual;
         }
-        Retention {
-            check_interval: Duration::from_secs(1),
-            keep_bytes: 0,
-            keep_bytes_max: 0,
-            min_purge_entries: catch_up_entries.clamp(1, 1_000),
-            ..usual
-        }
+        Retention { keep_bytes: 0, keep_bytes_max: 0, ..usual }
     }
 
     /// Reduces the size limits on a small volume, where other data needs space too.
@@ -78,36 +69,41 @@ impl Retention {
 }
 
 /// Purges the log until openraft stops.
-pub(crate) async fn run(
-    raft: Raft,
-    log: LogStore,
-    reader: Reader,
-    transfers: Transfers,
-    retention: Retention,
-) {
-    let mut purged = 0;
+pub(crate) async fn run(raft: Raft, reader: Reader, transfers: Transfers, retention: Retention) {
+    let (log, mut purged) = (&transfers.log, 0);
     loop {
         tokio::time::sleep(retention.check_interval).await;
-        let (last, snapshot) = {
+        let (last, snapshot, is_leader) = {
             let metrics = raft.data_metrics();
             let metrics = metrics.borrow_watched();
             let index = |id: &Option<RaftLogId>| id.map_or(0, |id| id.index + 1);
-            (index(&metrics.last_log), index(&metrics.snapshot))
+            (index(&metrics.last_log), index(&metrics.snapshot), metrics.replication.is_some())
         };
+        // openraft postpones a purge while a stream needs any part of it. A target that moved on
+        // would always be needed.
+        if is_leader && log.purged().index < purged {
+            continue;
+        }
         let durable = reader.durable_applied().borrow().index;
-        let purge_index = retention.purge_index(durable, last, &|bytes| log.index_keeping(bytes));
-        let purge_index = purge_index.min(unneeded_up_to(&raft, &transfers, &retention, &log));
+        let is_full = reader.disk_space().is_some_and(|disk| disk.is_short());
+        let own = if is_full {
+            Retention { keep_bytes_max: retention.keep_bytes, ..retention }
+        } else {
+            retention
+        };
+        let purge_index = own.purge_index(durable, last, &|bytes| log.index_keeping(bytes));
+        let purge_index = purge_index.min(unneeded_up_to(&raft, &transfers, &retention));
         // Under load the snapshot is always older than the latest checkpoint. Purge up to the
         // snapshot now, and the rest after the next one.
         let purge_now = purge_index.min(snapshot);
-        if purge_now >= purged + retention.min_purge_entries {
+        if purge_now > purged {
             purged = purge_now;
+            transfers.purge_target.store(purged, Relaxed);
             if raft.trigger().purge_log(purge_now - 1).await.is_err() {
                 return;
             }
         }
-        let is_worth_it = purge_index >= purged + retention.min_purge_entries;
-        if is_worth_it && snapshot < purge_index && raft.trigger().snapshot().await.is_err() {
+        if snapshot < purge_index && raft.trigger().snapshot().await.is_err() {
             return;
         }
     }
@@ -115,22 +111,43 @@ pub(crate) async fn run(
 
 /// The index up to which other members do not need the log. The log after a snapshot in transfer is
 /// always kept, and the log that a slow member needs only up to `keep_bytes_max`.
-fn unneeded_up_to(
-    raft: &Raft,
-    transfers: &Transfers,
-    retention: &Retention,
-    log: &LogStore,
-) -> u64 {
+fn unneeded_up_to(raft: &Raft, transfers: &Transfers, retention: &Retention) -> u64 {
     let slowest = {
         let metrics = raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let matched = metrics.replication.iter().flatten();
         matched.map(|(_, matched)| matched.map_or(0, |id| id.index + 1)).min()
     };
-    let slowest = slowest
-        .filter(|_| retention.keep_bytes_max > 0)
-        .map_or(u64::MAX, |slowest| slowest.max(log.index_keeping(retention.keep_bytes_max)));
+    let slowest = slowest.filter(|_| retention.keep_bytes_max > 0).map_or(u64::MAX, |slowest| {
+        slowest.max(transfers.log.index_keeping(retention.keep_bytes_max))
+    });
     slowest.min(transfers.lowest_needed_index().unwrap_or(u64::MAX))
+}
+
+/// Finds a stream of entries that holds up a purge and does not catch up. Its member needs a snapshot.
+pub(crate) struct LagCheck {
+    transfers: Transfers,
+    /// Since when it has held up a purge, and how many entries it lacked then.
+    behind: Option<(Instant, u64)>,
+}
+
+impl LagCheck {
+    /// Shorter stalls say nothing about a member's throughput.
+    const WINDOW: Duration = Duration::from_secs(3);
+
+    pub(crate) fn new(transfers: Transfers) -> Self {
+        Self { transfers, behind: None }
+    }
+
+    pub(crate) fn falls_behind(&mut self, matched: u64, last: u64) -> bool {
+        if matched >= self.transfers.purge_target.load(Relaxed) {
+            self.behind = None;
+            return false;
+        }
+        let lag = last.saturating_sub(matched);
+        let (since, first_lag) = *self.behind.get_or_insert_with(|| (Instant::now(), lag));
+        lag > first_lag && since.elapsed() > Self::WINDOW
+    }
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tonic::{Status, Streaming};
 
 use super::incoming::{IncomingSlot, IncomingSnapshot};
+use super::outgoing::in_time;
 use super::{CHUNK_TIMEOUT, CountedTransfer, Transfers};
 use crate::core::background::{BackgroundWorker, blocking};
 use crate::core::types::{
@@ -159,7 +160,7 @@ async fn receive_and_install(
     let applied = wire::decode_log_id(header.applied.as_ref());
     // The slot for incoming transfers stays taken until the files of this one are deleted or
     // installed.
-    let (incoming, slot) = transfers.incoming.begin(vote).await?;
+    let (incoming, slot) = in_time(transfers.incoming.begin(vote)).await?;
     *transfers.resumable.lock() = resumable;
     tracing::info!(index = applied.index, "receiving database snapshot");
     let begun = Instant::now();
@@ -278,13 +279,13 @@ async fn receive_chunks(
         files.receiver = Some(Upkeep::of(&reader).receive()?);
         Ok::<(), TransferError>(())
     };
-    files.step(create_receiver).await?.map_err(invalid_state)?;
+    in_time(files.step(create_receiver)).await?.map_err(invalid_state)?;
     while let Some(chunk) = chunks.next().await? {
         let take = |files: &mut IncomingFiles| match &mut files.receiver {
             Some(receiver) => receiver.take(chunk),
             None => Err(TransferError::Incomplete),
         };
-        files.step(take).await?.map_err(invalid_state)?;
+        in_time(files.step(take)).await?.map_err(invalid_state)?;
     }
     Ok(())
 }

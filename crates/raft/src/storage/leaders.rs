@@ -81,7 +81,7 @@ impl Leaders {
                 let (own, id, term) = (self.own, last.id, self.term);
                 let detail = match own == id {
                     true => format!("{} leads no more: no majority answers it", last.name),
-                    false => format!("{} hears no more of {}, its leader", name_of(own), last.name),
+                    false => format!("{} lost contact with leader {}", name_of(own), last.name),
                 };
                 tracing::warn!(
                     event = "leader-lost",

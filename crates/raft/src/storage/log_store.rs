@@ -2,7 +2,6 @@
 //! passes on the completion callbacks. `append` runs on openraft's core task and never waits for
 //! the disk.
 
-use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
@@ -21,7 +20,6 @@ use crate::core::codec;
 use crate::core::config::CompletionHook;
 use crate::core::error::StartError;
 use crate::core::etcd_entry::original_in;
-use crate::core::ids::LogIndex;
 use crate::core::progress::Progress;
 use crate::core::types::{
     Commands, Entry, Membership, Payload, RaftLogId, TypeConfig, Vote, raft_log_id, storage_log_id,
@@ -129,7 +127,6 @@ pub(crate) struct LogStore {
     log: Log,
     vote: Arc<Mutex<Option<Vote>>>,
     progress: Arc<Progress>,
-    sizes: Arc<Mutex<LogSizes>>,
     /// In a simulation, decides when the disk completes an operation.
     completion_hook: Option<CompletionHook>,
     hold: Option<Arc<WriteHold>>,
@@ -143,9 +140,8 @@ impl LogStore {
         completion_hook: Option<CompletionHook>,
         hold: Option<Arc<WriteHold>>,
     ) -> LogStore {
-        let sizes = Arc::new(Mutex::new(LogSizes::default()));
         let vote = Arc::new(Mutex::new(vote));
-        LogStore { log, vote, progress, sizes, completion_hook, hold }
+        LogStore { log, vote, progress, completion_hook, hold }
     }
 
     /// Passes a completion callback through the simulation hook, if there is one.
@@ -176,12 +172,6 @@ impl LogStore {
         self.run_durably(|done| self.log.save_committed(id, done)).await?;
         self.progress.set_saved_commit(id.index);
         Ok(())
-    }
-
-    /// The index up to which the log can be purged while keeping the last `bytes` of payload
-    /// written by this process.
-    pub(crate) fn index_keeping(&self, bytes: u64) -> u64 {
-        self.sizes.lock().index_keeping(bytes)
     }
 
     fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
@@ -347,7 +337,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         if let Some(index) = last {
             self.progress.set_last_index(index);
-            self.sizes.lock().add(LogIndex(index), bytes);
         }
         let progress = Arc::clone(&self.progress);
         progress.disk.unsynced_bytes.fetch_add(bytes, Relaxed);
@@ -382,41 +371,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         // After a snapshot was installed, the log is empty and begins after the snapshot's index.
         self.progress.set_last_index(self.progress.last_index().max(upto.index));
-        self.sizes.lock().forget(upto.index);
         Ok(())
-    }
-}
-
-/// Maps log indexes to cumulative payload sizes, with one mark per megabyte or more.
-#[derive(Default)]
-struct LogSizes {
-    /// Pairs of the last index and the payload bytes written up to it since startup. The purge
-    /// policy keeps a few hundred megabytes of log at most, which bounds the number of marks.
-    marks: VecDeque<(u64, u64)>,
-    total: u64,
-}
-
-impl LogSizes {
-    const MARK_BYTES: u64 = 1024 * 1024;
-
-    fn add(&mut self, LogIndex(index): LogIndex, bytes: u64) {
-        self.total += bytes;
-        match self.marks.back() {
-            Some((_, marked)) if self.total - marked < Self::MARK_BYTES => {}
-            _ => self.marks.push_back((index, self.total)),
-        }
-    }
-
-    fn index_keeping(&self, bytes: u64) -> u64 {
-        let Some(limit) = self.total.checked_sub(bytes) else { return 0 };
-        let marks_below = self.marks.partition_point(|(_, marked)| *marked <= limit);
-        marks_below.checked_sub(1).map_or(0, |last| self.marks[last].0)
-    }
-
-    fn forget(&mut self, index: u64) {
-        while self.marks.front().is_some_and(|(marked, _)| *marked <= index) {
-            self.marks.pop_front();
-        }
     }
 }
 
@@ -448,20 +403,5 @@ mod tests {
         let mut backlog = Backlog::default();
         let applied = held.into_iter().map(|entry| backlog.complete(entry, &store).expect("read"));
         assert_eq!(Vec::from_iter(applied), written);
-    }
-
-    #[test]
-    fn sizes_tell_where_to_cut() {
-        let mut sizes = LogSizes::default();
-        assert_eq!(sizes.index_keeping(0), 0);
-        for index in 1..=10 {
-            sizes.add(LogIndex(index), LogSizes::MARK_BYTES);
-        }
-        assert_eq!(sizes.index_keeping(0), 10);
-        assert_eq!(sizes.index_keeping(3 * LogSizes::MARK_BYTES), 7);
-        assert_eq!(sizes.index_keeping(100 * LogSizes::MARK_BYTES), 0);
-        sizes.forget(7);
-        assert_eq!(sizes.index_keeping(3 * LogSizes::MARK_BYTES), 0);
-        assert_eq!(sizes.index_keeping(2 * LogSizes::MARK_BYTES), 8);
     }
 }

@@ -28,6 +28,7 @@ use crate::membership::campaign::VoteRequests;
 use crate::membership::etcd_rule::{EtcdRule, FormerVoters};
 use crate::peers::link::Link;
 use crate::peers::{ACKNOWLEDGED, NamedDataDir, Peers};
+use crate::snapshot::purge::LagCheck;
 use crate::snapshot::{self, Transfers};
 
 /// A stream is dropped when its peer leaves a request unanswered for this number of election
@@ -186,6 +187,7 @@ impl MemberClient {
             target: self.target,
             former_voters,
             reply_timeout: self.network.election_timeout * REPLY_ELECTION_TIMEOUTS,
+            lag: LagCheck::new(self.network.transfers.clone()),
             _stop_requests: stop_requests,
         })
     }
@@ -261,6 +263,7 @@ struct AppendReplies {
     /// The voters of which most must have an entry of this term before openraft learns of one.
     former_voters: Option<FormerVoters>,
     reply_timeout: Duration,
+    lag: LagCheck,
     /// Ends the request stream when dropped.
     _stop_requests: oneshot::Sender<()>,
 }
@@ -284,6 +287,14 @@ impl AppendReplies {
         // In steps, because a request may be sent just before one of them ends.
         let (step, mut silence) = (self.reply_timeout / REPLY_ELECTION_TIMEOUTS, Duration::ZERO);
         let reply = loop {
+            let matched = self.vote.and_then(|vote| self.link.acknowledged_at_least(&vote, 0));
+            if matched
+                .is_some_and(|matched| self.lag.falls_behind(matched, self.progress.last_index()))
+            {
+                return Some(Err(Status::failed_precondition(
+                    "the member lags behind the retained log",
+                )));
+            }
             match tokio::time::timeout(step, &mut message).await {
                 Ok(Ok(Some(reply))) => break reply,
                 Ok(Ok(None)) if self.unanswered.load(Ordering::Acquire) == 0 => return None,

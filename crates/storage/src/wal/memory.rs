@@ -177,6 +177,29 @@ impl Memory {
         retired
     }
 
+    pub(super) fn index_keeping(&self, mut bytes: u64) -> u64 {
+        for segment in self.segments.iter().rev() {
+            let Some(mut high) = segment.last_index() else { continue };
+            let end = segment
+                .location(high)
+                .map_or(0, |last| u64::from(last.position) + u64::from(last.payload_bytes));
+            let Some(cut) = end.checked_sub(bytes) else {
+                bytes -= end;
+                continue;
+            };
+            let mut low = 0;
+            while low < high {
+                let middle = (low + high).div_ceil(2);
+                match segment.location(middle) {
+                    Some(location) if u64::from(location.position) > cut => high = middle - 1,
+                    _ => low = middle,
+                }
+            }
+            return low.saturating_sub(1);
+        }
+        0
+    }
+
     /// ID of an entry or of the purge mark. Index 0 has an ID too if nothing was purged.
     pub(super) fn id_at(&self, index: u64) -> Option<LogId> {
         if index == self.purged.index {

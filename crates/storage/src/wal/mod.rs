@@ -10,7 +10,7 @@
 //! - `memory` holds the newest entries and the file positions of all others.
 //! - `writer` owns the active segment, and `spare` prepares the next one.
 //! - `recovery` reads all segments when the log is opened.
-//! - `record` and `segment` encode and decode the format of docs/STORAGE_FORMAT.md.
+//! - `record` and `segment` encode and decode the format of docs/internals/STORAGE_FORMAT.md.
 //! - `dump` prints the records for people and tools.
 //! - `disk` is the trait that tests replace, and `sim` is an in-memory disk that can lose power.
 //!
@@ -500,6 +500,11 @@ impl Log {
     /// ID of the entry (or purge mark) at this index, without reading its payload.
     pub fn id_at(&self, index: u64) -> Option<LogId> {
         self.0.shared.memory.lock().id_at(index)
+    }
+
+    /// The index up to which a purge leaves at least `bytes` of entries in the files.
+    pub fn index_keeping(&self, bytes: u64) -> u64 {
+        self.0.shared.memory.lock().index_keeping(bytes)
     }
 
     /// A handle to the durable index of this log.

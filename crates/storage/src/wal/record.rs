@@ -1,7 +1,7 @@
 //! Encodes, decodes and checks log records.
 //!
 //! All functions work on byte slices, without I/O, and invalid input never makes them panic.
-//! docs/STORAGE_FORMAT.md describes the layout, and tests/log_format.rs fixes it with golden bytes.
+//! docs/internals/STORAGE_FORMAT.md describes the layout, and tests/log_format.rs fixes it with golden bytes.
 
 use crate::base::types::LogId;
 

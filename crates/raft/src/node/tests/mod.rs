@@ -157,7 +157,6 @@ const SHORT_RETENTION: Retention = Retention {
     check_interval: Duration::from_millis(20),
     keep_bytes: 1,
     keep_bytes_max: u64::MAX,
-    min_purge_entries: 10,
     catch_up_entries: 20,
 };
 
