@@ -14,6 +14,7 @@ use kelson_api::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, PutRequest, RequestOp, TxnRequest,
 };
 use kelson_raft::ProposeError;
+use kelson_storage::Sizes;
 
 use crate::app::App;
 
@@ -70,7 +71,7 @@ impl Quota {
     pub(crate) async fn admit(&self, cost: i64) -> Result<(), Error> {
         // 0 or less means no quota.
         let limit = self.app.limits.quota_backend_bytes;
-        let measure = || self.app.reader.sizes().total;
+        let measure = || charged(self.app.reader.sizes());
         let has_memory = cost == 0 || self.app.reader.keys_fill() < 100;
         // A defragmentation may have freed space since the last measurement.
         let has_disk = limit <= 0
@@ -119,6 +120,11 @@ impl CachedSize {
         self.value.get_or_init(|| AtomicI64::new(size)).store(size, Ordering::Relaxed);
         size
     }
+}
+
+/// What counts against the quota. Space that the files have yet to give back does not, up to half of them.
+pub(super) fn charged(sizes: Sizes) -> i64 {
+    sizes.in_use.clamp(sizes.total / 2, sizes.total)
 }
 
 fn fits(limit: i64, size: i64, cost: i64) -> bool {

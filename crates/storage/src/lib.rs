@@ -31,6 +31,7 @@ pub use backend::exchange::{check_movable, place_member};
 pub use backend::marks::Fence;
 pub use backend::pin::with_real_paths;
 pub use backend::rewrite::DefragmentError;
+pub use backend::values::handle::open_value_files_max;
 pub use base::error::OpenError;
 pub use base::failpoint;
 pub use base::options::Options;

@@ -20,6 +20,8 @@ const UNKNOWN_TIME: Duration = Duration::from_secs(1);
 /// What this member knows of its connections to the others.
 #[derive(Default)]
 pub struct Probes {
+    /// This member defragments by itself, or asks for its turn.
+    pub(crate) is_defragmenting: AtomicBool,
     members: Mutex<BTreeMap<u64, PeerState>>,
     /// Notified when a member calls that is not known to be connected.
     pub(crate) unexpected_call: Notify,
@@ -46,6 +48,9 @@ struct PeerState {
 }
 
 impl Probes {
+    /// The header by which other members learn of `is_defragmenting`.
+    pub(crate) const DEFRAGMENTING: &str = "kelson-defragmenting";
+
     /// Since when a member has answered every request; `None` if it did not answer the last one.
     #[must_use]
     pub fn active_since(&self, member: u64) -> Option<Instant> {

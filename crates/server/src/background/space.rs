@@ -7,10 +7,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb::alarm_request::AlarmAction;
+use kelson_api::peer::ChainRequest;
+use kelson_api::peer::side_client::SideClient;
 use kelson_storage::{DefragmentError, Reader, Upkeep};
 use tokio::time::MissedTickBehavior;
 
-use crate::app::App;
+use crate::app::{App, Probes};
 use crate::quota;
 
 /// Time between two checks.
@@ -60,8 +62,10 @@ pub(super) async fn run(app: App) {
             );
         }
         if space.should_rewrite(sizes.total, sizes.in_use, is_raised, Chance::of(&app.reader)) {
+            take_turn(&app).await;
             let (upkeep, start) = (Upkeep::of(&app.reader), Instant::now());
             let rewritten = tokio::task::spawn_blocking(move || upkeep.defragment()).await;
+            app.probes.is_defragmenting.store(false, Ordering::SeqCst);
             space.rest_after(start.elapsed());
             let had_no_room = matches!(rewritten, Ok(Err(DefragmentError::NoRoom { .. })));
             space.too_little = had_no_room.then(|| Chance::of(&app.reader).free_bytes);
@@ -77,7 +81,7 @@ pub(super) async fn run(app: App) {
         let is_own = is_from_before || causes.quota.load(Ordering::Relaxed);
         let could_end = is_raised && is_own && !causes.disks.load(Ordering::Relaxed);
         let could_end = could_end && app.reader.keys_fill() < ROOM_AGAIN;
-        if space.should_end_alarm(app.reader.sizes().total, could_end) {
+        if space.should_end_alarm(quota::charged(app.reader.sizes()), could_end) {
             // Cleared first: a write that is refused from now on raises the alarm again.
             causes.quota.store(false, Ordering::Relaxed);
             match quota::set(&app, AlarmAction::Deactivate).await {
@@ -88,6 +92,31 @@ pub(super) async fn run(app: App) {
                 }
             }
         }
+    }
+}
+
+/// Waits until no other member defragments by itself, unless writes are refused anyway. Each member raises
+/// its flag before it asks, so at least one of two sees the other.
+async fn take_turn(app: &App) {
+    let is_busy = |id| async move {
+        let mut client = SideClient::new(app.node.peer_channel(id));
+        let reply = tokio::time::timeout(
+            app.limits.election_timeout,
+            client.chain(ChainRequest::default()),
+        )
+        .await;
+        matches!(reply, Ok(Ok(reply)) if reply.metadata().contains_key(Probes::DEFRAGMENTING))
+    };
+    loop {
+        app.probes.is_defragmenting.store(true, Ordering::SeqCst);
+        let mut others = Vec::from_iter(app.reader.members().iter().map(|member| member.id));
+        others.retain(|id| *id != app.node.status().member_id);
+        let asked = Vec::from_iter(others.into_iter().map(is_busy));
+        if quota::is_raised(app) || !futures::future::join_all(asked).await.contains(&true) {
+            return;
+        }
+        app.probes.is_defragmenting.store(false, Ordering::SeqCst);
+        tokio::time::sleep(Duration::from_millis(500 + getrandom::u64().unwrap_or(0) % 1000)).await;
     }
 }
 

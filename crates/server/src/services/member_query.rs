@@ -109,7 +109,12 @@ impl Side for MemberQueryService {
         // A learner that applies beside a stalled disk has not caught up.
         let applied_index = applied_index.min(self.app.node.log().durable().index());
         let durable_index = Some(self.app.node.durable_commit());
-        Ok(Response::new(ChainReply { index, hash, applied_index, since, durable_index }))
+        let mut response =
+            Response::new(ChainReply { index, hash, applied_index, since, durable_index });
+        if self.app.probes.is_defragmenting.load(Ordering::SeqCst) {
+            response.metadata_mut().insert(crate::app::Probes::DEFRAGMENTING, 1_u32.into());
+        }
+        Ok(response)
     }
 
     async fn replace(

@@ -23,7 +23,7 @@ const PUT: u64 = 1;
 const REMOVE: u64 = 2;
 
 /// A fast 64-bit digest of words and byte strings, at about a nanosecond per 8 bytes. Members
-/// compare the values and store them on disk, so docs/STORAGE_FORMAT.md specifies them.
+/// compare the values and store them on disk, so docs/internals/STORAGE_FORMAT.md specifies them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ContentHasher(u64);
 

@@ -35,6 +35,37 @@ impl ContentChecksums {
     }
 }
 
+/// How far a database has been copied.
+#[derive(Default)]
+pub(crate) struct Cursor {
+    next: Vec<u8>,
+    /// New rows come after all earlier ones.
+    next_row: Vec<u8>,
+}
+
+impl Cursor {
+    fn read(&mut self, old: &mut dyn Backend, end: Vec<u8>) -> Result<Vec<Pair>, EngineError> {
+        let pairs = old.scan(self.next.clone()..end, STEP_PAIRS, STEP_BYTES, Values::Read)?;
+        let last_row = pairs.iter().rfind(|(key, _)| keys::is_row(key));
+        for (next, last) in [(&mut self.next, pairs.last()), (&mut self.next_row, last_row)] {
+            if let Some((key, _)) = last {
+                *next = [key.as_ref(), &[0]].concat();
+            }
+        }
+        let copied = |key: &[u8], value: &[u8]| match key {
+            keys::SCHEMA => keys::encode_schema(keys::SCHEMA_VERSION),
+            _ => (key.to_vec(), value.to_vec()),
+        };
+        Ok(pairs.iter().map(|(key, value)| copied(key, value)).collect())
+    }
+
+    /// The next of the rows that have not been read yet.
+    pub(crate) fn new_rows(&mut self, old: &mut dyn Backend) -> Result<Vec<Pair>, EngineError> {
+        self.next = self.next_row.clone();
+        self.read(old, keys::tables_range().start)
+    }
+}
+
 /// The handle of a whole copy, and its checksums.
 type Checked = (Box<dyn Backend>, ContentChecksums);
 
@@ -111,26 +142,15 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         self.written += in_tree;
     }
 
-    /// Copies all pairs of another database. The copy has today's layout and says so, whatever the
-    /// other had: an earlier Kelson would take its pointers for damage.
-    /// Ends early once the copy is not wanted.
-    pub(crate) fn put_all(
+    /// Copies the next pairs of another database, and returns whether there were any. The copy has
+    /// today's layout and says so: an earlier Kelson would take its pointers for damage.
+    pub(crate) fn put_next(
         &mut self,
         old: &mut dyn Backend,
-        is_wanted: impl Fn() -> bool,
-    ) -> Result<(), EngineError> {
-        let copied = |key: &[u8], value: &[u8]| match key {
-            keys::SCHEMA => keys::encode_schema(keys::SCHEMA_VERSION),
-            _ => (key.to_vec(), value.to_vec()),
-        };
-        let mut from = Vec::new();
-        while is_wanted() {
-            let pairs = old.scan(from..vec![u8::MAX; 64], STEP_PAIRS, STEP_BYTES, Values::Read)?;
-            let Some((last, _)) = pairs.last() else { break };
-            from = [last.as_ref(), &[0]].concat();
-            self.put(pairs.iter().map(|(key, value)| copied(key, value)).collect())?;
-        }
-        Ok(())
+        cursor: &mut Cursor,
+    ) -> Result<bool, EngineError> {
+        let pairs = cursor.read(old, vec![u8::MAX; 64])?;
+        if pairs.is_empty() { Ok(false) } else { self.put(pairs).map(|()| true) }
     }
 
     fn flush(&mut self) -> Result<(), EngineError> {
@@ -164,7 +184,7 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
     /// more is closed instead.
     pub(crate) fn finish(
         mut self,
-        is_wanted: impl Fn() -> bool,
+        mut is_wanted: impl FnMut() -> bool,
     ) -> Result<Option<Checked>, EngineError> {
         if !is_wanted() {
             return self.close().map(|()| None);
@@ -200,6 +220,18 @@ mod tests {
         let pair = |n: u32| (n.to_be_bytes().to_vec(), vec![n as u8; (n % 300) as usize]);
         backend.write((0..pairs).map(pair).collect()).expect("writes");
         backend
+    }
+
+    impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
+        fn put_all(
+            &mut self,
+            old: &mut dyn Backend,
+            is_wanted: impl Fn() -> bool,
+        ) -> Result<(), EngineError> {
+            let mut cursor = Cursor::default();
+            while is_wanted() && self.put_next(old, &mut cursor)? {}
+            Ok(())
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! All tables share one tree, and the first byte of a key selects the table. Each value ends with a
 //! CRC-32C of its key and payload, which detects changed bytes and values under the wrong key.
-//! Invalid bytes from a file never cause a panic. docs/STORAGE_FORMAT.md describes the layout.
+//! Invalid bytes from a file never cause a panic. docs/internals/STORAGE_FORMAT.md describes the layout.
 //! Numeric codes are assigned by hand and never reused.
 
 use std::ops::Range;

@@ -1,15 +1,16 @@
 //! Rewrites the database into new files, because the old files keep the space of removed pairs.
 
 use std::cell::OnceCell;
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::copy::DatabaseCopy;
+use super::copy::{Cursor, DatabaseCopy};
 use super::disk_space::{DiskSpace, used_bytes};
 use super::engine::watchdog::Watchdog;
-use super::engine::{Backend, EngineError};
+use super::engine::{Backend, EngineError, Values};
 use super::generation::{StateDir, failed, make_current, next_generation, sync_tree};
-use super::keys::Tally;
+use super::keys::{self, Tally};
 use super::values::Database;
 use crate::base::failpoint;
 use crate::base::types::Fatal;
@@ -47,12 +48,73 @@ pub enum DefragmentError {
 /// What is known of the database that a rewrite copies.
 #[derive(Clone, Copy)]
 pub(crate) struct Contents {
-    /// The tally that the copy must have.
-    pub(crate) rows: Tally,
     /// The length of the rows that an older layout has in its tree.
     pub(crate) long_bytes: u64,
     /// The length of all rows; `u64::MAX` if it is not known.
     pub(crate) data_bytes: u64,
+}
+
+/// The database that a rewrite copies. Meanwhile it may gain rows and change its tables, but loses no row.
+pub(crate) trait Original {
+    fn backend(&mut self) -> &mut dyn Backend;
+
+    /// Writes what waits. False = the copy is not wanted any more.
+    fn keep_up(&mut self) -> Result<bool, EngineError> {
+        Ok(true)
+    }
+
+    /// Completes a checkpoint and returns its tally; `None` if the disk is too full.
+    fn settle(&mut self) -> Result<Option<Tally>, EngineError>;
+}
+
+/// A database that nobody writes to.
+impl Original for (&mut Box<dyn Backend>, Tally) {
+    fn backend(&mut self) -> &mut dyn Backend {
+        self.0.as_mut()
+    }
+
+    fn settle(&mut self) -> Result<Option<Tally>, EngineError> {
+        Ok(Some(self.1))
+    }
+}
+
+/// Gives a copy with the tally `rows` all that was written since it began. False = it was given up.
+fn catch_up(
+    old: &mut dyn Original,
+    new: &mut dyn Backend,
+    (mut cursor, mut rows): (Cursor, Tally),
+    has_room: impl Fn() -> bool,
+) -> Result<bool, EngineError> {
+    let mut pairs = cursor.new_rows(old.backend())?;
+    while !pairs.is_empty() {
+        pairs.iter().for_each(|(key, value)| rows.add(key, value));
+        new.write(pairs)?;
+        new.flush()?;
+        pairs = cursor.new_rows(old.backend())?;
+        if !(pairs.is_empty() || has_room() && old.keep_up()?) {
+            return Ok(false);
+        }
+    }
+    let Some(wanted) = old.settle()? else { return Ok(false) };
+    if rows != wanted {
+        return Err(failed(&format!("the copy has {rows:?} instead of {wanted:?}")));
+    }
+    let tables = |backend: &mut dyn Backend| {
+        let pairs = backend.scan(keys::tables_range(), usize::MAX, usize::MAX, Values::Read)?;
+        Ok::<_, EngineError>(BTreeMap::from_iter(
+            pairs.into_iter().filter(|(key, _)| key != keys::SCHEMA),
+        ))
+    };
+    let (wanted, found) = (tables(old.backend())?, tables(new)?);
+    if wanted != found {
+        for key in found.keys().filter(|key| !wanted.contains_key(*key)) {
+            new.remove(key)?;
+        }
+        let changed = wanted.iter().filter(|(key, value)| found.get(*key) != Some(value));
+        new.write(changed.map(|(key, value)| (key.to_vec(), value.to_vec())).collect())?;
+        new.flush()?;
+    }
+    Ok(true)
 }
 
 /// A new generation that replaced the old one: its directory and its handle.
@@ -85,16 +147,14 @@ pub(crate) fn open_watched(
 /// the old files or converts an older layout.
 ///
 /// `current` is the directory of the current generation, and `old` is its handle. Returns the
-/// directory and the handle of the new generation, which comes from `open`. Once `is_wanted` says no,
-/// it must keep doing so; an unfinished copy is then removed. After the inner error, the old
+/// directory and the handle of the new generation, which comes from `open`. After the inner error, the old
 /// generation serves on.
 pub(crate) fn rewrite(
     state_dir: &StateDir,
     current: &Path,
-    old: &mut dyn Backend,
-    Contents { rows, long_bytes, data_bytes }: Contents,
+    old: &mut dyn Original,
+    Contents { long_bytes, data_bytes }: Contents,
     open: impl Fn(&Path) -> Result<Box<dyn Backend>, EngineError>,
-    is_wanted: impl Fn() -> bool,
 ) -> Result<Result<Rewritten, DefragmentError>, EngineError> {
     let dir = match next_generation(state_dir, current) {
         Ok(dir) => dir,
@@ -115,17 +175,25 @@ pub(crate) fn rewrite(
         let written = used_bytes(&dir);
         demand_room(&dir, written, written).map_err(|error| no_room.set(error)).is_ok()
     };
-    copy.put_all(old, || is_wanted() && has_room())?;
-    let Some((new_backend, copied)) = copy.finish(|| no_room.get().is_none() && is_wanted())?
-    else {
-        return discard().map(|()| no_room.into_inner().map_or(Ok(None), Err));
-    };
-    if copied.rows != rows {
-        return Err(failed(&format!("the copy has {:?} instead of {rows:?}", copied.rows)));
+    let give_up = || discard().map(|()| no_room.get().cloned().map_or(Ok(None), Err));
+    let mut cursor = Cursor::default();
+    while old.keep_up()? && has_room() && copy.put_next(old.backend(), &mut cursor)? {}
+    let mut goes_on = Ok(no_room.get().is_none());
+    let checked = copy.finish(|| {
+        if matches!(goes_on, Ok(true)) {
+            goes_on = old.keep_up();
+        }
+        matches!(goes_on, Ok(true))
+    });
+    goes_on?;
+    let Some((mut new_backend, copied)) = checked? else { return give_up() };
+    if !catch_up(old, new_backend.as_mut(), (cursor, copied.rows), has_room)? {
+        new_backend.close();
+        return give_up();
     }
     failpoint::hit("defragBeforeRename");
     let after = used_bytes(&dir);
-    if long_bytes == 0 && before.saturating_sub(after) < REWRITE_GAIN_MIN {
+    if long_bytes == 0 && used_bytes(current).saturating_sub(after) < REWRITE_GAIN_MIN {
         new_backend.close();
         return discard().map(|()| Ok(None));
     }

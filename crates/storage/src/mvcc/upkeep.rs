@@ -25,7 +25,7 @@ impl Upkeep {
     }
 
     /// Rewrites the files of the state if that makes them smaller, and returns whether it
-    /// did. Blocking. Reads of old revisions wait until it is done.
+    /// did. Blocking. Writes go on meanwhile.
     ///
     /// # Errors
     /// The files stay as they are. See [`DefragmentError`].

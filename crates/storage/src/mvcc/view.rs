@@ -35,7 +35,7 @@ pub(crate) struct ViewRows {
     pub(crate) marker: Option<i64>,
     /// Rows on disk that are not part of the view, in order.
     left_out: Arc<Vec<RevisionKey>>,
-    _hold: Arc<RemovalHold>,
+    hold: Arc<RemovalHold>,
 }
 
 impl StateView {
@@ -79,6 +79,7 @@ impl StateView {
                 continue;
             }
             view.rows.left_out = Arc::new(view.rows.superseded(state, compacted)?);
+            view.rows.hold = Arc::new(view.rows.hold.except(view.rows.left_out.clone()));
             // The index of a state that has replaced this one says nothing about these rows.
             let _index = state.index.read();
             if Arc::ptr_eq(&view.rows.persister, &state.persister()) {
@@ -91,8 +92,7 @@ impl StateView {
         let hold = persister.hold_removals();
         let (tables, revision) = persister.tables()?;
         let hold = Arc::new(hold.up_to(revision));
-        let rows =
-            ViewRows { persister, revision, marker: None, left_out: Arc::default(), _hold: hold };
+        let rows = ViewRows { persister, revision, marker: None, left_out: Arc::default(), hold };
         Ok(Self { tables, revision, rows })
     }
 }
@@ -102,7 +102,7 @@ impl ViewRows {
     /// of them.
     pub(crate) fn new(persister: Arc<Persister>, revision: i64) -> Self {
         let hold = Arc::new(persister.hold_removals().up_to(revision));
-        Self { persister, revision, marker: None, left_out: Arc::default(), _hold: hold }
+        Self { persister, revision, marker: None, left_out: Arc::default(), hold }
     }
 
     /// The rows before a pinned revision that no read at it returns.

@@ -1,4 +1,4 @@
-//! Golden bytes of the log format in docs/STORAGE_FORMAT.md. If this test must change, the format
+//! Golden bytes of the log format in docs/internals/STORAGE_FORMAT.md. If this test must change, the format
 //! version must change too.
 
 use bytes::Bytes;

@@ -20,7 +20,7 @@ use kelson_storage::log::DurableIndex;
 use kelson_storage::{LogId, Options, Upkeep};
 use kelson_testkit::eventually;
 
-use crate::support::{Fixture, bytes, compact_op, delete, delete_op, get};
+use crate::support::{Fixture, bytes, compact_op, delete, delete_op, get, grant_op, revoke_op};
 
 /// With it, files are full at 64 KiB, and a start skips more than 1 MiB of values.
 const SMALL_CACHE: u64 = 256 << 10;
@@ -208,6 +208,32 @@ fn a_small_compaction_writes_no_values_and_a_defragmentation_frees_it() {
     assert_eq!((stored(&mut fixture), value_files(fixture.data_dir())), before);
     assert!(Upkeep::of(&fixture.reader).defragment().unwrap());
     assert!(stored(&mut fixture) <= before.0 - 100 * 4096);
+}
+
+#[test]
+fn writes_become_durable_during_a_defragmentation_and_reach_the_copy() {
+    let (mut fixture, random) = (Fixture::with(small), &mut Rng::with_seed(1));
+    (0..700).for_each(|at| _ = set(&mut fixture, &key(at % 699), noise(random, 100 << 10)));
+    (0..20_000).for_each(|_| _ = set(&mut fixture, "short", noise(random, 400)));
+    fixture.ok(grant_op(1));
+    compact(&mut fixture);
+    let (upkeep, durable) = (Upkeep::of(&fixture.reader), fixture.reader.durable_applied());
+    let defragmentation = std::thread::spawn(move || upkeep.defragment());
+    let (mut checkpoints, mut lease) = (BTreeSet::new(), 1);
+    while !defragmentation.is_finished() {
+        set(&mut fixture, &key(lease as usize), noise(random, 30_000));
+        fixture.entry(vec![revoke_op(lease), grant_op(lease + 1)]);
+        lease += 1;
+        checkpoints.insert(*durable.borrow());
+        std::thread::sleep(std::time::Duration::from_millis(5));
+    }
+    assert!(defragmentation.join().unwrap().unwrap());
+    assert!(checkpoints.len() > 3, "{checkpoints:?}");
+    let values = fixture.range(get("k", "l")).kvs;
+    fixture.reopen();
+    assert!(fixture.range(get("k", "l")).kvs == values);
+    (1..lease).for_each(|id| _ = fixture.refused(revoke_op(id)));
+    fixture.ok(revoke_op(lease));
 }
 
 #[test]

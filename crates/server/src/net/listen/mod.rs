@@ -28,9 +28,9 @@ pub use self::rules::ConnectionRules;
 use self::stream::AcceptedStream;
 use crate::net::shutdown::Shutdown;
 
-/// Open files that client connections cannot use. A database takes 81, and a second one is open
+/// Open files that client connections cannot use, beside value files. A database takes 81, and a second one is open
 /// while the first is rewritten or a snapshot is received. The log and other members need the rest.
-const RESERVED_FILES: u64 = 300;
+const RESERVED_FILES: u64 = 268;
 
 /// Client connections may use at least one in this many open files, even if [`RESERVED_FILES`]
 /// leave fewer. More than one connection must be possible, because each client listener already
@@ -77,7 +77,9 @@ impl ConnectionLimit {
 
 /// How many client connections a limit of open files allows.
 fn connections_within(files: u64) -> u64 {
-    files.saturating_sub(RESERVED_FILES).max(files / FILES_PER_CONNECTION_MAX)
+    files
+        .saturating_sub(RESERVED_FILES + kelson_storage::open_value_files_max(files))
+        .max(files / FILES_PER_CONNECTION_MAX)
 }
 
 /// A bound socket.
@@ -286,7 +288,7 @@ mod tests {
     #[test]
     fn a_low_limit_of_open_files_leaves_connections_for_several_clients() {
         assert_eq!(connections_within(256), 32);
-        assert_eq!(connections_within(RESERVED_FILES), 37);
+        assert_eq!(connections_within(300), 37);
         assert_eq!(connections_within(1024), 724);
     }
 }

@@ -97,6 +97,11 @@ pub(crate) trait Backend: Send {
     /// Returns the value of a key.
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
+    /// As `get`. With `Skip`, a row may come as a pointer.
+    fn get_with(&mut self, key: &[u8], _: Values) -> Result<Option<Bytes>, EngineError> {
+        self.get(key)
+    }
+
     /// Returns the pairs of a key range in order, up to `limit` pairs or about `limit_bytes` bytes.
     /// Returns at least one pair if the range has any.
     fn scan(

@@ -27,6 +27,7 @@ const CHECKS: u32 = 64;
 type CurrentCall = Mutex<Option<(&'static str, Duration)>>;
 
 /// Checks all handles that it wrapped, until it is dropped.
+#[derive(Clone)]
 pub(crate) struct Watchdog {
     calls: Arc<Mutex<Vec<Weak<CurrentCall>>>>,
     /// Nothing is sent. Dropping it stops the thread.
@@ -184,6 +185,10 @@ impl Backend for Watched {
                 should_continue
             })
         })
+    }
+
+    fn get_with(&mut self, key: &[u8], values: Values) -> Result<Option<Bytes>, EngineError> {
+        self.record_call("get", |inner| inner.get_with(key, values))
     }
 
     fn collect(&mut self) -> Result<Option<Moved>, EngineError> {

@@ -34,7 +34,9 @@ use crate::backend::pointer::INLINE_MAX;
 use crate::backend::rewrite::DefragmentError;
 use crate::base::types::{Delta, Fatal, HashChain, LogId, RevisionKey, Row};
 use crate::wal::DurableIndex;
-use queue::{CompactionSlice, GATHER_BYTES, Queue, RewriteRequest, TablesRequest, cost, row_cost};
+use queue::{
+    CompactionSlice, GATHER_BYTES, HeldRows, Queue, RewriteRequest, TablesRequest, cost, row_cost,
+};
 use reads::ReadQueue;
 pub(crate) use reads::{Scan, Scanned};
 
@@ -271,6 +273,15 @@ impl Persister {
     /// # Errors
     /// The persister was shut down.
     pub(crate) fn get(&self, keys: &[RevisionKey]) -> Result<Vec<Option<Bytes>>, Fatal> {
+        self.get_with(keys, Values::Read)
+    }
+
+    /// As [`Self::get`]. With `Skip`, any row may lack its value.
+    pub(crate) fn get_with(
+        &self,
+        keys: &[RevisionKey],
+        values: Values,
+    ) -> Result<Vec<Option<Bytes>>, Fatal> {
         let mut found: Vec<_> = {
             let rows = self.shared.queued_rows.read();
             let row = |key| rows.binary_search_by_key(key, |row| row.key).ok().map(|at| &rows[at]);
@@ -279,8 +290,9 @@ impl Persister {
         let missing = keys.iter().zip(&found).filter(|(_, row)| row.is_none());
         let missing: Vec<_> = missing.map(|(key, _)| *key).collect();
         let mut stored = Vec::with_capacity(missing.len());
-        for keys in missing.chunks(READ_ROWS) {
-            stored.extend(self.shared.reads.get(keys.to_vec())?);
+        for keys in missing.chunks(if values == Values::Read { READ_ROWS } else { 16 * READ_ROWS })
+        {
+            stored.extend(self.shared.reads.get(keys.to_vec(), values)?);
         }
         found.iter_mut().filter(|row| row.is_none()).zip(stored).for_each(|(to, row)| *to = row);
         Ok(found)
@@ -383,13 +395,13 @@ impl Persister {
     /// Keeps all rows on disk until the guard is dropped. Waits for a removal that has already
     /// started.
     pub(crate) fn hold_removals(&self) -> RemovalHold {
+        let hold = RemovalHold::new(&self.shared, i64::MAX, Arc::default());
         let mut queue = self.shared.queue.lock();
-        queue.holds.push(i64::MAX);
         while queue.is_removing {
             self.shared.changed.wait(&mut queue);
         }
         drop(queue);
-        RemovalHold { shared: self.shared.clone(), revision: i64::MAX }
+        hold
     }
 
     /// Directory of the current generation; `None` for an in-memory database. It cannot change
@@ -409,7 +421,7 @@ impl Persister {
     }
 
     /// Rewrites the database into new files if that saves space. Returns whether it did.
-    /// Blocks, and delays reads and writes of the database. `data_bytes` is the length of all rows, or
+    /// Blocks, and delays compactions. `data_bytes` is the length of all rows, or
     /// `u64::MAX` if that is not known.
     pub(crate) fn defragment(&self, data_bytes: u64) -> Result<bool, DefragmentError> {
         let (answer, wait) = sync_channel(1);
@@ -513,23 +525,32 @@ impl PersisterStart {
 /// While this guard exists, no row up to its revision is removed from disk.
 pub(crate) struct RemovalHold {
     shared: Arc<PersisterShared>,
-    revision: i64,
+    rows: Arc<HeldRows>,
 }
 
 impl RemovalHold {
+    fn new(shared: &Arc<PersisterShared>, revision: i64, except: Arc<Vec<RevisionKey>>) -> Self {
+        let rows = Arc::new(HeldRows { revision, except });
+        shared.queue.lock().holds.push(rows.clone());
+        Self { shared: shared.clone(), rows }
+    }
+
+    /// A guard for the same rows without these, which are in order.
+    pub(crate) fn except(&self, rows: Arc<Vec<RevisionKey>>) -> Self {
+        Self::new(&self.shared, self.rows.revision, rows)
+    }
+
     /// Lets compactions remove the rows after a revision, so that the files do not grow with each
     /// write until the guard is dropped.
     pub(crate) fn up_to(self, revision: i64) -> Self {
-        self.shared.queue.lock().holds.push(revision);
-        Self { shared: self.shared.clone(), revision }
+        Self::new(&self.shared, revision, Arc::default())
     }
 }
 
 impl Drop for RemovalHold {
     fn drop(&mut self) {
         let mut queue = self.shared.queue.lock();
-        let own = queue.holds.iter().position(|revision| *revision == self.revision);
-        queue.holds.swap_remove(own.expect("each guard has added its revision"));
+        queue.holds.retain(|rows| !Arc::ptr_eq(rows, &self.rows));
         self.shared.work.notify_one();
     }
 }

@@ -1,6 +1,7 @@
 //! The work that waits for the writer thread.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};
 
@@ -37,8 +38,7 @@ pub(super) struct Queue {
     /// Number of deltas pushed and written since the start. A slice waits for the deltas before it.
     pub(super) pushed: u64,
     pub(super) written: u64,
-    /// For each scan that needs rows to stay on disk, the newest revision of these.
-    pub(super) holds: Vec<i64>,
+    pub(super) holds: Vec<Arc<HeldRows>>,
     pub(super) is_removing: bool,
     pub(super) rewrites: Vec<RewriteRequest>,
     pub(super) tables_requests: VecDeque<TablesRequest>,
@@ -47,6 +47,20 @@ pub(super) struct Queue {
     pub(super) is_idle: bool,
     /// Another persister has taken over. This one writes nothing more, but still serves reads.
     pub(super) is_retired: bool,
+}
+
+/// The rows that one view needs on disk.
+pub(super) struct HeldRows {
+    pub(super) revision: i64,
+    /// Earlier rows that it does not read, in order.
+    pub(super) except: Arc<Vec<RevisionKey>>,
+}
+
+impl HeldRows {
+    fn spares(&self, slice: &CompactionSlice) -> bool {
+        !self.except.is_empty()
+            && slice.rows.iter().all(|(key, _)| self.except.binary_search(key).is_ok())
+    }
 }
 
 /// A request for the tables as of everything pushed so far.
@@ -101,11 +115,12 @@ impl Queue {
         }
         let is_written =
             |slice: &CompactionSlice| slice.after <= self.written && slice.revision <= scheduled;
-        let Some(&held) = self.holds.iter().max() else {
-            self.slices.front().filter(|slice| is_written(slice))?;
+        let first = self.slices.front().filter(|slice| is_written(slice))?;
+        if self.holds.iter().all(|hold| hold.spares(first)) {
             self.is_removing = true;
             return self.slices.pop_front();
-        };
+        }
+        let held = self.holds.iter().map(|hold| hold.revision).max()?;
         let at = self.slices.iter().position(|slice| is_written(slice) && slice.sifted > held)?;
         let slice = &mut self.slices[at];
         // A deletion stays, because without it a start would take a held row for the key's newest.

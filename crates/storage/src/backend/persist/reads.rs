@@ -31,7 +31,7 @@ pub(crate) type Scanned = (Vec<Row>, BTreeMap<RevisionKey, PackedRow>);
 
 /// A request to the reader thread.
 pub(super) enum ReadRequest {
-    Get(Vec<RevisionKey>, SyncSender<Vec<Option<Bytes>>>),
+    Get(Vec<RevisionKey>, Values, SyncSender<Vec<Option<Bytes>>>),
     Scan(Scan, SyncSender<Scanned>),
     /// Close the handle and wait for a new one. `None` ends the thread.
     Pause {
@@ -51,9 +51,13 @@ impl ReadQueue {
         (Self { requests }, receiver)
     }
 
-    pub(super) fn get(&self, keys: Vec<RevisionKey>) -> Result<Vec<Option<Bytes>>, Fatal> {
+    pub(super) fn get(
+        &self,
+        keys: Vec<RevisionKey>,
+        values: Values,
+    ) -> Result<Vec<Option<Bytes>>, Fatal> {
         let (answer, wait) = sync_channel(1);
-        self.requests.send(ReadRequest::Get(keys, answer)).map_err(|_| stopped())?;
+        self.requests.send(ReadRequest::Get(keys, values, answer)).map_err(|_| stopped())?;
         wait.recv().map_err(|_| stopped())
     }
 
@@ -81,8 +85,8 @@ pub(super) fn serve(mut backend: Box<dyn Backend>, requests: &Receiver<ReadReque
     while let Ok(request) = requests.recv() {
         // Sending an answer fails if the caller has given up, which is fine.
         match request {
-            ReadRequest::Get(keys, answer) => {
-                let rows = keys.into_iter().map(|key| get(backend.as_mut(), key));
+            ReadRequest::Get(keys, values, answer) => {
+                let rows = keys.into_iter().map(|key| get(backend.as_mut(), key, values));
                 let rows: Result<_, _> = rows.collect();
                 let _ = answer.send(rows.unwrap_or_else(|error| die(path, &error)));
             }
@@ -103,10 +107,14 @@ pub(super) fn serve(mut backend: Box<dyn Backend>, requests: &Receiver<ReadReque
     backend.close();
 }
 
-fn get(backend: &mut dyn Backend, key: RevisionKey) -> Result<Option<Bytes>, EngineError> {
+fn get(
+    backend: &mut dyn Backend,
+    key: RevisionKey,
+    values: Values,
+) -> Result<Option<Bytes>, EngineError> {
     for tombstone in [false, true] {
         let name = keys::row_key(key, tombstone);
-        if let Some(value) = backend.get(&name)? {
+        if let Some(value) = backend.get_with(&name, values)? {
             return Ok(Some(decode(&name, value)?.kv));
         }
     }

@@ -54,8 +54,9 @@ impl<L> RecoveredState<L> {
         tracing::info!(bytes, "converting the state: long values move into files of their own");
         let failed = |error| OpenError::io("convert", &state_dir.path, io::Error::other(error));
         let open = |dir: &Path| Database::open(dir, state_dir.cache_bytes);
-        let rows = Contents { rows: self.tables.tally, long_bytes: bytes, data_bytes: u64::MAX };
-        let rewritten = rewrite(state_dir, &self.dir, self.backend.as_mut(), rows, open, || true);
+        let rows = Contents { long_bytes: bytes, data_bytes: u64::MAX };
+        let rewritten =
+            rewrite(state_dir, &self.dir, &mut (&mut self.backend, self.tables.tally), rows, open);
         match rewritten.map_err(failed)? {
             Ok(Some((dir, backend))) => {
                 std::mem::replace(&mut self.backend, backend).close();

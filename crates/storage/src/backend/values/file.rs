@@ -7,6 +7,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use super::handle::Handle;
 use crate::backend::pointer::Location;
 use crate::base::packed::{DICTIONARY_MAX, Dictionary, PackedValue};
 
@@ -23,7 +24,7 @@ pub(super) struct ValueFile {
     number: u64,
     path: PathBuf,
     /// `None` before the first flush.
-    file: Option<File>,
+    file: Option<Handle>,
     /// Number of bytes on disk; `tail` follows them.
     written: u64,
     tail: Vec<u8>,
@@ -70,7 +71,7 @@ impl ValueFile {
             return Err(damaged(&format!("it has {found} of {len} bytes")));
         }
         let (tail, dictionary) = (Vec::new(), OnceLock::new());
-        Ok(Self { number, path, file: Some(file), written: len, tail, dictionary })
+        Ok(Self { number, path, file: Some(Handle::new(file)), written: len, tail, dictionary })
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -98,7 +99,7 @@ impl ValueFile {
             file.sync_data()
         };
         if let Some(file) = &self.file {
-            return write(file).map(|()| None);
+            return file.with(&self.path, write).map(|()| None);
         }
         let mut options = File::options();
         let file = options.read(true).write(true).create_new(true).mode(0o600).open(&self.path)?;
@@ -116,7 +117,7 @@ impl ValueFile {
 
     /// Forgets the new entries, which are on disk. Returns their length.
     pub(super) fn mark_written(&mut self, created: Option<File>) -> u64 {
-        self.file = self.file.take().or(created);
+        self.file = self.file.take().or(created.map(Handle::new));
         let len = std::mem::take(&mut self.tail).len() as u64;
         self.written += len;
         len
@@ -125,7 +126,9 @@ impl ValueFile {
     /// Removes what an interrupted flush has appended.
     pub(super) fn cut(&self) -> io::Result<()> {
         match &self.file {
-            Some(file) if file.metadata()?.len() > self.written => file.set_len(self.written),
+            Some(file) if self.path.metadata()?.len() > self.written => {
+                file.with(&self.path, |file| file.set_len(self.written))
+            }
             _ => Ok(()),
         }
     }
@@ -137,7 +140,7 @@ impl ValueFile {
             Some(file) if end <= self.written => {
                 let start = out.len();
                 out.resize(start + len, 0);
-                file.read_exact_at(&mut out[start..], offset)
+                file.with(&self.path, |file| file.read_exact_at(&mut out[start..], offset))
             }
             _ if offset >= self.written && end <= self.len() => {
                 out.extend_from_slice(&self.tail[(offset - self.written) as usize..][..len]);

@@ -7,6 +7,7 @@
 mod collect;
 mod file;
 mod files;
+pub(crate) mod handle;
 mod pack;
 mod reader;
 
@@ -152,10 +153,14 @@ impl Backend for Database {
     }
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.get_with(key, Values::Read)
+    }
+
+    fn get_with(&mut self, key: &[u8], values: Values) -> Result<Option<Bytes>, EngineError> {
         let open = self.values.open.clone();
         let open = open.read();
         let Some(stored) = self.tree.get(key)? else { return Ok(None) };
-        let restored = self.values.restore(&open, (key, &stored), Values::Read);
+        let restored = self.values.restore(&open, (key, &stored), values);
         Ok(Some(self.values.watch(restored)?.map_or(stored, Bytes::from)))
     }
 

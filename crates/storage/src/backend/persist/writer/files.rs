@@ -6,11 +6,13 @@
 //! checkpoint, once enough has been written.
 
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::{EngineError, StateWriter};
+use crate::backend::engine::Backend;
+use crate::backend::keys::Tally;
 use crate::backend::persist::DurableLog;
-use crate::backend::rewrite::{Contents, DefragmentError, open_watched, rewrite};
+use crate::backend::rewrite::{Contents, DefragmentError, Original, open_watched, rewrite};
 use crate::backend::{disk_space, generation};
 
 /// The database is reopened only if written data takes at least the size of its files divided by
@@ -115,12 +117,11 @@ impl<D: DurableLog> StateWriter<D> {
         }
         let current = self.shared.generation_dir.lock().clone();
         let Some(current) = current else { return Ok(Ok(false)) };
-        let backend =
-            self.backend.as_mut().expect("only a rewrite or a reopening takes the handle");
-        let open = |dir: &Path| open_watched(dir, state_dir.cache_bytes, &self.watchdog);
-        let rows = Contents { rows: self.tally, long_bytes: self.long_bytes, data_bytes };
-        let is_wanted = || !self.shared.queue.lock().is_stopping;
-        let rewritten = rewrite(&state_dir, &current, backend.as_mut(), rows, open, is_wanted)?;
+        let watchdog = self.watchdog.clone();
+        let open = |dir: &Path| open_watched(dir, state_dir.cache_bytes, &watchdog);
+        let (rows, tally) = (Contents { long_bytes: self.long_bytes, data_bytes }, self.tally);
+        let mut serving = Serving { writer: self, next_write: Instant::now() };
+        let rewritten = rewrite(&state_dir, &current, &mut serving, rows, open)?;
         let Ok(Some((dir, new_backend))) = rewritten else { return Ok(rewritten.map(|_| false)) };
         let send_handle = self.shared.reads.pause();
         if let Some(old) = self.backend.replace(new_backend) {
@@ -131,7 +132,66 @@ impl<D: DurableLog> StateWriter<D> {
         *self.shared.generation_dir.lock() = Some(dir);
         // Sending fails only if the reader thread has ended, which happens when the process ends.
         let _ = send_handle.send(Some(reader));
-        (self.unevicted_bytes, self.long_bytes) = (0, 0);
+        self.long_bytes = 0;
+        if self.tally == tally {
+            self.unevicted_bytes = 0;
+        }
         Ok(Ok(true))
+    }
+}
+
+/// The copy gets this multiple of the time that writes take, so that it ends under any load.
+const COPY_SHARE: u32 = 3;
+/// A longer write has waited for the disk.
+const WRITE_TIME_MAX: Duration = Duration::from_millis(300);
+
+/// The writer during a rewrite.
+struct Serving<'a, D> {
+    writer: &'a mut StateWriter<D>,
+    next_write: Instant,
+}
+
+impl<D: DurableLog> Original for Serving<'_, D> {
+    fn backend(&mut self) -> &mut dyn Backend {
+        self.writer.backend()
+    }
+
+    fn keep_up(&mut self) -> Result<bool, EngineError> {
+        let (writer, start) = (&mut *self.writer, Instant::now());
+        let shared = writer.shared.clone();
+        let mut queue = shared.queue.lock();
+        if queue.is_stopping || start < self.next_write || writer.config.synchronous {
+            return Ok(!queue.is_stopping);
+        }
+        if let Some(request) = queue.take_tables_request() {
+            drop(queue);
+            // Sending fails if the caller has given up.
+            let _ = request.answer.send(writer.tables_after(&[])?);
+        } else if !queue.deltas.is_empty()
+            && queue.gathers_until().is_none()
+            && writer.has_room_to_collect()
+        {
+            let deltas = queue.take_deltas();
+            drop(queue);
+            if !writer.durable.wait_for(deltas.last().map_or(0, |delta| delta.id.index)) {
+                // The log is closed. No later delta may be written without these.
+                let mut queue = shared.queue.lock();
+                queue.is_stopping = true;
+                queue.deltas.clear();
+                return Ok(false);
+            }
+            writer.write(deltas)?;
+            writer.checkpoint_if_due()?;
+            writer.reopen_if_due()?;
+        }
+        self.next_write = Instant::now() + start.elapsed().min(WRITE_TIME_MAX) * COPY_SHARE;
+        Ok(true)
+    }
+
+    fn settle(&mut self) -> Result<Option<Tally>, EngineError> {
+        let writer = &mut *self.writer;
+        let is_durable =
+            writer.dirty_since.is_none() || writer.has_room_to_collect() && writer.checkpoint()?;
+        Ok(is_durable.then_some(writer.tally))
     }
 }
