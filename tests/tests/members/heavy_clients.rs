@@ -265,6 +265,17 @@ fn a_list_that_is_not_read_holds_a_position_and_keeps_its_revision() {
 }
 
 #[test]
+fn an_unread_list_delays_no_compaction() {
+    let server = start();
+    let mut list = call_often(&server, 0, 1, RANGE, &list());
+    list.read_until(kind::HEADERS).expect("it has begun");
+    fill(&server, b'w');
+    kelson(&server, &format!("compaction --physical {}", 2 * KEYS + 1));
+    let range = pb::RangeResponse::decode(&read_first(&mut list)[5..]).expect("a response");
+    assert_eq!(range.kvs.iter().filter(|kv| kv.value == vec![b'v'; VALUE]).count(), KEYS);
+}
+
+#[test]
 fn responses_that_share_their_values_with_the_store_need_not_wait() {
     let server = start();
     let before = memory(&server);

@@ -38,6 +38,8 @@ const WAIT_STEP: Duration = Duration::from_millis(5);
 pub(crate) enum Use {
     /// Rows and events on their way to a client. They can be read later instead.
     Response,
+    /// The same for clients that lag. It is a part of `Response`, so that they delay no prompt client.
+    Backlog,
     /// Streams and watchers. They stay however long their client is silent.
     Stream,
     /// A stream of renewals.
@@ -50,7 +52,7 @@ impl Use {
     /// How full the account may be. Unit: quarters of the budget.
     fn ceiling(self) -> usize {
         match self {
-            Self::Response | Self::Stream | Self::Lease => 9,
+            Self::Response | Self::Backlog | Self::Stream | Self::Lease => 9,
             Self::Transfer => 10,
         }
     }
@@ -60,6 +62,7 @@ impl Use {
 /// must leave room for responses. Unit: quarters of the budget.
 const RESPONSES: usize = 7;
 const STREAMS: usize = 6;
+const BACKLOG: usize = 3;
 /// What is shared evenly.
 const SHARED: usize = 6;
 
@@ -68,6 +71,7 @@ const SHARED: usize = 6;
 struct Sums {
     all: AtomicUsize,
     responses: AtomicUsize,
+    backlog: AtomicUsize,
     streams: AtomicUsize,
     leases: AtomicUsize,
     without_login: AtomicUsize,
@@ -258,13 +262,21 @@ impl Hold {
         self.bytes
     }
 
+    /// The same memory on the account of no connection.
+    pub(crate) fn into_shared(self) -> Self {
+        let mut shared = Holder::new(&self.holder.budget, None).hold_for(self.purpose, true);
+        shared.set(self.bytes);
+        shared
+    }
+
     /// Changes the size, whether there is room or not. This is for memory that exists already.
     pub(crate) fn set(&mut self, bytes: usize) {
         let Self { holder, purpose, .. } = &*self;
         // A response counts for at most half of what all may hold. So none is impossible, and no single
         // slow reader makes another one wait.
         let half = holder.budget.quarters(RESPONSES) / 2;
-        let most = if *purpose == Use::Response { half } else { usize::MAX };
+        let is_response = matches!(purpose, Use::Response | Use::Backlog);
+        let most = if is_response { half } else { usize::MAX };
         let (sums, bytes) = (&holder.budget.sums, bytes.min(most));
         let change = bytes.wrapping_sub(self.bytes);
         if change == 0 {
@@ -273,11 +285,12 @@ impl Hold {
         for (is_part, sum) in [
             (true, &sums.all),
             (true, &holder.held),
-            (*purpose == Use::Response, &sums.responses),
+            (is_response, &sums.responses),
+            (*purpose == Use::Backlog, &sums.backlog),
             (*purpose == Use::Stream, &sums.streams),
             (*purpose == Use::Lease, &sums.leases),
             (self.lacks_login, &sums.without_login),
-            (matches!(purpose, Use::Response | Use::Transfer), &holder.in_transit),
+            (is_response || *purpose == Use::Transfer, &holder.in_transit),
         ] {
             if is_part {
                 sum.fetch_add(change, Relaxed);
@@ -323,9 +336,15 @@ impl Hold {
         }
         let has_room = |extra: usize| match self.purpose {
             // One response is always possible.
-            Use::Response if sums.responses.load(Relaxed) <= self.bytes => true,
+            Use::Response | Use::Backlog if sums.responses.load(Relaxed) <= self.bytes => true,
             Use::Lease if is_below(&sums.leases, 1) => true,
-            Use::Response if !is_below(&sums.responses, RESPONSES + extra) => false,
+            Use::Backlog
+                if sums.backlog.load(Relaxed) > self.bytes
+                    && !is_below(&sums.backlog, BACKLOG + extra) =>
+            {
+                false
+            }
+            Use::Response | Use::Backlog if !is_below(&sums.responses, RESPONSES + extra) => false,
             Use::Stream if !is_below(&sums.streams, STREAMS + extra) => false,
             purpose => is_below(&sums.all, purpose.ceiling() + extra),
         };
@@ -362,6 +381,15 @@ mod tests {
 
     fn all_it_gets(holder: &Arc<Holder>, purpose: Use) -> Vec<Hold> {
         std::iter::from_fn(|| holder.try_hold(purpose, MIB)).collect()
+    }
+
+    #[test]
+    fn lagging_clients_leave_room_for_prompt_ones() {
+        let budget = Arc::new(Budget::new(0));
+        let hold =
+            |purpose, bytes| Holder::new(&budget, Some(Arc::default())).try_hold(purpose, bytes);
+        let lagging = Vec::from_iter(std::iter::from_fn(|| hold(Use::Backlog, LARGE)));
+        assert!(lagging.len() > 100 && hold(Use::Response, 16 << 20).is_some());
     }
 
     #[test]

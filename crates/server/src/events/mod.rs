@@ -1,7 +1,7 @@
 //! The record of what has happened to this member and its cluster. An event is a line of the log with the
 //! fields `event`, a code, and `detail`, a sentence. So each is told once, in any crate, and its message can
 //! keep etcd's words. `member-id` says whom it is about, and `term` which election.
-//! docs/DIAGNOSIS.md lists the codes.
+//! docs/reference/DIAGNOSTICS.md lists the codes.
 
 mod file;
 

@@ -21,6 +21,7 @@ mod health;
 pub(crate) mod insight;
 mod kv;
 mod lease;
+mod listed;
 mod lock;
 mod maintenance;
 pub(crate) mod member_query;

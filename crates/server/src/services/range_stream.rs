@@ -12,9 +12,8 @@ use tonic::Status;
 
 use super::admission::LeaderWatch;
 use super::caller::ReadPermit;
-use super::sizes;
 use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::{LARGE, Use};
+use crate::activity::budget::{LARGE, PIECE, Use};
 use crate::activity::call::Call;
 use crate::activity::job::Job;
 use crate::app::App;
@@ -43,11 +42,8 @@ pub(super) async fn start(
     conditions: StreamConditions,
 ) -> Result<Chunks, Status> {
     let bytes = chunk_bytes(app);
-    let first_keys = RangeRequest { limit: KEYS_FIRST as i64, ..request.clone() };
-    let expected = sizes::expected_of_range(&app.reader, &first_keys, false);
-    let memory = expected.memory(&app.reader, &conditions.call, true);
     let reader = app.reader.clone();
-    let room = (COPIES * memory).min(chunk_memory_max(app));
+    let room = chunk_memory_max(app);
     let open = move || reader.range_chunks(&request);
     let (range, first) =
         read_chunk(&conditions.call, blocking, room, (KEYS_FIRST, bytes), Box::new(open)).await??;
@@ -82,18 +78,26 @@ pub(super) struct StreamConditions {
     pub(super) call: Arc<Call>,
 }
 
-/// Gives back the memory of the last chunk, waits for `room`, and keeps as much of it as the next one takes.
+/// Gives back the memory of the last chunk, and holds that of the next one. Without `room` for the
+/// largest possible chunk, it reads a short one, for which a modest client never waits.
 fn read_chunk(
     call: &Arc<Call>,
     blocking: &BlockingPool,
     room: usize,
-    (keys, bytes): (usize, usize),
-    open: Box<dyn FnOnce() -> Result<StreamedRange, Error> + Send>,
+    (keys, mut bytes): (usize, usize),
+    mut open: Box<dyn FnOnce() -> Result<StreamedRange, Error> + Send>,
 ) -> Job<Result<(StreamedRange, StreamChunk), Status>> {
     let (call, blocking) = (Arc::clone(call), blocking.clone());
     call.notes().response = None;
     Job::spawn(async move {
-        let mut hold = call.holder.wait_for(Use::Response, room).await?;
+        let mut hold = call.holder.hold(Use::Response);
+        if !hold.try_set(room) {
+            let measure = move || open().and_then(|range| Ok((range.next_bytes(PIECE)?, range)));
+            let (needed, range) = blocking.run(measure).await??;
+            hold = call.holder.wait_for(Use::Response, COPIES * needed).await?;
+            bytes = PIECE;
+            open = Box::new(|| Ok(range));
+        }
         let read = move || {
             let mut range = open()?;
             let chunk = range.next_chunk_within(keys, bytes)?;

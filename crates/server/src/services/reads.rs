@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use futures::StreamExt;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::response_op::Response;
 use kelson_api::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use kelson_storage::{Listing, Reader};
 use tonic::Status;
 
+use super::listed::listed;
 use super::sizes::{self, Size};
 use crate::activity::blocking::BlockingPool;
 use crate::activity::budget::{LARGE, PIECE, Use};
-use crate::activity::call::{Call, Listed};
+use crate::activity::call::Call;
 use crate::activity::pace::Pace;
 
 /// A request that only reads.
@@ -172,7 +172,8 @@ async fn run_large<R: Read>(
         let needed = bytes + chunk.unwrap_or(0);
         let mut hold = hold.unwrap_or_else(|| call.holder.hold(Use::Response));
         if hold.try_set(needed) {
-            let listed = listings.into_iter().map(|listing| Some(listed(listing?, blocking)));
+            let listed =
+                listings.into_iter().map(|listing| Some(listed(listing?, reader, blocking, call)));
             let mut notes = call.notes();
             (notes.response, notes.listed, notes.pinned) = (Some(hold), listed.collect(), pinned);
             return Ok((response, revision));
@@ -199,19 +200,4 @@ async fn measured(
         pace.give_way(time).await;
     }
     Ok(listing)
-}
-
-fn listed(listing: Box<Listing>, blocking: &BlockingPool) -> Listed {
-    let (len, state) = (listing.encoded_len(), (listing, blocking.clone()));
-    let chunks = futures::stream::try_unfold(state, |(mut listing, blocking)| async move {
-        if listing.is_done() {
-            return Ok(None);
-        }
-        let (chunk, listing) = match listing.advance()? {
-            true => (listing.take_chunk(), listing),
-            false => blocking.run(move || (listing.take_chunk(), listing)).await?,
-        };
-        Ok(Some((chunk?, (listing, blocking))))
-    });
-    Listed { len, chunks: chunks.boxed() }
 }

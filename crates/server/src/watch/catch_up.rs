@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kelson_api::Error;
+use kelson_api::mvccpb::event::EventType;
 use kelson_storage::{FeedEvent, RevisionEvents};
 
-use super::event::{event_bytes, memory};
+use super::event::{HugeSlices, event_bytes, memory};
 use super::watchers::Interest;
 use super::{HubHandle, IntervalIndex, KeyRange, SharedRevision, Tuning, WatchSource};
 use crate::activity::budget::{Hold, Holder, SMALL, Use};
@@ -30,16 +31,17 @@ pub(super) async fn read_slice<S: WatchSource>(
     holder: Arc<Holder>,
     interests: Arc<[Interest]>,
 ) -> Result<Slice, Error> {
-    let mut hold = holder.hold(Use::Response);
+    let mut hold = holder.hold(Use::Backlog);
     loop {
-        let (source, interests) = (source.clone(), Arc::clone(&interests));
-        let read = hub.readers.run(move || attempt(&source, &interests, hub.tuning, hold));
+        let (source, interests, huge) =
+            (source.clone(), Arc::clone(&interests), hub.huge_slices.clone());
+        let read = hub.readers.run(move || attempt(&source, &interests, hub.tuning, hold, &huge));
         match read.await.map_err(|_| Error::Stopped)?? {
             Attempt::Read(slice) => return Ok(slice),
             // A watcher has no deadline, and its client would take a refusal for the end.
             Attempt::NoRoom(bytes) => {
-                let room = holder.wait_for(Use::Response, bytes).await;
-                hold = room.unwrap_or_else(|_| holder.hold(Use::Response));
+                let room = holder.wait_for(Use::Backlog, bytes).await;
+                hold = room.unwrap_or_else(|_| holder.hold(Use::Backlog));
             }
         }
     }
@@ -50,8 +52,10 @@ fn attempt<S: WatchSource>(
     interests: &[Interest],
     mut tuning: Tuning,
     mut hold: Hold,
+    huge: &HugeSlices,
 ) -> Result<Attempt, Error> {
-    if hold.bytes() > 0 || !hold.try_set(memory(0, 2 * tuning.slice_bytes)) {
+    let huge_bytes = memory(0, 2 * tuning.slice_bytes);
+    if hold.bytes() > 0 || !hold.try_set(huge_bytes) {
         tuning.slice_bytes = tuning.slice_bytes.min(SMALL / 4);
     }
     let from = interests.iter().map(|interest| interest.next).min().unwrap_or(1);
@@ -64,8 +68,10 @@ fn attempt<S: WatchSource>(
         });
         wants
     };
-    let changes =
-        source.changes_in(&ranges, from, &tuning, &|key| wants_prev_kv(key, i64::MAX).is_some())?;
+    let wants_puts = interests.iter().any(|interest| interest.filter.passes(EventType::Put));
+    let changes = source.changes_in(&ranges, wants_puts, from, &tuning, &|key| {
+        wants_prev_kv(key, i64::MAX).is_some()
+    })?;
     if changes.next <= from && changes.store_revision >= from.max(2) {
         tracing::error!(from, "reading history for a watch makes no progress");
         return Err(Error::Corrupt);
@@ -93,6 +99,21 @@ fn attempt<S: WatchSource>(
     let revision = events.get(count).map_or(changes.next.max(2), |event| event.kv.mod_revision) - 1;
     events.truncate(count);
     events.shrink_to_fit();
+    let slice =
+        |events| Ok(Attempt::Read(Slice { events, is_last: revision >= changes.store_revision }));
+    // A revision cannot be split, so streams that want the same of a huge one share it.
+    let selection = events.first().filter(|_| memory(count, bytes) > huge_bytes).map(|first| {
+        let wanted = interests.iter().map(|it| {
+            (it.range.clone(), it.next.max(first.kv.mod_revision), it.prev_kv, it.filter)
+        });
+        (wanted.collect(), [revision, compacted])
+    });
+    let mut shared_slices = selection.map(|selection| (huge.lock(), selection));
+    if let Some(events) =
+        shared_slices.as_ref().and_then(|(slices, selection)| slices.get(selection)?.upgrade())
+    {
+        return slice(events);
+    }
     if !hold.try_set(memory(count, bytes)) {
         return Ok(Attempt::NoRoom(memory(count, bytes)));
     }
@@ -103,11 +124,13 @@ fn attempt<S: WatchSource>(
         return Err(Error::Compacted);
     }
     let mut shared = SharedRevision::new(Arc::new(RevisionEvents { revision, events }));
-    shared.hold = Some(hold);
-    Ok(Attempt::Read(Slice {
-        events: Arc::new(shared),
-        is_last: revision >= changes.store_revision,
-    }))
+    shared.hold = Some(if shared_slices.is_some() { hold.into_shared() } else { hold });
+    let shared = Arc::new(shared);
+    if let Some((mut slices, selection)) = shared_slices.take() {
+        slices.retain(|_, slice| slice.strong_count() > 0);
+        slices.insert(selection, Arc::downgrade(&shared));
+    }
+    slice(shared)
 }
 
 /// The distinct ranges, and for each the first wanted revision and whether anybody wants `prev_kv`.

@@ -1,7 +1,8 @@
 //! Events that watchers share. Each watcher selects its own when they are sent, and the first one that
 //! needs an event encodes it for all others. So memory grows with events plus watchers.
 
-use std::sync::{Arc, OnceLock};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, Shared};
@@ -10,8 +11,8 @@ use kelson_api::mvccpb::{Event, KeyValue};
 use kelson_storage::{FeedEvent, RevisionEvents};
 use prost::encoding::message;
 
-use super::IdMap;
-use super::watchers::Interest;
+use super::watchers::{EventFilter, Interest};
+use super::{IdMap, KeyRange};
 use crate::activity::budget::Hold;
 
 /// The number of the events in a `WatchResponse`.
@@ -23,6 +24,12 @@ const UNSORTED_MAX: usize = 16;
 
 /// A running read of the previous key-value pairs that the feed lacks, by the number of their event.
 pub(super) type Completion = Shared<BoxFuture<'static, Result<Arc<IdMap<KeyValue>>, Error>>>;
+
+/// Range, first revision, `prev_kv` and filter of each watcher; the last revision and the compacted one.
+type Selection = (BTreeSet<(KeyRange, i64, bool, EventFilter)>, [i64; 2]);
+
+/// The huge slices of history that streams are sending.
+pub(super) type HugeSlices = parking_lot::Mutex<BTreeMap<Selection, Weak<SharedRevision>>>;
 
 /// The events of one revision, or of some history that ends with it. Cheap to share and never changed.
 pub struct SharedRevision {

@@ -62,6 +62,7 @@ impl<S: WatchSource> Hub<S> {
         let (stats, readers) =
             (Arc::<WatchStats>::default(), || BlockingPool::with(tuning.slice_reads_max));
         let handle = HubHandle {
+            huge_slices: Arc::default(),
             inbox: sender,
             next_stream: Arc::default(),
             stats: stats.clone(),

@@ -11,6 +11,9 @@ use tokio::sync::watch;
 
 use super::{KeyRange, Tuning};
 
+/// A read through the index visits all changed keys. With more of them, a scan may be cheaper.
+const CHANGED_KEYS_MAX: usize = 8192;
+
 /// The key-value pairs before some events. `None` = the key did not exist, or that is compacted.
 pub(super) type Previous = Result<Vec<Option<KeyValue>>, Error>;
 
@@ -69,6 +72,7 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
     fn changes_in(
         &self,
         _ranges: &[KeyRange],
+        _wants_puts: bool,
         from: i64,
         tuning: &Tuning,
         wanted: &dyn Fn(&[u8]) -> bool,
@@ -141,26 +145,21 @@ impl WatchSource for MemberSource {
     fn changes_in(
         &self,
         ranges: &[KeyRange],
+        wants_puts: bool,
         from: i64,
         tuning: &Tuning,
         wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Changes, Error> {
         let ranges = Vec::from_iter(ranges.iter().map(KeyRange::fields));
-        if let Some(changes) = self.reader.changes_in(&ranges, from, tuning.slice_bytes)? {
+        let indexed = |keys_max| {
+            self.reader.changes_in(&ranges, wants_puts, from, (keys_max, tuning.slice_bytes))
+        };
+        if let Some(changes) = indexed(if wants_puts { CHANGED_KEYS_MAX } else { usize::MAX })? {
             return Ok(changes);
         }
-        // So many keys have changed that the scan will find some.
-        let mut next = from;
-        loop {
-            let changes =
-                self.changes_of(next, tuning.slice_revisions, tuning.slice_bytes, wanted)?;
-            let has_any =
-                changes.batches.iter().flat_map(|it| &it.events).any(|it| wanted(&it.kv.key));
-            if has_any || changes.next > changes.store_revision || changes.next <= next {
-                return Ok(changes);
-            }
-            next = changes.next;
-        }
+        let scanned = self.changes_of(from, tuning.slice_revisions, tuning.slice_bytes, wanted)?;
+        let has_any = scanned.batches.iter().flat_map(|it| &it.events).any(|it| wanted(&it.kv.key));
+        Ok(if has_any { scanned } else { indexed(usize::MAX)?.unwrap_or(scanned) })
     }
 
     fn is_unchanged(&self, range: &KeyRange, from: i64) -> bool {

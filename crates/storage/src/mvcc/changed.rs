@@ -15,8 +15,6 @@ use super::span::KeySpan;
 use super::walk::{FoundRow, read_rows, resolve_all, walk_changes};
 use crate::base::types::{Changes, FeedEvent, RevisionEvents, RevisionKey};
 
-/// Each read visits all changed keys. With more of them, a scan of the history is cheaper.
-const CHANGED_KEYS_MAX: usize = 8192;
 /// One read returns about this many events at most.
 const EVENTS_MAX: usize = 1024;
 
@@ -42,34 +40,39 @@ impl Reader {
             && from >= self.compacted()
     }
 
-    /// As [`Reader::changes_of`], for ranges given as key and range end. Returns `None` if that
-    /// method is cheaper.
+    /// As [`Reader::changes_of`], for ranges given as key and range end. Returns `None` if more than
+    /// `keys_max` keys have changed.
     ///
     /// # Errors
     /// As [`Reader::changes`].
     pub fn changes_in(
         &self,
         ranges: &[(Bytes, Bytes)],
+        wants_puts: bool,
         from: i64,
-        max_bytes: usize,
+        (keys_max, max_bytes): (usize, usize),
     ) -> Result<Option<Changes>, Error> {
         let store_revision = self.revision();
         let (mut changes, mut last, mut keys) = (Vec::new(), store_revision, 0);
+        let mut kept = EVENTS_MAX;
         let is_complete = ranges.iter().all(|(key, range_end)| {
             walk_changes(&self.state, &KeySpan::new(key, range_end), from, |index, _, changed| {
                 for entry in changed {
                     for (at, size, is_deletion) in index.rows_since(entry, from) {
                         if at.main > last {
                             break;
+                        } else if !wants_puts && !is_deletion {
+                            continue;
                         }
                         changes.push(Change { at, size, is_deletion, newest: (*entry).clone() });
-                        if changes.len() % (2 * EVENTS_MAX) == 0 {
+                        if changes.len() >= 2 * kept {
                             last = keep_first(&mut changes, max_bytes).unwrap_or(last);
+                            kept = changes.len().max(EVENTS_MAX);
                         }
                     }
                 }
                 keys += changed.len();
-                keys <= CHANGED_KEYS_MAX
+                keys <= keys_max
             })
         });
         self.state.compaction.check_readable(from)?;

@@ -166,6 +166,12 @@ impl Listing {
         self.encoded_len.min(CHUNK_BYTES + self.longest)
     }
 
+    /// No more memory than this holds all chunks. Unit: bytes.
+    #[must_use]
+    pub fn memory_max(&self) -> usize {
+        self.encoded_len + self.remaining * size_of::<KeyValue>()
+    }
+
     /// Whether all keys were taken.
     #[must_use]
     pub fn is_done(&self) -> bool {
@@ -177,7 +183,7 @@ impl Listing {
     /// # Errors
     /// `Compacted` if the state was replaced by one without the revision.
     pub fn advance(&mut self) -> Result<bool, Error> {
-        if self.found.is_empty() {
+        if self.found.is_empty() && !self.walk.is_done() {
             self.walk.step_within(&self.state, usize::MAX, CHUNK_BYTES, &mut self.found)?;
         }
         let is_in_memory = |row: &FoundRow| match row {

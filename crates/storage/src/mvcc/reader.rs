@@ -552,6 +552,22 @@ impl StreamedRange {
         self.next_chunk_within(keys, usize::MAX)
     }
 
+    /// About the bytes of the chunk that [`StreamedRange::next_chunk_within`] would return.
+    ///
+    /// # Errors
+    /// As `next_chunk`.
+    pub fn next_bytes(&self, bytes: usize) -> Result<usize, Error> {
+        let (mut walk, mut found, mut total) = (self.walk.clone(), Vec::new(), 0);
+        while total < bytes && !walk.is_done() {
+            walk.step_within(&self.state, usize::MAX, bytes - total, &mut found)?;
+            total += found
+                .drain(..)
+                .map(|row| row.cost(range::needs_values(&self.request)))
+                .sum::<usize>();
+        }
+        Ok(total)
+    }
+
     /// As [`StreamedRange::next_chunk`], but the chunk also ends with the row that uses up `bytes`.
     ///
     /// # Errors

@@ -12,6 +12,7 @@ use kelson_api::mvccpb::KeyValue;
 use super::index::{Index, IndexEntry, Visible};
 use super::span::{Bounds, KeySpan};
 use super::state::{RequestError, State, count};
+use crate::backend::engine::Values;
 use crate::base::row;
 use crate::base::types::{Fatal, RevisionKey};
 
@@ -82,8 +83,8 @@ impl FoundRow {
 
     /// About the bytes that a read of this row touches.
     pub(super) fn cost(&self, needs_value: bool) -> usize {
-        let fields = if needs_value { None } else { self.without_value() };
-        fields.map_or_else(|| self.size(), |kv| kv.key.len() + FIELDS_BYTES)
+        let (Self::Newest(newest) | Self::Older { newest, .. }) = self;
+        if needs_value { self.size() } else { newest.key().len() + FIELDS_BYTES }
     }
 
     /// Returns the row as a `KeyValue`. Reads the disk if the value is not in memory.
@@ -129,7 +130,13 @@ pub(super) fn resolve_all(
     if wanted.is_empty() {
         return Ok(());
     }
-    for (number, mut kv) in missing.into_iter().zip(read_rows(state, wanted, revision)?) {
+    let rows = if needs_values {
+        read_rows(state, wanted, revision)?
+    } else {
+        count(&state.counters.disk_reads, wanted.len() as u64);
+        decoded(state, state.persister().get_with(&wanted, Values::Skip)?, wanted, revision)?
+    };
+    for (number, mut kv) in missing.into_iter().zip(rows) {
         if !needs_values {
             // The key is a part of the row, and would keep all of it in memory.
             (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
@@ -170,6 +177,15 @@ pub(crate) fn read_rows(
         }
         rows.iter_mut().filter(|row| row.is_none()).zip(read).for_each(|(to, row)| *to = row);
     }
+    decoded(state, rows, wanted, revision)
+}
+
+fn decoded(
+    state: &State,
+    rows: Vec<Option<Bytes>>,
+    wanted: Vec<RevisionKey>,
+    revision: i64,
+) -> Result<Vec<KeyValue>, RequestError> {
     state.compaction.check_present(revision)?;
     let decoded = wanted.into_iter().zip(rows).map(|(at, row)| {
         row.as_ref().and_then(row::key_value_of).ok_or_else(|| {
@@ -181,6 +197,7 @@ pub(crate) fn read_rows(
 }
 
 /// A walk in key order, in steps.
+#[derive(Clone)]
 pub(crate) struct KeyWalk {
     span: KeySpan,
     revision: i64,

@@ -1,6 +1,6 @@
 //! The encoding of the chunks of a transfer. Each chunk has a header with its kind, the id of its
 //! transfer and its number, and a checksum over all of it. Decoding never panics on invalid bytes.
-//! docs/STORAGE_FORMAT.md specifies the layout.
+//! docs/internals/STORAGE_FORMAT.md specifies the layout.
 
 use std::sync::Arc;
 

@@ -58,7 +58,7 @@ impl Findings {
                 stall.revisions_behind,
                 size(stall.bytes as f64)
             );
-            let fix = "Restart that program, or give it more processor time.";
+            let fix = "Restart that program, or give it more CPU.";
             self.add(
                 "stalled-watcher",
                 false,

@@ -73,7 +73,7 @@ impl Findings {
             duration((now - last.unix_ms) as f64)
         );
         let fix = if crashes.is_empty() {
-            "`kelson events` names them. Check their network, their disks and their processor time."
+            "`kelson events` names them. Check their network, their disks and their CPU usage."
         } else {
             let each: Vec<_> =
                 crashes.iter().map(|(name, times)| format!("{name} {times}")).collect();

@@ -1,4 +1,4 @@
-//! Names the problems in a report, each with its evidence and its fix. docs/DIAGNOSIS.md lists them.
+//! Names the problems in a report, each with its evidence and its fix. docs/reference/DIAGNOSTICS.md lists them.
 
 mod clients;
 mod members;
@@ -176,7 +176,7 @@ impl Findings {
             self.add(
                 "processor-limit",
                 false,
-                format!("{name} lacks processor time"),
+                format!("{name} is throttled by its CPU limit"),
                 evidence,
                 fix,
             );

@@ -1,0 +1,87 @@
+//! Reads the keys of a listing as its client takes them. If a compaction waits for it, the rest is read at
+//! once where the budget has room, whatever the client does.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use kelson_api::Error;
+use kelson_api::mvccpb::KeyValue;
+use kelson_storage::{Listing, Reader};
+use parking_lot::Mutex;
+
+use crate::activity::blocking::BlockingPool;
+use crate::activity::budget::Use;
+use crate::activity::call::{Call, Listed};
+use crate::activity::job::Job;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+type Chunk = Result<Vec<KeyValue>, Error>;
+
+struct Rest {
+    read_ahead: VecDeque<Chunk>,
+    listing: Option<Box<Listing>>,
+}
+
+impl Rest {
+    fn read(&mut self) -> Option<Chunk> {
+        let mut listing = self.listing.take().filter(|listing| !listing.is_done())?;
+        let chunk = listing.advance().and_then(|_| listing.take_chunk());
+        self.listing = chunk.is_ok().then_some(listing);
+        Some(chunk)
+    }
+
+    fn next(&mut self) -> Option<Chunk> {
+        self.read_ahead.pop_front().or_else(|| self.read())
+    }
+
+    fn is_in_memory(&mut self) -> bool {
+        let advanced = self
+            .listing
+            .as_mut()
+            .filter(|listing| !listing.is_done())
+            .map(|listing| listing.advance());
+        advanced != Some(Ok(false))
+    }
+}
+
+pub(super) fn listed(
+    listing: Box<Listing>,
+    reader: &Reader,
+    blocking: &BlockingPool,
+    call: &Call,
+) -> Listed {
+    let (len, revision) = (listing.encoded_len(), listing.revision());
+    let rest = Arc::new(Mutex::new(Rest { read_ahead: VecDeque::new(), listing: Some(listing) }));
+    let (shared, reader, pool, holder) =
+        (rest.clone(), reader.clone(), blocking.clone(), call.holder.clone());
+    let release = Job::spawn(async move {
+        while reader.compacted() <= revision {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+        let mut hold = holder.hold(Use::Backlog);
+        let read_ahead = move || {
+            let mut rest = shared.lock();
+            let bytes = rest.listing.as_ref().map_or(0, |listing| listing.memory_max());
+            if bytes <= holder.budget.bytes / 2 && hold.try_set(bytes) {
+                rest.read_ahead = std::iter::from_fn(|| rest.read()).collect();
+            }
+            hold
+        };
+        pool.run(read_ahead).await
+    });
+    let chunks =
+        futures::stream::try_unfold((rest, blocking.clone(), release), |state| async move {
+            let (rest, blocking) = (state.0.clone(), &state.1);
+            let quick =
+                rest.try_lock().and_then(|mut rest| rest.is_in_memory().then(|| rest.next()));
+            let chunk = match quick {
+                Some(chunk) => chunk,
+                None => blocking.run(move || rest.lock().next()).await?,
+            };
+            Ok(chunk.transpose()?.map(|chunk| (chunk, state)))
+        });
+    Listed { len, chunks: chunks.boxed() }
+}
