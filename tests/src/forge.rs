@@ -1,6 +1,6 @@
 //! Changes an entry in the log of a stopped member and corrects the record's checksum, so that the
 //! member does not notice. This imitates a software or hardware fault that makes one member differ
-//! from the others. docs/STORAGE_FORMAT.md describes the layout.
+//! from the others. docs/internals/STORAGE_FORMAT.md describes the layout.
 
 use std::path::Path;
 

@@ -23,8 +23,8 @@ const SINGLE: [(&str, &str, Runner); 9] = [
     ("readdress", "Brings back a cluster whose members all have moved.", |words| {
         recover::run_readdress(&words[1..])
     }),
-    ("preflight", "Says whether a running etcd can be swapped.", preflight::run),
-    ("hand-back", "Begins the way of a member back to etcd.", hand_back::run),
+    ("preflight", "Says whether a running etcd can be migrated.", preflight::run),
+    ("hand-back", "Begins the rollback of a member to etcd.", hand_back::run),
     ("mirror", "Lets one cluster follow another.", |words| mirror::run(&words[1..])),
     ("log", "Shows the Raft log of a member.", |words| log::run(&words[1..])),
 ];

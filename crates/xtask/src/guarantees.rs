@@ -1,6 +1,6 @@
 //! `cargo xtask guarantees`: generates docs/GUARANTEES.md from jepsen/claims.md (the promises and
 //! their tests) and jepsen/ledger.jsonl (the recorded runs). All tests and broken variants that
-//! are named there or in docs/TRANSITIONS.md must exist. `--check` fails if the document is out of
+//! are named there or in docs/internals/TRANSITIONS.md must exist. `--check` fails if the document is out of
 //! date. No tests are run.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +14,8 @@ const VIOLATIONS: &str = "jepsen/violations.md";
 pub(crate) const VARIANTS: &str = "jepsen/mutants/sabotage.rs";
 pub(crate) const MUTANTS: &str = "jepsen/src/commands/mutants/table.rs";
 const DOCUMENT: &str = "docs/GUARANTEES.md";
-const TRANSITIONS: &str = "docs/TRANSITIONS.md";
+const RUNS: &str = "jepsen/runs.md";
+const TRANSITIONS: &str = "docs/internals/TRANSITIONS.md";
 const WALK: &str = "tests/sim/src/cluster/walk/table.rs";
 
 /// One promise, with its tests and the broken variants that they must detect.
@@ -34,15 +35,15 @@ pub(crate) fn run(is_check: bool) -> Result<(), String> {
     }
     proven(TRANSITIONS, &read(TRANSITIONS)?)?;
     let ledger = Ledger::read()?;
-    let violations = violations(&read(VIOLATIONS)?, &ledger)?;
-    let document = document(&claims) + &ledger.page() + &violations;
-    let path = root().join(DOCUMENT);
-    if is_check {
-        let is_current = std::fs::read_to_string(&path).is_ok_and(|found| found == document);
-        let hint = format!("{DOCUMENT} is not current: run `cargo xtask guarantees`");
-        return if is_current { Ok(()) } else { Err(hint) };
+    violations(&read(VIOLATIONS)?, &ledger)?;
+    for (page, text) in [(DOCUMENT, document(&claims) + &ledger.summary()), (RUNS, ledger.page())] {
+        if !is_check {
+            std::fs::write(root().join(page), text).map_err(|error| format!("{page}: {error}"))?;
+        } else if read(page) != Ok(text) {
+            return Err(format!("{page} is not current: run `cargo xtask guarantees`"));
+        }
     }
-    std::fs::write(&path, document).map_err(|error| format!("{DOCUMENT}: {error}"))
+    Ok(())
 }
 
 /// The tests of all promises.
@@ -75,12 +76,12 @@ fn claims(text: &str) -> Result<Vec<Claim>, String> {
     Ok(claims)
 }
 
-/// The table of violations, if it explains each one of the ledger.
-fn violations(text: &str, ledger: &Ledger) -> Result<String, String> {
+/// Demands that the table of violations explains each one of the ledger.
+fn violations(text: &str, ledger: &Ledger) -> Result<(), String> {
     proven(VIOLATIONS, text)?;
     match ledger.violated().find(|commit| !text.contains(commit)) {
         Some(commit) => Err(format!("{VIOLATIONS} has no row for the violation of {commit}")),
-        None => Ok(format!("\n## Violations\n\n{text}")),
+        None => Ok(()),
     }
 }
 
@@ -207,9 +208,9 @@ fn document(claims: &[Claim]) -> String {
         "# Guarantees\n\n\
          `cargo xtask guarantees` generates this page from claims.md, ledger.jsonl and violations.md in jepsen/.\n\n\
          ## Promises\n\n\
-         Each promise has tests. Broken variants of Kelson, which each break one promise on purpose, prove\n\
+         Each promise has [tests](../jepsen/claims.md). Mutants of Kelson, which each break one promise on purpose, prove\n\
          that these tests notice it (`jepsen mutants`). The tests are part of the source that this page describes.\n\n\
-         | # | Promise | Tests | Broken variants |\n|---|---|---|---|\n",
+         | # | Promise | Tests | Mutants |\n|---|---|---|---|\n",
     );
     for claim in claims {
         let variants =
@@ -227,7 +228,7 @@ fn document(claims: &[Claim]) -> String {
         .filter(|claim| claim.tests.is_empty() || claim.variants.is_empty())
         .map(|claim| claim.number.to_string())
         .collect();
-    writeln!(out, "\n{} promises, {variants} broken variants.", claims.len()).expect("text grows");
+    writeln!(out, "\n{} promises, {variants} mutants.", claims.len()).expect("text grows");
     if !unproven.is_empty() {
         let list = unproven.join(", ");
         writeln!(out, "Promises without a test or a variant: {list}. They are intentions.")

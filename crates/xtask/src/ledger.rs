@@ -108,9 +108,25 @@ impl Ledger {
     }
 
     /// The section for docs/GUARANTEES.md.
+    pub(crate) fn summary(&self) -> String {
+        let sum = |field: fn(&Hour) -> u64| self.current().map(field).sum::<u64>();
+        format!(
+            "\n## Long runs under faults\n\n\
+             Commits of version {VERSION} have [run](../jepsen/runs.md) for {} minutes under {} faults, with {} operations and {}\n\
+             watch events checked. {} runs reported a violation; [each has a cause and a test](../jepsen/violations.md). What remains\n\
+             open is among the [known issues](COMPATIBILITY.md#known-issues).\n",
+            sum(|hour| hour.minutes),
+            sum(|hour| hour.faults),
+            sum(|hour| hour.operations),
+            sum(|hour| hour.events),
+            sum(|hour| (hour.verdict != "valid").into()),
+        )
+    }
+
+    /// The page jepsen/runs.md.
     pub(crate) fn page(&self) -> String {
         let mut out = format!(
-            "\n## Long runs under faults\n\n\
+            "# Long runs under faults\n\n\
              `cargo xtask faults --hours H --members N` runs [the soak](../jepsen/README.md#the-soak) on the static program of the\n\
              packages. Only the runs of version {VERSION} count here. A release needs three hours on three members and one on five.\n\
              A later change needs only [the nightly steps for its paths](../CONTRIBUTING.md#a-release).\n\n"
@@ -161,7 +177,7 @@ impl Ledger {
         }
         out + &format!(
             "\nOnly the minutes that are not static have faults of clocks and syncs. They run on a build of the same commit that can\n\
-             load the library for these. Some violations below come from episodes that ran alone or before these runs.\n\n\
+             load the library for these.\n\n\
              Episodes with each feature, and in brackets those of {last}, the latest commit:\n{}.\n",
             self.features(last)
         )

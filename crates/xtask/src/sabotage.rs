@@ -25,7 +25,10 @@ pub(crate) fn check() -> Result<(), String> {
         wrong.push(error);
     }
     if !wrong.is_empty() {
-        return Err(format!("broken variants, see docs/TESTING.md:\n{}", wrong.join("\n")));
+        return Err(format!(
+            "broken variants, see docs/internals/TESTING.md:\n{}",
+            wrong.join("\n")
+        ));
     }
     println!("{} patches apply", patches.len());
     Ok(())

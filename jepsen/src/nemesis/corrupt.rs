@@ -115,7 +115,7 @@ fn log(data: &Path) -> io::Result<Option<(PathBuf, Vec<u8>)>> {
     Ok(None)
 }
 
-/// Where the last write to a segment of Kelson began, as docs/STORAGE_FORMAT.md describes it. Damage in
+/// Where the last write to a segment of Kelson began, as docs/internals/STORAGE_FORMAT.md describes it. Damage in
 /// that write looks like a crash, and behind it lies what a recycled file had before.
 fn last_write(segment: &[u8]) -> usize {
     let (mut at, mut began) = (64, 0);

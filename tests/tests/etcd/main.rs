@@ -2,6 +2,7 @@
 
 mod bucket;
 mod export;
+mod manual;
 mod mirror;
 mod mixed;
 mod replace;

@@ -1,7 +1,7 @@
 //! What etcd has from Go and its libraries: the tables in tests/rules, each on etcd's programs and on Kelson.
 //!
 //! A rule is a title after `# `, a script for bash in lines after `$ `, and the words that it prints after
-//! `= `. `Kelson = WORDS | TEXT` has other words for Kelson, and a part of the row in docs/COMPATIBILITY.md
+//! `= `. `Kelson = WORDS | TEXT` has other words for Kelson, and a part of the row in docs/reference/DIFFERENCES.md
 //! that gives the reason.
 
 use std::os::unix::fs::symlink;
@@ -36,7 +36,7 @@ fn play(script: &str, program: impl Fn(&str) -> PathBuf) -> (String, String) {
 fn check(table: &str) {
     let read = |path: &str| std::fs::read_to_string(root().join(path)).expect(path);
     let (text, differences) =
-        (read(&format!("tests/rules/{table}.txt")), read("docs/COMPATIBILITY.md"));
+        (read(&format!("tests/rules/{table}.txt")), read("docs/reference/DIFFERENCES.md"));
     let (rules, mut wrong) = (text.split("\n# ").skip(1).collect::<Vec<_>>(), Vec::new());
     for rule in &rules {
         let after = |mark| rule.lines().filter_map(move |line| line.strip_prefix(mark));
@@ -45,7 +45,7 @@ fn check(table: &str) {
         let of_etcd = after("= ").next().expect(title);
         let difference = after("Kelson = ").next().map(|line| line.split_once(" | ").expect(title));
         let (of_kelson, row) = difference.unwrap_or((of_etcd, ""));
-        assert!(differences.contains(row), "docs/COMPATIBILITY.md lacks {row:?}");
+        assert!(differences.contains(row), "docs/reference/DIFFERENCES.md lacks {row:?}");
         let results = [
             ("etcd", of_etcd, play(&script, peer)),
             ("Kelson", of_kelson, play(&script, |_| kelson_binary())),

@@ -1,4 +1,4 @@
-//! The tests of real members and clusters. docs/TESTING.md says what each module proves.
+//! The tests of real members and clusters. docs/internals/TESTING.md says what each module proves.
 
 mod admission;
 mod auth_matrix;
@@ -13,6 +13,7 @@ mod compatibility;
 mod contests;
 mod crash;
 mod data_dir;
+mod docs;
 mod events;
 mod failover;
 mod full_disk;
@@ -32,5 +33,6 @@ mod power_loss;
 mod promises;
 mod read_progress;
 mod recover;
+mod space;
 mod ten_times;
 mod watch_rules;

@@ -1,6 +1,10 @@
-# Three members of Kelson for programs in the same Kubernetes cluster, at http://etcd:2379.
+# Three members of Kelson for programs in the same Kubernetes cluster, at https://etcd:2379.
 # Set the image, then: kubectl apply -f statefulset.yaml
-# The connections are not encrypted, and everybody who reaches the service can read and write.
+# It needs two secrets with tls.crt, tls.key and ca.crt, as cert-manager makes them. With `leaf` of docs/INSTALL.md:
+#   leaf server ca 'DNS:etcd,DNS:*.etcd-members' && leaf peer peer-ca 'DNS:*.etcd-members'
+#   kubectl create secret generic etcd-server --from-file=tls.crt=server.crt,tls.key=server.key,ca.crt=ca.crt
+#   kubectl create secret generic etcd-peer --from-file=tls.crt=peer.crt,tls.key=peer.key,ca.crt=peer-ca.crt
+# Clients need a certificate of the first CA. Running members without TLS need `etcdctl member update` first.
 apiVersion: v1
 kind: Service
 metadata:
@@ -75,12 +79,22 @@ spec:
             - /usr/local/bin/etcd
             - --name=$(NAME)
             - --data-dir=/var/lib/etcd/data
-            - --listen-client-urls=http://0.0.0.0:2379
-            - --advertise-client-urls=http://$(NAME).etcd-members:2379
-            - --listen-peer-urls=http://0.0.0.0:2380
-            - --initial-advertise-peer-urls=http://$(NAME).etcd-members:2380
-            - --initial-cluster=etcd-0=http://etcd-0.etcd-members:2380,etcd-1=http://etcd-1.etcd-members:2380,etcd-2=http://etcd-2.etcd-members:2380
+            - --listen-client-urls=https://0.0.0.0:2379
+            - --advertise-client-urls=https://$(NAME).etcd-members:2379
+            - --listen-peer-urls=https://0.0.0.0:2380
+            - --initial-advertise-peer-urls=https://$(NAME).etcd-members:2380
+            - --initial-cluster=etcd-0=https://etcd-0.etcd-members:2380,etcd-1=https://etcd-1.etcd-members:2380,etcd-2=https://etcd-2.etcd-members:2380
             - --listen-metrics-urls=http://0.0.0.0:2381
+            - --cert-file=/tls/server/tls.crt
+            - --key-file=/tls/server/tls.key
+            - --trusted-ca-file=/tls/server/ca.crt
+            - --client-cert-auth
+            - --peer-cert-file=/tls/peer/tls.crt
+            - --peer-key-file=/tls/peer/tls.key
+            - --peer-trusted-ca-file=/tls/peer/ca.crt
+            - --peer-client-cert-auth
+            # The address of a pod changes, and only members have a certificate of this CA.
+            - --peer-skip-client-san-verification
           ports:
             - { name: client, containerPort: 2379 }
             - { name: peer, containerPort: 2380 }
@@ -107,6 +121,11 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /var/lib/etcd }
+            - { name: server-tls, mountPath: /tls/server, readOnly: true }
+            - { name: peer-tls, mountPath: /tls/peer, readOnly: true }
+      volumes:
+        - { name: server-tls, secret: { secretName: etcd-server } }
+        - { name: peer-tls, secret: { secretName: etcd-peer } }
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -74,7 +74,7 @@ pub(super) fn root() -> Command {
         number("conns", "connections").default_value("1"),
         number("threads", "threads of this client").default_value("1"),
         switch("target-leader", "connect only to the leader"),
-        text("pids", "LIST", "local processes of the servers, to measure their processor time"),
+        text("pids", "LIST", "local processes of the servers, to measure their CPU time"),
         duration("settle", "0s", "count that time until so long after the last request"),
         text("label", "TEXT", "a name for the result, which JSON and plots show"),
     ];

@@ -33,7 +33,7 @@ pub(crate) fn tree() -> Command {
     .arg(&data_dir);
     let diagnose = command(
         "diagnose",
-        "Packs the report, the events, and the flags, metrics and last log lines of all members.",
+        "Archives the report, the events, and the flags, metrics and last log lines of all members.",
         "support.tar.gz",
     )
     .arg(Arg::new("file").value_name("FILE").default_value("kelson-diagnosis.tar.gz"))

@@ -75,7 +75,7 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let rest = if is_complete { "" } else { " The other checks need that." };
-    out(&format!("\nDo not swap yet: mend each NO, and run this command again.{rest}\n"));
+    out(&format!("\nDo not swap yet: fix each NO, and run this command again.{rest}\n"));
     ExitCode::FAILURE
 }
 

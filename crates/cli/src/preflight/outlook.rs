@@ -11,7 +11,7 @@ use super::answers::Answers;
 use super::cluster::Cluster;
 use super::pages::Metrics;
 
-/// What a takeover was measured to need; docs/SWAP.md has the conditions.
+/// What a takeover was measured to need; docs/internals/MIGRATION.md has the conditions.
 const BYTES_PER_SECOND: u64 = 50_000_000;
 const ROWS_PER_SECOND: u64 = 40_000;
 const START_SECONDS: u64 = 3;

@@ -200,7 +200,7 @@ fn snapshot() -> Command {
         .arg(switch("skip-hash-check").help("take a file without a hash, or with another one"));
     let status = Command::new("status").about("Sums up a snapshot file.").arg(file());
     Command::new("snapshot")
-        .about("Snapshot files: their status, and the way back to a member.")
+        .about("Inspects and restores snapshot files.")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(restore_flags(restore))

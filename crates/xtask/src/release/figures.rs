@@ -7,7 +7,7 @@ use crate::dist::read;
 use crate::programs::root;
 
 /// Each says "commit" before the commit that it was measured on.
-const PAGES: [&str; 3] = ["README.md", "docs/PERFORMANCE.md", "docs/COMPATIBILITY.md"];
+const PAGES: [&str; 3] = ["README.md", "docs/PERFORMANCE.md", "docs/reference/DIFFERENCES.md"];
 
 pub(super) fn check() -> Result<(), String> {
     for page in PAGES {

@@ -1,5 +1,5 @@
 //! Long runs in which an operator works on a real cluster under a checking load. `cargo xtask operator`
-//! and `cargo xtask upgrade` build and start this program; docs/TESTING.md describes both.
+//! and `cargo xtask upgrade` build and start this program; docs/internals/TESTING.md describes both.
 //!
 //! Each module uses only those above it in this list:
 //!

@@ -1,0 +1,71 @@
+//! Runs the commands of the manual that name their machine, as printed, and compares their output.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use kelson_tests::programs::{kelson_binary, root};
+use kelson_tests::tools::peer;
+
+/// Below a block, this has it run for the other machines too.
+const REPEAT: &str = "Repeat this on m2 and m3";
+
+fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+fn steps(block: &str) -> String {
+    let (mut script, mut lines) = (String::new(), block.lines());
+    while let Some(line) = lines.next() {
+        let (prompt, command) = line.split_once(' ').unwrap_or_default();
+        let machines = match prompt {
+            "all#" => "m1 m2 m3",
+            "admin$" | "m1#" | "m2#" | "m3#" => &prompt[..prompt.len() - 1],
+            _ => {
+                script += &format!("prints {}\n", quoted(line));
+                continue;
+            }
+        };
+        let mut command = command.to_owned();
+        while command.ends_with('\\') || command.matches("EOF").count() == 1 {
+            command = format!("{command}\n{}", lines.next().expect("the command goes on"));
+        }
+        script
+            .extend(machines.split(' ').map(|name| format!("step {name} {}\n", quoted(&command))));
+    }
+    script
+}
+
+fn follow(pages: &[&str], server: &Path) {
+    let mut script = include_str!("../../manual/machines.sh").to_owned();
+    for page in pages {
+        let (text, before) =
+            (std::fs::read_to_string(root().join("docs").join(page)).expect(page), script.len());
+        for rest in text.split("```console\n").skip(1).filter(|rest| !rest.starts_with('$')) {
+            let (block, below) = rest.split_once("```").expect("the block ends");
+            let count = if below.trim_start().starts_with(REPEAT) { 3 } else { 1 };
+            script.extend(
+                (1..=count).map(|number| steps(&block.replace("m1# ", &format!("m{number}# ")))),
+            );
+        }
+        assert!(script.len() > before, "{page} has no commands");
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    let status = Command::new("unshare")
+        .args(["--net", "--mount", "--pid", "--kill-child", "--mount-proc", "bash", "-c", &script])
+        .env_clear()
+        .envs([("KELSON", kelson_binary()), ("SERVER", server.to_owned())])
+        .current_dir(&dir)
+        .stdin(Stdio::null())
+        .status();
+    assert!(status.expect("unshare runs").success());
+}
+
+#[test]
+fn a_tls_cluster_is_set_up_replaces_a_member_and_is_restored_to_a_point_in_time() {
+    follow(&["INSTALL.md", "OPERATING.md", "BACKUP.md"], &kelson_binary());
+}
+
+#[test]
+fn a_cluster_migrates_from_etcd_and_rolls_back() {
+    follow(&["INSTALL.md", "SWAP.md"], &peer("etcd"));
+}
