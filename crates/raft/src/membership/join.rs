@@ -42,14 +42,16 @@ pub(crate) async fn prepare_first_start(config: &NodeConfig) -> Result<FirstStar
 /// lost.
 async fn bootstrap(config: &NodeConfig) -> Result<FirstStart, StartError> {
     let (identity, members) = config.initial_identity_and_members()?;
-    check_never_served(config, identity).await?;
+    check_never_served(config, identity, None).await?;
     Ok(FirstStart { identity, members })
 }
 
-/// Asks the members of `--initial-cluster` about a member that has no data.
+/// Asks the members of `--initial-cluster` about a member that has no data. It may have published its
+/// own `directory` before it got any entry.
 pub(crate) async fn check_never_served(
     config: &NodeConfig,
     identity: Identity,
+    directory: Option<[u8; 16]>,
 ) -> Result<(), StartError> {
     let own_urls = sorted(&config.advertise_peer_urls);
     let others = other_member_urls(config);
@@ -66,6 +68,10 @@ pub(crate) async fn check_never_served(
         }
         if description.cluster_id == identity.cluster_id
             && knows_data_dir(&description, identity.member_id)
+            && !description
+                .identities
+                .iter()
+                .any(|known| directory.is_some_and(|own| known.storage_uuid[..] == own))
         {
             return Err(StartError::AlreadyBootstrapped(identity.member_id));
         }

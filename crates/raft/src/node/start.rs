@@ -96,7 +96,8 @@ async fn open(
         && is_in_place
         && join::is_empty(&files.log, &files.reader)
         && let Err(error @ StartError::AlreadyBootstrapped(_)) =
-            join::check_never_served(config, files.identity).await
+            join::check_never_served(config, files.identity, Some(files.data_dir.storage_uuid()))
+                .await
     {
         close(&Arc::new(Some(files.store).into()), &files.log).await;
         return Err(record(&files.data_dir, error));

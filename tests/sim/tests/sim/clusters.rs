@@ -111,6 +111,7 @@ fn a_cluster_keeps_its_promises_between_two_states() {
 /// - A voter campaigns until its removal is committed, because the others may need its entries.
 /// - A membership change that was made is not reported as refused.
 /// - The answers of a member that has lost its disk do not count for a majority.
+/// - A new member that has published its directory starts again, although it has no entry yet.
 #[test]
 fn promises_that_were_once_broken_are_kept() {
     for words in [
@@ -119,6 +120,7 @@ fn promises_that_were_once_broken_are_kept() {
         &["--seed", "838"],
         &["--seed", "1474"],
         &["--seed", "1567"],
+        &["--seed", "34"],
     ] {
         let text = said(&walk(words));
         assert!(text.contains("violations 0"), "{text}");
