@@ -243,6 +243,12 @@ impl Client {
         self.bounded(maintenance.defragment(pb::DefragmentRequest {})).await.map(drop)
     }
 
+    pub(crate) async fn report(&self) -> Result<(), Status> {
+        let mut insight =
+            kelson_api::peer::insight_client::InsightClient::new(self.channel.clone());
+        self.bounded(insight.report(kelson_api::peer::ReportRequest::default())).await.map(drop)
+    }
+
     pub(crate) async fn hash_kv(&self, revision: i64) -> Result<pb::HashKvResponse, Status> {
         let mut maintenance = MaintenanceClient::new(self.channel.clone());
         self.bounded(maintenance.hash_kv(pb::HashKvRequest { revision })).await

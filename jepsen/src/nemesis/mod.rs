@@ -219,7 +219,7 @@ impl Fault {
             Class::Process => process::install(self, run, &targets),
             Class::Disk => disk::install(self, run, &targets).await,
             Class::Corruption => corrupt::install(self, run, &targets).await,
-            Class::Clock => clock::install(self, run, &targets),
+            Class::Clock => clock::install(self, run, &targets).await,
             Class::Member => member::install(self, run, &targets).await,
             Class::Admin => Ok(admin::install(self, run).await),
             Class::Scenario => unreachable!("no fault is of this class"),
