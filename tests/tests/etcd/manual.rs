@@ -40,7 +40,9 @@ fn follow(pages: &[&str], server: &Path) {
     for page in pages {
         let (text, before) =
             (std::fs::read_to_string(root().join("docs").join(page)).expect(page), script.len());
-        for rest in text.split("```console\n").skip(1).filter(|rest| !rest.starts_with('$')) {
+        for rest in
+            text.split("```console\n").skip(1).filter(|rest| !rest.trim_start().starts_with('$'))
+        {
             let (block, below) = rest.split_once("```").expect("the block ends");
             let count = if below.trim_start().starts_with(REPEAT) { 3 } else { 1 };
             script.extend(

@@ -2,7 +2,7 @@
 //! has a bound, and nobody else is held up.
 
 use std::any::Any;
-use std::io::{ErrorKind, Read, Write};
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
@@ -93,9 +93,17 @@ fn framed(message: &impl Message) -> Vec<u8> {
     [&[0][..], &len.to_be_bytes(), &message.encode_to_vec()].concat()
 }
 
+/// A sorted list of an old revision is not streamed from the store.
+const HELD_WHOLE: &str = r#""sort_order":"DESCEND","revision":21"#;
+
+/// Whether the last chunk of a list has come over HTTP/1.
+fn is_complete(answer: &[u8]) -> bool {
+    answer.ends_with(format!("\"count\":\"{KEYS}\"}}\r\n0\r\n\r\n").as_bytes())
+}
+
 /// Asks the gateway for the first `limit` keys; 0 = all.
 fn list_in_json(server: &Member, limit: usize) -> TcpStream {
-    let body = format!(r#"{{"key":"aw==","range_end":"bA==","limit":{limit}}}"#);
+    let body = format!(r#"{{"key":"aw==","range_end":"bA==","limit":{limit},{HELD_WHOLE}}}"#);
     let mut stream = TcpStream::connect(("127.0.0.1", server.client_port)).expect("a connection");
     let start = "POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length";
     let request = format!("{start}: {}\r\n\r\n{body}", body.len());
@@ -149,7 +157,7 @@ fn the_memory_of_clients_has_a_bound_and_others_are_served() {
                 100,
                 RANGE,
                 &[("grpc-encoding", "gzip")],
-                &framed(&list()),
+                &framed(&pb::RangeRequest { sort_order: SortOrder::Descend as i32, ..old_list() }),
                 true,
             ))
         }),
@@ -181,21 +189,23 @@ fn the_memory_of_clients_has_a_bound_and_others_are_served() {
 fn small_calls_overtake_lists_through_the_gateway() {
     let server = Member::start(&kelson_binary(), &[]);
     fill(&server, b'v');
-    let mut lists = Vec::from_iter((0..16).map(|_| list_in_json(&server, KEYS / 2)));
-    let is_answered = |list: &TcpStream| {
-        let mut start = [0; 12];
-        list.set_nonblocking(true).expect("a socket");
-        match list.peek(&mut start) {
-            Ok(_) => assert_eq!(&start, b"HTTP/1.1 200"),
-            Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
-        }
-        start != [0; 12]
+    let read_all = |list: TcpStream| {
+        std::thread::spawn(move || {
+            let least = (KEYS * VALUE) as u64;
+            assert_eq!(
+                std::io::copy(&mut list.take(least), &mut std::io::sink()).expect("a list"),
+                least
+            );
+        })
     };
+    let mut lists = Vec::from_iter((0..16).map(|_| read_all(list_in_json(&server, 0))));
     let (mut small_calls, start) = (0, Instant::now());
     while !lists.is_empty() {
         assert!(http_ok(server.client_port, "/version") && start.elapsed() < 3 * PATIENCE);
         small_calls += 1;
-        lists.retain(|list| !is_answered(list));
+        lists
+            .extract_if(.., |list| list.is_finished())
+            .for_each(|list| list.join().expect("it was read"));
     }
     assert!(small_calls > 16, "only {small_calls} small calls beside 16 lists");
 }
@@ -366,7 +376,7 @@ fn an_orderly_stop_finishes_an_answer_of_the_gateway() {
         std::thread::sleep(Duration::from_millis(100));
     }
     list.read_to_end(&mut answer).expect("the rest");
-    assert!(answer.ends_with(format!(r#""count":"{KEYS}"}}"#).as_bytes()));
+    assert!(is_complete(&answer));
 }
 
 #[test]
@@ -381,8 +391,7 @@ fn a_slow_reader_of_the_gateway_keeps_its_connection_while_memory_is_short() {
         assert_eq!(read, 10_000);
         std::thread::sleep(Duration::from_millis(450));
     }
-    let end = format!(r#""count":"{KEYS}"}}"#);
-    while !answer.ends_with(end.as_bytes()) {
+    while !is_complete(&answer) {
         let mut piece = vec![0; 1 << 16];
         let len = slow.read(&mut piece).expect("the next bytes");
         assert!(len > 0, "cut after {} bytes", answer.len());
@@ -477,9 +486,10 @@ fn an_orderly_stop_finishes_an_answer_over_a_websocket() {
 #[test]
 fn silent_websockets_make_room_for_one_that_reads() {
     let server = start();
-    let silent = Vec::from_iter((0..16).map(|_| websocket(&server, "/v3/kv/range", LIST_IN_JSON)));
+    let list = format!(r#"{{"key":"aw==","range_end":"bA==",{HELD_WHOLE}}}"#);
+    let silent = Vec::from_iter((0..16).map(|_| websocket(&server, "/v3/kv/range", &list)));
     eventually("memory is short", || metrics(&server)["kelson_responses_waiting"] > 0.0);
-    let reader = websocket(&server, "/v3/kv/range", LIST_IN_JSON);
+    let reader = websocket(&server, "/v3/kv/range", &list);
     reader.set_read_timeout(Some(3 * PATIENCE)).expect("a socket");
     let whole = read_message(&reader, Duration::ZERO).len();
     assert!(whole > KEYS * VALUE);

@@ -199,8 +199,9 @@ mod tests {
     #[test]
     fn every_word_is_known() {
         for word in WORDS {
-            let known =
-                LabCommand::parse(word).is_ok() || LabCommand::parse(&format!("{word} m1")).is_ok();
+            let known = ["", " m1", " m1 5"]
+                .iter()
+                .any(|rest| LabCommand::parse(&format!("{word}{rest}")).is_ok());
             assert!(known, "{word}");
         }
     }

@@ -88,7 +88,7 @@ func play(seed uint64, program, etcd string) (transcript []string, err error) {
 
 func pick[T any](s *scenario, choices ...T) T { return choices[s.random.IntN(len(choices))] }
 
-func (s *scenario) note(parts ...any) { s.transcript = append(s.transcript, fmt.Sprint(parts)) }
+func (s *scenario) note(parts ...any) { s.transcript = append(s.transcript, fmt.Sprintln(parts...)) }
 
 // pastRevision is above the compaction, or the newest one.
 func (s *scenario) pastRevision() int64 {
