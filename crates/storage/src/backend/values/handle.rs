@@ -8,14 +8,14 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use rustix::process::{Resource, getrlimit};
 
-const LIMIT_PART: u64 = 32;
+const LIMIT_DIVISOR: u64 = 32;
 
 static KEPT: AtomicU64 = AtomicU64::new(0);
 
 /// How many value files stay open under this limit of open files.
 #[must_use]
 pub fn open_value_files_max(limit: u64) -> u64 {
-    limit / LIMIT_PART
+    limit / LIMIT_DIVISOR
 }
 
 /// A file that exists.
