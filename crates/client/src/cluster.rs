@@ -267,7 +267,13 @@ impl Client {
     }
 
     pub(crate) fn is_expired(&self, status: &Status) -> bool {
-        is_expired(self.shared.options.login.as_ref(), status.message())
+        self.needs_login(status.message())
+    }
+
+    /// Whether a request that was refused with this text had no effect, and succeeds after
+    /// [`Client::log_in`].
+    pub fn needs_login(&self, text: &str) -> bool {
+        is_expired(self.shared.options.login.as_ref(), text)
     }
 
     /// Whether a learner refused the request, which had no effect, and another endpoint may accept

@@ -199,11 +199,11 @@ fn kube() -> Command {
     let command = Command::new("kube").about(
         "Does what kube-apiservers do: updates objects if their revision is the known one, beside \
          watchers of all objects, lists, and events with a lease. With --nodes, it replays a whole \
-         cluster of that size on a fixed schedule, for 11 minutes or --duration, and checks all that \
-         it reads.",
+         cluster of that size on a fixed schedule, for 11 minutes or --duration, and checks all events \
+         and a sample of the values.",
     );
     let replay = [
-        text("values", "KIND", "random ones do not pack, as with encryption at rest")
+        text("values", "KIND", "random ones do not compress, as with encryption at rest")
             .value_parser(["real", "random"])
             .default_value("real"),
         duration("cycle", "5m", "time between two compactions; checks of caches follow it"),

@@ -38,6 +38,12 @@ pub(super) struct Line {
     pub(super) points: Vec<(f64, f64)>,
 }
 
+/// Shaded parts of the horizontal axis, with their name.
+pub(super) struct Band {
+    pub(super) name: String,
+    pub(super) spans: Vec<(f64, f64)>,
+}
+
 /// The values that an axis shows, after [`Scale::place`].
 struct Span {
     first: f64,
@@ -95,6 +101,17 @@ impl Span {
 
 /// Draws the lines.
 pub(super) fn svg(title: &str, x: &Axis, y: &Axis, lines: &[Line]) -> String {
+    svg_with_bands(title, x, y, lines, &[])
+}
+
+/// Draws the lines, and shades the bands.
+pub(super) fn svg_with_bands(
+    title: &str,
+    x: &Axis,
+    y: &Axis,
+    lines: &[Line],
+    bands: &[Band],
+) -> String {
     let points = || lines.iter().flat_map(|line| &line.points);
     let across = x.scale.span(points().map(|point| point.0));
     let up = y.scale.span(points().map(|point| point.1));
@@ -148,6 +165,19 @@ pub(super) fn svg(title: &str, x: &Axis, y: &Axis, lines: &[Line]) -> String {
         let name = escape(&line.name);
         add(format_args!("<text x=\"{name_at:.0}\" y=\"36\" fill=\"{color}\">{name}</text>"));
         name_at += 16.0 + 6.2 * line.name.chars().count() as f64;
+    }
+    for (band, color) in bands.iter().zip(COLORS.iter().cycle().skip(lines.len())) {
+        for (from, to) in &band.spans {
+            let [from, to] = [from, to].map(|at| at_x(x.scale.place(*at)).min(right));
+            let width = (to - from).max(2.0);
+            add(format_args!(
+                "<rect x=\"{from:.1}\" y=\"{TOP}\" width=\"{width:.1}\" height=\"{height}\" \
+                 fill=\"{color}\" fill-opacity=\"0.2\"/>"
+            ));
+        }
+        let name = escape(&band.name);
+        add(format_args!("<text x=\"{name_at:.0}\" y=\"36\" fill=\"{color}\">{name}</text>"));
+        name_at += 16.0 + 6.2 * band.name.chars().count() as f64;
     }
     out += "</svg>\n";
     out

@@ -11,13 +11,14 @@ use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request};
 use kelson_client::{Address, Connector, Socket};
+use kelson_server::version::ETCD_CLUSTER_VERSION;
 use tokio::io::ReadBuf;
 use tokio::sync::watch;
 use tokio::time::Sleep;
 
 use super::http2::{Event, Headers, Http2};
 use super::run::{Run, Tally};
-use super::work::{Answer, Caller, WATCH, decode};
+use super::work::{Answer, Caller, PATHS, WATCH, decode};
 
 /// Most bytes that are read at a time.
 const BUFFER_LEN: usize = 256 << 10;
@@ -37,6 +38,34 @@ const DELAY_MIN: Duration = Duration::from_millis(2);
 pub(super) struct Endpoints {
     pub(super) connector: Connector,
     pub(super) list: Vec<(Address, Headers)>,
+}
+
+impl Endpoints {
+    pub(super) fn new(connector: &Connector, endpoints: &[String], token: Option<&str>) -> Self {
+        let list = endpoints.iter().map(|endpoint| {
+            let address = Address::parse(endpoint);
+            let headers = headers(&address, token);
+            (address, headers)
+        });
+        Endpoints { connector: connector.clone(), list: list.collect() }
+    }
+}
+
+/// The headers of all calls to an endpoint. They live as long as the process, of which each endpoint
+/// needs them once.
+fn headers(address: &Address, token: Option<&str>) -> Headers {
+    let text = |text: &str| -> &'static str { text.to_owned().leak() };
+    let mut headers = vec![(":method", "POST"), (":scheme", "http")];
+    headers.extend(PATHS.map(|path| (":path", path)));
+    headers.extend([
+        (":authority", text(address.authority())),
+        ("content-type", "application/grpc"),
+        ("user-agent", "kelson-bench"),
+        ("te", "trailers"),
+        ("client-api-version", ETCD_CLUSTER_VERSION.trim_end_matches(".0")),
+    ]);
+    headers.extend(token.map(|token| ("token", text(token))));
+    headers.leak()
 }
 
 /// What the connections of a thread share.
@@ -295,6 +324,12 @@ impl<'a> Connection<'a> {
         while let Some(event) = self.http2.receive(input, &mut self.output)? {
             match event {
                 Event::Ready => {
+                    let most = self.http2.calls_max;
+                    if most < self.clients.len() + self.streams.len() {
+                        return Err(format!(
+                            "the server allows {most} calls at a time on a connection: use more --conns"
+                        ));
+                    }
                     self.is_ready = true;
                     if self.run.plan.watches.past_events.is_none() {
                         self.open_watches();
@@ -306,14 +341,15 @@ impl<'a> Connection<'a> {
                     if work.is_stream() {
                         self.take_response(lane, now)?;
                     } else if let Some(field) = work.unread_field() {
-                        self.http2.drop_items(lane, field);
+                        self.http2.take_items(lane, field, |_| {});
                     }
                 }
                 Event::End(lane, ended) if lane >= self.clients.len() => {
-                    let why = ended.err().unwrap_or_else(|| "no reason".to_owned());
+                    let why =
+                        ended.map_or_else(|refusal| refusal.text, |()| "no reason".to_owned());
                     return Err(format!("a watch stream has ended: {why}"));
                 }
-                Event::End(lane, Err(error)) => self.answered(lane, Err(error), now),
+                Event::End(lane, Err(refusal)) => self.answered(lane, Err(refusal.text), now),
                 Event::End(lane, Ok(())) => {
                     self.take_response(lane, now)?;
                     if let State::Busy(_) = self.clients[lane].state

@@ -198,8 +198,7 @@ fn drive(
     Ok((shared.tally.into_inner(), unanswered))
 }
 
-/// User and system time. Unit: seconds.
-/// Processor time of these processes so far. Unit: seconds.
+/// CPU time of these processes so far. Unit: seconds.
 pub(super) fn cpu_of_all(pids: &[i32]) -> Result<f64, String> {
     let cpu = |pid: &i32| {
         let process = Process::new(*pid).and_then(|process| cpu_of(&process));
@@ -213,6 +212,6 @@ fn cpu_of(process: &Process) -> procfs::ProcResult<f64> {
     Ok((stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64)
 }
 
-fn own_cpu() -> f64 {
+pub(super) fn own_cpu() -> f64 {
     Process::myself().and_then(|process| cpu_of(&process)).unwrap_or(0.0)
 }

@@ -4,9 +4,10 @@
 
 use kelson_api::Message;
 use kelson_http2::frame::{self, FrameHeader, HEADER_LEN, PAYLOAD_MAX, flag, kind, setting};
-use kelson_http2::hpack::{Decoder, Encoder, Field};
+use kelson_http2::hpack::{Decoder, Encoder};
 
 use super::message::{self, PREFIX_LEN, put_message};
+use super::refusal::{Refusal, Trailers};
 
 /// How much the server may send ahead, on the connection and on each stream. It is so large that a
 /// server never waits for this client.
@@ -26,7 +27,7 @@ pub(super) enum Event {
     /// More of a response has come, see [`Http2::message`].
     Data(usize),
     /// A call has ended: well, or with this error.
-    End(usize, Result<(), String>),
+    End(usize, Result<(), Refusal>),
 }
 
 /// The call of a lane.
@@ -68,6 +69,8 @@ pub(super) struct Http2 {
     is_ready: bool,
     /// Whether the server accepts no more calls here.
     pub(super) is_closing: bool,
+    /// How many calls at a time the server allows.
+    pub(super) calls_max: usize,
 }
 
 impl Http2 {
@@ -93,6 +96,7 @@ impl Http2 {
             block: None,
             is_ready: false,
             is_closing: false,
+            calls_max: usize::MAX,
         }
     }
 
@@ -103,6 +107,17 @@ impl Http2 {
 
     /// Begins a call.
     pub(super) fn open(&mut self, lane: usize, path: &'static str, out: &mut Vec<u8>) {
+        self.open_with(lane, path, [], out);
+    }
+
+    /// Begins a call that has more headers.
+    pub(super) fn open_with<'a>(
+        &mut self,
+        lane: usize,
+        path: &'static str,
+        more: impl IntoIterator<Item = (&'a str, &'a str)>,
+        out: &mut Vec<u8>,
+    ) {
         let id = self.next_free_id();
         let place = self.place(id);
         self.places[place] = lane;
@@ -116,6 +131,9 @@ impl Http2 {
         match self.heads.iter().find(|(known, _)| *known == path) {
             Some((_, head)) => out.extend_from_slice(head),
             None => self.encode_head(path, out),
+        }
+        for (name, value) in more {
+            self.encoder.field(out, name.as_bytes(), value.as_bytes());
         }
         frame::set_len(out, start);
     }
@@ -227,8 +245,8 @@ impl Http2 {
     }
 
     /// Removes the items of a repeated field from the response that is arriving.
-    pub(super) fn drop_items(&mut self, lane: usize, field: u32) {
-        message::drop_items(&mut self.lanes[lane].response, field);
+    pub(super) fn take_items(&mut self, lane: usize, field: u32, each: impl FnMut(&[u8])) {
+        message::take_items(&mut self.lanes[lane].response, field, each);
     }
 
     /// Handles frames up to the next event. Removes them from `input`, and returns `None` when it
@@ -294,7 +312,8 @@ impl Http2 {
             }
             kind::RST_STREAM => {
                 let code = number().ok_or_else(malformed)?;
-                return Ok(self.end(header.stream, Err(format!("the call was reset ({code})"))));
+                let reset = Refusal::broken(format!("the call was reset ({code})"));
+                return Ok(self.end(header.stream, Err(reset)));
             }
             kind::GOAWAY => {
                 let code = payload.get(4..8).ok_or_else(malformed)?;
@@ -316,11 +335,7 @@ impl Http2 {
                     self.encoder.set_table_size(value);
                     self.heads.clear();
                 }
-                setting::MAX_CONCURRENT_STREAMS if (value as usize) < self.lanes.len() => {
-                    return Err(format!(
-                        "the server allows {value} calls at a time on a connection: use more --conns"
-                    ));
-                }
+                setting::MAX_CONCURRENT_STREAMS => self.calls_max = value as usize,
                 setting::INITIAL_WINDOW_SIZE => {
                     let growth = i64::from(value) - self.window_of_streams;
                     self.window_of_streams += growth;
@@ -347,7 +362,7 @@ impl Http2 {
         let stream = &mut self.lanes[lane];
         stream.response.extend_from_slice(content);
         if header.has(flag::END_STREAM) {
-            return self.end(header.stream, Err("the response has no status".to_owned()));
+            return self.end(header.stream, Err(Refusal::broken("the response has no status")));
         }
         give_back(&mut stream.received, header.stream);
         Some(Event::Data(lane))
@@ -376,67 +391,18 @@ impl Http2 {
             self.block = Some((flags, whole));
             return Ok(None);
         }
-        let mut status = Status::default();
+        let mut status = Trailers::default();
         self.decoder.decode(part, |field| status.take(field)).map_err(|_| malformed())?;
         let is_end = flags & flag::END_STREAM != 0;
         Ok(if is_end { self.end(header.stream, status.result()) } else { None })
     }
 
-    fn end(&mut self, id: u32, result: Result<(), String>) -> Option<Event> {
+    fn end(&mut self, id: u32, result: Result<(), Refusal>) -> Option<Event> {
         let lane = self.lane(id)?;
         self.lanes[lane].id = 0;
         self.lanes[lane].unsent.clear();
         Some(Event::End(lane, result))
     }
-}
-
-/// What the headers of a response say about its call.
-#[derive(Default)]
-struct Status {
-    is_ok: bool,
-    code: String,
-    text: String,
-}
-
-impl Status {
-    fn take(&mut self, field: &Field) {
-        let text = || String::from_utf8_lossy(&field.value).into_owned();
-        match &field.name[..] {
-            b"grpc-status" if field.value == "0" => self.is_ok = true,
-            b"grpc-status" => self.code = text(),
-            b"grpc-message" if !field.value.is_empty() => self.text = unescape(&field.value),
-            b":status" if field.value != "200" => self.text = format!("HTTP status {}", text()),
-            _ => {}
-        }
-    }
-
-    fn result(self) -> Result<(), String> {
-        match self {
-            Status { is_ok: true, .. } => Ok(()),
-            Status { text, code, .. } if text.is_empty() => Err(format!("gRPC status {code}")),
-            Status { text, .. } => Err(text),
-        }
-    }
-}
-
-/// Reads a text whose special characters are written as in `%20`.
-fn unescape(mut text: &[u8]) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    while let [first, rest @ ..] = text {
-        let digits = rest.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
-        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        match byte.filter(|_| *first == b'%') {
-            Some(byte) => {
-                bytes.push(byte);
-                text = &rest[2..];
-            }
-            None => {
-                bytes.push(*first);
-                text = rest;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 #[cfg(test)]
@@ -517,7 +483,7 @@ mod tests {
             assert_eq!(ResponseHeader::decode(message).expect("valid"), answer);
         }
         assert_eq!(http2.message(1), Ok(None));
-        let refused = Err("etcdserver: no leader 5%".to_owned());
+        let refused = Err(Refusal::broken("etcdserver: no leader 5%"));
         assert_eq!(next(&mut http2), Ok(Some(Event::End(0, refused))));
         assert_eq!(next(&mut http2), Ok(Some(Event::End(1, Ok(())))));
         assert_eq!(next(&mut http2), Ok(None));

@@ -20,13 +20,15 @@ pub(super) fn put_message(out: &mut Vec<u8>, message: &impl Message) {
 
 /// Removes the items of a repeated field from a long response that is still arriving. The lists of
 /// all clients would otherwise fill the memory, and slow down a server on the same machine.
-pub(super) fn drop_items(response: &mut Vec<u8>, field: u32) {
+pub(super) fn take_items(response: &mut Vec<u8>, field: u32, mut each: impl FnMut(&[u8])) {
     if response.len() < LONG {
         return;
     }
     let (mut kept, mut rest) = (Vec::new(), &response[PREFIX_LEN..]);
     while let Some((number, len)) = whole_field(rest) {
-        if number != field {
+        if number == field {
+            each(&rest[..len]);
+        } else {
             kept.extend_from_slice(&rest[..len]);
         }
         rest = &rest[len..];
@@ -62,14 +64,16 @@ mod tests {
             let list = RangeResponse { header, kvs: vec![kv; keys], more: true, count: 9 };
             let (mut whole, mut response) = (Vec::new(), Vec::new());
             put_message(&mut whole, &list);
+            let mut taken = 0;
             for piece in whole.chunks(piece) {
                 response.extend(piece);
-                drop_items(&mut response, 2);
+                take_items(&mut response, 2, |_| taken += 1);
                 assert!(response.len() < LONG + value);
             }
             assert_eq!((&response[1..]).get_u32() as usize, response.len() - PREFIX_LEN);
             let read = RangeResponse::decode(&response[PREFIX_LEN..]).expect("valid");
             assert_eq!((read.header, read.more, read.count), (header, true, 9));
+            assert_eq!(taken + read.kvs.len(), keys);
         }
     }
 }

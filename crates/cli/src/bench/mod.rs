@@ -3,9 +3,9 @@
 //! limit: they need no HTTP library, and all of a turn leave in one write.
 //!
 //! `args` has the flags, and `plans` turns a command into the calls and watchers of a `run`. `engine`
-//! runs them on `connection`s, as `message`s over `http2`; `work` knows the requests and what their
-//! responses must say. `report`, `plot` and `chart` show the result. `replay` is `kube --nodes`, which
-//! uses the ordinary client.
+//! runs them on `connection`s, as `message`s over `http2`, which may end in a `refusal`; `work` knows the
+//! requests and what their responses must say. `report`, `plot` and `chart` show the result. `replay` is
+//! `kube --nodes`, which has a schedule of its own.
 
 mod args;
 mod chart;
@@ -16,6 +16,7 @@ mod http2;
 mod message;
 mod plans;
 mod plot;
+mod refusal;
 mod replay;
 mod report;
 mod run;
@@ -24,8 +25,6 @@ mod work;
 use std::io::Write;
 use std::process::ExitCode;
 
-use kelson_client::Address;
-use kelson_server::version::ETCD_CLUSTER_VERSION;
 use serde_json::{Map, Value};
 
 use crate::ctl::Failure;
@@ -34,7 +33,6 @@ use crate::ctl::signals::StopSignals;
 use args::Flags;
 use connection::Endpoints;
 use engine::{Engine, Outcome};
-use http2::Headers;
 use plans::Bench;
 
 /// Exit code for an invalid command line, as for the server's own flags.
@@ -159,13 +157,8 @@ async fn open(flags: Flags<'_>) -> Result<Bench<'_>, Failure> {
     if token.as_ref().is_some_and(|token| token.len() > TOKEN_MAX) {
         return Err(Failure::error(format!("an auth token of more than {TOKEN_MAX} bytes")));
     }
-    let list = endpoints.iter().map(|endpoint| {
-        let address = Address::parse(endpoint);
-        let headers = headers(&address, token.as_deref());
-        (address, headers)
-    });
     let engine = Engine {
-        endpoints: Endpoints { connector: settings.connector.clone(), list: list.collect() },
+        endpoints: Endpoints::new(&settings.connector, &endpoints, token.as_deref()),
         connections,
         threads: threads.min(connections),
         pids: pids(flags)?,
@@ -173,21 +166,4 @@ async fn open(flags: Flags<'_>) -> Result<Bench<'_>, Failure> {
         signals: StopSignals::listen()?,
     };
     Ok(Bench { flags, engine, client })
-}
-
-/// The headers of all calls to an endpoint. They live as long as the process, of which each endpoint
-/// needs them once.
-fn headers(address: &Address, token: Option<&str>) -> Headers {
-    let text = |text: &str| -> &'static str { text.to_owned().leak() };
-    let mut headers = vec![(":method", "POST"), (":scheme", "http")];
-    headers.extend(work::PATHS.map(|path| (":path", path)));
-    headers.extend([
-        (":authority", text(address.authority())),
-        ("content-type", "application/grpc"),
-        ("user-agent", "kelson-bench"),
-        ("te", "trailers"),
-        ("client-api-version", ETCD_CLUSTER_VERSION.trim_end_matches(".0")),
-    ]);
-    headers.extend(token.map(|token| ("token", text(token))));
-    headers.leak()
 }

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use kelson_api::Message;
 use kelson_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kelson_api::etcdserverpb::{
-    Compare, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RequestOp,
-    TxnRequest, request_op,
+    CompactionRequest, Compare, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest,
+    RequestOp, StatusRequest, TxnRequest, request_op,
 };
 use kelson_client::Call;
 
@@ -17,14 +17,18 @@ use super::http2::Http2;
 
 /// Paths of the streams, which are no simple calls.
 pub(super) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+pub(super) const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 /// The paths of all calls.
-pub(super) const PATHS: [&str; 6] = [
+pub(super) const PATHS: [&str; 9] = [
     RangeRequest::PATH,
     PutRequest::PATH,
     TxnRequest::PATH,
     LeaseGrantRequest::PATH,
+    CompactionRequest::PATH,
+    StatusRequest::PATH,
+    RANGE_STREAM,
     KEEP_ALIVE,
     WATCH,
 ];

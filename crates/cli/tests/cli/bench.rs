@@ -182,7 +182,11 @@ fn a_replay_plays_its_whole_schedule_and_notices_a_changed_value() {
     // Six leases, a node, a pod with eight writes, and three events, which nobody watches.
     assert_eq!((count(&played, "write"), count(&played, "watch delay")), (18, 45));
     assert_eq!((count(&played, "compaction"), count(&played, "all pods as a stream")), (2, 3));
-    assert!(std::fs::read_to_string(plot).expect("a plot").contains("watch delay"));
+    let drawn = std::fs::read_to_string(plot).expect("a plot");
+    assert!(drawn.contains("watch delay") && drawn.contains("client delay"));
+    let marked = |name| played["timeline"]["seconds"][name].as_array().map_or(0, Vec::len);
+    assert_eq!((marked("compaction"), marked("all pods in pages")), (2, 5));
+    assert_eq!(drawn.matches("fill-opacity").count(), 2 + 5);
     let again = bench(&endpoint, &line).output().expect("it runs");
     assert!(!again.status.success() && text(&again).contains("another --prefix"));
     let line = "kube --nodes=20 --duration=5s --cycle=1s --plot= --values=random --prefix=/other/";
@@ -194,4 +198,31 @@ fn a_replay_plays_its_whole_schedule_and_notices_a_changed_value() {
     assert!(ctl(&["put", "/other/kind9/team/app-1", "changed"]).expect("it runs").status.success());
     let ended = running.wait_with_output().expect("it ends");
     assert!(!ended.status.success() && text(&ended).contains("WRONG: a value is not what was"));
+}
+
+#[test]
+fn a_replay_logs_in_again_and_resumes_its_watches_after_a_restart() {
+    let mut server = process::start(&["--bcrypt-cost=4"]);
+    let endpoint = format!("127.0.0.1:{}", server.client_port);
+    let ctl = |line: &str| {
+        let mut command = process::command();
+        command.args(line.split(' ')).arg("--endpoints").arg(&endpoint).output().expect("it runs")
+    };
+    for line in ["user add root:hush", "user grant-role root root", "auth enable"] {
+        assert!(ctl(line).status.success(), "{line}");
+    }
+    let line = "kube --nodes=20 --duration=6s --plot= --user=root:hush -wjson";
+    let running = bench(&endpoint, line).stdout(Stdio::piped()).spawn().expect("it runs");
+    let metrics =
+        || kelson_testkit::http::get(server.metrics_port, "/metrics").expect("a page").body;
+    kelson_testkit::eventually("the replay has begun", || metrics().contains("watcher_total 237"));
+    server.kill();
+    server.spawn();
+    let ended = running.wait_with_output().expect("it ends");
+    let played: serde_json::Value = serde_json::from_slice(&ended.stdout).expect("JSON");
+    assert_eq!(played["wrong"], serde_json::json!({}));
+    // A write that was on its way may have failed.
+    let errors = played["errors"].to_string();
+    assert!(["token", "watch", "event"].iter().all(|word| !errors.contains(word)), "{errors}");
+    assert!(count(&played, "write") >= 24 && count(&played, "watch delay") >= 45, "{played}");
 }

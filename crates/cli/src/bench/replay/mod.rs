@@ -1,34 +1,40 @@
 //! `kelson bench kube --nodes N`: plays what three apiservers of such a cluster ask of their store.
 //!
 //! `model` has the sizes and rates, and `values` the objects. `schedule` starts the `writes` and the
-//! `reads`, which share a `state`.
+//! `reads`, which share a `state` and make their `calls` on a `channel`. `timeline` draws the result.
 
+mod calls;
+mod channel;
 mod model;
 mod reads;
 mod schedule;
 mod state;
+mod timeline;
 mod values;
 mod writes;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kelson_api::etcdserverpb::{RangeRequest, StatusRequest};
 use procfs::process::Process;
 use serde_json::{Value, json};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::args::Flags;
-use super::{engine, plot, report};
+use super::connection::Endpoints;
+use super::{engine, report};
 use crate::ctl::Failure;
 use crate::ctl::settings::Settings;
 use crate::ctl::signals::StopSignals;
 use crate::tools::print;
 use crate::tools::progress::{Progress, Unit};
+use channel::Channel;
 use model::{APISERVERS, Model, PODS};
 use schedule::Times;
 use state::{CALL_MAX, Replay, Tally};
+use timeline::{CLIENT_DELAY, Timeline, WRITE};
 
 /// Length of a run without `--duration`. It has two compactions, and a check of each cache.
 const DURATION: Duration = Duration::from_secs(660);
@@ -36,6 +42,9 @@ const DURATION: Duration = Duration::from_secs(660);
 const NODES_MAX: u64 = 1_000_000;
 /// Time between two looks at the progress and at the memory of the servers.
 const LOOK: Duration = Duration::from_millis(50);
+
+/// The client says so if one in a hundred writes leaves this much after its planned time.
+const LATE: Duration = Duration::from_millis(10);
 
 /// What a replay has found. It has failed if a call has, or if an answer was wrong.
 pub(super) struct Played {
@@ -55,12 +64,13 @@ pub(super) async fn run(flags: Flags<'_>, pids: &[i32]) -> Result<Played, Failur
     let (prefix, duration) = (flags.text("prefix"), flags.time("duration").unwrap_or(DURATION));
     engine::cpu_of_all(pids).map_err(Failure::error)?;
     let model = Model::new(nodes, &prefix, flags.text("values") == "random");
-    let replay = Arc::new(open(flags, model).await?);
+    // The process plays once, and all its tasks share this.
+    let replay: &'static Replay = Box::leak(Box::new(open(flags, model).await?));
     let mut signals = StopSignals::listen()?;
     let (filled, mut memory) = (AtomicU64::new(0), 0);
     let objects = replay.model.kinds.iter().map(|kind| kind.count).sum();
     let rate = replay.model.write_rate();
-    let writes = || replay.tally.lock().times.get("write").map_or(0, |all| all.count());
+    let writes = || replay.tally.lock().times.get(WRITE).map_or(0, |all| all.count());
     let work = async {
         let start = Instant::now();
         let done = || (filled.load(Ordering::Relaxed), objects);
@@ -70,23 +80,28 @@ pub(super) async fn run(flags: Flags<'_>, pids: &[i32]) -> Result<Played, Failur
             (pids, &mut memory),
             replay.fill(&filled),
         );
-        filling.await.map_err(Failure::error)?;
+        filling.await.map_err(|refusal| Failure::error(refusal.text))?;
         let fill_seconds = start.elapsed().as_secs_f64();
         let starting = ("the apiservers list them", Unit::Keys);
         let listed =
             follow(starting, || (0, 0), (pids, &mut memory), replay.start_apiservers()).await;
         let (start, cpu) = (Instant::now(), engine::cpu_of_all(pids).unwrap_or(0.0));
-        let playing = replay.play(&listed, Times { start, end: start + duration, cycle }, &prefix);
+        let own_cpu = engine::own_cpu();
+        replay.tally.lock().timeline = Some(Timeline::new(start, duration));
+        let times = Times { start, end: start + duration, cycle };
+        let playing = tokio::spawn(replay.play(listed, times, prefix));
         let done = || (writes(), (rate * duration.as_secs_f64()) as u64);
-        follow(("playing", Unit::Calls), done, (pids, &mut memory), playing).await;
+        follow(("playing", Unit::Calls), done, (pids, &mut memory), playing)
+            .await
+            .map_err(Failure::error)?;
         let cpu = engine::cpu_of_all(pids).ok().filter(|_| !pids.is_empty()).map(|now| now - cpu);
-        Ok::<_, Failure>((fill_seconds, cpu))
+        Ok::<_, Failure>((fill_seconds, cpu, engine::own_cpu() - own_cpu))
     };
-    let (fill_seconds, cpu) = tokio::select! {
+    let (fill_seconds, cpu, own_cpu) = tokio::select! {
         result = work => result?,
         () = signals.received() => return Err(Failure::error("interrupted")),
     };
-    let status = replay.call(&replay.clients[0][PODS], StatusRequest {}).await;
+    let status = replay.call(&replay.channels[0][PODS], StatusRequest {}).await;
     let figures = json!({
         "command": "kube",
         "label": flags.text("label"),
@@ -96,15 +111,24 @@ pub(super) async fn run(flags: Flags<'_>, pids: &[i32]) -> Result<Played, Failur
         "seconds": duration.as_secs_f64(),
         "planned_per_second": rate,
         "server_cpu_us": cpu.map(|cpu| cpu * 1e6 / writes().max(1) as f64),
+        "client_cpu_us": own_cpu * 1e6 / writes().max(1) as f64,
         "anonymous_mib": (!pids.is_empty()).then_some(memory >> 10),
         "database_mib": status.map(|status| status.db_size >> 20),
     });
-    let played = finish(figures, &replay.tally.lock(), duration);
+    let tally = replay.tally.lock();
+    let played = finish(figures, &tally, duration);
+    let late = tally.times.get(CLIENT_DELAY).map_or(0.0, |delays| delays.quantile(0.99));
+    if late > LATE.as_secs_f64() {
+        eprintln!(
+            "This client was late itself, by {:.0} ms at the p99, and the latencies include that. \
+             Give it more CPU, or another machine.",
+            late * 1e3
+        );
+    }
     let file = flags.text("plot");
-    if !file.is_empty() {
-        let svg = plot::latencies(&format!("{nodes} nodes"), &played.json.to_string());
+    if let Some(timeline) = tally.timeline.as_ref().filter(|_| !file.is_empty()) {
         // The figures of a long run are worth more than their picture.
-        match svg.and_then(|svg| std::fs::write(&file, svg).map_err(|error| error.to_string())) {
+        match std::fs::write(&file, timeline.svg(&format!("{nodes} nodes"))) {
             Ok(()) => eprintln!("The plot is in {file}."),
             Err(error) => eprintln!("--plot {file}: {error}"),
         }
@@ -112,19 +136,13 @@ pub(super) async fn run(flags: Flags<'_>, pids: &[i32]) -> Result<Played, Failur
     Ok(played)
 }
 
-/// Makes the connections. Each apiserver prefers another endpoint.
+/// Logs in, and checks that the prefix is free. Each apiserver prefers another endpoint.
 async fn open(flags: Flags<'_>, model: Model) -> Result<Replay, Failure> {
     let settings = Settings::read(flags.matches).await?;
-    let mut endpoints = settings.options.endpoints.clone();
-    let mut clients = Vec::new();
-    for _ in 0..APISERVERS {
-        let mut own = Vec::new();
-        for _ in &model.kinds {
-            own.push(settings.client_of(endpoints.clone(), None).await?);
-        }
-        clients.push(own);
-        endpoints.rotate_left(1);
-    }
+    let endpoints = Endpoints::new(&settings.connector, &settings.options.endpoints, None);
+    let endpoints: &'static Endpoints = Box::leak(Box::new(endpoints));
+    let channels = |server| model.kinds.iter().map(|_| Channel::new(endpoints, server)).collect();
+    let behind = |_| model.kinds.iter().map(|_| Notify::new()).collect();
     let client = settings.client(Some(Instant::now() + CALL_MAX)).await?;
     for kind in &model.kinds {
         let (key, range_end) = (kind.prefix.clone().into(), kind.end().into());
@@ -136,8 +154,19 @@ async fn open(flags: Flags<'_>, model: Model) -> Result<Replay, Failure> {
             )));
         }
     }
-    let (known, unseen, tally) = Default::default();
-    Ok(Replay { model, clients, known, unseen, tally })
+    let (event_leases, values_read, known, unseen, tally) = Default::default();
+    Ok(Replay {
+        channels: (0..APISERVERS).map(channels).collect(),
+        behind: (0..APISERVERS).map(behind).collect(),
+        endpoints: endpoints.list.len(),
+        client: client.until(None),
+        model,
+        event_leases,
+        values_read,
+        known,
+        unseen,
+        tally,
+    })
 }
 
 /// Shows how far `work` is, and notes the highest anonymous memory of any server, in KiB.
@@ -156,7 +185,9 @@ async fn follow<T>(
         }
         let (done, total) = done();
         progress.set(done, total);
-        let each = pids.iter().filter_map(|pid| Process::new(*pid).ok()?.status().ok()?.rssanon);
+        let each = pids.iter().filter_map(|pid| Process::new(*pid).ok()?.statm().ok());
+        let each =
+            each.map(|it| it.resident.saturating_sub(it.shared) * procfs::page_size() / 1024);
         *memory = each.fold(*memory, u64::max);
     }
 }
@@ -172,6 +203,7 @@ fn finish(mut json: Value, tally: &Tally, duration: Duration) -> Played {
         ("fill_seconds", "seconds to write them"),
         ("planned_per_second", "planned writes per second"),
         ("server_cpu_us", "server CPU per write, us"),
+        ("client_cpu_us", "client CPU per write, us"),
         ("anonymous_mib", "highest anonymous memory, MiB"),
         ("database_mib", "database, MiB"),
     ];
@@ -186,6 +218,7 @@ fn finish(mut json: Value, tally: &Tally, duration: Duration) -> Played {
     let rows: Vec<Vec<String>> = times.chain(counts).collect();
     let kinds = tally.times.iter().map(|(name, all)| (*name, all));
     json["kinds"] = report::times(kinds, duration.as_secs_f64());
+    json["timeline"] = tally.timeline.as_ref().map(Timeline::json).into();
     (json["errors"], json["wrong"]) = (json!(tally.errors), json!(tally.wrong));
     let text = print::table(&["what", "count", "median ms", "p99 ms", "slowest ms"], &rows);
     Played { json, text, has_failed: !tally.errors.is_empty() || !tally.wrong.is_empty() }

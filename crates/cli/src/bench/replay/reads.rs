@@ -1,29 +1,41 @@
-//! The reads of a replay: lists, watches, and the reads of the revision. All that arrives is checked.
+//! The reads of a replay: lists, watches, and the reads of the revision. Their order and completeness
+//! are checked.
 
 use bytes::Bytes;
-use kelson_api::etcdserverpb::kv_client::KvClient;
-use kelson_api::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest};
+use kelson_api::etcdserverpb::watch_request::RequestUnion;
+use kelson_api::etcdserverpb::{
+    RangeRequest, RangeResponse, RangeStreamResponse, WatchCreateRequest, WatchProgressRequest,
+    WatchRequest, WatchResponse,
+};
 use kelson_api::mvccpb::Event;
 use kelson_api::mvccpb::event::EventType;
-use kelson_client::{Client, Watch};
+use kelson_client::Call;
 use tokio::sync::Notify;
-use tokio::time::Instant;
-use tonic::{Code, Status};
+use tokio::time::{Instant, timeout};
+use tonic::Code;
 
+use super::calls::timed_out;
+use super::channel::{Channel, Failure, Head, Responses};
 use super::model::{PODS, object_of};
 use super::state::{CALL_MAX, Replay};
+use super::timeline::{PAGED_LIST, WATCH_DELAY};
+use crate::bench::refusal::Refusal;
+use crate::bench::work::{RANGE_STREAM, WATCH};
 
+/// Number of the field `kvs` of a `RangeResponse`.
+const KVS: u32 = 2;
 /// Number of objects in a page of a list.
 const PAGE: i64 = 10_000;
 
 /// How far a list has come.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Listed {
     last: Bytes,
     count: i64,
     /// What the store says that the list has.
     announced: i64,
     revision: i64,
+    has_more: bool,
 }
 
 impl Replay {
@@ -41,6 +53,7 @@ impl Replay {
             listed.count += 1;
         }
         listed.announced = listed.announced.max(part.count);
+        listed.has_more = part.more;
         if listed.revision == 0 {
             listed.revision = part.header.map_or(0, |header| header.revision);
         }
@@ -54,14 +67,15 @@ impl Replay {
     }
 
     /// Lists a kind in pages, as the check of an apiserver's cache does. Returns the revision.
-    pub(super) async fn list_pages(&self, client: &Client, kind: usize) -> Option<i64> {
+    pub(super) async fn list_pages(&self, channel: &Channel, kind: usize) -> Option<i64> {
         let (planned, mut listed) = (Instant::now(), Listed::default());
         let mut request = RangeRequest { limit: PAGE, ..self.all(kind) };
         loop {
-            let page = self.call(client, request.clone()).await?;
-            self.take(kind, &page, &mut listed);
-            if !page.more {
-                self.end_list(kind, &listed, "all pods in pages", planned);
+            let page = timeout(CALL_MAX, self.page(channel, kind, &request, &listed)).await;
+            let page = page.unwrap_or_else(|_| Err(timed_out()));
+            listed = page.inspect_err(|error| self.fail(&error.text)).ok()?;
+            if !listed.has_more {
+                self.end_list(kind, &listed, PAGED_LIST, planned);
                 return Some(listed.revision);
             }
             request.key = [&listed.last, [0].as_slice()].concat().into();
@@ -69,19 +83,41 @@ impl Replay {
         }
     }
 
+    /// Checks the objects of a page as they arrive, because a page of pods has 100 MB.
+    async fn page(
+        &self,
+        channel: &Channel,
+        kind: usize,
+        request: &RangeRequest,
+        before: &Listed,
+    ) -> Result<Listed, Refusal> {
+        loop {
+            let head = Head { items: Some(KVS), ..self.head(RangeRequest::PATH) };
+            let (mut responses, mut listed) = (channel.open(head, request.clone()), before.clone());
+            let failure = loop {
+                match responses.next().await {
+                    Ok(Some(part)) => self.take(kind, &part, &mut listed),
+                    Ok(None) => return Ok(listed),
+                    Err(failure) => break failure,
+                }
+            };
+            self.recover(channel, &responses, failure, true).await?;
+        }
+    }
+
     /// Lists a kind as a starting apiserver does, before anything changes. Returns the revision.
-    pub(super) async fn list_first(&self, client: &Client, kind: usize) -> Option<i64> {
-        let (planned, mut listed) = (Instant::now(), Listed::default());
-        match self.stream(client, kind, &mut listed).await {
+    pub(super) async fn list_first(&self, channel: &Channel, kind: usize) -> Option<i64> {
+        let planned = Instant::now();
+        match self.stream(channel, kind).await {
             // etcd has no RangeStream before 3.7.
-            Err(status) if status.code() == Code::Unimplemented => {
-                self.list_pages(client, kind).await
+            Err(refusal) if refusal.code == Code::Unimplemented => {
+                self.list_pages(channel, kind).await
             }
-            Err(status) => {
-                self.fail(status.message());
+            Err(refusal) => {
+                self.fail(refusal.text);
                 None
             }
-            Ok(()) => {
+            Ok(mut listed) => {
                 listed.announced = self.model.kinds[kind].count.cast_signed();
                 self.end_list(kind, &listed, "all pods as a stream", planned);
                 Some(listed.revision)
@@ -89,77 +125,104 @@ impl Replay {
         }
     }
 
-    async fn stream(
-        &self,
-        client: &Client,
-        kind: usize,
-        listed: &mut Listed,
-    ) -> Result<(), Status> {
-        let silent = |_| Status::deadline_exceeded("a list is not answered");
-        let opened = async {
-            let kv = KvClient::new(client.connected().await);
-            kv.max_decoding_message_size(client.receive_max()).range_stream(self.all(kind)).await
-        };
-        let mut parts = tokio::time::timeout(CALL_MAX, opened).await.map_err(silent)??.into_inner();
-        while let Some(part) =
-            tokio::time::timeout(CALL_MAX, parts.message()).await.map_err(silent)??
-        {
-            self.take(kind, &part.range_response.unwrap_or_default(), listed);
+    async fn stream(&self, channel: &Channel, kind: usize) -> Result<Listed, Refusal> {
+        let given_up = Instant::now() + CALL_MAX;
+        while Instant::now() < given_up {
+            let mut responses = channel.open(self.head(RANGE_STREAM), self.all(kind));
+            let mut listed = Listed::default();
+            let failure = loop {
+                match timeout(CALL_MAX, responses.next()).await.map_err(|_| timed_out())? {
+                    Ok(Some(RangeStreamResponse { range_response })) => {
+                        self.take(kind, &range_response.unwrap_or_default(), &mut listed);
+                    }
+                    Ok(None) => return Ok(listed),
+                    Err(failure) => break failure,
+                }
+            };
+            self.recover(channel, &responses, failure, false).await?;
         }
-        Ok(())
+        Err(timed_out())
     }
 
     /// Reads the store's revision, as an apiserver does for a consistent read from its cache.
-    pub(super) async fn read_revision(&self, client: &Client, kind: usize) -> Option<i64> {
+    pub(super) async fn read_revision(&self, channel: &Channel, kind: usize) -> Option<i64> {
         let request = RangeRequest { range_end: Bytes::new(), ..self.all(kind) };
-        self.call(client, request).await?.header.map(|header| header.revision)
+        self.call(channel, request).await?.header.map(|header| header.revision)
     }
 
     /// Watches a kind after a revision, until the future is dropped. Asks for progress when `behind`
     /// is notified.
     pub(super) async fn watch(
         &self,
-        client: &Client,
+        channel: &Channel,
         kind: usize,
         mut revision: i64,
         behind: &Notify,
     ) {
-        let RangeRequest { key, range_end, .. } = self.all(kind);
-        let create = WatchCreateRequest {
-            key,
-            range_end,
-            start_revision: revision + 1,
-            prev_kv: true,
-            progress_notify: true,
-            ..WatchCreateRequest::default()
-        };
-        let mut watch = Watch::new(client.clone(), create);
+        loop {
+            let RangeRequest { key, range_end, .. } = self.all(kind);
+            let create = RequestUnion::CreateRequest(WatchCreateRequest {
+                key,
+                range_end,
+                start_revision: revision + 1,
+                prev_kv: true,
+                progress_notify: true,
+                ..WatchCreateRequest::default()
+            });
+            let head = Head { is_watch: true, ..self.head(WATCH) };
+            let mut responses = channel.open(head, WatchRequest { request_union: Some(create) });
+            let failure = self.follow(&mut responses, kind, &mut revision, behind).await;
+            if self.recover(channel, &responses, failure, true).await.is_err() {
+                return self.fail("a watch was canceled");
+            }
+        }
+    }
+
+    /// Checks the events of one stream until it ends.
+    async fn follow(
+        &self,
+        responses: &mut Responses,
+        kind: usize,
+        revision: &mut i64,
+        behind: &Notify,
+    ) -> Failure {
         loop {
             let response = tokio::select! {
-                response = watch.next() => response,
+                response = responses.next::<WatchResponse>() => response,
                 () = behind.notified() => {
-                    watch.request_progress();
+                    let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
+                    responses.send(WatchRequest { request_union: Some(progress) });
                     continue;
                 }
             };
-            let Ok(response) = response else { return self.fail("a watch was canceled") };
+            let response = match response {
+                Ok(Some(response)) if response.canceled => {
+                    // The reason is a gRPC status as Go prints it.
+                    let reason = response.cancel_reason.rsplit("desc = ").next();
+                    let text = reason.unwrap_or_default().to_owned();
+                    return Failure::Refused(Refusal { code: Code::Cancelled, text });
+                }
+                Ok(Some(response)) => response,
+                Ok(None) => return Failure::Refused(Refusal::broken("the watch has ended")),
+                Err(failure) => return failure,
+            };
             for event in &response.events {
-                self.see(kind, event, &mut revision);
+                self.see(kind, event, revision);
             }
             if response.events.is_empty() && !response.created {
-                revision = revision.max(response.header.unwrap_or_default().revision);
+                *revision = response.header.unwrap_or_default().revision.max(*revision);
             }
         }
     }
 
     /// `revision` is the last one that the watcher knows of. Each write has one of its own.
     fn see(&self, kind: usize, event: &Event, revision: &mut i64) {
-        let kv = event.kv.clone().unwrap_or_default();
+        let Some(kv) = &event.kv else { return self.expect(false, "an event has no key") };
         self.expect(kv.mod_revision > *revision, "an event comes twice, late or after progress");
         *revision = kv.mod_revision;
         let is_put = event.r#type() == EventType::Put;
         if is_put {
-            self.check(kind, &kv);
+            self.check(kind, kv);
         }
         match &event.prev_kv {
             Some(before) => {
@@ -172,7 +235,7 @@ impl Replay {
         let mut unseen = self.unseen.lock();
         // A write that has failed may have taken effect.
         let Some((planned, watchers)) = unseen.get_mut(&write) else { return };
-        self.time("watch delay", *planned);
+        self.time(WATCH_DELAY, *planned);
         *watchers -= 1;
         if *watchers == 0 {
             unseen.remove(&write);

@@ -1,20 +1,15 @@
 //! When a replay does what. The moments are fixed beforehand, whatever the store answers.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::future::{join_all, pending};
-use futures::stream::FuturesUnordered;
+use futures::future::join_all;
 use kelson_api::etcdserverpb::StatusRequest;
-use tokio::runtime::Handle;
-use tokio::sync::{Notify, oneshot};
-use tokio::task::spawn_blocking;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use super::channel::Channel;
 use super::model::{APISERVERS, EVENTS, LEASES, NODES, POD_EVENTS, PODS, QUIET, RENEWAL, REPORT};
 use super::state::{CALL_MAX, Replay};
-use super::writes::EventLease;
 
 /// Most unanswered calls of one sort. Further ones count as failed.
 const WAITING_MAX: usize = 10_000;
@@ -38,49 +33,43 @@ impl Replay {
     pub(super) async fn start_apiservers(&self) -> Vec<(usize, usize, i64)> {
         let start = async |server: usize| {
             let mut listed = Vec::new();
-            for (kind, client) in self.watched(server) {
-                listed.extend(self.list_first(client, kind).await.map(|at| (server, kind, at)));
+            for (kind, channel) in self.watched(server) {
+                listed.extend(self.list_first(channel, kind).await.map(|at| (server, kind, at)));
             }
             listed
         };
         join_all((0..APISERVERS).map(start)).await.concat()
     }
 
-    fn watched(&self, server: usize) -> impl Iterator<Item = (usize, &kelson_client::Client)> {
-        self.clients[server].iter().enumerate().filter(|(kind, _)| *kind != EVENTS)
+    fn watched(&self, server: usize) -> impl Iterator<Item = (usize, &Channel)> {
+        self.channels[server].iter().enumerate().filter(|(kind, _)| *kind != EVENTS)
     }
 
-    /// Plays until the end, and until the watchers have seen all writes or are given up.
+    /// Plays until the end, and until the watchers have seen all writes or are given up. Each call is a
+    /// task of its own, so that a response wakes nothing else.
     pub(super) async fn play(
-        self: &Arc<Self>,
-        listed: &[(usize, usize, i64)],
+        &'static self,
+        listed: Vec<(usize, usize, i64)>,
         times: Times,
-        prefix: &str,
+        prefix: String,
     ) {
-        let behind: [[Notify; 2]; APISERVERS] = Default::default();
-        let never = Notify::new();
-        let watches = listed.iter().map(|&(server, kind, revision)| {
-            let read = [PODS, QUIET].iter().position(|it| *it == kind);
-            let behind = read.map_or(&never, |at| &behind[server][at]);
-            self.watch(&self.clients[server][kind], kind, revision, behind)
-        });
-        let watches = watches.collect::<FuturesUnordered<_>>().count();
+        let mut watches = JoinSet::new();
+        for &(server, kind, revision) in &listed {
+            let behind = &self.behind[server][kind];
+            watches.spawn(self.watch(&self.channels[server][kind], kind, revision, behind));
+        }
         let revision = listed.iter().map(|(_, _, revision)| *revision).min().unwrap_or(1);
-        let work = async {
-            tokio::join!(
-                self.write_all(times),
-                self.read_all(times, &behind),
-                self.compact_all(times, prefix, revision),
-                join_all((0..APISERVERS).map(|server| self.check_cache_aside(server, times))),
-            );
-            let given_up = Instant::now() + CALL_MAX;
-            while !self.unseen.lock().is_empty() && Instant::now() < given_up {
-                tokio::time::sleep(LOOK).await;
-            }
-        };
-        tokio::select! {
-            () = work => {}
-            () = async { watches.await; pending().await } => {}
+        let mut work = JoinSet::new();
+        work.spawn(self.write_all(times));
+        work.spawn(self.read_all(times));
+        work.spawn(async move { self.compact_all(times, &prefix, revision).await });
+        for server in 0..APISERVERS {
+            work.spawn(self.check_cache(server, times));
+        }
+        work.join_all().await;
+        let given_up = Instant::now() + CALL_MAX;
+        while !self.unseen.lock().is_empty() && Instant::now() < given_up {
+            tokio::time::sleep(LOOK).await;
         }
         let unseen = self.unseen.lock().values().map(|(_, watchers)| *watchers as u64).sum();
         if unseen > 0 {
@@ -89,39 +78,36 @@ impl Replay {
     }
 
     /// Starts `call` at a fixed rate with its number and its moment, and waits for the last one.
-    async fn every<F: Future>(&self, rate: f64, times: Times, call: impl Fn(u64, Instant) -> F) {
-        let mut waiting = FuturesUnordered::new();
+    async fn every<F>(&self, rate: f64, times: Times, call: impl Fn(u64, Instant) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let mut waiting = JoinSet::new();
         for number in 0.. {
             let planned = times.start + Duration::from_secs_f64(number as f64 / rate);
             if planned >= times.end {
                 break;
             }
-            let mut due = std::pin::pin!(sleep_until(planned));
-            loop {
-                tokio::select! {
-                    biased;
-                    Some(_) = waiting.next() => {}
-                    () = &mut due => break,
-                }
+            if planned > Instant::now() {
+                sleep_until(planned).await;
+            }
+            while let Some(ended) = waiting.try_join_next() {
+                ended.unwrap_or_else(|error| self.fail(error));
             }
             match waiting.len() < WAITING_MAX {
-                true => waiting.push(call(number, planned)),
+                true => drop(waiting.spawn(call(number, planned))),
                 false => self.fail("not sent: too many calls are not answered"),
             }
         }
-        waiting.count().await;
+        waiting.join_all().await;
     }
 
-    async fn write_all(&self, times: Times) {
+    async fn write_all(&'static self, times: Times) {
         let count = |kind: usize| self.model.kinds[kind].count;
         let (nodes, replaced) = (count(NODES), self.model.replaced);
         let update =
             |kind| move |number, planned| self.change((kind, number % nodes), false, planned);
-        let leases: [EventLease; APISERVERS] = Default::default();
-        let event = |number, planned| {
-            let object = count(EVENTS) + number;
-            self.add_event(object, &leases[object as usize % APISERVERS], planned)
-        };
+        let event = |number, planned| self.add_event(count(EVENTS) + number, planned);
         tokio::join!(
             self.every(nodes as f64 / RENEWAL, times, update(LEASES)),
             self.every(nodes as f64 / REPORT, times, update(NODES)),
@@ -131,24 +117,23 @@ impl Replay {
         );
     }
 
-    async fn read_all(&self, times: Times, behind: &[[Notify; 2]; APISERVERS]) {
-        let read = async |number: u64, planned| {
-            let (server, at) = (number as usize % APISERVERS, number as usize % 2);
-            let kind = [PODS, QUIET][at];
-            if self.read_revision(&self.clients[server][kind], kind).await.is_some() {
+    async fn read_all(&'static self, times: Times) {
+        let read = |number: u64, planned| async move {
+            let (server, kind) = (number as usize % APISERVERS, [PODS, QUIET][number as usize % 2]);
+            if self.read_revision(&self.channels[server][kind], kind).await.is_some() {
                 self.time("read of the revision", planned);
-                behind[server][at].notify_one();
+                self.behind[server][kind].notify_one();
             }
         };
-        let probe = async |number: u64, planned| {
-            if self.call(self.client(PODS, number), StatusRequest {}).await.is_some() {
+        let probe = |number: u64, planned| async move {
+            if self.call(self.channel(PODS, number), StatusRequest {}).await.is_some() {
                 self.time("status", planned);
             }
         };
         let all = APISERVERS as f64;
         tokio::join!(
-            self.every(READ_RATE * all, times, &read),
-            self.every(PROBE_RATE * all, times, &probe),
+            self.every(READ_RATE * all, times, read),
+            self.every(PROBE_RATE * all, times, probe),
         );
     }
 
@@ -160,28 +145,12 @@ impl Replay {
         }
     }
 
-    /// Runs [`Self::check_cache`] on a thread of its own. A page of pods has 100 MB, and the time to check
-    /// it would otherwise count as a delay of the writes.
-    async fn check_cache_aside(self: &Arc<Self>, server: usize, times: Times) {
-        let (replay, (_running, dropped)) = (Arc::clone(self), oneshot::channel::<()>());
-        let check = async move {
-            tokio::select! {
-                biased;
-                _ = dropped => {}
-                () = replay.check_cache(server, times) => {}
-            }
-        };
-        if let Err(error) = spawn_blocking(|| Handle::current().block_on(check)).await {
-            self.fail(error);
-        }
-    }
-
     /// The apiservers check their caches after one, one and a quarter, and one and a half cycles.
     async fn check_cache(&self, server: usize, times: Times) {
         for planned in moments(times, times.cycle + times.cycle / 4 * server as u32) {
             sleep_until(planned).await;
-            for (kind, client) in self.watched(server) {
-                self.list_pages(client, kind).await;
+            for (kind, channel) in self.watched(server) {
+                self.list_pages(channel, kind).await;
             }
         }
     }

@@ -11,11 +11,12 @@ use kelson_api::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
     RequestOp, TxnRequest,
 };
-use kelson_client::CallError;
 use tokio::time::Instant;
 
 use super::model::{APISERVERS, EVENT_TTL, EVENTS, POD_UPDATES, PODS};
-use super::state::{CALL_MAX, Replay};
+use super::state::Replay;
+use super::timeline::{CLIENT_DELAY, COMPACTION, WRITE};
+use crate::bench::refusal::Refusal;
 
 /// Limits for one transaction of the first objects, within those that etcd has without flags.
 const FILL_OBJECTS: usize = 125;
@@ -26,9 +27,6 @@ const LEASE_EVENTS: u64 = 1000;
 const LEASE_REUSE: Duration = Duration::from_secs(60);
 /// Time between two updates of a new pod.
 const POD_STEP: Duration = Duration::from_millis(500);
-
-/// The lease that an apiserver gives to events: its id, its first use, and the number of uses.
-pub(super) type EventLease = tokio::sync::Mutex<Option<(i64, Instant, u64)>>;
 
 fn operation(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
@@ -42,7 +40,7 @@ impl Replay {
     }
 
     /// Writes all objects of the model, and counts them in `done`.
-    pub(super) async fn fill(&self, done: &AtomicU64) -> Result<(), CallError> {
+    pub(super) async fn fill(&self, done: &AtomicU64) -> Result<(), Refusal> {
         let parts = self.model.kinds.iter().enumerate().flat_map(|(kind, of)| {
             let firsts = (0..of.count).step_by(LEASE_EVENTS as usize);
             firsts.map(move |first| (kind, first..of.count.min(first + LEASE_EVENTS)))
@@ -56,18 +54,19 @@ impl Replay {
         kind: usize,
         objects: Range<u64>,
         done: &AtomicU64,
-    ) -> Result<(), CallError> {
-        let client = || self.client(kind, objects.start).until(Some(Instant::now() + CALL_MAX));
+    ) -> Result<(), Refusal> {
+        let channel = self.channel(kind, objects.start);
         let (of, mut lease) = (&self.model.kinds[kind], 0);
         if kind == EVENTS {
             // They expire as fast as new ones come.
             let ttl = 60 + EVENT_TTL * objects.start.cast_signed() / of.count.cast_signed();
-            lease = client().call(LeaseGrantRequest { ttl, id: 0 }).await?.id;
+            lease = self.try_call(channel, LeaseGrantRequest { ttl, id: 0 }).await?.id;
         }
         let all: Vec<u64> = objects.clone().collect();
         for objects in all.chunks(FILL_OBJECTS.min(FILL_BYTES / of.values.len())) {
             let success = objects.iter().map(|object| self.put(kind, *object, 1, lease)).collect();
-            let response = client().call(TxnRequest { success, ..TxnRequest::default() }).await?;
+            let response =
+                self.try_call(channel, TxnRequest { success, ..TxnRequest::default() }).await?;
             let revision = response.header.unwrap_or_default().revision;
             if kind < EVENTS {
                 self.known.lock().extend(objects.iter().map(|it| ((kind, *it), (revision, 1))));
@@ -110,7 +109,7 @@ impl Replay {
         if kind != EVENTS {
             self.unseen.lock().insert((kind, object, version), (planned, APISERVERS));
         }
-        let response = self.call(self.client(kind, object), request).await;
+        let response = self.call(self.channel(kind, object), request).await;
         let Some(response) = response.filter(|response| {
             self.expect(response.succeeded, "an object has changed without a write");
             response.succeeded
@@ -118,12 +117,13 @@ impl Replay {
             self.unseen.lock().remove(&(kind, object, version));
             return None;
         };
-        self.time("write", planned);
+        self.time(WRITE, planned);
         Some(response.header.unwrap_or_default().revision)
     }
 
     /// Updates or deletes an object. After an error its state is unknown, so it is left alone.
     pub(super) async fn change(&self, object: (usize, u64), deletes: bool, planned: Instant) {
+        self.time(CLIENT_DELAY, planned);
         let Some((revision, version)) = self.known.lock().remove(&object) else {
             return self.fail("not sent: the write before it has failed or is not answered");
         };
@@ -149,15 +149,16 @@ impl Replay {
         self.known.lock().insert((PODS, object), known);
     }
 
-    pub(super) async fn add_event(&self, object: u64, lease: &EventLease, planned: Instant) {
-        let mut lease = lease.lock().await;
+    pub(super) async fn add_event(&self, object: u64, planned: Instant) {
+        self.time(CLIENT_DELAY, planned);
+        let mut lease = self.event_leases[object as usize % APISERVERS].lock().await;
         let (id, since, uses) = match *lease {
             Some(it @ (_, since, uses)) if uses < LEASE_EVENTS && since.elapsed() < LEASE_REUSE => {
                 it
             }
             _ => {
                 let grant = LeaseGrantRequest { ttl: EVENT_TTL + 60, id: 0 };
-                let Some(granted) = self.call(self.client(EVENTS, object), grant).await else {
+                let Some(granted) = self.call(self.channel(EVENTS, object), grant).await else {
                     return;
                 };
                 (granted.id, planned, 0)
@@ -171,10 +172,10 @@ impl Replay {
     /// Compacts at `revision`, after it has noted that in `key`. Returns the revision for the next time.
     pub(super) async fn compact(&self, key: &str, revision: i64, planned: Instant) -> Option<i64> {
         let (key, value) = (key.to_owned().into(), revision.to_string().into());
-        let client = &self.clients[0][PODS];
-        let noted = self.call(client, PutRequest { key, value, ..PutRequest::default() }).await?;
-        self.call(client, CompactionRequest { revision, physical: false }).await?;
-        self.time("compaction", planned);
+        let channel = &self.channels[0][PODS];
+        let noted = self.call(channel, PutRequest { key, value, ..PutRequest::default() }).await?;
+        self.call(channel, CompactionRequest { revision, physical: false }).await?;
+        self.time(COMPACTION, planned);
         noted.header.map(|header| header.revision)
     }
 }

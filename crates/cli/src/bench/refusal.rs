@@ -1,0 +1,67 @@
+//! Why a call has failed, as the headers of its response say.
+
+use kelson_http2::hpack::Field;
+use tonic::Code;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Refusal {
+    pub(super) code: Code,
+    pub(super) text: String,
+}
+
+impl Refusal {
+    /// The call has ended without a status.
+    pub(super) fn broken(text: impl ToString) -> Refusal {
+        Refusal { code: Code::Unavailable, text: text.to_string() }
+    }
+}
+
+/// What the headers of a response say about its call.
+#[derive(Default)]
+pub(super) struct Trailers {
+    code: Option<Code>,
+    text: String,
+}
+
+impl Trailers {
+    pub(super) fn take(&mut self, field: &Field) {
+        match &field.name[..] {
+            b"grpc-status" => self.code = Some(Code::from_bytes(&field.value)),
+            b"grpc-message" if !field.value.is_empty() => self.text = unescape(&field.value),
+            b":status" if field.value != "200" => {
+                self.text = format!("HTTP status {}", String::from_utf8_lossy(&field.value));
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn result(self) -> Result<(), Refusal> {
+        match self.code.unwrap_or(Code::Unknown) {
+            Code::Ok => Ok(()),
+            code if self.text.is_empty() => {
+                Err(Refusal { code, text: format!("gRPC status {}", code as i32) })
+            }
+            code => Err(Refusal { code, text: self.text }),
+        }
+    }
+}
+
+/// Reads a text whose special characters are written as in `%20`.
+fn unescape(mut text: &[u8]) -> String {
+    let mut bytes = Vec::with_capacity(text.len());
+    while let [first, rest @ ..] = text {
+        let digits = rest.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
+        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        match byte.filter(|_| *first == b'%') {
+            Some(byte) => {
+                bytes.push(byte);
+                text = &rest[2..];
+            }
+            None => {
+                bytes.push(*first);
+                text = rest;
+            }
+        }
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
