@@ -139,7 +139,28 @@ fn assert_others_are_served(server: &Member, user: &str) {
 #[test]
 fn the_memory_of_clients_has_a_bound_and_others_are_served() {
     type Load = fn(&Member) -> Box<dyn Any>;
-    let loads: [(&str, Load); 7] = [
+    let loads: [(&str, Load); 8] = [
+        ("keys of a lease", |server| {
+            run(async {
+                let channel = server.endpoint();
+                let mut leases =
+                    pb::lease_client::LeaseClient::connect(channel).await.expect("open");
+                leases
+                    .lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 7 })
+                    .await
+                    .expect("a lease");
+                let mut client = KvClient::connect(server.endpoint()).await.expect("a connection");
+                for key in 0..40 {
+                    let key = format!("z{key:.<60000}").into();
+                    client
+                        .put(pb::PutRequest { key, lease: 7, ..Default::default() })
+                        .await
+                        .expect("a put");
+                }
+            });
+            let keys = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
+            Box::new(call_often(server, 0, 200, "/etcdserverpb.Lease/LeaseTimeToLive", &keys))
+        }),
         ("watchers that catch up", |server| {
             Box::new(call_often(server, 100, 300, WATCH, &all_from(1)))
         }),
@@ -183,6 +204,22 @@ fn the_memory_of_clients_has_a_bound_and_others_are_served() {
         drop(clients);
         eventually("nothing is held", || metrics(&server)["kelson_clients_memory_bytes"] == 0.0);
     }
+}
+
+#[test]
+fn a_gateway_watcher_that_reads_nothing_is_known_as_stalled() {
+    let server = start();
+    fill(&server, b'w');
+    let body = r#"{"create_request":{"key":"aw==","range_end":"bA==","start_revision":1}}"#;
+    let mut stream = TcpStream::connect(("127.0.0.1", server.client_port)).expect("a connection");
+    let start = "POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length";
+    write!(stream, "{start}: {}\r\n\r\n{body}", body.len()).expect("a request");
+    // Only a stalled response can be ended when others need its memory.
+    eventually("it is stalled", || {
+        let mut doctor = kelson_testkit::member::command(&kelson_binary());
+        let said = doctor.args(["doctor", "--endpoints", &server.endpoint()]).output();
+        String::from_utf8_lossy(&said.expect("it runs").stdout).contains("does not read its events")
+    });
 }
 
 #[test]

@@ -272,11 +272,14 @@ impl Hold {
     /// Changes the size, whether there is room or not. This is for memory that exists already.
     pub(crate) fn set(&mut self, bytes: usize) {
         let Self { holder, purpose, .. } = &*self;
-        // A response counts for at most half of what all may hold. So none is impossible, and no single
+        // A response counts for at most half of what its kind may hold. So none is impossible, and no single
         // slow reader makes another one wait.
-        let half = holder.budget.quarters(RESPONSES) / 2;
         let is_response = matches!(purpose, Use::Response | Use::Backlog);
-        let most = if is_response { half } else { usize::MAX };
+        let most = match purpose {
+            Use::Response => holder.budget.quarters(RESPONSES) / 2,
+            Use::Backlog => holder.budget.quarters(BACKLOG) / 2,
+            _ => usize::MAX,
+        };
         let (sums, bytes) = (&holder.budget.sums, bytes.min(most));
         let change = bytes.wrapping_sub(self.bytes);
         if change == 0 {

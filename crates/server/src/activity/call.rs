@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -30,6 +30,8 @@ pub struct Call {
     pub(crate) holder: Arc<Holder>,
     /// The connection encodes the response piece by piece, and takes [`Notes::listed`].
     pub(crate) takes_pieces: AtomicBool,
+    /// For each of its listings, whether the rest was read ahead, so that it keeps no revision.
+    pub(crate) listings_read: Mutex<Vec<Arc<AtomicBool>>>,
     notes: Mutex<Notes>,
 }
 
@@ -140,8 +142,15 @@ impl Call {
             address,
             holder,
             takes_pieces: AtomicBool::new(false),
+            listings_read: Mutex::default(),
             notes: Mutex::default(),
         }
+    }
+
+    /// Whether it has listings, and all of them were read ahead.
+    pub(super) fn is_read_ahead(&self) -> bool {
+        let listings = self.listings_read.lock();
+        !listings.is_empty() && listings.iter().all(|is_read| is_read.load(Ordering::Relaxed))
     }
 
     /// Locks the notes.

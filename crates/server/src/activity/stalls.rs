@@ -123,7 +123,8 @@ impl Stalls {
     /// Lets a tick pass for a call. Returns whether it is still blocked.
     fn age(&self, call: &Call, budget: &Budget) -> bool {
         let mut notes = call.notes();
-        let delays = notes.pinned.is_some_and(|revision| revision < self.compacted.load(Relaxed));
+        let delays = notes.pinned.is_some_and(|revision| revision < self.compacted.load(Relaxed))
+            && !call.is_read_ahead();
         let flow = &mut notes.flow;
         flow.blocked_ticks = flow.blocked.as_ref().and(flow.blocked_ticks).map(|ticks| ticks + 1);
         let is_shut = flow.blocked.as_ref().is_some_and(|blocked| blocked.is_shut);
@@ -249,6 +250,11 @@ mod tests {
         assert_eq!(ends_at(true, u32::MAX, compaction), Some(PINNED_SILENT_TICKS));
         assert_eq!(ends_at(true, 2, compaction), Some(PINNED_TICKS));
         assert_eq!(ends_at(true, u32::MAX, |_, call| call.notes().pinned = Some(5)), None);
+        let read_ahead = |activity: &Activity, call: &Call| {
+            compaction(activity, call);
+            *call.listings_read.lock() = vec![Arc::new(AtomicBool::new(true))];
+        };
+        assert_eq!(ends_at(true, u32::MAX, read_ahead), None);
         let without_space = |activity: &Activity, call: &Call| {
             compaction(activity, call);
             call.takes_pieces.store(true, Relaxed);

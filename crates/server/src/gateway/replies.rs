@@ -105,10 +105,13 @@ impl Replies {
                 }
             })
         });
-        if call.notes().pinned.is_none() {
+        let notes = call.notes();
+        if notes.pinned.is_none() && notes.watch.is_none() {
             return texts.boxed();
         }
-        // HTTP/1 does not poll a blocked response, so only a task can let go of its revision.
+        drop(notes);
+        // HTTP/1 does not poll a blocked response, so only a task can let go of its revision, or of
+        // events that it shares with other streams.
         let (sender, parts) = mpsc::channel(1);
         let pump = Job::spawn(pump(texts.boxed(), sender, call, activity));
         let end =
@@ -123,8 +126,11 @@ async fn pump(
     call: Arc<Call>,
     activity: Arc<Activity>,
 ) -> Result<(), Status> {
+    let is_list = call.notes().pinned.is_some();
     while let Some(text) = texts.try_next().await? {
-        call.client.share.count_sent(text.json.len());
+        if is_list {
+            call.client.share.count_sent(text.json.len());
+        }
         let queued = text.json.len();
         let mut sending = pin!(sender.send(text));
         let is_sent = poll_fn(|context| {

@@ -168,6 +168,10 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let (caller, request) = self.admission.admit(request)?;
         caller.require_user().await?;
+        if request.keys {
+            // Once as a list, and once encoded.
+            caller.wait_for_room(2 * self.app.reader.lease_keys_memory(request.id)).await?;
+        }
         let mut response = self.lessor.time_to_live(request.id, request.keys).await?;
         // Check the keys in the response, whatever this member itself knows of the lease.
         self.app.reader.check_keys(&caller.auth_info().await?, &response.keys)?;

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -57,6 +58,8 @@ pub(super) fn listed(
     let rest = Arc::new(Mutex::new(Rest { read_ahead: VecDeque::new(), listing: Some(listing) }));
     let (shared, reader, pool, holder) =
         (rest.clone(), reader.clone(), blocking.clone(), call.holder.clone());
+    let is_read = Arc::<AtomicBool>::default();
+    call.listings_read.lock().push(Arc::clone(&is_read));
     let release = Job::spawn(async move {
         while reader.compacted() <= revision {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -67,6 +70,7 @@ pub(super) fn listed(
             let bytes = rest.listing.as_ref().map_or(0, |listing| listing.memory_max());
             if bytes <= holder.budget.bytes / 2 && hold.try_set(bytes) {
                 rest.read_ahead = std::iter::from_fn(|| rest.read()).collect();
+                is_read.store(true, Ordering::Relaxed);
             }
             hold
         };

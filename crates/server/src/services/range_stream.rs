@@ -78,8 +78,9 @@ pub(super) struct StreamConditions {
     pub(super) call: Arc<Call>,
 }
 
-/// Gives back the memory of the last chunk, and holds that of the next one. Without `room` for the
-/// largest possible chunk, it reads a short one, for which a modest client never waits.
+/// Reads the next chunk with the memory of the last one, so that a stream that is being read does not
+/// queue behind unread ones. Without `room` for the largest possible chunk, it reads a short one, for
+/// which a modest client never waits.
 fn read_chunk(
     call: &Arc<Call>,
     blocking: &BlockingPool,
@@ -88,20 +89,23 @@ fn read_chunk(
     mut open: Box<dyn FnOnce() -> Result<StreamedRange, Error> + Send>,
 ) -> Job<Result<(StreamedRange, StreamChunk), Status>> {
     let (call, blocking) = (Arc::clone(call), blocking.clone());
-    call.notes().response = None;
+    let mut hold = call.notes().response.take().unwrap_or_else(|| call.holder.hold(Use::Response));
     Job::spawn(async move {
-        let mut hold = call.holder.hold(Use::Response);
+        let mut kept = 0;
         if !hold.try_set(room) {
             let measure = move || open().and_then(|range| Ok((range.next_bytes(PIECE)?, range)));
             let (needed, range) = blocking.run(measure).await??;
-            hold = call.holder.wait_for(Use::Response, COPIES * needed).await?;
-            bytes = PIECE;
+            if hold.bytes() < COPIES * needed {
+                drop(hold);
+                hold = call.holder.wait_for(Use::Response, COPIES * needed).await?;
+            }
+            (bytes, kept) = (PIECE, hold.bytes());
             open = Box::new(|| Ok(range));
         }
         let read = move || {
             let mut range = open()?;
             let chunk = range.next_chunk_within(keys, bytes)?;
-            hold.set(COPIES * chunk.kvs.iter().map(Message::encoded_len).sum::<usize>());
+            hold.set(kept.max(COPIES * chunk.kvs.iter().map(Message::encoded_len).sum::<usize>()));
             call.notes().response = Some(hold);
             Ok((range, chunk))
         };

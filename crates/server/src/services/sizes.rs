@@ -134,7 +134,11 @@ fn expected_of_branches(
 impl Caller {
     /// Waits until there is room for the response to a write.
     pub(super) async fn make_room(&self, expected: Size, has_old_rows: bool) -> Result<(), Status> {
-        let memory = expected.memory(&self.app.reader, &self.call, has_old_rows);
+        self.wait_for_room(expected.memory(&self.app.reader, &self.call, has_old_rows)).await
+    }
+
+    /// Waits until there is room for a response, and counts it until its call ends.
+    pub(super) async fn wait_for_room(&self, memory: usize) -> Result<(), Status> {
         if memory > PIECE {
             // The account has to know of the login before the write shows it.
             self.has_login().await;

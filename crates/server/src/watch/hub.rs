@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 
 use super::event::memory;
 use super::listeners::Listeners;
-use super::router::{Router, Routes, total};
-use super::subscription::{Delivery, HubHandle, HubRequest, ProgressOrigin, Queue};
+use super::router::{Router, Routes};
+use super::subscription::{Delivery, HubHandle, HubRequest, Load, ProgressOrigin, Queue};
 use super::watchers::Interest;
 use super::{IdMap, SharedRevision, StreamId, Tuning, WatchSource, WatchStats, WatcherKey};
 use crate::activity::blocking::BlockingPool;
@@ -70,6 +70,7 @@ impl<S: WatchSource> Hub<S> {
             readers: readers(),
         };
         let position = *source.feed().borrow();
+        source.keep_after(position);
         let hub = Hub {
             source,
             holder: Arc::default(),
@@ -127,6 +128,12 @@ impl<S: WatchSource> Hub<S> {
                 );
             }
             HubRequest::Join(interests) => self.join(stream, interests),
+            HubRequest::Slice(events, interests) => {
+                let Some(subscriber) = self.streams.get(&stream) else { return };
+                let joined = interests.iter().map(|it| (it.watcher_key, it.next)).collect();
+                subscriber.queue.push(Delivery::Slice(events, joined));
+                self.join(stream, interests);
+            }
             HubRequest::Leave(watcher_key) => self.remove(stream, watcher_key),
             HubRequest::Progress(origin) => {
                 // The client may have seen revisions that the hub has not routed yet.
@@ -237,6 +244,7 @@ impl<S: WatchSource> Hub<S> {
             self.position = last;
         }
         self.position = self.position.max(newest);
+        self.source.keep_after(self.position);
     }
 
     /// After a snapshot or a huge revision, the feed lacks the next one. One read then serves all
@@ -263,17 +271,16 @@ impl<S: WatchSource> Hub<S> {
         if routes.watchers.is_empty() {
             return;
         }
-        let (shared, kept) = self.share(revised, routes);
+        let (shared, bytes, has_room) = self.share(revised, routes);
         for group in routes.watchers.chunk_by(|left, right| left.0 == right.0) {
             let (stream, watcher_keys) = (group[0].0, group.iter().map(|it| it.1).collect());
             let Some(Subscriber { queue, .. }) = self.streams.get(&stream) else { continue };
-            let mut load = total(group.iter().map(|it| it.2));
-            load.bytes = load.bytes.min(shared.bytes());
+            let load = Load { events: group.iter().map(|it| it.2).sum(), bytes };
             let (len, queued) = (queue.fill.len.load(Relaxed), queue.fill.bytes.load(Relaxed));
             let fits = len < self.tuning.queue_len
                 && (queued == 0 || queued + load.bytes <= self.tuning.queue_bytes);
             // Without room, a stream that is not prompt keeps a position instead of events.
-            if fits && kept.is_none_or(|kept| queued + kept <= PIECE) {
+            if fits && (has_room || queued + bytes <= PIECE) {
                 queue.push(Delivery::Events(Arc::clone(&shared), watcher_keys, load));
             } else {
                 self.stats.count_overflow();
@@ -283,12 +290,12 @@ impl<S: WatchSource> Hub<S> {
     }
 
     /// Counts the memory of a revision, and begins to read the previous pairs that it lacks, before a
-    /// compaction takes them. Also returns its bytes if the budget has no room for them.
+    /// compaction takes them. Also returns its bytes, and whether the budget has room for them.
     fn share(
         &self,
         revised: &Arc<RevisionEvents>,
         routes: &Routes,
-    ) -> (Arc<SharedRevision>, Option<usize>) {
+    ) -> (Arc<SharedRevision>, usize, bool) {
         let mut shared = SharedRevision::new(Arc::clone(revised));
         let changes = routes
             .incomplete
@@ -312,7 +319,7 @@ impl<S: WatchSource> Hub<S> {
                 Job::spawn(async move { readers.run(read).await.unwrap_or(Err(Error::Stopped)) });
             shared.completion = Some(async { job.await? }.boxed().shared());
         }
-        (Arc::new(shared), (!has_room).then_some(bytes))
+        (Arc::new(shared), bytes, has_room)
     }
 
     fn watchers_of(&self, stream: StreamId) -> Vec<WatcherKey> {

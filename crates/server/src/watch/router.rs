@@ -4,8 +4,6 @@
 use kelson_api::mvccpb::event::EventType;
 use kelson_storage::RevisionEvents;
 
-use super::event::event_bytes;
-use super::subscription::Load;
 use super::watchers::{EventFilter, Interest};
 use super::{IntervalIndex, StreamId, WatcherKey};
 
@@ -32,8 +30,8 @@ pub(super) struct Router(IntervalIndex<Entry>);
 
 #[derive(Default)]
 pub(super) struct Routes {
-    /// In the order of streams and watchers.
-    pub(super) watchers: Vec<(StreamId, WatcherKey, Load)>,
+    /// In the order of streams and watchers, each with the number of its events.
+    pub(super) watchers: Vec<(StreamId, WatcherKey, usize)>,
     /// The events that lack a previous key-value pair that somebody wants.
     pub(super) incomplete: Vec<usize>,
 }
@@ -63,35 +61,27 @@ impl Router {
         for (index, event) in revised.events.iter().enumerate() {
             let mut wants_prev_kv = false;
             self.0.visit_ranges(&event.kv.key, |entries| {
-                let new = || (entries, entries.iter().any(|it| it.prev_kv), [Load::default(); 2]);
-                let (_, prev_kv, loads) = ranges.entry(entries.as_ptr()).or_insert_with(new);
-                loads[event.kind as usize].events += 1;
-                loads[event.kind as usize].bytes += event_bytes(event);
+                let new = || (entries, entries.iter().any(|it| it.prev_kv), [0_usize; 2]);
+                let (_, prev_kv, counts) = ranges.entry(entries.as_ptr()).or_insert_with(new);
+                counts[event.kind as usize] += 1;
                 wants_prev_kv |= *prev_kv;
             });
             if wants_prev_kv && event.lacks_prev_kv() {
                 routes.incomplete.push(index);
             }
         }
-        for (entries, _, loads) in ranges.into_values() {
+        for (entries, _, counts) in ranges.into_values() {
             for entry in entries.iter().filter(|entry| entry.next <= revised.revision) {
                 let kinds = [EventType::Put, EventType::Delete]
                     .into_iter()
                     .filter(|it| entry.filter.passes(*it));
-                let load = total(kinds.map(|kind| loads[kind as usize]));
-                if load.events > 0 {
-                    routes.watchers.push((entry.stream, entry.watcher_key, load));
+                let events: usize = kinds.map(|kind| counts[kind as usize]).sum();
+                if events > 0 {
+                    routes.watchers.push((entry.stream, entry.watcher_key, events));
                 }
             }
         }
         routes.watchers.sort_unstable_by_key(|(stream, watcher_key, _)| (*stream, *watcher_key));
         routes
     }
-}
-
-pub(super) fn total(loads: impl Iterator<Item = Load>) -> Load {
-    loads.fold(Load::default(), |sum, it| Load {
-        events: sum.events + it.events,
-        bytes: sum.bytes + it.bytes,
-    })
 }

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::ResponseHeader;
 use kelson_api::mvccpb::KeyValue;
+use kelson_api::mvccpb::event::EventType;
 use kelson_raft::Node;
 use kelson_storage::{Changes, Reader, RecentRevisions};
 use tokio::sync::watch;
@@ -39,6 +40,9 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
 
     /// Everything in the feed after revision `after`. Does not block.
     fn recent(&self, after: i64) -> RecentRevisions;
+
+    /// Asks the feed to keep the revisions after this one, which the hub has yet to route.
+    fn keep_after(&self, _revision: i64) {}
 
     /// History from revision `from` on, whole revisions up to about the given size. May block.
     ///
@@ -124,6 +128,10 @@ impl WatchSource for MemberSource {
         self.reader.feed().recent(after)
     }
 
+    fn keep_after(&self, revision: i64) {
+        self.reader.feed().keep_after(revision);
+    }
+
     fn changes(&self, from: i64, max_revisions: usize, max_bytes: usize) -> Result<Changes, Error> {
         self.reader.changes(from, max_revisions, max_bytes)
     }
@@ -154,11 +162,13 @@ impl WatchSource for MemberSource {
         let indexed = |keys_max| {
             self.reader.changes_in(&ranges, wants_puts, from, (keys_max, tuning.slice_bytes))
         };
-        if let Some(changes) = indexed(if wants_puts { CHANGED_KEYS_MAX } else { usize::MAX })? {
+        if let Some(changes) = indexed(CHANGED_KEYS_MAX)? {
             return Ok(changes);
         }
         let scanned = self.changes_of(from, tuning.slice_revisions, tuning.slice_bytes, wanted)?;
-        let has_any = scanned.batches.iter().flat_map(|it| &it.events).any(|it| wanted(&it.kv.key));
+        let mut events = scanned.batches.iter().flat_map(|it| &it.events);
+        let has_any =
+            events.any(|it| (wants_puts || it.kind == EventType::Delete) && wanted(&it.kv.key));
         Ok(if has_any { scanned } else { indexed(usize::MAX)?.unwrap_or(scanned) })
     }
 

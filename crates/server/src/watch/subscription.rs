@@ -19,6 +19,8 @@ const UNANSWERED_MAX: usize = 256;
 pub(super) enum Delivery {
     /// A revision, its watchers, and what they get of it.
     Events(Arc<SharedRevision>, Vec<WatcherKey>, Load),
+    /// History that the stream has read, and the watchers that join after it, each from its revision on.
+    Slice(Arc<SharedRevision>, Vec<(WatcherKey, i64)>),
     /// The answer to a join request. The events of these watchers follow.
     Joined(Vec<WatcherKey>),
     /// These watchers have left the hub, and lack the events from this revision on.
@@ -27,9 +29,10 @@ pub(super) enum Delivery {
     Progress(i64, ProgressOrigin),
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 pub(super) struct Load {
     pub(super) events: usize,
+    /// The whole revision, because the queue keeps all of it in memory.
     pub(super) bytes: usize,
 }
 
@@ -47,6 +50,8 @@ pub(super) enum HubRequest {
     Open(Queue),
     /// Adds these watchers; each wants events from its `next` on.
     Join(Vec<Interest>),
+    /// Passes history to the stream, and then adds these watchers.
+    Slice(Arc<SharedRevision>, Vec<Interest>),
     Leave(WatcherKey),
     /// Asks for the hub's position.
     Progress(ProgressOrigin),
@@ -133,6 +138,12 @@ impl Subscription {
         self.hub.inbox.send((self.stream, request)).ok();
     }
 
+    /// Sends a request from another task.
+    pub(super) fn sender(&self) -> impl FnOnce(HubRequest) + use<> {
+        let (inbox, stream) = (self.hub.inbox.clone(), self.stream);
+        move |request| drop(inbox.send((stream, request)))
+    }
+
     pub(super) fn is_busy(&self) -> bool {
         self.unanswered >= UNANSWERED_MAX
     }
@@ -140,6 +151,8 @@ impl Subscription {
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Delivery>> {
         Poll::Ready(ready!(self.deliveries.poll_recv(context)).inspect(|delivery| {
             self.fill.count(delivery, -1);
+            // The answer to its join follows.
+            self.unanswered += usize::from(matches!(delivery, Delivery::Slice(..)));
             self.unanswered -= usize::from(matches!(
                 delivery,
                 Delivery::Joined(_)

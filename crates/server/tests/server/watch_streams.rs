@@ -594,6 +594,37 @@ async fn a_quiet_watcher_survives_the_compaction_that_ends_its_busy_neighbor() {
 }
 
 #[tokio::test]
+async fn a_watcher_whose_history_was_read_survives_a_compaction_while_its_stream_is_parked() {
+    let world = World::new(2, Tuning::default());
+    let (mut client, old) = (world.client(), world.model.put("quiet", ""));
+    created(&mut client, from("quiet", "", old)).await;
+    assert!(client.poll().is_none(), "the read of history has only begun");
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    for _ in 0..5 {
+        let revision = world.model.put("other", "");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        world.model.compact(revision);
+    }
+    assert_eq!(brief(&client.next().await), [("quiet".into(), old)]);
+    let revision = world.model.put("quiet", "");
+    assert_eq!(brief(&client.next().await), [("quiet".into(), revision)]);
+}
+
+#[tokio::test]
+async fn a_parked_stream_is_charged_for_the_whole_revisions_that_it_keeps() {
+    let world = World::new(100, Tuning { queue_bytes: 100_000, ..Tuning::default() });
+    let (mut client, large) = (world.client(), "v".repeat(60_000));
+    created(&mut client, create("small", "")).await;
+    client.until_progress(1).await;
+    for _ in 0..5 {
+        world.model.apply(&[("small", Some("v")), ("unwatched", Some(&large))]);
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    assert_eq!(world.hub.stats().streams_overflowed(), 1);
+    assert_eq!(client.until_progress(6).await.iter().flat_map(brief).count(), 5);
+}
+
+#[tokio::test]
 async fn each_watcher_gets_its_part_of_a_large_revision_in_order() {
     let mut world = World::new(10, Tuning::default());
     world.options.fragment_bytes = 3000;

@@ -25,6 +25,8 @@ const STAGED_KEPT: usize = 128;
 pub struct Feed {
     ring: RwLock<Ring>,
     revision: AtomicI64,
+    /// See [`Feed::keep_after`].
+    kept_after: AtomicI64,
     revision_sender: watch::Sender<i64>,
 }
 
@@ -38,6 +40,8 @@ struct Ring {
     last: i64,
     /// The persister has all revisions up to here. Later ones must stay in the ring.
     handed_over: i64,
+    /// The largest revision since the follower of the feed last had all. Unit: bytes.
+    largest_unread: usize,
     /// Changes of the revision that is being applied, `last + 1`.
     staged: Vec<FeedEvent>,
 }
@@ -56,9 +60,12 @@ impl Ring {
         self.batches.get(position).map(|batch| batch.events.as_slice())
     }
 
-    fn shrink(&mut self) {
-        while self.batches.len() > REVISIONS_MAX || self.bytes > self.bytes_max {
-            if self.first() > self.handed_over {
+    fn shrink(&mut self, kept_after: i64) {
+        loop {
+            let more = if self.first() > kept_after { self.largest_unread } else { 0 };
+            let fits = self.batches.len() <= REVISIONS_MAX
+                && self.bytes.saturating_sub(more) <= self.bytes_max;
+            if fits || self.first() > self.handed_over {
                 return;
             }
             let Some(oldest) = self.batches.pop_front() else { return };
@@ -85,11 +92,13 @@ impl Feed {
             bytes_max,
             last: revision,
             handed_over: revision,
+            largest_unread: 0,
             staged: Vec::new(),
         };
         Self {
             ring: RwLock::new(ring),
             revision: AtomicI64::new(revision),
+            kept_after: AtomicI64::new(i64::MAX),
             revision_sender: watch::Sender::new(revision),
         }
     }
@@ -107,6 +116,12 @@ impl Feed {
             return RecentRevisions::TooOld;
         };
         RecentRevisions::Batches(ring.batches.iter().skip(known).cloned().collect())
+    }
+
+    /// Says how far the follower of the feed has read. The largest of the later revisions does not count
+    /// against the ring's limit, so one huge revision cannot push out what it has not seen.
+    pub fn keep_after(&self, revision: i64) {
+        self.kept_after.store(revision, Ordering::Relaxed);
     }
 
     /// The newest revision that readers can see.
@@ -162,10 +177,13 @@ impl Feed {
         // Collected into a list of exact size, since the ring holds thousands of them.
         let events: Vec<_> = ring.staged.drain(..).collect();
         ring.staged.shrink_to(STAGED_KEPT);
-        ring.bytes += cost(&events);
+        let (bytes, kept_after) = (cost(&events), self.kept_after.load(Ordering::Relaxed));
+        ring.bytes += bytes;
+        ring.largest_unread =
+            bytes.max(if kept_after < ring.last { ring.largest_unread } else { 0 });
         ring.batches.push_back(Arc::new(RevisionEvents { revision, events }));
         ring.last = revision;
-        ring.shrink();
+        ring.shrink(kept_after);
         self.revision.store(revision, Ordering::Release);
         revision
     }
@@ -266,6 +284,21 @@ mod tests {
         assert!(
             matches!(feed.recent(feed.current() - 1), RecentRevisions::Batches(b) if b.len() == 1)
         );
+    }
+
+    /// A compaction could otherwise cancel all live watchers.
+    #[test]
+    fn a_huge_revision_stays_until_it_is_read_but_a_backlog_does_not() {
+        let feed = Feed::new(1, 10_000);
+        let write = |size| feed.hand_over(change(&feed, b"a", size));
+        feed.keep_after(1);
+        [1, 1_000_000, 1, 1].into_iter().for_each(write);
+        assert_eq!(feed.first(), 2);
+        feed.keep_after(5);
+        write(1);
+        assert_eq!(feed.first(), 4);
+        [5000; 10].into_iter().for_each(write);
+        assert!(feed.first() > 12, "{}", feed.first());
     }
 
     #[test]

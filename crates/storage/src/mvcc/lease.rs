@@ -74,6 +74,12 @@ impl Leases {
         keys.into_iter().flatten().map(|key| Bytes::copy_from_slice(key)).collect()
     }
 
+    /// The memory of what [`Self::keys`] returns. Unit: bytes.
+    pub(crate) fn keys_memory(&self, id: i64) -> usize {
+        let keys = self.by_id.get(&id).map(|lease| &lease.keys);
+        keys.into_iter().flatten().map(|key| key.len() + size_of::<Bytes>()).sum()
+    }
+
     /// The first attached key after `after`.
     pub(crate) fn next_key(&self, id: i64, after: Option<&[u8]>) -> Option<Bytes> {
         let keys = &self.by_id.get(&id)?.keys;

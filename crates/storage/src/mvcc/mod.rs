@@ -26,6 +26,7 @@ mod slots;
 pub(crate) mod span;
 pub(crate) mod state;
 pub(crate) mod store;
+pub(crate) mod streamed;
 pub(crate) mod txn;
 mod unload;
 pub(crate) mod upkeep;

@@ -29,7 +29,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
                     .into_iter()
                     .for_each(|key| self.watchers.set_state(key, WatcherState::Live));
             }
-            Delivery::Missed(watcher_keys, from) => self.resume(&watcher_keys, from, false),
+            Delivery::Missed(watcher_keys, from) => self.resume(&watcher_keys, from),
+            Delivery::Slice(events, joined) => self.handle_slice(events, &joined),
             Delivery::Progress(position, ProgressOrigin::Client) => {
                 self.answer_progress_request(position)
             }

@@ -8,34 +8,40 @@ use super::WatchStream;
 use crate::activity::job::Job;
 use crate::watch::catch_up::{Slice, read_slice};
 use crate::watch::subscription::HubRequest;
-use crate::watch::watchers::WatcherState;
-use crate::watch::{WatchSource, WatcherKey};
+use crate::watch::watchers::{Interest, WatcherState};
+use crate::watch::{SharedRevision, WatchSource, WatcherKey};
 
-/// A read of history in progress.
+/// A read of history in progress. Its events come through the hub, which follows the watchers that have
+/// caught up from then on, even while their stream is parked.
 pub(super) struct RunningSlice {
     members: Vec<WatcherKey>,
-    pub(super) read: Job<Result<Slice, Error>>,
+    /// Ends only if the read fails.
+    pub(super) read: Job<Error>,
+}
+
+/// Moves a watcher that lacks nothing before `from` past the revisions without its events. Returns
+/// whether the hub can take it.
+fn may_join(source: &impl WatchSource, interest: &mut Interest, from: i64, is_near: bool) -> bool {
+    let revision = source.revision();
+    interest.next = interest.next.max(from);
+    if interest.next <= revision && source.is_unchanged(&interest.range, interest.next) {
+        interest.next = revision + 1;
+    }
+    interest.next > revision || is_near && interest.next >= source.compacted()
 }
 
 impl<S: WatchSource, R> WatchStream<S, R> {
-    /// Continues watchers that are outside the hub and lack nothing before `from`. Those that have caught
-    /// up or have missed nothing join it, and the others read history.
-    pub(super) fn resume(&mut self, watcher_keys: &[WatcherKey], from: i64, has_caught_up: bool) {
-        let (revision, compacted, mut joining) =
-            (self.source.revision(), self.source.compacted(), Vec::new());
+    /// Continues watchers that are outside the hub and lack nothing before `from`. Those that have
+    /// missed nothing join it, and the others read history.
+    pub(super) fn resume(&mut self, watcher_keys: &[WatcherKey], from: i64) {
+        let mut joining = Vec::new();
         for &watcher_key in watcher_keys {
             let Some(watcher) = self.watchers.get_mut(watcher_key) else { continue };
-            let interest = &mut watcher.interest;
-            interest.next = interest.next.max(from);
-            if interest.next <= revision && self.source.is_unchanged(&interest.range, interest.next)
-            {
-                interest.next = revision + 1;
-            }
-            if interest.next > revision || has_caught_up && interest.next >= compacted {
-                joining.push(interest.clone());
+            if may_join(&self.source, &mut watcher.interest, from, false) {
+                joining.push(watcher.interest.clone());
                 self.watchers.set_state(watcher_key, WatcherState::Joining);
             } else {
-                self.lagging.insert((interest.next, watcher_key));
+                self.lagging.insert((watcher.interest.next, watcher_key));
                 self.watchers.set_state(watcher_key, WatcherState::Lagging);
             }
         }
@@ -57,31 +63,60 @@ impl<S: WatchSource, R> WatchStream<S, R> {
             Vec::from_iter(self.lagging.split_off(&(from, 0)).into_iter().map(|(_, key)| key));
         let interests =
             members.iter().filter_map(|key| Some(self.watchers.get(*key)?.interest.clone()));
-        let read =
-            read_slice(self.source.clone(), hub, Arc::clone(&self.holder), interests.collect());
+        let (interests, source): (Arc<[Interest]>, _) = (interests.collect(), self.source.clone());
+        let read = read_slice(source.clone(), hub, Arc::clone(&self.holder), interests.clone());
+        let send = self.subscription.sender();
+        let read = async move {
+            let Slice { events, is_last } = match read.await {
+                Ok(slice) => slice,
+                Err(error) => return error,
+            };
+            let mut joining = interests.to_vec();
+            joining.retain_mut(|it| may_join(&source, it, events.revision() + 1, is_last));
+            send(HubRequest::Slice(events, joining));
+            std::future::pending().await
+        };
         self.slice = Some(RunningSlice { members, read: Job::spawn(read) });
         self.rare_inputs.recheck();
     }
 
-    pub(super) fn handle_slice(&mut self, slice: Result<Slice, Error>) {
+    /// `joined` are in the hub now, each from its revision on.
+    pub(super) fn handle_slice(
+        &mut self,
+        events: Arc<SharedRevision>,
+        joined: &[(WatcherKey, i64)],
+    ) {
         let Some(RunningSlice { members, .. }) = self.slice.take() else { return };
-        match slice {
-            Ok(Slice { events, is_last }) => {
-                let next = events.revision() + 1;
-                self.begin_sending(events, &members);
-                self.resume(&members, next, is_last);
+        let from = events.revision() + 1;
+        self.begin_sending(events, &members);
+        for &(watcher_key, next) in joined {
+            match self.watchers.get_mut(watcher_key) {
+                Some(watcher) => watcher.interest.next = next,
+                // It was canceled during the read.
+                None => self.subscription.send(HubRequest::Leave(watcher_key)),
             }
-            Err(Error::Compacted) => {
-                let compacted = self.source.compacted();
-                for &watcher_key in &members {
-                    if self.watchers.get(watcher_key).is_some_and(|it| it.interest.next < compacted)
-                    {
-                        self.cancel_compacted(watcher_key, compacted);
-                    }
-                }
-                self.resume(&members, 0, false);
-            }
-            Err(error) => self.end(Err(error.into())),
+            self.watchers.set_state(watcher_key, WatcherState::Joining);
         }
+        for watcher_key in members {
+            let watcher = self.watchers.get_mut(watcher_key);
+            if let Some(watcher) = watcher.filter(|it| it.state == WatcherState::Lagging) {
+                watcher.interest.next = watcher.interest.next.max(from);
+                self.lagging.insert((watcher.interest.next, watcher_key));
+            }
+        }
+    }
+
+    pub(super) fn handle_failed_slice(&mut self, error: Error) {
+        let Some(RunningSlice { members, .. }) = self.slice.take() else { return };
+        if error != Error::Compacted {
+            return self.end(Err(error.into()));
+        }
+        let compacted = self.source.compacted();
+        for &watcher_key in &members {
+            if self.watchers.get(watcher_key).is_some_and(|it| it.interest.next < compacted) {
+                self.cancel_compacted(watcher_key, compacted);
+            }
+        }
+        self.resume(&members, 0);
     }
 }

@@ -14,12 +14,11 @@ use tonic::Status;
 use super::WatchStream;
 use super::progress::progress_tick;
 use crate::watch::WatchSource;
-use crate::watch::catch_up::Slice;
 use crate::watch::subscription::Delivery;
 
 /// What can happen to a stream.
 pub(super) enum StreamInput {
-    SliceRead(Result<Slice, kelson_api::Error>),
+    SliceFailed(kelson_api::Error),
     MustEnd(Status),
     Request(Option<Result<WatchRequest, Status>>),
     ProgressTick,
@@ -78,10 +77,10 @@ where
     fn poll_rare_inputs(&mut self) -> Option<StreamInput> {
         let waker = Waker::from(Arc::clone(&self.rare_inputs));
         let context = &mut Context::from_waker(&waker);
-        if let Some(Poll::Ready(slice)) =
+        if let Some(Poll::Ready(Ok(error) | Err(error))) =
             self.slice.as_mut().map(|slice| pin!(&mut slice.read).poll(context))
         {
-            return Some(StreamInput::SliceRead(slice.flatten()));
+            return Some(StreamInput::SliceFailed(error));
         }
         if let Poll::Ready(status) = self.end_signal.as_mut().poll(context) {
             return Some(StreamInput::MustEnd(status));

@@ -187,7 +187,7 @@ where
 impl<S: WatchSource, R> WatchStream<S, R> {
     async fn handle_input(&mut self, input: StreamInput) {
         match input {
-            StreamInput::SliceRead(slice) => self.handle_slice(slice),
+            StreamInput::SliceFailed(error) => self.handle_failed_slice(error),
             StreamInput::MustEnd(status) | StreamInput::Request(Some(Err(status))) => {
                 self.end(Err(status))
             }

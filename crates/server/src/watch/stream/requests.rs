@@ -71,7 +71,7 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         if is_gone {
             self.cancel_compacted(watcher_key, compacted);
         } else {
-            self.resume(&[watcher_key], 0, false);
+            self.resume(&[watcher_key], 0);
         }
     }
 

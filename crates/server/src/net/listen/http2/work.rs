@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 
 use super::meter::{Meter, Turn};
 use super::{GRPC_HEAD, GRPC_OK, Slot};
-use crate::activity::budget::{LARGE, PIECE};
+use crate::activity::budget::{Hold, LARGE, PIECE, SMALL, Use};
 use crate::activity::call::Call;
 use crate::net::counted_call::CountedCall;
 use crate::net::direct::{DirectFuture, DirectReply, OpenFuture, Pieces, Progress, ReplyStream};
@@ -69,6 +69,8 @@ pub(super) struct SentBody {
     call: Option<Arc<Call>>,
     /// What is left of its last frame.
     rest: Bytes,
+    /// Counts that frame, if the service has not counted the response.
+    hold: Option<Hold>,
     is_large: bool,
     /// The body ends by itself at the deadline, but only if it is asked for more.
     deadline: Option<Deadline>,
@@ -216,6 +218,7 @@ impl Work {
                         body,
                         call,
                         rest: Bytes::new(),
+                        hold: None,
                         is_large: false,
                         deadline,
                     }))
@@ -231,12 +234,14 @@ impl Work {
                         Turn::End => return None,
                     }
                     if sent.rest.is_empty() {
+                        sent.hold = None;
                         let Poll::Ready(data) =
                             next_data(connection, stream, &mut sent.body, context)
                         else {
                             return Some(Self::Body(sent));
                         };
                         sent.rest = data?;
+                        sent.hold = sent.call.as_ref().and_then(|it| hold_of(it, sent.rest.len()));
                         sent.is_large =
                             sent.rest.len() >= LARGE || sent.call.as_deref().is_some_and(is_bulk);
                         if let Some(call) = sent.call.as_ref().filter(|_| sent.is_large) {
@@ -259,6 +264,15 @@ impl Work {
 fn is_bulk(call: &Call) -> bool {
     let notes = call.notes();
     call.takes_pieces.load(Relaxed) && (notes.response.is_some() || notes.shared.is_some())
+}
+
+fn hold_of(call: &Call, bytes: usize) -> Option<Hold> {
+    if bytes <= SMALL || call.notes().response.is_some() {
+        return None;
+    }
+    let mut hold = call.holder.hold(Use::Response);
+    hold.set(bytes);
+    Some(hold)
 }
 
 fn has_passed(deadline: &mut Option<Deadline>, context: &mut Context<'_>) -> bool {
