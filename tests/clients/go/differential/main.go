@@ -7,6 +7,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"strings"
 	"sync"
 )
 
@@ -38,9 +39,26 @@ func compare(seed uint64, etcd, kelson string) error {
 	if errs[0] != nil || errs[1] != nil {
 		return fmt.Errorf("etcd: %v; Kelson: %v", errs[0], errs[1])
 	}
-	for i, want := range transcripts[0] {
-		if got := transcripts[1][i]; got != want {
-			return fmt.Errorf("\n  etcd:   %s\n  Kelson: %s", want, got)
+	err := difference(transcripts[0], transcripts[1])
+	if err == nil {
+		return nil
+	}
+	// etcd behind its proxy does not always answer the same. Kelson gets no second run.
+	if again, failure := play(seed, etcd, etcd); failure == nil && difference(again, transcripts[1]) == nil {
+		fmt.Printf("seed %d: only etcd's second run agrees; in its first, %v\n", seed, err)
+		return nil
+	}
+	return err
+}
+
+func difference(etcd, kelson []string) error {
+	for i, want := range etcd {
+		if got := kelson[i]; got != want {
+			wanted, found, line := strings.Split(want, "\n"), strings.Split(got, "\n"), 0
+			for line < min(len(wanted), len(found))-1 && wanted[line] == found[line] {
+				line++
+			}
+			return fmt.Errorf("%s\n  etcd:   %s\n  Kelson: %s", wanted[0], wanted[line], found[line])
 		}
 	}
 	return nil

@@ -37,16 +37,15 @@ type scenario struct {
 	transcript          []string
 }
 
-// digest stands for a sequence of messages.
-type digest struct {
-	count int
-	sum   uint32
+// digest has a line for each of a sequence of messages.
+type digest []string
+
+func (d *digest) add(name string, message proto.Message) {
+	bytes := must(proto.Marshal(message))
+	*d = append(*d, fmt.Sprintf("%s: %d bytes, CRC %08x", name, len(bytes), crc32.ChecksumIEEE(bytes)))
 }
 
-func (d *digest) add(message proto.Message) {
-	d.count++
-	d.sum = crc32.Update(d.sum, crc32.IEEETable, must(proto.Marshal(message)))
-}
+func (d digest) String() string { return "\n" + strings.Join(d, "\n") + "\n" }
 
 type watcher struct {
 	name string
@@ -168,7 +167,7 @@ func (s *scenario) watch() {
 					w.markers <- reached{err: response.Err()}
 				}
 				for _, event := range response.Events {
-					events.add(event)
+					events.add(fmt.Sprintf("%s %s at %d, previous at %d", event.Type, event.Kv.Key, event.Kv.ModRevision, event.PrevKv.GetModRevision()), event)
 					if from = event.Kv.ModRevision + 1; strings.HasSuffix(string(event.Kv.Key), marker) {
 						w.markers <- reached{event.Kv.ModRevision, events, nil}
 					}
@@ -219,7 +218,7 @@ func (s *scenario) list() {
 	response := must(clientv3.RetryKVClient(pick(s, s.direct, s.proxied)).Range(s.ctx, request, anySize, grpc.WaitForReady(true)))
 	var keys digest
 	for _, kv := range response.Kvs {
-		keys.add(kv)
+		keys.add(string(kv.Key), kv)
 	}
 	s.note("list", request, keys, response.Count, response.More)
 }
@@ -235,7 +234,7 @@ func (s *scenario) stream() {
 		var keys digest
 		for chunk, err := stream.Recv(); err != io.EOF; chunk, err = stream.Recv() {
 			for _, kv := range must(chunk, err).RangeResponse.Kvs {
-				keys.add(kv)
+				keys.add(string(kv.Key), kv)
 			}
 		}
 		s.note("stream", request, keys)
