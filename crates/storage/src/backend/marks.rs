@@ -10,6 +10,9 @@ use crate::base::error::OpenError;
 /// The directory was made by a start without data.
 const BEGAN_EMPTY: &str = "began-empty";
 
+/// `kelson recover --survivor` has begun, and has not raised the revision yet.
+const RECOVERING: &str = "recovering";
+
 /// Why a member must not take part in its cluster again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Fence {
@@ -49,6 +52,29 @@ impl DataDir {
     /// The directory cannot be written.
     pub fn set_began_empty(&self) -> Result<(), OpenError> {
         self.mark(BEGAN_EMPTY)
+    }
+
+    /// Whether a recovery has begun and not ended.
+    ///
+    /// # Errors
+    /// The directory cannot be read.
+    pub fn is_recovering(&self) -> Result<bool, OpenError> {
+        is_there(&self.member_dir().join(RECOVERING))
+    }
+
+    /// Records it durably.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn set_recovering(&self, is_recovering: bool) -> Result<(), OpenError> {
+        if is_recovering {
+            return self.mark(RECOVERING);
+        }
+        let path = self.member_dir().join(RECOVERING);
+        if is_there(&path)? {
+            fs::remove_file(&path).map_err(|error| OpenError::io("remove", &path, error))?;
+        }
+        sync_dir(self.member_dir())
     }
 
     /// Why this directory must not serve as `member`.

@@ -30,8 +30,6 @@ use sled::{Config, Db};
 use super::{Backend, EngineError, Pair, Pairs, Stored, Values};
 use crate::base::timeout::Timeout;
 
-/// Number of slab files, one for each size class. sled creates all of them with the database.
-const SLABS: usize = 78;
 /// Pairs per leaf, fixed when the database is created. sled rewrites whole leaves, so small leaves
 /// suit appends in revision order.
 const FANOUT: usize = 128;
@@ -88,8 +86,9 @@ impl SledBackend {
     }
 }
 
-/// Fails if a file of the existing database in `path` is missing, except for metadata logs. sled
-/// would silently recreate the file, and fail only when a lost row is read.
+/// Fails if a file of the existing database in `path` is missing that sled would silently
+/// recreate. Slabs may be missing, because some tools copy no empty files; the rows of a lost one are
+/// missed when the database is read.
 pub(crate) fn check_files(path: &Path) -> Result<(), EngineError> {
     let missing = |cause: String| Err(EngineError { doing: "open", cause });
     let settings = path.join("durability_cookie");
@@ -100,13 +99,7 @@ pub(crate) fn check_files(path: &Path) -> Result<(), EngineError> {
     if !file_names(&metadata)?.iter().any(|name| parse_number(name, "snapshot_").is_some()) {
         return missing(format!("the snapshot is missing in {}", metadata.display()));
     }
-    let slabs = path.join("slabs");
-    let found = file_names(&slabs)?.iter().filter(|name| name.parse::<u64>().is_ok()).count();
-    if found < SLABS {
-        let absent = SLABS - found;
-        return missing(format!("{absent} of {SLABS} files are missing in {}", slabs.display()));
-    }
-    Ok(())
+    file_names(&path.join("slabs")).map(drop)
 }
 
 fn file_names(dir: &Path) -> Result<Vec<String>, EngineError> {

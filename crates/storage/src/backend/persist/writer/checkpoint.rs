@@ -18,6 +18,9 @@ const INTERVALS_MAX: u32 = 60;
 /// Free space that a checkpoint may need in addition to the new rows and the size of the last
 /// checkpoint. Unit: bytes.
 const ROOM_BYTES: u64 = 2 << 20;
+/// The syncs of a checkpoint are slow if it takes this much longer than its bytes do on a slow disk.
+const SLOW_SYNCS: Duration = Duration::from_millis(150);
+const SLOW_BYTES_PER_MS: u64 = 20_000;
 /// Time between two checks of the free space while the disk is too full for a checkpoint.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
 
@@ -50,6 +53,8 @@ impl<D: DurableLog> StateWriter<D> {
         let intervals = intervals.clamp(1, INTERVALS_MAX);
         self.interval = self.config.checkpoint_interval.saturating_mul(intervals);
         self.last_checkpoint_bytes = written;
+        let usual = SLOW_SYNCS + Duration::from_millis(written / SLOW_BYTES_PER_MS);
+        self.has_slow_syncs = !self.config.synchronous && start.elapsed() > usual;
         self.dirty_bytes = 0;
         self.dirty_since = None;
         self.checkpoint_pairs = checkpoint_pairs;

@@ -35,7 +35,9 @@ impl<D: DurableLog> StateWriter<D> {
         let dir = self.shared.generation_dir.lock().clone();
         let Some(dir) = dir else { return Ok(()) };
         let files_part = disk_space::used_bytes(&dir) / REOPEN_FILES_PART;
-        if self.unevicted_bytes < files_part.min(self.config.written_bytes) {
+        // Reads of the disk wait for the syncs of a reopening, so a slow disk puts it off.
+        let due = if self.has_slow_syncs { u64::MAX } else { files_part };
+        if self.unevicted_bytes < due.min(self.config.written_bytes) {
             return Ok(());
         }
         self.reopen()
@@ -44,7 +46,7 @@ impl<D: DurableLog> StateWriter<D> {
     pub(super) fn may_free_memory(&self) -> bool {
         let Some(state_dir) = &self.config.state_dir else { return false };
         let least = (state_dir.cache_bytes / IDLE_CACHE_PART).max(self.free_memory_from).max(1);
-        self.unevicted_bytes >= least
+        self.unevicted_bytes >= least && !self.has_slow_syncs
     }
 
     /// Frees memory while the writer is idle.
@@ -128,10 +130,10 @@ impl<D: DurableLog> StateWriter<D> {
             old.close();
         }
         let reader = self.backend().reader();
-        generation::remove_superseded(&state_dir, &dir);
-        *self.shared.generation_dir.lock() = Some(dir);
         // Sending fails only if the reader thread has ended, which happens when the process ends.
         let _ = send_handle.send(Some(reader));
+        generation::remove_superseded(&state_dir, &dir);
+        *self.shared.generation_dir.lock() = Some(dir);
         self.long_bytes = 0;
         if self.tally == tally {
             self.unevicted_bytes = 0;

@@ -52,6 +52,8 @@ pub(super) struct StateWriter<D> {
     interval: Duration,
     /// Size of the last checkpoint.
     last_checkpoint_bytes: u64,
+    /// The last checkpoint took far longer than its size explains.
+    has_slow_syncs: bool,
     /// Estimated memory that the database uses for data written since it was opened.
     unevicted_bytes: u64,
     /// An idle writer considers reopening again once `unevicted_bytes` reaches this value.
@@ -89,6 +91,7 @@ impl<D: DurableLog> StateWriter<D> {
             watchdog,
             interval: config.checkpoint_interval,
             last_checkpoint_bytes: 0,
+            has_slow_syncs: false,
             config,
             durable,
             applied: start.applied,
