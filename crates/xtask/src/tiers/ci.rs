@@ -15,8 +15,8 @@ const NOT_COVERED: i32 = 2;
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let tests = |profile| run_command(&mut nextest::command(profile, &programs::build_all()?)?);
-    // The steps that need programs of others come late, because those are built meanwhile.
-    let all: [Step; 8] = [
+    let all: [Step; 9] = [
+        ("peers", &prepare),
         ("features", &lints::features),
         ("go", &lints::go),
         ("members", &|| tests("ci")),
@@ -30,14 +30,16 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     if args.is_empty() {
         // The build of kube-apiserver does not fit into half an hour beside the rest.
         chosen.retain(|(name, _)| *name != "kube");
-        // The first steps leave CPU unused. The later ones wait for these programs, and
-        // report what cannot be built.
-        std::thread::spawn(|| {
-            let _reported_later = peers::ensure_newest();
-            interop::prepare();
-        });
     }
     steps::run(&chosen, |_, _| true)
+}
+
+/// Builds the programs of others, and fills Go's cache for the linter.
+fn prepare() -> Result<(), String> {
+    peers::ensure_newest()?;
+    interop::prepare();
+    let _reported_by_its_step = lints::go();
+    Ok(())
 }
 
 /// Injects faults into a cluster of three members for a minute. `jepsen` lies beside the server.
