@@ -7,7 +7,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 /// While it is shut, connections stay open but no bytes pass in either direction.
-pub struct Door(watch::Sender<State>);
+pub struct Door(watch::Sender<State>, tokio::task::AbortHandle);
 
 #[derive(Clone, Copy, Default)]
 struct State {
@@ -24,13 +24,13 @@ impl Door {
         member.flags.push(format!("--listen-peer-urls=http://127.0.0.1:{hidden}"));
         let listener = TcpListener::bind(("127.0.0.1", member.peer_port)).await.expect("a port");
         let state = watch::Sender::new(State { limit: u64::MAX, ..State::default() });
-        let door = Door(state.clone());
-        tokio::spawn(async move {
+        let own = state.clone();
+        let accepting = tokio::spawn(async move {
             while let Ok((outside, _)) = listener.accept().await {
                 tokio::spawn(connect(outside, hidden, state.clone()));
             }
         });
-        door
+        Door(own, accepting.abort_handle())
     }
 
     /// Shuts or opens it.
@@ -48,6 +48,12 @@ impl Door {
     /// Closes the present connections. What waits in them is lost.
     pub fn cut(&self) {
         self.0.send_modify(|state| state.cuts += 1);
+    }
+
+    /// Closes the present connections, and refuses all later ones.
+    pub fn remove(&self) {
+        self.1.abort();
+        self.cut();
     }
 
     /// Number of bytes so far.

@@ -40,7 +40,7 @@ mod transport;
 
 pub use self::core::codec::DecodeError;
 pub use self::core::config::{CompletionHook, NodeConfig, Simulated, StartReport};
-pub use self::core::connect::{PeerConnector, PeerIo, channel_to, plain_connector};
+pub use self::core::connect::{PeerConnector, PeerIo, channel_to, lazy_channel, plain_connector};
 pub use self::core::error::{SeedError, StartError, TakeoverError};
 pub use self::core::etcd_http::FROM_KELSON;
 pub use self::core::history::history_of;

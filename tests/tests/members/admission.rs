@@ -102,6 +102,11 @@ fn a_reverted_member_stays_out_without_its_witness_until_it_rejoins() {
     cluster.spawn(leader);
     ctl(&cluster, leader, "put later 1");
     let dir = cluster.data_dir(victim);
+    assert_eq!(
+        kelson(&format!("check --data-dir={}", dir.display())).code,
+        Some(1),
+        "it is fenced"
+    );
     kelson(&format!("recover --data-dir={} --rejoin={}", dir.display(), cluster.endpoint(leader)))
         .ok();
     cluster.spawn(victim);
@@ -129,6 +134,130 @@ fn a_first_member_that_founded_its_cluster_again_yields_to_the_majority() {
     [1, 2].into_iter().for_each(|member| cluster.kill(member));
     cluster.spawn(0);
     ends_with(&mut cluster, 0, "already been bootstrapped");
+}
+
+#[test]
+fn an_emptied_first_member_serves_nothing_beside_its_cluster_even_after_it_was_replaced() {
+    // It listens for three heartbeats.
+    let mut cluster = start(1, &["--heartbeat-interval=500", "--election-timeout=2500"]);
+    for others in [&[0][..], &[0, 1]] {
+        let new = cluster.reserve();
+        ctl(&cluster, 0, &format!("member add m{new} --peer-urls={}", cluster.peer_url(new)));
+        cluster.join(new, others);
+        cluster.wait_ready(new);
+    }
+    for _ in 0..2 {
+        let id = status(&cluster, 0, "MemberID");
+        wipe(&mut cluster, 0);
+        ctl(&cluster, 1, "put old 1");
+        fs::write(cluster.log_path(0), "").expect("emptied");
+        cluster.spawn(0);
+        eventually("it is fenced", || cluster.members[0].log().contains("been bootstrapped"));
+        assert!(!cluster.members[0].log().contains("ready to serve client requests"));
+        ends_with(&mut cluster, 0, "already been bootstrapped");
+        ctl(&cluster, 1, &format!("member remove {id:x}"));
+        let (dir, other) = (cluster.data_dir(0), cluster.endpoint(1));
+        eventually("it rejoins", || {
+            kelson(&format!("recover --data-dir={} --rejoin={other}", dir.display())).code
+                == Some(0)
+        });
+        cluster.spawn(0);
+        assert_eq!(ctl(&cluster, 0, "get old"), "old\n1\n");
+    }
+}
+
+#[test]
+fn an_interrupted_recovery_serves_nothing_until_it_is_repeated() {
+    let mut cluster = start(3, &[]);
+    ctl(&cluster, 0, "put old 1");
+    let seen = status(&cluster, 0, "Revision");
+    (0..3).for_each(|member| cluster.kill(member));
+    let (dir, recover) = (cluster.data_dir(0), "recover --survivor --data-dir");
+    // These are the files between the two steps.
+    kelson(&format!("{recover}={} --yes --bump-revision=0", dir.display())).ok();
+    fs::write(dir.join("member/recovering"), "").expect("written");
+    cluster.spawn(0);
+    ends_with(&mut cluster, 0, "was interrupted: run it again");
+    kelson(&format!("{recover}={}", dir.display())).ok();
+    cluster.spawn(0);
+    assert_eq!(ctl(&cluster, 0, "get old"), "old\n1\n");
+    assert!(status(&cluster, 0, "Revision") > seen + 1_000_000);
+}
+
+#[test]
+fn a_recovered_minority_ends_no_serving_majority() {
+    let mut cluster = start(3, &[CALM]);
+    let alone = (run(cluster.leader()) + 1) % 3;
+    let others = [(alone + 1) % 3, (alone + 2) % 3];
+    cluster.stop(alone);
+    cluster.spawn_with(alone, &["--force-new-cluster".to_owned()]);
+    cluster.wait_ready(alone);
+    wait_for_split(&cluster, others[0], &format!("m{alone} at revision"));
+    others.into_iter().for_each(|member| drop(ctl(&cluster, member, "put key 1")));
+    assert!((0..3).all(|member| cluster.ended(member).is_none()));
+}
+
+#[test]
+fn a_reverted_member_elects_nobody_who_lacks_what_a_restarted_witness_has_applied() {
+    let mut cluster = start(3, &[]);
+    copy(&mut cluster, 2);
+    cluster.spawn(2);
+    cluster.wait_ready(2);
+    cluster.stop(1);
+    ctl(&cluster, 0, "put acknowledged 1");
+    cluster.kill(2);
+    cluster.stop(0);
+    revert(&mut cluster, 2);
+    // The witness campaigns last, and the others hear from it before they campaign.
+    cluster.spawn_with(0, &["--election-timeout=4000".to_owned()]);
+    cluster.wait_for(0, "/livez");
+    [1, 2].into_iter().for_each(|member| cluster.spawn(member));
+    assert_eq!(ctl(&cluster, 1, "get acknowledged"), "acknowledged\n1\n");
+}
+
+#[test]
+fn a_member_of_an_earlier_restore_of_the_same_snapshot_ends_nobody() {
+    let mut cluster = start(3, &[]);
+    save(&cluster, "snapshot");
+    (0..3).for_each(|member| cluster.kill(member));
+    for (pair, puts) in [([0, 1], 10), ([1, 2], 1)] {
+        [0, 1].into_iter().for_each(|member| cluster.kill(member));
+        for member in pair {
+            wipe(&mut cluster, member);
+            restore(&cluster, member, "snapshot", cluster.data_dir(member));
+        }
+        pair.into_iter().for_each(|member| cluster.spawn(member));
+        pair.into_iter().for_each(|member| cluster.wait_ready(member));
+        (0..puts).for_each(|_| drop(ctl(&cluster, pair[0], &format!("put key {puts}"))));
+    }
+    cluster.kill(1);
+    cluster.spawn(0);
+    let has_refused = || cluster.members[0].log().contains("has another data directory");
+    eventually("the two refuse each other", has_refused);
+    cluster.spawn(1);
+    assert_eq!(ctl(&cluster, 2, "get key"), "key\n1\n");
+}
+
+#[test]
+fn a_copy_without_empty_files_starts() {
+    fn remove_empty(dir: &std::path::Path) {
+        for path in fs::read_dir(dir).expect("listed").map(|entry| entry.expect("read").path()) {
+            if path.is_dir() {
+                remove_empty(&path);
+            } else if path.metadata().expect("read").len() == 0 {
+                fs::remove_file(path).expect("removed");
+            }
+        }
+    }
+    let mut cluster = start(1, &[]);
+    ctl(&cluster, 0, "put key 1");
+    save(&cluster, "snapshot");
+    wipe(&mut cluster, 0);
+    // A restored member has no log from which it could rebuild its state.
+    restore(&cluster, 0, "snapshot", cluster.data_dir(0));
+    remove_empty(&cluster.data_dir(0));
+    cluster.spawn(0);
+    assert_eq!(ctl(&cluster, 0, "get key"), "key\n1\n");
 }
 
 #[test]

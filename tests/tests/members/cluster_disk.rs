@@ -237,6 +237,37 @@ fn a_member_serves_beside_its_hung_disk_after_another_has_restarted() {
     });
 }
 
+#[test]
+fn a_leader_whose_disk_hangs_serves_again_once_its_quorum_is_back() {
+    run(async {
+        let mut held = Held::start(&[]);
+        held.recover().await;
+        let leader = held.cluster.leader().await;
+        let follower = (leader + 1) % MEMBERS;
+        held.hold(&[leader]);
+        held.cluster.kill(follower);
+        assert_eq!(held.acknowledged(0, Duration::from_millis(2500)).await, 0);
+        held.cluster.spawn_with(follower, &[]);
+        held.cluster.wait_ready(follower);
+        assert_eq!(held.acknowledged(1, PATIENCE).await, 4 * MEMBERS);
+    });
+}
+
+#[test]
+fn a_change_of_members_does_not_wait_for_a_former_leader_whose_disk_hangs() {
+    run(async {
+        let held = Held::start(&["--strict-reconfig-check=false".to_owned()]);
+        held.recover().await;
+        let leader = held.cluster.leader().await;
+        held.hold(&[leader]);
+        let peer_ur_ls = vec![format!("http://127.0.0.1:{}", kelson_testkit::free_port())];
+        let channel = held.cluster.channel((leader + 1) % MEMBERS);
+        let mut client = pb::cluster_client::ClusterClient::new(channel);
+        let added = client.member_add(pb::MemberAddRequest { peer_ur_ls, is_learner: true }).await;
+        assert_eq!(added.expect("it is added").into_inner().members.len(), MEMBERS + 1);
+    });
+}
+
 /// The file system takes no writes either: not of the log, the state, the events or the log output.
 #[test]
 fn a_member_serves_beside_a_frozen_file_system_and_a_power_cut_then_loses_nothing() {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use kelson_testkit::cluster::Cluster;
 use kelson_testkit::ledger::Ledger;
 use kelson_testkit::{PATIENCE, eventually, http};
+use kelson_tests::door::Door;
 use kelson_tests::programs::kelson_binary;
 use kelson_tests::run;
 
@@ -13,7 +14,11 @@ fn start() -> Cluster {
 }
 
 fn metric(cluster: &Cluster, member: usize, name: &str) -> u64 {
-    let page = http::get(cluster.client_port(member % 3), "/metrics").expect("metrics").body;
+    metric_at(cluster.client_port(member % 3), name)
+}
+
+fn metric_at(port: u16, name: &str) -> u64 {
+    let page = http::get(port, "/metrics").expect("metrics").body;
     page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect("the metric")
 }
 
@@ -53,6 +58,50 @@ fn a_lost_leader_fails_no_write_elsewhere_and_none_applies_twice() {
         }
         assert_eq!(ledger.judge(&cluster.endpoint(0)).await, Ok(()));
         assert!(retried > 0 && crashes > 0, "{retried} retries, {crashes} crashes");
+        let said =
+            crate::admission::kelson(&format!("doctor --endpoints={}", cluster.endpoint(0))).out;
+        assert!(
+            said.contains("has crashed and was replaced") && said.contains("were retried"),
+            "{said}"
+        );
+    });
+}
+
+#[test]
+fn a_proxy_that_refuses_connections_is_not_taken_for_a_crashed_leader() {
+    run(async {
+        let (mut cluster, mut doors) = (Cluster::reserved(&kelson_binary(), 3), Vec::new());
+        let flags = [format!("--initial-cluster={}", cluster.initial_cluster())];
+        for member in 0..3 {
+            doors.push(Door::before(&mut cluster, member).await);
+            cluster.spawn_finding(member, &flags);
+        }
+        (0..3).for_each(|member| cluster.wait_ready(member));
+        let leader = cluster.leader().await;
+        Ledger::default().write_once(&cluster.endpoint(leader)).await;
+        doors.iter().for_each(Door::remove);
+        let has_leader = || of_others(&cluster, leader, "etcd_server_has_leader") > 0;
+        eventually("they have lost it", || !has_leader());
+        assert_eq!(of_others(&cluster, leader, "kelson_leader_crashes_total"), 0);
+    });
+}
+
+#[test]
+fn a_frozen_former_leader_hides_no_crash_of_its_successor() {
+    run(async {
+        let mut cluster = Cluster::start(&kelson_binary(), 5, "http", &[]);
+        let frozen = cluster.leader().await;
+        Ledger::default().write_once(&cluster.endpoint(frozen)).await;
+        cluster.pause(frozen);
+        let value = |cluster: &Cluster, member, name| metric_at(cluster.client_port(member), name);
+        let mut others = Vec::from_iter((0..5).filter(|member| *member != frozen));
+        Ledger::default().write_once(&cluster.endpoint(others[0])).await;
+        let leads = |member: &usize| value(&cluster, *member, "etcd_server_is_leader") == 1;
+        let successor = others.remove(others.iter().position(leads).expect("a leader"));
+        cluster.kill(successor);
+        eventually("the crash is noticed", || {
+            others.iter().any(|it| value(&cluster, *it, "kelson_leader_crashes_total") > 0)
+        });
     });
 }
 
@@ -81,4 +130,11 @@ fn a_member_that_avoids_leadership_leads_only_while_no_other_can() {
     cluster.spawn(2);
     cluster.wait_ready(2);
     eventually("the third leads", || metric(&cluster, 2, "etcd_server_is_leader") == 1);
+    // It does not get leadership back while it stops.
+    let changes = |cluster: &Cluster| metric(cluster, 0, "etcd_server_leader_changes_seen_total");
+    eventually("the first knows it", || metric(&cluster, 0, "etcd_server_has_leader") == 1);
+    let before = changes(&cluster);
+    cluster.stop(2);
+    run(Ledger::default().write_once(&cluster.endpoint(0)));
+    assert_eq!(changes(&cluster), before + 1);
 }

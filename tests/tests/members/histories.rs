@@ -441,6 +441,20 @@ async fn a_leader_that_is_stopped_last_has_saved_its_changes() {
 }
 
 #[tokio::test]
+async fn another_member_saves_the_changes_if_the_leader_has_no_schedule() {
+    let folder = dir();
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &[CALM.to_owned()]);
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    cluster.stop(follower);
+    cluster.spawn_with(follower, &hourly(folder.path()));
+    eventually("a backup", || backup("list", folder.path(), &[]).out.contains("  yes  "));
+    let revision = put(&cluster.channel(leader), "key", 0).await;
+    has_file(folder.path(), &format!("-until-{revision}-"));
+    assert_eq!(cluster.leader().await, leader);
+}
+
+#[tokio::test]
 async fn another_member_saves_the_changes_if_the_leader_loses_the_place() {
     let (folder, mounts) = (dir(), dir());
     let mount = |member: usize| mounts.path().join(member.to_string());

@@ -124,9 +124,10 @@ async fn add(
             tokio::time::sleep(RETRY).await;
         }
     }
+    let is_learner = before.is_some_and(|member| member.is_learner);
     let until = Instant::now() + HEALTHY_WITHIN;
     loop {
-        let request = MemberAddRequest { peer_ur_ls: peer_urls.clone(), is_learner: false };
+        let request = MemberAddRequest { peer_ur_ls: peer_urls.clone(), is_learner };
         match soon().call(request).await {
             Ok(added) => {
                 let member_id = added.member.map_or(0, |member| member.id);

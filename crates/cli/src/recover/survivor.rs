@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 use std::path::Path;
 
 use kelson_raft::{PeerAnswer, bump_revision, make_survivor};
+use kelson_storage::DataDir;
 
 use super::args::Flags;
 use super::look::{Found, Look, name};
@@ -15,24 +16,32 @@ pub(super) fn survivor(flags: Flags<'_>, look: &Look) -> Result<(), Failure> {
     let found = choose(look)?;
     let dir = &found.dir;
     let bump = flags.0.get_one::<u64>("bump-revision").copied();
+    let data_dir = || DataDir::open_existing(Path::new(dir)).map_err(Failure::error);
     let go_on_alone = || {
+        data_dir()?.set_recovering(true).map_err(Failure::error)?;
         let own = found.survey.own().cloned().unwrap_or_default();
         let made = report_io(|| make_survivor(Path::new(dir), &own.name, &own.peer_ur_ls));
         made.map_err(Failure::error)?;
         if bump != Some(0) {
             let bumped =
                 report_io(|| bump_revision(Path::new(dir), bump.and_then(NonZeroU64::new)));
-            let revision = bumped
-                .map_err(|error| Failure::error(format!("{error}: run this again with --yes")))?;
+            let revision =
+                bumped.map_err(|error| Failure::error(format!("{error}: run this again")))?;
             eprintln!(
                 "Its revision is now {revision}. Earlier ones are compacted, so watchers list again."
             );
         }
+        data_dir()?.set_recovering(false).map_err(Failure::error)?;
         let event = format!("{} is recovered as the only member of its cluster", own.name);
         kelson_server::events::leave(Path::new(dir), &event);
         Ok::<_, Failure>(())
     };
     if found.survey.is_alone() {
+        if !flags.is_on("dry-run") && data_dir()?.is_recovering().map_err(Failure::error)? {
+            go_on_alone()?;
+            eprintln!("The interrupted recovery is done. {}", next_steps(found));
+            return Ok(());
+        }
         // These files may be a copy from before others joined, which must stay out.
         if flags.is_on("yes") && !flags.is_on("dry-run") {
             go_on_alone()?;
@@ -60,6 +69,7 @@ pub(super) fn survivor(flags: Flags<'_>, look: &Look) -> Result<(), Failure> {
         found.name(),
         removed.join(", "),
     );
+    found.survey.problems.iter().for_each(|problem| eprintln!("warning: {problem}"));
     if flags.is_on("dry-run") {
         return Ok(());
     }

@@ -154,6 +154,13 @@ pub(super) fn open_complete(
     target: &Path,
 ) -> Result<(Option<TempDir>, StoppedMember), ToolError> {
     let stopped = open(dir)?;
+    if let Some(own) = stopped.data_dir.identity()
+        && stopped.data_dir.fence(own.member_id).map_err(ToolError::new)?.is_some()
+    {
+        eprintln!(
+            "warning: this member is fenced, and lacks acknowledged writes: export another one"
+        );
+    }
     let Some((applied, last)) = behind(&stopped)? else { return Ok((None, stopped)) };
     if stopped.reader.voters().len() > 1 {
         eprintln!(

@@ -64,6 +64,8 @@ pub(crate) enum Evidence {
     Request(Sender),
     /// The notice that this member was removed, from a member of which it has this record.
     Removal(Record),
+    /// The same from a member that has gone on alone by a recovery, while a quorum is on this side.
+    RemovalByMinority,
     /// This very directory has acknowledged an entry that it lacks.
     LostEntries,
     /// A leader's log or term contradicts this member's. `has_other_leader`: a quorum is on this side.
@@ -103,7 +105,9 @@ impl Admission {
             (_, Evidence::Removal(Record::Nothing)) if is_restored(own.incarnation) => {
                 Verdict::Refuse
             }
-            (_, Evidence::Removal(Record::OtherDirectory)) => Verdict::Refuse,
+            (_, Evidence::Removal(Record::OtherDirectory) | Evidence::RemovalByMinority) => {
+                Verdict::Refuse
+            }
             (_, Evidence::Removal(_)) => Verdict::Serve,
             (_, Evidence::LostEntries) => Verdict::Fenced(Fence::Reverted),
             (_, Evidence::Contradiction { has_other_leader: true }) => Verdict::Refuse,
@@ -143,6 +147,16 @@ impl Admission {
             // One side remembers an etcd in the place of a restored or emptied member that has never met it.
             (Nothing, Some(Served)) if began_anew && sender.has_served => Verdict::Refuse,
             (Served, Some(Nothing)) if sender.incarnation.is_some() && own.has_served => {
+                Verdict::Refuse
+            }
+            // Of two members that have served in one log, the later one knows the earlier one. So these
+            // belong to two restores of the same snapshot.
+            (Nothing, Some(Nothing))
+                if is_restored(own.incarnation)
+                    && own.has_served
+                    && sender.has_served
+                    && !sender.is_stranger =>
+            {
                 Verdict::Refuse
             }
             _ => Verdict::Serve,

@@ -5,10 +5,12 @@ use std::io;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint, Uri};
+use tower::util::ServiceFn;
 
 /// A byte stream to another member.
 pub trait PeerIo: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -38,14 +40,29 @@ pub fn plain_connector() -> PeerConnector {
 ///
 /// # Errors
 /// Nobody answers there.
-pub async fn channel_to(
+#[inline(never)]
+pub fn channel_to(
     connect: &PeerConnector,
     url: &str,
-) -> Result<Channel, tonic::transport::Error> {
-    let (connect, target) = (connect.clone(), url.to_owned());
-    let connector = tower::service_fn(move |_: Uri| {
-        let connecting = connect(target.clone());
-        async move { connecting.await.map(TokioIo::new) }
-    });
-    Endpoint::from_static("http://member").connect_with_connector(connector).await
+) -> BoxFuture<'static, Result<Channel, tonic::transport::Error>> {
+    let connector = service(connect.clone(), url.to_owned());
+    Box::pin(async {
+        Endpoint::from_static("http://member").connect_with_connector(connector).await
+    })
+}
+
+/// A channel that connects with its first call. It is not generic, so that the HTTP/2 client is
+/// compiled in this crate only.
+#[inline(never)]
+pub fn lazy_channel(endpoint: &Endpoint, connect: PeerConnector, url: String) -> Channel {
+    endpoint.connect_with_connector_lazy(service(connect, url))
+}
+
+type Connecting = BoxFuture<'static, io::Result<TokioIo<Box<dyn PeerIo>>>>;
+
+fn service(
+    connect: PeerConnector,
+    url: String,
+) -> ServiceFn<impl FnMut(Uri) -> Connecting + Clone> {
+    tower::service_fn(move |_: Uri| connect(url.clone()).map_ok(TokioIo::new).boxed())
 }

@@ -66,6 +66,8 @@ pub(crate) struct Progress {
     pub(crate) crashed_term: AtomicU64,
     pub(crate) leader_crashes: AtomicU64,
     pub(crate) avoids_leadership: AtomicBool,
+    /// The others reach this member through a proxy.
+    pub(crate) is_proxied: AtomicBool,
     pub(crate) disk: DiskBacklog,
 }
 
@@ -150,6 +152,7 @@ impl Progress {
             crashed_term: AtomicU64::new(0),
             leader_crashes: AtomicU64::new(0),
             avoids_leadership: AtomicBool::new(false),
+            is_proxied: AtomicBool::new(false),
             disk: DiskBacklog::default(),
         }
     }
@@ -370,6 +373,11 @@ impl Progress {
     pub(crate) fn since_leader_contact(&self) -> Option<Duration> {
         let contact = self.leader_contact_ms.load(Ordering::Acquire).checked_sub(1)?;
         Some(self.started.elapsed().saturating_sub(Duration::from_millis(contact)))
+    }
+
+    /// Whether this member leads, or has heard from a leader within this time.
+    pub(crate) fn has_leader_within(&self, time: Duration) -> bool {
+        self.leading_term() != 0 || self.since_leader_contact().is_some_and(|since| since < time)
     }
 
     pub(crate) fn is_sole_voter(&self) -> bool {

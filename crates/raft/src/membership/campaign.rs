@@ -135,9 +135,18 @@ impl Turn {
 /// What makes a campaign begin early.
 #[derive(Default)]
 pub(crate) struct Signals {
-    pub(super) open_streams: AtomicUsize,
+    /// By sender.
+    pub(super) streams: Mutex<BTreeMap<u64, Streams>>,
     pub(super) stream_ended: Notify,
     pub(crate) refused_candidate: Notify,
+}
+
+/// The streams of entries from one member.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Streams {
+    pub(super) open: usize,
+    /// The member is behind a proxy, which refuses connections while it restarts.
+    pub(super) is_proxied: bool,
 }
 
 /// Starts the elections of this member.

@@ -70,7 +70,7 @@ impl DiskStallMonitor {
         let (progress, disk) = (&self.progress, &self.progress.disk);
         // Counted in steps, so that a pause of the process is no stall of its disk.
         let mut now = Instant::now();
-        let (mut next_attempt, mut saturated) = (now, None);
+        let (mut next_attempt, mut saturated, mut committed) = (now, None, None);
         loop {
             tokio::time::sleep(self.election_timeout / 4).await;
             now += self.election_timeout / 4;
@@ -88,7 +88,11 @@ impl DiskStallMonitor {
                 goal(reader.is_writer_behind()),
                 now,
             );
+            // An entry may need the disk, for an old value or for a change of members.
+            let apply_stall =
+                stall_duration(&mut committed, progress.applied(), progress.committed(), now);
             let is_at_bound = disk.is_blocking()
+                || apply_stall >= self.election_timeout * STALL_ELECTION_TIMEOUTS
                 || disk.unsynced_bytes.load(Relaxed) > self.bytes_max
                 || reader.is_writer_behind();
             // A full disk has errors of its own.
@@ -109,15 +113,15 @@ impl DiskStallMonitor {
                 && stall >= self.election_timeout * EXHAUSTED_ELECTION_TIMEOUTS
                 && !is_full();
             self.publish(stall, is_exhausted);
-            let commit_stall = stall_duration(&mut uncommitted, progress.committed(), last, now);
+            // Without a quorum of the others, no other leader could commit either.
+            let possible = if self.has_quorum_of_others() { last } else { 0 };
+            let commit_stall =
+                stall_duration(&mut uncommitted, progress.committed(), possible, now);
             let needed = if is_leader && progress.awaits_etcd_change() { last } else { 0 };
             let open = stall_duration(&mut unapplied, progress.applied(), needed, now);
             let limit = self.election_timeout * STALL_ELECTION_TIMEOUTS;
             let is_stuck = is_exhausted
-                || log_stall >= limit
-                    && (is_at_bound
-                        || commit_stall >= limit && self.has_quorum_of_others()
-                        || is_full());
+                || log_stall >= limit && (is_at_bound || commit_stall >= limit || is_full());
             let (stall, reason) = if is_leader && is_stuck && now >= next_attempt {
                 (stall, "the disk does not answer")
             } else if open >= self.election_timeout * CHANGE_ELECTION_TIMEOUTS {

@@ -10,7 +10,7 @@ use std::time::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 
-use super::campaign::{Campaign, Signals};
+use super::campaign::{Campaign, Signals, Streams};
 
 /// The turns of the voters are closer together by this factor than after a timeout.
 const SPEEDUP: u32 = 12;
@@ -18,19 +18,21 @@ const SPEEDUP: u32 = 12;
 const DIALS: u32 = 5;
 
 /// A stream of entries from a leader, until it is dropped.
-pub(crate) struct OpenStream(Arc<Signals>);
+pub(crate) struct OpenStream(Arc<Signals>, u64);
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        self.0.open_streams.fetch_sub(1, SeqCst);
+        self.0.streams.lock().entry(self.1).or_default().open -= 1;
         self.0.stream_ended.notify_one();
     }
 }
 
 impl Campaign {
-    pub(crate) fn watch_stream(&self) -> OpenStream {
-        self.signals.open_streams.fetch_add(1, SeqCst);
-        OpenStream(Arc::clone(&self.signals))
+    pub(crate) fn watch_stream(&self, from: u64, is_proxied: bool) -> OpenStream {
+        let mut all = self.signals.streams.lock();
+        let streams = all.entry(from).or_default();
+        *streams = Streams { open: streams.open + 1, is_proxied };
+        OpenStream(Arc::clone(&self.signals), from)
     }
 
     pub(super) async fn replace_crashed_leader(&self) {
@@ -67,7 +69,9 @@ impl Campaign {
             let follows = vote.committed
                 && self.progress.voted_term() == term
                 && self.progress.leading_term() == 0;
-            follows && self.has_lease() && self.signals.open_streams.load(SeqCst) == 0
+            // The stream of a former leader that is frozen stays open.
+            let streams = self.signals.streams.lock().get(&leader).copied().unwrap_or_default();
+            follows && self.has_lease() && streams.open == 0 && !streams.is_proxied
         };
         // etcd's voters keep their lease.
         if !is_suspect() || self.peers.programs().is_mixed() {

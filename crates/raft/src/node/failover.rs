@@ -39,6 +39,12 @@ impl Node {
         self.inner.progress.avoids_leadership.store(true, Relaxed);
     }
 
+    /// Tells the others that they reach this member through a proxy. They then wait for the election
+    /// timeout if its peer URLs refuse connections.
+    pub fn announce_proxy(&self) {
+        self.inner.progress.is_proxied.store(true, Relaxed);
+    }
+
     /// Whether [`Node::avoid_leadership`] was called.
     pub fn avoids_leadership(&self) -> bool {
         self.inner.progress.avoids_leadership.load(Relaxed)

@@ -32,7 +32,15 @@ impl Node {
             };
             let result = match leader {
                 Some(leader) if !is_leader => {
-                    inner.forwarder.change_members(leader, request.clone()).await
+                    // A leader whose disk hangs does not answer, although another one has taken over.
+                    let mut later = inner.status.clone();
+                    tokio::select! {
+                        biased;
+                        result = inner.forwarder.change_members(leader, request.clone()) => result,
+                        Ok(_) = later.wait_for(|it| it.leader.is_some_and(|id| id != leader)) => {
+                            Err(ProposeError::Unknown(Error::TimeoutLeaderFailure))
+                        }
+                    }
                 }
                 _ => inner.membership_changer.change(request.clone()).await,
             };

@@ -91,6 +91,10 @@ async fn open(
         Ok(files)
     });
     let files = files.await.map_err(|error| error.for_member(stored_member_id))?;
+    if let Err(error) = check_recovery(&files) {
+        close(&Arc::new(Some(files.store).into()), &files.log).await;
+        return Err(error);
+    }
     // Nobody may have answered at the first start.
     if first_start.is_none()
         && is_in_place
@@ -103,6 +107,19 @@ async fn open(
         return Err(record(&files.data_dir, error));
     }
     Ok((files, first_start))
+}
+
+/// A survivor whose revision was not raised would repeat revisions that clients have seen. A recovery
+/// that was interrupted before it left the member alone has had no effect.
+fn check_recovery(files: &OpenedFiles) -> Result<(), StartError> {
+    if !files.data_dir.is_recovering()? {
+        return Ok(());
+    }
+    if files.reader.voters() == [files.identity.member_id] {
+        let text = "`kelson recover --survivor` was interrupted: run it again";
+        return Err(StartError::Consensus(text.into()));
+    }
+    Ok(files.data_dir.set_recovering(false)?)
 }
 
 /// Fences an empty directory if the error says that its member has served before.

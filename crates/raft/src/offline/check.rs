@@ -22,8 +22,20 @@ pub struct CheckReport {
 }
 
 /// The names that Kelson uses in a member's directory.
-const KNOWN_NAMES: [&str; 9] =
-    ["lock", "identity", "wal", "state", "addresses", "compared", "quota", "origin", "events"];
+const KNOWN_NAMES: [&str; 12] = [
+    "lock",
+    "identity",
+    "wal",
+    "state",
+    "addresses",
+    "compared",
+    "quota",
+    "origin",
+    "events",
+    "snap",
+    "began-empty",
+    "recovering",
+];
 
 /// Advice for a member whose files contradict each other.
 const REPLACE: &str = "replace this member (remove it from the cluster, delete its data directory, \
@@ -73,6 +85,11 @@ pub(crate) fn examine_member(data_dir: &Path) -> Result<Findings, OpenError> {
             None => report.facts.push("identity: of no cluster yet".to_owned()),
         }
     }
+    if let Some((dir, own)) = dir.as_ref().and_then(|dir| Some((dir, dir.identity()?.member_id)))
+        && let Some(fence) = dir.fence(own)?
+    {
+        report.problems.push(StartError::fenced(own, fence).to_string());
+    }
     report_unknown_files(&member_dir, &mut report);
     let wal_dir = member_dir.join("wal");
     let options = match &dir {
@@ -108,7 +125,7 @@ fn report_unknown_files(member_dir: &Path, report: &mut CheckReport) {
         if name.starts_with("state.bad-") {
             let text = "a damaged state that was set aside; it may be deleted";
             report.facts.push(format!("{}: {text}", entry.path().display()));
-        } else if !KNOWN_NAMES.contains(&name.as_str()) {
+        } else if !KNOWN_NAMES.contains(&name.as_str()) && !name.starts_with("fenced-") {
             report.facts.push(format!("{}: not ours, not looked at", entry.path().display()));
         }
     }

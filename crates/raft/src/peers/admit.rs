@@ -1,5 +1,7 @@
 //! Brings what other members say to the admission rule, and carries out its verdict.
 
+use std::time::Instant;
+
 use kelson_api::peer::DescribeReply;
 use kelson_storage::{Fence, Identity, LogId, Reader};
 use tokio::sync::watch;
@@ -7,12 +9,18 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use super::link::lost_log_text;
-use super::{DISPUTED, INCARNATION, KNOWN_STORAGE, Peers, SERVED, hex};
+use super::{
+    APPLIED, DISPUTED, HISTORY, INCARNATION, KNOWN_STORAGE, Peers, SERVED, SERVED_ALONE, hex,
+};
 use crate::admission::{Evidence, Incarnation, Own, Record, Sender, Verdict, contradict};
 use crate::core::abort::abort;
 use crate::core::error::StartError;
 use crate::core::ids::{LogIndex, MemberId};
 use crate::core::types::Vote;
+
+/// For so many election timeouts, a member's word on what it has applied counts. It repeats that with
+/// each call while it has no leader.
+const APPLIED_ELECTION_TIMEOUTS: u32 = 5;
 
 /// What the state has about a member that names this directory, or none.
 pub(super) fn record_of(reader: &Reader, id: u64, named: Option<[u8; 16]>) -> Record {
@@ -116,11 +124,31 @@ impl Peers {
                 .get(INCARNATION)
                 .and_then(|it| it.to_str().ok()?.parse().ok())
                 .map(Incarnation),
-            has_served: metadata.get(SERVED).is_some_and(|who| who == "both"),
+            has_served: metadata.get(SERVED).is_some_and(|who| who == "both")
+                || metadata.contains_key(SERVED_ALONE),
             record: self.named_data_dir(id, metadata).record(),
             claim: Some(claim),
         };
         self.admit(id, Evidence::Request(sender))
+    }
+
+    pub(super) fn note_applied(&self, metadata: &MetadataMap) {
+        let named = metadata.get(APPLIED).and_then(|it| {
+            let (term, index) = it.to_str().ok()?.split_once('.')?;
+            Some(LogId { term: term.parse().ok()?, index: index.parse().ok()? })
+        });
+        if let Some(id) = named.filter(|id| !self.lacks_committed(*id)) {
+            *self.inner.applied_elsewhere.lock() = Some((id, Instant::now()));
+        }
+    }
+
+    /// Whether a log that ends here lacks an entry that another member has applied. Such a candidate
+    /// can win only with the vote of a member that has lost that entry.
+    pub(crate) fn lacks_committed(&self, last: LogId) -> bool {
+        let lasts = self.inner.election_timeout * APPLIED_ELECTION_TIMEOUTS;
+        self.inner.applied_elsewhere.lock().is_some_and(|(id, at)| {
+            at.elapsed() < lasts && (last.term, last.index) < (id.term, id.index)
+        })
     }
 
     /// Whether this cluster was founded or restored by Kelson, and has seen no etcd serve. An etcd that calls
@@ -193,7 +221,15 @@ impl Peers {
     /// Takes the word of member `from` that this one was removed.
     pub(crate) fn note_removal(&self, from: Option<u64>, metadata: &MetadataMap) {
         let record = from.map_or(Record::Served, |id| self.named_data_dir(id, metadata).record());
-        if self.admit(from.unwrap_or(0), Evidence::Removal(record)).is_ok() {
+        let progress = &self.inner.progress;
+        let history =
+            metadata.get(HISTORY).and_then(|it| u64::from_str_radix(it.to_str().ok()?, 16).ok());
+        let has_leader = progress.has_leader_within(self.inner.election_timeout);
+        let evidence = match has_leader && history > Some(progress.history()) {
+            true => Evidence::RemovalByMinority,
+            false => Evidence::Removal(record),
+        };
+        if self.admit(from.unwrap_or(0), evidence).is_ok() {
             self.inner.removed.send_replace(true);
         }
     }

@@ -12,22 +12,22 @@ pub(crate) mod route;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use hyper_util::rt::TokioIo;
 use kelson_api::command::MembersChange;
-use kelson_storage::{DataDir, Identity, Reader};
+use kelson_storage::{DataDir, Identity, LogId, Reader};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
 use crate::admission::{Admission, Record};
-use crate::core::connect::{PeerConnector, PeerIo};
+use crate::core::connect::{PeerConnector, PeerIo, lazy_channel};
 use crate::core::history::history_of;
 use crate::core::programs::Programs;
 use crate::core::progress::Progress;
@@ -46,6 +46,10 @@ const KNOWN_STORAGE: &str = "kelson-known";
 /// The sender knows that the receiver has served, but not with which directory. The value is `both` if
 /// the sender has served, too.
 const SERVED: &str = "kelson-served";
+/// The sender has served, and knows nothing of the receiver.
+const SERVED_ALONE: &str = "kelson-served-alone";
+/// The last entry that a sender without a leader has applied, as `TERM.INDEX`.
+const APPLIED: &str = "kelson-applied";
 /// The sender's incarnation, if it knows it.
 const INCARNATION: &str = "kelson-incarnation";
 /// In a refusal: the two members are of different incarnations. The value is a revision.
@@ -54,10 +58,15 @@ const DISPUTED: &str = "kelson-disputed";
 pub(crate) const ACKNOWLEDGED: &str = "kelson-acknowledged";
 /// Index of the sender's last log entry, in the reply that opens a stream of entries.
 const LAST_INDEX: &str = "kelson-last";
+/// The sender's peer URLs lead to a proxy, so a refused connection does not show that it has ended.
+pub(crate) const PROXIED: &str = "kelson-proxied";
 /// The history that the sender's log belongs to. Older versions do not tell it.
 const HISTORY: &str = "kelson-history";
 /// In a refusal: the caller was removed from the cluster. In a request: the receiver was.
 const REMOVED: &str = "kelson-removed";
+
+/// After this time without a leader, a member tells the others what it has applied.
+const LEADERLESS: Duration = Duration::from_millis(500);
 
 /// HTTP/2 flow control windows: maximum bytes in flight from one member, per stream and per
 /// connection.
@@ -112,12 +121,22 @@ impl Interceptor for Credentials {
             request.metadata_mut().insert(*name, value.clone());
         }
         request.metadata_mut().insert(HISTORY, ascii(&format!("{:x}", self.progress.history())));
-        let has_served = self.reader.has_served(self.to);
+        if self.progress.is_proxied.load(Relaxed) {
+            request.metadata_mut().insert(PROXIED, 1.into());
+        }
+        // Its own row first: once that is applied, so are all that were published before it.
+        let (has_own, has_served) =
+            (self.reader.has_served(self.from), self.reader.has_served(self.to));
         if let Some(known) = self.reader.storage_uuid(self.to) {
             request.metadata_mut().insert(KNOWN_STORAGE, ascii(&hex(&known)));
         } else if has_served {
-            let who = if self.reader.has_served(self.from) { "both" } else { "receiver" };
-            request.metadata_mut().insert(SERVED, ascii(who));
+            request.metadata_mut().insert(SERVED, ascii(if has_own { "both" } else { "receiver" }));
+        } else if has_own {
+            request.metadata_mut().insert(SERVED_ALONE, 1.into());
+        }
+        if !self.progress.has_leader_within(LEADERLESS) {
+            let LogId { term, index } = self.reader.applied();
+            request.metadata_mut().insert(APPLIED, ascii(&format!("{term}.{index}")));
         }
         if let Some(incarnation) = admit::incarnation_of(&self.reader, self.began_empty) {
             request.metadata_mut().insert(INCARNATION, incarnation.0.into());
@@ -154,6 +173,8 @@ struct Inner {
     identity: Identity,
     directory: Directory,
     admission: Mutex<Admission>,
+    /// The newest entry that another member has named as applied, and when.
+    applied_elsewhere: Mutex<Option<(LogId, Instant)>>,
     reader: Reader,
     connect: PeerConnector,
     election_timeout: Duration,
@@ -185,6 +206,7 @@ impl Peers {
             identity,
             directory,
             admission: Mutex::default(),
+            applied_elsewhere: Mutex::default(),
             reader,
             connect,
             election_timeout,
@@ -301,7 +323,14 @@ impl Peers {
                  {cluster_id:x}"
             )));
         }
+        let is_later = || id(HISTORY).is_ok_and(|it| self.check_history(from, it).is_ok());
         if to != member_id {
+            // A founder that was replaced and then emptied gets its first id again, while the others
+            // call its successor here.
+            let are_strangers = !inner.knows_member(from) && !inner.knows_member(to);
+            if inner.progress.is_sole_voter() && are_strangers && is_later() {
+                drop(self.admit_request(from, metadata));
+            }
             return Err(misdialed(format!(
                 "member {from:x} looks for member {to:x} here, but this is {member_id:x}: check the \
                  peer URLs"
@@ -313,6 +342,11 @@ impl Peers {
             ));
             refusal.metadata_mut().insert(REMOVED, ascii("1"));
             refusal.metadata_mut().insert(STORAGE, ascii(&hex(&inner.directory.uuid)));
+            let history = inner.progress.history();
+            refusal.metadata_mut().insert(HISTORY, ascii(&format!("{history:x}")));
+            if id(HISTORY).is_ok_and(|theirs| theirs < history) {
+                refusal.metadata_mut().insert(DISPUTED, inner.reader.revision().into());
+            }
             return Err(refusal);
         }
         // A new member has no log yet, but it is known.
@@ -322,6 +356,7 @@ impl Peers {
             self.check_history(from, history)?;
         }
         self.admit_request(from, metadata)?;
+        self.note_applied(metadata);
         if metadata.contains_key(REMOVED) {
             self.note_removal(Some(from), metadata);
         }
@@ -456,10 +491,11 @@ impl Inner {
             .http2_keep_alive_interval(election_timeout / 2)
             .keep_alive_timeout(election_timeout)
             .keep_alive_while_idle(true);
-        endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
+        let connect: PeerConnector = Arc::new(move |_| {
             let inner = self.clone();
-            async move { inner.connect(id).await.map(TokioIo::new) }
-        }))
+            Box::pin(async move { inner.connect(id).await })
+        });
+        lazy_channel(&endpoint, connect, String::new())
     }
 
     /// Tries the member's URLs in turn.

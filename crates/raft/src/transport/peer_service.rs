@@ -124,8 +124,11 @@ impl Peer for PeerService {
     ) -> Result<Response<Self::AppendStream>, Status> {
         let from = self.peers.check_sender(request.metadata())?;
         let data_dir = self.peers.named_data_dir(from, request.metadata());
+        let open = self
+            .campaign
+            .watch_stream(from, request.metadata().contains_key(crate::peers::PROXIED));
         let requests = futures::stream::unfold(
-            (request.into_inner(), data_dir, Arc::new(self.clone()), self.campaign.watch_stream()),
+            (request.into_inner(), data_dir, Arc::new(self.clone()), open),
             move |(mut requests, data_dir, service, open)| async move {
                 let request = requests.message().await;
                 let bytes = request.iter().flatten().map(Message::encoded_len).sum();
@@ -205,6 +208,8 @@ impl Peer for PeerService {
         let request = wire::decode_vote_request(&message, followed(&self.raft))?;
         self.peers.check_term(from, request.vote.leader_id.term)?;
         let keeps_leader = message.is_pre_vote && self.campaign.keeps_leader().await;
+        let last = request.last_log_id.as_ref().map(storage_log_id).unwrap_or_default();
+        let is_behind = message.is_pre_vote && self.peers.lacks_committed(last);
         let response = if message.is_pre_vote {
             self.raft.pre_vote(request).await
         } else {
@@ -212,7 +217,7 @@ impl Peer for PeerService {
         };
         let mut response = response.map_err(consensus_stopped)?;
         response.vote_granted &= !(message.is_pre_vote && self.campaign.awaits_disks());
-        response.vote_granted &= !keeps_leader;
+        response.vote_granted &= !keeps_leader && !is_behind;
         if message.is_pre_vote && !response.vote_granted {
             self.campaign.signals.refused_candidate.notify_one();
         }

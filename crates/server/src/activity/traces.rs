@@ -12,6 +12,7 @@ use kelson_api::otlp::{
     Attribute, ExportRequest, Resource, ResourceSpans, ScopeSpans, Span, SpanStatus, Value,
 };
 use kelson_config::Config;
+use kelson_raft::{lazy_channel, plain_connector};
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
 
@@ -71,7 +72,8 @@ impl Tracer {
             ("service.instance.id", config.distributed_tracing_instance_id.as_bytes()),
         ]);
         let (spans, waiting) = mpsc::channel(WAITING_MAX);
-        let channel = endpoint.timeout(ANSWER_TIME).connect_timeout(ANSWER_TIME).connect_lazy();
+        let endpoint = endpoint.timeout(ANSWER_TIME).connect_timeout(ANSWER_TIME);
+        let channel = lazy_channel(&endpoint, plain_connector(), format!("http://{address}"));
         tokio::spawn(export(channel, Resource { attributes }, waiting).boxed());
         let per_million = config.distributed_tracing_sampling_rate.into();
         Some(Self { per_million, spans, seed: Default::default(), draws: AtomicU64::new(0) })

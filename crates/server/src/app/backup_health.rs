@@ -14,11 +14,12 @@ const FORGET: Duration = Duration::from_secs(660);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum BackupAbility {
-    /// Also of earlier versions, and of members without `--backup-to`.
+    /// Also of earlier versions.
     #[default]
     Unknown,
     /// It can read the place, while another member fails.
     Ready,
+    /// Also of members without `--backup-to`.
     Failing,
 }
 
@@ -46,6 +47,7 @@ pub(crate) struct BackupHealth {
     /// The first and the last failure of each job since its last success.
     failures: Mutex<BTreeMap<&'static str, (Instant, Instant)>>,
     reads_place: Mutex<bool>,
+    lacks_schedule: Mutex<bool>,
 }
 
 impl BackupHealth {
@@ -62,6 +64,10 @@ impl BackupHealth {
         *self.reads_place.lock() = reads_place;
     }
 
+    pub(crate) fn note_no_schedule(&self) {
+        *self.lacks_schedule.lock() = true;
+    }
+
     /// For how long a job has failed, if that is more than a hiccup.
     pub(crate) fn failing_for(&self) -> Option<Duration> {
         let failures = self.failures.lock();
@@ -74,6 +80,7 @@ impl BackupHealth {
     pub(crate) fn ability(&self) -> BackupAbility {
         match self.failing_for() {
             Some(_) => BackupAbility::Failing,
+            None if *self.lacks_schedule.lock() => BackupAbility::Failing,
             None if *self.reads_place.lock() => BackupAbility::Ready,
             None => BackupAbility::Unknown,
         }

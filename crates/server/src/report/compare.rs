@@ -13,6 +13,9 @@ pub(super) fn complete(members: &mut [Member]) {
         // A new leader knows nothing about a member until that one has answered.
         let on_disk = leader.matched.get(&member.id).copied().filter(|index| *index > 0);
         let applied = member.state.as_ref().map(|state| state.applied);
+        // A stalled disk has a finding of its own, and its member serves what it has applied.
+        let is_stalled = member.state.as_ref().is_some_and(|state| state.disk_stall_ms > 0.0);
+        let on_disk = on_disk.filter(|_| !is_stalled);
         if let Some(position) = on_disk.into_iter().chain(applied).min() {
             member.is_lag_unknown = false;
             member.lag_entries = leader.committed.saturating_sub(position);

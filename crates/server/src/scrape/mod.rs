@@ -119,6 +119,11 @@ fn consensus(families: &mut MetricFamilies, app: &App) {
         "For how long the disk has finished nothing although work waits.",
         failover.disk_stall.as_secs_f64(),
     );
+    families.gauge(
+        "kelson_avoids_leadership",
+        "Whether this member leads only while no other can.",
+        f64::from(u8::from(app.node.avoids_leadership())),
+    );
     let counters = [
         (
             "kelson_proposals_retried_total",

@@ -87,7 +87,7 @@ async fn initial_members(config: &Config) -> Result<discovery::InitialMembers, S
 /// before it leads (see the raft crate's `sole_voter` module). If other members exist and can be
 /// reached, one contacts it within this time, because the timeouts suit the distance between the
 /// members.
-fn sole_voter_wait(config: &Config) -> Duration {
+pub(super) fn sole_voter_wait(config: &Config) -> Duration {
     let is_near = |url: &Url| {
         let ip = url.host().parse::<std::net::IpAddr>();
         url.is_unix() || url.host() == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
@@ -96,4 +96,16 @@ fn sole_voter_wait(config: &Config) -> Duration {
         return config.election().min(NEAR_HEARTBEATS * config.heartbeat());
     }
     config.election()
+}
+
+/// Whether a peer URL names another port or address than the member listens on.
+pub(super) fn is_behind_proxy(config: &Config) -> bool {
+    let address = |url: &Url| url.host().parse::<std::net::IpAddr>().ok();
+    let leads_to = |url: &Url, listener: &Url| {
+        let addresses = address(url).zip(address(listener));
+        url.port() == listener.port()
+            && addresses.is_none_or(|(named, own)| named == own || own.is_unspecified())
+    };
+    let is_own = |url| config.listen_peer_urls.iter().any(|listener| leads_to(url, listener));
+    !config.initial_advertise_peer_urls.iter().all(is_own)
 }

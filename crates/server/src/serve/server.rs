@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
 
-use super::node_config::node_config;
+use super::node_config::{is_behind_proxy, node_config, sole_voter_wait};
 use super::{ServeError, heal, log_replacement_commands, notify, texts};
 use crate::activity::Activity;
 use crate::activity::audit::Audit;
@@ -282,6 +282,9 @@ impl Server {
         self.http.serve_etcd_peers(app.clone(), background.lessor());
         let backups =
             Schedule::from_flags(config).map(|schedule| Backups::start(&app, schedule, &mut tasks));
+        if backups.is_none() {
+            app.probes.own_backups.note_no_schedule();
+        }
         let routes = app.node.peer_routes();
         let side = services::member_query::server(&app, background.lessor(), Arc::clone(&reporter));
         let routes = routes.add_service(side).add_service(peer_reads::server(&app));
@@ -302,6 +305,9 @@ impl Server {
         if config.avoid_leadership {
             app.node.avoid_leadership();
         }
+        if is_behind_proxy(config) {
+            app.node.announce_proxy();
+        }
         if app.node.waits_for_majority() {
             // If the other members run, this process starts again long before.
             tokio::time::sleep(MAJORITY_WAIT).await;
@@ -316,6 +322,11 @@ impl Server {
         if app.node.ready().await.is_err() {
             // Only a member that was stopped never becomes ready.
             return std::future::pending().await;
+        }
+        let (id, reader) = (app.node.status().member_id, &app.reader);
+        if reader.voters() == [id] && !reader.has_served(id) && !reader.is_imported() {
+            // An emptied first member founds its cluster again. The others fence it when they call.
+            tokio::time::sleep(sole_voter_wait(config)).await;
         }
         note_quota(app, config).await;
         if config.feature_gates.enabled("InitialCorruptCheck")
@@ -374,6 +385,7 @@ impl Server {
         // The next leader may be about to stop, too.
         OptionFuture::from(backups.map(Backups::save_changes)).await;
         if let Some(RunningMember { app, .. }) = &member {
+            app.node.avoid_leadership();
             leadership::hand_over(app, "it stops", |_| true).await;
         }
         self.shutdown.begin();

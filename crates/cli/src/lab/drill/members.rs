@@ -116,6 +116,8 @@ pub(super) async fn slow_disk(stage: &mut Stage) -> Result<(), String> {
     stage.prepare(false, &[])?;
     stage.begin().await?;
     let (leader, [follower, _]) = stage.leader().await?;
+    // A new cluster first agrees on its version, and that entry waits for each member's disk.
+    sleep(Duration::from_secs(3)).await;
     for (slow, role) in [(name(follower), "a follower"), (name(leader), "the leader")] {
         stage.tell(&format!("The disk of {slow}, {role}, becomes slow."));
         stage.kelson(&format!("lab slow-disk {slow} 2000")).await?;

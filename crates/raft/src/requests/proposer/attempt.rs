@@ -119,7 +119,7 @@ impl Attempt {
     }
 
     async fn retry(mut self) {
-        let Proposer { progress, limits, waiters, retried, .. } = &*self.proposer;
+        let Proposer { progress, limits, waiters, retried, retried_term, .. } = &*self.proposer;
         let settled =
             tokio::time::timeout(limits.timeout, progress.until_applied_after(self.term)).await;
         // A snapshot does not tell which commands it has.
@@ -128,6 +128,12 @@ impl Attempt {
         }
         self.batch.commands.retain(|command| waiters.has_any(&[command.request_id]));
         retried.fetch_add(self.batch.commands.len() as u64, Relaxed);
+        let Term(term) = self.term;
+        if !self.batch.commands.is_empty() && retried_term.fetch_max(term, Relaxed) < term {
+            let detail =
+                format!("Writes that were lost with the leader of term {term} are proposed again");
+            tracing::info!(event = "retry", detail, "proposing lost writes again");
+        }
         self.requeue();
     }
 

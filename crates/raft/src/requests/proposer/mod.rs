@@ -97,6 +97,8 @@ pub(crate) struct Proposer {
     failed: AtomicU64,
     /// Commands that were lost with a leader and proposed again.
     pub(crate) retried: AtomicU64,
+    /// The last term of which proposals were retried.
+    retried_term: AtomicU64,
     next_request_id: AtomicU64,
     waiters: Arc<Waiters>,
     progress: Arc<Progress>,
@@ -157,6 +159,7 @@ impl Proposer {
             was_refused: AtomicBool::new(false),
             failed: AtomicU64::new(0),
             retried: AtomicU64::new(0),
+            retried_term: AtomicU64::new(0),
             next_request_id: AtomicU64::new(first_request_id()),
             waiters,
             progress,

@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
-use hyper_util::rt::TokioIo;
 use kelson_api::etcdserverpb::kv_client::KvClient;
 use kelson_api::etcdserverpb::watch_client::WatchClient;
 use kelson_api::etcdserverpb::watch_request::RequestUnion;
@@ -16,8 +15,9 @@ use kelson_api::mvccpb::KeyValue;
 use kelson_api::prefix_end;
 use kelson_config::{Config, TlsSettings};
 use kelson_raft::bootstrap_member_id;
+use kelson_raft::{PeerConnector, lazy_channel};
 use tonic::metadata::{Ascii, MetadataValue};
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 use super::{DiscoveryError, InitialMembers};
@@ -283,24 +283,24 @@ fn channel(config: &Config, dialer: &Dialer) -> Result<Channel, tonic::transport
     let endpoints: Vec<String> =
         config.discovery_endpoints.iter().map(with_scheme(config)).collect();
     let dialer = dialer.clone();
-    let connector = tower::service_fn(move |_: Uri| {
+    let connector: PeerConnector = std::sync::Arc::new(move |_| {
         let (dialer, endpoints) = (dialer.clone(), endpoints.clone());
-        async move {
+        Box::pin(async move {
             let mut failure = std::io::Error::other("no endpoint");
             for endpoint in &endpoints {
                 match dialer.open(endpoint).await {
-                    Ok(stream) => return Ok(TokioIo::new(stream)),
+                    Ok(stream) => return Ok(stream),
                     Err(error) => failure = error,
                 }
             }
             Err(failure)
-        }
+        })
     });
     let endpoint = Endpoint::from_static("http://discovery")
         .connect_timeout(config.discovery_dial_timeout)
         .http2_keep_alive_interval(config.discovery_keepalive_time.max(Duration::from_secs(1)))
         .keep_alive_timeout(config.discovery_keepalive_timeout.max(Duration::from_secs(1)));
-    Ok(endpoint.connect_with_connector_lazy(connector))
+    Ok(lazy_channel(&endpoint, connector, String::new()))
 }
 
 /// Adds a scheme to an endpoint that has none, as `--discovery-insecure-transport` says.

@@ -21,6 +21,29 @@ fn has_leader(report: &Report) -> bool {
     report.states().any(|(_, state)| state.has_leader)
 }
 
+/// Failures that the cluster has handled: the code of an event, words of its text, a title and advice.
+const FAILOVERS: [(&str, &str, &str, &str); 4] = [
+    (
+        "leader-lost",
+        "refuses connections",
+        "A leader has crashed and was replaced",
+        "Read the end of its log.",
+    ),
+    ("hand-over", "more slowly", "A slow leader was replaced", "Check its CPU and its network."),
+    (
+        "hand-over",
+        "--avoid-leadership",
+        "A member that avoids leadership had to lead",
+        "Check the other members.",
+    ),
+    (
+        "retry",
+        "",
+        "Writes were retried after a change of leader",
+        "Nothing is needed: each has applied once.",
+    ),
+];
+
 impl Findings {
     pub(super) fn leader(&mut self, report: &Report) {
         if has_leader(report) || report.members.iter().any(|it| it.disputed_revision().is_some()) {
@@ -106,6 +129,13 @@ impl Findings {
                 evidence,
                 fix,
             );
+        }
+        for (code, words, title, fix) in FAILOVERS {
+            let mut events =
+                state.events.iter().filter(|it| it.code == code && is_recent(it.unix_ms));
+            if let Some(event) = events.rfind(|it| it.text.contains(words)) {
+                self.add("failover", false, title.to_owned(), format!("{}.", event.text), fix);
+            }
         }
         // An upgrade and a change of flags need fewer.
         if count(START) > REPEATED {

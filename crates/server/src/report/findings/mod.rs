@@ -17,12 +17,13 @@ const MANY_STOPS: u64 = 25;
 const DAY: i64 = 86_400;
 
 /// What these name does the cluster no harm, unless it is urgent.
-const REMARKS: [&str; 13] = [
+const REMARKS: [&str; 14] = [
     "audit",
     "backup-gap",
     "certificate",
     "clock",
     "damage",
+    "failover",
     "idle-cut",
     "list-loop",
     "membership",
