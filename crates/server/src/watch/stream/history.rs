@@ -1,8 +1,10 @@
 //! Brings the watchers that lag back to the hub.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kelson_api::Error;
+use parking_lot::Mutex;
 
 use super::WatchStream;
 use crate::activity::job::Job;
@@ -15,6 +17,9 @@ use crate::watch::{SharedRevision, WatchSource, WatcherKey};
 /// caught up from then on, even while their stream is parked.
 pub(super) struct RunningSlice {
     members: Vec<WatcherKey>,
+    /// The members that were canceled meanwhile. The read holds the lock while it sends, so the hub
+    /// either never gets such a watcher, or gets it before it is told to remove it.
+    pub(super) canceled: Arc<Mutex<BTreeSet<WatcherKey>>>,
     /// Ends only if the read fails.
     pub(super) read: Job<Error>,
 }
@@ -65,7 +70,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
             members.iter().filter_map(|key| Some(self.watchers.get(*key)?.interest.clone()));
         let (interests, source): (Arc<[Interest]>, _) = (interests.collect(), self.source.clone());
         let read = read_slice(source.clone(), hub, Arc::clone(&self.holder), interests.clone());
-        let send = self.subscription.sender();
+        let (send, canceled) = (self.subscription.sender(), Arc::<Mutex<BTreeSet<_>>>::default());
+        let left = Arc::clone(&canceled);
         let read = async move {
             let Slice { events, is_last } = match read.await {
                 Ok(slice) => slice,
@@ -73,10 +79,14 @@ impl<S: WatchSource, R> WatchStream<S, R> {
             };
             let mut joining = interests.to_vec();
             joining.retain_mut(|it| may_join(&source, it, events.revision() + 1, is_last));
-            send(HubRequest::Slice(events, joining));
+            {
+                let left = left.lock();
+                joining.retain(|it| !left.contains(&it.watcher_key));
+                send(HubRequest::Slice(events, joining));
+            }
             std::future::pending().await
         };
-        self.slice = Some(RunningSlice { members, read: Job::spawn(read) });
+        self.slice = Some(RunningSlice { members, canceled, read: Job::spawn(read) });
         self.rare_inputs.recheck();
     }
 
@@ -90,11 +100,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         let from = events.revision() + 1;
         self.begin_sending(events, &members);
         for &(watcher_key, next) in joined {
-            match self.watchers.get_mut(watcher_key) {
-                Some(watcher) => watcher.interest.next = next,
-                // It was canceled during the read.
-                None => self.subscription.send(HubRequest::Leave(watcher_key)),
-            }
+            let Some(watcher) = self.watchers.get_mut(watcher_key) else { continue };
+            watcher.interest.next = next;
             self.watchers.set_state(watcher_key, WatcherState::Joining);
         }
         for watcher_key in members {

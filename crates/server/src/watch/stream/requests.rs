@@ -10,7 +10,7 @@ use crate::activity::budget::Use;
 use crate::activity::job::Job;
 use crate::activity::read_notices::Topic;
 use crate::watch::subscription::{HubRequest, ProgressOrigin};
-use crate::watch::watchers::CreateError;
+use crate::watch::watchers::{CreateError, WatcherState};
 use crate::watch::{WatchReply, WatchSource, WatcherKey};
 
 /// Memory of a watcher in its stream and in the hub, beside its keys.
@@ -117,7 +117,11 @@ impl<S: WatchSource, R> WatchStream<S, R> {
 
     fn remove_watcher(&mut self, watcher_key: WatcherKey) -> Option<i64> {
         let watcher = self.watchers.remove(watcher_key)?;
-        self.lagging.remove(&(watcher.interest.next, watcher_key));
+        let was_waiting = self.lagging.remove(&(watcher.interest.next, watcher_key));
+        let is_read = watcher.state == WatcherState::Lagging && !was_waiting;
+        if let Some(slice) = self.slice.as_ref().filter(|_| is_read) {
+            slice.canceled.lock().insert(watcher_key);
+        }
         self.subscription.hub.stats.move_watchers(-1);
         self.subscription.hub.stats.move_listeners(-i64::from(watcher.progress_notify));
         Some(watcher.watch_id)
