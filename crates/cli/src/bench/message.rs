@@ -37,7 +37,11 @@ pub(super) fn take_items(response: &mut Vec<u8>, field: u32, mut each: impl FnMu
     let dropped = (end - PREFIX_LEN - kept.len()) as u32;
     let len = (&response[1..]).get_u32().saturating_sub(dropped);
     response[1..PREFIX_LEN].copy_from_slice(&len.to_be_bytes());
-    response.splice(PREFIX_LEN..end, kept);
+    // `splice` visits each removed byte, unless the build is fully optimized.
+    let start = PREFIX_LEN + kept.len();
+    response[PREFIX_LEN..start].copy_from_slice(&kept);
+    response.copy_within(end.., start);
+    response.truncate(response.len() - dropped as usize);
 }
 
 /// The number and the length of the protobuf field that `bytes` begin with, if it is complete.
