@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use sha2::Digest as _;
 
 use super::EtcdFileError;
-use super::database::DatabaseMetadata;
+use super::metadata::DatabaseMetadata;
 use super::snapshot::{Buckets, FIRST_PAGE, PAGE, RowPages};
 use crate::backend::keys::Tables;
 use crate::base::row;

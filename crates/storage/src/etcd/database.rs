@@ -1,5 +1,5 @@
-//! The content of etcd's database: the ten buckets of etcd 3.4 to 3.7 and their encodings, the
-//! summary that `snapshot status` prints, and the hash of the key space. Only reads.
+//! The content of etcd's database: its rows and compactions, the summary that `snapshot status`
+//! prints, and the hash of the key space. Only reads.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{File, OpenOptions};
@@ -8,22 +8,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kelson_api::Message;
-use kelson_api::authpb::{Role, User};
-use kelson_api::etcdserverpb::{AlarmMember, Member};
 use rustix::fs::{FlockOperation, flock};
 use sha2::Digest as _;
 
 use super::EtcdFileError;
 use super::bolt::{Bolt, BucketLocation};
 use super::hash::{HashKv, append_row, is_hashed};
-use super::names::{OF_USER_OR_ROLE, escape, in_fields};
-use super::record::ConfState;
-use crate::backend::keys::{decode_lease, parse_revision};
+use crate::backend::keys::parse_revision;
 use crate::base::row;
 use crate::base::timeout::Timeout;
-use crate::base::types::{AuthRows, LeaseRow, LogId, RevisionKey, Row};
-use crate::mvcc::apply::TTL_MAX;
+use crate::base::types::{LogId, RevisionKey, Row};
 
 /// Length of the digest at the end of a snapshot file.
 const DIGEST_LEN: u64 = 32;
@@ -86,27 +80,6 @@ pub struct Compactions {
     pub finished: Option<i64>,
 }
 
-/// Everything except the rows.
-#[derive(Clone, PartialEq, Debug, Default)]
-pub struct DatabaseMetadata {
-    /// The last applied entry of etcd's log. The term is 0 in files of etcd 3.4.
-    pub applied: LogId,
-    /// Compactions.
-    pub compactions: Compactions,
-    /// Leases by ascending id.
-    pub leases: Vec<LeaseRow>,
-    /// Active alarms.
-    pub alarms: Vec<AlarmMember>,
-    /// The table of members, by ascending id. etcd may have left it stale.
-    pub members: Vec<Member>,
-    /// Ids of removed members.
-    pub removed: Vec<u64>,
-    /// `clusterVersion`; empty if the members never agreed on one.
-    pub cluster_version: String,
-    /// Users and roles.
-    pub auth: AuthRows,
-}
-
 /// A row as stored in the file.
 #[derive(Debug)]
 pub(super) struct FileRow<'a> {
@@ -116,32 +89,6 @@ pub(super) struct FileRow<'a> {
     pub(super) kv: &'a [u8],
     /// Estimated share of all rows that come before this one, from 0 to 1.
     pub(super) passed: f64,
-}
-
-/// A member in etcd's JSON.
-#[derive(serde::Deserialize)]
-struct MemberJson {
-    id: u64,
-    #[serde(rename = "peerURLs", default)]
-    peer_urls: Option<Vec<String>>,
-    #[serde(rename = "isLearner", default)]
-    is_learner: bool,
-    #[serde(default)]
-    name: String,
-    #[serde(rename = "clientURLs", default)]
-    client_urls: Option<Vec<String>>,
-}
-
-/// Reads a member from etcd's JSON.
-pub fn parse_member(json: &[u8]) -> Option<Member> {
-    let member: MemberJson = serde_json::from_slice(json).ok()?;
-    Some(Member {
-        id: member.id,
-        name: member.name,
-        peer_ur_ls: member.peer_urls.unwrap_or_default(),
-        client_ur_ls: member.client_urls.unwrap_or_default(),
-        is_learner: member.is_learner,
-    })
 }
 
 /// Checks the digest at the end of a snapshot file. Reads the whole file.
@@ -218,7 +165,12 @@ impl Database {
         self.bolt.path()
     }
 
-    fn invalid(&self, bucket: &str, key: &[u8], reason: impl Into<String>) -> EtcdFileError {
+    pub(super) fn invalid(
+        &self,
+        bucket: &str,
+        key: &[u8],
+        reason: impl Into<String>,
+    ) -> EtcdFileError {
         EtcdFileError::Content {
             path: self.bolt.path().to_owned(),
             bucket: bucket.to_owned(),
@@ -404,7 +356,7 @@ impl Database {
     }
 
     /// The last applied entry, and the compactions.
-    fn applied_and_compactions(&self) -> Result<(LogId, Compactions), EtcdFileError> {
+    pub(super) fn applied_and_compactions(&self) -> Result<(LogId, Compactions), EtcdFileError> {
         let mut applied = LogId::default();
         let mut compactions = Compactions::default();
         self.pairs("meta", |key, value| {
@@ -426,150 +378,11 @@ impl Database {
         })?;
         Ok((applied, compactions))
     }
-
-    /// The members that Raft counted after the last change that etcd 3.5 or later has applied. A restore leaves
-    /// those of the lost cluster.
-    ///
-    /// # Errors
-    /// The file is damaged.
-    pub fn conf_state(&self) -> Result<Option<ConfState>, EtcdFileError> {
-        #[derive(Default, serde::Deserialize)]
-        #[serde(default)]
-        struct Json {
-            voters: Vec<u64>,
-            learners: Vec<u64>,
-        }
-        let mut found = None;
-        self.pairs("meta", |key, value| {
-            if key == b"confState" {
-                let read = serde_json::from_slice(value);
-                let Json { voters, learners } =
-                    read.map_err(|error| self.invalid("meta", key, error.to_string()))?;
-                found = Some(ConfState { voters, learners });
-            }
-            Ok(())
-        })?;
-        Ok(found)
-    }
-
-    /// Reads everything except the rows into memory.
-    ///
-    /// # Errors
-    /// The file is damaged, or it contains data that etcd 3.4 to 3.7 does not write.
-    pub fn metadata(&self) -> Result<DatabaseMetadata, EtcdFileError> {
-        let (applied, compactions) = self.applied_and_compactions()?;
-        let mut metadata = DatabaseMetadata { applied, compactions, ..DatabaseMetadata::default() };
-        self.pairs("lease", |key, value| {
-            let id: Result<[u8; 8], _> = key.try_into();
-            let id = id.map_err(|_| self.invalid("lease", key, "it is not a lease ID"))?;
-            let lease = decode_lease(i64::from_be_bytes(id), value).ok().filter(is_lease);
-            metadata
-                .leases
-                .push(lease.ok_or_else(|| self.invalid("lease", key, "it is not a lease"))?);
-            Ok(())
-        })?;
-        self.pairs("alarm", |key, _| {
-            let alarm = AlarmMember::decode(key);
-            metadata
-                .alarms
-                .push(alarm.map_err(|_| self.invalid("alarm", key, "it is not an alarm"))?);
-            Ok(())
-        })?;
-        self.pairs("members", |key, value| {
-            let member = parse_member(value).filter(|member| hex_id(key) == Some(member.id));
-            let member =
-                member.ok_or_else(|| self.invalid("members", key, "it is not a member"))?;
-            metadata.members.push(member);
-            Ok(())
-        })?;
-        metadata.members.sort_unstable_by_key(|member| member.id);
-        self.pairs("members_removed", |key, _| {
-            let id = hex_id(key);
-            let id =
-                id.ok_or_else(|| self.invalid("members_removed", key, "it is not a member ID"))?;
-            metadata.removed.push(id);
-            Ok(())
-        })?;
-        self.pairs("cluster", |key, value| {
-            if key == b"clusterVersion" {
-                let version = str::from_utf8(value).ok().filter(|version| is_version(version));
-                let version =
-                    version.ok_or_else(|| self.invalid("cluster", key, "it is not a version"))?;
-                metadata.cluster_version = version.to_owned();
-            }
-            Ok(())
-        })?;
-        metadata.auth = self.auth()?;
-        Ok(metadata)
-    }
-
-    fn auth(&self) -> Result<AuthRows, EtcdFileError> {
-        let mut auth = AuthRows::default();
-        self.pairs("auth", |key, value| {
-            match key {
-                b"authEnabled" => {
-                    auth.enabled = Some(match value {
-                        [1] => true,
-                        [0] => false,
-                        // Treating another value as "off" would give everyone access.
-                        _ => {
-                            return Err(self.invalid("auth", key, "it is neither 0 nor 1"));
-                        }
-                    });
-                }
-                b"authRevision" => {
-                    let number = count(value);
-                    let number =
-                        number.ok_or_else(|| self.invalid("auth", key, "it is not a revision"))?;
-                    // 0 = no revision yet; etcd counts from 1.
-                    auth.revision = (number > 0).then_some(number);
-                }
-                _ => {}
-            }
-            Ok(())
-        })?;
-        self.pairs("authUsers", |key, value| {
-            let value = in_fields(value, OF_USER_OR_ROLE, escape);
-            let user = User::decode(&*value).ok().filter(|user| is_name(key, &user.name));
-            let user = user.ok_or_else(|| self.invalid("authUsers", key, "it is not a user"))?;
-            auth.users.push(user);
-            Ok(())
-        })?;
-        self.pairs("authRoles", |key, value| {
-            let value = in_fields(value, OF_USER_OR_ROLE, escape);
-            let role = Role::decode(&*value).ok().filter(|role| is_name(key, &role.name));
-            let role = role.ok_or_else(|| self.invalid("authRoles", key, "it is not a role"))?;
-            auth.roles.push(role);
-            Ok(())
-        })?;
-        Ok(auth)
-    }
 }
 
 /// Decodes eight bytes as a number. `None` if the number is above `COUNT_MAX`.
-fn count(bytes: &[u8]) -> Option<u64> {
+pub(super) fn count(bytes: &[u8]) -> Option<u64> {
     bytes.try_into().map(u64::from_be_bytes).ok().filter(|count| *count <= COUNT_MAX)
-}
-
-/// Whether etcd would have granted this lease.
-fn is_lease(lease: &LeaseRow) -> bool {
-    let times = 0..=TTL_MAX;
-    lease.id != 0 && times.contains(&lease.ttl) && times.contains(&lease.remaining_ttl)
-}
-
-/// Whether the text is a version with three numbers, such as `3.7.0`.
-fn is_version(text: &str) -> bool {
-    let parts = text.split('.').filter(|part| part.parse::<u32>().is_ok());
-    parts.count() == 3 && text.matches('.').count() == 2
-}
-
-/// Whether the key of a user or a role equals its name.
-fn is_name(key: &[u8], name: &[u8]) -> bool {
-    escape(key) == name && !name.is_empty()
-}
-
-fn hex_id(key: &[u8]) -> Option<u64> {
-    u64::from_str_radix(str::from_utf8(key).ok()?, 16).ok()
 }
 
 #[cfg(test)]

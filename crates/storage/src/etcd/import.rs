@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use kelson_api::etcdserverpb::Member;
 
-use super::database::{Database, DatabaseMetadata, FileRow};
+use super::database::{Database, FileRow};
+use super::metadata::DatabaseMetadata;
 use super::{EtcdFileError, marker};
 use crate::backend::copy::DatabaseCopy;
 use crate::backend::dir::{DataDir, is_there, make_dir};

@@ -5,7 +5,7 @@
 //!
 //! - `snapshot` writes a database file, and `hash` computes the hashes that etcd has of one, with
 //!   the help of `marker`.
-//! - `bolt` reads pages and buckets, `database` the content that etcd stores in them. `compose`
+//! - `bolt` reads pages and buckets, `database` and `metadata` what etcd stores in them. `compose`
 //!   writes a snapshot file from rows of several sources.
 //! - `wal` reads the log, whose records are in `record`; `requests` translates its entries into
 //!   commands, and back. `v2_store` reads the members in a Raft snapshot.
@@ -27,6 +27,7 @@ mod hand_back;
 pub(crate) mod hash;
 mod import;
 mod marker;
+mod metadata;
 mod names;
 mod notes;
 mod outside_log;
@@ -45,15 +46,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use compose::SnapshotWriter;
-pub use database::{
-    Compactions, Database, DatabaseMetadata, DatabaseStatus, DigestCheck, check_digest,
-    parse_member,
-};
+pub use database::{Compactions, Database, DatabaseStatus, DigestCheck, check_digest};
 pub use export::{EtcdVersion, NewClusterSpec, export, export_if};
 pub(crate) use fuzz::restore as fuzz_restore;
 pub use hand_back::{HandedBack, finish_hand_back, prepare_hand_back};
 pub(crate) use import::REVISION_MAX;
 pub use import::{ImportError, ImportPlan, Imported, import, import_restored};
+pub use metadata::{DatabaseMetadata, parse_member};
 pub use notes::Note;
 pub use outside_log::OutsideLog;
 pub use quota::{OverQuota, QuotaNeed, QuotaRule};

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::EtcdFileError;
-use super::database::parse_member;
+use super::metadata::parse_member;
 use super::record::{RaftSnapshot, SnapFile};
 use crate::base::types::LogId;
 

@@ -23,7 +23,7 @@ use self::messages::{
     Attributes, Authenticate, ClusterFields, EtcdRequest, KelsonNote, RequestHeader, RequestV2,
     VersionSet,
 };
-use super::database::parse_member;
+use super::metadata::parse_member;
 use super::names;
 use super::record::{CONF_CHANGE, ConfChangeRecord, NORMAL, RaftEntry};
 
