@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::Sleep;
 
 use super::http2::{Event, Headers, Http2};
+use super::output::Output;
 use super::run::{Run, Tally};
 use super::work::{Answer, Caller, PATHS, WATCH, decode};
 
@@ -120,9 +121,7 @@ pub(super) struct Connection<'a> {
     is_ready: bool,
     /// The beginning of a frame.
     input: Vec<u8>,
-    output: Vec<u8>,
-    written: usize,
-    must_flush: bool,
+    output: Output,
     /// When the next waiting call begins.
     wake_at: Option<Instant>,
     timer: Pin<Box<Sleep>>,
@@ -156,9 +155,7 @@ impl<'a> Connection<'a> {
             unconfirmed: 0,
             is_ready: false,
             input: Vec::new(),
-            output: Vec::new(),
-            written: 0,
-            must_flush: false,
+            output: Output::default(),
             wake_at: None,
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
         }
@@ -202,12 +199,11 @@ impl<'a> Connection<'a> {
         let opened = self.endpoints.connector.open_http2(address).await;
         let mut io = opened.map_err(|error| error.to_string())?;
         self.input.clear();
-        self.output.clear();
-        self.written = 0;
+        self.output = Output::default();
         self.is_ready = false;
         self.unconfirmed = 0;
         let lanes = self.clients.len() + self.streams.len();
-        self.http2 = Http2::new(headers, lanes.max(1), &mut self.output);
+        self.http2 = Http2::new(headers, lanes.max(1), &mut self.output.bytes);
         let greeted = poll_fn(|context| self.turn(&mut *io, context, |this| this.is_ready));
         let greeted = tokio::time::timeout(GREETING_TIMEOUT, greeted).await;
         greeted.map_err(|_| "the server accepts connections, but does not answer".to_owned())??;
@@ -218,11 +214,11 @@ impl<'a> Connection<'a> {
     fn open_watches(&mut self) {
         for (number, requests) in self.streams.iter().enumerate() {
             let lane = self.clients.len() + number;
-            self.http2.open(lane, WATCH, &mut self.output);
+            self.http2.open(lane, WATCH, &mut self.output.bytes);
             for request in requests {
                 let request = watch_request::RequestUnion::CreateRequest(request.clone());
                 let request = WatchRequest { request_union: Some(request) };
-                self.http2.send(lane, &request, false, &mut self.output);
+                self.http2.send(lane, &request, false, &mut self.output.bytes);
             }
             self.unconfirmed += requests.len();
         }
@@ -277,7 +273,7 @@ impl<'a> Connection<'a> {
         let mut buffer = shared.buffer.borrow_mut();
         while !is_over(self) {
             self.call_waiting();
-            self.write(io, context)?;
+            self.output.write(io, context).map_err(text)?;
             let kept = self.input.len();
             buffer[..kept].copy_from_slice(&self.input);
             let mut read = ReadBuf::new(&mut buffer[kept..]);
@@ -301,27 +297,10 @@ impl<'a> Connection<'a> {
         Poll::Ready(Ok(()))
     }
 
-    fn write(&mut self, io: &mut dyn Socket, context: &mut Context<'_>) -> Result<(), String> {
-        while self.written < self.output.len() {
-            let rest = &self.output[self.written..];
-            match Pin::new(&mut *io).poll_write(context, rest).map_err(text)? {
-                Poll::Ready(written) => self.written += written,
-                Poll::Pending => return Ok(()),
-            }
-            self.must_flush = true;
-        }
-        self.output.clear();
-        self.written = 0;
-        if self.must_flush {
-            self.must_flush = Pin::new(io).poll_flush(context).map_err(text)?.is_pending();
-        }
-        Ok(())
-    }
-
     fn receive(&mut self, input: &mut &[u8]) -> Result<(), String> {
         let now = Instant::now();
         self.shared.tally.borrow_mut().last = Some(now);
-        while let Some(event) = self.http2.receive(input, &mut self.output)? {
+        while let Some(event) = self.http2.receive(input, &mut self.output.bytes)? {
             match event {
                 Event::Ready => {
                     let most = self.http2.calls_max;
@@ -413,7 +392,7 @@ impl<'a> Connection<'a> {
         let client = &mut self.clients[lane];
         client.state = State::Busy(since);
         let work = &self.run.plan.groups[client.group].work;
-        work.send(&mut client.caller, &mut self.http2, lane, &mut self.output);
+        work.send(&mut client.caller, &mut self.http2, lane, &mut self.output.bytes);
     }
 
     fn wake_by(&mut self, due: Instant) {

@@ -14,6 +14,7 @@ mod engine;
 mod histogram;
 mod http2;
 mod message;
+mod output;
 mod plans;
 mod plot;
 mod refusal;

@@ -9,11 +9,12 @@ use bytes::Bytes;
 use kelson_api::Message;
 use kelson_client::Socket;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::bench::connection::Endpoints;
 use crate::bench::http2::{Event, Http2};
+use crate::bench::output::Output;
 use crate::bench::refusal::Refusal;
 
 /// Most calls at a time on a connection. Further ones wait.
@@ -126,10 +127,10 @@ impl Responses {
 async fn serve(endpoints: &Endpoints, number: usize, commands: UnboundedReceiver<Command>) {
     let (address, headers) = &endpoints.list[number % endpoints.list.len()];
     let Ok(io) = endpoints.connector.open_http2(address).await else { return };
-    let mut output = Vec::new();
+    let mut output = Output::default();
     let mut connection = Connection {
         io,
-        http2: Http2::new(headers, LANES, &mut output),
+        http2: Http2::new(headers, LANES, &mut output.bytes),
         commands,
         is_ready: false,
         calls: std::iter::repeat_with(|| None).take(LANES).collect(),
@@ -137,8 +138,6 @@ async fn serve(endpoints: &Endpoints, number: usize, commands: UnboundedReceiver
         input: vec![0; BUFFER_LEN],
         kept: 0,
         output,
-        written: 0,
-        must_flush: false,
     };
     if let Err(why) = poll_fn(|context| connection.turn(context)).await {
         for (parts, _) in connection.calls.into_iter().flatten() {
@@ -158,9 +157,7 @@ struct Connection {
     /// Its first `kept` bytes are the beginning of a frame.
     input: Vec<u8>,
     kept: usize,
-    output: Vec<u8>,
-    written: usize,
-    must_flush: bool,
+    output: Output,
 }
 
 impl Connection {
@@ -176,7 +173,7 @@ impl Connection {
         {
             self.obey(command);
         }
-        self.write(context).map_err(|error| error.to_string())?;
+        self.output.write(&mut *self.io, context).map_err(|error| error.to_string())?;
         if self.commands.is_closed() && self.free.len() == LANES {
             return Poll::Ready(Ok(()));
         }
@@ -193,15 +190,15 @@ impl Connection {
                 call.as_ref().is_some_and(|(other, _)| other.same_channel(&parts))
             };
             if let Some(lane) = self.calls.iter().position(is_named) {
-                request(&mut self.http2, lane, &mut self.output);
+                request(&mut self.http2, lane, &mut self.output.bytes);
             }
             return;
         };
         let Some(lane) = self.free.pop() else { return };
         let token = token.as_deref().map(|token| ("token", token));
         let more = token.into_iter().chain(is_watch.then_some(("hasleader", "true")));
-        self.http2.open_with(lane, path, more, &mut self.output);
-        request(&mut self.http2, lane, &mut self.output);
+        self.http2.open_with(lane, path, more, &mut self.output.bytes);
+        request(&mut self.http2, lane, &mut self.output.bytes);
         self.calls[lane] = Some((parts, items));
     }
 
@@ -221,7 +218,7 @@ impl Connection {
             total += len;
             let (mut input, end) = (std::mem::take(&mut self.input), self.kept + len);
             let mut rest = &input[..end];
-            while let Some(event) = self.http2.receive(&mut rest, &mut self.output)? {
+            while let Some(event) = self.http2.receive(&mut rest, &mut self.output.bytes)? {
                 self.deliver(event)?;
             }
             self.kept = rest.len();
@@ -254,22 +251,6 @@ impl Connection {
                     self.free.push(lane);
                 }
             }
-        }
-        Ok(())
-    }
-
-    fn write(&mut self, context: &mut Context<'_>) -> std::io::Result<()> {
-        while self.written < self.output.len() {
-            match Pin::new(&mut self.io).poll_write(context, &self.output[self.written..])? {
-                Poll::Ready(written) => self.written += written,
-                Poll::Pending => return Ok(()),
-            }
-            self.must_flush = true;
-        }
-        self.output.clear();
-        self.written = 0;
-        if self.must_flush {
-            self.must_flush = Pin::new(&mut self.io).poll_flush(context)?.is_pending();
         }
         Ok(())
     }
