@@ -20,9 +20,9 @@ use crate::{etcdctl, peers, restore};
 /// How much is tested.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Extent {
-    /// Each client over TLS, and the newest etcdctl.
+    /// Each client but the one in Rust, whose build is long, over TLS; and the newest etcdctl.
     Once,
-    /// Also without TLS, with older releases of etcdctl, and with Kelson's own client.
+    /// All clients, also without TLS, with older releases of etcdctl, and with Kelson's own client.
     All,
 }
 
@@ -35,7 +35,7 @@ pub(crate) fn test(server: &Path, only: &str, extent: Extent) -> Result<(), Stri
     let scratch = tempfile::tempdir().map_err(|e| format!("make a scratch directory: {e}"))?;
     let tally = Tally::default();
     let trial = Trial { server, peers: &peers, scratch: scratch.path(), tally: &tally };
-    trial.run_clients(only, transports);
+    trial.run_clients(only, extent, transports);
     if "etcdctl".contains(only) {
         for (script, transport) in SCRIPTS {
             let outcomes =
@@ -77,8 +77,8 @@ struct Trial<'a> {
 
 impl Trial<'_> {
     /// Runs each client with each transport, on a server of its own.
-    fn run_clients(&self, only: &str, transports: &[Transport]) {
-        let chosen = CLIENTS.into_iter().filter(|(name, _)| name.contains(only));
+    fn run_clients(&self, only: &str, extent: Extent, transports: &[Transport]) {
+        let chosen = clients(extent).filter(|(name, _)| name.contains(only));
         let runs =
             chosen.flat_map(|client| transports.iter().map(move |transport| (client, *transport)));
         let runs = Mutex::new(runs);
@@ -174,9 +174,13 @@ const CLIENTS: [(&str, Install); 8] = [
     ("rust", install_rust),
 ];
 
+fn clients(extent: Extent) -> impl Iterator<Item = (&'static str, Install)> {
+    CLIENTS.into_iter().filter(move |(name, _)| extent == Extent::All || *name != "rust")
+}
+
 /// Installs the clients before they are needed. [`test()`] reports those that cannot be installed.
-pub(crate) fn prepare() {
-    for (_, install) in CLIENTS {
+pub(crate) fn prepare(extent: Extent) {
+    for (_, install) in clients(extent) {
         let _reported_by_run = installed(install);
     }
 }

@@ -18,8 +18,8 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let all: [Step; 9] = [
         ("peers", &prepare),
         ("features", &lints::features),
+        ("members", &|| with_go_in_background(|| tests("ci"))),
         ("go", &lints::go),
-        ("members", &|| tests("ci")),
         ("faults", &|| smoke_run(&programs::build_all()?)),
         ("swap", &|| peers::ensure_newest().and_then(|_| tests("swap"))),
         ("kube", &|| kube::test(&programs::build_all()?, "^TestKube$", kube::CURRENT)),
@@ -34,12 +34,21 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     steps::run(&chosen, |_, _| true)
 }
 
-/// Builds the programs of others, and fills Go's cache for the linter.
+/// Builds the programs of others.
 fn prepare() -> Result<(), String> {
     peers::ensure_newest()?;
-    interop::prepare();
-    let _reported_by_its_step = lints::go();
+    interop::prepare(Extent::Once);
     Ok(())
+}
+
+/// Tests of members wait much of their time. Meanwhile `go vet` compiles client-go, at a low priority.
+fn with_go_in_background(tests: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let _reported_by_its_step = lints::go();
+        });
+        tests()
+    })
 }
 
 /// Injects faults into a cluster of three members for a minute. `jepsen` lies beside the server.

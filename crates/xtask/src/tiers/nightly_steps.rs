@@ -153,7 +153,7 @@ fn doctor(budget: &Budget) -> Result<(), String> {
 
 fn clients(budget: &Budget) -> Result<(), String> {
     budget.build(peers::ensure)?;
-    budget.build(interop::prepare);
+    budget.build(|| interop::prepare(Extent::All));
     interop::differential(&budget.build(shipped)?, budget.seed(), budget.size(20, 200))?;
     interop::test(&budget.build(shipped)?, "", Extent::All)
 }
