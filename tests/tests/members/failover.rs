@@ -1,5 +1,7 @@
 //! What the clients of the other members notice when the leader crashes, freezes or is slow.
 
+use std::io::Write;
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use kelson_testkit::cluster::Cluster;
@@ -134,6 +136,12 @@ fn a_member_that_avoids_leadership_leads_only_while_no_other_can() {
     let changes = |cluster: &Cluster| metric(cluster, 0, "etcd_server_leader_changes_seen_total");
     eventually("the first knows it", || metric(&cluster, 0, "etcd_server_has_leader") == 1);
     let before = changes(&cluster);
+    // A request that is still arriving keeps it running after it has handed over.
+    let mut slow =
+        TcpStream::connect(cluster.endpoint(2).trim_start_matches("http://")).expect("connects");
+    let head = "POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\n\r\n{\"key\"";
+    slow.write_all(head.as_bytes()).expect("is sent");
+    std::thread::sleep(Duration::from_millis(200));
     cluster.stop(2);
     run(Ledger::default().write_once(&cluster.endpoint(0)));
     assert_eq!(changes(&cluster), before + 1);

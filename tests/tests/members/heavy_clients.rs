@@ -207,6 +207,36 @@ fn the_memory_of_clients_has_a_bound_and_others_are_served() {
 }
 
 #[test]
+fn streams_that_are_read_in_turn_all_complete() {
+    let server = Member::start(&kelson_binary(), &FLAGS.map(str::to_owned));
+    run(async {
+        let endpoint = tonic::transport::Endpoint::from_shared(server.endpoint()).expect("a URL");
+        let endpoint =
+            endpoint.initial_stream_window_size(65_535).initial_connection_window_size(1 << 30);
+        let mut client = KvClient::new(endpoint.connect().await.expect("a connection"));
+        for key in 0..30 {
+            let (key, value) = (format!("k{key}").into(), vec![b'v'; 70_000].into());
+            client.put(pb::PutRequest { key, value, ..Default::default() }).await.expect("a put");
+        }
+        let open = |_| {
+            let mut client = client.clone();
+            tokio::spawn(async move { client.range_stream(list()).await })
+        };
+        let calls = Vec::from_iter((0..400).map(open));
+        // Meanwhile their first chunks fill the budget.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        for call in calls {
+            let mut stream = call.await.expect("no panic").expect("a stream").into_inner();
+            let mut keys = 0;
+            while let Some(part) = stream.message().await.expect("the stream goes on") {
+                keys += part.range_response.unwrap_or_default().kvs.len();
+            }
+            assert_eq!(keys, 30);
+        }
+    });
+}
+
+#[test]
 fn a_gateway_watcher_that_reads_nothing_is_known_as_stalled() {
     let server = start();
     fill(&server, b'w');
