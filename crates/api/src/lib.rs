@@ -8,10 +8,12 @@
 //! - `generated`: the messages and stubs that `cargo xtask codegen` makes of proto/.
 //! - `error`: etcd's errors, with their codes and texts.
 //! - `nested`: decodes transactions with a limit on their depth.
+//! - `order`: sorts that compile quickly.
 //! - `range`: the end of the range that a prefix stands for.
 
 mod error;
 pub mod nested;
+pub mod order;
 mod range;
 #[cfg(feature = "rpc")]
 pub mod unary;
@@ -44,5 +46,9 @@ pub const ETCD_DESCRIPTORS: &[u8] = include_bytes!("generated/etcd_descriptors.b
 /// While a lease with this id exists, no other one expires. `kelson mirror` grants it in its target, where
 /// an expiry would add a revision that the source lacks.
 pub const MIRROR_LEASE: i64 = i64::from_be_bytes(*b"kelsonmi");
+
+/// The target of log lines for `--log-level=debug`. They are written with `info!`, because a release build
+/// drops all `debug!` lines: those of the libraries are never shown, and take long to compile.
+pub const DEBUG_LOG: &str = "debug";
 
 pub use prost::Message;

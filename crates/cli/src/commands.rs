@@ -5,14 +5,14 @@ use std::process::ExitCode;
 
 use clap::Command;
 
-use crate::{backup, bench, ctl, hand_back, insight, lab, log, mirror, preflight, recover, tools};
+use crate::{backup, bench, ctl, hand_back, insight, log, mirror, preflight, recover, tools};
 
 /// Runs a command. Its first argument is the name of the command.
 type Runner = fn(&[String]) -> ExitCode;
 
 /// The commands that parse their own command line, and are in no tree with others.
 const SINGLE: [(&str, &str, Runner); 9] = [
-    ("lab", "Starts a cluster on this machine, to try out.", |words| lab::run(&words[1..])),
+    ("lab", "Starts a cluster on this machine, to try out.", |words| kelson_lab::run(&words[1..])),
     ("bench", "Measures how fast a cluster is.", |words| bench::run(&words[1..])),
     ("backup", "Lists, verifies and restores the backups of a cluster.", |words| {
         backup::run(&words[1..])

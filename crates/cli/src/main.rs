@@ -17,7 +17,6 @@
 //! - `log`: `kelson log`, which shows the raft log of a member.
 //! - `mirror`: `kelson mirror`, which copies a running cluster to another one.
 //! - `bench`: `kelson bench`, which measures a running cluster.
-//! - `lab`: `kelson lab`, a cluster on this machine to try out.
 //! - `commands`: the list of all commands, for the help and for hints.
 
 #[macro_use]
@@ -30,7 +29,6 @@ mod commands;
 mod ctl;
 mod hand_back;
 mod insight;
-mod lab;
 mod log;
 mod mirror;
 mod preflight;

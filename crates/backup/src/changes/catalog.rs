@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use kelson_api::order::OrderBy;
 use kelson_storage::Position;
 
 use super::file::{ChangeFile, files, reach};
@@ -96,7 +97,7 @@ impl Catalog {
         let ends: Vec<End> = ends.collect();
         catalog.histories.iter_mut().zip(ends).for_each(|(listed, end)| listed.end = end);
         let number = |listed: &Listed| listed.history.as_ref().map_or(0, |history| history.number);
-        catalog.histories.sort_by_key(|listed| (number(listed), listed.end.time));
+        catalog.histories.order_by_key(|listed| (number(listed), listed.end.time));
         catalog
     }
 

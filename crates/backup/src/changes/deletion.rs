@@ -4,6 +4,7 @@
 
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
+use kelson_api::order::OrderBy;
 
 use super::block::Mark;
 use super::file::ChangeFile;
@@ -35,7 +36,7 @@ impl Deletion {
         (key, is_prefix): (&[u8], bool),
     ) -> Result<Option<Self>, BackupError> {
         let mut files: Vec<&ChangeFile> = files.iter().collect();
-        files.sort_by_key(|file| file.to);
+        files.order_by_key(|file| file.to);
         let mut found: Option<Self> = None;
         // All later revisions have been read. Two leaders may have saved the same ones.
         let mut unread = i64::MAX;

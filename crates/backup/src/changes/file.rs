@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::io::{self, Read};
 use std::path::Path;
 
+use kelson_api::order::OrderBy;
 use kelson_storage::Position;
 
 use super::block::{Block, Blocks, Mark};
@@ -135,7 +136,7 @@ impl ChangeFile {
 /// The files with changes among these names, by their first positions. One that includes others comes first.
 pub(super) fn files<'a>(names: impl Iterator<Item = &'a String>) -> Vec<ChangeFile> {
     let mut files: Vec<_> = names.filter_map(|name| ChangeFile::parse(name)).collect();
-    files.sort_by_key(|file| (file.from, file.time, Reverse((file.to, file.seconds))));
+    files.order_by_key(|file| (file.from, file.time, Reverse((file.to, file.seconds))));
     files
 }
 

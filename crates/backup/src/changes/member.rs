@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::PoisonError;
 
+use kelson_api::order::OrderBy;
 use kelson_storage::Reader;
 
 use super::catalog::{Catalog, Listed};
@@ -61,7 +62,7 @@ impl Member<'_> {
         };
         let mut open: Vec<&Listed> =
             own().filter(|it| !own().any(|other| other.succeeds(it))).collect();
-        open.sort_by_key(|listed| std::cmp::Reverse((is_last(listed), listed.end)));
+        open.order_by_key(|listed| std::cmp::Reverse((is_last(listed), listed.end)));
         // Its first backup may be on its way, or in a folder that is not mounted.
         let unlisted =
             last.filter(|last| !catalog.histories.iter().any(|listed| listed.id == last.id));

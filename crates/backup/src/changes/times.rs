@@ -1,6 +1,7 @@
 //! Finds the position that a line of changes had at a time. Nothing is known about a second in which no leader
 //! noted it, and a clock that went back has shown some seconds twice.
 
+use kelson_api::order::OrderBy;
 use kelson_storage::Position;
 
 use super::block::Mark;
@@ -59,7 +60,7 @@ pub(super) fn positions(
     let covers =
         |file: &&ChangeFile| file.until().is_some_and(|until| (file.time..=until).contains(&time));
     let (mut covering, time) = (Vec::from_iter(files.iter().filter(covers)), time.seconds());
-    covering.sort_by_key(|file| file.to);
+    covering.order_by_key(|file| file.to);
     if !twice(files).iter().any(|(first, last)| (*first..=*last).contains(&time)) {
         covering.retain(|file| is_reached(file.to));
         covering.drain(..covering.len().saturating_sub(1));

@@ -168,7 +168,7 @@ fn cluster_text(request: &Restore) -> String {
     let mut urls: Vec<String> = members
         .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")))
         .collect();
-    urls.sort();
+    urls.sort_unstable();
     format!("{} {}", urls.join(","), request.initial_cluster_token)
 }
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use clap::ArgMatches;
+use kelson_api::order::OrderBy;
 use kelson_server::events;
 use kelson_server::report::{tables, timeline};
 
@@ -31,7 +32,7 @@ async fn of_cluster(settings: &Settings) -> Result<Vec<events::Event>, Failure> 
     let is_restricted = views.iter().any(|view| view.is_restricted);
     let mut members: Vec<_> = views.into_iter().flat_map(|view| view.members).collect();
     // A member that is cut off has its events only in its own view.
-    members.sort_by_key(|member| (member.id.clone(), member.state.is_none()));
+    members.order_by_key(|member| (member.id.clone(), member.state.is_none()));
     members.dedup_by(|one, other| one.id == other.id);
     for member in &members {
         if member.state.as_ref().is_none_or(|state| state.events.is_empty()) {

@@ -1,6 +1,7 @@
 //! Asks each member at its peer URL for its release and its list of members, and this one for its health.
 
 use futures::future::join_all;
+use kelson_api::order::OrderBy;
 use kelson_client::{Address, Connector, TlsOptions};
 use kelson_config::{Config, TlsSettings};
 use kelson_server::dial::Dialer;
@@ -27,7 +28,7 @@ pub(super) struct Member {
 impl Member {
     fn urls(&self) -> Vec<String> {
         let mut urls = self.peer_urls.clone().unwrap_or_default();
-        urls.sort();
+        urls.sort_unstable();
         urls
     }
 
@@ -69,7 +70,7 @@ impl View {
         let list = page("/members").await?;
         let cluster_id = list.header("x-etcd-cluster-id").unwrap_or_default().to_owned();
         let mut members: Vec<Member> = list.json()?;
-        members.sort_by_key(|member| member.id);
+        members.order_by_key(|member| member.id);
         let is_downgrading = page("/downgrade/enabled").await.and_then(|page| page.json());
         Ok(Self { versions, cluster_id, members, is_downgrading })
     }

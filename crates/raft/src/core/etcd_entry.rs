@@ -8,6 +8,7 @@ use kelson_api::Message;
 use kelson_api::command::command::Op;
 use kelson_api::command::{Batch, Command, MembersChange};
 use kelson_api::etcdserverpb::Member;
+use kelson_api::order::IntoMap;
 use kelson_api::peer::change_members_request::Change;
 use kelson_storage::etcd::{ConfChange, ConfChangeKind, EtcdPayload, RaftEntry};
 
@@ -81,7 +82,7 @@ impl MembersAt {
             let (peer_ur_ls, is_learner) = (peer.peer_urls.clone(), !voters.contains(&id));
             (id, Member { id, peer_ur_ls, is_learner, ..Member::default() })
         };
-        let before = std::mem::replace(&mut self.members, membership.nodes().map(row).collect());
+        let before = std::mem::replace(&mut self.members, membership.nodes().map(row).into_map());
         self.removed.extend(before.into_keys().filter(|id| !self.members.contains_key(id)));
     }
 
@@ -143,7 +144,7 @@ impl MembersAt {
         let peer =
             |member: &Member| Peer { name: String::new(), peer_urls: member.peer_ur_ls.clone() };
         let nodes: BTreeMap<_, _> =
-            members.iter().map(|(id, member)| (*id, peer(member))).collect();
+            members.iter().map(|(id, member)| (*id, peer(member))).into_map();
         let membership = Membership::new(vec![voters.collect()], nodes).ok()?;
         self.members = members;
         self.removed.extend(&remove);

@@ -3,6 +3,7 @@
 use http::{Method, StatusCode};
 use kelson_api::Error;
 use kelson_api::etcdserverpb::{HashKvRequest, Member};
+use kelson_api::order::IntoMap;
 use kelson_api::peer::ChainRequest;
 use kelson_api::peer::change_members_request::Change;
 use kelson_api::peer::side_client::SideClient;
@@ -21,7 +22,7 @@ pub(super) async fn change(link: &EtcdLink, change: Change) -> Result<(), Error>
     let change = conf_change(change);
     let id = change.member_id;
     let before = row(link, id);
-    let members = local.reader.members().into_iter().map(|member| (member.id, member)).collect();
+    let members = local.reader.members().into_iter().map(|member| (member.id, member)).into_map();
     let removed = local.reader.removed_members().into_iter().collect();
     let mut at = MembersAt { members, removed, max_learners: local.max_learners };
     if at.change(change.clone()).is_none() {

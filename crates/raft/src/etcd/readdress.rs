@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use http::Method;
 use kelson_api::etcdserverpb::Member;
+use kelson_api::order::IntoMap;
 use kelson_api::peer::UpdateMember;
 use kelson_api::peer::change_members_request::Change;
 
@@ -88,7 +89,7 @@ async fn propose(etcd: &EtcdLink) -> Result<(), tonic::Status> {
 
 fn has_same_urls(one: &[Member], other: &[Member]) -> bool {
     let urls = |rows: &[Member]| -> PeerUrls {
-        rows.iter().map(|row| (row.id, row.peer_ur_ls.clone())).collect()
+        rows.iter().map(|row| (row.id, row.peer_ur_ls.clone())).into_map()
     };
     urls(one) == urls(other)
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use kelson_api::command::{Batch, Command, MembersChange, command::Op};
 use kelson_api::etcdserverpb::Member;
+use kelson_api::order::IntoMap;
 use kelson_api::peer::change_members_request::Change;
 use kelson_api::peer::{AddMember, ChangeMembersRequest, UpdateMember};
 use kelson_api::{Error, Message};
@@ -218,7 +219,7 @@ impl MembershipChanger {
         let change = match members.iter().any(is_update) {
             true => {
                 let nodes = next.nodes().map(|(id, peer)| (*id, peer.clone()));
-                RaftChange::Edit(ChangeMembers::SetNodes(nodes.collect()))
+                RaftChange::Edit(ChangeMembers::SetNodes(nodes.into_map()))
             }
             false => RaftChange::AtOnce(next),
         };
@@ -237,7 +238,7 @@ impl MembershipChanger {
         };
         let put = |member| MembersChange { put: vec![member], remove: Vec::new() };
         let node = |id, urls: &[String]| {
-            BTreeMap::from([(id, Peer { name: String::new(), peer_urls: urls.to_vec() })])
+            [(id, Peer { name: String::new(), peer_urls: urls.to_vec() })].into_map()
         };
         match change {
             Change::Add(AddMember { id, peer_urls, is_learner }) => {
@@ -360,7 +361,7 @@ impl MembershipChanger {
         if new == old {
             return Ok(None);
         }
-        let nodes = BTreeMap::from_iter(newest.nodes().map(|(id, node)| (*id, node.clone())));
+        let nodes = newest.nodes().map(|(id, node)| (*id, node.clone())).into_map();
         // openraft refuses the edit, too, if its result is invalid.
         Ok(Membership::new(vec![old, new], nodes).ok())
     }

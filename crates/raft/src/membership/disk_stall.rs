@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use kelson_api::order::OrderBy;
 use kelson_storage::log::Log;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
@@ -183,7 +184,7 @@ impl DiskStallMonitor {
             let metrics = metrics.borrow_watched();
             let matched = metrics.replication.as_ref()?;
             let match_index = |id: &u64| matched.get(id).copied().flatten().map(|id| id.index);
-            others.sort_by_key(|id| std::cmp::Reverse(match_index(id)));
+            others.order_by_key(|id| std::cmp::Reverse(match_index(id)));
         }
         for other in others {
             if self.peers.link(other).describe(self.election_timeout / 4).await.is_some() {

@@ -4,11 +4,12 @@
 //! lost members had are lost. The entry begins a new history, and is applied before any other member
 //! is heard.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use kelson_api::Message;
 use kelson_api::command::{Batch, Command, MembersChange, command::Op};
 use kelson_api::etcdserverpb::Member;
+use kelson_api::order::IntoMap;
 use kelson_storage::log::Log;
 use kelson_storage::{Addresses, Identity, LogId, Reader};
 
@@ -65,7 +66,7 @@ pub(crate) fn make_sole_member(
     let change = MembersChange { put: vec![row], remove: remove.into_iter().collect() };
     let command = Command { op: Some(Op::MembersChange(change)), ..Command::default() };
     let change = Commands(Batch { commands: vec![command] }.encode_to_vec().into());
-    let sole = Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, peer)]))
+    let sole = Membership::new(vec![BTreeSet::from([own])], [(own, peer)].into_map())
         .map_err(StartError::consensus)?;
     let last = log.last_id().max(log.purged()).max(reader.applied());
     let next =

@@ -18,6 +18,7 @@ use futures::future::BoxFuture;
 use kelson_api::Error;
 use kelson_api::command::AuthInfo;
 use kelson_api::command::command::Op;
+use kelson_api::order::IntoMap;
 use kelson_api::peer::donor_server::DonorServer;
 use kelson_storage::log::Log;
 use kelson_storage::{DataDir, Identity, Outcome, Reader};
@@ -269,7 +270,7 @@ impl Node {
         let metrics = metrics.borrow_watched();
         let matched = metrics.replication.iter().flatten();
         let index = |matched: &Option<RaftLogId>| matched.map_or(0, |id| storage_log_id(&id).index);
-        matched.map(|(id, matched)| (MemberId(*id), LogIndex(index(matched)))).collect()
+        matched.map(|(id, matched)| (MemberId(*id), LogIndex(index(matched)))).into_map()
     }
 
     /// Waits until this member has applied the log up to `index`, for at most the request timeout.

@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use kelson_api::etcdserverpb::Member;
+use kelson_api::order::IntoMap;
 use kelson_storage::etcd::{
     Database, DigestCheck, EtcdFileError, ImportError, ImportPlan, ImportTarget, Imported, Release,
     check_digest, import_restored,
@@ -117,7 +118,7 @@ pub fn restore_unpacked(
         let (name, peer_ur_ls) = (peer.name, peer.peer_urls);
         (id, Member { id, name, peer_ur_ls, ..Member::default() })
     });
-    let members = members.collect();
+    let members = members.into_map();
     let target = ImportTarget::empty(&request.data_dir)?;
     let snapshot = unpack(target.part_dir())?;
     if !request.skip_hash_check {

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kelson_api::etcdserverpb::Member;
+use kelson_api::order::IntoMap;
 use kelson_storage::etcd::ImportTarget;
 use kelson_storage::log::{self, Log, LogOptions};
 use kelson_storage::{Identity, LogId};
@@ -23,7 +24,7 @@ pub(crate) fn membership(members: &BTreeMap<u64, Member>) -> Result<Membership, 
     let peer =
         |member: &Member| Peer { name: member.name.clone(), peer_urls: member.peer_ur_ls.clone() };
     let nodes: BTreeMap<u64, Peer> =
-        members.values().map(|member| (member.id, peer(member))).collect();
+        members.values().map(|member| (member.id, peer(member))).into_map();
     Membership::new(vec![voters.collect::<BTreeSet<u64>>()], nodes)
         .map_err(|error| SeedError::Membership(error.into()))
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures::SinkExt;
 use futures::channel::mpsc;
+use kelson_api::DEBUG_LOG;
 use kelson_api::peer::ConfirmRequest;
 use kelson_storage::failpoint;
 use openraft::RaftState;
@@ -227,7 +228,11 @@ impl LeadershipCheck {
             let ended = self.ask_on_stream(&link, &mut newest_round, &mut last_round).await;
             if let Err(status) = ended {
                 let member = format!("{id:x}");
-                tracing::debug!("remote-peer-id" = member, error = status.message(), "no proof");
+                tracing::info!(
+                    target: DEBUG_LOG,
+                    { "remote-peer-id" = member, error = status.message() },
+                    "no proof"
+                );
             }
             // Reconnect at once if the stream had worked before: it may just have been stale.
             if last_round == round_before {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
+use kelson_api::DEBUG_LOG;
 use kelson_api::nested::decode_batch;
 use kelson_api::peer::forward_reply::Outcome;
 use kelson_api::peer::peer_server::{Peer, PeerServer};
@@ -149,9 +150,9 @@ impl Peer for PeerService {
                     }
                     Ok(None) => None,
                     Err(status) => {
-                        tracing::debug!(
-                            "remote-peer-id" = format!("{from:x}"),
-                            error = status.message(),
+                        tracing::info!(
+                            target: DEBUG_LOG,
+                            { "remote-peer-id" = format!("{from:x}"), error = status.message() },
                             "a stream of entries ended"
                         );
                         None

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32};
 use std::sync::{Arc, Weak};
 
+use kelson_api::order::OrderBy;
 use parking_lot::Mutex;
 
 use super::budget::{Budget, Holder, LARGE, SMALL};
@@ -88,7 +89,7 @@ impl Stalls {
             Some(Stall { call: Arc::clone(call), ticks, bytes })
         };
         let mut stalls: Vec<_> = calls.iter().filter_map(stall).collect();
-        stalls.sort_by_key(|stall| Reverse(stall.bytes));
+        stalls.order_by_key(|stall| Reverse(stall.bytes));
         stalls
     }
 
@@ -158,7 +159,7 @@ impl Stalls {
 /// Closes silent connections, the largest first. They hold what no single response can give back:
 /// half a request, many small responses, or one over HTTP/1.
 fn close_connections(budget: &Budget, mut silent: Vec<Arc<Holder>>, goal: usize) -> bool {
-    silent.sort_by_cached_key(|holder| Reverse(holder.in_transit.load(Relaxed)));
+    silent.order_by_key(|holder| Reverse(holder.in_transit.load(Relaxed)));
     let mut freed = 0;
     for holder in silent {
         if let Some(closing) = holder.closing.as_ref().filter(|_| freed < goal) {

@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use kelson_api::DEBUG_LOG;
+use kelson_api::order::OrderBy;
 use kelson_storage::Upkeep;
 use kelson_storage::etcd::Note;
 use parking_lot::Mutex;
@@ -202,7 +204,11 @@ pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), D
         results.doubts.clone()
     };
     if !tally.differs() {
-        tracing::debug!(revision, members = answers, "compared the keys with the other members");
+        tracing::info!(
+            target: DEBUG_LOG,
+            revision, members = answers,
+            "compared the keys with the other members"
+        );
     }
     let news = |kind: Doubt| {
         let is_news = |id: &u64| doubts.get(id) == Some(&kind) && before.get(id) != Some(&kind);
@@ -229,7 +235,7 @@ pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), D
 fn named(app: &App, ids: &[u64]) -> String {
     let mut rows = app.reader.members();
     rows.retain(|row| ids.contains(&row.id));
-    rows.sort_by_key(|row| !app.node.runs_etcd(row.id));
+    rows.order_by_key(|row| !app.node.runs_etcd(row.id));
     let each = rows.iter().map(|row| {
         let program = if app.node.runs_etcd(row.id) { "etcd" } else { "Kelson" };
         format!("{program} on {:x} ({})", row.id, crate::text::shortened(row.name.as_bytes()))

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use kelson_api::DEBUG_LOG;
 use kelson_api::etcdserverpb::{HashKvRequest, HashKvResponse, RangeRequest};
 use kelson_api::peer::side_client::SideClient;
 use kelson_storage::HashKv;
@@ -153,7 +154,11 @@ pub(super) async fn covers_only_keys(app: &App, hashed: &HashKv) -> bool {
     let counted = tokio::task::spawn_blocking(move || reader.range(&all)).await;
     let has_keys = matches!(counted, Ok(Ok((found, _))) if found.count > 0);
     if !has_keys {
-        tracing::debug!(revision, "the hashes of an empty key space prove nothing");
+        tracing::info!(
+            target: DEBUG_LOG,
+            revision,
+            "the hashes of an empty key space prove nothing"
+        );
     }
     has_keys
 }

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use kelson_api::order::OrderBy;
 use kelson_raft::{MemberId, member_name};
 use tokio::time::MissedTickBehavior;
 
@@ -110,7 +111,7 @@ pub(crate) async fn hand_over(app: &App, reason: &str, is_candidate: impl Fn(u64
     let mut others: Vec<u64> =
         others.filter(|id| app.node.active_since(*id).is_some() && is_candidate(*id)).collect();
     let avoiding = app.probes.leader_quality.lock().avoiding.clone();
-    others.sort_by_key(|id| {
+    others.order_by_key(|id| {
         (avoiding.contains(id), std::cmp::Reverse(matched.get(&MemberId(*id)).copied()))
     });
     if others.is_empty() && app.node.voters().len() > 1 {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::FutureExt;
+use kelson_api::DEBUG_LOG;
 use kelson_api::peer::watches_client::WatchesClient;
 use kelson_api::peer::watches_server::{Watches, WatchesServer};
 use kelson_api::peer::{KeyRead, NoteReadsReply, NoteReadsRequest};
@@ -69,7 +70,11 @@ async fn tell(node: Node, member: u64, mut queue: mpsc::Receiver<KeyRead>) {
             Ok(reply) if reply.get_ref().has_listeners => {}
             Ok(_) => tokio::time::sleep(PAUSE_WITHOUT_LISTENERS).await,
             Err(error) => {
-                tracing::debug!(%error, "member {member:x} was not told of reads");
+                tracing::info!(
+                    target: DEBUG_LOG,
+                    %error,
+                    "member {member:x} was not told of reads"
+                );
                 tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
             }
         }

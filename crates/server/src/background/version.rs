@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::app::App;
 use crate::version::ETCD_CLUSTER_VERSION;
+use kelson_api::DEBUG_LOG;
 use kelson_api::command::ClusterVersionSet;
 use kelson_api::command::command::Op;
 
@@ -74,7 +75,9 @@ async fn raise(app: &App) {
     let set = ClusterVersionSet { version: version.clone() };
     match app.node.propose(Op::ClusterVersionSet(set)).await {
         Ok(_) => tracing::info!(version, "set cluster version"),
-        Err(error) => tracing::debug!(%error, "the cluster version is not set yet"),
+        Err(error) => {
+            tracing::info!(target: DEBUG_LOG, %error, "the cluster version is not set yet")
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kelson_api::order::IntoMap;
 use kelson_backup::changes::{Lineage, Member};
 use kelson_backup::{Cluster, UtcTime};
 use tokio::runtime::Handle;
@@ -33,7 +34,7 @@ fn candidates(app: &App) -> BTreeMap<u64, BackupAbility> {
         false => app.probes.backup_ability(id),
     };
     let kelsons = app.reader.voters().into_iter().filter(|id| !app.node.may_run_etcd(*id));
-    kelsons.filter_map(|id| Some((id, ability(id)?))).collect()
+    kelsons.filter_map(|id| Some((id, ability(id)?))).into_map()
 }
 
 /// Whether this member makes the backups. That is the leader's duty, or while an etcd leads, that of

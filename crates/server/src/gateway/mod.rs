@@ -24,6 +24,7 @@ use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
+use kelson_api::DEBUG_LOG;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tonic::{Code, Status};
 
@@ -248,7 +249,11 @@ impl RequestReader {
             match reader.message().await {
                 Ok(message) => message.map(|message| (message, reader)),
                 Err(status) => {
-                    tracing::debug!(%status, "a request of a stream cannot be read");
+                    tracing::info!(
+                        target: DEBUG_LOG,
+                        %status,
+                        "a request of a stream cannot be read"
+                    );
                     None
                 }
             }

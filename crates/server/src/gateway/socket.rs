@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
+use kelson_api::DEBUG_LOG;
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
@@ -102,7 +103,9 @@ pub(super) async fn run<F>(
 {
     let stream = match hyper::upgrade::on(&mut request).await {
         Ok(upgraded) => TokioIo::new(upgraded),
-        Err(error) => return tracing::debug!(%error, "no WebSocket connection"),
+        Err(error) => {
+            return tracing::info!(target: DEBUG_LOG, %error, "no WebSocket connection");
+        }
     };
     let config = WebSocketConfig::default()
         .read_buffer_size(PIECE)

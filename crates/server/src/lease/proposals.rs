@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kelson_api::DEBUG_LOG;
 use kelson_api::Error;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest};
@@ -35,7 +36,13 @@ impl Lessor {
             match result.map_err(Error::from).and_then(|outcome| outcome.result) {
                 Ok(_) => self.app.metrics.server_lease_expired.inc(),
                 Err(Error::LeaseNotFound) => {}
-                Err(error) => tracing::debug!(lease = id, %error, "could not end a lease yet"),
+                Err(error) => {
+                    tracing::info!(
+                        target: DEBUG_LOG,
+                        lease = id, %error,
+                        "could not end a lease yet"
+                    )
+                }
             }
             if is_open {
                 self.wait_for_open_proposals(term).await;
@@ -57,7 +64,11 @@ impl Lessor {
         };
         for batch in long.chunks(CHECKPOINT_BATCH) {
             if let Err(error) = self.propose_checkpoints(batch.to_vec(), term).await {
-                tracing::debug!(%error, "could not record the remaining time of leases");
+                tracing::info!(
+                    target: DEBUG_LOG,
+                    %error,
+                    "could not record the remaining time of leases"
+                );
                 if let ProposeError::Unknown(_) = error {
                     self.wait_for_open_proposals(term).await;
                 }

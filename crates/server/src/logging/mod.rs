@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use kelson_api::DEBUG_LOG;
 use kelson_config::Config;
 use kelson_storage::with_real_paths;
 use parking_lot::Mutex;
@@ -114,9 +115,9 @@ pub fn start_default() {
 }
 
 fn install(layer: ZapLayer, level: &str) {
+    let debug = if level == "debug" { LevelFilter::INFO } else { LevelFilter::OFF };
     let level = match level {
-        "debug" => LevelFilter::DEBUG,
-        "info" => LevelFilter::INFO,
+        "debug" | "info" => LevelFilter::INFO,
         "warn" => LevelFilter::WARN,
         _ => LevelFilter::ERROR,
     };
@@ -125,6 +126,7 @@ fn install(layer: ZapLayer, level: &str) {
     let mute = MUTE_TARGETS.map(|target| (target, LevelFilter::OFF));
     let filter = Targets::new()
         .with_default(level)
+        .with_target(DEBUG_LOG, debug)
         .with_targets(quiet)
         .with_targets(silent)
         .with_targets(mute);
@@ -263,8 +265,8 @@ fn level(metadata: &Metadata<'_>) -> &'static str {
         Level::ERROR if metadata.target() == FATAL => "fatal",
         Level::ERROR => "error",
         Level::WARN => "warn",
-        Level::INFO => "info",
-        Level::DEBUG | Level::TRACE => "debug",
+        Level::INFO if metadata.target() != DEBUG_LOG => "info",
+        _ => "debug",
     }
 }
 

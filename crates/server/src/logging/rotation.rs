@@ -10,6 +10,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, SystemTime};
 
 use flate2::write::GzEncoder;
+use kelson_api::order::OrderBy;
 use serde::Deserialize;
 
 use super::timestamp;
@@ -154,7 +155,7 @@ fn full_files(path: &Path) -> io::Result<Vec<(SystemTime, String, PathBuf)>> {
             found.push((entry.metadata()?.modified()?, time.to_owned(), entry.path()));
         }
     }
-    found.sort_by(|one, other| other.cmp(one));
+    found.order_by(|one, other| other.cmp(one));
     Ok(found)
 }
 

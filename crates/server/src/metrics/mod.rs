@@ -10,6 +10,7 @@ pub mod peers;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use kelson_api::order::OrderBy;
 use prometheus::core::Collector;
 use prometheus::proto::MetricFamily;
 use prometheus::{
@@ -210,7 +211,7 @@ impl Metrics {
     pub fn render(&self, sources: Vec<MetricFamily>) -> Vec<u8> {
         let mut families = self.registry.gather();
         families.extend(sources);
-        families.sort_by(|left, right| left.name().cmp(right.name()));
+        families.order_by(|left, right| left.name().cmp(right.name()));
         let mut text = Vec::with_capacity(64 * 1024);
         TextEncoder::new()
             .encode(&families, &mut text)

@@ -106,8 +106,9 @@ impl CountedCall {
             tracer.finish(&self.call, &method.path, code, took);
         }
         macro_rules! log {
-            ($level:ident) => {
+            ($level:ident, $target:expr) => {
                 tracing::$level!(
+                    target: $target,
                     method = method.path,
                     code = CODES[code],
                     client = %self.call.client.name,
@@ -117,9 +118,9 @@ impl CountedCall {
             };
         }
         if method.kind == "unary" && took > self.counters.slow && !self.counters.slow.is_zero() {
-            log!(warn);
+            log!(warn, module_path!());
         } else {
-            log!(debug);
+            log!(info, kelson_api::DEBUG_LOG);
         }
     }
 }

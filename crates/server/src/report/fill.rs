@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kelson_api::order::OrderBy;
 use kelson_storage::{Figures, Usage, kind_and_group};
 
 use super::browse::range_of;
@@ -69,6 +70,6 @@ fn top<'a>(
     weight: fn(&[Figures; 2]) -> i64,
 ) -> Vec<(&'a [u8], [Figures; 2])> {
     let mut all: Vec<_> = pairs.iter().filter(|(_, pair)| weight(pair) > 0).collect();
-    all.sort_by_key(|(_, pair)| -weight(pair));
+    all.order_by_key(|(_, pair)| -weight(pair));
     all.into_iter().take(count).map(|(prefix, pair)| (*prefix, *pair)).collect()
 }

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use kelson_api::order::OrderBy;
+
 use super::model::{Client, Cut, Load, Requests, SlowRequest, Stall};
 use crate::activity::window::{Period, SlowCall, Subject};
 use crate::app::App;
@@ -23,7 +25,7 @@ pub(super) fn load(app: &App) -> Load {
         is_slowed: client.share.is_greedy() && app.activity.is_written.load(Relaxed),
     });
     let mut clients: Vec<_> = clients.collect();
-    clients.sort_by_cached_key(|it| (Reverse((it.is_slowed, it.streams)), it.name.clone()));
+    clients.order_by_key(|it| (Reverse((it.is_slowed, it.streams)), it.name.clone()));
     clients.truncate(CLIENTS_MAX);
     let cuts = app.activity.window.cuts().into_iter().map(|cut| Cut {
         client: cut.client.name.to_string(),
@@ -68,9 +70,9 @@ fn requests(recent: &Period, all: &Period) -> Vec<Requests> {
         }
     });
     let mut rows: Vec<_> = rows.collect();
-    rows.sort_by_key(|row| Reverse(row.calls));
+    rows.order_by_key(|row| Reverse(row.calls));
     if let Some(rare) = rows.get_mut(TOP..) {
-        rare.sort_by_key(|row| Reverse((row.recent_bytes, row.bytes)));
+        rare.order_by_key(|row| Reverse((row.recent_bytes, row.bytes)));
     }
     rows.truncate(2 * TOP);
     rows
@@ -109,7 +111,7 @@ fn stalls(app: &App) -> Vec<Stall> {
         }
     }
     let mut rows: Vec<_> = by_client.into_values().collect();
-    rows.sort_by_key(|row| Reverse(row.bytes));
+    rows.order_by_key(|row| Reverse(row.bytes));
     rows.truncate(TOP);
     rows
 }

@@ -20,6 +20,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use kelson_api::command::AuthInfo;
 use kelson_api::etcdserverpb;
+use kelson_api::order::OrderBy;
 use kelson_api::peer::ReportRequest;
 use kelson_api::peer::side_client::SideClient;
 use kelson_config::Config;
@@ -205,7 +206,7 @@ impl Reporter {
     async fn members(self: &Arc<Self>, for_support: bool) -> Vec<Member> {
         let asked = self.app.reader.members().into_iter().map(|row| self.member(row, for_support));
         let mut members = futures::future::join_all(asked).await;
-        members.sort_by(|one, other| one.name.cmp(&other.name));
+        members.order_by(|one, other| one.name.cmp(&other.name));
         compare::complete(&mut members);
         members
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
+use kelson_api::order::{IntoMap, OrderBy};
 use kelson_config::{Config, FLAGS};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
@@ -37,9 +38,9 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
             .matched()
             .iter()
             .map(|(id, index)| (format!("{:x}", id.0), index.0))
-            .collect(),
-        round_trips_ms: round_trips.map(|(id, time)| (format!("{id:x}"), ms(time))).collect(),
-        refused_by: refusals.map(|(id, reason)| (format!("{id:x}"), reason)).collect(),
+            .into_map(),
+        round_trips_ms: round_trips.map(|(id, time)| (format!("{id:x}"), ms(time))).into_map(),
+        refused_by: refusals.map(|(id, reason)| (format!("{id:x}"), reason)).into_map(),
         sync_ms: usual_sync_ms(&history),
         disk_stall_ms: ms(app.node.failover_state().disk_stall),
         waits_for_disk: app.node.failover_state().refuses_requests,
@@ -77,7 +78,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
 /// The median of the last five seconds that had syncs, so that a single slow one is no finding.
 fn usual_sync_ms(history: &[Sample]) -> f64 {
     let mut times: Vec<f64> = history.iter().filter_map(|sample| sample.sync_ms).take(5).collect();
-    times.sort_by(f64::total_cmp);
+    times.order_by(f64::total_cmp);
     times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0.0)
 }
 

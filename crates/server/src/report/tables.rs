@@ -2,6 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use kelson_api::order::OrderBy;
 use serde::Serialize;
 
 use super::model::{Event, Fill, Load, Member, Prefix, Report, State};
@@ -241,7 +242,7 @@ fn of_members<T>(
         );
     }
     let weight = |row: &[Cell]| row.iter().find_map(|cell| cell.1).unwrap_or(0.0);
-    rows.sort_by(|one, other| weight(other).total_cmp(&weight(one)));
+    rows.order_by(|one, other| weight(other).total_cmp(&weight(one)));
     Table { view: "load", title, columns, rows }
 }
 

@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 
+use kelson_api::order::OrderBy;
+
 use super::model::Member;
 use crate::events::Event;
 
@@ -22,7 +24,7 @@ pub fn timeline(members: &[Member]) -> Vec<Event> {
             ..event.clone()
         }));
     }
-    told.sort_by_key(|event| event.unix_ms);
+    told.order_by_key(|event| event.unix_ms);
     let mut line: Vec<Event> = Vec::new();
     let mut newest: HashMap<_, usize> = HashMap::new();
     for mut event in told {
@@ -33,7 +35,7 @@ pub fn timeline(members: &[Member]) -> Vec<Event> {
             && is_same(first, &event)
         {
             first.seen_by.append(&mut event.seen_by);
-            first.seen_by.sort();
+            first.seen_by.sort_unstable();
             first.seen_by.dedup();
             continue;
         }

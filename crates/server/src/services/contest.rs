@@ -4,6 +4,7 @@
 //! stored between calls.
 
 use bytes::Bytes;
+use kelson_api::DEBUG_LOG;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kelson_api::etcdserverpb::kv_client::KvClient;
@@ -411,8 +412,12 @@ impl Drop for Withdrawal {
                 tokio::time::timeout(WITHDRAWAL_TIMEOUT, withdraw(client, lease, entry));
             match withdrawn.await {
                 Ok(Ok(())) => {}
-                Ok(Err(status)) => tracing::debug!(%status, "cannot take a contender out"),
-                Err(_) => tracing::debug!("taking a contender out took too long"),
+                Ok(Err(status)) => tracing::info!(
+                    target: DEBUG_LOG,
+                    %status,
+                    "cannot take a contender out"
+                ),
+                Err(_) => tracing::info!(target: DEBUG_LOG, "taking a contender out took too long"),
             }
         });
     }

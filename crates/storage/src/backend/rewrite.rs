@@ -1,9 +1,10 @@
 //! Rewrites the database into new files, because the old files keep the space of removed pairs.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+
+use kelson_api::order::IntoMap;
 
 use super::copy::{Cursor, DatabaseCopy};
 use super::disk_space::{DiskSpace, used_bytes};
@@ -101,9 +102,7 @@ fn catch_up(
     }
     let tables = |backend: &mut dyn Backend| {
         let pairs = backend.scan(keys::tables_range(), usize::MAX, usize::MAX, Values::Read)?;
-        Ok::<_, EngineError>(BTreeMap::from_iter(
-            pairs.into_iter().filter(|(key, _)| key != keys::SCHEMA),
-        ))
+        Ok::<_, EngineError>(pairs.into_iter().filter(|(key, _)| key != keys::SCHEMA).into_map())
     };
     let (wanted, found) = (tables(old.backend())?, tables(new)?);
     if wanted != found {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::Member;
+use kelson_api::order::IntoMap;
 
 use super::auth::Auth;
 use super::entry::IndexEntry;
@@ -332,9 +333,9 @@ impl Loader {
         }
         let cluster = ClusterState {
             alarms: tables.alarms.iter().map(|alarm| (alarm.alarm, alarm.member_id)).collect(),
-            members: tables.members.into_iter().map(|member| (member.id, member)).collect(),
+            members: tables.members.into_iter().map(|member| (member.id, member)).into_map(),
             removed: tables.removed.into_iter().collect(),
-            uuids: tables.uuids.into_iter().collect(),
+            uuids: tables.uuids.into_iter().into_map(),
             version: tables.cluster_version,
             membership: tables.membership,
         };

@@ -202,9 +202,6 @@ pub(crate) fn sort(request: &RangeRequest, kvs: &mut [KeyValue]) {
             SortTarget::Mod => |a, b| a.mod_revision.cmp(&b.mod_revision),
             SortTarget::Value => |a, b| a.value.cmp(&b.value),
         };
-    if request.sort_order == SortOrder::Descend as i32 {
-        kvs.sort_by(|a, b| compare(b, a));
-    } else {
-        kvs.sort_by(compare);
-    }
+    let is_descending = request.sort_order == SortOrder::Descend as i32;
+    kvs.sort_by(|a, b| if is_descending { compare(b, a) } else { compare(a, b) });
 }

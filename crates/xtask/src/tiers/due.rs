@@ -8,7 +8,7 @@ const CONSENSUS: &[&str] = &["simulation", "soak"];
 
 /// Each row that is a prefix of a changed path counts. A path without a row, such as `Cargo.lock`,
 /// makes every step due.
-pub(super) const TABLE: [(&str, &[&str]); 21] = [
+pub(super) const TABLE: [(&str, &[&str]); 22] = [
     ("crates/raft/", CONSENSUS),
     ("crates/raft/src/etcd/", &["etcd"]),
     ("crates/raft/src/offline/", &["etcd", "operator"]),
@@ -27,6 +27,7 @@ pub(super) const TABLE: [(&str, &[&str]); 21] = [
     ("crates/net/", &["clients", "faults"]),
     ("crates/config/", &["etcd"]),
     ("crates/client/", &["clients"]),
+    ("crates/lab/", &["members"]),
     ("crates/cli/", &["members"]),
     ("crates/cli/src/ctl/", &["clients"]),
     ("crates/cli/src/mirror/", &["etcd"]),

@@ -27,7 +27,7 @@ mod locks;
 mod members;
 mod site;
 /// The lab has the same task. It is part of a program, so it cannot be a dependency.
-#[path = "../../../../crates/cli/src/lab/sockets.rs"]
+#[path = "../../../../crates/lab/src/sockets.rs"]
 mod sockets;
 mod tired;
 mod upgrade;

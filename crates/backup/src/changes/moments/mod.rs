@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use kelson_api::order::OrderBy;
 use kelson_storage::Position;
 
 use super::catalog::Catalog;
@@ -181,11 +182,11 @@ impl<'a> Moments<'a> {
             });
         }
         for (name, line) in &mut lines {
-            line.bases.sort_by_key(|base| (base.at, base.record.time));
+            line.bases.order_by_key(|base| (base.at, base.record.time));
             line.files = distinct(catalog.files.iter().filter(|file| file.line == *name));
         }
         let mut lines: Vec<Line<'a>> = lines.into_values().collect();
-        lines.sort_by_cached_key(|line| {
+        lines.order_by_key(|line| {
             let rank = catalog.histories.iter().position(|listed| listed.id == line.history);
             let times = line.bases.iter().map(|base| base.record.time);
             (rank, times.chain(line.files.iter().map(ChangeFile::last_time)).max())
@@ -227,7 +228,7 @@ impl<'a> Moments<'a> {
                 stretches.push(Stretch { range, history: line.history.clone(), untimed });
             }
         }
-        stretches.sort_by_key(|stretch| stretch.range.from);
+        stretches.order_by_key(|stretch| stretch.range.from);
         Ok(stretches)
     }
 
@@ -282,7 +283,7 @@ impl<'a> Moments<'a> {
         let mut found = Self::prefer_exact(
             self.lines.iter().filter_map(|line| Some((line, of(line)?))).collect(),
         );
-        found.sort_by_key(|moment| moment.base.time);
+        found.order_by_key(|moment| moment.base.time);
         let is_one_history = found.iter().all(|moment| moment.history == found[0].history);
         if found.len() > 1 && !(is_named && is_one_history) {
             let times = found.iter().map(|moment| format!("--time {}", moment.base.time));

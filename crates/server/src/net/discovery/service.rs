@@ -12,6 +12,7 @@ use kelson_api::etcdserverpb::watch_client::WatchClient;
 use kelson_api::etcdserverpb::watch_request::RequestUnion;
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
 use kelson_api::mvccpb::KeyValue;
+use kelson_api::order::OrderBy;
 use kelson_api::prefix_end;
 use kelson_config::{Config, TlsSettings};
 use kelson_raft::bootstrap_member_id;
@@ -216,7 +217,7 @@ impl<'a> DiscoverySession<'a> {
         for kv in &answer.kvs {
             found.push(registration(&prefix, kv).map_err(StepError::Final)?);
         }
-        found.sort_by_key(|registered| registered.at);
+        found.order_by_key(|registered| registered.at);
         Ok((found, revision))
     }
 

@@ -11,6 +11,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use kelson_api::DEBUG_LOG;
 use kelson_http2::frame::PREFACE;
 use kelson_net::tls::ServerTls;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -148,7 +149,7 @@ where
                 // In a box, because most connections use HTTP/2 and would only carry its memory.
                 Box::pin(self.serve_http1(tokio::io::join(reader, writer), client)).await;
             }
-            Err(error) => tracing::debug!(%error, "connection ended"),
+            Err(error) => tracing::info!(target: DEBUG_LOG, %error, "connection ended"),
         }
     }
 
@@ -215,7 +216,7 @@ where
             }
         };
         if let Err(error) = ended {
-            tracing::debug!(%error, "connection ended");
+            tracing::info!(target: DEBUG_LOG, %error, "connection ended");
         }
     }
 }

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use kelson_api::DEBUG_LOG;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
@@ -36,7 +37,7 @@ impl AcceptedStream {
             .and_then(|()| SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_MAX))
             .and_then(|()| SockRef::from(&stream).set_tcp_keepalive(&keepalive));
         if let Err(error) = options {
-            tracing::debug!(%error, "cannot set options of a connection");
+            tracing::info!(target: DEBUG_LOG, %error, "cannot set options of a connection");
         }
         Self::Tcp(stream)
     }

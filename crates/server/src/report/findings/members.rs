@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use kelson_api::order::OrderBy;
+
 use super::Findings;
 use crate::events::{CRASH, ELECTION, START};
 use crate::report::model::{Member, Report, State};
@@ -283,7 +285,7 @@ impl Findings {
     /// The clock in the middle counts as right. Of two, nobody knows which one is.
     pub(super) fn clock(&mut self, report: &Report, member: &Member) {
         let mut all: Vec<_> = report.members.iter().filter(|it| it.state.is_some()).collect();
-        all.sort_by_key(|member| member.clock_offset_ms);
+        all.order_by_key(|member| member.clock_offset_ms);
         let Some(middle) = all.get(all.len() / 2).filter(|_| member.state.is_some()) else {
             return;
         };

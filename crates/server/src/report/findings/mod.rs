@@ -7,6 +7,8 @@ mod tests;
 
 use std::collections::BTreeSet;
 
+use kelson_api::order::OrderBy;
+
 use super::keys;
 use super::model::{Finding, Member, OLDER_VERSION, Report, State};
 use super::tables::{duration, size};
@@ -56,7 +58,7 @@ pub(super) fn find(report: &Report) -> Vec<Finding> {
         found.lists(report, name, &state.load);
         found.streams(name, &state.load);
     }
-    found.0.sort_by_key(|finding| (!finding.is_urgent, finding.is_remark));
+    found.0.order_by_key(|finding| (!finding.is_urgent, finding.is_remark));
     found.0
 }
 

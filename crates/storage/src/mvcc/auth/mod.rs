@@ -18,6 +18,7 @@ use kelson_api::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
     AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
 };
+use kelson_api::order::IntoMap;
 use kelson_api::{Error, Message};
 
 use crate::base::types::{AuthRows, Delta, MetaChange};
@@ -58,8 +59,8 @@ impl Auth {
         let mut auth = Self {
             is_enabled: rows.enabled.unwrap_or(false),
             revision,
-            users: rows.users.into_iter().map(|user| (text(&user.name), user)).collect(),
-            roles: rows.roles.into_iter().map(|role| (text(&role.name), role)).collect(),
+            users: rows.users.into_iter().map(|user| (text(&user.name), user)).into_map(),
+            roles: rows.roles.into_iter().map(|role| (text(&role.name), role)).into_map(),
             rights: BTreeMap::new(),
         };
         let names: Vec<String> = auth.users.keys().cloned().collect();

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::FutureExt;
 use http::Request;
+use kelson_api::DEBUG_LOG;
 use kelson_http2::{ErrorCode, Event, Head, Limits};
 use prometheus::IntCounter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -232,7 +233,11 @@ where
                 Ok(Some(event)) => self.handle(event),
                 Ok(None) => break,
                 Err(closed) => {
-                    tracing::debug!(reason = closed.reason, "closing an HTTP/2 connection");
+                    tracing::info!(
+                        target: DEBUG_LOG,
+                        reason = closed.reason,
+                        "closing an HTTP/2 connection"
+                    );
                     self.end = Some(End::Told);
                     self.timer = Some(Box::pin(sleep(FAREWELL_TIMEOUT)));
                     break;

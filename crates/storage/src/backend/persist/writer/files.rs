@@ -87,7 +87,7 @@ impl<D: DurableLog> StateWriter<D> {
         self.backend = Some(reopened);
         self.free_memory_from = 0;
         let (held_bytes, took) = (self.unevicted_bytes, start.elapsed());
-        tracing::debug!(held_bytes, ?took, "reopened the state");
+        tracing::info!(target: kelson_api::DEBUG_LOG, held_bytes, ?took, "reopened the state");
         self.unevicted_bytes = 0;
         Ok(())
     }

@@ -101,7 +101,7 @@ impl UserInterface {
             std::mem::forget(terminal);
         }
         if let Err(text) = state.message {
-            super::print_error(&text);
+            crate::output::print_error(&text);
         }
     }
 
@@ -124,8 +124,8 @@ impl UserInterface {
     pub(crate) fn tell(&mut self, result: CommandResult) {
         match (&mut self.screen, result) {
             (Some(screen), result) => screen.state.message = result,
-            (None, Ok(text)) => super::print_text(&text),
-            (None, Err(text)) => super::print_text(&format!("error: {text}")),
+            (None, Ok(text)) => crate::output::print_text(&text),
+            (None, Err(text)) => crate::output::print_text(&format!("error: {text}")),
         }
     }
 
@@ -133,7 +133,7 @@ impl UserInterface {
     pub(crate) fn show(&mut self, text: String) {
         match &mut self.screen {
             Some(screen) => screen.open_page(&text),
-            None => super::print_text(&text),
+            None => crate::output::print_text(&text),
         }
     }
 
@@ -146,7 +146,7 @@ impl UserInterface {
                 }
                 state.events.push_back(line);
             }
-            None => super::print_text(&line),
+            None => crate::output::print_text(&line),
         }
     }
 

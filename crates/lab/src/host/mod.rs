@@ -142,7 +142,7 @@ pub(crate) async fn run(folder: Folder, plain: bool) -> Result<(), String> {
     let socket = control::listen(&folder.path, requests)?;
     let mut host = RunningLab::new(folder, reports, task_results)?;
     host.start_all().await?;
-    super::print_text(&host.banner());
+    crate::output::print_text(&host.banner());
     let mut inputs = host.ui.open(plain)?;
     let mut ticks = interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -435,7 +435,7 @@ impl RunningLab {
         self.ui.close();
         let dir = self.folder.path.display().to_string();
         let text = format!("all members have stopped; 'kelson lab --dir {dir}' brings them back");
-        super::print_text(&text);
+        crate::output::print_text(&text);
         let replies = std::mem::take(&mut self.quit_replies);
         // Unlock the folder before the reply, so that the other shell can start the next lab at
         // once.

@@ -151,21 +151,21 @@ pub(crate) fn command(program: &Path, server: &Path, log: File) -> std::io::Resu
 /// Replaces this process with the member's server. Returns only if that fails.
 pub(crate) fn become_member(words: &[String]) -> ExitCode {
     let [lab, program, flags @ ..] = words else {
-        super::print_error("this word is for the lab's own use");
-        return ExitCode::from(super::USAGE);
+        crate::output::print_error("this word is for the lab's own use");
+        return ExitCode::from(crate::output::USAGE);
     };
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
-        super::print_error(&format!("cannot tie the member to its lab: {error}"));
+        crate::output::print_error(&format!("cannot tie the member to its lab: {error}"));
         return ExitCode::FAILURE;
     }
     // The lab may have ended before the death signal was set.
     let parent = getppid().map(|pid| pid.as_raw_nonzero().to_string());
     if parent.as_deref() != Some(lab.as_str()) {
-        super::print_error("the lab has ended");
+        crate::output::print_error("the lab has ended");
         return ExitCode::FAILURE;
     }
     let error = Command::new(program).args(flags).exec();
-    super::print_error(&format!("cannot run {program}: {error}"));
+    crate::output::print_error(&format!("cannot run {program}: {error}"));
     ExitCode::FAILURE
 }
 

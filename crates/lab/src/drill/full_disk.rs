@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::load::{PATIENCE, answer};
 use super::stage::{RETRY, Stage};
-use crate::lab::folder::name;
+use crate::folder::name;
 
 /// The member whose volume is full.
 const FULL: u16 = 1;

@@ -4,7 +4,6 @@
 //!
 //! | file | part |
 //! |---|---|
-//! | `names` | the names of the drills |
 //! | `follower`, `load` | the clients, and what they know |
 //! | `stage` | the folder of a drill, and its processes and commands |
 //! | `members`, `backups`, `certificates`, `full_disk` | the drills |
@@ -15,7 +14,6 @@ mod follower;
 mod full_disk;
 mod load;
 mod members;
-pub(super) mod names;
 mod stage;
 
 use std::path::PathBuf;
@@ -24,8 +22,8 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::drill_names::{self, Drill, DrillOptions};
 use load::Findings;
-use names::{Drill, DrillOptions};
 use stage::Stage;
 
 /// Plays the drills, one after the other.
@@ -34,7 +32,7 @@ use stage::Stage;
 /// A promise is broken, or a drill was interrupted.
 pub(super) fn run(options: &DrillOptions) -> Result<(), String> {
     if options.drills.is_empty() {
-        super::print_text(&names::list());
+        crate::output::print_text(&drill_names::list());
         return Ok(());
     }
     // The files on a volume would go with it.
@@ -165,7 +163,7 @@ fn report(
             "steps": stage.steps,
             "dir": (problem.is_some() || options.keep).then_some(&stage.dir),
         });
-        return super::print_text(&line.to_string());
+        return crate::output::print_text(&line.to_string());
     }
     if let Some(problem) = problem {
         let dir = stage.dir.display();

@@ -4,20 +4,27 @@
 //! keyboard, standard input and other shells. It serves no clients. Members do not know about the
 //! lab: it only uses their public APIs.
 //!
-//! | file | part |
-//! |---|---|
-//! | `args` | the command line and its help |
-//! | `command` | parsing of commands |
-//! | `folder` | the lab's files, its lock, and `--reset` |
-//! | `certs` | the lab's CA and certificates |
-//! | `process` | the process of one member |
-//! | `links`, `sockets` | forwarding of peer traffic, and which member opened a connection |
-//! | `probe`, `fsync` | polling of the members' state and metrics |
-//! | `cluster` | adding, promoting and removing members through the cluster's API |
-//! | `host`, `actions` | the main loop that owns the state, and the effect of each command |
-//! | `control` | the socket for other shells |
-//! | `view`, `screen`, `hints` | the output, and command lines to copy |
-//! | `drill` | bad days, played on a lab |
+//! Each module uses only those above it in this list:
+//!
+//! - `output`: printing.
+//! - `command`: parsing of commands.
+//! - `drill_names`: the list of drills.
+//! - `args`: the command line and its help.
+//! - `control`: the socket for other shells.
+//! - `folder`: the lab's files, its lock, and `--reset`.
+//! - `certs`: the lab's CA and certificates.
+//! - `process`: the process of one member.
+//! - `sockets`: which member opened a connection.
+//! - `links`: forwarding of peer traffic.
+//! - `fsync`: reading of the members' metrics.
+//! - `probe`: polling of their state.
+//! - `cluster`: adding, promoting and removing members through the cluster's API.
+//! - `hints`: command lines to copy.
+//! - `view`: the table of members.
+//! - `screen`: the live view in a terminal.
+//! - `host`: the main loop that owns the state.
+//! - `actions`: the effect of each command.
+//! - `drill`: failures and their repair, played on a lab.
 
 mod actions;
 mod args;
@@ -26,28 +33,27 @@ mod cluster;
 mod command;
 mod control;
 mod drill;
+mod drill_names;
 mod folder;
 mod fsync;
 mod hints;
 mod host;
 mod links;
+mod output;
 mod probe;
 mod process;
 mod screen;
 mod sockets;
 mod view;
 
-use std::io::Write;
 use std::process::ExitCode;
 
 use args::LabInvocation;
 use folder::Folder;
-
-/// Exit code for an invalid command line, as for the server's own flags.
-const USAGE: u8 = 2;
+use output::{USAGE, print_error, print_text};
 
 /// Runs `kelson lab` with the arguments after `lab`.
-pub(crate) fn run(arguments: &[String]) -> ExitCode {
+pub fn run(arguments: &[String]) -> ExitCode {
     if let Some((process::MEMBER_WORD, rest)) =
         arguments.split_first().map(|(word, rest)| (word.as_str(), rest))
     {
@@ -91,15 +97,4 @@ fn run_lab(options: args::LabOptions) -> Result<(), String> {
     // A thread may still be blocked in a read of standard input.
     runtime.shutdown_background();
     result
-}
-
-/// Writes a text to standard output. If its reader has exited, that is not an error.
-fn print_text(text: &str) {
-    let mut out = std::io::stdout().lock();
-    let _reader_is_gone = writeln!(out, "{}", text.trim_end_matches('\n'));
-}
-
-/// Writes a text to standard error.
-fn print_error(text: &str) {
-    let _reader_is_gone = writeln!(std::io::stderr().lock(), "{text}");
 }

@@ -5,7 +5,7 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
 use super::command::LabCommand;
-use super::drill::names::DrillOptions;
+use super::drill_names::DrillOptions;
 
 /// Default folder of a lab.
 const DIR: &str = "kelson-lab";

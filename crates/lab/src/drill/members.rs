@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::stage::Stage;
-use crate::lab::folder::name;
+use crate::folder::name;
 
 /// How long a zone cannot be reached.
 const ZONE_AWAY: Duration = Duration::from_secs(4);

@@ -7,11 +7,11 @@ use std::time::Duration;
 use tonic::transport::Channel;
 
 use super::{LabMember, RunningLab};
-use crate::lab::folder::name;
-use crate::lab::hints;
-use crate::lab::probe::MemberStatus;
-use crate::lab::process::MemberProcess;
-use crate::lab::view::{LabView, MemberView, NO_LEADER};
+use crate::folder::name;
+use crate::hints;
+use crate::probe::MemberStatus;
+use crate::process::MemberProcess;
+use crate::view::{LabView, MemberView, NO_LEADER};
 
 /// After this time without an answer, a member's last state counts as unknown.
 const STATUS_LIFETIME: Duration = Duration::from_secs(2);

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::follower::all_keys;
 use super::load::{self, PATIENCE};
 use super::stage::{RETRY, Stage};
-use crate::lab::folder::name;
+use crate::folder::name;
 
 const FLAGS: [&str; 3] = ["--backup-to=backups", "--backup-interval=2s", "--backup-keep=100"];
 /// The keys that are deleted by mistake.

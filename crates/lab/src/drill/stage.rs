@@ -13,10 +13,10 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::load::{self, Load, PATIENCE};
-use crate::lab::args::LabOptions;
-use crate::lab::certs::Certs;
-use crate::lab::folder::{Folder, LabRecord, free_base_port, name};
-use crate::lab::process::{self, MemberProcess, STOPPED};
+use crate::args::LabOptions;
+use crate::certs::Certs;
+use crate::folder::{Folder, LabRecord, free_base_port, name};
+use crate::process::{self, MemberProcess, STOPPED};
 
 /// The lab's own default, so that its commands need no `--dir`.
 const LAB: &str = "kelson-lab";
@@ -251,7 +251,7 @@ impl Stage {
     /// Says what happens next.
     pub(super) fn tell(&self, text: &str) {
         if !self.is_silent {
-            crate::lab::print_text(&format!("\n{text}"));
+            crate::output::print_text(&format!("\n{text}"));
         }
     }
 
@@ -259,13 +259,13 @@ impl Stage {
     pub(super) fn print_step(&mut self, command: &str) {
         self.steps.push(command.to_owned());
         if !self.is_silent {
-            crate::lab::print_text(&format!("$ {command}"));
+            crate::output::print_text(&format!("$ {command}"));
         }
     }
 
     fn print_output(&self, output: &str) {
         if !self.is_silent {
-            output.lines().for_each(|line| crate::lab::print_text(&format!("  {line}")));
+            output.lines().for_each(|line| crate::output::print_text(&format!("  {line}")));
         }
     }
 

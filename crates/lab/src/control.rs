@@ -150,7 +150,7 @@ pub(crate) fn send_command(dir: &str, line: &str) -> Result<(), String> {
         .map_err(|error| format!("cannot talk to the lab in {dir}: {error}"))?;
     match answer.split_once('\n') {
         Some(("ok", text)) => {
-            super::print_text(text);
+            crate::output::print_text(text);
             Ok(())
         }
         Some((_, text)) => Err(text.to_owned()),
