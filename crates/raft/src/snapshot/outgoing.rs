@@ -8,12 +8,10 @@ use bytes::Bytes;
 use futures::channel::mpsc;
 use futures::{FutureExt, SinkExt};
 use kelson_api::peer::{SnapshotHeader, SnapshotPart, TransferPosition, snapshot_part::Part};
-use kelson_storage::log::Log;
 use kelson_storage::{Fatal, StateSender};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::throttle::{Fsyncs, Throttle};
 use super::{CHUNK_TIMEOUT, Transfers};
 use crate::core::background::{BackgroundWorker, blocking};
 use crate::core::types::Vote;
@@ -65,8 +63,6 @@ pub(super) struct Outgoing {
     recent: VecDeque<Bytes>,
     first_recent: u64,
     recent_bytes: usize,
-    log: Log,
-    throttle: Throttle,
 }
 
 impl Outgoing {
@@ -80,7 +76,6 @@ impl Outgoing {
         let open = move || Ok::<_, Fatal>((reader.etcd_marker()?, reader.transfer_to(version)?));
         let (etcd_marker, state) =
             blocking(transfers.is_simulated, open).await.map_err(internal)?.map_err(internal)?;
-        let log = transfers.log.clone();
         Ok(Self {
             id: state.id(),
             header: header(&state, vote, etcd_marker)?,
@@ -88,8 +83,6 @@ impl Outgoing {
             recent: VecDeque::new(),
             first_recent: 0,
             recent_bytes: 0,
-            throttle: Throttle::begin(Fsyncs::of(&log.stats()), Instant::now().into_std()),
-            log,
         })
     }
 
@@ -128,8 +121,8 @@ impl Outgoing {
         None
     }
 
-    /// Passes the chunks from `first` on to the network, with the pauses that the throttle asks for. Fails
-    /// if the state cannot be read, or if the receiver makes no progress.
+    /// Passes the chunks from `first` on to the network. Fails if the state cannot be read, or if the
+    /// receiver makes no progress.
     async fn feed(
         &mut self,
         mut parts: mpsc::Sender<SnapshotPart>,
@@ -144,11 +137,6 @@ impl Outgoing {
                 biased;
                 sent = parts.send(SnapshotPart { part: Some(part) }) => if sent.is_err() { break },
                 error = stall(link) => return Err(error),
-            }
-            let now = Instant::now().into_std();
-            let pause = self.throttle.pause(|| Fsyncs::of(&self.log.stats()), now);
-            if !pause.is_zero() {
-                tokio::time::sleep(pause).await;
             }
             let Some(chunk) = self.chunk(number).await? else { break };
             (part, number) = (Part::Chunk(chunk), number + 1);

@@ -1,4 +1,4 @@
-//! Slows down other work that reads or writes as much as a snapshot does, such as a backup.
+//! Slows down work that reads or writes the whole state, such as a backup.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! Makes a snapshot or a backup give way to the log. After each step it pauses for a multiple of the
+//! Makes a backup give way to the log. After each step it pauses for a multiple of the
 //! time that the step took: not at all while nothing is written, and longest while the log's fsyncs are
 //! slow. This module only calculates: it reads no clock and does not sleep.
 
@@ -38,7 +38,7 @@ impl Fsyncs {
     }
 }
 
-/// The pauses of one snapshot or backup.
+/// The pauses of one backup.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     factor: f64,
