@@ -154,7 +154,7 @@ pub(crate) fn check_scanned<'a>(key: &[u8], value: &'a [u8]) -> Result<RowRef<'a
     Ok(RowRef { key: revision, tombstone, kv: pointer.kept, whole_len: Some(pointer.row_len()) })
 }
 
-fn parse_row_key(key: &[u8]) -> Result<(RevisionKey, bool), Malformed> {
+pub(super) fn parse_row_key(key: &[u8]) -> Result<(RevisionKey, bool), Malformed> {
     key.strip_prefix(&[ROW]).and_then(parse_revision).ok_or(Malformed::Key)
 }
 

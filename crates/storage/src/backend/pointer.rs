@@ -4,9 +4,11 @@
 //! row, so that the tally needs no value.
 
 use std::ops::Range;
+use std::sync::Weak;
 
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
+use crate::base::address::{Address, SharedFile};
 use crate::base::row::{self, VALUE};
 
 /// Longest value of a pair that stays in the tree. This bounds the bytes of a leaf, and so the
@@ -133,6 +135,17 @@ impl<'a> Pointer<'a> {
     /// The pointer for the same row with its value in another place.
     pub(crate) fn moved_to(&self, key: &[u8], location: Location) -> Vec<u8> {
         encode(key, location, self.field_at, [self.kept, self.row_checksum])
+    }
+
+    /// The address of the value of the pair with this key, if its file has only the value.
+    pub(crate) fn address(&self, key: &[u8], file: Weak<SharedFile>) -> Option<Address> {
+        let Location { offset, stored_len, len, .. } = self.location;
+        let (front, rest) = self.kept.split_at(self.field_at?);
+        let front =
+            [key, front, &field_head(len as usize)].into_iter().fold(0, crc32c::crc32c_append);
+        let checksums = [front, u32::from_le_bytes(self.row_checksum.try_into().ok()?)];
+        let (offset, rest_len) = (offset.try_into().ok()?, rest.len().try_into().ok()?);
+        Some(Address { file, offset, stored_len, len, checksums, rest_len })
     }
 
     /// Length of the whole row, without its checksum.

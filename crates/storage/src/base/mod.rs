@@ -1,9 +1,11 @@
 //! What all other modules use: data types, rows, options, errors, time limits, histograms, and
 //! failpoints.
 
+pub(crate) mod address;
 pub(crate) mod error;
 pub mod failpoint;
 pub(crate) mod foreign;
+pub(crate) mod handle;
 pub(crate) mod options;
 pub(crate) mod packed;
 pub(crate) mod row;

@@ -1,10 +1,11 @@
-//! A value as zstd has packed it, with its dictionary. It has this form in the files, in memory and on
-//! its way to another member, so it is packed only once.
+//! A value as zstd has packed it, with its dictionary. It has this form in the files and on its
+//! way to another member, so it is packed only once.
 
 use std::cell::RefCell;
-use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::io::Cursor;
+use std::sync::{Arc, OnceLock, Weak};
 
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use zstd::zstd_safe::{DCtx, DDict, get_frame_content_size};
 
@@ -27,8 +28,31 @@ pub(crate) struct Dictionary {
 }
 
 impl Dictionary {
+    /// Many files have the same dictionary. One copy stays in the CPU's cache while a list reads them all.
     pub(crate) fn new(bytes: Vec<u8>) -> Arc<Self> {
-        Arc::new(Self { id: Sha256::digest(&bytes).into(), bytes, prepared: OnceLock::new() })
+        static IN_USE: Mutex<Vec<Weak<Dictionary>>> = Mutex::new(Vec::new());
+        let id = Sha256::digest(&bytes).into();
+        let mut in_use = IN_USE.lock();
+        in_use.retain(|known| known.strong_count() > 0);
+        in_use.iter().filter_map(Weak::upgrade).find(|known| known.id == id).unwrap_or_else(|| {
+            let new = Arc::new(Self { id, bytes, prepared: OnceLock::new() });
+            in_use.push(Arc::downgrade(&new));
+            new
+        })
+    }
+
+    /// Appends a value of `len` bytes to `out`. Returns false if `stored` is damaged.
+    pub(crate) fn decompress(&self, stored: &[u8], len: u32, out: &mut Vec<u8>) -> bool {
+        let Some(prepared) = self.prepared.get_or_init(|| DDict::try_create(&self.bytes)) else {
+            return false;
+        };
+        let start = out.len();
+        out.reserve(len as usize);
+        let mut out = Cursor::new(out);
+        out.set_position(start as u64);
+        CONTEXT
+            .with_borrow_mut(|context| context.decompress_using_ddict(&mut out, stored, prepared))
+            == Ok(len as usize)
     }
 }
 
@@ -43,25 +67,5 @@ impl PackedValue {
     /// Whether the packed bytes name `len` too. Unpacking takes that much memory before it can tell.
     pub(crate) fn has_its_len(&self) -> bool {
         get_frame_content_size(&self.bytes).is_ok_and(|len| len == Some(self.len.into()))
-    }
-
-    /// Appends the value to `out`. Returns false if the bytes are damaged.
-    pub(crate) fn unpack_into(&self, out: &mut Vec<u8>) -> bool {
-        let Dictionary { bytes, prepared, .. } = &*self.dictionary;
-        let Some(dictionary) = prepared.get_or_init(|| DDict::try_create(bytes)) else {
-            return false;
-        };
-        let start = out.len();
-        out.resize(start + self.len as usize, 0);
-        let unpacked = CONTEXT.with_borrow_mut(|context| {
-            context.decompress_using_ddict(&mut out[start..], &self.bytes, dictionary)
-        });
-        unpacked == Ok(self.len as usize)
-    }
-}
-
-impl fmt::Debug for PackedValue {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{} bytes packed into {}", self.len, self.bytes.len())
     }
 }

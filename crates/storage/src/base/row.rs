@@ -9,7 +9,7 @@ use kelson_api::mvccpb::KeyValue;
 use prost::encoding::{decode_varint, encode_varint};
 use triomphe::ThinArc;
 
-use super::packed::PackedValue;
+use super::address::Address;
 
 /// A row in memory with its revision. The allocation is 32 bytes larger than the row. Clones share
 /// it; a handle takes 8 bytes.
@@ -19,24 +19,24 @@ pub(crate) struct SharedRow(ThinArc<Head, u8>);
 #[derive(Debug)]
 struct Head {
     revision: i64,
-    /// The value, if the row lacks it.
-    packed: Option<Box<PackedValue>>,
+    /// Where the value is, if the row lacks it.
+    address: Option<Box<Address>>,
 }
 
 impl SharedRow {
     /// Copies a row into a new allocation.
     pub(crate) fn new(revision: i64, row: &[u8]) -> Self {
-        Self(ThinArc::from_header_and_slice(Head { revision, packed: None }, row))
+        Self(ThinArc::from_header_and_slice(Head { revision, address: None }, row))
     }
 
-    /// Copies a row that lacks its value, and adds that in packed form.
-    pub(crate) fn with_packed(&self, value: PackedValue) -> Self {
-        let head = Head { revision: self.revision(), packed: Some(Box::new(value)) };
+    /// Copies a row that lacks its value, and adds the address of that.
+    pub(crate) fn with_address(&self, address: Address) -> Self {
+        let head = Head { revision: self.revision(), address: Some(Box::new(address)) };
         Self(ThinArc::from_header_and_slice(head, self))
     }
 
-    pub(crate) fn packed(&self) -> Option<&PackedValue> {
-        self.0.header.header.packed.as_deref()
+    pub(crate) fn address(&self) -> Option<&Address> {
+        self.0.header.header.address.as_deref()
     }
 
     /// The store revision that wrote the row.

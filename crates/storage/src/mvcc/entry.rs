@@ -1,10 +1,9 @@
 //! What the index keeps in memory for one key: the newest row and its sub-revision. The value of a
-//! row can be packed or leave memory once a checkpoint has it; everything else stays.
+//! row can leave memory once a checkpoint has it; everything else stays.
 
-use bytes::Bytes;
 use kelson_api::mvccpb::KeyValue;
 
-use crate::base::packed::PackedValue;
+use crate::base::address::Address;
 use crate::base::row::{self, ParsedRow, SharedRow};
 use crate::base::types::RevisionKey;
 
@@ -15,16 +14,15 @@ pub(super) const NO_HISTORY: u32 = 0;
 const TOMBSTONE: u32 = 1;
 /// The row lacks its value.
 const UNLOADED: u32 = 2;
-/// The value that it lacks is in memory in packed form.
-const PACKED: u32 = 4;
+/// The row has the address of the value that it lacks.
+const LOCATED: u32 = 4;
 /// Number of these flags.
 const FLAGS: u32 = 3;
 
 /// Memory of an entry in addition to the bytes of its row: the entry, its tag, the head of the row's
 /// allocation, and what an allocation leaves unused. Unit: bytes.
 const ENTRY_BYTES: i64 = 64;
-/// Memory of a packed value in addition to its bytes, and to what their allocation leaves unused.
-const PACKED_BYTES: usize = 48;
+pub(super) const ADDRESS_BYTES: usize = size_of::<Address>();
 /// A value leaves memory only if it is at least this part of its row.
 const VALUE_PART: usize = 4;
 
@@ -93,20 +91,27 @@ impl IndexEntry {
         self.sub_and_flags & UNLOADED == 0
     }
 
-    /// Whether the value is in memory in no form.
+    /// Whether only the persister can find the value.
     pub(crate) fn is_only_on_disk(&self) -> bool {
-        self.sub_and_flags & (UNLOADED | PACKED) == UNLOADED
+        self.sub_and_flags & (UNLOADED | LOCATED) == UNLOADED
     }
 
-    /// The value, if it is in memory in packed form.
-    pub(crate) fn unpack(&self) -> Option<Bytes> {
-        let mut value = Vec::new();
-        self.row.packed()?.unpack_into(&mut value).then(|| value.into())
+    /// Whether [`Self::in_memory`] would have the value now.
+    pub(crate) fn is_in_memory(&self) -> bool {
+        self.is_loaded() || self.row.address().is_some_and(Address::is_cached)
     }
 
-    fn packed_memory(&self) -> Option<usize> {
-        // Allocations come in sizes that differ by an eighth to a quarter.
-        self.row.packed().map(|value| value.bytes.len() + value.bytes.len() / 8 + PACKED_BYTES)
+    /// The `KeyValue` with its value, if the heap or the page cache has that.
+    pub(crate) fn in_memory(&self) -> Option<KeyValue> {
+        if self.is_loaded() {
+            return Some(self.key_value());
+        }
+        let value = self.row.address()?.read(row::split_size(&self.row).0)?.into();
+        Some(KeyValue { value, ..self.key_value() })
+    }
+
+    fn address_bytes(&self) -> usize {
+        if self.sub_and_flags & LOCATED == 0 { 0 } else { ADDRESS_BYTES }
     }
 
     /// Size of the row with its value.
@@ -116,10 +121,10 @@ impl IndexEntry {
 
     /// Memory that the entry uses. Unit: bytes.
     pub(super) fn memory(&self) -> i64 {
-        memory(row::size(&self.row)) + self.packed_memory().unwrap_or(0) as i64
+        memory(row::size(&self.row)) + self.address_bytes() as i64
     }
 
-    /// Size of the value if it can leave memory. Not worth it are values that are small next to
+    /// Size of the value or its address, if it can leave memory. Not worth it are values that are small next to
     /// their keys.
     pub(super) fn unloadable_bytes(&self) -> Option<usize> {
         // Deletions and unloaded rows are recognized without reading the row, which would be a cache
@@ -128,7 +133,7 @@ impl IndexEntry {
             return None;
         }
         if !self.is_loaded() {
-            return self.packed_memory();
+            return Some(ADDRESS_BYTES);
         }
         let value = self.fields().value.len();
         (value * VALUE_PART >= self.row.len()).then_some(value)
@@ -139,23 +144,17 @@ impl IndexEntry {
         if self.is_loaded() { 0 } else { memory(self.size()) - self.memory() }
     }
 
-    /// The same with the whole row, which starts with its key.
-    pub(super) fn loaded(&self, row: &[u8]) -> Self {
-        let sub_and_flags = self.sub_and_flags & !(UNLOADED | PACKED);
-        Self { row: SharedRow::new(self.main(), row), history: self.history, sub_and_flags }
-    }
-
-    /// The same with its value packed. A checkpoint must have the row.
-    pub(super) fn packed(&self, value: PackedValue, scratch: &mut Vec<u8>) -> Self {
-        let row = self.without_value(scratch).with_packed(value);
-        Self { row, history: self.history, sub_and_flags: self.sub_and_flags | UNLOADED | PACKED }
+    /// The same with an address in place of its value. A checkpoint must have the row.
+    pub(super) fn located(&self, address: Address, scratch: &mut Vec<u8>) -> Self {
+        let row = self.without_value(scratch).with_address(address);
+        Self { row, history: self.history, sub_and_flags: self.sub_and_flags | UNLOADED | LOCATED }
     }
 
     /// Takes the value out of memory, if that is worth it. A checkpoint must have the row.
     pub(super) fn unload(&mut self, scratch: &mut Vec<u8>) {
         if self.unloadable_bytes().is_some() {
             self.row = self.without_value(scratch);
-            self.sub_and_flags = self.sub_and_flags & !PACKED | UNLOADED;
+            self.sub_and_flags = self.sub_and_flags & !LOCATED | UNLOADED;
         }
     }
 
@@ -175,6 +174,8 @@ pub(super) fn memory(row_size: u32) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
 
     #[test]

@@ -90,7 +90,7 @@ pub(crate) struct Index {
     histories: Slots<Vec<OldRevision>>,
     in_use: i64,
     memory: i64,
-    /// What the values that are packed or only on disk would add to `memory`.
+    /// What the values that are not loaded would add to `memory`.
     unloaded: i64,
     usage: Usage,
 }
@@ -110,7 +110,7 @@ impl Index {
         self.in_use
     }
 
-    /// Memory of keys, revisions and the values that are loaded or packed. Unit: bytes.
+    /// Memory of keys, revisions, loaded values and the addresses of others. Unit: bytes.
     pub(crate) fn memory(&self) -> i64 {
         self.memory
     }

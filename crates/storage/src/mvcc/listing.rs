@@ -31,6 +31,8 @@ pub struct Listing {
     request: RangeRequest,
     walk: KeyWalk,
     found: Vec<FoundRow>,
+    /// Those of `found` that pass the filters, if memory had all of them.
+    read: Option<Vec<KeyValue>>,
     /// The walk that measures, until it has ended.
     measuring: Option<KeyWalk>,
     is_cut: bool,
@@ -107,6 +109,7 @@ fn list(
         request: request.clone(),
         walk: KeyWalk::new(span.clone(), revision).with_values(!request.keys_only),
         found: Vec::new(),
+        read: None,
         measuring: Some(
             KeyWalk::new(span.clone(), revision)
                 .with_values(!request.keys_only && !range::has_filters(request)),
@@ -186,11 +189,17 @@ impl Listing {
         if self.found.is_empty() && !self.walk.is_done() {
             self.walk.step_within(&self.state, usize::MAX, CHUNK_BYTES, &mut self.found)?;
         }
-        let is_in_memory = |row: &FoundRow| match row {
-            FoundRow::Newest(entry) => !entry.is_only_on_disk() || self.request.keys_only,
-            FoundRow::Older { .. } => self.request.keys_only && row.without_value().is_some(),
+        let (request, needs_values) = (&self.request, !self.request.keys_only);
+        let is_known = |row: &FoundRow| match row {
+            FoundRow::Newest(entry) => !entry.is_only_on_disk() || !needs_values,
+            FoundRow::Older { .. } => !needs_values && row.without_value().is_some(),
         };
-        Ok(self.found.iter().all(is_in_memory))
+        // The values are read at once, because the page cache may drop them.
+        if self.read.is_none() && self.found.iter().all(is_known) {
+            let passing = self.found.iter().filter(|row| range::may_pass(request, row));
+            self.read = passing.map(|row| row.in_memory(&self.state, needs_values).ok()).collect();
+        }
+        Ok(self.read.is_some())
     }
 
     /// The keys that [`Listing::advance`] has found; there may be none.
@@ -198,9 +207,10 @@ impl Listing {
     /// # Errors
     /// As `advance`; `Stopped` if this member is failing.
     pub fn take_chunk(&mut self) -> Result<Vec<KeyValue>, Error> {
-        let (rows, revision) = (self.found.len(), self.revision());
-        let mut kvs = Vec::with_capacity(rows);
-        range::resolve(&self.state, &self.request, revision, self.found.drain(..), &mut kvs)
+        let (revision, read) = (self.revision(), self.read.take());
+        let unread = self.found.drain(..).take(if read.is_some() { 0 } else { usize::MAX });
+        let mut kvs = read.unwrap_or_default();
+        range::resolve(&self.state, &self.request, revision, unread, &mut kvs)
             .map_err(client_error)?;
         kvs.truncate(self.remaining);
         self.remaining -= kvs.len();

@@ -18,10 +18,10 @@ use super::auth::Auth;
 use super::entry::IndexEntry;
 use super::index::Index;
 use super::lease::Leases;
+use super::memory::MemoryLimit;
 use super::state::ClusterState;
 use crate::backend::keys::{RowRef, Tables, Tally};
 use crate::backend::persist::{PersistProgress, PersisterStart};
-use crate::backend::pointer::INLINE_MAX;
 use crate::base::row::{self, ParsedRow, SharedRow};
 use crate::base::types::{Fatal, HashChain, LogId, RevisionKey};
 
@@ -77,15 +77,6 @@ impl RowRun {
     /// # Errors
     /// A store cannot have written these rows.
     pub(crate) fn new(rows: &[RowRef<'_>]) -> Result<Self, Fatal> {
-        Self::up_to(rows, usize::MAX)
-    }
-
-    /// As [`Self::new`], but long values stay on disk, from where they come back packed.
-    pub(crate) fn without_long_values(rows: &[RowRef<'_>]) -> Result<Self, Fatal> {
-        Self::up_to(rows, INLINE_MAX)
-    }
-
-    fn up_to(rows: &[RowRef<'_>], loaded_max: usize) -> Result<Self, Fatal> {
         let parsed = rows.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         let key = |number: u32| &rows[number as usize].kv[parsed[number as usize].key.clone()];
         let revision = |row: Option<&RowRef<'_>>| row.map_or(0, |row| row.key.main);
@@ -101,19 +92,15 @@ impl RowRun {
         // Equal keys stay in the order of their revisions.
         let mut order: Vec<u32> = (0..rows.len() as u32).collect();
         order.sort_by_key(|number| key(*number));
-        let scratch = &mut Vec::new();
         for number in order {
             let (row, parsed) = (&rows[number as usize], &parsed[number as usize]);
             let RevisionKey { main, sub } = row.key;
-            let mut entry = match row.whole_len {
+            let entry = match row.whole_len {
                 Some(len) => {
                     IndexEntry::unloaded(row::with_size(main, row.kv, len), sub, row.tombstone)
                 }
                 None => IndexEntry::new(share(row, parsed), sub, row.tombstone),
             };
-            if row.kv.len() > loaded_max {
-                entry.unload(scratch);
-            }
             run.has_skipped |= !entry.is_loaded();
             run.bytes += entry.memory();
             run.keys.push(key(number), entry.size());
@@ -157,7 +144,8 @@ pub(crate) struct Loader {
     memory_max: i64,
     /// Values leave memory when the index has grown to this.
     unload_above: i64,
-    is_unloaded: bool,
+    has_skipped: bool,
+    is_exceeded: bool,
     /// Runs that are not in the index, from old to new, and the size of their rows.
     runs: Vec<RowRun>,
     waiting_bytes: i64,
@@ -168,8 +156,10 @@ pub(crate) struct Loader {
 /// A loaded state that is not yet visible to readers.
 pub(crate) struct LoadedState {
     pub(super) index: Index,
-    /// Some values are only on disk, and perhaps not checked.
-    pub(super) is_unloaded: bool,
+    /// Some values were not read, and so not checked.
+    has_skipped: bool,
+    /// Some values have had no room.
+    is_exceeded: bool,
     pub(super) leases: Leases,
     pub(super) cluster: ClusterState,
     pub(super) auth: Auth,
@@ -185,6 +175,16 @@ pub(crate) struct LoadedState {
 }
 
 impl LoadedState {
+    /// Says which values the index lacks. Must come before readers see it.
+    pub(super) fn announce_to(&self, memory: &MemoryLimit) {
+        if self.has_skipped {
+            memory.ask_for_scrub();
+        }
+        if self.is_exceeded {
+            memory.set_exceeded();
+        }
+    }
+
     pub(crate) fn applied(&self) -> LogId {
         self.applied
     }
@@ -241,7 +241,8 @@ impl Loader {
             index: Index::default(),
             memory_max,
             unload_above: memory_max,
-            is_unloaded: false,
+            has_skipped: false,
+            is_exceeded: false,
             runs: Vec::new(),
             waiting_bytes: 0,
             newest_revision: 0,
@@ -262,7 +263,7 @@ impl Loader {
         }
         self.newest_revision = run.last;
         self.has_leases |= run.has_leases;
-        self.is_unloaded |= run.has_skipped;
+        self.has_skipped |= run.has_skipped;
         self.waiting_bytes += run.bytes;
         self.runs.push(run);
         let part = (self.memory_max / MERGE_PART).max(MERGE_BYTES_MIN);
@@ -304,7 +305,7 @@ impl Loader {
         if self.index.memory() <= self.unload_above {
             return;
         }
-        self.is_unloaded = true;
+        self.is_exceeded = true;
         let until = self.index.revision_to_free(excess + self.memory_max / 2);
         let scratch = &mut Vec::new();
         let mut blocks = 0..;
@@ -341,7 +342,8 @@ impl Loader {
         };
         LoadedState {
             index: self.index,
-            is_unloaded: self.is_unloaded,
+            has_skipped: self.has_skipped,
+            is_exceeded: self.is_exceeded,
             leases,
             cluster,
             auth: Auth::new(tables.auth),

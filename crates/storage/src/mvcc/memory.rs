@@ -21,14 +21,14 @@ pub(crate) struct MemoryLimit {
     pub(super) keys_max: i64,
     /// Values beyond the limit that were needed lately.
     cache: RowCache,
-    /// Some value may be packed, or only on disk.
+    /// Some value may not be loaded.
     is_partial: AtomicBool,
     /// Some value has had no room.
     is_exceeded: AtomicBool,
     /// Newest revision whose event in the feed lacks the value before it.
     lacking_revision: AtomicI64,
-    /// A state was loaded whose values are still to be read.
-    wants_reload: AtomicBool,
+    /// A state was loaded whose values are still to be checked.
+    wants_scrub: AtomicBool,
     /// The memory that no unloading frees, if that keeps the index above `keys_max`; else 0. Unit: bytes.
     keys: AtomicI64,
     is_stopping: Mutex<bool>,
@@ -44,19 +44,19 @@ impl MemoryLimit {
             is_partial: AtomicBool::new(false),
             is_exceeded: AtomicBool::new(false),
             lacking_revision: AtomicI64::new(0),
-            wants_reload: AtomicBool::new(false),
+            wants_scrub: AtomicBool::new(false),
             keys: AtomicI64::new(0),
             is_stopping: Mutex::new(false),
             stop: Condvar::new(),
         }
     }
 
-    /// Whether some value may be packed, or only on disk. Until then, no read has to look for that.
+    /// Whether some value may not be loaded. Until then, no read has to look for that.
     pub(super) fn is_partial(&self) -> bool {
         self.is_partial.load(Ordering::Relaxed)
     }
 
-    /// Must come before the first value is packed or leaves memory.
+    /// Must come before the first value leaves memory.
     pub(super) fn set_partial(&self) {
         self.is_partial.store(true, Ordering::Relaxed);
     }
@@ -77,13 +77,13 @@ impl MemoryLimit {
     }
 
     /// For a state that was loaded without some of its values.
-    pub(super) fn ask_for_reload(&self) {
+    pub(super) fn ask_for_scrub(&self) {
         self.set_partial();
-        self.wants_reload.store(true, Ordering::Release);
+        self.wants_scrub.store(true, Ordering::Release);
     }
 
-    pub(super) fn take_reload(&self) -> bool {
-        self.wants_reload.swap(false, Ordering::AcqRel)
+    pub(super) fn take_scrub(&self) -> bool {
+        self.wants_scrub.swap(false, Ordering::AcqRel)
     }
 
     pub(super) fn set_keys(&self, bytes: i64) {

@@ -100,7 +100,7 @@ impl Reader {
         let mut unpacked = 0_u32;
         let mut is_slow = |entry: &IndexEntry| {
             unpacked = unpacked.saturating_add(if entry.is_loaded() { 0 } else { entry.size() });
-            entry.is_only_on_disk() || unpacked > QUICK_UNPACKED
+            unpacked > QUICK_UNPACKED || entry.is_live() && !entry.is_in_memory()
         };
         if let Some(key) = span.single() {
             return index.get(key).is_some_and(is_slow);

@@ -136,18 +136,21 @@ pub(crate) fn resolve(
     if !has_filters(request) {
         return resolve_all(state, revision, needs_values(request), found, kvs);
     }
-    let may_pass =
-        |row: &FoundRow| row.without_value().is_none_or(|kv| passes_filters(request, &kv));
     let mut read = Vec::new();
     resolve_all(
         state,
         revision,
         needs_values(request),
-        found.into_iter().filter(may_pass),
+        found.into_iter().filter(|row| may_pass(request, row)),
         &mut read,
     )?;
     kvs.extend(read.into_iter().filter(|kv| passes_filters(request, kv)));
     Ok(())
+}
+
+/// Whether a row passes the filters, as far as the index can tell.
+pub(super) fn may_pass(request: &RangeRequest, row: &FoundRow) -> bool {
+    !has_filters(request) || row.without_value().is_none_or(|kv| passes_filters(request, &kv))
 }
 
 /// Whether the values matter for the response.

@@ -399,7 +399,7 @@ impl Reader {
         self.state.index.read().memory()
     }
 
-    /// Whether all newest values are in memory and not packed, so that responses share them with the store.
+    /// Whether all newest values are on the heap, so that responses share them with the store.
     pub fn has_all_values(&self) -> bool {
         !self.state.memory.is_partial() || self.state.index.read().unloaded() == 0
     }

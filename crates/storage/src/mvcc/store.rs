@@ -240,19 +240,14 @@ impl Store {
         persister: Persister,
     ) -> Result<(), Fatal> {
         let state = &self.state;
-        let mut leases = loaded.leases;
-        let mut cluster = loaded.cluster;
-        let mut auth = loaded.auth;
         let old = {
             // A reader that holds the index lock sees one state with everything that belongs to it.
             let mut index = state.index.write();
-            if loaded.is_unloaded {
-                state.memory.ask_for_reload();
-            }
+            loaded.announce_to(&state.memory);
             std::mem::swap(&mut *index, &mut loaded.index);
-            std::mem::swap(&mut *state.leases.write(), &mut leases);
-            std::mem::swap(&mut *state.cluster.write(), &mut cluster);
-            std::mem::swap(&mut *state.auth.write(), &mut auth);
+            std::mem::swap(&mut *state.leases.write(), &mut loaded.leases);
+            std::mem::swap(&mut *state.cluster.write(), &mut loaded.cluster);
+            std::mem::swap(&mut *state.auth.write(), &mut loaded.auth);
             // The users of these tokens may not exist in the new state.
             state.tokens.clear();
             // Before the persister: a reader that misses a row in the new persister must find out
@@ -269,7 +264,7 @@ impl Store {
         };
         state.restart_journal();
         state.announce_lease_change();
-        self.free_in_background(move || drop((old, loaded.index, leases, cluster, auth)))?;
+        self.free_in_background(move || drop((old, loaded)))?;
         if self.state.storage.persist.synchronous {
             // In a simulation the files of the old state must disappear at the same point of every
             // run.
@@ -355,9 +350,7 @@ pub(crate) fn assemble(
     options: &Options,
 ) -> Result<(Store, Reader), Fatal> {
     let memory = MemoryLimit::new(options.index_bytes(), options.keys_bytes);
-    if loaded.is_unloaded {
-        memory.ask_for_reload();
-    }
+    loaded.announce_to(&memory);
     let state = Arc::new(State {
         index: RwLock::new(loaded.index),
         memory,

@@ -3,7 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::reload::Reload;
+use super::locate::Locator;
+use super::scrub::Scrubber;
 use super::state::State;
 
 /// Time between two looks at the memory. At full speed, a member writes some megabytes meanwhile.
@@ -25,16 +26,22 @@ pub(crate) struct Unloader {
     skips: u32,
     skip_up_to: i64,
     scratch: Vec<u8>,
-    reload: Reload,
+    locator: Locator,
+    scrubber: Scrubber,
 }
 
 impl Unloader {
+    /// Returns whether more may be due.
+    fn step(&mut self, state: &State) -> bool {
+        self.locator.step(state, target(state)) | self.scrubber.step(state)
+    }
+
     /// Runs until told to stop.
     pub(crate) fn run(mut self, state: &State) {
         let mut looked = Instant::now();
         loop {
             let start = Instant::now();
-            let has_more = self.reload.step(state, target(state));
+            let has_more = self.step(state);
             // Half of the time is left to the reads of clients.
             let pause = if has_more { start.elapsed() } else { CHECK_EVERY };
             if !state.memory.pause(pause) {
@@ -49,7 +56,7 @@ impl Unloader {
 
     /// Does all that is due, for a simulation.
     pub(crate) fn work(&mut self, state: &State) {
-        while self.reload.step(state, target(state)) {}
+        while self.step(state) {}
         self.unload(state);
     }
 

@@ -68,15 +68,16 @@ impl FoundRow {
     }
 
     /// The row if memory has it, or else where the disk does.
-    fn in_memory(&self, state: &State, needs_value: bool) -> Result<KeyValue, RevisionKey> {
+    pub(super) fn in_memory(
+        &self,
+        state: &State,
+        needs_value: bool,
+    ) -> Result<KeyValue, RevisionKey> {
         if !needs_value && let Some(kv) = self.without_value() {
             return Ok(kv);
         }
         match self {
-            Self::Newest(entry) if entry.is_loaded() => Ok(entry.key_value()),
-            Self::Newest(entry) => {
-                Ok(KeyValue { value: entry.unpack().ok_or(entry.at())?, ..entry.key_value() })
-            }
+            Self::Newest(entry) => entry.in_memory().ok_or_else(|| entry.at()),
             Self::Older { at, successor, .. } => state.feed.replaced_by(*successor).ok_or(*at),
         }
     }

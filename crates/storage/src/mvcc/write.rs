@@ -17,8 +17,8 @@ use crate::base::types::{Delta, FeedEvent, RevisionKey, Row};
 
 /// Memory of a queued row without its bytes. Unit: bytes.
 const ROW_COST: usize = 96;
-/// A command unpacks about so much of the values that it replaces, for watchers. These read the others from
-/// disk. Unit: bytes.
+/// A command takes about so much of the values that it replaces from the page cache, for watchers. These
+/// read the others themselves. Unit: bytes.
 const UNPACKED_MAX: usize = 1 << 20;
 
 /// The changes of a put; `None` keeps the current value or lease.
@@ -240,7 +240,7 @@ impl<'a> CommandWriter<'a> {
                 && !entry.is_loaded()
                 && (needs_value || self.unpacked < UNPACKED_MAX)
             {
-                whole = entry.unpack().map(|value| KeyValue { value, ..entry.key_value() });
+                whole = entry.in_memory();
                 self.unpacked += whole.as_ref().map_or(0, |kv| kv.value.len());
             }
             let lacks_value = !entry.is_loaded() && whole.is_none();

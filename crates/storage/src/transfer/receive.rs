@@ -28,10 +28,12 @@ use crate::base::types::{HashChain, LogId};
 use crate::mvcc::load::{LoadedState, Loader, RowRun};
 use crate::mvcc::upkeep::Upkeep;
 
-/// Limits, in pairs and bytes, of what is written and flushed together. They are small, because
-/// clients of this machine notice bursts of writes.
-const STEP_PAIRS: usize = 4096;
-const STEP_BYTES: usize = 1 << 20;
+/// Limits, in pairs and bytes, of what is written and flushed together. Each flush costs several syncs.
+const STEP_PAIRS: usize = 32_768;
+const STEP_BYTES: usize = 8 << 20;
+/// Written rows may stay in memory up to this multiple of sled's cache, as far as the memory limit allows.
+/// Freeing them reopens the database, which takes the longer the larger it is.
+const WRITTEN_CACHES: u64 = 8;
 
 /// Part of the memory for keys and values that a received state may use in any case. Until it is installed, the
 /// old one needs memory, too.
@@ -49,8 +51,6 @@ struct GenerationDraft {
     waiting: Vec<Pair>,
     waiting_packed: PackedRows,
     waiting_bytes: usize,
-    /// Length of all long values so far, unpacked. Unit: bytes.
-    long_bytes: u64,
     /// The completed generation, opened as a state.
     finished: Option<Box<dyn Backend>>,
     is_kept: bool,
@@ -62,6 +62,7 @@ impl GenerationDraft {
     /// until then the generation can change.
     fn new(
         state_dir: &StateDir,
+        written_bytes: u64,
         current: impl FnOnce() -> Option<PathBuf>,
     ) -> Result<Self, TransferError> {
         let claim = state_dir.claim().ok_or(TransferError::Busy)?;
@@ -75,13 +76,12 @@ impl GenerationDraft {
         let cache_bytes = state_dir.cache_bytes;
         let open: OpenDatabase = Box::new(move || Database::open(&path, cache_bytes));
         Ok(Self {
-            copy: DatabaseCopy::begin(open, cache_bytes)?,
+            copy: DatabaseCopy::begin(open, written_bytes.min(cache_bytes * WRITTEN_CACHES))?,
             state_dir: state_dir.clone(),
             dir,
             waiting: Vec::new(),
             waiting_packed: Vec::new(),
             waiting_bytes: 0,
-            long_bytes: 0,
             finished: None,
             is_kept: false,
             _claim: claim,
@@ -90,14 +90,12 @@ impl GenerationDraft {
 
     fn put(&mut self, pair: Pair) -> Result<(), TransferError> {
         let bytes = pair.0.len() + pair.1.len();
-        self.long_bytes += if pointer::is_long(&pair.1) { pair.1.len() as u64 } else { 0 };
         self.waiting.push(pair);
         self.added(bytes)
     }
 
     fn put_packed(&mut self, key: &[u8], row: PackedRow) -> Result<(), TransferError> {
         let bytes = key.len() + row.pointer.len() + row.value.bytes.len();
-        self.long_bytes += u64::from(row.value.len);
         self.waiting_packed.push((Bytes::copy_from_slice(key), row));
         self.added(bytes)
     }
@@ -185,8 +183,10 @@ impl Upkeep {
     /// # Errors
     /// `Busy`, `NoSpace`, or `Storage` if the files cannot be made.
     pub fn receive(&self) -> Result<StateReceiver, TransferError> {
+        let storage = &self.state.storage;
         let current = || self.state.persister().generation_dir();
-        let draft = GenerationDraft::new(&self.state.storage.state_dir, current)?;
+        let draft =
+            GenerationDraft::new(&storage.state_dir, storage.persist.written_bytes, current)?;
         let max = self.state.memory.max;
         let memory_max = (max - self.state.index.read().memory()).max(max / MEMORY_PART);
         Ok(StateReceiver { draft, memory_max, stage: ReceiveStage::Head, number: 0 })
@@ -308,7 +308,7 @@ impl StateReceiver {
                 decode_packed((key, value), &progress.dictionaries)
                     .ok_or("it has a packed row that cannot be decoded")
             };
-            // A packed value is checked when the state is read back.
+            // The sender has checked a packed value, and so has the checksum of its chunk.
             let packed = pointer::is_pointer(value).then(decode).transpose()?;
             let stored = packed.as_ref().map_or(value, |row| &row.pointer);
             progress.tally.add(key, stored);
@@ -353,7 +353,7 @@ impl StateReceiver {
         Ok(())
     }
 
-    /// Makes the received state durable, reads it back from disk, checks it again and builds its
+    /// Makes the received state durable, reads its tree back from disk, checks that again and builds its
     /// index. Blocking, for seconds per million keys.
     ///
     /// # Errors
@@ -396,10 +396,8 @@ impl StateReceiver {
         self.draft.sync()?;
         let mut loader = Loader::new(self.memory_max);
         let cache_bytes = self.draft.state_dir.cache_bytes;
-        let are_few = recover::are_few(self.draft.long_bytes, cache_bytes);
-        let prepare = if are_few { RowRun::new } else { RowRun::without_long_values };
         let (_, backend, tables) =
-            recover::load(&self.draft.dir, cache_bytes, prepare, |advance, run| {
+            recover::load(&self.draft.dir, cache_bytes, RowRun::new, |advance, run| {
                 read(advance.bytes);
                 loader.add(run)
             })?;

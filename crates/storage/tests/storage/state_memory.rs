@@ -14,10 +14,10 @@ fn key(number: usize) -> String {
     format!("{number:04}")
 }
 
-/// Values that pack would all fit.
+/// Longer values would get addresses, which all fit.
 fn value(number: usize) -> String {
     let mut random = fastrand::Rng::with_seed(number as u64);
-    (0..1024).map(|_| random.char('\0'..='\x7f')).collect()
+    (0..440).map(|_| random.char('\0'..='\x7f')).collect()
 }
 
 #[test]

@@ -19,6 +19,7 @@ use kelson_api::etcdserverpb::{
 use kelson_storage::log::DurableIndex;
 use kelson_storage::{LogId, Options, Upkeep};
 use kelson_testkit::eventually;
+use rustix::fs::{Advice, fadvise, statfs};
 
 use crate::support::{Fixture, bytes, compact_op, delete, delete_op, get, grant_op, revoke_op};
 
@@ -314,13 +315,13 @@ fn chunks(fixture: &Fixture, version: u32) -> Vec<Bytes> {
 }
 
 #[test]
-fn values_are_packed_in_memory_and_no_read_of_them_needs_the_disk() {
+fn long_values_leave_the_heap_and_are_read_from_the_page_cache() {
     let mut fixture = mixed();
     let all = fixture.range(get("k", "l")).kvs;
     assert!(all.iter().map(|kv| kv.value.clone()).eq(mixed_values()));
     for _ in 0..2 {
         let (memory, unpacked) = (fixture.reader.keys_memory(), fixture.reader.sizes().in_use);
-        assert!(memory < unpacked / 2, "{memory} of {unpacked} bytes");
+        assert!(memory < unpacked / 10, "{memory} of {unpacked} bytes");
         assert!(fixture.range(get("k", "l")).kvs == all);
         assert!(fixture.reader.is_quick(&get(&key(500), "")));
         let before = RangeRequest { revision: fixture.reader.revision() - 1, ..get(&key(500), "") };
@@ -334,7 +335,7 @@ fn values_are_packed_in_memory_and_no_read_of_them_needs_the_disk() {
 }
 
 #[test]
-fn a_small_store_packs_no_values_in_memory_unless_that_is_short() {
+fn a_small_store_keeps_its_values_on_the_heap_unless_memory_is_short() {
     for (keys_bytes, is_packed) in [(i64::MAX, false), (6 << 20, true)] {
         let mut fixture = Fixture::with(|options| {
             stepwise(options);
@@ -344,13 +345,49 @@ fn a_small_store_packs_no_values_in_memory_unless_that_is_short() {
         mixed_values().enumerate().for_each(|(at, value)| _ = set(&mut fixture, &key(at), value));
         assert_eq!(fixture.reader.has_all_values(), !is_packed);
         assert_eq!(fixture.reader.keys_memory() < 3 << 20, is_packed);
-        // With this history, the files are so large that a start skips the values.
-        fill(&mut fixture, &mut Rng::with_seed(1), [0; 2100]);
-        fixture.reopen();
-        assert!(!fixture.reader.has_all_values());
-        set(&mut fixture, "other", Bytes::new());
-        assert_eq!(fixture.reader.has_all_values(), !is_packed);
     }
+}
+
+#[test]
+fn values_that_move_to_other_files_are_read_from_the_page_cache_again() {
+    let mut fixture = mixed();
+    let kept = |fixture: &Fixture| {
+        Vec::from_iter((0..1200).step_by(5).map(|at| fixture.range(get(&key(at), "")).kvs))
+    };
+    let before = kept(&fixture);
+    let files = value_files(fixture.data_dir());
+    for is_defragmented in [false, true] {
+        let step = if is_defragmented { 7 } else { 1 };
+        let replaced = (0..1200).filter(|number| number % 5 > 0).step_by(step);
+        fill(&mut fixture, &mut Rng::with_seed(2), replaced);
+        compact(&mut fixture);
+        assert!(!is_defragmented || Upkeep::of(&fixture.reader).defragment().unwrap());
+        assert!(files.iter().filter(|file| !file.exists()).count() > files.len() / 2);
+        assert!(kept(&fixture) == before, "with addresses in files that are gone");
+        // A checkpoint writes the last moved values.
+        fill(&mut fixture, &mut Rng::with_seed(2), [1; 64]);
+        let reads = fixture.disk_reads();
+        assert!(kept(&fixture) == before);
+        assert_eq!(fixture.disk_reads(), reads, "defragmented: {is_defragmented}");
+    }
+}
+
+#[test]
+fn a_value_that_the_page_cache_lacks_is_read_off_the_async_threads() {
+    let fixture = mixed();
+    let evict = || {
+        for path in value_files(fixture.data_dir()) {
+            fadvise(fs::File::open(path).unwrap(), 0, None, Advice::DontNeed).unwrap();
+        }
+    };
+    evict();
+    // tmpfs has no disk.
+    let has_disk = statfs(fixture.data_dir()).unwrap().f_type != 0x0102_1994;
+    assert_eq!(fixture.reader.is_quick(&get(&key(500), "")), !has_disk);
+    evict();
+    let all = fixture.range(get("k", "l")).kvs;
+    assert!(all.iter().map(|kv| kv.value.clone()).eq(mixed_values()));
+    assert_eq!(fixture.disk_reads() > 0, has_disk);
 }
 
 #[test]
@@ -446,21 +483,18 @@ fn files_share_a_dictionary_until_the_values_change() {
 }
 
 #[test]
-fn values_that_a_start_has_skipped_come_into_memory_as_far_as_they_fit() {
-    for (limit, fits) in [(i64::MAX, true), (1 << 20, false)] {
+fn values_that_a_start_has_skipped_get_addresses_as_far_as_these_fit() {
+    for (limit, fits) in [(i64::MAX, true), (64 << 10, false)] {
         let mut fixture = Fixture::with(|options| {
-            small(options);
+            stepwise(options);
             options.keys_bytes = limit;
         });
         fill(&mut fixture, &mut Rng::with_seed(1), 0..600);
         let values = fixture.range(get("k", "l")).kvs;
         fixture.reopen();
         assert!(fixture.range(get("k", "l")).kvs == values);
-        eventually("the newest value is in memory", || {
-            fixture.reader.is_quick(&get(&key(599), ""))
-        });
-        assert_eq!(fixture.reader.has_all_values(), fits);
-        assert_eq!(fixture.reader.is_quick(&get(&key(0), "")), fits);
+        set(&mut fixture, "other", Bytes::new());
+        assert_eq!((0..600).all(|at| fixture.reader.is_quick(&get(&key(at), ""))), fits);
         assert!(fixture.reader.keys_memory() <= limit);
         assert!(fixture.range(get("k", "l")).kvs == values);
     }
@@ -476,9 +510,9 @@ fn damage_that_a_start_has_skipped_ends_the_process_and_the_next_start_finds_it(
         kelson_storage::open(&options, DurableIndex::manual(u64::MAX).0)
     };
     if let Some(dir) = std::env::var_os(DIR) {
-        let (_store, reader) = open(Path::new(&dir)).unwrap();
+        let _store = open(Path::new(&dir)).unwrap();
         println!("it serves");
-        return eventually("all values are read", || reader.has_all_values());
+        return std::thread::sleep(kelson_testkit::PATIENCE);
     }
     let mut fixture = Fixture::with(small);
     fill(&mut fixture, &mut Rng::with_seed(1), 0..600);

@@ -9,12 +9,15 @@ pub(crate) mod faulty;
 pub(crate) mod sled;
 pub(crate) mod watchdog;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use rustix::io::Errno;
 
+use crate::base::address::{Address, SharedFile};
 use crate::base::packed::PackedValue;
 
 /// An error of the database. It is final: the caller reports it and ends the process, or, while
@@ -74,9 +77,15 @@ pub(crate) struct PackedRow {
 /// Packed rows with their keys.
 pub(crate) type PackedRows = Vec<(Bytes, PackedRow)>;
 
+/// Pairs as the tree has them, each with the address of its value if that is in a file.
+pub(crate) type Located = Vec<(Bytes, Bytes, Option<Address>)>;
+
+/// The value files by number.
+pub(crate) type SharedFiles = BTreeMap<u64, Arc<SharedFile>>;
+
 /// What one step of [`Backend::collect`] has written again.
 pub(crate) struct Moved {
-    pub(crate) rows: usize,
+    pub(crate) keys: Vec<Vec<u8>>,
     pub(crate) bytes: usize,
     /// The step was the last one for its file.
     pub(crate) ends_file: bool,
@@ -122,6 +131,19 @@ pub(crate) trait Backend: Send {
     ) -> Result<(Pairs, PackedRows), EngineError> {
         Ok((self.scan(range, limit, limit_bytes, values)?, Vec::new()))
     }
+
+    /// As `scan`, but reads no value at all.
+    fn locate(&mut self, range: Range<Vec<u8>>, limit: usize) -> Result<Located, EngineError> {
+        let pairs = self.scan(range, limit, usize::MAX, Values::Skip)?;
+        Ok(pairs.into_iter().map(|(key, value)| (key, value, None)).collect())
+    }
+
+    fn shared_files(&self) -> SharedFiles {
+        SharedFiles::new()
+    }
+
+    /// Keeps the addresses valid that an earlier handle of this database has returned.
+    fn inherit_files(&mut self, _files: SharedFiles) {}
 
     /// As `write`, for what `scan_packed` of another database has returned. Checks no value.
     fn write_packed(&mut self, _rows: PackedRows) -> Result<(), EngineError> {

@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Backend, EngineError, Moved, PackedRows, Pair, Pairs, Stored, Values};
+use super::{
+    Backend, EngineError, Located, Moved, PackedRows, Pair, Pairs, SharedFiles, Stored, Values,
+};
 use crate::base::timeout::StepTimer;
 
 /// Longest duration of a call. The largest call writes and syncs 32 MiB; a disk that needs longer
@@ -165,6 +167,18 @@ impl Backend for Watched {
         values: Values,
     ) -> Result<(Pairs, PackedRows), EngineError> {
         self.record_call("scan", |inner| inner.scan_packed(range, limit, limit_bytes, values))
+    }
+
+    fn locate(&mut self, range: Range<Vec<u8>>, limit: usize) -> Result<Located, EngineError> {
+        self.record_call("scan", |inner| inner.locate(range, limit))
+    }
+
+    fn shared_files(&self) -> SharedFiles {
+        self.inner.shared_files()
+    }
+
+    fn inherit_files(&mut self, files: SharedFiles) {
+        self.inner.inherit_files(files);
     }
 
     fn write_packed(&mut self, rows: PackedRows) -> Result<(), EngineError> {

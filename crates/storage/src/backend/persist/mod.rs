@@ -9,6 +9,7 @@
 //! The first error or panic of the database ends the process. Nothing is retried: after a failed
 //! flush the database may report success for data that it lost.
 
+mod moves;
 mod queue;
 mod reads;
 mod writer;
@@ -34,6 +35,7 @@ use crate::backend::pointer::INLINE_MAX;
 use crate::backend::rewrite::DefragmentError;
 use crate::base::types::{Delta, Fatal, HashChain, LogId, RevisionKey, Row};
 use crate::wal::DurableIndex;
+pub(crate) use moves::Moves;
 use queue::{
     CompactionSlice, GATHER_BYTES, HeldRows, Queue, RewriteRequest, TablesRequest, cost, row_cost,
 };
@@ -102,6 +104,7 @@ struct PersisterShared {
     /// Rows that were pushed but are not yet in the database, in revision order.
     queued_rows: RwLock<VecDeque<Row>>,
     reads: ReadQueue,
+    moves: Mutex<Moves>,
     /// Newest revision among the pushed rows.
     newest_revision: AtomicI64,
     newest_long_revision: AtomicI64,
@@ -153,14 +156,16 @@ impl Persister {
         start: PersisterStart,
     ) -> Result<Self, std::io::Error> {
         let (reads, requests) = ReadQueue::new();
+        let has_files = !backend.shared_files().is_empty();
         let shared = Arc::new(PersisterShared {
             queue: Mutex::default(),
             work: Condvar::new(),
             changed: Condvar::new(),
             queued_rows: RwLock::default(),
             reads,
+            moves: Mutex::default(),
             newest_revision: AtomicI64::new(start.revision),
-            newest_long_revision: AtomicI64::new(0),
+            newest_long_revision: AtomicI64::new(if has_files { start.revision } else { 0 }),
             progress: start.progress.clone(),
             checkpoints: Mutex::default(),
             generation_dir: Mutex::new(start.generation_dir.clone()),
@@ -333,10 +338,10 @@ impl Persister {
             }
         }
         let (stored, packed) = self.shared.reads.scan(scan)?;
-        Ok((merge(stored, queued, limit_rows.max(1), limit_bytes), packed))
+        Ok((reads::merge(stored, queued, limit_rows.max(1), limit_bytes), packed))
     }
 
-    /// Newest revision that was pushed with a row for the value files; 0 if there was none.
+    /// No later revision has a row in the value files.
     pub(crate) fn newest_long_revision(&self) -> i64 {
         self.shared.newest_long_revision.load(Ordering::Acquire)
     }
@@ -557,31 +562,6 @@ impl Drop for RemovalHold {
 
 fn stopped() -> Fatal {
     Fatal("the store was shut down".to_owned())
-}
-
-/// Merges two ordered lists without duplicates, and stops at the limits.
-fn merge(stored: Vec<Row>, queued: Vec<Row>, limit_rows: usize, limit_bytes: usize) -> Vec<Row> {
-    if queued.is_empty() {
-        return stored;
-    }
-    let mut merged = Vec::with_capacity(stored.len() + queued.len());
-    let (mut stored, mut queued) = (stored.into_iter().peekable(), queued.into_iter().peekable());
-    let mut bytes = 0;
-    while merged.len() < limit_rows && (bytes < limit_bytes || merged.is_empty()) {
-        let row = match (stored.peek(), queued.peek()) {
-            (Some(left), Some(right)) if left.key == right.key => {
-                queued.next();
-                stored.next()
-            }
-            (Some(left), Some(right)) if left.key > right.key => queued.next(),
-            (None, _) => queued.next(),
-            (Some(_), _) => stored.next(),
-        };
-        let Some(row) = row else { break };
-        bytes += row_cost(&row);
-        merged.push(row);
-    }
-    merged
 }
 
 /// Ends the process, because the state on disk may not match the log. `path` is the directory of

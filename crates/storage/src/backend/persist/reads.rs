@@ -7,9 +7,11 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use bytes::Bytes;
 
+use super::queue::row_cost;
 use super::{die, stopped};
 use crate::backend::engine::{Backend, EngineError, PackedRow, Values};
 use crate::backend::keys;
+use crate::base::address::Address;
 use crate::base::types::{Fatal, RevisionKey, Row};
 
 /// Limit for waiting requests. At the limit, callers block.
@@ -29,10 +31,14 @@ pub(crate) struct Scan {
 /// Rows in revision order, and the packed form of some of them.
 pub(crate) type Scanned = (Vec<Row>, BTreeMap<RevisionKey, PackedRow>);
 
+/// Rows in revision order. Those whose values are in files lack them, and may have their addresses.
+pub(crate) type LocatedRows = Vec<(Row, Option<Address>)>;
+
 /// A request to the reader thread.
 pub(super) enum ReadRequest {
     Get(Vec<RevisionKey>, Values, SyncSender<Vec<Option<Bytes>>>),
     Scan(Scan, SyncSender<Scanned>),
+    Locate(RevisionKey, usize, SyncSender<LocatedRows>),
     /// Close the handle and wait for a new one. `None` ends the thread.
     Pause {
         closed: SyncSender<()>,
@@ -67,6 +73,12 @@ impl ReadQueue {
         wait.recv().map_err(|_| stopped())
     }
 
+    pub(super) fn locate(&self, from: RevisionKey, rows: usize) -> Result<LocatedRows, Fatal> {
+        let (answer, wait) = sync_channel(1);
+        self.requests.send(ReadRequest::Locate(from, rows, answer)).map_err(|_| stopped())?;
+        wait.recv().map_err(|_| stopped())
+    }
+
     /// Makes the reader thread close its handle. Returns the sender for the next handle; `None`
     /// ends the thread.
     pub(super) fn pause(&self) -> SyncSender<Option<Box<dyn Backend>>> {
@@ -92,6 +104,10 @@ pub(super) fn serve(mut backend: Box<dyn Backend>, requests: &Receiver<ReadReque
             }
             ReadRequest::Scan(wanted, answer) => {
                 let rows = scan(backend.as_mut(), wanted);
+                let _ = answer.send(rows.unwrap_or_else(|error| die(path, &error)));
+            }
+            ReadRequest::Locate(from, rows, answer) => {
+                let rows = locate(backend.as_mut(), from, rows);
                 let _ = answer.send(rows.unwrap_or_else(|error| die(path, &error)));
             }
             ReadRequest::Pause { closed, next } => {
@@ -135,10 +151,49 @@ fn scan(backend: &mut dyn Backend, scan: Scan) -> Result<Scanned, EngineError> {
     Ok((rows.collect::<Result<_, _>>()?, packed.collect::<Result<_, EngineError>>()?))
 }
 
+fn locate(
+    backend: &mut dyn Backend,
+    from: RevisionKey,
+    rows: usize,
+) -> Result<LocatedRows, EngineError> {
+    let pairs = backend.locate(keys::rows_from(from), rows)?.into_iter();
+    pairs.map(|(key, stored, address)| Ok((decode(&key, stored)?, address))).collect()
+}
+
 fn decode(key: &[u8], value: Bytes) -> Result<Row, EngineError> {
     let row = keys::check_scanned(key, &value).map_err(|malformed| EngineError {
         doing: "read a row",
         cause: format!("{malformed} at {key:02x?}"),
     })?;
     Ok(Row { key: row.key, tombstone: row.tombstone, kv: value.slice_ref(row.kv) })
+}
+
+/// Merges two ordered lists without duplicates, and stops at the limits.
+pub(super) fn merge(
+    stored: Vec<Row>,
+    queued: Vec<Row>,
+    limit_rows: usize,
+    limit_bytes: usize,
+) -> Vec<Row> {
+    if queued.is_empty() {
+        return stored;
+    }
+    let mut merged = Vec::with_capacity(stored.len() + queued.len());
+    let (mut stored, mut queued) = (stored.into_iter().peekable(), queued.into_iter().peekable());
+    let mut bytes = 0;
+    while merged.len() < limit_rows && (bytes < limit_bytes || merged.is_empty()) {
+        let row = match (stored.peek(), queued.peek()) {
+            (Some(left), Some(right)) if left.key == right.key => {
+                queued.next();
+                stored.next()
+            }
+            (Some(left), Some(right)) if left.key > right.key => queued.next(),
+            (None, _) => queued.next(),
+            (Some(_), _) => stored.next(),
+        };
+        let Some(row) = row else { break };
+        bytes += row_cost(&row);
+        merged.push(row);
+    }
+    merged
 }

@@ -86,8 +86,7 @@ pub(crate) fn are_few(value_bytes: u64, cache_bytes: u64) -> bool {
     value_bytes < cache_bytes.saturating_mul(SKIPPED_CACHES)
 }
 
-/// Reads and checks a whole generation with all its values, because it is to replace another one.
-/// Only one thread prepares rows.
+/// As [`read_back`], for a generation that is to replace another one. Only one thread prepares rows.
 pub(crate) fn load<P: Send + 'static>(
     dir: &Path,
     cache_bytes: u64,
@@ -95,7 +94,7 @@ pub(crate) fn load<P: Send + 'static>(
     take: impl FnMut(Advance, P) -> Result<(), Fatal>,
 ) -> Result<OpenedGeneration, EngineError> {
     let failed = |error: StateError| EngineError { doing: "read back", cause: error.to_string() };
-    read_with(1, dir, (cache_bytes, Values::Read), prepare, take).map_err(failed)
+    read_with(1, dir, (cache_bytes, Values::Skip), prepare, take).map_err(failed)
 }
 
 /// Reads a whole generation on separate threads. They are abandoned if they do not finish. `take`

@@ -5,10 +5,11 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use super::handle::Handle;
 use crate::backend::pointer::Location;
+use crate::base::address::SharedFile;
+use crate::base::handle::Handle;
 use crate::base::packed::{DICTIONARY_MAX, Dictionary, PackedValue};
 
 const MAGIC: &[u8; 8] = b"KELSONV1";
@@ -23,12 +24,10 @@ const KEY_MAX: usize = 19;
 pub(super) struct ValueFile {
     number: u64,
     path: PathBuf,
-    /// `None` before the first flush.
-    file: Option<Handle>,
+    pub(super) shared: Arc<SharedFile>,
     /// Number of bytes on disk; `tail` follows them.
     written: u64,
     tail: Vec<u8>,
-    dictionary: OnceLock<Arc<Dictionary>>,
 }
 
 /// An entry of a file, whether or not a row still points to it.
@@ -59,7 +58,7 @@ impl ValueFile {
         let (len, sum) = (dictionary.len() as u32, crc32c::crc32c(dictionary));
         let tail = [MAGIC.as_slice(), &len.to_le_bytes(), &sum.to_le_bytes(), dictionary].concat();
         let path = path_of(dir, number);
-        Self { number, path, file: None, written: 0, tail, dictionary: OnceLock::new() }
+        Self { number, path, shared: Arc::default(), written: 0, tail }
     }
 
     /// Opens a file of which the last flush has written `len` bytes.
@@ -70,8 +69,9 @@ impl ValueFile {
         if found < len {
             return Err(damaged(&format!("it has {found} of {len} bytes")));
         }
-        let (tail, dictionary) = (Vec::new(), OnceLock::new());
-        Ok(Self { number, path, file: Some(Handle::new(file)), written: len, tail, dictionary })
+        let shared =
+            Arc::new(SharedFile { handle: Handle::new(file).into(), ..SharedFile::default() });
+        Ok(Self { number, path, shared, written: len, tail: Vec::new() })
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -98,7 +98,7 @@ impl ValueFile {
             file.write_all_at(&self.tail, self.written)?;
             file.sync_data()
         };
-        if let Some(file) = &self.file {
+        if let Some(file) = self.shared.handle.get() {
             return file.with(&self.path, write).map(|()| None);
         }
         let mut options = File::options();
@@ -108,7 +108,7 @@ impl ValueFile {
 
     /// Whether no flush has created it yet.
     pub(super) fn is_new(&self) -> bool {
-        self.file.is_none()
+        self.shared.handle.get().is_none()
     }
 
     pub(super) fn has_tail(&self) -> bool {
@@ -117,7 +117,9 @@ impl ValueFile {
 
     /// Forgets the new entries, which are on disk. Returns their length.
     pub(super) fn mark_written(&mut self, created: Option<File>) -> u64 {
-        self.file = self.file.take().or(created.map(Handle::new));
+        if let Some(file) = created {
+            self.shared.handle.get_or_init(|| Handle::new(file));
+        }
         let len = std::mem::take(&mut self.tail).len() as u64;
         self.written += len;
         len
@@ -125,7 +127,7 @@ impl ValueFile {
 
     /// Removes what an interrupted flush has appended.
     pub(super) fn cut(&self) -> io::Result<()> {
-        match &self.file {
+        match self.shared.handle.get() {
             Some(file) if self.path.metadata()?.len() > self.written => {
                 file.with(&self.path, |file| file.set_len(self.written))
             }
@@ -136,7 +138,7 @@ impl ValueFile {
     /// Appends `len` bytes from a position to `out`. No entry lies partly on disk.
     fn read(&self, offset: u64, len: usize, out: &mut Vec<u8>) -> io::Result<()> {
         let end = offset.saturating_add(len as u64);
-        match &self.file {
+        match self.shared.handle.get() {
             Some(file) if end <= self.written => {
                 let start = out.len();
                 out.resize(start + len, 0);
@@ -151,7 +153,7 @@ impl ValueFile {
     }
 
     pub(super) fn dictionary(&self) -> io::Result<&Arc<Dictionary>> {
-        if let Some(dictionary) = self.dictionary.get() {
+        if let Some(dictionary) = self.shared.dictionary.get() {
             return Ok(dictionary);
         }
         let (mut head, mut dictionary) = (Vec::new(), Vec::new());
@@ -161,7 +163,7 @@ impl ValueFile {
         if !head.starts_with(MAGIC) || number_at(&head, 12) != crc32c::crc32c(&dictionary) {
             return Err(damaged("its head has a wrong checksum"));
         }
-        Ok(self.dictionary.get_or_init(|| Dictionary::new(dictionary)))
+        Ok(self.shared.dictionary.get_or_init(|| Dictionary::new(dictionary)))
     }
 
     /// Position of the first entry.
@@ -198,12 +200,11 @@ impl ValueFile {
         }
         let mut bytes = Vec::new();
         self.read(offset, stored_len as usize, &mut bytes)?;
-        let packed =
-            PackedValue { bytes: bytes.into(), len, dictionary: self.dictionary()?.clone() };
-        if !packed.unpack_into(out) {
+        let dictionary = self.dictionary()?.clone();
+        if !dictionary.decompress(&bytes, len, out) {
             return Err(damaged(&format!("the value at {offset} cannot be unpacked")));
         }
-        Ok(Some(packed))
+        Ok(Some(PackedValue { bytes: bytes.into(), len, dictionary }))
     }
 }
 

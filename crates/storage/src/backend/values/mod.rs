@@ -7,19 +7,20 @@
 mod collect;
 mod file;
 mod files;
-pub(crate) mod handle;
 mod pack;
 mod reader;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::engine::sled::open_waiting_for_lock;
 use super::engine::{
-    Backend, EngineError, Moved, PackedRow, PackedRows, Pair, Pairs, Stored, Values,
+    Backend, EngineError, Located, Moved, PackedRow, PackedRows, Pair, Pairs, SharedFiles, Stored,
+    Values,
 };
 use super::keys::{self, FileRecord};
 use super::pointer::{self, INLINE_MAX, Pointer};
@@ -185,6 +186,34 @@ impl Backend for Database {
         Ok((self.scan_rows(range, (limit, limit_bytes), values, Some(&mut packed))?, packed))
     }
 
+    fn locate(&mut self, range: Range<Vec<u8>>, limit: usize) -> Result<Located, EngineError> {
+        let open = self.values.open.read();
+        let pairs = self.tree.scan(range, limit, usize::MAX, Values::Skip)?;
+        let located = pairs.into_iter().map(|(key, stored)| {
+            let address = self.values.watch(pointer_in(&key, &stored))?.and_then(|pointer| {
+                // If its dictionary cannot be read, the read of a row reports that.
+                let file = open.get(&pointer.location.file).filter(|it| it.dictionary().is_ok())?;
+                pointer.address(&key, Arc::downgrade(&file.shared))
+            });
+            Ok((key, stored, address))
+        });
+        located.collect()
+    }
+
+    fn shared_files(&self) -> SharedFiles {
+        let mut files = SharedFiles::new();
+        files.extend(self.values.open.read().iter().map(|(n, file)| (*n, file.shared.clone())));
+        files
+    }
+
+    fn inherit_files(&mut self, mut files: SharedFiles) {
+        for (number, file) in self.values.open.write().iter_mut() {
+            if let Some(shared) = files.remove(number) {
+                file.shared = shared;
+            }
+        }
+    }
+
     fn write_packed(&mut self, rows: PackedRows) -> Result<(), EngineError> {
         let files = writable(&mut self.files);
         let pairs = rows.iter().map(|(key, row)| (key.to_vec(), files.adopt(key, row)));
@@ -237,7 +266,8 @@ impl Backend for Database {
         let taken = self.collector.take(files, self.tree.as_mut(), &self.values);
         let Some(rows) = self.values.watch(taken)? else { return Ok(None) };
         let bytes = rows.iter().map(|(_, row)| row.len()).sum();
-        let moved = Moved { rows: rows.len(), bytes, ends_file: self.collector.is_between_files() };
+        let keys = rows.iter().map(|(key, _)| key.clone()).collect();
+        let moved = Moved { keys, bytes, ends_file: self.collector.is_between_files() };
         self.write(rows)?;
         Ok(Some(moved))
     }

@@ -8,10 +8,12 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use kelson_api::DEBUG_LOG;
+
 use super::{EngineError, StateWriter};
 use crate::backend::engine::Backend;
 use crate::backend::keys::Tally;
-use crate::backend::persist::DurableLog;
+use crate::backend::persist::{DurableLog, Moves};
 use crate::backend::rewrite::{Contents, DefragmentError, Original, open_watched, rewrite};
 use crate::backend::{disk_space, generation};
 
@@ -70,10 +72,12 @@ impl<D: DurableLog> StateWriter<D> {
         let Some(dir) = dir else { return Ok(()) };
         let start = Instant::now();
         let send_handle = self.shared.reads.pause();
+        let files = self.backend().shared_files();
         if let Some(old) = self.backend.take() {
             old.close();
         }
         let mut reopened = open_watched(&dir, cache_bytes, &self.watchdog)?;
+        reopened.inherit_files(files);
         // After an error in its own files, sled may open an older state as if it were the newest.
         for (key, value) in &self.checkpoint_pairs {
             let is_older = reopened.get(key)?.as_deref() != Some(value);
@@ -87,7 +91,7 @@ impl<D: DurableLog> StateWriter<D> {
         self.backend = Some(reopened);
         self.free_memory_from = 0;
         let (held_bytes, took) = (self.unevicted_bytes, start.elapsed());
-        tracing::info!(target: kelson_api::DEBUG_LOG, held_bytes, ?took, "reopened the state");
+        tracing::info!(target: DEBUG_LOG, held_bytes, ?took, "reopened the state");
         self.unevicted_bytes = 0;
         Ok(())
     }
@@ -132,6 +136,7 @@ impl<D: DurableLog> StateWriter<D> {
         let reader = self.backend().reader();
         // Sending fails only if the reader thread has ended, which happens when the process ends.
         let _ = send_handle.send(Some(reader));
+        *self.shared.moves.lock() = Moves::All;
         generation::remove_superseded(&state_dir, &dir);
         *self.shared.generation_dir.lock() = Some(dir);
         self.long_bytes = 0;

@@ -393,8 +393,10 @@ impl<D: DurableLog> StateWriter<D> {
             return Ok(());
         }
         match self.backend().collect()? {
-            Some(Moved { rows, bytes, ends_file }) => {
-                self.add_dirty_bytes(bytes + rows * len_in_tree(usize::MAX), bytes);
+            Some(Moved { keys, bytes, ends_file }) => {
+                let rows = keys.iter().filter_map(|key| keys::parse_row_key(key).ok());
+                self.shared.moves.lock().add(rows.map(|(at, _)| at));
+                self.add_dirty_bytes(bytes + keys.len() * len_in_tree(usize::MAX), bytes);
                 // A checkpoint writes the moved values before it removes their old files, and the
                 // quota counts both. So each one gets the values of one file only.
                 if ends_file {

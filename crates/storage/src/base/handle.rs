@@ -1,11 +1,13 @@
 //! Bounds the value files that the process keeps open. The others are opened for each use.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, IoSliceMut};
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::io::{Errno, ReadWriteFlags, pread, preadv2};
 use rustix::process::{Resource, getrlimit};
 
 const LIMIT_DIVISOR: u64 = 32;
@@ -19,17 +21,19 @@ pub fn open_value_files_max(limit: u64) -> u64 {
 }
 
 /// A file that exists.
-pub(super) struct Handle(Option<File>);
+pub(crate) struct Handle(Option<File>);
 
 impl Handle {
-    pub(super) fn new(file: File) -> Self {
+    pub(crate) fn new(file: File) -> Self {
         let max = open_value_files_max(getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX));
+        // Updating the access time may wait for the disk. Only the owner of the file can turn that off.
+        let _ = fcntl_setfl(&file, OFlags::NOATIME);
         let file = (KEPT.load(Relaxed) < max).then_some(file);
         KEPT.fetch_add(file.is_some().into(), Relaxed);
         Self(file)
     }
 
-    pub(super) fn with<T>(
+    pub(crate) fn with<T>(
         &self,
         path: &Path,
         work: impl FnOnce(&File) -> io::Result<T>,
@@ -38,6 +42,18 @@ impl Handle {
             Some(file) => work(file),
             None => work(&File::options().read(true).write(true).open(path)?),
         }
+    }
+
+    /// Fills `out` if the page cache has all of it, and returns whether it has. Does not wait for the
+    /// disk, except on a file system that cannot tell.
+    pub(crate) fn read_cached(&self, offset: u64, out: &mut [u8]) -> bool {
+        let (Some(file), len) = (&self.0, out.len()) else { return false };
+        let read = match preadv2(file, &mut [IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT)
+        {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) => pread(file, out, offset),
+            other => other,
+        };
+        read == Ok(len)
     }
 }
 
