@@ -12,7 +12,7 @@ pub(super) const NAME: &str = "kube";
 
 const TARGETS: [(&str, Target); 2] = [
     ("one member: consistent list, median, ms", AtMost(0.1)),
-    ("three members: consistent list, median, ms", AtMost(0.2)),
+    ("three members: consistent list, median, ms", AtMost(0.1)),
 ];
 
 pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
