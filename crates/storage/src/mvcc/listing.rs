@@ -186,6 +186,9 @@ impl Listing {
     /// # Errors
     /// `Compacted` if the state was replaced by one without the revision.
     pub fn advance(&mut self) -> Result<bool, Error> {
+        if self.read.is_some() {
+            return Ok(true);
+        }
         if self.found.is_empty() && !self.walk.is_done() {
             self.walk.step_within(&self.state, usize::MAX, CHUNK_BYTES, &mut self.found)?;
         }
@@ -195,7 +198,7 @@ impl Listing {
             FoundRow::Older { .. } => !needs_values && row.without_value().is_some(),
         };
         // The values are read at once, because the page cache may drop them.
-        if self.read.is_none() && self.found.iter().all(is_known) {
+        if self.found.iter().all(is_known) {
             let passing = self.found.iter().filter(|row| range::may_pass(request, row));
             self.read = passing.map(|row| row.in_memory(&self.state, needs_values).ok()).collect();
         }

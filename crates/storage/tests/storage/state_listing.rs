@@ -108,3 +108,18 @@ fn a_long_listing_is_measured_in_steps_while_keys_change() {
         assert_eq!((listing.encoded_len(), listing.is_cut()), (whole.encoded_len(), is_cut));
     }
 }
+
+#[test]
+fn a_listing_that_advances_twice_over_deleted_keys_loses_none() {
+    let mut fixture = Fixture::new();
+    fixture.entry((0..400).map(|key| put_op(&format!("{key:03}"), "v")).collect());
+    fixture.ok(delete_op("000", "300"));
+    let ((_, listing), _) = fixture.reader.list(&get("0", "6"), 0).unwrap();
+    let (mut listing, mut keys) = (listing.unwrap(), 0);
+    assert!(listing.is_measured());
+    while !listing.is_done() {
+        assert!(listing.advance().unwrap() && listing.advance().unwrap());
+        keys += listing.take_chunk().unwrap().len();
+    }
+    assert_eq!(keys, 100);
+}
