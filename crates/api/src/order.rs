@@ -1,5 +1,5 @@
-//! Sorting for code that is not hot. The standard library compiles its stable sort anew for each closure,
-//! and for each iterator that is collected into a `BTreeMap`. Those copies took a tenth of a build.
+//! These sorts keep the build short, and are for code outside the request path. The standard library
+//! compiles its stable sort once for each closure, and for each iterator that is collected into a `BTreeMap`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
