@@ -4,8 +4,12 @@
 use std::process::ExitCode;
 
 use clap::Command;
+use kelson_commands::{backup, ctl, hand_back, insight, log, mirror, preflight, recover, tools};
 
-use crate::{backup, bench, ctl, hand_back, insight, log, mirror, preflight, recover, tools};
+use crate::bench;
+
+/// What the program was built from. Only this crate names it, so that a new commit compiles no other.
+pub(crate) const COMMIT: Option<&str> = option_env!("KELSON_GIT_SHA");
 
 /// Runs a command. Its first argument is the name of the command.
 type Runner = fn(&[String]) -> ExitCode;
@@ -34,7 +38,7 @@ const SINGLE: [(&str, &str, Runner); 9] = [
 pub(crate) fn run(program: &str, arguments: &[String]) -> Option<ExitCode> {
     let first = arguments.first().map_or("", String::as_str);
     if first == "ctl" {
-        return Some(tools::run("etcdctl", &arguments[1..]).unwrap_or(ExitCode::FAILURE));
+        return Some(tools::run("etcdctl", &arguments[1..], COMMIT).unwrap_or(ExitCode::FAILURE));
     }
     if let Some((.., run)) = SINGLE.iter().find(|(name, ..)| *name == first) {
         return Some(run(arguments));
@@ -42,7 +46,7 @@ pub(crate) fn run(program: &str, arguments: &[String]) -> Option<ExitCode> {
     if insight::tree().find_subcommand(first).is_some() {
         return Some(insight::run(arguments));
     }
-    tools::run(program, arguments)
+    tools::run(program, arguments, COMMIT)
 }
 
 /// The commands under the headings of the help.

@@ -4,41 +4,18 @@
 //!
 //! Each module uses only those above it in this list:
 //!
-//! - `output`: printing, also if nobody reads it.
 //! - `allocator`: the heap and its settings.
-//! - `process_1`: signals for a command in a container.
-//! - `tools`: the commands for snapshots and for the files of a stopped member.
-//! - `ctl`: the command line client, `etcdctl`.
-//! - `backup`: `kelson backup`, for the backups that a cluster makes by itself.
-//! - `recover`: `kelson recover` and `readdress`, for a cluster that lost its quorum or its addresses.
-//! - `insight`: `kelson top`, `doctor`, `diagnose`, `inspect` and `history`.
-//! - `preflight`: `kelson preflight`, which says whether a running etcd can be swapped.
-//! - `hand_back`: `kelson hand-back`, which begins the way back to etcd.
-//! - `log`: `kelson log`, which shows the raft log of a member.
-//! - `mirror`: `kelson mirror`, which copies a running cluster to another one.
 //! - `bench`: `kelson bench`, which measures a running cluster.
 //! - `commands`: the list of all commands, for the help and for hints.
 
-#[macro_use]
-mod output;
-
 mod allocator;
-mod backup;
 mod bench;
 mod commands;
-mod ctl;
-mod hand_back;
-mod insight;
-mod log;
-mod mirror;
-mod preflight;
-mod process_1;
-mod recover;
-mod tools;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use kelson_commands::{ctl, eprintln};
 use kelson_config::{ConfigError, Invocation, LoadedConfig, Notice};
 use kelson_server::{logging, serve, version};
 
@@ -79,7 +56,7 @@ fn main() -> ExitCode {
                 false => format!("{flags}\n{commands}"),
             })
         }
-        Ok(Invocation::Version) => print(&version::version_text_of(option_env!("KELSON_GIT_SHA"))),
+        Ok(Invocation::Version) => print(&version::version_text_of(commands::COMMIT)),
         Ok(Invocation::Run(loaded)) => match changed_variable(&loaded.notices) {
             Some(name) => refuse_bytes(name),
             None => run(*loaded),

@@ -6,13 +6,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
+use kelson_commands::ctl::signals::StopSignals;
+use kelson_commands::tools::progress::{Progress, Unit};
 use procfs::process::Process;
 use tokio::sync::watch;
 
 use super::connection::{Connection, Endpoints, Phase, Shared};
 use super::run::{Plan, Run, Tally};
-use crate::ctl::signals::StopSignals;
-use crate::tools::progress::{Progress, Unit};
 
 /// How often the main thread looks after the others.
 const TICK: Duration = Duration::from_millis(10);

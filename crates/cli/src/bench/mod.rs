@@ -26,11 +26,12 @@ mod work;
 use std::io::Write;
 use std::process::ExitCode;
 
+use kelson_commands::ctl::Failure;
+use kelson_commands::ctl::settings::Settings;
+use kelson_commands::ctl::signals::StopSignals;
+use kelson_commands::eprint;
 use serde_json::{Map, Value};
 
-use crate::ctl::Failure;
-use crate::ctl::settings::Settings;
-use crate::ctl::signals::StopSignals;
 use args::Flags;
 use connection::Endpoints;
 use engine::{Engine, Outcome};

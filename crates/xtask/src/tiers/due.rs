@@ -8,7 +8,7 @@ const CONSENSUS: &[&str] = &["simulation", "soak"];
 
 /// Each row that is a prefix of a changed path counts. A path without a row, such as `Cargo.lock`,
 /// makes every step due.
-pub(super) const TABLE: [(&str, &[&str]); 22] = [
+pub(super) const TABLE: [(&str, &[&str]); 23] = [
     ("crates/raft/", CONSENSUS),
     ("crates/raft/src/etcd/", &["etcd"]),
     ("crates/raft/src/offline/", &["etcd", "operator"]),
@@ -29,8 +29,9 @@ pub(super) const TABLE: [(&str, &[&str]); 22] = [
     ("crates/client/", &["clients"]),
     ("crates/lab/", &["members"]),
     ("crates/cli/", &["members"]),
-    ("crates/cli/src/ctl/", &["clients"]),
-    ("crates/cli/src/mirror/", &["etcd"]),
+    ("crates/commands/", &["members"]),
+    ("crates/commands/src/ctl/", &["clients"]),
+    ("crates/commands/src/mirror/", &["etcd"]),
 ];
 
 /// Whether a step that has passed on `commit` must run again on HEAD. It must if the repository

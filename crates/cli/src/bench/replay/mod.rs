@@ -17,6 +17,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kelson_api::etcdserverpb::{RangeRequest, StatusRequest};
+use kelson_commands::ctl::Failure;
+use kelson_commands::ctl::settings::Settings;
+use kelson_commands::ctl::signals::StopSignals;
+use kelson_commands::eprintln;
+use kelson_commands::tools::progress::{Progress, Unit};
+use kelson_commands::tools::table;
 use procfs::process::Process;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -25,11 +31,6 @@ use tokio::time::Instant;
 use super::args::Flags;
 use super::connection::Endpoints;
 use super::{engine, report};
-use crate::ctl::Failure;
-use crate::ctl::settings::Settings;
-use crate::ctl::signals::StopSignals;
-use crate::tools::print;
-use crate::tools::progress::{Progress, Unit};
 use channel::Channel;
 use model::{APISERVERS, Model, PODS};
 use schedule::Times;
@@ -220,6 +221,6 @@ fn finish(mut json: Value, tally: &Tally, duration: Duration) -> Played {
     json["kinds"] = report::times(kinds, duration.as_secs_f64());
     json["timeline"] = tally.timeline.as_ref().map(Timeline::json).into();
     (json["errors"], json["wrong"]) = (json!(tally.errors), json!(tally.wrong));
-    let text = print::table(&["what", "count", "median ms", "p99 ms", "slowest ms"], &rows);
+    let text = table(&["what", "count", "median ms", "p99 ms", "slowest ms"], &rows);
     Played { json, text, has_failed: !tally.errors.is_empty() || !tally.wrong.is_empty() }
 }

@@ -20,7 +20,8 @@ Prepares a running cluster for its first member that goes back to etcd.
 From then on, the cluster accepts etcd members and writes its log so that they can read it. To undo \
 this, restart the member with Kelson.";
 
-pub(crate) fn run(arguments: &[String]) -> ExitCode {
+/// Runs `kelson hand-back`. The first argument is that word.
+pub fn run(arguments: &[String]) -> ExitCode {
     let version = text("etcd-version", "VERSION", "the release that will start");
     let command = Command::new("kelson hand-back")
         .bin_name("kelson hand-back")

@@ -38,7 +38,8 @@ fn print_io(ended: &Receiver<()>) {
 
 /// What is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unit {
+#[allow(missing_docs, reason = "the names say it")]
+pub enum Unit {
     Bytes,
     Keys,
     Calls,
@@ -55,7 +56,7 @@ impl Unit {
 }
 
 /// The progress of one command.
-pub(crate) struct Progress {
+pub struct Progress {
     title: String,
     unit: Unit,
     /// 0 if it is not known.
@@ -68,7 +69,8 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    pub(crate) fn new(title: impl Into<String>, unit: Unit) -> Progress {
+    /// Begins to measure.
+    pub fn new(title: impl Into<String>, unit: Unit) -> Progress {
         let now = Instant::now();
         let is_terminal = std::io::stderr().is_terminal();
         Progress {
@@ -83,17 +85,18 @@ impl Progress {
         }
     }
 
-    pub(crate) fn set_title(&mut self, title: String) {
+    /// Names the next step.
+    pub fn set_title(&mut self, title: String) {
         self.title = title;
     }
 
     /// Measures the rate from now on.
-    pub(crate) fn restart(&mut self) {
+    pub fn restart(&mut self) {
         self.started = Instant::now();
     }
 
     /// Sets the amount that is done and the total, and prints them at intervals.
-    pub(crate) fn set(&mut self, done: u64, total: u64) {
+    pub fn set(&mut self, done: u64, total: u64) {
         (self.done, self.total) = (done, total);
         let interval = if self.is_terminal { REDRAW } else { NEW_LINE };
         if self.shown.elapsed() >= interval {

@@ -24,10 +24,11 @@ const RECEIVE_MAX: usize = i32::MAX as usize;
 const WATCH_VARIABLES: [&str; 2] = ["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
 
 /// The settings of one command.
-pub(crate) struct Settings {
+pub struct Settings {
     /// How a client connects. The endpoints are those of the flag, or found by DNS.
-    pub(crate) options: ClientOptions,
-    pub(crate) connector: Connector,
+    pub options: ClientOptions,
+    /// Opens connections, with TLS if the flags ask for it.
+    pub connector: Connector,
     pub(super) command_timeout: Duration,
     /// Whether the time limit was chosen by the user.
     pub(super) is_timeout_set: bool,
@@ -41,7 +42,7 @@ impl Settings {
     ///
     /// # Errors
     /// A value is not usable, or both a flag and its variable are set.
-    pub(crate) async fn read(matches: &ArgMatches) -> Result<Settings, Failure> {
+    pub async fn read(matches: &ArgMatches) -> Result<Settings, Failure> {
         let source = Source { matches, variables: variables(matches)? };
         if source.value("debug")? {
             source.show_all();
@@ -123,7 +124,7 @@ impl Settings {
     ///
     /// # Errors
     /// There is no endpoint, or the login fails.
-    pub(crate) async fn client(&self, deadline: Option<Instant>) -> Result<Client, Failure> {
+    pub async fn client(&self, deadline: Option<Instant>) -> Result<Client, Failure> {
         self.client_of(self.options.endpoints.clone(), deadline).await
     }
 

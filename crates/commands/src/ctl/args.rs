@@ -52,12 +52,12 @@ pub(super) fn with_usage(command: Command, path: &str) -> Command {
 }
 
 /// A flag with a text.
-pub(crate) fn text(name: &'static str, value_name: &'static str, help: &'static str) -> Arg {
+pub fn text(name: &'static str, value_name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).value_name(value_name).allow_hyphen_values(true).help(help)
 }
 
 /// A flag with a whole number.
-pub(crate) fn number(name: &'static str, help: &'static str) -> Arg {
+pub fn number(name: &'static str, help: &'static str) -> Arg {
     let parse = move |text: &str| {
         let wrong = |_| match go::parse_int(text, 10) {
             Err(error) => error,
@@ -69,7 +69,7 @@ pub(crate) fn number(name: &'static str, help: &'static str) -> Arg {
 }
 
 /// A flag with a length of time.
-pub(crate) fn duration(name: &'static str, default: &'static str, help: &'static str) -> Arg {
+pub fn duration(name: &'static str, default: &'static str, help: &'static str) -> Arg {
     let parse = move |text: &str| {
         let wrong = || format!("{}\nExample: --{name}=1m30s", go::duration_error(text));
         parse_duration(text).ok_or_else(wrong)
@@ -78,7 +78,7 @@ pub(crate) fn duration(name: &'static str, default: &'static str, help: &'static
 }
 
 /// A flag that is on or off: alone, or as in `--prefix=true`.
-pub(crate) fn switch(name: &'static str, help: &'static str) -> Arg {
+pub fn switch(name: &'static str, help: &'static str) -> Arg {
     let parse = move |text: &str| {
         let quoted = go::quote(text.as_bytes());
         let wrong = format!("strconv.ParseBool: parsing {quoted}: invalid syntax");
@@ -88,7 +88,7 @@ pub(crate) fn switch(name: &'static str, help: &'static str) -> Arg {
 }
 
 /// Flags of every command. Help shows them only if asked, because there are many.
-pub(crate) fn global_flags() -> Vec<Arg> {
+pub fn global_flags() -> Vec<Arg> {
     // Their order is that of the list in the help.
     let flags = vec![
         text("endpoints", "LIST", "where the members listen, with commas between")
@@ -205,7 +205,7 @@ fn group_before<'a>(root: &'a Command, words: &[OsString], unknown: &str) -> Opt
 }
 
 /// The command that differs in at most two letters, or begins with the word.
-pub(crate) fn nearest_command(parent: &Command, unknown: &str) -> String {
+pub fn nearest_command(parent: &Command, unknown: &str) -> String {
     let names = parent.get_subcommands().filter(|command| !command.is_hide_set());
     let distance = |name: &str| match name.starts_with(unknown) {
         true => 0,

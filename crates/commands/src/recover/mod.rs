@@ -22,12 +22,12 @@ use look::Look;
 const USAGE: u8 = 2;
 
 /// Runs `kelson recover` with the arguments after that word.
-pub(crate) fn run(arguments: &[String]) -> ExitCode {
+pub fn run(arguments: &[String]) -> ExitCode {
     run_command(args::recover(), arguments, recover)
 }
 
 /// Runs `kelson readdress` with the arguments after that word.
-pub(crate) fn run_readdress(arguments: &[String]) -> ExitCode {
+pub fn run_readdress(arguments: &[String]) -> ExitCode {
     run_command(args::readdress(), arguments, readdress::readdress)
 }
 

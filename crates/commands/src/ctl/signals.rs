@@ -5,7 +5,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::Failure;
 
 /// SIGINT and SIGTERM.
-pub(crate) struct StopSignals {
+pub struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
 }
@@ -15,7 +15,7 @@ impl StopSignals {
     ///
     /// # Errors
     /// The system refuses to report signals.
-    pub(crate) fn listen() -> Result<StopSignals, Failure> {
+    pub fn listen() -> Result<StopSignals, Failure> {
         let interrupt = signal(SignalKind::interrupt()).map_err(Failure::error)?;
         let terminate = signal(SignalKind::terminate()).map_err(Failure::error)?;
         Ok(StopSignals { interrupt, terminate })
@@ -23,7 +23,7 @@ impl StopSignals {
 
     /// # Cancel safety
     /// No signal is lost if the future is dropped.
-    pub(crate) async fn received(&mut self) {
+    pub async fn received(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}

@@ -6,7 +6,7 @@
 //! connection to the cluster, and `print` the output formats. Each group of commands has a file.
 //! `kelson bench` has the same common flags.
 
-pub(crate) mod args;
+pub mod args;
 mod auth;
 mod check;
 mod completion;
@@ -25,8 +25,8 @@ mod password;
 mod print;
 mod queue;
 mod role;
-pub(crate) mod settings;
-pub(crate) mod signals;
+pub mod settings;
+pub mod signals;
 mod snapshot;
 mod txn;
 mod user;
@@ -78,7 +78,7 @@ const WORKERS_MIN: usize = 2;
 
 /// Why a command failed.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub struct Failure {
     code: u8,
     /// Empty if the error was already printed.
     pub(crate) text: String,
@@ -89,7 +89,8 @@ impl Failure {
         Failure { code, text: text.to_string() }
     }
 
-    pub(crate) fn error(text: impl ToString) -> Failure {
+    /// A failure with exit code 1.
+    pub fn error(text: impl ToString) -> Failure {
         Failure::new(1, text)
     }
 
@@ -98,7 +99,8 @@ impl Failure {
         Failure::new(code, "")
     }
 
-    pub(crate) fn report(&self) {
+    /// Prints it to standard error.
+    pub fn report(&self) {
         if !self.text.is_empty() {
             eprintln!("Error: {}", self.text);
         }
@@ -119,7 +121,7 @@ impl Failure {
 }
 
 /// Runs a command of the client, if this is what the command line asks for.
-pub(crate) fn run(program: &str, arguments: &[OsString]) -> Option<ExitCode> {
+pub fn run(program: &str, arguments: &[OsString]) -> Option<ExitCode> {
     let name = Path::new(program).file_name().and_then(|name| name.to_str());
     let first = arguments.first().and_then(|word| word.to_str());
     let (name, words) = match (name, first) {
@@ -150,7 +152,7 @@ pub(crate) fn run(program: &str, arguments: &[OsString]) -> Option<ExitCode> {
 }
 
 /// The commands that need no `ctl` before them.
-pub(crate) fn short_commands() -> Vec<Command> {
+pub fn short_commands() -> Vec<Command> {
     let all = tree("kelson", false);
     SHORT_COMMANDS.iter().filter_map(|name| all.find_subcommand(name).cloned()).collect()
 }

@@ -12,7 +12,7 @@ pub(crate) fn out(bytes: &[u8]) {
 }
 
 /// Writes to standard error. Without a reader the work goes on, so that the exit code is its own.
-pub(crate) fn err(text: &str) {
+pub fn err(text: &str) {
     let _reader_is_gone = std::io::stderr().write_all(text.as_bytes());
 }
 
@@ -25,11 +25,15 @@ macro_rules! println {
     ($($text:tt)+) => { print!("{}\n", format_args!($($text)+)) };
 }
 
+/// As in the standard library, but without a panic.
+#[macro_export]
 macro_rules! eprint {
     ($($text:tt)+) => { $crate::output::err(&format!($($text)+)) };
 }
 
+/// As in the standard library, but without a panic.
+#[macro_export]
 macro_rules! eprintln {
     () => { $crate::output::err("\n") };
-    ($($text:tt)+) => { eprint!("{}\n", format_args!($($text)+)) };
+    ($($text:tt)+) => { $crate::output::err(&format!("{}\n", format_args!($($text)+))) };
 }

@@ -4,7 +4,8 @@ use clap::{Arg, Command, value_parser};
 
 use crate::ctl::args::{connection_flags, switch, text};
 
-pub(crate) fn tree() -> Command {
+/// The commands with their flags.
+pub fn tree() -> Command {
     let command = |name, about, example| {
         Command::new(name).about(about).after_help(format!("Example:\n  $ kelson {name} {example}"))
     };

@@ -12,7 +12,7 @@ mod import;
 mod offline;
 mod order;
 pub(crate) mod print;
-pub(crate) mod progress;
+pub mod progress;
 pub(crate) mod snapshot;
 
 use std::path::Path;
@@ -25,7 +25,8 @@ use crate::process_1::end_on_signals;
 
 pub(crate) use import::refuse_root_for_others;
 pub(crate) use order::command_first;
-pub(crate) use print::{human, out, table};
+pub use print::table;
+pub(crate) use print::{human, out};
 pub(crate) use progress::report_io;
 
 /// Exit code for an argument that is missing or contradicts another; source: etcd's tools.
@@ -63,8 +64,8 @@ enum CalledAs {
 }
 
 /// Runs a tool, if this is what the command line asks for: by its first word, or by the name of the
-/// program.
-pub(crate) fn run(program: &str, arguments: &[String]) -> Option<ExitCode> {
+/// program. `commit` is what it was built from.
+pub fn run(program: &str, arguments: &[String], commit: Option<&str>) -> Option<ExitCode> {
     let name = Path::new(program).file_name().map(|name| name.to_string_lossy().into_owned());
     let called_as = match name.as_deref() {
         Some("etcdutl") => CalledAs::Etcdutl,
@@ -82,7 +83,7 @@ pub(crate) fn run(program: &str, arguments: &[String]) -> Option<ExitCode> {
         eprintln!("Error: cannot take signals: {error}");
         return Some(ExitCode::FAILURE);
     }
-    Some(match run_command(called_as, &matches) {
+    Some(match run_command(called_as, &matches, commit) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             eprintln!("Error: {}", failure.text);
@@ -92,7 +93,7 @@ pub(crate) fn run(program: &str, arguments: &[String]) -> Option<ExitCode> {
 }
 
 /// The commands that the name `kelson` has here.
-pub(crate) fn tree() -> clap::Command {
+pub fn tree() -> clap::Command {
     args::command(CalledAs::Kelson, "kelson")
 }
 
@@ -112,7 +113,11 @@ fn is_tool(arguments: &[String]) -> bool {
     }
 }
 
-fn run_command(called_as: CalledAs, matches: &ArgMatches) -> Result<(), ToolError> {
+fn run_command(
+    called_as: CalledAs,
+    matches: &ArgMatches,
+    commit: Option<&str>,
+) -> Result<(), ToolError> {
     // The parser accepts only these commands.
     let (name, matches) = matches.subcommand().unwrap_or(("version", matches));
     match name {
@@ -129,7 +134,7 @@ fn run_command(called_as: CalledAs, matches: &ArgMatches) -> Result<(), ToolErro
         "completion" => complete(matches),
         _ => {
             out(&match called_as {
-                CalledAs::Kelson => version::version_text_of(option_env!("KELSON_GIT_SHA")),
+                CalledAs::Kelson => version::version_text_of(commit),
                 CalledAs::Etcdutl => tool_version("etcdutl"),
                 CalledAs::Etcdctl => tool_version("etcdctl"),
             });

@@ -25,7 +25,7 @@ use crate::tools::{out, report_io};
 const USAGE: u8 = 2;
 
 /// Runs `kelson backup` with the arguments after `backup`.
-pub(crate) fn run(arguments: &[String]) -> ExitCode {
+pub fn run(arguments: &[String]) -> ExitCode {
     let words = std::iter::once("kelson backup").chain(arguments.iter().map(String::as_str));
     let matches = match args::command().try_get_matches_from(words) {
         Ok(matches) => matches,

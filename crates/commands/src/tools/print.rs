@@ -72,7 +72,7 @@ fn fields(columns: &[ResultColumn]) -> String {
 }
 
 /// Rows with lines around them. The titles are printed in capitals.
-pub(crate) fn table(titles: &[&str], rows: &[Vec<String>]) -> String {
+pub fn table(titles: &[&str], rows: &[Vec<String>]) -> String {
     let titles: Vec<String> = titles.iter().map(|title| title.to_uppercase()).collect();
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).chain(titles.get(column));

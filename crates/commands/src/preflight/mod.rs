@@ -33,7 +33,8 @@ Examples:
   $ kelson preflight --config-file /etc/etcd/etcd.yml
   $ kelson preflight --name m1 --data-dir /var/lib/etcd --listen-peer-urls ...";
 
-pub(crate) fn run(arguments: &[String]) -> ExitCode {
+/// Runs `kelson preflight`. The first argument is that word.
+pub fn run(arguments: &[String]) -> ExitCode {
     let option =
         |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
     let command = Command::new("kelson preflight")

@@ -30,7 +30,7 @@ const HIDDEN: &str = "(hidden)";
 const USAGE: u8 = 2;
 
 /// Runs `kelson log` with the arguments after `log`.
-pub(crate) fn run(arguments: &[String]) -> ExitCode {
+pub fn run(arguments: &[String]) -> ExitCode {
     let (flags, paths): (Vec<&str>, Vec<&str>) =
         arguments.iter().map(String::as_str).partition(|word| word.starts_with('-'));
     let mut json = false;

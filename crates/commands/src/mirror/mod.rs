@@ -19,7 +19,7 @@ const USAGE: u8 = 2;
 
 /// Runs `kelson mirror` with the arguments after `mirror`. The exit code is 0 only if both clusters
 /// held the same data at the end.
-pub(crate) fn run(arguments: &[String]) -> ExitCode {
+pub fn run(arguments: &[String]) -> ExitCode {
     let options = match args::parse(arguments) {
         Ok(MirrorInvocation::Mirror(options)) => options,
         Ok(MirrorInvocation::Help(text)) => {

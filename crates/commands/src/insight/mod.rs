@@ -22,10 +22,10 @@ use tonic::Code;
 use crate::ctl::Failure;
 use crate::ctl::settings::Settings;
 use crate::process_1::end_on_signals;
-pub(crate) use args::tree;
+pub use args::tree;
 
 /// Runs the command that the first argument names.
-pub(crate) fn run(arguments: &[String]) -> ExitCode {
+pub fn run(arguments: &[String]) -> ExitCode {
     let matches = tree()
         .get_matches_from(std::iter::once("kelson").chain(arguments.iter().map(String::as_str)));
     let runtime = end_on_signals()

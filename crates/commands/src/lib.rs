@@ -1,0 +1,30 @@
+//! The commands of the program `kelson` that mostly wait for a member or a disk. They are a crate of their
+//! own so that a release build need not optimize them.
+//!
+//! Each module uses only those above it in this list:
+//!
+//! - `output`: printing, also if nobody reads it.
+//! - `process_1`: signals for a command in a container.
+//! - `tools`: the commands for snapshots and for the files of a stopped member.
+//! - `ctl`: the command line client, `etcdctl`.
+//! - `backup`: `kelson backup`, for the backups that a cluster makes by itself.
+//! - `recover`: `kelson recover` and `readdress`, for a cluster that lost its quorum or its addresses.
+//! - `insight`: `kelson top`, `doctor`, `diagnose`, `inspect` and `history`.
+//! - `preflight`: `kelson preflight`, which says whether a running etcd can be swapped.
+//! - `hand_back`: `kelson hand-back`, which begins the rollback to etcd.
+//! - `log`: `kelson log`, which shows the raft log of a member.
+//! - `mirror`: `kelson mirror`, which copies a running cluster to another one.
+
+#[macro_use]
+pub mod output;
+
+pub mod backup;
+pub mod ctl;
+pub mod hand_back;
+pub mod insight;
+pub mod log;
+pub mod mirror;
+pub mod preflight;
+mod process_1;
+pub mod recover;
+pub mod tools;
