@@ -39,7 +39,7 @@ pub(crate) struct Pointer<'a> {
     field_at: Option<usize>,
     /// The row without its value.
     pub(crate) kept: &'a [u8],
-    row_checksum: &'a [u8],
+    row_checksum: &'a [u8; CHECKSUM_LEN],
 }
 
 /// Whether the value of a row's pair in the tree is a pointer.
@@ -83,6 +83,10 @@ impl<'a> SplitRow<'a> {
         &self.value[self.moved.clone()]
     }
 
+    pub(crate) fn checksum(&self) -> u32 {
+        u32::from_le_bytes(*self.value.last_chunk().expect("the row is long"))
+    }
+
     /// The pointer for the pair with this key.
     pub(crate) fn pointer(&self, key: &[u8], location: Location) -> Vec<u8> {
         let kept = [&self.value[..self.field_at.unwrap_or(0)], &self.value[self.moved.end..]];
@@ -116,7 +120,7 @@ impl<'a> Pointer<'a> {
         let (file, offset) = (next()?, next()?);
         let (stored_len, len) = (next()?.try_into().ok()?, next()?.try_into().ok()?);
         let field_at = usize::try_from(next()?).ok()?.checked_sub(1);
-        let (kept, row_checksum) = rest.split_at(rest.len().checked_sub(CHECKSUM_LEN)?);
+        let (kept, row_checksum) = rest.split_last_chunk()?;
         let fits = stored_len <= len && field_at.map_or(kept.is_empty(), |at| at <= kept.len());
         let location = Location { file, offset, stored_len, len };
         fits.then_some(Self { location, field_at, kept, row_checksum })
@@ -125,6 +129,10 @@ impl<'a> Pointer<'a> {
     /// Whether `kept` has the key and the revisions of the row.
     pub(crate) fn has_fields(&self) -> bool {
         self.field_at.is_some()
+    }
+
+    pub(crate) fn row_checksum(&self) -> u32 {
+        u32::from_le_bytes(*self.row_checksum)
     }
 
     /// Whether the file has only the value, and has it packed.
@@ -143,7 +151,7 @@ impl<'a> Pointer<'a> {
         let (front, rest) = self.kept.split_at(self.field_at?);
         let front =
             [key, front, &field_head(len as usize)].into_iter().fold(0, crc32c::crc32c_append);
-        let checksums = [front, u32::from_le_bytes(self.row_checksum.try_into().ok()?)];
+        let checksums = [front, self.row_checksum()];
         let (offset, rest_len) = (offset.try_into().ok()?, rest.len().try_into().ok()?);
         Some(Address { file, offset, stored_len, len, checksums, rest_len })
     }

@@ -5,12 +5,18 @@ use std::cell::RefCell;
 use std::io::Cursor;
 use std::sync::{Arc, OnceLock, Weak};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use zstd::zstd_safe::{DCtx, DDict, get_frame_content_size};
 
 /// Longest dictionary. Unit: bytes.
 pub(crate) const DICTIONARY_MAX: usize = 64 << 10;
+
+/// The head of a skippable frame of zstd with four bytes. zstd ignores it, and so do earlier versions.
+const CHECKSUM_HEAD: [u8; 8] = [0x5b, 0x2a, 0x4d, 0x18, 4, 0, 0, 0];
+/// What [`append_checksum`] adds. Unit: bytes.
+pub(crate) const CHECKSUM_FRAME_LEN: usize = CHECKSUM_HEAD.len() + 4;
 
 /// The same for dictionaries with the same bytes.
 pub(crate) type DictionaryId = [u8; 32];
@@ -56,14 +62,33 @@ impl Dictionary {
     }
 }
 
+/// Lets compressed bytes be checked as they are. `row_checksum` ties them to their row.
+pub(crate) fn append_checksum(compressed: &mut Vec<u8>, row_checksum: u32) {
+    compressed.extend(CHECKSUM_HEAD);
+    compressed.extend(crc32c::crc32c_append(row_checksum, compressed).to_le_bytes());
+}
+
 pub(crate) struct PackedValue {
-    pub(crate) bytes: Box<[u8]>,
+    pub(crate) bytes: Bytes,
     /// Its length when it is unpacked.
     pub(crate) len: u32,
     pub(crate) dictionary: Arc<Dictionary>,
 }
 
 impl PackedValue {
+    /// False if it is damaged, or if it was written without a checksum. Only decompression tells which.
+    pub(crate) fn has_checksum(&self, row_checksum: u32) -> bool {
+        self.bytes.split_last_chunk().is_some_and(|(checked, sum)| {
+            checked.ends_with(&CHECKSUM_HEAD)
+                && crc32c::crc32c_append(row_checksum, checked) == u32::from_le_bytes(*sum)
+        })
+    }
+
+    /// As [`Dictionary::decompress`].
+    pub(crate) fn unpack(&self, out: &mut Vec<u8>) -> bool {
+        self.dictionary.decompress(&self.bytes, self.len, out)
+    }
+
     /// Whether the packed bytes name `len` too. Unpacking takes that much memory before it can tell.
     pub(crate) fn has_its_len(&self) -> bool {
         get_frame_content_size(&self.bytes).is_ok_and(|len| len == Some(self.len.into()))

@@ -5,7 +5,8 @@ use std::sync::{Arc, Weak};
 
 use super::state::State;
 use super::view::next_revision_key;
-use crate::backend::persist::Persister;
+use crate::backend::engine::Values;
+use crate::backend::persist::{Persister, Scan};
 use crate::base::types::RevisionKey;
 
 /// Limits for one step. Other reads of the disk wait for it.
@@ -29,7 +30,9 @@ impl Scrubber {
             *self = Self { persister, next: RevisionKey::default(), last_revision };
         }
         let Some(persister) = self.persister.upgrade() else { return false };
-        let rows = persister.scan(self.next, STEP_ROWS, STEP_BYTES).unwrap_or_default();
+        let (from, rows, bytes, values) = (self.next, STEP_ROWS, STEP_BYTES, Values::Read);
+        let scan = Scan { from, rows, bytes, values, wants_packed: true };
+        let (rows, _) = persister.scan_with(scan).unwrap_or_default();
         match rows.last().filter(|last| last.key.main <= self.last_revision) {
             Some(last) => self.next = next_revision_key(last.key),
             None => self.persister = Weak::new(),

@@ -130,7 +130,7 @@ impl ViewRows {
         }
     }
 
-    /// As [`Self::next`] with nothing left out, perhaps with the packed forms.
+    /// As [`Self::next`] with nothing left out. Rows that come in their packed form lack their values.
     pub(crate) fn next_with(
         &self,
         from: RevisionKey,

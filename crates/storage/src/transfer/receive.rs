@@ -94,9 +94,9 @@ impl GenerationDraft {
         self.added(bytes)
     }
 
-    fn put_packed(&mut self, key: &[u8], row: PackedRow) -> Result<(), TransferError> {
+    fn put_packed(&mut self, key: &Bytes, row: PackedRow) -> Result<(), TransferError> {
         let bytes = key.len() + row.pointer.len() + row.value.bytes.len();
-        self.waiting_packed.push((Bytes::copy_from_slice(key), row));
+        self.waiting_packed.push((key.clone(), row));
         self.added(bytes)
     }
 

@@ -11,6 +11,7 @@ use super::wire::{
 };
 use crate::backend::engine::{PackedRow, Pair};
 use crate::backend::keys;
+use crate::backend::pointer::Pointer;
 use crate::base::packed::DictionaryId;
 use crate::base::types::{Fatal, LogId, RevisionKey};
 use crate::mvcc::reader::Reader;
@@ -158,9 +159,11 @@ impl StateSender {
             let (rows, mut packed) = self.rows.next_with(next_row, wants_packed)?;
             self.next_row = rows.last().map(|last| next_revision_key(last.key));
             for row in &rows {
-                read += row.kv.len();
-                let pair = match packed.remove(&row.key).and_then(|it| self.encode_packed(&it)) {
-                    Some(value) => (keys::row_key(row.key, row.tombstone), value),
+                let packed = packed.remove(&row.key);
+                read += row.kv.len() + packed.as_ref().map_or(0, |it| it.value.len as usize);
+                let key = keys::row_key(row.key, row.tombstone);
+                let pair = match packed {
+                    Some(packed) => self.encode_packed(&key, &packed).map(|value| (key, value))?,
                     None => keys::encode_row(row),
                 };
                 self.waiting.push_back(pair);
@@ -169,13 +172,18 @@ impl StateSender {
         Ok(packer.take())
     }
 
-    /// `None` if the row needs one dictionary too many.
-    fn encode_packed(&mut self, row: &PackedRow) -> Option<Vec<u8>> {
+    /// The value of its pair. That is the whole row if it needs one dictionary too many.
+    fn encode_packed(&mut self, key: &[u8], row: &PackedRow) -> Result<Vec<u8>, Fatal> {
         let (dictionary, count) = (&row.value.dictionary, self.dictionaries.len());
         if count < DICTIONARIES_MAX && !self.dictionaries.contains_key(&dictionary.id) {
             self.dictionaries.insert(dictionary.id, count as u32);
             self.new_dictionaries.push_back(Bytes::copy_from_slice(&dictionary.bytes));
         }
-        Some(encode_packed(row, *self.dictionaries.get(&dictionary.id)?))
+        if let Some(number) = self.dictionaries.get(&dictionary.id) {
+            return Ok(encode_packed(row, *number));
+        }
+        let unpack = |out: &mut Vec<u8>| row.value.unpack(out).then_some(()).ok_or(());
+        let whole = Pointer::decode(key, &row.pointer).and_then(|it| it.restore(unpack).ok());
+        whole.ok_or_else(|| Fatal(format!("the row at {key:02x?} cannot be decompressed")))
     }
 }

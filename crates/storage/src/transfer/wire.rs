@@ -164,18 +164,18 @@ pub(super) fn encode_packed(row: &PackedRow, dictionary: u32) -> Vec<u8> {
 
 /// Checks everything but the packed bytes after their header.
 pub(super) fn decode_packed(
-    (key, value): (&[u8], &[u8]),
+    (key, pair): (&[u8], &Bytes),
     dictionaries: &[Arc<Dictionary>],
 ) -> Option<PackedRow> {
-    let (rest, dictionary) = value.split_last_chunk()?;
+    let (rest, dictionary) = pair.split_last_chunk()?;
     let dictionary = dictionaries.get(u32::from_be_bytes(*dictionary) as usize)?.clone();
     let (rest, stored_len) = rest.split_last_chunk()?;
     let stored_len = u32::from_be_bytes(*stored_len);
     let (pointer, bytes) = rest.split_at(rest.len().checked_sub(stored_len as usize)?);
     let location = Pointer::decode(key, pointer).filter(Pointer::has_packed_value)?.location;
-    let value = PackedValue { bytes: bytes.into(), len: location.len, dictionary };
+    let value = PackedValue { bytes: pair.slice_ref(bytes), len: location.len, dictionary };
     (location.stored_len == stored_len && value.has_its_len())
-        .then(|| PackedRow { pointer: Bytes::copy_from_slice(pointer), value })
+        .then(|| PackedRow { pointer: pair.slice_ref(pointer), value })
 }
 
 impl Chunk {
@@ -285,7 +285,9 @@ pub(crate) fn fuzz(data: &[u8]) {
 }
 
 fn fuzz_packed(key: &[u8], value: &[u8]) {
-    if let Some(row) = decode_packed((key, value), &[Dictionary::new(Vec::new())]) {
+    if let Some(row) =
+        decode_packed((key, &Bytes::copy_from_slice(value)), &[Dictionary::new(Vec::new())])
+    {
         assert_eq!(encode_packed(&row, 0), value);
     }
 }
@@ -370,7 +372,7 @@ mod tests {
             }
             let pointer = pointer::with_valid_checksum(b"k", &[&fields[..], &[0; 4]].concat());
             let value = [&pointer[..], &packed, &stored_len.to_be_bytes(), &[0; 4]].concat();
-            let row = decode_packed((b"k", &value), &[Dictionary::new(Vec::new())]);
+            let row = decode_packed((b"k", &value.into()), &[Dictionary::new(Vec::new())]);
             assert_eq!(row.is_some(), is_accepted, "{len}");
         }
     }

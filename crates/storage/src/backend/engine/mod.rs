@@ -121,7 +121,7 @@ pub(crate) trait Backend: Send {
         values: Values,
     ) -> Result<Pairs, EngineError>;
 
-    /// As `scan`. Rows with packed values are read in any case, and come in their packed form, too.
+    /// As `scan`. Rows with packed values come as pointers, and with those values, which are checked.
     fn scan_packed(
         &mut self,
         range: Range<Vec<u8>>,

@@ -337,8 +337,7 @@ impl Persister {
                 }
             }
         }
-        let (stored, packed) = self.shared.reads.scan(scan)?;
-        Ok((reads::merge(stored, queued, limit_rows.max(1), limit_bytes), packed))
+        Ok(reads::merge(self.shared.reads.scan(scan)?, queued, limit_rows.max(1), limit_bytes))
     }
 
     /// No later revision has a row in the value files.

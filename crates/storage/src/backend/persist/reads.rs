@@ -168,15 +168,16 @@ fn decode(key: &[u8], value: Bytes) -> Result<Row, EngineError> {
     Ok(Row { key: row.key, tombstone: row.tombstone, kv: value.slice_ref(row.kv) })
 }
 
-/// Merges two ordered lists without duplicates, and stops at the limits.
+/// Merges two ordered lists without duplicates, and stops at the limits. A scan of the disk that has
+/// reached them must reach them here too, or the queued rows would follow after a gap.
 pub(super) fn merge(
-    stored: Vec<Row>,
+    (stored, packed): Scanned,
     queued: Vec<Row>,
     limit_rows: usize,
     limit_bytes: usize,
-) -> Vec<Row> {
+) -> Scanned {
     if queued.is_empty() {
-        return stored;
+        return (stored, packed);
     }
     let mut merged = Vec::with_capacity(stored.len() + queued.len());
     let (mut stored, mut queued) = (stored.into_iter().peekable(), queued.into_iter().peekable());
@@ -192,8 +193,8 @@ pub(super) fn merge(
             (Some(_), _) => stored.next(),
         };
         let Some(row) = row else { break };
-        bytes += row_cost(&row);
+        bytes += row_cost(&row) + packed.get(&row.key).map_or(0, |it| it.value.len as usize);
         merged.push(row);
     }
-    merged
+    (merged, packed)
 }

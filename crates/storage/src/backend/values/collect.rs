@@ -3,9 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use super::file::ValueFile;
 use super::files::{Files, failure};
 use super::reader::{ValueReader, pointer_in};
-use crate::backend::engine::{Backend, EngineError, Pair, Values};
+use crate::backend::engine::{Backend, EngineError, PackedRow, PackedRows, Pair};
 
 /// Limits for one step, in entries and in bytes of moved rows.
 const STEP_ENTRIES: usize = 8192;
@@ -26,13 +27,13 @@ impl Collector {
     }
 
     /// Takes the next rows out of a sparse file; `None` if there is no such file. The caller writes them
-    /// again before the next flush.
+    /// again before the next flush. Values stay packed if the newest file has their dictionary.
     pub(super) fn take(
         &mut self,
         files: &mut Files,
         tree: &mut dyn Backend,
         values: &ValueReader,
-    ) -> Result<Option<Vec<Pair>>, EngineError> {
+    ) -> Result<Option<(Vec<Pair>, PackedRows)>, EngineError> {
         let begun = self.next.take().filter(|(number, _)| files.records.contains_key(number));
         let next = begun.or_else(|| Some((files.sparsest(&self.left)?, 0)));
         let Some((number, mut at)) = next else { return Ok(None) };
@@ -45,7 +46,9 @@ impl Collector {
         if at == 0 {
             at = file.first_entry().map_err(&failed)?;
         }
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let dictionary = |file: &ValueFile| file.dictionary().ok().map(|it| it.id);
+        let stay_packed = open.values().next_back().and_then(dictionary) == dictionary(file);
+        let (mut rows, mut bytes) = ((Vec::new(), Vec::new()), 0);
         for _ in 0..STEP_ENTRIES {
             if files.records[&number].used == 0 {
                 return Ok(Some(rows));
@@ -57,12 +60,18 @@ impl Collector {
             };
             at = entry.end();
             let Some(stored) = tree.get(&entry.key)? else { continue };
-            if pointer_in(&entry.key, &stored)?.is_some_and(|it| it.location == entry.location)
-                && let Some(row) = values.restore(&open, (&entry.key, &stored), Values::Read)?
-            {
-                files.release(&entry.key, entry.location)?;
-                bytes += row.len();
-                rows.push((entry.key, row));
+            let pointer = pointer_in(&entry.key, &stored)?;
+            let Some(pointer) = pointer.filter(|it| it.location == entry.location) else {
+                continue;
+            };
+            files.release(&entry.key, entry.location)?;
+            bytes += pointer.row_len();
+            if stay_packed && pointer.has_packed_value() {
+                let value = values.read_packed(&open, &entry.key, &pointer)?;
+                rows.1.push((entry.key.into(), PackedRow { pointer: stored, value }));
+            } else {
+                let row = values.read(&open, &entry.key, &pointer)?;
+                rows.0.push((entry.key, row));
             }
             if bytes >= STEP_BYTES {
                 break;

@@ -78,6 +78,11 @@ impl ValueFile {
         self.written + self.tail.len() as u64
     }
 
+    /// Makes room for entries with these stored lengths.
+    pub(super) fn reserve(&mut self, lens: impl Iterator<Item = usize>) {
+        self.tail.reserve(lens.map(|len| ENTRY_HEAD_LEN + KEY_MAX + len).sum());
+    }
+
     /// Adds an entry whose value has `len` bytes when it is unpacked.
     pub(super) fn append(&mut self, key: &[u8], stored: &[u8], len: usize) -> Location {
         let number = |len: usize| u32::try_from(len).expect("no row has 4 GiB");
@@ -188,23 +193,24 @@ impl ValueFile {
         Ok(Some(Entry { key: key.to_vec(), location }).filter(|entry| entry.end() <= end))
     }
 
-    /// Appends the unpacked value to `out`. Returns what the file has, if that is packed.
-    pub(super) fn read_value(
-        &self,
-        location: Location,
-        out: &mut Vec<u8>,
-    ) -> io::Result<Option<PackedValue>> {
+    /// Appends the unpacked value to `out`.
+    pub(super) fn read_value(&self, location: Location, out: &mut Vec<u8>) -> io::Result<()> {
         let Location { offset, stored_len, len, .. } = location;
         if stored_len >= len {
-            return self.read(offset, len as usize, out).map(|()| None);
+            return self.read(offset, len as usize, out);
         }
-        let mut bytes = Vec::new();
-        self.read(offset, stored_len as usize, &mut bytes)?;
+        match self.read_packed(location)?.unpack(out) {
+            true => Ok(()),
+            false => Err(damaged(&format!("the value at {offset} cannot be unpacked"))),
+        }
+    }
+
+    /// A packed value as the file has it. Checks nothing but its dictionary.
+    pub(super) fn read_packed(&self, location: Location) -> io::Result<PackedValue> {
+        let mut bytes = Vec::with_capacity(location.stored_len.min(1 << 20) as usize);
+        self.read(location.offset, location.stored_len as usize, &mut bytes)?;
         let dictionary = self.dictionary()?.clone();
-        if !dictionary.decompress(&bytes, len, out) {
-            return Err(damaged(&format!("the value at {offset} cannot be unpacked")));
-        }
-        Ok(Some(PackedValue { bytes: bytes.into(), len, dictionary }))
+        Ok(PackedValue { bytes: bytes.into(), len: location.len, dictionary })
     }
 }
 

@@ -10,6 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::RwLock;
 
 use super::file::{ValueFile, damaged, entry_len, path_of};
@@ -28,6 +29,9 @@ const FULL_MAX: u64 = 128 << 20;
 const WASTE_PART: u64 = 4;
 /// Number of dictionaries of earlier files that are tried for a new one.
 const TRIED_DICTIONARIES: usize = 8;
+/// A dictionary is trained for one in so many files, and after the compression ratio has changed by this part.
+const TRAINED_EVERY: u64 = 16;
+const RATIO_CHANGE: f64 = 0.125;
 
 /// The files by number. A reader holds the lock from before it finds a pointer until it has the
 /// value, so that the file is not removed in between.
@@ -84,7 +88,8 @@ impl Files {
         };
         let split: Vec<_> = rows.iter().map(|(key, value)| (key, SplitRow::of(value))).collect();
         // Packed first, so that readers wait only for the copying.
-        let packed: Vec<_> = split.iter().map(|(_, row)| packer.pack(row.moved())).collect();
+        let packed: Vec<_> =
+            split.iter().map(|(_, row)| packer.pack(row.moved(), row.checksum())).collect();
         let record = self.records.get_mut(&number).expect("it is the last one");
         let mut open = self.open.write();
         let file = open.get_mut(&number).expect("each record has its file");
@@ -100,25 +105,32 @@ impl Files {
         Ok(())
     }
 
-    /// Adds a value that another database has packed to a file with its dictionary. Returns the pointer.
-    pub(super) fn adopt(&mut self, key: &[u8], row: &PackedRow) -> Vec<u8> {
-        let PackedRow { pointer, value } = row;
-        let pointer = Pointer::decode(key, pointer).expect("the receiver has checked it");
-        let fits =
-            |file: &ValueFile| file.dictionary().is_ok_and(|it| it.id == value.dictionary.id);
-        let newest = self.open.read().iter().rfind(|(_, file)| fits(file)).map(|(n, _)| *n);
-        let number = match newest {
-            Some(number) if self.records[&number].len < self.full_len() => number,
-            _ => self.begin_with(&value.dictionary.bytes),
-        };
-        let record = self.records.get_mut(&number).expect("each file has its record");
-        let mut open = self.open.write();
-        let file = open.get_mut(&number).expect("each record has its file");
-        let location = file.append(key, &value.bytes, value.len as usize);
-        add(record, key, location);
-        record.len = file.len();
-        self.changed.insert(number);
-        pointer.moved_to(key, location)
+    /// Adds packed values to files with their dictionaries. Returns the pairs
+    /// for the tree.
+    pub(super) fn adopt(&mut self, rows: &[(Bytes, PackedRow)]) -> Vec<Pair> {
+        let (mut pairs, full_len) = (Vec::with_capacity(rows.len()), self.full_len());
+        for run in rows.chunk_by(|(_, a), (_, b)| a.value.dictionary.id == b.value.dictionary.id) {
+            let dictionary = &run[0].1.value.dictionary;
+            let fits = |file: &ValueFile| file.dictionary().is_ok_and(|it| it.id == dictionary.id);
+            let newest = self.open.read().iter().rfind(|(_, file)| fits(file)).map(|(n, _)| *n);
+            let number = match newest {
+                Some(number) if self.records[&number].len < full_len => number,
+                _ => self.begin_with(&dictionary.bytes),
+            };
+            let record = self.records.get_mut(&number).expect("each file has its record");
+            let mut open = self.open.write();
+            let file = open.get_mut(&number).expect("each record has its file");
+            file.reserve(run.iter().map(|(_, row)| row.value.bytes.len()));
+            for (key, PackedRow { pointer, value }) in run {
+                let pointer = Pointer::decode(key, pointer).expect("the caller has checked it");
+                let location = file.append(key, &value.bytes, value.len as usize);
+                add(record, key, location);
+                pairs.push((key.to_vec(), pointer.moved_to(key, location)));
+            }
+            record.len = file.len();
+            self.changed.insert(number);
+        }
+        pairs
     }
 
     fn full_len(&self) -> u64 {
@@ -145,10 +157,24 @@ impl Files {
                 known.push(dictionary);
             }
         }
-        let chosen = next_dictionary(&open[&last], record.unpacked, &known);
+        let chosen = match open[&last].dictionary() {
+            Ok(same) if self.is_steady() => Ok(same.bytes.clone()),
+            _ => next_dictionary(&open[&last], record.unpacked, &known),
+        };
         drop(open);
         let chosen = chosen.map_err(failure("write", &self.dir, last))?;
         Ok(self.begin_with(&chosen))
+    }
+
+    /// Whether the last two files compress alike, so that training a dictionary would likely be in vain. It
+    /// takes more CPU than compressing a small file.
+    fn is_steady(&self) -> bool {
+        let mut newest = self.records.iter().rev();
+        let (Some((number, last)), Some((_, before))) = (newest.next(), newest.next()) else {
+            return false;
+        };
+        let ratio = |it: &FileRecord| it.used as f64 / it.unpacked as f64;
+        number % TRAINED_EVERY != 0 && (ratio(last) / ratio(before) - 1.0).abs() < RATIO_CHANGE
     }
 
     fn begin_with(&mut self, dictionary: &[u8]) -> u64 {

@@ -89,7 +89,7 @@ impl Database {
         self.values.is_suspect()
     }
 
-    /// A scan. If there is `packed`, it gets the packed form of the rows that have one.
+    /// A scan. If there is `packed`, rows with packed values stay pointers, and it gets those values.
     fn scan_rows(
         &mut self,
         range: Range<Vec<u8>>,
@@ -102,17 +102,18 @@ impl Database {
         let mut pairs = self.tree.scan(range, limit, limit_bytes, values)?;
         let (mut count, mut bytes) = (0, 0);
         for (key, value) in &mut pairs {
-            let pointer = self.values.watch(pointer_in(key, value))?;
-            let packed =
-                packed.as_mut().filter(|_| pointer.as_ref().is_some_and(Pointer::has_packed_value));
-            let is_read =
-                |it: &Pointer<'_>| values == Values::Read || !it.has_fields() || packed.is_some();
-            if let Some(pointer) = pointer.filter(is_read) {
-                let (row, stored) = self.values.watch(self.values.read(&open, key, &pointer))?;
-                let pointer = std::mem::replace(value, row.into());
-                if let Some((packed, value)) = packed.zip(stored) {
-                    packed.push((key.clone(), PackedRow { pointer, value }));
+            match (self.values.watch(pointer_in(key, value))?, &mut packed) {
+                (Some(pointer), Some(packed)) if pointer.has_packed_value() => {
+                    let stored = self.values.read_packed(&open, key, &pointer);
+                    let row =
+                        PackedRow { pointer: value.clone(), value: self.values.watch(stored)? };
+                    bytes += pointer.location.len as usize;
+                    packed.push((key.clone(), row));
                 }
+                (Some(pointer), _) if values == Values::Read || !pointer.has_fields() => {
+                    *value = self.values.watch(self.values.read(&open, key, &pointer))?.into();
+                }
+                _ => {}
             }
             count += 1;
             bytes += key.len() + value.len();
@@ -215,9 +216,7 @@ impl Backend for Database {
     }
 
     fn write_packed(&mut self, rows: PackedRows) -> Result<(), EngineError> {
-        let files = writable(&mut self.files);
-        let pairs = rows.iter().map(|(key, row)| (key.to_vec(), files.adopt(key, row)));
-        self.tree.write(pairs.collect())
+        self.tree.write(writable(&mut self.files).adopt(&rows))
     }
 
     /// Also checks that the records count exactly the pointers, because they decide when a file is
@@ -264,10 +263,14 @@ impl Backend for Database {
     fn collect(&mut self) -> Result<Option<Moved>, EngineError> {
         let files = writable(&mut self.files);
         let taken = self.collector.take(files, self.tree.as_mut(), &self.values);
-        let Some(rows) = self.values.watch(taken)? else { return Ok(None) };
-        let bytes = rows.iter().map(|(_, row)| row.len()).sum();
-        let keys = rows.iter().map(|(key, _)| key.clone()).collect();
+        let Some((rows, packed)) = self.values.watch(taken)? else { return Ok(None) };
+        let whole = rows.iter().map(|(key, row)| (key.clone(), row.len()));
+        let all =
+            whole.chain(packed.iter().map(|(key, row)| (key.to_vec(), row.value.bytes.len())));
+        let (keys, lens): (_, Vec<_>) = all.unzip();
+        let bytes = lens.into_iter().sum();
         let moved = Moved { keys, bytes, ends_file: self.collector.is_between_files() };
+        self.write_packed(packed)?;
         self.write(rows)?;
         Ok(Some(moved))
     }

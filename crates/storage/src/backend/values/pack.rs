@@ -7,7 +7,7 @@ use std::io;
 use zstd::zstd_safe::{self, CCtx, CDict};
 
 use super::file::{ValueFile, damaged};
-use crate::base::packed::{DICTIONARY_MAX, Dictionary};
+use crate::base::packed::{CHECKSUM_FRAME_LEN, DICTIONARY_MAX, Dictionary, append_checksum};
 
 /// zstd level: the fastest, because each member packs each value.
 const LEVEL: i32 = 1;
@@ -25,6 +25,7 @@ pub(super) struct Packer {
     context: CCtx<'static>,
     /// `None` packs faster than an empty dictionary.
     dictionary: Option<CDict<'static>>,
+    packed: Vec<u8>,
 }
 
 impl Packer {
@@ -34,21 +35,25 @@ impl Packer {
                 .ok_or_else(|| damaged("its dictionary cannot be used"))
         };
         let dictionary = (!dictionary.is_empty()).then(prepare).transpose()?;
-        Ok(Self { context: CCtx::create(), dictionary })
+        Ok(Self { context: CCtx::create(), dictionary, packed: Vec::new() })
     }
 
     /// The bytes for the file: fewer than those of the value, or the value itself.
-    pub(super) fn pack<'a>(&mut self, value: &'a [u8]) -> Cow<'a, [u8]> {
-        let mut packed = Vec::with_capacity(zstd_safe::compress_bound(value.len()));
+    pub(super) fn pack<'a>(&mut self, value: &'a [u8], row_checksum: u32) -> Cow<'a, [u8]> {
+        let packed = &mut self.packed;
+        packed.clear();
+        packed.shrink_to(SAMPLE_MAX as usize);
+        packed.reserve(zstd_safe::compress_bound(value.len()));
         let result = match &self.dictionary {
-            Some(dictionary) => self.context.compress_using_cdict(&mut packed, value, dictionary),
-            None => self.context.compress(&mut packed, value, LEVEL),
+            Some(dictionary) => self.context.compress_using_cdict(packed, value, dictionary),
+            None => self.context.compress(packed, value, LEVEL),
         };
-        if result.is_err() || packed.len() >= value.len() - value.len() / GAIN_PART {
+        let len = packed.len() + CHECKSUM_FRAME_LEN;
+        if result.is_err() || len >= value.len() - value.len() / GAIN_PART {
             return Cow::Borrowed(value);
         }
-        packed.shrink_to_fit();
-        Cow::Owned(packed)
+        append_checksum(packed, row_checksum);
+        Cow::Owned(packed.clone())
     }
 }
 
@@ -62,7 +67,7 @@ pub(super) fn next_dictionary(
 ) -> io::Result<Vec<u8>> {
     let (samples, sizes) = sample(file, unpacked_bytes)?;
     // Learning takes far longer than this trial. Values that do not pack alone may repeat each other.
-    if matches!(Packer::new(&[])?.pack(&samples), Cow::Borrowed(_)) {
+    if matches!(Packer::new(&[])?.pack(&samples, 0), Cow::Borrowed(_)) {
         return Ok(Vec::new());
     }
     let (learned_sizes, trial_sizes) = sizes.split_at(sizes.len() - sizes.len() / TRIAL_PART);
@@ -74,7 +79,7 @@ pub(super) fn next_dictionary(
         let (mut packer, mut rest) = (Packer::new(dictionary).ok()?, trial);
         trial_sizes
             .iter()
-            .map(|size| Some(packer.pack(rest.split_off(..*size)?).len()))
+            .map(|size| Some(packer.pack(rest.split_off(..*size)?, 0).len()))
             .sum::<Option<usize>>()
     };
     let new_len = packed_len(&new).unwrap_or(trial.len());
@@ -99,7 +104,7 @@ fn sample(file: &ValueFile, unpacked_bytes: u64) -> io::Result<(Vec<u8>, Vec<usi
             continue;
         }
         match file.read_value(location, &mut samples) {
-            Ok(_) => sizes.push(location.len as usize),
+            Ok(()) => sizes.push(location.len as usize),
             // Perhaps no row needs this entry any more. If one does, reading that row fails.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => samples.truncate(start),
             Err(error) => return Err(error),

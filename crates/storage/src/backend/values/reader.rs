@@ -32,6 +32,13 @@ pub(super) fn pointer_in<'a>(
     pointer.map(Some).ok_or_else(|| EngineError { doing: "read a row", cause: cause() })
 }
 
+fn file_of<'a>(
+    open: &'a BTreeMap<u64, ValueFile>,
+    pointer: &Pointer<'_>,
+) -> std::io::Result<&'a ValueFile> {
+    open.get(&pointer.location.file).ok_or_else(|| damaged("it has no record"))
+}
+
 impl ValueReader {
     pub(super) fn new(dir: PathBuf, open: OpenFiles) -> Self {
         Self { dir, open }
@@ -57,26 +64,38 @@ impl ValueReader {
     ) -> Result<Option<Vec<u8>>, EngineError> {
         let pointer = pointer_in(key, stored)?;
         let wanted = pointer.filter(|it| values == Values::Read || !it.has_fields());
-        wanted.map(|pointer| Ok(self.read(open, key, &pointer)?.0)).transpose()
+        wanted.map(|pointer| self.read(open, key, &pointer)).transpose()
     }
 
-    /// The checked row of a pointer, and the bytes from the file if they are packed.
+    /// The checked row of a pointer.
     pub(super) fn read(
         &self,
         open: &BTreeMap<u64, ValueFile>,
         key: &[u8],
         pointer: &Pointer<'_>,
-    ) -> Result<(Vec<u8>, Option<PackedValue>), EngineError> {
-        let (location, mut packed) = (pointer.location, None);
-        let restored = pointer.restore(|out| {
-            let file = open.get(&location.file).ok_or_else(|| damaged("it has no record"))?;
-            file.read_value(location, out).map(|stored| packed = stored)
-        });
+    ) -> Result<Vec<u8>, EngineError> {
+        let location = pointer.location;
+        let restored = pointer.restore(|out| file_of(open, pointer)?.read_value(location, out));
         let checked = restored.and_then(|value| match keys::verified_payload(key, &value) {
-            Ok(_) => Ok((value, packed)),
+            Ok(_) => Ok(value),
             Err(malformed) => Err(damaged(&format!("{malformed} at {}", location.offset))),
         });
         checked.map_err(failure("read a row", &self.dir, location.file))
+    }
+
+    /// The checked bytes of a packed value.
+    pub(super) fn read_packed(
+        &self,
+        open: &BTreeMap<u64, ValueFile>,
+        key: &[u8],
+        pointer: &Pointer<'_>,
+    ) -> Result<PackedValue, EngineError> {
+        let value = file_of(open, pointer).and_then(|file| file.read_packed(pointer.location));
+        let value = value.map_err(failure("read a row", &self.dir, pointer.location.file))?;
+        if !value.has_checksum(pointer.row_checksum()) {
+            self.read(open, key, pointer)?;
+        }
+        Ok(value)
     }
 
     /// Passes on the result of work on the files. After an error the process ends, and without the mark

@@ -1,0 +1,63 @@
+//! Compressed values are checked as they are stored, so a transfer need not decompress them.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use kelson_storage::log::DurableIndex;
+use kelson_storage::{LogId, Options, Upkeep};
+
+use crate::state_samples::unpack;
+use crate::state_values::value_files;
+use crate::support::{Fixture, put_op};
+
+#[test]
+fn values_with_and_without_a_checksum_are_sent_compressed() {
+    for name in ["dictionary", "checksums"] {
+        let dir = unpack(name);
+        let applied = kelson_storage::offline::examine(dir.path()).unwrap().unwrap().applied;
+        let (fixture, mut other) = (Fixture::at(dir.path(), applied.index), Fixture::new());
+        let mut sender = fixture.reader.transfer().unwrap();
+        let (mut receiver, mut sent) = (Upkeep::of(&other.reader).receive().unwrap(), 0);
+        while let Some(chunk) = sender.next_chunk().unwrap() {
+            sent += chunk.len() as i64;
+            receiver.take(chunk).unwrap();
+        }
+        other.store.as_mut().unwrap().install(receiver.finish().unwrap()).unwrap();
+        assert_eq!(other.reader.hash_kv(0).unwrap().hash, 1_097_811_638, "{name}");
+        assert!(sent < 100_000, "{name}: {sent} bytes");
+    }
+}
+
+#[test]
+fn a_damaged_value_is_not_sent() {
+    const DIR: &str = "KELSON_TEST_DIR";
+    const AT: &str = "KELSON_TEST_AT";
+    if let (Some(dir), Ok(from_end)) = (std::env::var_os(DIR), std::env::var(AT)) {
+        let options = Options { log_purged: LogId { term: 1, index: 1 }, ..Options::new(&dir) };
+        let (_store, reader) =
+            kelson_storage::open(&options, DurableIndex::manual(u64::MAX).0).unwrap();
+        let path = value_files(Path::new(&dir)).pop().unwrap();
+        let mut bytes = fs::read(&path).unwrap();
+        let at = bytes.len() - from_end.parse::<usize>().unwrap();
+        bytes[at] ^= 1;
+        fs::write(&path, bytes).unwrap();
+        let mut sender = reader.transfer().unwrap();
+        while sender.next_chunk().unwrap().is_some() {}
+        return;
+    }
+    // A wrong checksum of the stored bytes is harmless, because the row has one of its own.
+    for (from_end, is_sent) in [(1, true), (11, false), (20, false), (200, false)] {
+        let mut fixture = Fixture::new();
+        let numbers = Vec::from_iter((0..2000).map(|number| number.to_string()));
+        fixture.ok(put_op("key", &numbers.join(" ")));
+        fixture.store.take().unwrap().shutdown();
+        let name = std::thread::current().name().unwrap().to_owned();
+        let mut member = Command::new(std::env::current_exe().unwrap());
+        member.args(["--exact", &name]).env(DIR, fixture.data_dir()).env(AT, from_end.to_string());
+        let ended = member.output().unwrap();
+        assert_eq!(ended.status.code(), is_sent.then_some(0), "{from_end}: {ended:?}");
+    }
+}
