@@ -15,6 +15,12 @@ const OUTPUT_KEPT: usize = 16 * 1024;
 /// A stream takes more data only while fewer bytes than this wait in its queue.
 const QUEUE_MAX: usize = 16 * 1024;
 
+thread_local! {
+    /// An empty buffer that the connections of a thread borrow until their output is written. One that grew
+    /// each time would copy the output several times.
+    static LARGE_OUTPUT: std::cell::Cell<Vec<u8>> = const { std::cell::Cell::new(Vec::new()) };
+}
+
 /// Names and values of header fields.
 pub type Fields<'a> = &'a [(&'a [u8], &'a [u8])];
 
@@ -56,10 +62,12 @@ impl<T: Default> Connection<T> {
             known.credit -= part.len() as i64;
             self.window -= part.len() as i64;
             self.sent += part.len() as u64;
-            if self.output.len() >= OUTPUT_MAX / 4 {
-                // Each further doubling would copy all of it again.
-                let full = OUTPUT_MAX + 2 * QUEUE_MAX;
-                self.output.reserve_exact(full.saturating_sub(self.output.len()));
+            if self.output.len() + HEADER_LEN + part.len() > self.output.capacity().max(OUTPUT_KEPT)
+            {
+                let mut large = LARGE_OUTPUT.take();
+                large.reserve_exact(OUTPUT_MAX + 2 * QUEUE_MAX);
+                large.extend_from_slice(&self.output);
+                self.output = large;
             }
             frame::put_header(&mut self.output, part.len(), kind::DATA, 0, stream);
             self.output.extend_from_slice(part);
@@ -168,7 +176,13 @@ impl<T: Default> Connection<T> {
         if self.written == self.output.len() {
             self.written = 0;
             self.output.clear();
-            self.output.shrink_to(OUTPUT_KEPT);
+            match self.output.capacity() {
+                ..=OUTPUT_KEPT => {}
+                capacity if capacity <= 2 * OUTPUT_MAX => {
+                    LARGE_OUTPUT.set(std::mem::take(&mut self.output));
+                }
+                _ => self.output = Vec::new(),
+            }
         } else if self.written > OUTPUT_MAX {
             self.output.drain(..self.written);
             self.written = 0;
