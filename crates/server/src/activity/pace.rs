@@ -6,8 +6,12 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Large responses always get one part in this many of the CPUs.
+/// Large responses always get one part in this many of the CPUs: one for each [`LATENCY_PER_PART`] of the
+/// usual latency. Where that is high without them, the machine has little CPU left.
 const PARTS: f32 = 8.0;
+const PARTS_MAX: f32 = 32.0;
+/// Unit: seconds.
+const LATENCY_PER_PART: f32 = 0.001;
 /// A request counts as delayed from this multiple of the usual p99 latency on.
 const TOLERANCE: f32 = 1.3;
 /// The pauses settle where one in this many requests is delayed.
@@ -51,12 +55,13 @@ impl Pace {
         let Some(mut state) = self.state.try_lock() else { return };
         let (latency, competes) = ((end - start).as_secs_f32(), start < state.last_pause + OVERLAP);
         let is_delayed = competes && latency > TOLERANCE * state.usual;
-        if !competes || state.parts > PARTS - 1.0 {
+        let most = (state.usual / LATENCY_PER_PART).clamp(PARTS, PARTS_MAX);
+        if !competes || state.parts > most - 1.0 {
             let step = if competes { QUANTILE_STEP / 20.0 } else { QUANTILE_STEP };
             state.usual *= if latency > state.usual { 1.0 + step } else { 1.0 - step / 99.0 };
         }
         state.parts =
-            (state.parts + if is_delayed { 1.0 } else { -1.0 / DELAYED_ONE_IN }).clamp(0.0, PARTS);
+            (state.parts + if is_delayed { 1.0 } else { -1.0 / DELAYED_ONE_IN }).clamp(0.0, most);
         state.last_request = end;
     }
 
@@ -94,9 +99,9 @@ mod tests {
         assert!(requests(1000, 20) < 1.0, "a slow disk is no reason");
         pace.state.lock().last_pause = start;
         assert!(requests(1000, 20) < 1.0);
-        assert!(requests(10, 50) >= PARTS);
+        assert!((2.0 * PARTS..PARTS_MAX).contains(&requests(30, 50)));
         let first = pace.next_turn(TICK);
         assert!(first > Some(start) && pace.next_turn(TICK) > first);
-        assert!(requests(2000, 20) < 1.0);
+        assert!(requests(5000, 20) < 1.0);
     }
 }
