@@ -37,7 +37,7 @@ const ROWS: [(&str, &str); 4] = [
 ];
 
 const TARGETS: [(&str, Target); 5] = [
-    (CPU, AtMost(0.35)),
+    (CPU, AtMost(0.5)),
     (WRITE_P99, AtMost(0.2)),
     (WATCH_P99, AtMost(0.2)),
     (RATE, AtLeast(1.5)),

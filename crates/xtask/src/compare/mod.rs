@@ -11,10 +11,12 @@ mod clients;
 mod columns;
 mod everyday;
 mod failover;
+mod join;
 mod kube;
 mod million;
 mod overload;
 mod plots;
+mod pods;
 mod replay;
 mod resume;
 mod scale;
@@ -41,7 +43,7 @@ const KEYS: u64 = 100_000;
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The works. `load` and `size` draw plots in target/compare, and `scale`, `overload`, `clients`,
-    /// `kube`, `everyday`, `resume`, `failover` and `replay` print tables of their own
+    /// `kube`, `everyday`, `pods`, `resume`, `failover` and `replay` print tables of their own
     #[arg(value_parser = PossibleValuesParser::new(names_all()))]
     names: Vec<String>,
     /// Rounds are repeated until the next one would not end within this time
@@ -62,7 +64,7 @@ pub(crate) struct Args {
     /// Number of members that take the `replay`; `failover` has at least three
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
     members: u8,
-    /// Gives `kube`, `everyday` and the `replay` to only one of the two
+    /// Gives `kube`, `everyday`, `pods` and the `replay` to only one of the two
     #[arg(long, value_parser = ["etcd", "Kelson"])]
     only: Option<String>,
     /// After the `replay`, looks for the largest Kubernetes cluster that each holds, and Kelson on three members
@@ -74,6 +76,8 @@ pub(crate) struct Args {
     /// A folder with `etcd` and `benchmark`, instead of new builds
     #[arg(long, value_name = "DIR")]
     peers: Option<PathBuf>,
+    #[command(flatten)]
+    replay: replay::Settings,
     #[command(flatten)]
     failover: failover::Settings,
 }
@@ -91,6 +95,7 @@ struct Options {
     finds_largest: bool,
     pair: [Peer; 2],
     benchmark: PathBuf,
+    replay: replay::Settings,
     failover: failover::Settings,
 }
 
@@ -147,6 +152,9 @@ pub(crate) fn run(args: Args) -> Result<(), String> {
     }
     if options.names.iter().any(|name| name == everyday::NAME) {
         everyday::measure(&options).map_err(|error| error.to_string())?;
+    }
+    if options.names.iter().any(|name| name == pods::NAME) {
+        pods::measure(&options).map_err(|error| error.to_string())?;
     }
     if options.names.iter().any(|name| name == replay::NAME) {
         replay::measure(&options).map_err(|error| error.to_string())?;
@@ -226,6 +234,7 @@ impl Options {
             largest,
             bin,
             peers,
+            replay,
             failover,
         }: Args,
     ) -> Result<Options, String> {
@@ -240,6 +249,7 @@ impl Options {
             members: members.into(),
             only,
             finds_largest: largest,
+            replay,
             failover,
             pair: [
                 Peer { name: "etcd", binary: folder.join("etcd") },
@@ -266,7 +276,7 @@ fn names_all() -> impl Iterator<Item = &'static str> {
         .iter()
         .map(|work| work.name)
         .chain([million::NAME, scale::NAME, overload::NAME, clients::NAME, replay::NAME])
-        .chain([kube::NAME, everyday::NAME, resume::NAME, failover::NAME])
+        .chain([kube::NAME, everyday::NAME, pods::NAME, resume::NAME, failover::NAME])
         .chain(plots::NAMES)
 }
 
