@@ -1,6 +1,7 @@
 //! The tests of real members and clusters. docs/internals/TESTING.md says what each module proves.
 
 mod admission;
+mod ageing;
 mod auth_matrix;
 mod auth_tokens;
 mod backup;
