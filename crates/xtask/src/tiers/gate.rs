@@ -8,15 +8,30 @@ use super::steps::{self, Step};
 use crate::programs::{self, cargo, run_command};
 use crate::{codegen, guarantees, layers, sabotage};
 
-pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let checks: [Step; 6] = [
+/// What needs no build.
+fn checks() -> [Step<'static>; 5] {
+    [
         ("fmt", &format),
         ("codegen", &|| codegen::run(true)),
         ("guarantees", &|| guarantees::run(true)),
         ("layers", &layers::run),
         ("variants", &sabotage::check),
-        ("build", &build),
-    ];
+    ]
+}
+
+pub(crate) fn run(args: &[String]) -> Result<(), String> {
+    let run = |steps: &[Step]| steps::run(steps, |_, has_passed| has_passed);
+    let build: Step = ("build", &build);
+    if args.is_empty() {
+        // A build leaves CPUs idle while one crate waits for another.
+        return std::thread::scope(|threads| {
+            let checked = threads.spawn(move || run(&checks()));
+            let built = run(&[build]);
+            checked.join().map_err(|_| "a check has panicked")?.and(built)?;
+            run(&[("tests", &|| tests(&[]))])
+        });
+    }
+    let checks = [&checks()[..], &[build]].concat();
     let is_step = |word: &String| word == "tests" || checks.iter().any(|(name, _)| name == word);
     let words = args.iter().map(|word| if word == "clippy" { "build" } else { word });
     let (mut names, patterns): (Vec<_>, Vec<_>) = words.map(str::to_owned).partition(is_step);
@@ -24,8 +39,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         names.push("tests".to_owned());
     }
     let tests: Step = ("tests", &|| tests(&patterns));
-    let chosen = steps::chosen(&[&checks[..], &[tests]].concat(), &names)?;
-    steps::run(&chosen, |_, has_passed| has_passed)
+    run(&steps::chosen(&[&checks[..], &[tests]].concat(), &names)?)
 }
 
 fn tests(patterns: &[String]) -> Result<(), String> {
