@@ -93,6 +93,7 @@ impl Files {
         let record = self.records.get_mut(&number).expect("it is the last one");
         let mut open = self.open.write();
         let file = open.get_mut(&number).expect("each record has its file");
+        file.reserve(packed.iter().map(|it| it.len()));
         let pointers = split.iter().zip(packed).map(|((key, row), packed)| {
             let location = file.append(key, &packed, row.moved().len());
             add(record, key, location);
