@@ -10,7 +10,7 @@ use crate::command::{AuthInfo, Batch, Command};
 use crate::etcdserverpb::request_op::Request;
 use crate::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
-/// Most levels, the outermost included. Each one takes stack wherever a transaction is walked. With the
+/// Most levels of a decoded transaction, the outermost included. Each one takes stack wherever a transaction is walked. With the
 /// default of `--max-txn-ops`, etcd accepts 129.
 pub const LEVELS_MAX: usize = 200;
 
@@ -53,7 +53,8 @@ struct ShallowOp {
 /// Decodes the commands of a log entry.
 ///
 /// # Errors
-/// The bytes are malformed, or a transaction has more than [`LEVELS_MAX`] levels.
+/// The bytes are malformed. A transaction with more than [`LEVELS_MAX`] levels comes in a flat form, which
+/// [`select_flat`] reads.
 pub fn decode_batch(bytes: Bytes) -> Result<Batch, DecodeError> {
     Batch::decode(bytes.clone()).or_else(|error| batch(bytes).ok_or(error))
 }
@@ -61,9 +62,75 @@ pub fn decode_batch(bytes: Bytes) -> Result<Batch, DecodeError> {
 /// Decodes a transaction.
 ///
 /// # Errors
-/// As for [`decode_batch`].
+/// The bytes are malformed, or it has more than [`LEVELS_MAX`] levels.
 pub fn decode_txn(bytes: Bytes) -> Result<TxnRequest, DecodeError> {
     TxnRequest::decode(bytes.clone()).or_else(|error| txn(bytes, LEVELS_MAX).ok_or(error))
+}
+
+/// A log entry with an encoded transaction of any depth; `None` if that is malformed. The log keeps all
+/// levels, so that an earlier version stops at it and does not run both branches of the flat form.
+#[must_use]
+pub fn entry_with(txn: Bytes, auth_info: AuthInfo) -> Option<Bytes> {
+    flat(txn.clone())?;
+    let command =
+        ShallowCommand { auth_info: Some(auth_info), txn: Some(txn), ..Default::default() };
+    Some(ShallowBatch { commands: vec![command.encode_to_vec().into()] }.encode_to_vec().into())
+}
+
+/// All levels in one list. Each begins with a transaction that has only its compares. Its two branches follow,
+/// and each ends with an empty operation, which no client can send.
+fn flat(bytes: Bytes) -> Option<TxnRequest> {
+    let (mut success, mut left) =
+        (Vec::new(), vec![Some(ShallowOp { txn: Some(bytes) }.encode_to_vec().into())]);
+    while let Some(next) = left.pop() {
+        let Some(bytes): Option<Bytes> = next else {
+            success.push(RequestOp::default());
+            continue;
+        };
+        let Some(inner) = ShallowOp::decode(bytes.clone()).ok()?.txn else {
+            success.extend(Some(RequestOp::decode(bytes).ok()?).filter(|it| it.request.is_some()));
+            continue;
+        };
+        let level = ShallowTxn::decode(inner).ok()?;
+        let compares = TxnRequest { compare: level.compare, ..TxnRequest::default() };
+        success.push(RequestOp { request: Some(Request::RequestTxn(compares)) });
+        for branch in [level.failure, level.success] {
+            left.push(None);
+            left.extend(branch.into_iter().rev().map(Some));
+        }
+    }
+    Some(TxnRequest { success, ..TxnRequest::default() })
+}
+
+/// A transaction with just the operations that a flat one selects; `None` if `txn` is not flat.
+///
+/// # Errors
+/// Those of `succeeds`, which evaluates the compares of one level.
+pub fn select_flat<E>(
+    txn: &TxnRequest,
+    mut succeeds: impl FnMut(&TxnRequest) -> Result<bool, E>,
+) -> Result<Option<TxnRequest>, E> {
+    let first = txn.success.first().and_then(|it| it.request.as_ref());
+    if !matches!(first, Some(Request::RequestTxn(_)))
+        || txn.success.last() != Some(&RequestOp::default())
+    {
+        return Ok(None);
+    }
+    // Whether the branches that have not ended are selected, the next one to end last.
+    let (mut selected, mut success) = (vec![true], Vec::new());
+    for operation in &txn.success {
+        let is_selected = selected.last() == Some(&true);
+        match &operation.request {
+            Some(Request::RequestTxn(level)) => {
+                let has_succeeded = is_selected && succeeds(level)?;
+                selected.extend([is_selected && !has_succeeded, has_succeeded]);
+            }
+            None => drop(selected.pop()),
+            Some(_) if is_selected => success.push(operation.clone()),
+            Some(_) => {}
+        }
+    }
+    Ok(Some(TxnRequest { success, ..TxnRequest::default() }))
 }
 
 fn batch(bytes: Bytes) -> Option<Batch> {
@@ -71,7 +138,8 @@ fn batch(bytes: Bytes) -> Option<Batch> {
         let shallow = ShallowCommand::decode(bytes.clone()).ok()?;
         let ShallowCommand { request_id, origin, auth_info, txn: inner } = shallow;
         let Some(inner) = inner else { return Command::decode(bytes).ok() };
-        Some(Command { request_id, origin, auth_info, op: Some(Op::Txn(txn(inner, LEVELS_MAX)?)) })
+        let decoded = txn(inner.clone(), LEVELS_MAX).or_else(|| flat(inner))?;
+        Some(Command { request_id, origin, auth_info, op: Some(Op::Txn(decoded)) })
     };
     let commands = ShallowBatch::decode(bytes).ok()?.commands;
     Some(Batch { commands: commands.into_iter().map(command).collect::<Option<_>>()? })
@@ -125,7 +193,41 @@ mod tests {
             let Some(Op::Txn(txn)) = &batch.commands[1].op else { panic!("a transaction") };
             assert_eq!(decode_txn(txn.encode_to_vec().into()).as_ref(), Ok(txn), "{levels}");
         }
-        assert!(decode_batch(deep(LEVELS_MAX + 1).encode_to_vec().into()).is_err());
+    }
+
+    fn selected(txn: &TxnRequest, succeeds: &impl Fn(&TxnRequest) -> bool) -> Vec<RequestOp> {
+        let branch = if succeeds(txn) { &txn.success } else { &txn.failure };
+        let of = |op: &RequestOp| match &op.request {
+            Some(Request::RequestTxn(inner)) => selected(inner, succeeds),
+            _ => vec![op.clone()],
+        };
+        branch.iter().flat_map(of).collect()
+    }
+
+    #[test]
+    fn a_deeper_one_is_flat_and_selects_the_same_operations() {
+        let batch = deep(LEVELS_MAX + 2);
+        let decoded = decode_batch(batch.encode_to_vec().into()).expect("any depth");
+        let [Some(Op::Txn(txn)), Some(Op::Txn(flat))] =
+            [&batch, &decoded].map(|it| &it.commands[1].op)
+        else {
+            panic!("two transactions")
+        };
+        assert!(decode_txn(txn.encode_to_vec().into()).is_err());
+        // Each path leads to the next level, up to one that turns off.
+        for last in 0..LEVELS_MAX + 2 {
+            let succeeds = |level: &TxnRequest| {
+                let number =
+                    level.compare.first().and_then(|it| str::from_utf8(&it.key).ok()?.parse().ok());
+                number.is_none_or(|number: usize| number.is_multiple_of(2) != (number == last))
+            };
+            let select = |txn| select_flat(txn, |level| Ok::<_, ()>(succeeds(level)));
+            assert_eq!(
+                select(flat).map(|it| Some(it?.success)),
+                Ok(Some(selected(txn, &succeeds)))
+            );
+            assert_eq!(select(txn), Ok(None));
+        }
     }
 
     #[test]

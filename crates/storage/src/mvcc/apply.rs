@@ -10,6 +10,7 @@ use kelson_api::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, LeaseCheckpointRequest,
     LeaseGrantRequest, LeaseGrantResponse, PutRequest, TxnRequest,
 };
+use kelson_api::nested::select_flat;
 
 use super::auth::check::{check_command, check_keys};
 use super::auth::commands;
@@ -117,6 +118,10 @@ fn put(writer: &mut CommandWriter<'_>, request: &PutRequest) -> Result<Reply, Re
 fn transact(writer: &mut CommandWriter<'_>, request: &TxnRequest) -> Result<Reply, RequestError> {
     count(&writer.state.counters.txns, 1);
     let revision = writer.revision_before();
+    let succeeds =
+        |level: &_| txn::select_branch(writer.state, level, revision).map(|it| it.succeeded);
+    let selected = select_flat(request, succeeds)?;
+    let request = selected.as_ref().unwrap_or(request);
     let branch = txn::select_branch(writer.state, request, revision)?;
     txn::check(writer.state, request, &branch, revision)?;
     txn::run(&mut TxnTarget::Command(writer), request, &branch).map(Reply::Txn)

@@ -172,19 +172,38 @@ fn a_slow_compaction_of_an_empty_store_stops_no_member() {
     mixed.assert_same();
 }
 
-/// Sends a put within many transactions to a member. The answer is too deep for this client.
-fn put_deeply(mixed: &Mixed, member: usize, levels: usize, value: &str) {
-    let txn = nested(levels, put_op("deep", value));
-    kelson_tests::run(async { KvClient::new(mixed.cluster.channel(member)).txn(txn).await }).ok();
+#[derive(Clone, PartialEq, prost::Message)]
+struct EncodedTxn {
+    #[prost(bytes = "vec", tag = "2")]
+    success: Vec<u8>,
+}
+
+/// Sends a put within many transactions to a member. `odd` follows the fields of the put.
+fn put_deeply(mixed: &Mixed, levels: usize, value: &str, odd: &[u8]) {
+    let field = |number, inner: Vec<u8>| {
+        let mut field = Vec::new();
+        prost::encoding::bytes::encode(number, &inner, &mut field);
+        field
+    };
+    let put = [field(1, "deep".into()), field(2, value.into()), odd.to_vec()].concat();
+    let success = (1..levels).fold(field(2, put), |op, _| field(4, field(2, op)));
+    kelson_tests::run(async {
+        let mut client = tonic::client::Grpc::new(mixed.cluster.channel(1));
+        client.ready().await.expect("a connection");
+        let path = "/etcdserverpb.KV/Txn".parse().expect("a path");
+        let codec = tonic_prost::ProstCodec::<_, ()>::default();
+        let txn = tonic::Request::new(EncodedTxn { success });
+        client.unary(txn, path, codec).await.expect("etcd takes it");
+    });
 }
 
 #[test]
 fn an_entry_that_kelson_cannot_apply_stops_only_kelson() {
-    let mut mixed = Mixed::start("3.7", 3, &["--max-txn-ops=1000"]);
+    let mut mixed = Mixed::start("3.7", 3, &["--max-txn-ops=5000"]);
     mixed.swap_in(0);
-    for (leader, levels) in [(0, 50), (0, LEVELS_MAX), (1, LEVELS_MAX - 1)] {
+    for (leader, levels) in [(0, 50), (0, LEVELS_MAX), (0, 3000), (1, LEVELS_MAX + 1)] {
         mixed.lead(leader);
-        put_deeply(&mixed, 1, levels, &levels.to_string());
+        put_deeply(&mixed, levels, &levels.to_string(), &[]);
         assert_eq!(mixed.ctl(0, &["get", "deep"]), format!("deep\n{levels}\n"));
     }
     // They are read again from the log.
@@ -192,7 +211,8 @@ fn an_entry_that_kelson_cannot_apply_stops_only_kelson() {
     mixed.start_kelson(0);
     mixed.assert_same();
 
-    put_deeply(&mixed, 1, LEVELS_MAX + 1, "x");
+    // The value once more, with the wire type of a number.
+    put_deeply(&mixed, LEVELS_MAX + 1, "x", &[0x10, 1]);
     assert!(!mixed.cluster.wait_end(0).success());
     assert!(mixed.log(0).contains("kelson export --in-place"), "{}", mixed.cluster.log_tail(0));
     mixed.start_etcd(0);

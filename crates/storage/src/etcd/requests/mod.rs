@@ -16,7 +16,7 @@ use kelson_api::command::command::Op;
 use kelson_api::command::{AuthInfo, Batch, ClusterVersionSet, Command, Login, MemberPublish};
 use kelson_api::etcdserverpb::Member;
 use kelson_api::etcdserverpb::request_op::Request;
-use kelson_api::nested::{LEVELS_MAX, decode_txn};
+use kelson_api::nested::{decode_txn, entry_with};
 use sha2::{Digest, Sha256};
 
 use self::messages::{
@@ -41,8 +41,8 @@ pub enum TranslateError {
     /// The request of the entry is malformed.
     #[error("its request does not decode")]
     Request(#[source] prost::DecodeError),
-    /// The transaction of the entry is too deep, or malformed.
-    #[error("its transaction has more than {LEVELS_MAX} levels, or does not decode")]
+    /// The transaction of the entry is malformed.
+    #[error("its transaction does not decode")]
     Txn(#[source] prost::DecodeError),
     /// A newer version of etcd wrote the request.
     #[error("its request is of a kind that this version does not know")]
@@ -259,9 +259,13 @@ impl RequestTranslator {
                     _ => return Err(TranslateError::RequestKind),
                 }
             }
-            EtcdRequest { txn: Some(txn), .. } => {
-                Op::Txn(decode_txn(txn).map_err(TranslateError::Txn)?)
-            }
+            EtcdRequest { txn: Some(txn), .. } => match decode_txn(txn.clone()) {
+                Ok(txn) => Op::Txn(txn),
+                Err(error) => {
+                    let entry = entry_with(txn, auth_info).ok_or(TranslateError::Txn(error));
+                    return entry.map(EtcdPayload::Commands);
+                }
+            },
             EtcdRequest { lease_revoke: Some(request), .. } => {
                 let auth_info = auth_info_of_revoke(auth_info);
                 return Ok(note.command(Op::LeaseRevoke(request), Some(auth_info)));
