@@ -99,9 +99,12 @@ fn value_files_beyond_the_share_of_open_files_are_read_and_defragmented() {
             .defragment(pb::DefragmentRequest {})
             .await
             .expect("done");
+        let all = pb::HashKvRequest { revision: 0 };
+        MaintenanceClient::new(cluster.channel(0)).hash_kv(all).await.expect("it reads all values");
     });
     let open = std::fs::read_dir(format!("/proc/{}/fd", cluster.pid(0).expect("it runs")))
         .expect("its files");
     let open = open.flatten().flat_map(|link| link.path().read_link());
-    assert!(open.filter(|path| path.to_string_lossy().contains("/values/")).count() <= 12);
+    let open = open.filter(|path| path.to_string_lossy().contains("/values/")).count();
+    assert!((8..=12).contains(&open), "{open} value files are open");
 }
