@@ -50,7 +50,7 @@ impl Options {
             compaction_batch_limit: 1000,
             compaction_sleep: Duration::from_millis(10),
             slow_apply: Duration::from_millis(100),
-            recent_bytes: 24 << 20,
+            recent_bytes: 64 << 20,
             keys_bytes: i64::MAX,
             values_bytes: i64::MAX,
             sled_cache_bytes: 16 << 20,
