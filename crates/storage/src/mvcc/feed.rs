@@ -18,7 +18,7 @@ use crate::base::types::{FeedEvent, RecentRevisions, RevisionEvents, RevisionKey
 /// Largest number of revisions in the ring. A watcher that falls further back reads history from
 /// disk.
 const REVISIONS_MAX: usize = 10_000;
-/// Capacity that the list of staged changes keeps after a large revision.
+/// Most staged changes whose list is used again.
 const STAGED_KEPT: usize = 128;
 
 /// The recent revisions of the store.
@@ -44,6 +44,8 @@ struct Ring {
     largest_unread: usize,
     /// Changes of the revision that is being applied, `last + 1`.
     staged: Vec<FeedEvent>,
+    /// That revision is too large for the ring, so `staged` is empty.
+    has_overflowed: bool,
 }
 
 impl Ring {
@@ -94,6 +96,7 @@ impl Feed {
             handed_over: revision,
             largest_unread: 0,
             staged: Vec::new(),
+            has_overflowed: false,
         };
         Self {
             ring: RwLock::new(ring),
@@ -161,6 +164,9 @@ impl Feed {
     /// `prev_kv`, even if the same revision deleted the key first; etcd does the same.
     pub(crate) fn stage(&self, mut event: FeedEvent, is_changed_again: bool) {
         let mut ring = self.ring.write();
+        if ring.has_overflowed {
+            return;
+        }
         let is_creation = event.kind == EventType::Put && event.kv.version == 1;
         if is_changed_again && !is_creation {
             let own = ring.staged.iter().find(|earlier| earlier.kv.key == event.kv.key);
@@ -169,14 +175,31 @@ impl Feed {
         ring.staged.push(event);
     }
 
+    /// Gives up the staged revision, whose readers then go to the persister. That must have all earlier
+    /// rows now, and the rows of this revision before it is published.
+    pub(crate) fn overflow(&self) {
+        let mut ring = self.ring.write();
+        (ring.staged, ring.has_overflowed) = (Vec::new(), true);
+    }
+
     /// Publishes the staged changes as the next revision. They are in the ring before readers can
     /// see the new revision number. Watchers learn of it by `announce`.
     pub(crate) fn publish(&self) -> i64 {
         let mut ring = self.ring.write();
         let revision = ring.last + 1;
-        // Collected into a list of exact size, since the ring holds thousands of them.
-        let events: Vec<_> = ring.staged.drain(..).collect();
-        ring.staged.shrink_to(STAGED_KEPT);
+        if std::mem::take(&mut ring.has_overflowed) {
+            ring.batches.clear();
+            (ring.bytes, ring.largest_unread) = (0, 0);
+            (ring.last, ring.handed_over) = (revision, revision);
+            self.revision.store(revision, Ordering::Release);
+            return revision;
+        }
+        // Collected into a list of exact size, since the ring holds thousands of them. A copy of a long one
+        // would double its memory.
+        let events: Vec<_> = match ring.staged.len() {
+            ..=STAGED_KEPT => ring.staged.drain(..).collect(),
+            _ => std::mem::take(&mut ring.staged),
+        };
         let (bytes, kept_after) = (cost(&events), self.kept_after.load(Ordering::Relaxed));
         ring.bytes += bytes;
         ring.largest_unread =
@@ -231,6 +254,9 @@ impl Feed {
     /// `revision` is the staged revision itself. `None` if the ring does not go back that far.
     pub(crate) fn keys_added_since(&self, revision: i64, span: &KeySpan) -> Option<i64> {
         let ring = self.ring.read();
+        if ring.has_overflowed && revision <= ring.last {
+            return None;
+        }
         let skip = usize::try_from(revision.saturating_add(1).saturating_sub(ring.first())).ok()?;
         let later = ring.batches.iter().skip(skip).flat_map(|batch| &batch.events);
         let staged = if revision > ring.last { &[][..] } else { &ring.staged };

@@ -253,9 +253,10 @@ impl Index {
 
     /// The revision up to which values have to leave memory to free this many bytes, judged by a
     /// sample.
-    pub(crate) fn revision_to_free(&self, bytes: i64) -> i64 {
+    pub(crate) fn revision_to_free(&self, bytes: i64, keeps_addresses: bool) -> i64 {
         let step = (self.entries.len() / SAMPLES).max(1);
-        let sample = self.entries.iter().step_by(step);
+        let sample =
+            self.entries.iter().step_by(step).filter(|it| it.is_loaded() || !keeps_addresses);
         let sample = sample.filter_map(|entry| Some((entry.main(), entry.unloadable_bytes()?)));
         let mut sample: Vec<_> = sample.collect();
         sample.sort_unstable();
@@ -279,12 +280,15 @@ impl Index {
     pub(crate) fn unload_block(
         &mut self,
         number: usize,
-        until: i64,
+        (until, keeps_addresses): (i64, bool),
         scratch: &mut Vec<u8>,
     ) -> bool {
         let Some(entries) = self.entries.block_mut(number) else { return false };
         // The flag is checked first, because reading the revision would be a cache miss.
-        let is_due = |entry: &&mut IndexEntry| !entry.is_only_on_disk() && entry.main() <= until;
+        let is_due = |entry: &&mut IndexEntry| {
+            let may_go = if keeps_addresses { entry.is_loaded() } else { !entry.is_only_on_disk() };
+            may_go && entry.main() <= until
+        };
         for entry in entries.iter_mut().filter(is_due) {
             let before = entry.memory();
             entry.unload(scratch);

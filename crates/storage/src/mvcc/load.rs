@@ -306,10 +306,13 @@ impl Loader {
             return;
         }
         self.is_exceeded = true;
-        let until = self.index.revision_to_free(excess + self.memory_max / 2);
+        let until = self.index.revision_to_free(excess + self.memory_max / 2, false);
         let scratch = &mut Vec::new();
         let mut blocks = 0..;
-        while blocks.next().is_some_and(|block| self.index.unload_block(block, until, scratch)) {}
+        while blocks
+            .next()
+            .is_some_and(|block| self.index.unload_block(block, (until, false), scratch))
+        {}
         // If the keys alone need more than the limit, the walks must not become ever more frequent.
         let memory = self.index.memory();
         self.unload_above = self.memory_max.max(memory + memory / MERGE_PART);

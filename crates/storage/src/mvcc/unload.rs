@@ -33,7 +33,7 @@ pub(crate) struct Unloader {
 impl Unloader {
     /// Returns whether more may be due.
     fn step(&mut self, state: &State) -> bool {
-        self.locator.step(state, target(state)) | self.scrubber.step(state)
+        self.locator.step(state, target(state.memory.keys_max)) | self.scrubber.step(state)
     }
 
     /// Runs until told to stop.
@@ -73,10 +73,11 @@ impl Unloader {
             return;
         }
         self.skips = 0;
-        let target = target(state);
+        // Addresses belong to the part of the keys.
+        let (target, keeps_addresses) = (target(max), memory <= keys_max);
         let (newest, blocks) = {
             let index = state.index.read();
-            (index.revision_to_free(memory - target), index.block_count())
+            (index.revision_to_free(memory - target, keeps_addresses), index.block_count())
         };
         state.memory.set_exceeded();
         // One step more than there are blocks, because one finds the end and goes back to the first.
@@ -85,7 +86,8 @@ impl Unloader {
             let mut index = state.index.write();
             // Belongs to this index, because the lock is held.
             let until = state.persister().durable_revision().min(newest);
-            let is_block = index.unload_block(self.next_block, until, &mut self.scratch);
+            let is_block =
+                index.unload_block(self.next_block, (until, keeps_addresses), &mut self.scratch);
             self.next_block = if is_block { self.next_block + 1 } else { 0 };
             if index.memory() <= target {
                 return state.memory.set_keys(0);
@@ -103,6 +105,6 @@ impl Unloader {
 }
 
 /// The memory that the index has after unloading.
-fn target(state: &State) -> i64 {
-    state.memory.max - state.memory.max / FREED_PART
+fn target(max: i64) -> i64 {
+    max - max / FREED_PART
 }

@@ -21,6 +21,10 @@ const ROW_COST: usize = 96;
 /// read the others themselves. Unit: bytes.
 const UNPACKED_MAX: usize = 1 << 20;
 
+/// An event takes about 400 bytes, so one revision in the feed takes up to a tenth of the memory for keys.
+const KEY_BYTES_PER_EVENT: i64 = 4096;
+const EVENTS_MIN: i64 = 16_384;
+
 /// The changes of a put; `None` keeps the current value or lease.
 pub(crate) struct Put<'a> {
     pub(crate) value: Option<&'a [u8]>,
@@ -101,6 +105,9 @@ impl<'a> CommandWriter<'a> {
             return self.revision_before;
         }
         count(&self.state.counters.events, self.changes.cast_unsigned());
+        if self.changes >= self.events_max() {
+            self.state.persister().show(&self.delta.rows);
+        }
         self.state.feed.publish()
     }
 
@@ -262,5 +269,16 @@ impl<'a> CommandWriter<'a> {
         self.delta.bytes += row.kv.len() + ROW_COST;
         self.delta.rows.push(row);
         self.changes += 1;
+        if self.changes == self.events_max() {
+            let earlier = self.delta.rows.partition_point(|it| it.key.main <= self.revision_before);
+            self.state.persister().show(&self.delta.rows[..earlier]);
+            self.state.memory.note_lacking(self.revision_before + 1);
+            self.state.feed.overflow();
+        }
+    }
+
+    /// A revision with so many changes stays out of the feed.
+    fn events_max(&self) -> i64 {
+        (self.state.memory.keys_max / KEY_BYTES_PER_EVENT).max(EVENTS_MIN)
     }
 }

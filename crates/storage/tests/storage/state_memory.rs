@@ -4,6 +4,7 @@
 
 use kelson_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kelson_api::etcdserverpb::{Compare, PutRequest, RangeRequest, TxnRequest};
+use kelson_storage::RecentRevisions;
 
 use crate::support::{Fixture, compact_op, delete_op, get, put, put_op};
 
@@ -111,4 +112,40 @@ fn keys_keep_their_room_where_values_have_less() {
         fixture.ok(put_op(&key(number), ""));
     }
     assert!(fixture.reader.keys_fill() >= 100, "{}", fixture.reader.keys_fill());
+}
+
+#[test]
+fn a_huge_deletion_bypasses_the_feed_and_loses_no_event() {
+    let mut fixture = Fixture::with(|options| options.keys_bytes = 32 << 20);
+    let key = |number: usize| format!("k{number:05}");
+    for first in (0..20_000).step_by(1000) {
+        fixture.entry((first..first + 1000).map(|number| put_op(&key(number), "v")).collect());
+    }
+    let before = fixture.reader.revision();
+    // The deletion replaces a row of its own entry, and another command follows it.
+    fixture.entry(vec![put_op(&key(7), "new"), delete_op("k", "l"), put_op(&key(8), "again")]);
+    assert!(matches!(fixture.reader.feed().recent(before + 1), RecentRevisions::TooOld));
+    for _ in 0..2 {
+        let (mut next, mut events) = (before + 1, Vec::new());
+        while next <= before + 3 {
+            let changes = fixture.reader.changes(next, 10, usize::MAX).unwrap();
+            events.extend(changes.batches.iter().flat_map(|it| it.events.clone()));
+            next = changes.next;
+        }
+        assert_eq!(events.len(), 20_002);
+        for (number, event) in events[1..=20_000].iter().enumerate() {
+            assert_eq!(
+                (&event.kv.key[..], event.kv.mod_revision),
+                (key(number).as_bytes(), before + 2)
+            );
+            assert_eq!(
+                event.prev_kv.as_ref().unwrap().value,
+                if number == 7 { "new" } else { "v" }
+            );
+        }
+        let count =
+            |revision| fixture.range(RangeRequest { revision, limit: 1, ..get("k", "l") }).count;
+        assert_eq!([1, 2, 3].map(|later| count(before + later)), [20_000, 0, 1]);
+        fixture.reopen();
+    }
 }

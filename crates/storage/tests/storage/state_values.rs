@@ -335,6 +335,16 @@ fn long_values_leave_the_heap_and_are_read_from_the_page_cache() {
 }
 
 #[test]
+fn values_that_have_no_room_beside_the_feed_still_get_addresses() {
+    let mut fixture = Fixture::with(|options| {
+        stepwise(options);
+        (options.recent_bytes, options.values_bytes) = (512 << 10, 512 << 10);
+    });
+    fill(&mut fixture, &mut Rng::with_seed(1), 0..600);
+    assert!((0..400).all(|at| fixture.reader.is_quick(&get(&key(at), ""))));
+}
+
+#[test]
 fn a_small_store_keeps_its_values_on_the_heap_unless_memory_is_short() {
     for (keys_bytes, is_packed) in [(i64::MAX, false), (6 << 20, true)] {
         let mut fixture = Fixture::with(|options| {

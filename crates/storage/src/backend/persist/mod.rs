@@ -17,7 +17,7 @@ mod writer;
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -107,6 +107,8 @@ struct PersisterShared {
     moves: Mutex<Moves>,
     /// Newest revision among the pushed rows.
     newest_revision: AtomicI64,
+    /// So many rows of the next delta are in `queued_rows` already.
+    shown_rows: AtomicUsize,
     newest_long_revision: AtomicI64,
     progress: Arc<PersistProgress>,
     checkpoints: Mutex<CheckpointStats>,
@@ -165,6 +167,7 @@ impl Persister {
             reads,
             moves: Mutex::default(),
             newest_revision: AtomicI64::new(start.revision),
+            shown_rows: AtomicUsize::new(0),
             newest_long_revision: AtomicI64::new(if has_files { start.revision } else { 0 }),
             progress: start.progress.clone(),
             checkpoints: Mutex::default(),
@@ -209,15 +212,8 @@ impl Persister {
         if queue.is_closed() {
             return Err(stopped());
         }
-        if !delta.rows.is_empty() {
-            self.shared.queued_rows.write().extend(delta.rows.iter().cloned());
-        }
-        if let Some(row) = delta.rows.last() {
-            self.shared.newest_revision.store(row.key.main, Ordering::Release);
-        }
-        if let Some(row) = delta.rows.iter().rfind(|row| row.kv.len() > INLINE_MAX) {
-            self.shared.newest_long_revision.store(row.key.main, Ordering::Release);
-        }
+        self.show(&delta.rows);
+        self.shared.shown_rows.store(0, Ordering::Relaxed);
         let is_first = queue.deltas.is_empty();
         if is_first {
             queue.first_pushed = Some(Instant::now());
@@ -236,6 +232,17 @@ impl Persister {
             self.wait_until_idle();
         }
         Ok(())
+    }
+
+    /// Makes the first rows of the next delta readable before it is pushed.
+    pub(crate) fn show(&self, rows: &[Row]) {
+        let rows = &rows[self.shared.shown_rows.swap(rows.len(), Ordering::Relaxed)..];
+        let Some(last) = rows.last() else { return };
+        self.shared.queued_rows.write().extend(rows.iter().cloned());
+        self.shared.newest_revision.store(last.key.main, Ordering::Release);
+        if let Some(row) = rows.iter().rfind(|row| row.kv.len() > INLINE_MAX) {
+            self.shared.newest_long_revision.store(row.key.main, Ordering::Release);
+        }
     }
 
     /// Whether `push` blocks. Only the caller of `push` can make that true.

@@ -9,8 +9,8 @@ use crate::backend::keys::Tables;
 use crate::backend::rewrite::DefragmentError;
 use crate::base::types::{Delta, RevisionKey, Row};
 
-/// Limit for the rows in one write to the database, which locks all leaves that it changes. One
-/// delta is never split.
+/// Limit for the rows in one write to the database, which locks all leaves that it changes. Only
+/// a much larger delta is split.
 pub(super) const BATCH_ROWS: usize = 5_000;
 /// Limit for the bytes in one write to the database.
 pub(super) const BATCH_BYTES: usize = 8 << 20;

@@ -237,6 +237,10 @@ impl<D: DurableLog> StateWriter<D> {
                 let (key, value) = keys::encode_row(row);
                 self.tally.add(&key, &value);
                 puts.push((key, value));
+                // Only a flush makes them durable, so the parts of a huge revision still come together.
+                if puts.len() > 2 * BATCH_ROWS {
+                    self.write_puts(std::mem::take(&mut puts))?;
+                }
             }
             for change in &delta.meta {
                 self.write_meta(change, &mut puts)?;
