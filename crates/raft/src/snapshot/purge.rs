@@ -31,6 +31,9 @@ pub(crate) struct Retention {
     pub(crate) keep_bytes_max: u64,
     /// Number of entries to keep for members that were offline.
     pub(crate) catch_up_entries: u64,
+    /// Bytes that are kept for a member that receives a snapshot, or twice the state if that is more. Beyond
+    /// that, another snapshot is cheaper than the log.
+    pub(crate) transfer_bytes: u64,
 }
 
 impl Retention {
@@ -42,18 +45,20 @@ impl Retention {
             keep_bytes: 16 * 1024 * 1024,
             keep_bytes_max: 256 * 1024 * 1024,
             catch_up_entries,
+            transfer_bytes: 256 * 1024 * 1024,
         };
         if catch_up_entries >= CATCH_UP_ENTRIES {
             return usual;
         }
-        Retention { keep_bytes: 0, keep_bytes_max: 0, ..usual }
+        Retention { keep_bytes: 0, keep_bytes_max: 0, transfer_bytes: usual.keep_bytes, ..usual }
     }
 
     /// Reduces the size limits on a small volume, where other data needs space too.
     pub(crate) fn on_volume(self, bytes: u64) -> Retention {
         let keep_bytes = self.keep_bytes.min(bytes / VOLUME_FRACTION);
         let keep_bytes_max = self.keep_bytes_max.min(bytes / VOLUME_FRACTION);
-        Retention { keep_bytes, keep_bytes_max, ..self }
+        let transfer_bytes = self.transfer_bytes.min(bytes / VOLUME_FRACTION);
+        Retention { keep_bytes, keep_bytes_max, transfer_bytes, ..self }
     }
 
     /// The index up to which the log may be purged. `index_keeping` returns the index at which a
@@ -89,10 +94,14 @@ pub(crate) async fn run(raft: Raft, reader: Reader, transfers: Transfers, retent
         let own = if is_full {
             Retention { keep_bytes_max: retention.keep_bytes, ..retention }
         } else {
-            retention
+            let twice = 2 * reader.sizes().in_use.cast_unsigned();
+            Retention { transfer_bytes: retention.transfer_bytes.max(twice), ..retention }
         };
         let purge_index = own.purge_index(durable, last, &|bytes| log.index_keeping(bytes));
         let purge_index = purge_index.min(unneeded_up_to(&raft, &transfers, &retention));
+        let sent = transfers.lowest_needed_index();
+        let sent = sent.map_or(u64::MAX, |sent| sent.max(log.index_keeping(own.transfer_bytes)));
+        let purge_index = purge_index.min(sent);
         // Under load the snapshot is always older than the latest checkpoint. Purge up to the
         // snapshot now, and the rest after the next one.
         let purge_now = purge_index.min(snapshot);
@@ -109,8 +118,8 @@ pub(crate) async fn run(raft: Raft, reader: Reader, transfers: Transfers, retent
     }
 }
 
-/// The index up to which other members do not need the log. The log after a snapshot in transfer is
-/// always kept, and the log that a slow member needs only up to `keep_bytes_max`.
+/// The index up to which other members do not need the log. What a slow member needs is kept only up
+/// to `keep_bytes_max`.
 fn unneeded_up_to(raft: &Raft, transfers: &Transfers, retention: &Retention) -> u64 {
     let slowest = {
         let metrics = raft.data_metrics();
@@ -118,10 +127,9 @@ fn unneeded_up_to(raft: &Raft, transfers: &Transfers, retention: &Retention) -> 
         let matched = metrics.replication.iter().flatten();
         matched.map(|(_, matched)| matched.map_or(0, |id| id.index + 1)).min()
     };
-    let slowest = slowest.filter(|_| retention.keep_bytes_max > 0).map_or(u64::MAX, |slowest| {
+    slowest.filter(|_| retention.keep_bytes_max > 0).map_or(u64::MAX, |slowest| {
         slowest.max(transfers.log.index_keeping(retention.keep_bytes_max))
-    });
-    slowest.min(transfers.lowest_needed_index().unwrap_or(u64::MAX))
+    })
 }
 
 /// Finds a stream of entries that holds up a purge and does not catch up. Its member needs a snapshot.

@@ -158,6 +158,7 @@ const SHORT_RETENTION: Retention = Retention {
     keep_bytes: 1,
     keep_bytes_max: u64::MAX,
     catch_up_entries: 20,
+    transfer_bytes: u64::MAX,
 };
 
 async fn put(node: &Node, key: impl Into<Bytes>) {

@@ -1,6 +1,7 @@
-//! Transfers of the state that meet a change of the leader. The tests play the senders by hand.
+//! Transfers of the state that are slow or meet a change of the leader. The tests play the senders by hand.
 
 use futures::channel::mpsc;
+use kelson_api::etcdserverpb::DeleteRangeRequest;
 use kelson_api::peer::peer_client::PeerClient;
 use kelson_api::peer::snapshot_part::Part;
 use kelson_api::peer::{SnapshotHeader, SnapshotPart, TransferPosition};
@@ -137,4 +138,21 @@ async fn the_state_of_a_deposed_leader_makes_way_for_its_successor() {
     assert_eq!(count(pair.joined.reader()), 0);
     assert_eq!(pair.finish(&vote, 2, 0).await.expect("it is installed"), vote);
     assert_eq!(pair.stop().await, 300);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_transfer_keeps_the_log_only_up_to_a_bound() {
+    let dir = tempfile::tempdir().expect("make a directory");
+    let retention = Retention { transfer_bytes: 1, ..SHORT_RETENTION };
+    let (node, _, _) = start_first_member(dir.path(), retention).await;
+    let sent = node.reader().applied().index;
+    let _transfer = node.inner.transfers.keep_log_after(sent);
+    // The log grows, and the state does not.
+    let key = Bytes::from(vec![b'k'; 10_000]);
+    for _ in 0..100 {
+        let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
+        node.propose(Op::DeleteRange(delete)).await.expect("a deletion");
+    }
+    wait_until(&|| node.log().first_index() > sent + 50).await.expect("the log is purged");
+    node.shutdown().await;
 }
