@@ -189,6 +189,14 @@ impl<T: Default> Connection<T> {
         }
     }
 
+    /// Reports that the socket takes no more for now. A small rest of the output then keeps no large buffer.
+    pub fn blocked(&mut self) {
+        let rest = &self.output[self.written..];
+        if self.output.capacity() > OUTPUT_MAX && rest.len() < OUTPUT_MAX / 4 {
+            (self.output, self.written) = (rest.to_vec(), 0);
+        }
+    }
+
     /// Adds a stream to those that can send, unless it has nothing to send.
     pub(crate) fn schedule(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_scheduled) else {

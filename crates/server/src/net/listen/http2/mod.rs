@@ -546,7 +546,10 @@ where
                     this.end = Some(End::Gone);
                     return Poll::Ready(());
                 }
-                Poll::Pending => false,
+                Poll::Pending => {
+                    this.connection.blocked();
+                    false
+                }
             };
             // A request that came before the member served needs its account, too.
             if this.connection.open_streams() > 0 {
