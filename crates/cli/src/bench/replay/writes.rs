@@ -141,6 +141,7 @@ impl Replay {
         for step in 0..=POD_UPDATES {
             let planned = planned + POD_STEP * step;
             tokio::time::sleep_until(planned).await;
+            self.time(CLIENT_DELAY, planned);
             let version = known.1 + 1;
             let written = self.write((PODS, object), (known.0, version), 0, planned).await;
             let Some(revision) = written else { return };
