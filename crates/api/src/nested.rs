@@ -110,10 +110,8 @@ pub fn select_flat<E>(
     txn: &TxnRequest,
     mut succeeds: impl FnMut(&TxnRequest) -> Result<bool, E>,
 ) -> Result<Option<TxnRequest>, E> {
-    let first = txn.success.first().and_then(|it| it.request.as_ref());
-    if !matches!(first, Some(Request::RequestTxn(_)))
-        || txn.success.last() != Some(&RequestOp::default())
-    {
+    let ends = txn.success.iter().filter(|it| it.request.is_none());
+    if ends.count() <= 2 * LEVELS_MAX {
         return Ok(None);
     }
     // Whether the branches that have not ended are selected, the next one to end last.
