@@ -291,9 +291,8 @@ impl AppendReplies {
             if matched
                 .is_some_and(|matched| self.lag.falls_behind(matched, self.progress.last_index()))
             {
-                return Some(Err(Status::failed_precondition(
-                    "the member lags behind the retained log",
-                )));
+                // Without a pause, in which the log would grow on.
+                return Some(Err(Status::aborted("the member lags behind the retained log")));
             }
             match tokio::time::timeout(step, &mut message).await {
                 Ok(Ok(Some(reply))) => break reply,
