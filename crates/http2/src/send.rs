@@ -189,7 +189,7 @@ impl<T: Default> Connection<T> {
         }
     }
 
-    /// Reports that the socket takes no more for now. A small rest of the output then keeps no large buffer.
+    /// Reports that the socket is full. If little output is left, it moves into a buffer of its own size.
     pub fn blocked(&mut self) {
         let rest = &self.output[self.written..];
         if self.output.capacity() > OUTPUT_MAX && rest.len() < OUTPUT_MAX / 4 {
