@@ -45,6 +45,7 @@ pub use etcd::hash::HashKv;
 pub use etcd::snapshot::{SnapshotFile, storage_version};
 pub use mvcc::changed::PreviousRows;
 pub use mvcc::compact::RevisionPin;
+pub use mvcc::event_batches::{EventBatch, EventSelection, PinnedEvents};
 pub use mvcc::feed::Feed;
 pub use mvcc::journal::{LeaseTimes, TableChange, TableOp};
 pub use mvcc::listing::Listing;

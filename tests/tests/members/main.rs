@@ -22,6 +22,7 @@ mod golden;
 mod heavy_clients;
 mod histories;
 mod hostile_clients;
+mod huge_revisions;
 mod insight;
 mod lab;
 mod leases;

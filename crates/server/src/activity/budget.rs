@@ -262,13 +262,6 @@ impl Hold {
         self.bytes
     }
 
-    /// The same memory on the account of no connection.
-    pub(crate) fn into_shared(self) -> Self {
-        let mut shared = Holder::new(&self.holder.budget, None).hold_for(self.purpose, true);
-        shared.set(self.bytes);
-        shared
-    }
-
     /// Changes the size, whether there is room or not. This is for memory that exists already.
     pub(crate) fn set(&mut self, bytes: usize) {
         let Self { holder, purpose, .. } = &*self;

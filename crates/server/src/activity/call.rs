@@ -129,6 +129,8 @@ pub struct WatchGauges {
     pub(crate) ready_bytes: AtomicUsize,
     /// Bytes of the events in its queue.
     pub(crate) queued_bytes: Mutex<Arc<AtomicUsize>>,
+    /// The revision that it keeps from compaction while it sends a huge one.
+    pub(crate) pinned: Mutex<std::sync::Weak<i64>>,
 }
 
 impl Call {

@@ -124,16 +124,23 @@ impl Stalls {
     /// Lets a tick pass for a call. Returns whether it is still blocked.
     fn age(&self, call: &Call, budget: &Budget) -> bool {
         let mut notes = call.notes();
-        let delays = notes.pinned.is_some_and(|revision| revision < self.compacted.load(Relaxed))
+        let is_watch = notes.watch.is_some();
+        let of_watch = || Some(*notes.watch.as_ref()?.pinned.lock().upgrade()?);
+        let pinned = notes.pinned.or_else(of_watch);
+        let delays = pinned.is_some_and(|revision| revision < self.compacted.load(Relaxed))
             && !call.is_read_ahead();
         let flow = &mut notes.flow;
         flow.blocked_ticks = flow.blocked.as_ref().and(flow.blocked_ticks).map(|ticks| ticks + 1);
         let is_shut = flow.blocked.as_ref().is_some_and(|blocked| blocked.is_shut);
         let is_silent = is_shut || !call.holder.has_moved.load(Relaxed);
         flow.silent_ticks = if is_silent { flow.silent_ticks + 1 } else { 0 };
-        flow.pinned_ticks += u32::from(delays);
-        // A list holds back the whole compaction, a snapshot only its own rows.
-        if delays && call.takes_pieces.load(Relaxed) && self.is_out_of_space.load(Relaxed) {
+        flow.pinned_ticks =
+            if is_watch && !delays { 0 } else { flow.pinned_ticks + u32::from(delays) };
+        // A list or a watch holds back the whole compaction, a snapshot only its own rows.
+        if delays
+            && (is_watch || call.takes_pieces.load(Relaxed))
+            && self.is_out_of_space.load(Relaxed)
+        {
             flow.pinned_ticks = PINNED_TICKS;
         }
         if flow.silent_ticks.min(flow.pinned_ticks) >= PINNED_SILENT_TICKS || flow.is_overdue() {
@@ -244,6 +251,20 @@ mod tests {
         let blocked = (0..5000).take_while(|_| !activity.stalls.block(&call, blockage()));
         let ticks = blocked.map(|_| activity.tick(0, false)).count();
         assert_eq!(ticks, PINNED_SILENT_TICKS as usize + 1);
+    }
+
+    #[test]
+    fn a_silent_watch_ends_only_while_a_huge_revision_delays_a_compaction() {
+        let revision = Arc::new(5);
+        for (pinned, end) in
+            [(Arc::downgrade(&revision), Some(PINNED_SILENT_TICKS)), (Weak::new(), None)]
+        {
+            let watch = |activity: &Activity, call: &Call| {
+                *call.notes().watch.get_or_insert_default().pinned.lock() = pinned.clone();
+                activity.stalls.compacted.store(6, Relaxed);
+            };
+            assert_eq!(ends_at(true, u32::MAX, watch), end);
+        }
     }
 
     #[test]

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::TryStreamExt;
+use kelson_api::etcdserverpb::LeaseKeepAliveResponse;
 use tonic::Status;
 
 use super::admission::CallInfo;
@@ -11,7 +13,7 @@ use super::lease::LeaseService;
 use super::watch::WatchService;
 use super::writer::writer;
 use crate::net::direct::{
-    DirectFuture, DirectMethod, DirectReply, DirectRequest, DirectService, OpenFuture,
+    DirectFuture, DirectMethod, DirectReply, DirectRequest, DirectService, MessagePart, OpenFuture,
     RequestSource, Requests, decode,
 };
 
@@ -63,13 +65,13 @@ impl DirectService for DirectCalls {
             let service = Arc::clone(&self.watch);
             return Box::pin(async move {
                 let replies = service.watch(info, Requests::new(source, bytes_max)).await?;
-                Ok(writer(replies, |reply| (reply.head, reply.events)))
+                Ok(writer(replies))
             });
         }
         let service = Arc::clone(&self.lease);
         Box::pin(async move {
             let replies = service.renewals(info, Requests::new(source, bytes_max)).await?;
-            Ok(writer(replies, |reply| (reply, Vec::new())))
+            Ok(writer(replies.map_ok(MessagePart::<LeaseKeepAliveResponse>::from)))
         })
     }
 }

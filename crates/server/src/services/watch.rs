@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
 use kelson_api::Error;
-use kelson_api::etcdserverpb::WatchRequest;
 use kelson_api::etcdserverpb::watch_request::RequestUnion;
+use kelson_api::etcdserverpb::{WatchRequest, WatchResponse};
 use tokio::sync::{oneshot, watch};
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
@@ -26,7 +26,7 @@ use super::writer::writer;
 use crate::activity::budget::Use;
 use crate::app::App;
 use crate::metrics::Metrics;
-use crate::net::direct::into_body;
+use crate::net::direct::{MessagePart, into_body};
 use crate::watch::{
     EndSignal, Hub, HubHandle, MemberSource, RangeAuthorizer, StreamOptions, Tuning, WatchCodec,
     WatchReply, WatchStats, WatchStream,
@@ -87,7 +87,10 @@ impl WatchService {
         &self,
         info: CallInfo,
         requests: R,
-    ) -> Result<impl Stream<Item = Result<WatchReply, Status>> + Send + 'static, Status>
+    ) -> Result<
+        impl Stream<Item = Result<MessagePart<WatchResponse>, Status>> + Send + 'static,
+        Status,
+    >
     where
         R: Stream<Item = Result<WatchRequest, Status>> + Send + Unpin + 'static,
     {
@@ -113,7 +116,7 @@ impl WatchService {
         let stream = WatchStream::new(member, hub, self.options, requests, end_signal)
             .counting_for(Arc::clone(&caller.call.holder));
         caller.call.notes().watch = Some(stream.gauges());
-        Ok(stream.with_authorizer(range_authorizer(caller)).responses())
+        Ok(stream.with_authorizer(range_authorizer(caller)).parts())
     }
 }
 
@@ -219,7 +222,7 @@ impl StreamingService<WatchRequest> for WatchMethod {
         async move {
             let info = CallInfo::new(request.metadata(), request.extensions());
             let responses = service.watch(info, request.into_inner()).await?;
-            let replies = writer(responses, |reply| (reply.head, reply.events));
+            let replies = writer(responses);
             body.map(|body| body.send(into_body(replies)));
             Ok(Response::new(futures::stream::empty()))
         }

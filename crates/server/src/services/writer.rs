@@ -9,31 +9,27 @@ use kelson_api::Message;
 use tonic::Status;
 
 use crate::activity::budget::PIECE;
-use crate::net::direct::{Progress, ReplyStream, message_header};
+use crate::net::direct::{MessagePart, Progress, ReplyStream, message_header};
 
 /// Writes the responses of a stream as bytes, about one piece at a time.
-struct Writer<S, W> {
+struct Writer<S> {
     replies: S,
-    split: W,
-    /// What is missing of the last message.
+    /// What is missing of the last part.
     rest: VecDeque<Bytes>,
 }
 
-/// `split` divides a response into a message and the encoded fields that follow it.
-pub(super) fn writer<S, T, M, W>(replies: S, split: W) -> Box<dyn ReplyStream>
+pub(super) fn writer<S, M>(replies: S) -> Box<dyn ReplyStream>
 where
-    S: Stream<Item = Result<T, Status>> + Send + 'static,
+    S: Stream<Item = Result<MessagePart<M>, Status>> + Send + 'static,
     M: Message,
-    W: Fn(T) -> (M, Vec<Bytes>) + Send + 'static,
 {
-    Box::new(Writer { replies: Box::pin(replies), split, rest: VecDeque::new() })
+    Box::new(Writer { replies: Box::pin(replies), rest: VecDeque::new() })
 }
 
-impl<S, T, M, W> ReplyStream for Writer<S, W>
+impl<S, M> ReplyStream for Writer<S>
 where
-    S: Stream<Item = Result<T, Status>> + Send + Unpin,
+    S: Stream<Item = Result<MessagePart<M>, Status>> + Send + Unpin,
     M: Message,
-    W: Fn(T) -> (M, Vec<Bytes>) + Send,
 {
     fn write(&mut self, context: &mut Context<'_>, out: &mut Vec<u8>) -> (u64, Progress) {
         let mut messages = 0;
@@ -50,15 +46,16 @@ where
             // An idle stream keeps no buffer.
             self.rest = VecDeque::new();
             match self.replies.poll_next_unpin(context) {
-                Poll::Ready(Some(Ok(reply))) => {
-                    let (first, rest) = (self.split)(reply);
-                    let len = first.encoded_len() + rest.iter().map(Bytes::len).sum::<usize>();
-                    match message_header(len) {
+                Poll::Ready(Some(Ok(MessagePart { head, fields, remaining }))) => {
+                    self.rest = fields.into();
+                    let Some(head) = head else { continue };
+                    let len = head.encoded_len() + self.rest.iter().map(Bytes::len).sum::<usize>();
+                    match message_header(len + remaining) {
                         Ok(header) => out.extend_from_slice(&header),
                         Err(status) => return (messages, Progress::Ended(Err(status))),
                     }
-                    first.encode(out).expect("a vector grows as needed");
-                    (self.rest, messages) = (rest.into(), messages + 1);
+                    head.encode(out).expect("a vector grows as needed");
+                    messages += 1;
                 }
                 Poll::Ready(Some(Err(status))) => return (messages, Progress::Ended(Err(status))),
                 Poll::Ready(None) => return (messages, Progress::Ended(Ok(()))),

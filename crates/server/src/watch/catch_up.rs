@@ -7,7 +7,7 @@ use kelson_api::Error;
 use kelson_api::mvccpb::event::EventType;
 use kelson_storage::{FeedEvent, RevisionEvents};
 
-use super::event::{HugeSlices, event_bytes, memory};
+use super::event::{Unread, event_bytes, memory};
 use super::watchers::Interest;
 use super::{HubHandle, IntervalIndex, KeyRange, SharedRevision, Tuning, WatchSource};
 use crate::activity::budget::{Hold, Holder, SMALL, Use};
@@ -33,9 +33,8 @@ pub(super) async fn read_slice<S: WatchSource>(
 ) -> Result<Slice, Error> {
     let mut hold = holder.hold(Use::Backlog);
     loop {
-        let (source, interests, huge) =
-            (source.clone(), Arc::clone(&interests), hub.huge_slices.clone());
-        let read = hub.readers.run(move || attempt(&source, &interests, hub.tuning, hold, &huge));
+        let (source, interests) = (source.clone(), Arc::clone(&interests));
+        let read = hub.readers.run(move || attempt(&source, &interests, hub.tuning, hold));
         match read.await.map_err(|_| Error::Stopped)?? {
             Attempt::Read(slice) => return Ok(slice),
             // A watcher has no deadline, and its client would take a refusal for the end.
@@ -52,7 +51,6 @@ fn attempt<S: WatchSource>(
     interests: &[Interest],
     mut tuning: Tuning,
     mut hold: Hold,
-    huge: &HugeSlices,
 ) -> Result<Attempt, Error> {
     let huge_bytes = memory(0, 2 * tuning.slice_bytes);
     if hold.bytes() > 0 || !hold.try_set(huge_bytes) {
@@ -72,13 +70,22 @@ fn attempt<S: WatchSource>(
     let changes = source.changes_in(&ranges, wants_puts, from, &tuning, &|key| {
         wants_prev_kv(key, i64::MAX).is_some()
     })?;
+    let slice = |events: SharedRevision| {
+        let is_last = events.revision() >= changes.store_revision;
+        Attempt::Read(Slice { events: Arc::new(events), is_last })
+    };
     if changes.next <= from && changes.store_revision >= from.max(2) {
-        tracing::error!(from, "reading history for a watch makes no progress");
-        return Err(Error::Corrupt);
+        return unread(source, from.max(2)).map(slice);
     }
     let (mut events, mut incomplete, compacted) = (Vec::new(), Vec::new(), source.compacted());
-    for event in changes.batches.iter().flat_map(|revised| &revised.events) {
-        let Some(wants) = wants_prev_kv(&event.kv.key, event.kv.mod_revision) else { continue };
+    let wanted = changes.batches.iter().flat_map(|revised| {
+        let events = revised.events.iter();
+        // So many are enough to tell that a revision is huge.
+        events
+            .filter_map(|event| Some((event, wants_prev_kv(&event.kv.key, event.kv.mod_revision)?)))
+            .take(huge_bytes / memory(1, 0) + 1)
+    });
+    for (event, wants) in wanted {
         // Memory may still have a compacted pair, but all members must send the same.
         let wants = wants && event.kv.mod_revision > compacted;
         if wants && event.lacks_prev_kv() {
@@ -95,25 +102,13 @@ fn attempt<S: WatchSource>(
     let previous = source.previous(previous.collect());
     let mut sizes = Vec::from_iter(events.iter().map(event_bytes));
     incomplete.iter().zip(&previous.sizes).for_each(|(at, size)| sizes[*at] += size);
-    let (count, bytes) = fitting(&events, &sizes, &tuning);
+    let (count, bytes) = fitting(&events, &sizes, &tuning, huge_bytes);
+    if let Some(first) = events.first().filter(|_| count == 0) {
+        return unread(source, first.kv.mod_revision).map(slice);
+    }
     let revision = events.get(count).map_or(changes.next.max(2), |event| event.kv.mod_revision) - 1;
     events.truncate(count);
     events.shrink_to_fit();
-    let slice =
-        |events| Ok(Attempt::Read(Slice { events, is_last: revision >= changes.store_revision }));
-    // A revision cannot be split, so streams that want the same of a huge one share it.
-    let selection = events.first().filter(|_| memory(count, bytes) > huge_bytes).map(|first| {
-        let wanted = interests.iter().map(|it| {
-            (it.range.clone(), it.next.max(first.kv.mod_revision), it.prev_kv, it.filter)
-        });
-        (wanted.collect(), [revision, compacted])
-    });
-    let mut shared_slices = selection.map(|selection| (huge.lock(), selection));
-    if let Some(events) =
-        shared_slices.as_ref().and_then(|(slices, selection)| slices.get(selection)?.upgrade())
-    {
-        return slice(events);
-    }
     if !hold.try_set(memory(count, bytes)) {
         return Ok(Attempt::NoRoom(memory(count, bytes)));
     }
@@ -124,13 +119,16 @@ fn attempt<S: WatchSource>(
         return Err(Error::Compacted);
     }
     let mut shared = SharedRevision::new(Arc::new(RevisionEvents { revision, events }));
-    shared.hold = Some(if shared_slices.is_some() { hold.into_shared() } else { hold });
-    let shared = Arc::new(shared);
-    if let Some((mut slices, selection)) = shared_slices.take() {
-        slices.retain(|_, slice| slice.strong_count() > 0);
-        slices.insert(selection, Arc::downgrade(&shared));
-    }
-    slice(shared)
+    shared.hold = Some(hold);
+    Ok(slice(shared))
+}
+
+/// A huge revision, which each watcher reads while it is sent.
+fn unread(source: &impl WatchSource, revision: i64) -> Result<SharedRevision, Error> {
+    let mut shared = SharedRevision::new(Arc::new(RevisionEvents { revision, events: Vec::new() }));
+    shared.unread =
+        Some(Unread { batches: source.batched(revision)?, pinned: Arc::new(revision - 1) });
+    Ok(shared)
 }
 
 /// The distinct ranges, and for each the first wanted revision and whether anybody wants `prev_kv`.
@@ -144,14 +142,23 @@ fn merged(interests: &[Interest]) -> (Vec<KeyRange>, IntervalIndex<(i64, bool)>)
     (ranges.into_keys().cloned().collect(), index)
 }
 
-/// The number and the bytes of the events up to the revision that fills a slice.
-fn fitting(events: &[FeedEvent], sizes: &[usize], tuning: &Tuning) -> (usize, usize) {
+/// The number and the bytes of the events up to the revision that fills a slice, or before a huge one.
+fn fitting(
+    events: &[FeedEvent],
+    sizes: &[usize],
+    tuning: &Tuning,
+    huge_bytes: usize,
+) -> (usize, usize) {
     let (mut count, mut bytes) = (0, 0);
     for revision in events
         .chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision)
         .take(tuning.slice_revisions.max(1))
     {
-        bytes += sizes[count..][..revision.len()].iter().sum::<usize>();
+        let own = sizes[count..][..revision.len()].iter().sum();
+        if memory(revision.len(), own) > huge_bytes {
+            break;
+        }
+        bytes += own;
         count += revision.len();
         if bytes >= tuning.slice_bytes || count >= tuning.slice_events {
             break;

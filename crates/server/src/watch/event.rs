@@ -1,18 +1,17 @@
 //! Events that watchers share. Each watcher selects its own when they are sent, and the first one that
 //! needs an event encodes it for all others. So memory grows with events plus watchers.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, Shared};
 use kelson_api::Error;
 use kelson_api::mvccpb::{Event, KeyValue};
-use kelson_storage::{FeedEvent, RevisionEvents};
+use kelson_storage::{EventBatch, EventSelection, FeedEvent, RevisionEvents};
 use prost::encoding::message;
 
-use super::watchers::{EventFilter, Interest};
-use super::{IdMap, KeyRange};
+use super::IdMap;
+use super::watchers::Interest;
 use crate::activity::budget::Hold;
 
 /// The number of the events in a `WatchResponse`.
@@ -25,11 +24,15 @@ const UNSORTED_MAX: usize = 16;
 /// A running read of the previous key-value pairs that the feed lacks, by the number of their event.
 pub(super) type Completion = Shared<BoxFuture<'static, Result<Arc<IdMap<KeyValue>>, Error>>>;
 
-/// Range, first revision, `prev_kv` and filter of each watcher; the last revision and the compacted one.
-type Selection = (BTreeSet<(KeyRange, i64, bool, EventFilter)>, [i64; 2]);
+/// A huge revision, and the earlier one that it keeps from compaction.
+pub(super) struct Unread {
+    pub(super) batches: BatchedRevision,
+    pub(super) pinned: Arc<i64>,
+}
 
-/// The huge slices of history that streams are sending.
-pub(super) type HugeSlices = parking_lot::Mutex<BTreeMap<Selection, Weak<SharedRevision>>>;
+/// Finds the batches in which a watcher gets one huge revision. May block.
+pub type BatchedRevision =
+    Arc<dyn Fn(&EventSelection) -> Result<Vec<EventBatch>, Error> + Send + Sync>;
 
 /// The events of one revision, or of some history that ends with it. Cheap to share and never changed.
 pub struct SharedRevision {
@@ -41,6 +44,8 @@ pub struct SharedRevision {
     /// Must be awaited before a frame with `prev_kv` is made.
     pub(super) completion: Option<Completion>,
     pub(super) hold: Option<Hold>,
+    /// Stands in for the events.
+    pub(super) unread: Option<Unread>,
 }
 
 /// Without and with the previous key-value pairs.
@@ -59,6 +64,7 @@ impl SharedRevision {
             bytes,
             completion: None,
             hold: None,
+            unread: None,
         }
     }
 
@@ -130,15 +136,16 @@ impl SharedRevision {
             let prev_kv = self.previous(*index).filter(|_| prev_kv).cloned();
             Event { r#type: *kind as i32, kv: Some(kv.clone()), prev_kv }
         };
-        let encode = || {
-            let events = Vec::from_iter(indexes.iter().map(event));
-            let mut bytes =
-                Vec::with_capacity(message::encoded_len_repeated(EVENTS_FIELD, &events));
-            message::encode_repeated(EVENTS_FIELD, &events, &mut bytes);
-            bytes.into()
-        };
+        let encode = || encode_events(&Vec::from_iter(indexes.iter().map(event)));
         self.encoded[slot][usize::from(prev_kv)].get_or_init(encode).clone()
     }
+}
+
+/// Events as field 11 of a `WatchResponse`.
+pub(super) fn encode_events(events: &[Event]) -> Bytes {
+    let mut bytes = Vec::with_capacity(message::encoded_len_repeated(EVENTS_FIELD, events));
+    message::encode_repeated(EVENTS_FIELD, events, &mut bytes);
+    bytes.into()
 }
 
 /// Bytes in the keys and values of an event.

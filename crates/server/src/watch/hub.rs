@@ -62,7 +62,6 @@ impl<S: WatchSource> Hub<S> {
         let (stats, readers) =
             (Arc::<WatchStats>::default(), || BlockingPool::with(tuning.slice_reads_max));
         let handle = HubHandle {
-            huge_slices: Arc::default(),
             inbox: sender,
             next_stream: Arc::default(),
             stats: stats.clone(),
@@ -248,17 +247,12 @@ impl<S: WatchSource> Hub<S> {
     }
 
     /// After a snapshot or a huge revision, the feed lacks the next one. One read then serves all
-    /// watchers. Returns its last revision and its events, or `None` if it fails.
+    /// watchers. Returns its last revision and its events, or `None` if it fails or would be huge.
     async fn read_history(&mut self) -> Option<(i64, Vec<Arc<RevisionEvents>>)> {
         let (source, router) = (self.source.clone(), std::mem::take(&mut self.router));
-        let (from, Tuning { slice_revisions, slice_bytes, .. }) = (self.position + 1, self.tuning);
-        let read = move || {
-            (
-                source
-                    .changes_of(from, slice_revisions, slice_bytes, &|key| router.is_watched(key)),
-                router,
-            )
-        };
+        let (from, tuning) = (self.position + 1, self.tuning);
+        let read =
+            move || (source.bounded_changes(from, &tuning, &|key| router.is_watched(key)), router);
         let changes;
         (changes, self.router) = self.readers.run(read).await.ok()?;
         changes
@@ -304,8 +298,10 @@ impl<S: WatchSource> Hub<S> {
         let previous = (changes.len() > 0).then(|| self.source.previous(changes.collect()));
         let bytes = shared.bytes() + previous.iter().flat_map(|it| &it.sizes).sum::<usize>();
         let mut hold = self.holder.hold_for(Use::Response, true);
-        hold.set(memory(revised.events.len(), bytes) + size_of_val(&routes.watchers[..]));
-        let has_room = hold.is_within_limits();
+        let memory = memory(revised.events.len(), bytes);
+        hold.set(memory + size_of_val(&routes.watchers[..]));
+        // The budget admits one response of any size, but history can send a revision in batches.
+        let has_room = hold.is_within_limits() && memory <= self.holder.budget.bytes / 2;
         shared.hold = Some(hold);
         if let Some(previous) = previous.filter(|_| has_room || bytes <= PIECE) {
             let (readers, indexes) = (self.readers.clone(), routes.incomplete.clone());

@@ -10,6 +10,7 @@
 //! The hub waits for no stream, and each stream waits only for its own client, so no client can
 //! slow down another. Watches only read; they propose nothing.
 
+mod batched;
 mod catch_up;
 mod event;
 mod hub;
@@ -23,7 +24,7 @@ mod stream;
 mod subscription;
 mod watchers;
 
-pub use event::SharedRevision;
+pub use event::{BatchedRevision, SharedRevision};
 pub use hub::Hub;
 pub use interval_index::{IntervalIndex, KeyRange};
 pub use response::{WatchCodec, WatchReply};

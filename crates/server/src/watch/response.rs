@@ -9,6 +9,8 @@ use kelson_api::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
+use crate::net::direct::MessagePart;
+
 /// Buffer that tonic allocates per stream and direction. It is small because there are many watch
 /// streams and most are idle; it grows with the traffic. Unit: bytes.
 const BUFFER_BYTES: usize = 1024;
@@ -23,6 +25,14 @@ pub struct WatchReply {
     pub head: WatchResponse,
     /// The events as encoded field 11. In a long response, one item can have several.
     pub events: Vec<Bytes>,
+}
+
+pub(super) type ReplyPart = MessagePart<WatchResponse>;
+
+impl From<WatchReply> for ReplyPart {
+    fn from(WatchReply { head, events }: WatchReply) -> Self {
+        Self { head: Some(head), fields: events, remaining: 0 }
+    }
 }
 
 impl WatchReply {

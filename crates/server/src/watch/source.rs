@@ -1,15 +1,18 @@
 //! Where watches get revisions and response headers from: the running member, or a model in tests.
 //! All data is what this member has applied; nothing here waits for a quorum.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::ResponseHeader;
-use kelson_api::mvccpb::KeyValue;
 use kelson_api::mvccpb::event::EventType;
+use kelson_api::mvccpb::{Event, KeyValue};
 use kelson_raft::Node;
-use kelson_storage::{Changes, Reader, RecentRevisions};
+use kelson_storage::{Changes, EventBatch, FeedEvent, Reader, RecentRevisions};
 use tokio::sync::watch;
 
+use super::event::{BatchedRevision, encode_events};
 use super::{KeyRange, Tuning};
 
 /// A read through the index visits all changed keys. With more of them, a scan may be cheaper.
@@ -66,10 +69,57 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
         self.changes(from, max_revisions, max_bytes)
     }
 
+    /// As [`Self::changes_of`], but it may end before a huge revision, even if that is the first one.
+    ///
+    /// # Errors
+    /// As [`Self::changes`].
+    fn bounded_changes(
+        &self,
+        from: i64,
+        tuning: &Tuning,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Changes, Error> {
+        self.changes_of(from, tuning.slice_revisions, tuning.slice_bytes, wanted)
+    }
+
+    /// Keeps an applied revision readable in batches. May block. By default, it is read whole.
+    ///
+    /// # Errors
+    /// As [`Self::changes`].
+    fn batched(&self, revision: i64) -> Result<BatchedRevision, Error> {
+        let changes = self.changes(revision, 1, 1)?;
+        if changes.next <= revision {
+            return Err(Error::Corrupt);
+        }
+        let whole = changes.batches.iter().filter(|it| it.revision == revision);
+        let mut events = Vec::from_iter(whole.flat_map(|it| it.events.clone()));
+        for event in events.iter_mut().filter(|event| event.lacks_prev_kv()) {
+            event.prev_kv = self.kv_before(&event.kv.key, revision);
+        }
+        let compacted = self.compacted();
+        if revision < compacted {
+            return Err(Error::Compacted);
+        }
+        Ok(Arc::new(move |wanted| {
+            let range = KeyRange::parse(&wanted.range.0, &wanted.range.1);
+            let selected = events.iter().filter(|event| {
+                wanted.kinds.contains(&event.kind)
+                    && range.as_ref().is_some_and(|range| range.contains(&event.kv.key))
+            });
+            let batch = |FeedEvent { kind, kv, prev_kv }| {
+                let prev_kv = prev_kv.filter(|_| wanted.prev_kv && revision > compacted);
+                let events = vec![Event { r#type: kind.into(), kv: Some(kv), prev_kv }];
+                let encoded_len = encode_events(&events).len();
+                EventBatch { encoded_len, read: Box::new(|| Ok(events)) }
+            };
+            Ok(selected.cloned().map(batch).collect())
+        }))
+    }
+
     /// State of `key` just before `revision`, if it existed and is not compacted. May block.
     fn kv_before(&self, key: &[u8], revision: i64) -> Option<KeyValue>;
 
-    /// As [`Self::changes_of`], for wanted keys that lie in these ranges.
+    /// As [`Self::bounded_changes`], for wanted keys that lie in these ranges.
     ///
     /// # Errors
     /// As [`Self::changes`].
@@ -81,7 +131,7 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
         tuning: &Tuning,
         wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Changes, Error> {
-        self.changes_of(from, tuning.slice_revisions, tuning.slice_bytes, wanted)
+        self.bounded_changes(from, tuning, wanted)
     }
 
     /// True only if no key of the range has changed from revision `from` on. Does not block.
@@ -146,6 +196,20 @@ impl WatchSource for MemberSource {
         self.reader.changes_of(from, max_revisions, max_bytes, wanted)
     }
 
+    fn bounded_changes(
+        &self,
+        from: i64,
+        tuning: &Tuning,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Changes, Error> {
+        self.reader.bounded_changes(from, tuning.slice_revisions, tuning.slice_bytes, wanted)
+    }
+
+    fn batched(&self, revision: i64) -> Result<BatchedRevision, Error> {
+        let events = self.reader.pin_events(revision)?;
+        Ok(Arc::new(move |wanted| events.batches(wanted)))
+    }
+
     fn kv_before(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
         self.reader.kv_before(key, revision)
     }
@@ -165,7 +229,7 @@ impl WatchSource for MemberSource {
         if let Some(changes) = indexed(CHANGED_KEYS_MAX)? {
             return Ok(changes);
         }
-        let scanned = self.changes_of(from, tuning.slice_revisions, tuning.slice_bytes, wanted)?;
+        let scanned = self.bounded_changes(from, tuning, wanted)?;
         let mut events = scanned.batches.iter().flat_map(|it| &it.events);
         let has_any =
             events.any(|it| (wants_puts || it.kind == EventType::Delete) && wanted(&it.kv.key));

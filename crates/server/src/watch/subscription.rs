@@ -61,7 +61,6 @@ pub(super) enum HubRequest {
 /// Sends requests to the hub, and holds what all streams share. Clones share it, too.
 #[derive(Clone)]
 pub struct HubHandle {
-    pub(super) huge_slices: Arc<super::event::HugeSlices>,
     pub(super) inbox: UnboundedSender<(StreamId, HubRequest)>,
     pub(super) next_stream: Arc<AtomicU64>,
     pub(super) stats: Arc<WatchStats>,

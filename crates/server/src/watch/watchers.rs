@@ -7,6 +7,7 @@ use kelson_api::Error;
 use kelson_api::etcdserverpb::WatchCreateRequest;
 use kelson_api::etcdserverpb::watch_create_request::FilterType;
 use kelson_api::mvccpb::event::EventType;
+use kelson_storage::EventSelection;
 
 use super::{IdMap, KeyRange, WatcherKey};
 use crate::activity::budget::Hold;
@@ -50,6 +51,14 @@ pub(super) struct Interest {
     pub(super) next: i64,
     /// The reads after which it gets a progress notification, if it wants any.
     pub(super) topics: Option<[Topic; 2]>,
+}
+
+impl Interest {
+    pub(super) fn selection(&self) -> EventSelection {
+        let mut kinds = vec![EventType::Put, EventType::Delete];
+        kinds.retain(|kind| self.filter.passes(*kind));
+        EventSelection { range: self.range.fields(), kinds, prev_kv: self.prev_kv }
+    }
 }
 
 /// Where a watcher currently gets its events from.

@@ -10,7 +10,7 @@ use kelson_api::mvccpb::event::EventType;
 use super::compact::RevisionPin;
 use super::feed::deletion;
 use super::index::IndexEntry;
-use super::reader::{Reader, client_error};
+use super::reader::{HUGE_REVISION, Reader, client_error};
 use super::span::KeySpan;
 use super::walk::{FoundRow, read_rows, resolve_all, walk_changes};
 use crate::base::types::{Changes, FeedEvent, RevisionEvents, RevisionKey};
@@ -18,11 +18,11 @@ use crate::base::types::{Changes, FeedEvent, RevisionEvents, RevisionKey};
 /// One read returns about this many events at most.
 const EVENTS_MAX: usize = 1024;
 
-struct Change {
-    at: RevisionKey,
-    size: u32,
-    is_deletion: bool,
-    newest: IndexEntry,
+pub(super) struct Change {
+    pub(super) at: RevisionKey,
+    pub(super) size: u32,
+    pub(super) is_deletion: bool,
+    pub(super) newest: IndexEntry,
 }
 
 /// What some changes have replaced. No compaction removes it until this is dropped.
@@ -40,7 +40,7 @@ impl Reader {
             && from >= self.compacted()
     }
 
-    /// As [`Reader::changes_of`], for ranges given as key and range end. Returns `None` if more than
+    /// As [`Reader::bounded_changes`], for ranges given as key and range end. Returns `None` if more than
     /// `keys_max` keys have changed.
     ///
     /// # Errors
@@ -91,7 +91,7 @@ impl Reader {
         Ok(Some(Changes { batches: batches.collect(), next, store_revision }))
     }
 
-    fn events(&self, changes: &[Change], from: i64) -> Result<Vec<FeedEvent>, Error> {
+    pub(super) fn events(&self, changes: &[Change], from: i64) -> Result<Vec<FeedEvent>, Error> {
         let event = |kind, kv| FeedEvent { kind, kv, prev_kv: None };
         let in_memory = |Change { at, is_deletion, newest, .. }: &Change| {
             self.state.feed.event(*at).or_else(|| match is_deletion {
@@ -140,7 +140,9 @@ fn keep_first(changes: &mut Vec<Change>, max_bytes: usize) -> Option<i64> {
         bytes += change.size as usize;
         bytes >= max_bytes || *count >= EVENTS_MAX
     })?;
-    let last = filling.at.main;
+    let rows = changes.iter().filter(|change| change.at.main == filling.at.main);
+    let memory: usize = rows.map(|change| change.size as usize + size_of::<FeedEvent>()).sum();
+    let last = filling.at.main - i64::from(memory > HUGE_REVISION);
     changes.retain(|change| change.at.main <= last);
     Some(last)
 }

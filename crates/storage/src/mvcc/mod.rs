@@ -8,6 +8,7 @@ pub(crate) mod cache;
 pub(crate) mod changed;
 pub(crate) mod compact;
 mod entry;
+pub(crate) mod event_batches;
 pub(crate) mod feed;
 mod history;
 pub(crate) mod index;

@@ -36,6 +36,8 @@ use crate::base::types::{
 
 /// Rows of history read from disk in one batch.
 const SCAN_ROWS: usize = 1000;
+/// The events of a huge revision take more memory than this. Unit: bytes.
+pub(super) const HUGE_REVISION: usize = 8 << 20;
 
 /// Reads the state. Cheap to clone.
 #[derive(Clone)]
@@ -168,6 +170,31 @@ impl Reader {
         max_bytes: usize,
         wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Changes, Error> {
+        self.changes_below(usize::MAX, from, (max_revisions, max_bytes), wanted)
+    }
+
+    /// As [`Reader::changes_of`], but a read of the disk ends before a huge revision, even if that is the
+    /// first one. [`Reader::pin_events`] reads such a revision.
+    ///
+    /// # Errors
+    /// As [`Reader::changes`].
+    pub fn bounded_changes(
+        &self,
+        from: i64,
+        max_revisions: usize,
+        max_bytes: usize,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Changes, Error> {
+        self.changes_below(HUGE_REVISION, from, (max_revisions, max_bytes), wanted)
+    }
+
+    fn changes_below(
+        &self,
+        revision_max: usize,
+        from: i64,
+        (max_revisions, max_bytes): (usize, usize),
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Changes, Error> {
         let store_revision = self.revision();
         self.state.compaction.check_readable(from)?;
         let (batches, next) = match self.state.feed.slice(from, max_revisions, max_bytes) {
@@ -178,7 +205,7 @@ impl Reader {
             None => {
                 let span = i64::try_from(max_revisions.max(1)).unwrap_or(i64::MAX);
                 let until = self.state.feed.first().min(from.max(2).saturating_add(span));
-                self.history(from..until, max_bytes, wanted).map_err(client_error)?
+                self.history(from..until, max_bytes, revision_max, wanted).map_err(client_error)?
             }
         };
         self.state.compaction.check_readable(from)?;
@@ -203,13 +230,14 @@ impl Reader {
         &self,
         revisions: Range<i64>,
         max_bytes: usize,
+        revision_max: usize,
         wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Result<(Vec<Arc<RevisionEvents>>, i64), RequestError> {
         let persister = self.state.persister();
         count(&self.state.counters.disk_reads, 1);
         let mut batches: Vec<RevisionEvents> = Vec::new();
         let mut next_key = RevisionKey { main: revisions.start.max(0), sub: 0 };
-        let mut bytes = 0;
+        let (mut bytes, mut revision_bytes) = (0, 0);
         let next = 'reading: loop {
             let (rows, _) = persister.scan_with(Scan {
                 from: next_key,
@@ -227,7 +255,14 @@ impl Reader {
                     break 'reading revision.min(revisions.end);
                 }
                 let Some(event) = self.event(row, revisions.start, wanted)? else { continue };
-                bytes += event.kv.encoded_len();
+                let len = event.kv.encoded_len();
+                bytes += len;
+                revision_bytes =
+                    len + size_of::<FeedEvent>() + if is_next { 0 } else { revision_bytes };
+                if revision_bytes > revision_max {
+                    batches.retain(|batch| batch.revision < revision);
+                    break 'reading revision;
+                }
                 match batches.last_mut() {
                     Some(batch) if !is_next => batch.events.push(event),
                     _ => batches.push(RevisionEvents { revision, events: vec![event] }),

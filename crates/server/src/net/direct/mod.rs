@@ -136,6 +136,22 @@ pub fn put_message(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out[start + 1..start + MESSAGE_HEADER].copy_from_slice(&len.to_be_bytes());
 }
 
+/// A response of a stream, or a part of a long one.
+pub(crate) struct MessagePart<M> {
+    /// `None` if it continues a message.
+    pub(crate) head: Option<M>,
+    /// The encoded fields that follow.
+    pub(crate) fields: Vec<bytes::Bytes>,
+    /// Bytes of the message that come in later parts.
+    pub(crate) remaining: usize,
+}
+
+impl<M> From<M> for MessagePart<M> {
+    fn from(whole: M) -> Self {
+        Self { head: Some(whole), fields: Vec::new(), remaining: 0 }
+    }
+}
+
 /// The responses of a stream.
 pub trait ReplyStream: Send {
     /// Appends messages that are ready, with their headers, up to some size; the next call continues

@@ -3,9 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use futures::StreamExt;
 use kelson_api::Error;
+use parking_lot::Mutex;
 
 use super::WatchStream;
+use crate::watch::batched::{BatchedReply, ReplyParts};
+use crate::watch::response::ReplyPart;
 use crate::watch::subscription::{Delivery, ProgressOrigin};
 use crate::watch::watchers::WatcherState;
 use crate::watch::{SharedRevision, WatchReply, WatchSource, WatcherKey};
@@ -16,6 +20,8 @@ pub(super) struct Sending {
     pub(super) events: Option<Arc<SharedRevision>>,
     /// The remaining watchers, the next one last, each with the first revision that it wants.
     pub(super) watchers: Vec<(WatcherKey, i64)>,
+    /// The watcher that is getting a huge revision, and the rest of its response.
+    batched: Option<(WatcherKey, Mutex<ReplyParts>)>,
 }
 
 impl<S: WatchSource, R> WatchStream<S, R> {
@@ -56,6 +62,25 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         self.sending.events = Some(events);
     }
 
+    /// The next part of a huge revision, if a watcher is getting one. Cancel safe.
+    pub(super) async fn next_batch(&mut self) -> Option<ReplyPart> {
+        let (watcher_key, parts) = self.sending.batched.as_mut()?;
+        match parts.get_mut().next().await {
+            Some(Ok(part)) => {
+                if let Some(watcher) = self.watchers.get_mut(*watcher_key)
+                    && let Some(events) = &self.sending.events
+                {
+                    (watcher.is_active, watcher.told) = (true, events.revision());
+                }
+                return Some(part);
+            }
+            // The client resumes, and gets the revision or learns of its compaction.
+            Some(Err(_)) => self.end(Err(Error::Stopped.into())),
+            None => self.sending.batched = None,
+        }
+        None
+    }
+
     /// Makes the response of the next watcher. Returns false if none is left. Cancel safe.
     pub(super) async fn send_events(&mut self) -> bool {
         let (Some(events), Some(&(watcher_key, from))) =
@@ -75,6 +100,22 @@ impl<S: WatchSource, R> WatchStream<S, R> {
             return false;
         }
         self.sending.watchers.pop();
+        if let Some(unread) = events.unread.as_ref().filter(|_| from <= events.revision()) {
+            let header = self.source.header(events.revision());
+            let reply = BatchedReply {
+                head: WatchReply::events(header, watcher.watch_id, Vec::new()).head,
+                fragment_bytes: if watcher.fragment {
+                    self.options.fragment_bytes
+                } else {
+                    usize::MAX
+                },
+                hub: self.subscription.hub.clone(),
+                holder: Arc::clone(&self.holder),
+            };
+            let parts = reply.parts(Arc::clone(&unread.batches), watcher.interest.selection());
+            self.sending.batched = Some((watcher_key, Mutex::new(parts)));
+            return true;
+        }
         let (frames, count) = events.frames(&watcher.interest, from);
         if count > 0 {
             (watcher.is_active, watcher.told) = (true, events.revision());

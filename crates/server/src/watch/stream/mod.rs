@@ -27,6 +27,7 @@ use self::deliveries::Sending;
 use self::history::RunningSlice;
 use self::inputs::{RareInputs, StreamInput};
 use self::progress::progress_timer;
+use super::response::ReplyPart;
 use super::subscription::{HubHandle, Subscription};
 use super::watchers::Watchers;
 use super::{WatchReply, WatchSource, WatcherKey};
@@ -70,6 +71,8 @@ pub struct WatchStream<S: WatchSource, R> {
     /// Responses in order. They and then `sending` come before anything else is handled.
     ready: VecDeque<WatchReply>,
     sending: Sending,
+    /// The parts that [`Self::next`] has joined so far.
+    joined: Option<WatchReply>,
     holder: Arc<Holder>,
     progress_timer: Interval,
     rare_inputs: Arc<RareInputs>,
@@ -116,6 +119,7 @@ where
             slice: None,
             ready: VecDeque::new(),
             sending: Sending::default(),
+            joined: None,
             holder: Arc::default(),
             progress_timer: progress_timer(options.progress_interval),
             rare_inputs: Arc::default(),
@@ -151,14 +155,40 @@ where
         })
     }
 
+    /// As [`Self::responses`], but a huge response comes in parts.
+    pub(crate) fn parts(self) -> impl Stream<Item = Result<ReplyPart, Status>> + Send + 'static {
+        futures::stream::unfold(Box::new(self), |mut stream| async move {
+            Some((stream.next_part().await?, stream))
+        })
+    }
+
     /// The next response; `None` after the end of the stream or after its error.
     pub async fn next(&mut self) -> Option<Result<WatchReply, Status>> {
+        loop {
+            let ReplyPart { head, fields, remaining } = match self.next_part().await? {
+                Ok(part) => part,
+                Err(status) => return Some(Err(status)),
+            };
+            match head {
+                Some(head) => self.joined = Some(WatchReply { head, events: fields }),
+                None => self.joined.as_mut()?.events.extend(fields),
+            }
+            if remaining == 0 {
+                return self.joined.take().map(Ok);
+            }
+        }
+    }
+
+    async fn next_part(&mut self) -> Option<Result<ReplyPart, Status>> {
         loop {
             if let Some(response) = self.ready.pop_front() {
                 if let Some(time) = failpoint::delay("beforeSendWatchResponse") {
                     tokio::time::sleep(time).await;
                 }
-                return Some(Ok(response));
+                return Some(Ok(response.into()));
+            }
+            if let Some(part) = self.next_batch().await {
+                return Some(Ok(part));
             }
             if self.send_events().await {
                 continue;

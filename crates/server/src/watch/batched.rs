@@ -1,0 +1,79 @@
+//! Sends a huge revision to one watcher. Its events are read in batches, as fast as the client takes them.
+
+use std::sync::Arc;
+
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryFutureExt, TryStreamExt};
+use kelson_api::etcdserverpb::WatchResponse;
+use kelson_api::{Error, Message};
+use kelson_storage::{EventBatch, EventSelection};
+
+use super::event::{BatchedRevision, encode_events, memory};
+use super::response::ReplyPart;
+use super::{HubHandle, WatchReply};
+use crate::activity::budget::{Hold, Holder, Use};
+
+pub(super) type ReplyParts = BoxStream<'static, Result<ReplyPart, Error>>;
+
+pub(super) struct BatchedReply {
+    pub(super) head: WatchResponse,
+    /// A response of this size is split into fragments.
+    pub(super) fragment_bytes: usize,
+    pub(super) hub: HubHandle,
+    pub(super) holder: Arc<Holder>,
+}
+
+struct Remaining {
+    reply: BatchedReply,
+    batches: std::vec::IntoIter<EventBatch>,
+    total_bytes: usize,
+    bytes: usize,
+    /// Counts the batch that is being sent.
+    hold: Option<Hold>,
+}
+
+impl BatchedReply {
+    /// There are no parts if no event is selected.
+    pub(super) fn parts(self, revision: BatchedRevision, wanted: EventSelection) -> ReplyParts {
+        let measure = async move {
+            let batches = self.hub.readers.run(move || revision(&wanted)).await;
+            let batches = batches.map_err(|_| Error::Stopped)??.into_iter();
+            let bytes = batches.as_slice().iter().map(|batch| batch.encoded_len).sum();
+            let all = Remaining { reply: self, batches, total_bytes: bytes, bytes, hold: None };
+            let parts = stream::try_unfold(all, Remaining::next);
+            Ok(parts.map_ok(|parts| stream::iter(parts).map(Ok)).try_flatten())
+        };
+        measure.try_flatten_stream().boxed()
+    }
+}
+
+impl Remaining {
+    async fn next(mut self) -> Result<Option<(Vec<ReplyPart>, Self)>, Error> {
+        let Some(EventBatch { encoded_len, read }) = self.batches.next() else { return Ok(None) };
+        let BatchedReply { head, fragment_bytes, hub, holder } = &self.reply;
+        self.hold = None;
+        // A watcher has no deadline, and its client would take a refusal for the end.
+        while self.hold.is_none() {
+            self.hold = holder.wait_for(Use::Backlog, memory(0, encoded_len)).await.ok();
+        }
+        let read = move || read().map(|events| (events.len(), encode_events(&events)));
+        let (count, events) = hub.readers.run(read).await.map_err(|_| Error::Stopped)??;
+        if events.len() != encoded_len {
+            // Only a compaction at this very revision removes some of its rows.
+            return Err(Error::Compacted);
+        }
+        hub.stats.count_events_sent(count as u64);
+        let is_first = self.bytes == self.total_bytes;
+        self.bytes -= encoded_len;
+        let parts = if head.encoded_len() + self.total_bytes >= *fragment_bytes {
+            let reply = WatchReply { head: head.clone(), events: vec![events] };
+            let mut fragments = reply.into_fragments(*fragment_bytes);
+            fragments.iter_mut().for_each(|it| it.head.fragment |= self.bytes > 0);
+            fragments.into_iter().map(ReplyPart::from).collect()
+        } else {
+            let head = is_first.then(|| head.clone());
+            vec![ReplyPart { head, fields: vec![events], remaining: self.bytes }]
+        };
+        Ok(Some((parts, self)))
+    }
+}

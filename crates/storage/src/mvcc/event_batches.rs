@@ -1,0 +1,162 @@
+//! Reads a revision that is too large for memory in batches. The index knows the length of each batch
+//! beforehand, which a gRPC message needs.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kelson_api::mvccpb::Event;
+use kelson_api::mvccpb::event::EventType;
+use kelson_api::{Error, Message};
+use prost::length_delimiter_len;
+
+use super::changed::Change;
+use super::compact::RevisionPin;
+use super::feed::deletion;
+use super::index::IndexEntry;
+use super::reader::{Reader, client_error};
+use super::span::KeySpan;
+use super::walk::{FoundRow, resolve_all, walk_changes};
+
+/// A batch ends with the event that makes it this long. Unit: bytes.
+const BATCH_BYTES: usize = 48 << 10;
+
+/// What one watcher wants of a revision.
+#[derive(Clone, Debug)]
+pub struct EventSelection {
+    /// Key and range end, as in a request.
+    pub range: (Bytes, Bytes),
+    /// The kinds that pass its filters.
+    pub kinds: Vec<EventType>,
+    /// Whether events have their previous key-value pairs.
+    pub prev_kv: bool,
+}
+
+/// Consecutive events that are not read yet.
+pub struct EventBatch {
+    /// What they add to the length of a watch response. Unit: bytes.
+    pub encoded_len: usize,
+    /// Reads them. May block.
+    pub read: Box<dyn FnOnce() -> Result<Vec<Event>, Error> + Send>,
+}
+
+/// A revision whose events no compaction removes while this or one of its batches exists.
+pub struct PinnedEvents {
+    reader: Reader,
+    /// At the revision before, unless that is compacted.
+    pin: RevisionPin,
+    revision: i64,
+}
+
+/// Each operation changes its keys in key order, so a walk over the index finds few runs.
+struct Run {
+    first: IndexEntry,
+    last: IndexEntry,
+    subs: Range<i64>,
+    encoded_len: usize,
+}
+
+impl Reader {
+    /// Keeps the events of an applied revision readable.
+    ///
+    /// # Errors
+    /// `Compacted`.
+    pub fn pin_events(&self, revision: i64) -> Result<Arc<PinnedEvents>, Error> {
+        let pin = self.pin(revision - 1).or_else(|_| self.pin(revision))?;
+        Ok(Arc::new(PinnedEvents { reader: self.clone(), pin, revision }))
+    }
+}
+
+impl PinnedEvents {
+    /// The selected events in their order. Reads no values.
+    ///
+    /// # Errors
+    /// `Compacted` if a snapshot has replaced the state.
+    pub fn batches(self: &Arc<Self>, wanted: &EventSelection) -> Result<Vec<EventBatch>, Error> {
+        let (mut runs, prev_kv) = (Vec::<Run>::new(), wanted.prev_kv);
+        self.walk(&KeySpan::new(&wanted.range.0, &wanted.range.1), prev_kv, |change, previous| {
+            let kind = if change.is_deletion { EventType::Delete } else { EventType::Put };
+            if !wanted.kinds.contains(&kind) {
+                return;
+            }
+            let encoded_len = event_len(&change, previous.as_ref());
+            let (sub, last) = (change.at.sub, change.newest);
+            match runs.last_mut() {
+                Some(run) if run.subs.end == sub && run.encoded_len < BATCH_BYTES => {
+                    (run.last, run.subs.end) = (last, sub + 1);
+                    run.encoded_len += encoded_len;
+                }
+                _ => runs.push(Run { first: last.clone(), last, subs: sub..sub + 1, encoded_len }),
+            }
+        })?;
+        runs.sort_unstable_by_key(|run| run.subs.start);
+        let batch = |run: Run| {
+            let (pinned, encoded_len) = (Arc::clone(self), run.encoded_len);
+            EventBatch { encoded_len, read: Box::new(move || pinned.read(&run, prev_kv)) }
+        };
+        Ok(runs.into_iter().map(batch).collect())
+    }
+
+    fn read(&self, run: &Run, prev_kv: bool) -> Result<Vec<Event>, Error> {
+        let end = Bytes::from([run.last.key(), &[0]].concat());
+        let span = KeySpan::new(&Bytes::copy_from_slice(run.first.key()), &end);
+        let (mut changes, mut existed, mut rows) = (Vec::new(), Vec::new(), Vec::new());
+        self.walk(&span, prev_kv, |change, previous| {
+            if run.subs.contains(&change.at.sub) {
+                changes.push(change);
+                existed.push(previous.is_some());
+                rows.extend(previous);
+            }
+        })?;
+        let mut previous = Vec::new();
+        resolve_all(&self.reader.state, self.pin.revision(), true, rows, &mut previous)
+            .map_err(client_error)?;
+        let mut previous = previous.into_iter();
+        let events = self.reader.events(&changes, self.revision)?.into_iter().zip(existed);
+        let events = events.map(|(event, existed)| Event {
+            r#type: event.kind.into(),
+            kv: Some(event.kv),
+            prev_kv: if existed { previous.next() } else { None },
+        });
+        Ok(events.collect())
+    }
+
+    /// Visits the changes of a span in key order, each with the row for its `prev_kv`.
+    fn walk(
+        &self,
+        span: &KeySpan,
+        prev_kv: bool,
+        mut visit: impl FnMut(Change, Option<FoundRow>),
+    ) -> Result<(), Error> {
+        let (state, revision) = (&self.reader.state, self.revision);
+        let prev_kv = prev_kv && self.pin.revision() < revision;
+        walk_changes(state, span, revision, |index, _, changed| {
+            for &entry in changed {
+                let rows = index.rows_since(entry, revision).take_while(|it| it.0.main == revision);
+                let mut is_recreated = false;
+                for (at, size, is_deletion) in rows {
+                    let previous = (prev_kv && !is_recreated)
+                        .then(|| FoundRow::of(index, entry, revision - 1));
+                    let change = Change { at, size, is_deletion, newest: entry.clone() };
+                    visit(change, previous.flatten());
+                    is_recreated = is_deletion;
+                }
+            }
+            true
+        });
+        state.compaction.check_present(self.pin.revision())
+    }
+}
+
+fn event_len(change: &Change, previous: Option<&FoundRow>) -> usize {
+    // Each field number takes one byte.
+    let field = |len: usize| 1 + length_delimiter_len(len) + len;
+    let own = if change.is_deletion {
+        let kind = Event { r#type: EventType::Delete.into(), ..Event::default() };
+        let keyless = deletion(Bytes::new(), change.at.main);
+        kind.encoded_len() + field(field(change.newest.key().len()) + keyless.encoded_len())
+    } else {
+        field(change.size as usize)
+    };
+    field(own + previous.map_or(0, |row| field(row.size())))
+}

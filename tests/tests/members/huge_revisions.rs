@@ -1,0 +1,141 @@
+//! Watchers get a revision that exceeds the memory limit, whole and in order.
+
+use kelson_api::etcdserverpb as pb;
+use kelson_api::mvccpb::event::EventType;
+use kelson_testkit::PATIENCE;
+use kelson_testkit::cluster::Cluster;
+use kelson_tests::metrics::highest_memory;
+use kelson_tests::programs::kelson_binary;
+use kelson_tests::run;
+use kelson_tests::watch::{Watcher, Written, all_from, judge};
+use pb::kv_client::KvClient;
+use pb::request_op::Request;
+use pb::watch_create_request::FilterType;
+use pb::watch_request::RequestUnion;
+
+fn key(number: usize) -> String {
+    format!("{number:06}")
+}
+
+struct Store {
+    cluster: Cluster,
+    written: Written,
+    revision: i64,
+}
+
+impl Store {
+    fn with(keys: usize, bytes: usize) -> Self {
+        let flags = ["--memory-limit=128MiB", "--max-txn-ops=1000"].map(str::to_owned);
+        let cluster = Cluster::start(&kelson_binary(), 1, "http", &flags);
+        let mut store = Self { cluster, written: Written::new(), revision: 1 };
+        let puts = Vec::from_iter((0..keys).map(|number| (number, number + 1, Some(bytes))));
+        for puts in puts.chunks(((1 << 20) / bytes).min(1000)) {
+            run(store.txn(puts));
+        }
+        store
+    }
+
+    /// Each operation puts so many bytes under its first key, or deletes all keys up to its second.
+    async fn txn(&mut self, operations: &[(usize, usize, Option<usize>)]) -> i64 {
+        self.revision += 1;
+        let (mut txn, changes) =
+            (pb::TxnRequest::default(), self.written.entry(self.revision).or_default());
+        for &(first, end, bytes) in operations {
+            let value = bytes.map(|bytes| key(first).repeat(bytes / 6));
+            changes.extend((first..end).map(|number| (key(number), value.clone())));
+            let (key, range_end) = (key(first).into(), key(end).into());
+            let request = match value.map(Into::into) {
+                Some(value) => {
+                    Request::RequestPut(pb::PutRequest { key, value, ..Default::default() })
+                }
+                None => Request::RequestDeleteRange(pb::DeleteRangeRequest {
+                    key,
+                    range_end,
+                    prev_kv: false,
+                }),
+            };
+            txn.success.push(pb::RequestOp { request: Some(request) });
+        }
+        KvClient::new(self.cluster.channel(0)).txn(txn).await.expect("a transaction");
+        self.revision
+    }
+
+    async fn watch(&self, from: i64, change: fn(&mut pb::WatchCreateRequest)) -> Watcher {
+        let mut request = all_from(from);
+        if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
+            change(create);
+        }
+        let mut watcher = Watcher::open_with(&self.cluster.channel(0), request).await;
+        assert!(watcher.next(PATIENCE).await.expect("a response").created);
+        watcher
+    }
+
+    /// All responses, with their fragments joined.
+    async fn read(&self, mut watcher: Watcher) -> Vec<pb::WatchResponse> {
+        let mut responses = watcher.until(self.revision, PATIENCE * 3).await.expect("events");
+        responses.dedup_by(|next, first| {
+            let continues = first.fragment;
+            if continues {
+                first.events.append(&mut next.events);
+                first.fragment = next.fragment;
+            }
+            continues
+        });
+        responses
+    }
+}
+
+#[test]
+fn live_and_late_watchers_get_many_deletions_in_the_order_of_their_transaction() {
+    let mut store = Store::with(50_000, 24);
+    run(async {
+        let from = store.revision + 1;
+        let live = store.watch(from, |_| ()).await;
+        store.txn(&[(7, 8, Some(900))]).await;
+        let (update, creation) = ((20_000, 20_001, Some(900)), (60_000, 60_001, Some(6)));
+        store.txn(&[(20_001, 50_000, None), creation, (0, 20_000, None), update]).await;
+        store.txn(&[(7, 8, Some(12))]).await;
+        store.txn(&[(7, 8, None)]).await;
+        let whole = store.read(live).await;
+        assert_eq!(judge(&whole, &store.written, from), Ok(()));
+        store.cluster.members[0].stop();
+        store.cluster.members[0].spawn();
+        let fragmented = store.read(store.watch(from, |it| it.fragment = true).await).await;
+        assert_eq!(judge(&fragmented, &store.written, from), Ok(()));
+        let filter = |it: &mut pb::WatchCreateRequest| {
+            (it.key, it.prev_kv, it.filters) =
+                (key(5).into(), false, vec![FilterType::Noput.into()]);
+        };
+        let filtered = store.read(store.watch(from, filter).await).await;
+        let mut wanted = Vec::from_iter(whole.into_iter().flat_map(|it| it.events));
+        wanted.retain_mut(|event| {
+            event.prev_kv.take().is_some_and(|kv| kv.key >= key(5))
+                && event.r#type() == EventType::Delete
+        });
+        assert!(filtered.into_iter().flat_map(|it| it.events).eq(wanted));
+    });
+}
+
+#[test]
+fn previous_values_take_no_memory_and_outlast_a_compaction() {
+    let mut store = Store::with(2000, 100_000);
+    store.cluster.members[0].stop();
+    store.cluster.members[0].spawn();
+    let before = highest_memory(&store.cluster.members[0]);
+    run(async {
+        let whole = store.watch(0, |_| ()).await;
+        let mut paused = store.watch(0, |it| it.fragment = true).await;
+        let from = store.txn(&[(0, 2000, None)]).await;
+        let revision = store.txn(&[(0, 1, Some(6))]).await;
+        assert!(judge(&store.read(whole).await, &store.written, from).is_ok());
+        let first = paused.next(PATIENCE).await.expect("a fragment");
+        let compaction = pb::CompactionRequest { revision, physical: false };
+        let mut kv = KvClient::new(store.cluster.channel(0));
+        kv.compact(compaction).await.expect("a compaction");
+        let mut rest = store.read(paused).await;
+        rest[0].events.splice(..0, first.events);
+        assert!(first.fragment && judge(&rest, &store.written, from).is_ok());
+    });
+    let grown = highest_memory(&store.cluster.members[0]).saturating_sub(before) >> 20;
+    assert!(grown < 80, "{grown} MiB");
+}
