@@ -135,7 +135,7 @@ fn unneeded_up_to(raft: &Raft, transfers: &Transfers, retention: &Retention) -> 
 /// Finds a stream of entries that holds up a purge and does not catch up. Its member needs a snapshot.
 pub(crate) struct LagCheck {
     transfers: Transfers,
-    /// Since when it has held up a purge, and how many entries it lacked then.
+    /// Since when it has held up a purge, and how many bytes it lacked then.
     behind: Option<(Instant, u64)>,
 }
 
@@ -147,12 +147,12 @@ impl LagCheck {
         Self { transfers, behind: None }
     }
 
-    pub(crate) fn falls_behind(&mut self, matched: u64, last: u64) -> bool {
+    pub(crate) fn falls_behind(&mut self, matched: u64) -> bool {
         if matched >= self.transfers.purge_target.load(Relaxed) {
             self.behind = None;
             return false;
         }
-        let lag = last.saturating_sub(matched);
+        let lag = self.transfers.log.bytes_after(matched);
         let (since, first_lag) = *self.behind.get_or_insert_with(|| (Instant::now(), lag));
         lag > first_lag && since.elapsed() > Self::WINDOW
     }

@@ -42,6 +42,10 @@ const ALIVE_FACTOR: u32 = 60;
 /// without end.
 const SLOW_LINE_BYTES: u64 = 1 << 20;
 
+/// The backoff after a member has rejected a snapshot: up to 32 s.
+const REJECTED_PAUSE: Duration = Duration::from_millis(250);
+const REJECTED_DOUBLINGS: u32 = 7;
+
 /// State shared by all connections of this member.
 #[derive(Clone)]
 pub(crate) struct Network {
@@ -64,7 +68,13 @@ enum Purpose {
 impl Network {
     fn client(&self, target: u64, node: &Peer, purpose: Purpose) -> MemberClient {
         self.peers.record_urls(target, &node.peer_urls);
-        MemberClient { network: self.clone(), link: self.peers.link(target), target, purpose }
+        MemberClient {
+            network: self.clone(),
+            link: self.peers.link(target),
+            target,
+            purpose,
+            rejections: 0,
+        }
     }
 }
 
@@ -90,6 +100,8 @@ pub(crate) struct MemberClient {
     link: Arc<Link>,
     target: u64,
     purpose: Purpose,
+    /// Snapshots that the member could not store.
+    rejections: u32,
 }
 
 type AppendOutcome = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
@@ -288,9 +300,7 @@ impl AppendReplies {
         let (step, mut silence) = (self.reply_timeout / REPLY_ELECTION_TIMEOUTS, Duration::ZERO);
         let reply = loop {
             let matched = self.vote.and_then(|vote| self.link.acknowledged_at_least(&vote, 0));
-            if matched
-                .is_some_and(|matched| self.lag.falls_behind(matched, self.progress.last_index()))
-            {
+            if matched.is_some_and(|matched| self.lag.falls_behind(matched)) {
                 // Without a pause, in which the log would grow on.
                 return Some(Err(Status::aborted("the member lags behind the retained log")));
             }
@@ -434,12 +444,20 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                 }
                 Ok(SnapshotResponse::new(receiver_vote))
             }
-            futures::future::Either::Left((Err(status), _)) => {
+            futures::future::Either::Left((Err(status), cancel)) => {
                 tracing::warn!(
                     "remote-peer-id" = format!("{:x}", self.target),
                     error = status.message(),
                     "failed to send database snapshot"
                 );
+                // Its disk is probably full, and each attempt reads the state of two members.
+                if status.code() == tonic::Code::DataLoss {
+                    let pause = REJECTED_PAUSE * (1 << self.rejections.min(REJECTED_DOUBLINGS));
+                    self.rejections += 1;
+                    if let Ok(closed) = tokio::time::timeout(pause, cancel).await {
+                        return Err(StreamingError::Closed(closed));
+                    }
+                }
                 Err(StreamingError::Unreachable(Unreachable::new(&status)))
             }
             futures::future::Either::Right((closed, _)) => Err(StreamingError::Closed(closed)),

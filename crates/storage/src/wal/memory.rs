@@ -200,6 +200,15 @@ impl Memory {
         0
     }
 
+    pub(super) fn bytes_after(&self, index: u64) -> u64 {
+        let of_segment = |segment: &Segment| {
+            let last = segment.location(segment.last_index().filter(|last| *last > index)?)?;
+            let start = segment.location(index + 1).map_or(0, |first| first.position);
+            Some(u64::from(last.position - start) + u64::from(last.payload_bytes))
+        };
+        self.segments.iter().filter_map(of_segment).sum()
+    }
+
     /// ID of an entry or of the purge mark. Index 0 has an ID too if nothing was purged.
     pub(super) fn id_at(&self, index: u64) -> Option<LogId> {
         if index == self.purged.index {

@@ -507,6 +507,11 @@ impl Log {
         self.0.shared.memory.lock().index_keeping(bytes)
     }
 
+    /// About the size of the written entries after this index.
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        self.0.shared.memory.lock().bytes_after(index)
+    }
+
     /// A handle to the durable index of this log.
     pub fn durable(&self) -> DurableIndex {
         self.0.shared.durable.clone()

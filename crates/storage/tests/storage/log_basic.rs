@@ -38,6 +38,16 @@ fn entries_come_back_across_segments_and_restarts() {
 }
 
 #[test]
+fn the_lag_of_a_member_counts_bytes_across_segments() {
+    let log = new_log(&SimDisk::new());
+    append(&log, [entries(1, 1..=100, 300), entries(1, 101..=130, 3000)].concat());
+    for (index, payload) in [(0, 120_000), (50, 105_000), (100, 90_000), (129, 3000), (130, 0)] {
+        let bytes = log.bytes_after(index);
+        assert!((payload..=payload * 11 / 10).contains(&bytes), "{bytes} after {index}");
+    }
+}
+
+#[test]
 fn entries_are_readable_when_append_returns() {
     let log = new_log(&SimDisk::new());
     for index in 1..=200 {

@@ -326,6 +326,36 @@ fn a_lone_member_takes_writes_again_once_there_is_room() {
 }
 
 #[test]
+fn snapshots_for_a_full_disk_are_retried_with_backoff() {
+    let mut image = Image::new(Kind::Ext4, 700);
+    let places = vec![place(&image), Place::default(), Place::default()];
+    let short_log = ["--snapshot-catchup-entries=1".to_owned()];
+    let mut cluster = Cluster::start_at(&kelson_binary(), places, &short_log);
+    cluster.stop(0);
+    let filler = leave(&image, 40 * MIB);
+    run(async {
+        for _ in 0..80 {
+            put(&cluster, 1, "missed", 1).await.expect("a put");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        cluster.spawn(0);
+        let failures = || {
+            let logs = (1..3).map(|member| cluster.members[member].log());
+            let is_failure =
+                |line: &&str| line.contains("failed to send") && line.contains("too full");
+            logs.map(|log| log.lines().filter(is_failure).count()).sum::<usize>()
+        };
+        eventually("a snapshot fails", async || failures().checked_sub(1).ok_or("none")).await;
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert!(failures() <= 7, "{}", failures());
+        std::fs::remove_file(filler).expect("make room again");
+        eventually("it has caught up", async || has(&cluster, 0, "missed").await).await;
+    });
+    drop(cluster);
+    image.unmount();
+}
+
+#[test]
 fn small_volumes_are_used() {
     for (megabytes, values) in [(64, 10), (128, 30), (300, 80)] {
         let mut image = Image::new(Kind::Ext4, megabytes);
