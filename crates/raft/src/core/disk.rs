@@ -8,6 +8,7 @@ use std::time::Duration;
 pub(crate) struct DiskBacklog {
     /// Payload of the entries that are appended and not synced.
     pub(crate) unsynced_bytes: AtomicU64,
+    pub(crate) last_append: parking_lot::Mutex<Option<tokio::time::Instant>>,
     /// Tasks that cannot go on before a sync: one that saves a vote, or a stream that is at its bound.
     blocked: AtomicUsize,
     /// Counts the finished operations of the log.

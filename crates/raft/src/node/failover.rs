@@ -1,4 +1,4 @@
-//! What the server sees and sets of the handling of slow disks and lost leaders.
+//! What the server sees and sets of the handling of slow disks, scarce CPU and lost leaders.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -15,6 +15,8 @@ pub struct FailoverState {
     pub disk_stall: Duration,
     /// The member refuses requests until its disk responds.
     pub refuses_requests: bool,
+    /// See [`Node::set_group_commit`].
+    pub group_commit: bool,
     /// Commands that were lost with a leader and proposed again.
     pub proposals_retried: u64,
     /// Leaders that were found to have no process.
@@ -29,9 +31,15 @@ impl Node {
             unsynced_bytes: progress.disk.unsynced_bytes.load(Relaxed),
             disk_stall: progress.disk.stall(),
             refuses_requests: progress.disk.is_exhausted(),
+            group_commit: self.inner.proposer.group.is_enabled.load(Relaxed),
             proposals_retried: self.inner.proposer.retried.load(Relaxed),
             leader_crashes: progress.leader_crashes.load(Relaxed),
         }
+    }
+
+    /// Whether concurrent writes may wait a few milliseconds to share a round of replication, which saves CPU.
+    pub fn set_group_commit(&self, is_enabled: bool) {
+        self.inner.proposer.group.is_enabled.store(is_enabled, Relaxed);
     }
 
     /// From now on, this member campaigns after the others.

@@ -2,6 +2,7 @@
 
 pub(crate) mod for_etcd;
 pub(crate) mod forward;
+pub(crate) mod group_commit;
 pub(crate) mod proposer;
 pub(crate) mod read_index;
 pub(crate) mod reads;

@@ -339,6 +339,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.progress.set_last_index(index);
         }
         let progress = Arc::clone(&self.progress);
+        *progress.disk.last_append.lock() = Some(tokio::time::Instant::now());
         progress.disk.unsynced_bytes.fetch_add(bytes, Relaxed);
         let done = move |result: Result<(), LogError>| {
             progress.disk.unsynced_bytes.fetch_sub(bytes, Relaxed);

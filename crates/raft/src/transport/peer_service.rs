@@ -267,28 +267,38 @@ impl Peer for PeerService {
                 return Ok(reply);
             }
         };
-        let mut entries = vec![Commands(batch)];
-        // An entry that already has a form for etcd comes from one, and stays as it is.
-        if self.peers.programs().is_mixed() && original_in(&entries[0]).is_none() {
-            // The sender has checked its commands, so one fails only if permissions have changed since.
-            entries = commands.iter().flat_map(|command| entry_of(&self.reader, command)).collect();
-        }
-        let forwarded_bytes = Arc::new(forwarded_bytes);
-        let mut results = Vec::new();
-        for entry in entries {
-            let (sender, receiver) = tokio::sync::oneshot::channel();
-            let forwarded_bytes = forwarded_bytes.clone();
-            let responder = CallbackResponder::new(move |result: ClientWriteResult<TypeConfig>| {
-                drop(forwarded_bytes);
-                // Sending fails if the calling member canceled the call.
-                drop(sender.send(result));
-            });
-            let mut writing = self.raft.write(entry).responder(responder);
-            if let Some(term) = term {
-                writing = writing.with_leader(CommittedLeaderId::new(term.0));
+        let _pending = self.proposer.group.join(commands.len(), batch.len());
+        let (raft, peers) = (self.raft.clone(), self.peers.clone());
+        let append = async move {
+            let mut entries = vec![Commands(batch)];
+            // An entry that already has a form for etcd comes from one, and stays as it is.
+            if peers.programs().is_mixed() && original_in(&entries[0]).is_none() {
+                // The sender has checked its commands, so one fails only if permissions have changed since.
+                entries = commands
+                    .iter()
+                    .flat_map(|command| entry_of(&peers.programs().reader, command))
+                    .collect();
             }
-            results.push(writing.await.map(|()| receiver));
-        }
+            let forwarded_bytes = Arc::new(forwarded_bytes);
+            let mut results = Vec::new();
+            for entry in entries {
+                let (sender, receiver) = tokio::sync::oneshot::channel();
+                let forwarded_bytes = forwarded_bytes.clone();
+                let responder =
+                    CallbackResponder::new(move |result: ClientWriteResult<TypeConfig>| {
+                        drop(forwarded_bytes);
+                        // Sending fails if the calling member canceled the call.
+                        drop(sender.send(result));
+                    });
+                let mut writing = raft.write(entry).responder(responder);
+                if let Some(term) = term {
+                    writing = writing.with_leader(CommittedLeaderId::new(term.0));
+                }
+                results.push(writing.await.map(|()| receiver));
+            }
+            results
+        };
+        let results = self.proposer.group.append_forwarded(append).await.unwrap_or_default();
         let mut outcome = None;
         for result in results {
             let one = match result {

@@ -6,6 +6,7 @@
 pub(crate) mod changes;
 pub mod compact;
 pub mod corruption;
+mod cpu;
 mod disk;
 pub mod etcd_hashes;
 pub(crate) mod key_hashes;
@@ -83,6 +84,7 @@ pub fn start(app: &App, checks: &CorruptionChecks) -> Tasks {
     );
     tasks.spawn(version::run(app.clone()).boxed());
     tasks.spawn(Arc::clone(&app.authenticator).run().boxed());
+    tasks.spawn(cpu::run(app.node.clone()).boxed());
     tasks.spawn(disk::run(app.clone()).boxed());
     tasks.spawn(space::run(app.clone()).boxed());
     tasks.spawn(peer_reads::run(app.clone()).boxed());

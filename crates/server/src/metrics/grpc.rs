@@ -265,7 +265,7 @@ impl GrpcFamilies {
         };
         let handling = extensive.then(|| {
             let name = "grpc_server_handling_seconds";
-            let options = HistogramOpts::new(name, "Time from the start of a call to its end.");
+            let options = HistogramOpts::new(name, "Time from the start of a request to its end.");
             // The default buckets are those of the middleware: 0.005 to 10 seconds.
             let made = HistogramVec::new(options, &labels).expect("a valid name");
             registry.register(Box::new(made.clone())).expect("each name of this file is new");

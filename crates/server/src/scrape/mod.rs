@@ -115,6 +115,11 @@ fn consensus(families: &mut MetricFamilies, app: &App) {
         failover.unsynced_bytes as f64,
     );
     families.gauge(
+        "kelson_group_commit",
+        "1 while the member is short of CPU, and delays concurrent writes to replicate them together.",
+        f64::from(u8::from(failover.group_commit)),
+    );
+    families.gauge(
         "kelson_disk_stall_seconds",
         "For how long the disk has finished nothing although work waits.",
         failover.disk_stall.as_secs_f64(),

@@ -1,7 +1,7 @@
 //! Accepts commands and brings them into the log. Admitted commands wait in two bounded queues; one
 //! task packs them into entries and gives these to the local log if this member leads, or else to
-//! the leader. There is no batching timer: a batch is what arrived while earlier entries were in
-//! flight. Results do not return this way: after the local apply, `waiters` finds the caller by
+//! the leader. A batch is what arrived while earlier entries were in flight, or while `group_commit`
+//! waited. Results do not return this way: after the local apply, `waiters` finds the caller by
 //! request id.
 
 mod attempt;
@@ -28,6 +28,7 @@ use crate::core::propose_error::ProposeError;
 use crate::core::types::{CallbackResponder, Commands, CommittedLeaderId, TypeConfig};
 use crate::requests::for_etcd::entry_of;
 use crate::requests::forward::Forwarder;
+use crate::requests::group_commit::GroupCommit;
 use crate::requests::reads::ReadBarriers;
 use crate::storage::state_machine::Raft;
 use crate::storage::status::Status;
@@ -91,6 +92,7 @@ pub(crate) struct Proposer {
     limits: ProposerLimits,
     queues: Mutex<Queues>,
     arrived: Notify,
+    pub(crate) group: GroupCommit,
     bytes_in_flight: AtomicUsize,
     /// Set when an entry was refused since the last batch was made.
     was_refused: AtomicBool,
@@ -155,6 +157,7 @@ impl Proposer {
             limits,
             queues: Mutex::default(),
             arrived: Notify::new(),
+            group: GroupCommit::new(progress.clone()),
             bytes_in_flight: AtomicUsize::new(0),
             was_refused: AtomicBool::new(false),
             failed: AtomicU64::new(0),
@@ -250,6 +253,7 @@ impl Proposer {
         let leader_changes = self.status.borrow().leader_changes;
         let answer = self.waiters.add(request_id, deadline, leader_changes);
         let _waiter_guard = WaiterGuard { waiters: &self.waiters, request_id };
+        let _pending = self.group.join(1, bytes);
         let queued = self.enqueue(QueuedCommand { command, bytes }, urgency);
         queued.map_err(ProposeError::NotProposed)?;
         // The sender is dropped without an answer only when the member stops.
@@ -311,6 +315,16 @@ impl Proposer {
 
     /// Packs commands into entries until [`Proposer::close`].
     pub(crate) async fn run(
+        self: Arc<Self>,
+        raft: Raft,
+        programs: Programs,
+        forwarder: Forwarder,
+        reads: Arc<ReadBarriers>,
+    ) {
+        self.group.run_beside(self.clone().pack(raft, programs, forwarder, reads)).await;
+    }
+
+    async fn pack(
         self: Arc<Self>,
         raft: Raft,
         programs: Programs,
@@ -388,6 +402,7 @@ impl Proposer {
     /// leader again.
     async fn wait_for_batch(&self) -> Option<Vec<QueuedCommand>> {
         while !self.is_closed() {
+            self.group.wait().await;
             if let Some(batch) = self.next_batch() {
                 return Some(batch);
             }
