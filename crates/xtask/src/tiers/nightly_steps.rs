@@ -20,7 +20,7 @@ pub(super) const STEPS: [NightlyStep; 23] = [
     ("packages", 1, |budget| budget.build(shipped).and_then(|_| dist::run(Default::default()))),
     ("promises", 15, promises),
     ("crates", 5, crates),
-    ("members", 6, |budget| real(budget, "members")),
+    ("members", 6, members),
     ("shim", 2, |budget| tests(budget, &budget.build(|| build_fast(&[]))?, WITH_SHIM)),
     ("etcd", 6, |budget| real(budget, "etcd")),
     ("simulation", 5, simulation),
@@ -79,6 +79,12 @@ fn crates(budget: &Budget) -> Result<(), String> {
 fn real(budget: &Budget, binary: &str) -> Result<(), String> {
     let filter = format!("binary_id(kelson-tests::{binary}) - ({WITH_SHIM})");
     tests(budget, &budget.build(shipped)?, &filter)
+}
+
+fn members(budget: &Budget) -> Result<(), String> {
+    let mut ageing = nextest(budget, &budget.build(shipped)?, "test(/^ageing::/)")?;
+    run_command(ageing.arg("--run-ignored=only"))?;
+    real(budget, "members")
 }
 
 /// The run takes its seed from the clock, and prints it.
