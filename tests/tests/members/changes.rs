@@ -354,7 +354,7 @@ async fn a_gap_is_named_and_a_backup_follows_at_once() {
     assert!(server.log().contains(&format!("not all changes after revision {first} are saved")));
     assert_eq!(kelson_tests::metrics::metrics(&server)["kelson_backup_gaps"], 1.0);
     let doctor = run(&kelson_binary(), ["doctor", "--endpoints", &server.endpoint()]);
-    assert!(doctor.out.contains("Some moments cannot be restored"), "{doctor:?}");
+    assert!(doctor.out.contains("Point-in-time recovery has a gap"), "{doctor:?}");
 }
 
 /// A follower that lacks the last writes goes on alone. The same revisions then have other changes.
@@ -424,6 +424,13 @@ async fn keys_come_back_into_a_running_cluster() {
     assert_eq!(ctl(&format!("get a/1 --rev={}", deleted + 2)), "a/1\none\n");
     restore(&["a/2", "--overwrite"]).ok();
     assert_eq!(ctl("get a c"), "a/1\ntwo\na/2\nold\n");
+    // The last deletion counts although it is not saved yet.
+    for value in ["second", "third"] {
+        ctl(&format!("put b {value}"));
+        ctl("del b");
+        restore(&["b"]).ok();
+        assert_eq!(ctl("get b"), format!("b\n{value}\n"));
+    }
 }
 
 #[tokio::test]

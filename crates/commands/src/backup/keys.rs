@@ -9,7 +9,7 @@ use clap::ArgMatches;
 use kelson_api::Message;
 use kelson_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use kelson_api::etcdserverpb::request_op::Request;
-use kelson_api::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
+use kelson_api::etcdserverpb::{Compare, PutRequest, RequestOp, ResponseHeader, TxnRequest};
 use kelson_api::mvccpb::KeyValue;
 use kelson_backup::Folder;
 use kelson_client::{CallError, Client};
@@ -26,6 +26,9 @@ use crate::tools::{out, report_io};
 
 /// Time limit of each write.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+
+/// Three times the default of `--backup-lag`.
+const SAVED_WITHIN: Duration = Duration::from_secs(15);
 
 type Failure = Box<dyn Error>;
 
@@ -46,11 +49,19 @@ pub(super) fn restore(
 ) -> Result<String, Failure> {
     let client = runtime.block_on(async { Settings::read(matches).await?.client(None).await });
     let client = client.map_err(|failure| failure.text)?;
+    if matches.contains_id("before-delete") || matches.get_flag("latest") {
+        let soon = client.until(Some(Instant::now() + ANSWER_WITHIN));
+        // Unlike the status, an empty transaction is linearizable and needs no permission.
+        let now = runtime.block_on(soon.call(TxnRequest::default()));
+        let header =
+            now.map_err(|error| format!("read the revision: {error}"))?.header.unwrap_or_default();
+        wait_until_saved(folder, matches, &header)?;
+    }
     let database = report_io(|| unpack(folder, matches))?;
     let mut wanted = wanted_keys(&database, matches)?;
     let total = wanted.len() as u64;
     if total == 0 {
-        return Err("the backup has no such key: add --prefix, or choose a moment at which it \
+        return Err("the backup has no such key: add --prefix, or choose a time at which it \
                     existed with --before-delete or --to-time"
             .into());
     }
@@ -99,6 +110,32 @@ pub(super) fn restore(
         text += &format!("{expired} stay deleted, because their leases have ended\n");
     }
     Ok(text)
+}
+
+/// The last deletion is often only seconds old. Until it is saved, an earlier one would be taken for it.
+fn wait_until_saved(
+    folder: &Folder,
+    matches: &ArgMatches,
+    now: &ResponseHeader,
+) -> Result<(), Failure> {
+    let (wish, deadline) = (wish(matches), Instant::now() + SAVED_WITHIN);
+    while !wish.is_named() && wish.history.is_none() {
+        let catalog = catalog(folder)?;
+        let last = wish.histories(&catalog)?.pop();
+        let own = last.filter(|it| u64::from_str_radix(&it.cluster_id, 16) == Ok(now.cluster_id));
+        let Some(saved) = own.map(|it| it.end.revision).filter(|it| *it < now.revision) else {
+            break;
+        };
+        if Instant::now() >= deadline {
+            eprintln!(
+                "warning: the cluster has revision {}, but its backups end at {saved}: later changes and deletions are not considered",
+                now.revision
+            );
+            break;
+        }
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    Ok(())
 }
 
 /// Opens the state of the chosen moment. Its file has no name any more, so nothing is left behind.

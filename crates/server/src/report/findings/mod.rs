@@ -163,7 +163,7 @@ impl Findings {
                 next.name
             )
         };
-        let title = "The cluster is between etcd and Kelson".to_owned();
+        let title = "Migration in progress: members run etcd and Kelson".to_owned();
         self.add("mixed", false, title, each.collect::<Vec<_>>().join("; ") + ".", &fix);
     }
 
@@ -300,7 +300,7 @@ impl Findings {
             self.add(
                 "backup-gap",
                 false,
-                "Some moments cannot be restored".to_owned(),
+                "Point-in-time recovery has a gap".to_owned(),
                 evidence,
                 &fix,
             );
@@ -315,7 +315,7 @@ impl Findings {
             _ => return,
         };
         let fix = format!(
-            "The log of {name} says why. Check the place with `kelson backup list --from PLACE`."
+            "The log of {name} says why. Check the backups with `kelson backup list --from PLACE`."
         );
         self.add("old-backup", true, "The backups are too old".to_owned(), evidence, &fix);
     }
