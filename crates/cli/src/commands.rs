@@ -21,10 +21,10 @@ const SINGLE: [(&str, &str, Runner); 9] = [
     ("backup", "Lists, verifies and restores the backups of a cluster.", |words| {
         backup::run(&words[1..])
     }),
-    ("recover", "Brings back a cluster that has lost most members.", |words| {
+    ("recover", "Recovers from quorum loss, or rejoins a member.", |words| {
         recover::run(&words[1..])
     }),
-    ("readdress", "Brings back a cluster whose members all have moved.", |words| {
+    ("readdress", "Recovers a cluster whose members all have new addresses.", |words| {
         recover::run_readdress(&words[1..])
     }),
     ("preflight", "Says whether a running etcd can be migrated.", preflight::run),
@@ -56,7 +56,7 @@ fn groups() -> [(&'static str, Vec<Command>); 4] {
     let whole = Command::new("ctl").about("Has all commands of etcdctl.");
     [
         ("Whole clusters", single.into()),
-        ("What fills a cluster, what slows it, what is wrong with it", of(insight::tree())),
+        ("Diagnostics", of(insight::tree())),
         (
             "Requests to a running cluster",
             std::iter::once(whole).chain(ctl::short_commands()).collect(),

@@ -42,14 +42,14 @@ async fn elections_have_their_cause_and_three_of_them_fail_the_doctor() {
     cluster.stop(first);
     cluster.spawn(first);
     cluster.wait_ready(first);
-    tells(format!("m{first} has handed over to"));
+    tells(format!("m{first} transferred leadership to"));
     for _ in 0..3 {
         let leader = cluster.leader().await;
         cluster.kill(leader);
         let next = cluster.leader().await;
         cluster.spawn(leader);
         cluster.wait_ready(leader);
-        tells(format!("has not heard of m{leader} for"));
+        tells(format!("lost contact with leader m{leader} for"));
         assert_in_order(&cluster.members[next].log(), &["became leader at term", "is elected for"]);
     }
     let events: Vec<Value> =
@@ -82,7 +82,7 @@ fn events_outlive_restarts_at_any_level_and_a_damaged_file() {
         id,
         "is removed",
         "killed or has crashed",
-        "stops at the signal",
+        "is shutting down",
     ];
     assert_in_order(&stored(&member.data_dir), &story);
     assert_eq!(member.log(), "");

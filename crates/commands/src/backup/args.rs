@@ -15,7 +15,7 @@ const SHORT: &str = "Makes the data directory of one member of a new cluster.";
 
 const RESTORE: &str = "\
 Makes the data directory of one member of a new cluster from the newest backup, from an older one, or with
-the state of any moment between them.
+any point in time between them.
 
 It prints the commands for the other members, and the one that starts this member. The revisions of the
 new cluster are so much higher that no client sees one twice.";
@@ -117,7 +117,7 @@ fn prune() -> Command {
         .arg(
             switch(
                 "all",
-                "remove all that the place has of the history, such as that of a rehearsal",
+                "remove all backups and changes of the history, such as that of a rehearsal",
             )
             .requires("history-id")
             .conflicts_with_all(rules)

@@ -111,8 +111,9 @@ fn verify(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
     let mut text = format!("{path} is good: revision {revision}, hash {}\n", record.hash_kv);
     let own = || catalog.backups_of(&backup.history).map(|backup| &backup.found);
     let ends = Moments::of(folder, &catalog, own()).verify();
-    let ends =
-        ends.map_err(|error| format!("{path} can be restored, but not each moment: {error}"))?;
+    let ends = ends.map_err(|error| {
+        format!("{path} can be restored, but not to every point in time: {error}")
+    })?;
     if let Some(last) =
         ends.iter().filter(|end| **end >= revision).min().filter(|end| **end > revision)
     {

@@ -178,7 +178,7 @@ fn check_digest(matches: &ArgMatches, found: &str) -> Result<(), RestoreError> {
     match matches.get_one::<String>("sha256") {
         Some(expected) if expected != found => Err(RestoreError::Unpack(format!(
             "the state has the SHA-256 {found} instead of {expected}: restore all members again, or \
-             choose the moment of a backup"
+             choose a full backup"
         ))),
         _ => Ok(()),
     }

@@ -108,7 +108,7 @@ pub fn global_flags() -> Vec<Arg> {
         ),
         number("max-request-bytes", "largest request; 0 means 2 MiB").default_value("0"),
         number("max-recv-bytes", "largest response; 0 means 2 GiB").default_value("0"),
-        text("user", "NAME[:PASSWORD]", "who to be; without a password, it is asked for"),
+        text("user", "NAME[:PASSWORD]", "the user; without a password, it is asked for"),
         text("password", "PASSWORD", "password of --user"),
         text("auth-jwt-token", "TOKEN", "signed token, instead of --user"),
         text("cacert", "FILE", "CAs that the certificates of the servers must come from"),

@@ -44,7 +44,7 @@ pub(super) fn commands() -> [Command; 1] {
             switch("dest-insecure-transport", "no TLS to a destination without https://")
                 .default_value("true"),
         )
-        .arg(text("dest-user", "NAME[:PASSWORD]", "who to be at the destination"))
+        .arg(text("dest-user", "NAME[:PASSWORD]", "the user at the destination"))
         .arg(text("dest-password", "PASSWORD", "password of --dest-user"))]
 }
 

@@ -39,6 +39,8 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
                 let fix = "Check --endpoints, --cacert, --cert, --key and --user. A member that has had no \
                            leader since its start answers only on its page /status. For a stopped one, \
                            run `kelson doctor --data-dir DIR` without --endpoints and ETCDCTL_ENDPOINTS.";
+                let for_etcd = "This command needs a member that runs Kelson. For etcd, run `kelson preflight`.";
+                let fix = if failure.text.ends_with(super::NOT_KELSON) { for_etcd } else { fix };
                 report.findings.push(urgent(
                     NO_REPORT,
                     "The cluster gives no report",

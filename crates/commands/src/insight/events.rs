@@ -36,7 +36,10 @@ async fn of_cluster(settings: &Settings) -> Result<Vec<events::Event>, Failure> 
     members.dedup_by(|one, other| one.id == other.id);
     for member in &members {
         if member.state.as_ref().is_none_or(|state| state.events.is_empty()) {
-            eprintln!("note: {} tells no events", member.name);
+            eprintln!(
+                "note: the events of {} are missing: it is unreachable or runs etcd",
+                member.name
+            );
         }
     }
     if is_restricted {

@@ -38,7 +38,7 @@ pub(super) fn inspect(matches: &ArgMatches) -> Result<(), Failure> {
 fn read(path: &Path) -> Result<Usage, Box<dyn Error>> {
     if path.extension().is_some_and(|ending| ending == "zst" || ending == "gz" || ending == "age") {
         return Err(format!(
-            "{} is packed: run `zstd -d`, `gzip -d` or `age -d` first",
+            "{} is compressed or encrypted: run `zstd -d`, `gzip -d` or `age -d` first",
             path.display()
         )
         .into());

@@ -21,7 +21,11 @@ const CLUSTER_FLAGS: [(&str, &str, &str); 4] = [
     ("cacert", "FILE", "authorities that its certificates must come from"),
     ("cert", "FILE", "client certificate"),
     ("key", "FILE", "private key of that certificate"),
-    ("user", "NAME:PASSWORD", "who to be there, if it has users; root can do all that is needed"),
+    (
+        "user",
+        "NAME:PASSWORD",
+        "the user there, if authentication is on; root can do all that is needed",
+    ),
 ];
 
 /// One of the two clusters.

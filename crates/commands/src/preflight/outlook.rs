@@ -37,7 +37,7 @@ pub(super) fn check(
     let rows = number("keys_total")
         .max(number("current_revision").saturating_sub(number("compact_revision")));
     let seconds = START_SECONDS + bytes / BYTES_PER_SECOND + rows / ROWS_PER_SECOND;
-    let text = format!("the member is away for about {seconds} s, to take over {}", human(bytes));
+    let text = format!("the member is down for about {seconds} s, to convert {}", human(bytes));
     if cluster.members.iter().filter(|member| !member.is_learner).count() < 3 {
         answers.note(
             "time",

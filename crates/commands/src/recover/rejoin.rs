@@ -45,7 +45,7 @@ pub(super) fn rejoin(flags: Flags<'_>, dir: &str, runtime: &Runtime) -> Result<(
         let settings = Settings::read(flags.0).await?;
         let endpoints = flags.text("rejoin").split(',').map(str::to_owned).collect();
         let client = settings.client_of(endpoints, Some(Instant::now() + ANSWER_WITHIN)).await?;
-        add(flags, dir, &survey, is_fenced, client).await
+        add(flags, dir, &survey, is_fenced, client).await.map_err(with_hint)
     })?;
     let Some(identity) = identity else { return Ok(()) };
     replace_member(Path::new(dir), &aside, identity).map_err(Failure::error)?;
@@ -60,6 +60,17 @@ pub(super) fn rejoin(flags: Flags<'_>, dir: &str, runtime: &Runtime) -> Result<(
         identity.member_id
     );
     Ok(())
+}
+
+fn with_hint(mut failure: Failure) -> Failure {
+    let needs_root = [Error::UserEmpty, Error::UserNotFound, Error::PermissionDenied];
+    if needs_root.iter().any(|error| failure.text.contains(error.text())) {
+        failure.text += ": authentication is on, so add `--user root`";
+    } else if failure.text.contains("deadline exceeded") {
+        failure.text +=
+            ": --rejoin needs a reachable cluster with a quorum; check it with `kelson doctor`";
+    }
+    failure
 }
 
 /// Adds this member to the cluster. Returns `None` if there is nothing to do.

@@ -156,9 +156,8 @@ fn export_in_place(
         HandBack::Done(aside) => {
             format!(
                 "Kelson's files are in {}, and are of no further use\n\
-                 If etcd has --wal-dir, first move the files of {} there.",
-                aside.display(),
-                dir.join("member/wal").display()
+                 If etcd has --wal-dir, first run this command again with that flag.",
+                aside.display()
             )
         }
         HandBack::IsEtcd => "nothing had to be changed".to_owned(),

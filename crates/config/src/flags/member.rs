@@ -201,7 +201,7 @@ pub(super) fn member_flags() -> Vec<Flag> {
             "backup-key-file",
             backup_key_file,
             Full,
-            "Encrypt backups for the first key of this file of age, and for its public keys."
+            "Encrypt backups for the first key in this age key file, and for its public keys."
         ),
         flag!(
             "backup-interval",

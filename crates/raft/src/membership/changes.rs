@@ -555,7 +555,7 @@ impl MembershipChanger {
         tracing::info!(
             "member-id" = id,
             event = "member-promoted",
-            detail = format!("Member {id} has caught up, and has its vote"),
+            detail = format!("Member {id} caught up and was promoted to voter"),
             "the new member has its vote"
         );
         Ok(())

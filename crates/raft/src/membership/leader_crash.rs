@@ -88,7 +88,7 @@ impl Campaign {
             self.progress.leader_crashes.fetch_add(1, SeqCst);
             let name = crate::member_name(&self.peers.programs().reader, leader);
             let detail =
-                format!("The leader {name} refuses connections, so an election begins at once");
+                format!("The leader {name} refused connections, so an election began at once");
             let own = self.raft.node_id();
             tracing::warn!(
                 event = "leader-lost",

@@ -49,7 +49,7 @@ pub(crate) async fn send(
         event = "snapshot",
         "remote-peer-id" = format!("{:x}", link.id),
         detail = format!(
-            "{} has got a snapshot, because the log no longer has what it lacked",
+            "{} received a snapshot, because the log entries that it needed were purged",
             member_name(&transfers.reader, link.id)
         ),
         "sent merged snapshot"

@@ -123,13 +123,15 @@ impl Leaders {
                 let cause = match self.last.as_ref().is_some_and(|last| last.id == own) {
                     true => format!("after no majority has answered {former} for {seconds:.1} s"),
                     false => {
-                        format!("after {own_name} has not heard of {former} for {seconds:.1} s")
+                        format!(
+                            "after {own_name} lost contact with leader {former} for {seconds:.1} s"
+                        )
                     }
                 };
                 ("election", format!("{name} is elected for term {term}, {cause}"))
             }
             Change::HandOver => {
-                ("leader", format!("{name} leads in term {term}, as {former} has handed over"))
+                ("leader", format!("{name} leads in term {term}, after a transfer from {former}"))
             }
             Change::Removal => {
                 ("leader", format!("{name} leads in term {term}, as {former} was removed"))

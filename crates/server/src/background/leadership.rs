@@ -142,7 +142,7 @@ pub(crate) fn tell_hand_over(app: &App, target: u64, reason: &str) {
     tracing::info!(
         "transferee-member-id" = format!("{target:x}"),
         event = "hand-over",
-        detail = format!("{own} has handed over to {next}, because {reason}"),
+        detail = format!("{own} transferred leadership to {next}, because {reason}"),
         "leadership transfer finished"
     );
 }

@@ -143,7 +143,7 @@ async fn ask(app: App, member: u64) -> u64 {
                     && app.probes.record_refusal(member, &reason)
                 {
                     let detail =
-                        format!("{} refuses calls: {reason}", member_name(&app.reader, member));
+                        format!("{} refuses requests: {reason}", member_name(&app.reader, member));
                     tell_trouble("refused", None, "a remote peer refuses this member", &detail);
                 }
             }

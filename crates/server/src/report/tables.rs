@@ -182,8 +182,15 @@ fn cluster(report: &Report) -> Table {
             .min()
             .map_or(text(no_backup), |age| time(age as f64 * 1e3)),
     ];
-    let columns =
-        &["Id", "Revision", "Leases", "Watch streams", "Refused calls", "Alarms", "Age of backup"];
+    let columns = &[
+        "Id",
+        "Revision",
+        "Leases",
+        "Watch streams",
+        "Refused requests",
+        "Alarms",
+        "Age of backup",
+    ];
     Table { view: "overview", title: "Cluster", columns, rows: vec![row] }
 }
 

@@ -181,7 +181,7 @@ fn log_exit_reason(name: &str, end: &Result<ExitReason, ServeError>) {
     match end {
         Ok(ExitReason::Signal(signal)) => {
             let (signal, event) = (signal.name(), STOP);
-            let detail = format!("{name} stops at the signal {signal}");
+            let detail = format!("{name} is shutting down (signal: {signal})");
             tracing::info!(signal, event, detail, "received signal; shutting down");
         }
         Ok(ExitReason::Removed) => {

@@ -74,8 +74,7 @@ pub enum OpenError {
     /// The operating system cannot read a file of the member. Its contents are unknown, so nothing
     /// is deleted or set aside.
     #[error(
-        "cannot {doing} {}: {source}; nothing was deleted or set aside: start again once this is mended, \
-         and replace this member only if the disk itself is broken", path.display()
+        "cannot {doing} {}: {source}; nothing was deleted or set aside: {}", path.display(), remedy(source)
     )]
     Unread {
         /// The operation that failed.
@@ -95,6 +94,17 @@ pub enum OpenError {
         /// The error from the operating system.
         source: io::Error,
     },
+}
+
+fn remedy(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied => {
+            "give the data directory to the user that runs Kelson (`chown -R`), and start again"
+        }
+        _ => {
+            "start again once this is fixed, and replace this member only if the disk itself is broken"
+        }
+    }
 }
 
 impl OpenError {

@@ -379,7 +379,7 @@ impl<'a> Moments<'a> {
             else {
                 return Err(MomentError::Unknown(format!(
                     "{deletion}, but no backup has the state before it: `kelson backup list` shows \
-                     the moments that can be restored"
+                     the recovery windows"
                 )));
             };
             let runs = self.revisions(&line.history);
@@ -404,7 +404,7 @@ impl<'a> Moments<'a> {
             };
             let before = moment.revision;
             return Err(MomentError::Unknown(format!(
-                "{deletion}, but {doubt}: choose --to-revision {before}, or another moment"
+                "{deletion}, but {doubt}: choose --to-revision {before}, or another point in time"
             )));
         }
         let kind = if is_prefix { "a key with the prefix" } else { "the key" };

@@ -15,7 +15,7 @@ const FILLS_WITHIN_SECONDS: f64 = 3600.0;
 
 impl Findings {
     pub(super) fn lists(&mut self, report: &Report, name: &str, load: &Load) {
-        let fix = "Let that program list once and then watch, or stop it. `kelson top load` shows its calls.";
+        let fix = "Let that program list once and then watch, or stop it. `kelson top load` shows its requests.";
         for lists in load
             .requests
             .iter()

@@ -246,7 +246,7 @@ impl Findings {
         for (other, state) in report.states().filter(|(other, _)| other != asked) {
             others += &match state.round_trips_ms.contains_key(id) {
                 true => format!(" It has answered {other} a moment ago."),
-                false => format!(" {other} gets no answer either."),
+                false => format!(" {other} cannot reach it either."),
             };
         }
         if member.is_cut_off {
@@ -255,7 +255,7 @@ impl Findings {
             let evidence = format!("It answers clients, but not {asked}.{others}{leads}");
             return self.cut_off(name, evidence);
         }
-        let start = "Start it. If it runs or ends again, its log says why.";
+        let start = "Start it. If it is already running or exits again, its log says why.";
         let fix = match (has_leader(report), member.is_unreachable) {
             (true, _) => {
                 format!("{start} If it is gone for good, run `kelson member remove {id}`.")
@@ -265,7 +265,7 @@ impl Findings {
                 format!("See whether it runs: {asked} may be the one that is cut off.")
             }
         };
-        let mut evidence = format!("{asked} has asked it: {error}.{others}");
+        let mut evidence = format!("{asked} cannot reach it: {error}.{others}");
         if !member.client_error.is_empty() {
             evidence += &format!(" From here: {}.", member.client_error);
         }
