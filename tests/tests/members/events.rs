@@ -270,7 +270,7 @@ async fn a_member_at_the_address_of_its_predecessor_tells_no_trouble_of_the_past
     cluster.join(2, &[0, 1]);
     cluster.wait_ready(2);
     eventually("it has its vote", || {
-        kelson(&cluster.endpoint(0), "events").out.contains("its vote")
+        kelson(&cluster.endpoint(0), "events").out.contains("promoted to voter")
     });
     let leader = cluster.leader().await;
     cluster.kill(if leader == 2 { 0 } else { leader });
