@@ -3,13 +3,16 @@
 //! latest snapshot, so each round purges up to the existing snapshot and requests a newer one for
 //! the next.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use kelson_storage::Reader;
 use openraft::async_runtime::watch::WatchReceiver;
+use tonic::Status;
 
-use crate::core::types::RaftLogId;
+use crate::core::types::{RaftLogId, Vote};
+use crate::peers::link::Link;
 use crate::snapshot::Transfers;
 use crate::storage::state_machine::Raft;
 
@@ -18,6 +21,9 @@ const CATCH_UP_ENTRIES: u64 = 5_000;
 
 /// Keeping entries for members that were offline may use the size of the volume divided by this.
 const VOLUME_FRACTION: u64 = 16;
+
+/// Shorter stalls say nothing about a member's throughput.
+const LAG_WINDOW: Duration = Duration::from_secs(3);
 
 /// How much of the log to keep.
 #[derive(Clone, Copy, Debug)]
@@ -132,29 +138,22 @@ fn unneeded_up_to(raft: &Raft, transfers: &Transfers, retention: &Retention) -> 
     })
 }
 
-/// Finds a stream of entries that holds up a purge and does not catch up. Its member needs a snapshot.
-pub(crate) struct LagCheck {
-    transfers: Transfers,
-    /// Since when it has held up a purge, and how many bytes it lacked then.
-    behind: Option<(Instant, u64)>,
-}
-
-impl LagCheck {
-    /// Shorter stalls say nothing about a member's throughput.
-    const WINDOW: Duration = Duration::from_secs(3);
-
-    pub(crate) fn new(transfers: Transfers) -> Self {
-        Self { transfers, behind: None }
-    }
-
-    pub(crate) fn falls_behind(&mut self, matched: u64) -> bool {
-        if matched >= self.transfers.purge_target.load(Relaxed) {
-            self.behind = None;
-            return false;
+/// Ends once a member holds up a purge and does not catch up, whether it replies or not. It needs a snapshot.
+pub(crate) async fn lagging(transfers: Transfers, link: Arc<Link>, vote: Option<Vote>) -> Status {
+    // Since when it has held up a purge, and how many bytes it lacked then.
+    let mut behind = None;
+    loop {
+        tokio::time::sleep(LAG_WINDOW / 10).await;
+        let matched = vote.and_then(|vote| link.acknowledged_at_least(&vote, 0));
+        let Some(matched) = matched.filter(|it| *it < transfers.purge_target.load(Relaxed)) else {
+            behind = None;
+            continue;
+        };
+        let lag = transfers.log.bytes_after(matched);
+        let (since, first_lag) = *behind.get_or_insert_with(|| (Instant::now(), lag));
+        if lag > first_lag && since.elapsed() > LAG_WINDOW {
+            return Status::aborted("the member lags behind the retained log");
         }
-        let lag = self.transfers.log.bytes_after(matched);
-        let (since, first_lag) = *self.behind.get_or_insert_with(|| (Instant::now(), lag));
-        lag > first_lag && since.elapsed() > Self::WINDOW
     }
 }
 

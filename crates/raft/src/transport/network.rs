@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use futures::{Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt};
 use kelson_api::{Message, peer};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -28,7 +28,7 @@ use crate::membership::campaign::VoteRequests;
 use crate::membership::etcd_rule::{EtcdRule, FormerVoters};
 use crate::peers::link::Link;
 use crate::peers::{ACKNOWLEDGED, NamedDataDir, Peers};
-use crate::snapshot::purge::LagCheck;
+use crate::snapshot::purge::lagging;
 use crate::snapshot::{self, Transfers};
 
 /// A stream is dropped when its peer leaves a request unanswered for this number of election
@@ -185,7 +185,13 @@ impl MemberClient {
             let data_dir = self.network.peers.named_data_dir(self.target, reply.metadata());
             Ok(reply.map(|replies| (replies, data_dir)))
         };
-        let opened = self.await_reply(self.network.election_timeout, call).await;
+        // The entries of the last stream may still fill a slow connection.
+        let mut lag = lagging(self.network.transfers.clone(), self.link.clone(), vote).boxed();
+        let opened = tokio::select! {
+            biased;
+            opened = self.await_reply(self.network.election_timeout, call) => opened,
+            status = &mut lag => return Err(RPCError::Network(NetworkError::new(&status))),
+        };
         let (replies, data_dir) = opened.map_err(|status| unreachable_error(&status))?;
         Ok(AppendReplies {
             replies,
@@ -199,7 +205,7 @@ impl MemberClient {
             target: self.target,
             former_voters,
             reply_timeout: self.network.election_timeout * REPLY_ELECTION_TIMEOUTS,
-            lag: LagCheck::new(self.network.transfers.clone()),
+            lag,
             _stop_requests: stop_requests,
         })
     }
@@ -275,7 +281,7 @@ struct AppendReplies {
     /// The voters of which most must have an entry of this term before openraft learns of one.
     former_voters: Option<FormerVoters>,
     reply_timeout: Duration,
-    lag: LagCheck,
+    lag: BoxFuture<'static, Status>,
     /// Ends the request stream when dropped.
     _stop_requests: oneshot::Sender<()>,
 }
@@ -299,12 +305,13 @@ impl AppendReplies {
         // In steps, because a request may be sent just before one of them ends.
         let (step, mut silence) = (self.reply_timeout / REPLY_ELECTION_TIMEOUTS, Duration::ZERO);
         let reply = loop {
-            let matched = self.vote.and_then(|vote| self.link.acknowledged_at_least(&vote, 0));
-            if matched.is_some_and(|matched| self.lag.falls_behind(matched)) {
+            let waited = tokio::select! {
+                biased;
                 // Without a pause, in which the log would grow on.
-                return Some(Err(Status::aborted("the member lags behind the retained log")));
-            }
-            match tokio::time::timeout(step, &mut message).await {
+                status = &mut self.lag => return Some(Err(status)),
+                waited = tokio::time::timeout(step, &mut message) => waited,
+            };
+            match waited {
                 Ok(Ok(Some(reply))) => break reply,
                 Ok(Ok(None)) if self.unanswered.load(Ordering::Acquire) == 0 => return None,
                 // If this were no error, openraft might begin again where the stream before had begun,
