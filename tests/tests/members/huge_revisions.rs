@@ -1,5 +1,8 @@
 //! Watchers get a revision that exceeds the memory limit, whole and in order.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+
 use kelson_api::etcdserverpb as pb;
 use kelson_api::mvccpb::event::EventType;
 use kelson_testkit::PATIENCE;
@@ -138,4 +141,26 @@ fn previous_values_take_no_memory_and_outlast_a_compaction() {
     });
     let grown = highest_memory(&store.cluster.members[0]).saturating_sub(before) >> 20;
     assert!(grown < 80, "{grown} MiB");
+}
+
+#[test]
+fn the_gateway_converts_previous_values_as_its_client_reads() {
+    let mut store = Store::with(1000, 100_000);
+    store.cluster.members[0].stop();
+    store.cluster.members[0].spawn();
+    let before = highest_memory(&store.cluster.members[0]);
+    let body = r#"{"create_request":{"key":"AA==","range_end":"AA==","prev_kv":true}}"#;
+    let mut stream =
+        TcpStream::connect(("127.0.0.1", store.cluster.client_port(0))).expect("a connection");
+    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    write!(stream, "POST /v3/watch HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len())
+        .expect("a request");
+    let mut lines = BufReader::new(stream).lines().map(|line| line.expect("a line"));
+    assert!(lines.any(|line| line.contains("created")));
+    run(store.txn(&[(0, 1000, None)]));
+    let response = lines.next().expect("a response");
+    assert_eq!(response.matches("prev_kv").count(), 1000);
+    assert!(response.len() > 1000 * 133_000);
+    let grown = highest_memory(&store.cluster.members[0]).saturating_sub(before) >> 20;
+    assert!(grown < 60, "{grown} MiB");
 }
