@@ -346,3 +346,19 @@ fn a_transaction_is_quick_only_if_all_operations_together_are() {
     assert!(!is_quick(&[("0000", "0600"), ("0600", "1200")]));
     assert!(!is_quick(&[("\0", "\0")]));
 }
+
+#[test]
+fn a_reader_that_wants_only_deletions_passes_all_puts_in_one_step() {
+    let mut fixture = Fixture::new();
+    fixture.entry((0..3000).map(|number| put_op(&name(number), "v")).collect());
+    let deleted = fixture.entry(vec![delete_op(&name(7), "")])[0].revision;
+    let step = |wants_puts| {
+        let all = [(bytes("/"), bytes("0"))];
+        let changes = fixture.reader.changes_in(&all, wants_puts, 2, (usize::MAX, 1 << 20));
+        changes.expect("it is not compacted").expect("no limit on keys")
+    };
+    assert!(step(true).next < deleted);
+    let deletions = step(false);
+    let revisions = Vec::from_iter(deletions.batches.iter().map(|batch| batch.revision));
+    assert_eq!((revisions, deletions.next), (vec![deleted], deleted + 1));
+}
