@@ -11,7 +11,7 @@ const ABOUT: &str = "\
 Measures a cluster of etcd or Kelson.
 
 The commands and flags are those of etcd's tool `benchmark`, and `kube` is new. The client itself costs 1 to 3 us of \
-processor time per request, so that even on one machine the server is the limit. The keys stay in the cluster: do not \
+CPU time per request, so that even on one machine the server is the limit. The keys stay in the cluster: do not \
 measure one that matters.";
 
 const EXAMPLES: &str = "\

@@ -22,7 +22,7 @@ const REPLAY: &str = "kube --plot= --duration=50s";
 const ONE_CLIENT: &str = "put --clients=1 --val-size=256 --key-space-size=10000 --duration=2s";
 const ROUNDS: usize = 5;
 
-const CPU: &str = "processor time per write, us";
+const CPU: &str = "CPU time per write, us";
 const WRITE_P99: &str = "write, p99, ms";
 const WATCH_P99: &str = "watch delay, p99, ms";
 const RATE: &str = "one client, writes per second";

@@ -18,7 +18,7 @@ use crate::servers;
 
 pub(super) const JOIN: &str = "a new member, s";
 
-const ROUNDS: usize = 3;
+pub(super) const ROUNDS: usize = 3;
 /// Time between two puts, and how long they are measured without a join.
 const PUT_EVERY: Duration = Duration::from_millis(2);
 const PUTS_ALONE: Duration = Duration::from_secs(12);

@@ -8,7 +8,8 @@ use kelson_api::etcdserverpb::kv_client::KvClient;
 use kelson_testkit::cluster::Cluster;
 use tokio::runtime::Runtime;
 
-use super::join::{self, JOIN};
+use super::join::{self, JOIN, ROUNDS};
+use super::table::median;
 use super::target::Target::{self, AtMost};
 use super::tls_client::{Rows, TlsClient};
 use super::{Options, Peer, columns};
@@ -34,6 +35,15 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
 
 fn column(options: &Options, peer: &Peer) -> Result<Rows, Box<dyn Error>> {
     eprintln!("{NAME}, {}", peer.name);
+    let mut memory = (0..ROUNDS).map(|_| memory(options, peer)).collect::<Result<Vec<_>, _>>()?;
+    eprintln!("{MEMORY}: {memory:?}");
+    let mut one = servers::start_over("https", &peer.binary, 1);
+    fill(&one, 100_000)?;
+    Ok([vec![(MEMORY, median(&mut memory))], join::measure(&mut one, 1)?].concat())
+}
+
+/// Of the member that has the most.
+fn memory(options: &Options, peer: &Peer) -> Result<f64, Box<dyn Error>> {
     let mut three = servers::start_over("https", &peer.binary, 3);
     let client = TlsClient::of(&mut three)?;
     fill(&three, 50_000)?;
@@ -41,11 +51,7 @@ fn column(options: &Options, peer: &Peer) -> Result<Rows, Box<dyn Error>> {
     if errors.as_object().is_some_and(|errors| !errors.is_empty()) {
         return Err(format!("updates have failed: {errors}").into());
     }
-    let memory = (0..3).map(|member| servers::rss_mib(three.pid(member))).max();
-    drop(three);
-    let mut one = servers::start_over("https", &peer.binary, 1);
-    fill(&one, 100_000)?;
-    Ok([vec![(MEMORY, memory.unwrap_or(0) as f64)], join::measure(&mut one, 1)?].concat())
+    Ok((0..3).map(|member| servers::rss_mib(three.pid(member))).max().unwrap_or(0) as f64)
 }
 
 fn fill(cluster: &Cluster, pods: u64) -> Result<(), Box<dyn Error>> {

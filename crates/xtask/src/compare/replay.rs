@@ -37,7 +37,7 @@ const ROWS: [(&str, &str); 13] = [
     (STREAM, "/kinds/all pods as a stream/slowest_ms"),
     ("median list of all pods in pages, ms", "/kinds/all pods in pages/p50_ms"),
     (PAGES, "/kinds/all pods in pages/slowest_ms"),
-    ("processor time per write, us", "/server_cpu_us"),
+    ("CPU time per write, us", "/server_cpu_us"),
     ("the client's CPU per write, us", "/client_cpu_us"),
     ("the client's own delay, p99, ms", "/kinds/client delay/p99_ms"),
     (MEMORY, "/anonymous_mib"),
