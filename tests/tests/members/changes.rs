@@ -431,6 +431,14 @@ async fn keys_come_back_into_a_running_cluster() {
         restore(&["b"]).ok();
         assert_eq!(ctl("get b"), format!("b\n{value}\n"));
     }
+    // So does a revision that is not saved yet, and the deleted key need not be named twice.
+    let revision = format!("--to-revision={}", put(&channel(&server), "c", 0).await);
+    ctl("del c");
+    backup("restore-keys", folder.path(), &[&revision, &endpoint, "c"]).ok();
+    ctl("del c");
+    assert!(!restore(&["d/", "--prefix"]).failure(1).contains("add --prefix"));
+    backup("restore-keys", folder.path(), &["--before-delete=c", &endpoint]).ok();
+    assert_eq!(ctl("get c --keys-only"), "c\n\n");
 }
 
 #[tokio::test]

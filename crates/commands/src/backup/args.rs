@@ -141,8 +141,8 @@ fn switch(name: &'static str, help: &'static str) -> Arg {
 fn restore_keys() -> Command {
     let command = Command::new("restore-keys")
         .about("Writes keys of a backup into a running cluster. Keys that exist there stay.")
-        .after_help("Example:\n  $ kelson backup restore-keys --from /backups --prefix shop/")
-        .arg(Arg::new("name").value_name("KEY").required(true).help("the key to bring back"))
+        .after_help("Example:\n  $ kelson backup restore-keys --from /backups --before-delete shop/ --prefix")
+        .arg(Arg::new("name").value_name("KEY").required_unless_present("before-delete").help("the key to bring back [default: that of --before-delete]"))
         .arg(switch("prefix", "all keys that begin with KEY, also for --before-delete"))
         .arg(switch("history", "first write the earlier values that the backup has"))
         .arg(switch("overwrite", "also write keys that exist"))

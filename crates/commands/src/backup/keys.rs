@@ -11,7 +11,7 @@ use kelson_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::etcdserverpb::{Compare, PutRequest, RequestOp, ResponseHeader, TxnRequest};
 use kelson_api::mvccpb::KeyValue;
-use kelson_backup::Folder;
+use kelson_backup::{Folder, UtcTime};
 use kelson_client::{CallError, Client};
 use kelson_storage::RevisionKey;
 use kelson_storage::etcd::Database;
@@ -49,7 +49,7 @@ pub(super) fn restore(
 ) -> Result<String, Failure> {
     let client = runtime.block_on(async { Settings::read(matches).await?.client(None).await });
     let client = client.map_err(|failure| failure.text)?;
-    if matches.contains_id("before-delete") || matches.get_flag("latest") {
+    if matches.contains_id("moment") {
         let soon = client.until(Some(Instant::now() + ANSWER_WITHIN));
         // Unlike the status, an empty transaction is linearizable and needs no permission.
         let now = runtime.block_on(soon.call(TxnRequest::default()));
@@ -61,9 +61,12 @@ pub(super) fn restore(
     let mut wanted = wanted_keys(&database, matches)?;
     let total = wanted.len() as u64;
     if total == 0 {
-        return Err("the backup has no such key: add --prefix, or choose a time at which it \
-                    existed with --before-delete or --to-time"
-            .into());
+        let prefix = if matches.get_flag("prefix") { "" } else { "add --prefix, or " };
+        return Err(format!(
+            "the backup has no such key: {prefix}choose a recovery point at which it existed, \
+             with --before-delete or a --to-time at least 3 s before its deletion"
+        )
+        .into());
     }
     let (has_history, is_dry) = (matches.get_flag("history"), matches.get_flag("dry-run"));
     let (mut written, mut existing, mut expired) = (0, 0, 0);
@@ -90,9 +93,11 @@ pub(super) fn restore(
             Ok(None) => existing += 1,
             Err(error) if error.is(kelson_api::Error::LeaseNotFound) => expired += 1,
             Err(error) => {
-                let key = key.escape_ascii();
+                let (key, is_denied) =
+                    (key.escape_ascii(), error.is(kelson_api::Error::PermissionDenied));
+                let fix = if is_denied { "; name another user with --user" } else { "" };
                 return Err(format!(
-                    "write {key}: {error}; {written} of {total} keys are restored"
+                    "write {key}: {error}; {written} of {total} keys are restored{fix}"
                 )
                 .into());
             }
@@ -112,23 +117,29 @@ pub(super) fn restore(
     Ok(text)
 }
 
-/// The last deletion is often only seconds old. Until it is saved, an earlier one would be taken for it.
+/// The recovery point is often only seconds old. Until a deletion is saved, an earlier one would be taken for it.
 fn wait_until_saved(
     folder: &Folder,
     matches: &ArgMatches,
     now: &ResponseHeader,
 ) -> Result<(), Failure> {
     let (wish, deadline) = (wish(matches), Instant::now() + SAVED_WITHIN);
+    let revision = matches.get_one("to-revision").map_or(now.revision, |it| now.revision.min(*it));
+    let time = matches.get_one::<UtcTime>("to-time");
     while !wish.is_named() && wish.history.is_none() {
         let catalog = catalog(folder)?;
         let last = wish.histories(&catalog)?.pop();
         let own = last.filter(|it| u64::from_str_radix(&it.cluster_id, 16) == Ok(now.cluster_id));
-        let Some(saved) = own.map(|it| it.end.revision).filter(|it| *it < now.revision) else {
+        let Some(own) = own else { break };
+        // A full backup may be ahead of the changes, and does not tell what happened before it.
+        let last = catalog.files_of(&own.id).map(|file| (file.to.revision, file.time)).max();
+        let (saved, since) = last.unwrap_or((own.begin.revision, own.begin.time));
+        if saved >= revision || time.is_some_and(|time| *time < since) {
             break;
-        };
+        }
         if Instant::now() >= deadline {
             eprintln!(
-                "warning: the cluster has revision {}, but its backups end at {saved}: later changes and deletions are not considered",
+                "warning: the cluster has revision {}, but its saved changes end at {saved}: later changes and deletions are not considered",
                 now.revision
             );
             break;
@@ -160,7 +171,8 @@ fn wanted_keys(
     database: &Database,
     matches: &ArgMatches,
 ) -> Result<HashMap<Vec<u8>, Wanted>, Failure> {
-    let name = matches.get_one::<String>("name").map(String::as_bytes).unwrap_or_default();
+    let name = matches.get_one::<String>("name").or(matches.get_one("before-delete"));
+    let name = name.map(String::as_bytes).unwrap_or_default();
     let is_prefix = matches.get_flag("prefix");
     let expected = (!matches.get_flag("overwrite")).then_some(0);
     let mut wanted = HashMap::new();

@@ -143,7 +143,10 @@ pub(super) fn moment<'a>(
     };
     let found = found.map_err(|error| error.to_string())?;
     let (time, base) = (found.base.time, found.base.revision);
-    eprintln!("restoring revision {}: the backup of {time} has {base}", found.revision);
+    eprintln!(
+        "restoring revision {}: the full backup of {time} has revision {base}",
+        found.revision
+    );
     Ok(Some(found))
 }
 
