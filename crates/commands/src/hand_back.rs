@@ -15,7 +15,7 @@ use crate::tools::args::{quota_flags, quota_rule};
 use crate::tools::out;
 
 const ABOUT: &str = "\
-Prepares a running cluster for its first member that goes back to etcd.
+Prepares a running cluster for the rollback of its first member to etcd.
 
 From then on, the cluster accepts etcd members and writes its log so that they can read it. To undo \
 this, restart the member with Kelson.";
@@ -67,7 +67,7 @@ async fn hand_back(matches: &ArgMatches) -> Result<(), Failure> {
     let flags = flag + if rule.is_ignored { " --ignore-quota" } else { "" };
     out(&format!(
         "The cluster accepts etcd {version} now. For {name}, and then for one member after the other:\n  \
-         1. stop Kelson\n  \
+         1. stop Kelson; a member that is down must first run again, to learn of the rollback\n  \
          2. kelson export --in-place --etcd-version {version} --data-dir DIR{flags}\n  \
          3. start etcd, and wait until `etcdctl endpoint health --cluster` succeeds\n"
     ));

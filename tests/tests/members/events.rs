@@ -33,6 +33,12 @@ fn assert_in_order(text: &str, parts: &[&str]) {
     });
 }
 
+/// A member that is slow to find the port of a killed leader closed waits for its election timeout.
+fn has_election_after(events: &str, leader: usize) -> bool {
+    assert!(!events.contains(" for 0.0 s"), "{events}");
+    ["ended", "for"].iter().any(|cause| events.contains(&format!("leader m{leader} {cause}")))
+}
+
 #[tokio::test]
 async fn elections_have_their_cause_and_three_of_them_fail_the_doctor() {
     let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &["--log-level=info".to_owned()]);
@@ -49,7 +55,9 @@ async fn elections_have_their_cause_and_three_of_them_fail_the_doctor() {
         let next = cluster.leader().await;
         cluster.spawn(leader);
         cluster.wait_ready(leader);
-        tells(format!("lost contact with leader m{leader} for"));
+        eventually("the election has a cause", || {
+            has_election_after(&kelson(&all, "events").out, leader)
+        });
         assert_in_order(&cluster.members[next].log(), &["became leader at term", "is elected for"]);
     }
     let events: Vec<Value> =
@@ -58,7 +66,7 @@ async fn elections_have_their_cause_and_three_of_them_fail_the_doctor() {
     assert_eq!([of("start").count(), of("stop").count(), of("crash").count()], [4, 1, 3]);
     assert!(of("election").all(|it| it["seen_by"].as_array().is_some_and(|by| by.len() > 1)));
     let said = kelson(&all, "doctor");
-    assert!(said.code == Some(1) && said.out.contains("elected again and again"), "{said:?}");
+    assert!(said.code == Some(1) && said.out.contains("leader changes frequently"), "{said:?}");
 }
 
 #[test]
@@ -277,8 +285,8 @@ async fn a_member_at_the_address_of_its_predecessor_tells_no_trouble_of_the_past
     eventually("it is told", || stored(&cluster.data_dir(2)).contains("does not answer"));
     cluster.leader().await;
     eventually("it names the leader", || {
-        leader == 2 || stored(&cluster.data_dir(2)).contains(&format!("heard of m{leader} for"))
+        leader == 2 || has_election_after(&stored(&cluster.data_dir(2)), leader)
     });
     let told = stored(&cluster.data_dir(2));
-    assert!(!told.contains("refuses calls"), "{told}");
+    assert!(!told.contains("refuses requests"), "{told}");
 }

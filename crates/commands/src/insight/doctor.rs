@@ -37,16 +37,14 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
             Ok(fetched) => report = fetched,
             Err(failure) => {
                 let fix = "Check --endpoints, --cacert, --cert, --key and --user. A member that has had no \
-                           leader since its start answers only on its page /status. For a stopped one, \
+                           leader since its start answers only on its status page, /status/. For a stopped one, \
                            run `kelson doctor --data-dir DIR` without --endpoints and ETCDCTL_ENDPOINTS.";
-                let for_etcd = "This command needs a member that runs Kelson. For etcd, run `kelson preflight`.";
-                let fix = if failure.text.ends_with(super::NOT_KELSON) { for_etcd } else { fix };
-                report.findings.push(urgent(
-                    NO_REPORT,
-                    "The cluster gives no report",
-                    failure.text,
-                    fix,
-                ));
+                let for_etcd = "`kelson doctor` needs a member that runs Kelson. `kelson preflight` checks an etcd for a migration.";
+                let (title, fix) = match failure.text.ends_with(super::NOT_KELSON) {
+                    true => ("No endpoint runs this version of Kelson", for_etcd),
+                    false => ("The cluster gives no report", fix),
+                };
+                report.findings.push(urgent(NO_REPORT, title, failure.text, fix));
             }
         }
     }

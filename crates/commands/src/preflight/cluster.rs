@@ -189,7 +189,7 @@ fn releases(own: &View, views: &[(&Member, View)], answers: &mut Answers) -> Res
             "Finish it, or run `etcdctl downgrade cancel`.",
         );
     } else {
-        answers.yes("release", format!("etcd {etcdserver}, in a cluster of version {etcdcluster}, can be swapped while it serves"));
+        answers.yes("release", format!("etcd {etcdserver}, in a cluster of version {etcdcluster}, can be migrated while it serves"));
     }
     Ok(())
 }

@@ -25,7 +25,7 @@ const ABOUT: &str = "\
 Says whether Kelson can take the place of the etcd that runs on this machine. It changes nothing.
 
 Give it etcd's settings as etcd gets them: flags, ETCD_* variables or --config-file. It uses the \
-certificates that they name, and needs no password. The exit code is 0 only if the swap will work.";
+certificates that they name, and needs no password. The exit code is 0 only if the migration will work.";
 
 const EXAMPLES: &str = "\
 Examples:

@@ -89,6 +89,10 @@ fn way_back(config: &Config, cluster: &Cluster, bytes: u64, answers: &Answers) {
         "way back",
         format!("kelson export --in-place --etcd-version {release} --data-dir {dir}"),
     );
+    answers.yes(
+        "way back",
+        format!("once all members run Kelson, a rollback begins with `kelson hand-back NAME --etcd-version {release}`"),
+    );
     if let Ok(need) = QuotaRule::IGNORE.check(Some(config.quota_flag()), bytes) {
         answers.note(
             "way back",

@@ -38,7 +38,7 @@ pub(super) fn read(matches: &ArgMatches, answers: &mut Answers) -> Result<Config
     if words.first().is_some_and(is_program) {
         words.remove(0);
     }
-    let fix = "Correct or remove this setting before the swap. `kelson --help` lists all that Kelson takes.";
+    let fix = "Correct or remove this setting before the migration. `kelson --help` lists all that Kelson takes.";
     let loaded = match kelson_config::load(&words, environment) {
         Ok(Invocation::Run(loaded)) => *loaded,
         Ok(Invocation::Help | Invocation::Version) => {

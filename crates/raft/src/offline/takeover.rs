@@ -142,7 +142,7 @@ pub(crate) fn take_over(
         kept = %kept.display(),
         event = "swap",
         "member-id" = format!("{:x}", view.identity.member_id),
-        detail = format!("{} has taken over the data of etcd", config.name),
+        detail = format!("{} migrated the data of etcd", config.name),
         "moved etcd's files aside, unchanged"
     );
     Ok(None)

@@ -80,7 +80,7 @@ impl Leaders {
                 last.is_lost = true;
                 let (own, id, term) = (self.own, last.id, self.term);
                 let detail = match own == id {
-                    true => format!("{} leads no more: no majority answers it", last.name),
+                    true => format!("{} stepped down: it lost contact with a quorum", last.name),
                     false => format!("{} lost contact with leader {}", name_of(own), last.name),
                 };
                 tracing::warn!(
@@ -121,7 +121,10 @@ impl Leaders {
             Change::Election(silence) => {
                 let seconds = silence.as_secs_f64();
                 let cause = match self.last.as_ref().is_some_and(|last| last.id == own) {
-                    true => format!("after no majority has answered {former} for {seconds:.1} s"),
+                    true => format!("after {former} lost contact with a quorum for {seconds:.1} s"),
+                    false if *silence < self.patience => {
+                        format!("after the process of leader {former} ended")
+                    }
                     false => {
                         format!(
                             "after {own_name} lost contact with leader {former} for {seconds:.1} s"

@@ -15,7 +15,7 @@ pub(super) fn differences(report: &Report) -> Vec<Finding> {
         is_remark: false,
         title,
         evidence: evidence.to_owned(),
-        fix: format!("Swap no member now. {fix}"),
+        fix: format!("Migrate or roll back no member now. {fix}"),
     };
     let wrong = named_in(|state| &state.wrong_keys);
     let each = wrong.iter().map(|Member { id, name, etcd_version, .. }| {

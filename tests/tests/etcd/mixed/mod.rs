@@ -163,7 +163,7 @@ impl Mixed {
         let words = ["export", "--in-place", "--etcd-version", self.release, "--data-dir", &dir];
         let said = run(&kelson_binary(), words).ok();
         // A log that the export has not written may be older than that in --wal-dir.
-        let advises = said.contains(&format!("--wal-dir, first move the files of {dir}/"));
+        let advises = said.contains("--wal-dir, first run this command again");
         assert_eq!(advises, !said.contains("nothing had to be changed"), "{said}");
     }
 

@@ -105,13 +105,7 @@ impl Findings {
             evidence += &format!(" Restarts after a kill or crash: {}.", each.join(", "));
             "`kelson events` has the times. Read the logs of those members and of their machines."
         };
-        self.add(
-            "elections",
-            false,
-            "The leader is elected again and again".to_owned(),
-            evidence,
-            fix,
-        );
+        self.add("elections", false, "The leader changes frequently".to_owned(), evidence, fix);
     }
 
     /// What a member has been through lately.
@@ -143,14 +137,14 @@ impl Findings {
         if count(START) > REPEATED {
             let evidence = format!("It has started {} times in 10 minutes.", count(START));
             let fix = "If nobody works on it, look for failed liveness probes.";
-            self.add("starts", false, format!("{name} is stopped again and again"), evidence, fix);
+            self.add("starts", false, format!("{name} restarts repeatedly"), evidence, fix);
         }
         let times = count(CRASH);
         if times >= REPEATED {
             let evidence = format!("It was killed or has crashed {times} times in 10 minutes.");
-            let fix = "`kelson events` has the times. Read its log before each, and look for the killer \
-                       of the kernel in `dmesg` and for failed liveness probes.";
-            self.add("restarts", false, format!("{name} restarts again and again"), evidence, fix);
+            let fix = "`kelson events` has the times. Read its log before each, and look for the OOM killer \
+                       in `dmesg` and for failed liveness probes.";
+            self.add("restarts", false, format!("{name} crashes repeatedly"), evidence, fix);
         }
     }
 
@@ -258,7 +252,9 @@ impl Findings {
         let start = "Start it. If it is already running or exits again, its log says why.";
         let fix = match (has_leader(report), member.is_unreachable) {
             (true, _) => {
-                format!("{start} If it is gone for good, run `kelson member remove {id}`.")
+                format!(
+                    "{start} If it is gone for good, run `kelson member remove {id}`, and `kelson recover --rejoin` on the machine that replaces it."
+                )
             }
             (false, true) => start.to_owned(),
             (false, false) => {

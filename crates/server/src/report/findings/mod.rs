@@ -131,6 +131,8 @@ impl Findings {
     }
 
     fn mixed(&mut self, report: &Report, has_same_keys: bool) {
+        const ROLLBACK: &str = "run `kelson export --in-place --etcd-version VERSION --data-dir DIR`, \
+                                and start etcd of that version";
         let program = |member: &Member| match &member.state {
             _ if !member.etcd_version.is_empty() => format!("etcd {}", member.etcd_version),
             Some(_) if member.awaits_etcd => "Kelson, etcd is expected".to_owned(),
@@ -146,25 +148,32 @@ impl Findings {
         let each =
             report.members.iter().map(|member| format!("{}: {}", member.name, program(member)));
         let fix = if !has_same_keys {
-            "Swap no member until all have the same keys.".to_owned()
+            "Migrate or roll back no member until all have the same keys.".to_owned()
         } else if report.members.iter().any(Member::is_silent) {
-            "Swap no member until all answer.".to_owned()
+            "Migrate or roll back no member until all answer.".to_owned()
         } else if !next.awaits_etcd
             && report.states().all(|(_, state)| state.compared_revision == Some(0))
         {
-            "Wait before the next swap: the members have not compared their keys yet. They do so within \
+            "Wait before you migrate the next member: the members have not compared their keys yet. They do so within \
              seconds or, with much data, minutes. After a compaction, they need one more write."
                 .to_owned()
+        } else if next.etcd_version.is_empty() {
+            format!(
+                "To roll back {}, stop it, {ROLLBACK}. To cancel the rollback, restart it with Kelson.",
+                next.name
+            )
         } else {
             format!(
-                "To go on to Kelson, stop {} and start Kelson on its directory. To go back, stop a Kelson \
-                 member, run `kelson export --in-place --etcd-version VERSION --data-dir DIR`, and start etcd \
-                 of that version. Take one member at a time, and only while all are healthy.",
+                "To go on with the migration, stop {} and start Kelson on its directory. To roll back, stop \
+                 a Kelson member, {ROLLBACK}. Take one member at a time, and only while all are healthy.",
                 next.name
             )
         };
-        let title = "Migration in progress: members run etcd and Kelson".to_owned();
-        self.add("mixed", false, title, each.collect::<Vec<_>>().join("; ") + ".", &fix);
+        let title = match report.members.iter().all(|member| member.etcd_version.is_empty()) {
+            true => "Migration in progress: the cluster expects an etcd member",
+            false => "Migration in progress: members run etcd and Kelson",
+        };
+        self.add("mixed", false, title.to_owned(), each.collect::<Vec<_>>().join("; ") + ".", &fix);
     }
 
     fn storage(&mut self, name: &str, state: &State) {
