@@ -27,7 +27,7 @@ fn has_leader(report: &Report) -> bool {
 const FAILOVERS: [(&str, &str, &str, &str); 4] = [
     (
         "leader-lost",
-        "refuses connections",
+        "connections, so an election",
         "A leader has crashed and was replaced",
         "Read the end of its log.",
     ),
