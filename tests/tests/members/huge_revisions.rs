@@ -148,6 +148,9 @@ fn the_gateway_converts_previous_values_as_its_client_reads() {
     let mut store = Store::with(1000, 100_000);
     store.cluster.members[0].stop();
     store.cluster.members[0].spawn();
+    // The peak of the start would hide that of the response.
+    let pid = store.cluster.pid(0).expect("it runs");
+    std::fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("resets the peak");
     let before = highest_memory(&store.cluster.members[0]);
     let body = r#"{"create_request":{"key":"AA==","range_end":"AA==","prev_kv":true}}"#;
     let mut stream =
