@@ -1,5 +1,7 @@
 //! What a member tells about a cluster of both kinds, and what makes it stop there.
 
+use std::io::Write;
+use std::net::TcpStream;
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
@@ -198,7 +200,7 @@ fn put_deeply(mixed: &Mixed, levels: usize, value: &str, odd: &[u8]) {
 }
 
 #[test]
-fn an_entry_that_kelson_cannot_apply_stops_only_kelson() {
+fn transactions_of_any_depth_are_applied() {
     let mut mixed = Mixed::start("3.7", 3, &["--max-txn-ops=5000"]);
     mixed.swap_in(0);
     for (leader, levels) in [(0, 50), (0, LEVELS_MAX), (0, 3000), (1, LEVELS_MAX + 1)] {
@@ -206,17 +208,52 @@ fn an_entry_that_kelson_cannot_apply_stops_only_kelson() {
         put_deeply(&mixed, levels, &levels.to_string(), &[]);
         assert_eq!(mixed.ctl(0, &["get", "deep"]), format!("deep\n{levels}\n"));
     }
+    // The value once more, with the wire type of a number.
+    put_deeply(&mixed, 3000, "x", &[0x10, 1]);
+    assert_eq!(mixed.ctl(0, &["get", "deep"]), "deep\nx\n");
     // They are read again from the log.
     mixed.cluster.kill(0);
     mixed.start_kelson(0);
     mixed.assert_same();
+}
 
-    // The value once more, with the wire type of a number.
-    put_deeply(&mixed, LEVELS_MAX + 1, "x", &[0x10, 1]);
+/// No known etcd writes such an entry, so the test sends it in the leader's name.
+#[test]
+fn an_entry_that_kelson_cannot_apply_stops_only_kelson() {
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    mixed.swap_in(0);
+    mixed.lead(1);
+    mixed.ctl(0, &["put", "key", "before"]);
+    let status = &mixed.json(0, &["endpoint", "status"])[0]["Status"];
+    let number = |path| status.pointer(path).and_then(serde_json::Value::as_u64).expect(path);
+    let (term, index) = (number("/raftTerm"), number("/raftIndex"));
+    let encoded = |numbers: &[(u32, u64)], tag, inner: Vec<u8>| {
+        let mut message = Vec::new();
+        numbers
+            .iter()
+            .for_each(|(tag, it)| prost::encoding::uint64::encode(*tag, it, &mut message));
+        prost::encoding::bytes::encode(tag, &inner, &mut message);
+        message
+    };
+    let unknown_request = encoded(&[], 5000, Vec::new());
+    let entry = encoded(&[(2, term), (3, index + 1)], 4, unknown_request);
+    let (to, from) = (number("/header/member_id"), number("/leader"));
+    let append = encoded(&[(1, 3), (2, to), (3, from), (4, term), (5, term), (6, index)], 7, entry);
+    let head = format!(
+        "POST /raft HTTP/1.1\r\nHost: peer\r\nX-Etcd-Cluster-ID: {:x}\r\nX-Server-From: {from:x}\r\n\
+         X-Server-Version: 3.7.0\r\nContent-Length: {}\r\n\r\n",
+        number("/header/cluster_id"),
+        append.len()
+    );
+    let address = mixed.cluster.peer_url(0).replace("http://", "");
+    let mut peer = TcpStream::connect(address).expect("a connection");
+    peer.write_all(&[head.as_bytes(), &append].concat()).expect("sent");
+
     assert!(!mixed.cluster.wait_end(0).success());
     assert!(mixed.log(0).contains("kelson export --in-place"), "{}", mixed.cluster.log_tail(0));
+    mixed.ctl(1, &["put", "key", "after"]);
     mixed.start_etcd(0);
-    assert_eq!(mixed.ctl(0, &["get", "deep"]), "deep\nx\n");
+    assert_eq!(mixed.ctl(0, &["get", "key"]), "key\nafter\n");
     mixed.assert_same();
 }
 
