@@ -1,6 +1,6 @@
 //! Watchers get a revision that exceeds the memory limit, whole and in order.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
 use kelson_api::etcdserverpb as pb;
@@ -143,27 +143,44 @@ fn previous_values_take_no_memory_and_outlast_a_compaction() {
     assert!(grown < 80, "{grown} MiB");
 }
 
-#[test]
-fn the_gateway_converts_previous_values_as_its_client_reads() {
-    let mut store = Store::with(1000, 100_000);
-    store.cluster.members[0].stop();
-    store.cluster.members[0].spawn();
-    // The peak of the start would hide that of the response.
-    let pid = store.cluster.pid(0).expect("it runs");
-    std::fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("resets the peak");
-    let before = highest_memory(&store.cluster.members[0]);
-    let body = r#"{"create_request":{"key":"AA==","range_end":"AA==","prev_kv":true}}"#;
+/// Opens a watch of the keys below `end`, which is in Base64, and reads up to its first event.
+fn gateway_watch(store: &Store, end: &str) -> BufReader<TcpStream> {
+    let body =
+        format!(r#"{{"create_request":{{"key":"AA==","range_end":"{end}","prev_kv":true}}}}"#);
     let mut stream =
         TcpStream::connect(("127.0.0.1", store.cluster.client_port(0))).expect("a connection");
     stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
     write!(stream, "POST /v3/watch HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len())
         .expect("a request");
-    let mut lines = BufReader::new(stream).lines().map(|line| line.expect("a line"));
-    assert!(lines.any(|line| line.contains("created")));
-    run(store.txn(&[(0, 1000, None)]));
-    let response = lines.next().expect("a response");
-    assert_eq!(response.matches("prev_kv").count(), 1000);
-    assert!(response.len() > 1000 * 133_000);
+    let mut reader = BufReader::new(stream);
+    assert!(reader.by_ref().lines().any(|line| line.expect("a line").contains("created")));
+    reader
+}
+
+/// The response has 300 MB, because a smaller one would fit into the heap that the start has freed.
+#[test]
+fn the_gateway_converts_previous_values_as_its_client_reads() {
+    let mut store = Store::with(3000, 100_000);
+    store.cluster.members[0].stop();
+    store.cluster.members[0].spawn();
+    let before = highest_memory(&store.cluster.members[0]);
+    let (all, below_000200) = (gateway_watch(&store, "AA=="), gateway_watch(&store, "MDAwMjAw"));
+    run(store.txn(&[(0, 3000, None)]));
+    let begin = std::io::read_to_string(all.take(1 << 20)).expect("a response");
+    assert!(begin.contains("prev_kv"));
+    let response = below_000200.lines().next().expect("a response").expect("a line");
+    assert_eq!(response.matches("prev_kv").count(), 200);
+    assert!(response.len() > 200 * 133_000 && response.ends_with("}]}}"));
     let grown = highest_memory(&store.cluster.members[0]).saturating_sub(before) >> 20;
-    assert!(grown < 60, "{grown} MiB");
+    assert!(grown < 80, "{grown} MiB");
+}
+
+#[test]
+fn a_start_reads_a_long_log_within_the_memory_limit() {
+    let mut store = Store::with(1500, 100_000);
+    store.cluster.members[0].stop();
+    store.cluster.members[0].spawn();
+    let peak = highest_memory(&store.cluster.members[0]) >> 20;
+    // The peak includes the pages of the program.
+    assert!(peak < 128 + 32, "{peak} MiB");
 }

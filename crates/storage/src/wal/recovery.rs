@@ -60,15 +60,15 @@ pub(super) fn recover(disk: &dyn Disk, options: &LogOptions) -> Result<Recovered
         replay.segments.push_back(segment);
         return Ok(replay.into_recovered(active, spares));
     };
-    let mut newest = None;
-    for &sequence in &sequences {
+    let mut read = |sequence| {
         let loaded = load(disk, options, sequence)?;
         replay.begin(&loaded, sequence == sequences[0])?;
         let end = scan(&loaded, sequence == newest_sequence, &mut replay)?;
-        newest = Some((loaded, end));
-    }
+        Ok::<_, LogError>((loaded, end))
+    };
+    (sequences[0]..newest_sequence).try_for_each(|sequence| read(sequence).map(drop))?;
+    let (loaded, end) = read(newest_sequence)?;
     replay.check(dir, sequences[0])?;
-    let (loaded, end) = newest.expect("there is at least one segment");
     make_durable(disk, options, (&loaded, &end), &replay.segments)?;
     if names.iter().any(|name| name == UNFINISHED_NAME) {
         let path = dir.join(UNFINISHED_NAME);
