@@ -2,6 +2,8 @@
 //! as if everything fitted.
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +21,7 @@ use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use pb::request_op::Request;
 use pb::watch_client::WatchClient;
+use rustix::fs::{Advice, fadvise};
 use tokio::runtime::Runtime;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -35,6 +38,15 @@ fn channel(server: &Member) -> Channel {
 
 fn kv(server: &Member) -> KvClient<Channel> {
     KvClient::new(channel(server)).max_decoding_message_size(usize::MAX)
+}
+
+/// Skips the files that the member deletes meanwhile.
+fn evict_from_page_cache(path: &Path) {
+    if let Ok(entries) = fs::read_dir(path) {
+        entries.flatten().for_each(|entry| evict_from_page_cache(&entry.path()));
+    } else if let Ok(file) = fs::File::open(path) {
+        fadvise(file, 0, None, Advice::DontNeed).expect("advice to the kernel");
+    }
 }
 
 fn key(writer: u32, number: u32) -> Bytes {
@@ -230,6 +242,7 @@ fn data_beyond_the_memory_limit_stay_complete() {
             watcher.await.expect("each event was right")
         });
         server.spawn();
+        evict_from_page_cache(&server.data_dir);
         runtime.block_on(async {
             let mut kv = kv(&server);
             for writer in &mut writers {
@@ -274,6 +287,7 @@ fn with_large_values(runtime: &Runtime) -> Member {
     });
     server.stop();
     server.spawn();
+    evict_from_page_cache(&server.data_dir);
     server
 }
 
