@@ -44,8 +44,8 @@ pub(super) const STEPS: [NightlyStep; 23] = [
     ("benches", 1, benches),
 ];
 
-const WITH_SHIM: &str =
-    "test(/^(clock|cluster_disk|moments)::|::updates_after_a_move_/) & package(kelson-tests)";
+const WITH_SHIM: &str = "package(kelson-tests) \
+    & test(/^(clock|cluster_disk|moments)::|::updates_after_a_move_|::with_users_a_learner_is_promoted/)";
 
 /// Builds the tests, and returns the command for those of the filter.
 fn nextest(budget: &Budget, server: &Path, filter: &str) -> Result<Command, String> {
