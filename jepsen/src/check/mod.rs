@@ -155,7 +155,7 @@ pub(crate) fn judge(history: &History) -> Vec<Violation> {
     let compacted = compacted.max().unwrap_or(0);
     let log = Log::merge(&history.watches, compacted, &mut findings);
     log.check(history.sparse, &mut findings);
-    watch::check(&history.watches, &log, compacted, &mut findings);
+    watch::check(history, &log, compacted, &mut findings);
     order::check(&history.ops, &history.watches, &log, &mut findings);
     let undecided = linear::check(&history.ops, &mut findings);
     if undecided > 0 {
