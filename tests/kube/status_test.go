@@ -178,8 +178,8 @@ func (c *clinic) plantDiskFaults() {
 	c.expect("The disk of kube-test-2 is slow")
 	order(delayMicroseconds, 0)
 	order(hold, 1)
-	c.expect("kube-test-2 lags behind")
-	c.browser.look("lagging")
+	c.expect("The disk of kube-test-2 has stalled")
+	c.browser.look("stalled-disk")
 	order(hold, 0)
 }
 
