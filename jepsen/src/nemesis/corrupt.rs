@@ -210,11 +210,7 @@ pub(super) async fn undo(run: &Run, installed: &mut InstalledFault) -> io::Resul
         } else {
             "served, and nothing was noticed"
         });
-        // Without its newest metadata log, the state is that of an earlier checkpoint, as after a
-        // crash while a member opened it. The member correctly replays its log from there without a
-        // message.
-        let is_earlier = installed.note.contains("metadata/log_");
-        if !noticed && ours && !is_earlier {
+        if !noticed && ours && !may_be_unneeded(&installed.note) {
             run.finding(format!("{}: the member serves and its log tells nothing", installed.note));
         }
         return Ok(());
@@ -227,9 +223,26 @@ pub(super) async fn undo(run: &Run, installed: &mut InstalledFault) -> io::Resul
     exchange(run, installed, member).await
 }
 
+/// Whether a member may serve without a message after this damage. Its answers are checked all the same.
+///
+/// Without its newest metadata log, the state is that of an earlier checkpoint, as after a crash, and
+/// the member replays its log from there. A slab may hold only pages that have been replaced.
+fn may_be_unneeded(damage: &str) -> bool {
+    damage.contains(" is missing")
+        && ["/metadata/log_", "/slabs/"].iter().any(|it| damage.contains(it))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_slab_or_a_metadata_log_may_go_missing_unnoticed() {
+        let excused =
+            |name| may_be_unneeded(&format!("member 9: member/state/2/{name} is missing"));
+        assert!(excused("slabs/320") && excused("metadata/log_2"));
+        assert!(!excused("values/1") && !excused("metadata/snapshot_1"));
+    }
 
     #[test]
     fn an_unfinished_generation_is_not_damaged() {
