@@ -48,6 +48,19 @@ fn audit_lines(path: &Path) -> Vec<Value> {
     std::fs::read_to_string(path).expect("the audit log").lines().map(json).collect()
 }
 
+/// Scripts that were written for 3f8217c6 look for these.
+#[test]
+fn top_keeps_the_names_of_its_columns() {
+    let text = kelson(&start(""), "top").ok();
+    let words = Vec::from_iter(text.split_whitespace()).join(" ");
+    for columns in [
+        "MEMBER ROLE LAG SYNC DISK FREE DATABASE QUOTA MEMORY CLOCK WATCHERS VERSION UNPACKED",
+        "ID REVISION LEASES WATCH STREAMS REFUSED CALLS ALARMS AGE OF BACKUP",
+    ] {
+        assert!(words.contains(columns), "{text}");
+    }
+}
+
 #[test]
 fn an_odd_key_stays_text_everywhere() {
     let dir = tempfile::tempdir().expect("a directory");

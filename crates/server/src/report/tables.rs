@@ -17,7 +17,7 @@ pub struct Table {
     pub view: &'static str,
     /// Its heading.
     pub title: &'static str,
-    /// The heading of each column.
+    /// The name of each column. Scripts parse them, so only the status page may show another.
     pub columns: &'static [&'static str],
     /// A row may lack its last cells.
     pub rows: Vec<Vec<Cell>>,
@@ -182,15 +182,8 @@ fn cluster(report: &Report) -> Table {
             .min()
             .map_or(text(no_backup), |age| time(age as f64 * 1e3)),
     ];
-    let columns = &[
-        "Id",
-        "Revision",
-        "Leases",
-        "Watch streams",
-        "Refused requests",
-        "Alarms",
-        "Age of backup",
-    ];
+    let columns =
+        &["Id", "Revision", "Leases", "Watch streams", "Refused calls", "Alarms", "Age of backup"];
     Table { view: "overview", title: "Cluster", columns, rows: vec![row] }
 }
 
