@@ -153,6 +153,7 @@ func (c *clinic) clickThrough() {
 	b.look("events")
 	b.click("Overview")
 	b.waitFor("No problem found")
+	b.waitFor("Uncompressed")
 	b.look("overview")
 	eventually(c.t, "a chart shows the values under the pointer", func(context.Context) error {
 		b.pointAt(".chart")

@@ -76,7 +76,7 @@ pub(super) async fn check(
         if hashes.len() == cluster.members.len() {
             answers.yes(SUBJECT, format!("all members have the same hash at revision {revision}"));
         } else {
-            answers.no(SUBJECT, "not all members could be compared", "Mend the members above.");
+            answers.no(SUBJECT, "not all members could be compared", "Fix the members above.");
         }
     } else if is_compacted && metrics.get("etcd_debugging_mvcc_keys_total") == Some(0) {
         let text =

@@ -9,9 +9,9 @@ const BROWSED = ["keys", "leases"];
 const CHARTS = [
   ["Writes per second", "writes", ""],
   ["Reads per second", "reads", ""],
-  ["Mean time of a write", "write_ms", "ms"],
-  ["Mean time of a read", "read_ms", "ms"],
-  ["Sync of the log", "sync_ms", "ms"],
+  ["Mean write latency", "write_ms", "ms"],
+  ["Mean read latency", "read_ms", "ms"],
+  ["Log fsync latency", "sync_ms", "ms"],
   ["Sent to clients", "sent_bytes", "B/s"],
   ["Data with history", "in_use_bytes", "B"],
   ["Memory", "memory_bytes", "B"],
@@ -47,7 +47,11 @@ function finding({ code, is_urgent, is_remark, title, evidence, fix }) {
   return made;
 }
 
+// The report keeps the names on the left, because scripts parse them.
+const HEADINGS = { Unpacked: "Uncompressed", Calls: "Count", "Refused calls": "Refused requests" };
+
 function table({ view, title, columns, rows: allRows }) {
+  const headings = columns.map((name) => HEADINGS[name] ?? name);
   const { filter = "", sort, all } = choices();
   const rows = allRows.filter((row) => row.some(([text]) => text.includes(filter)));
   if (rows.length === 0) return card("", title, element("p", { class: "dim" }, filter ? "No row matches." : "None."));
@@ -56,9 +60,9 @@ function table({ view, title, columns, rows: allRows }) {
   if (by >= 0) rows.sort((one, other) => compare(one[by], other[by]));
   const kinds = columns.map((_, at) => (rows.some((row) => row[at]?.[1] != null) ? "number" : ""));
   const heading = (name, at) => element("th", { class: kinds[at] },
-    element("a", { href: address({ sort: name }) }, at === by ? `${name} ▾` : name));
+    element("a", { href: address({ sort: name }) }, at === by ? `${headings[at]} ▾` : headings[at]));
   const cell = ([text, , href], at) =>
-    element("td", { class: text.length > 24 ? "long" : kinds[at], "data-column": columns[at] },
+    element("td", { class: text.length > 24 ? "long" : kinds[at], "data-column": headings[at] },
       href ? element("a", { href }, text) : text);
   const shown = all === title ? rows : rows.slice(0, ["events", ...BROWSED].includes(view) ? 100 : FIRST_ROWS);
   return card("", title,
@@ -118,7 +122,7 @@ function timeline(events, time) {
   const describe = (x) =>
     events.filter((event) => Math.abs(place(event) - x) < 0.01).slice(-8).map(({ unix_ms, text }) => `${clock(unix_ms)} ${text}`);
   const since = new Date(now - span).toISOString().slice(0, 19).replace("T", " ");
-  return card("", "Time line", drawing("timeline", "Time line", 1000, describe, ...strokes), axis(`${since} UTC`, "now"),
+  return card("", "Timeline", drawing("timeline", "Timeline", 1000, describe, ...strokes), axis(`${since} UTC`, "now"),
     element("p", { class: "legend" }, ...[["trouble", "trouble"], ["member0", "new leader"], ["dim", "other"]]
       .map(([tone, name]) => element("span", { class: tone }, `| ${name}`))));
 }

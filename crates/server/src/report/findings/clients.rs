@@ -112,7 +112,7 @@ impl Findings {
                 );
                 if let Some(left) = seconds_left {
                     evidence +=
-                        &format!(" Unpacked, they fill the quota in {}.", duration(left * 1e3));
+                        &format!(" Uncompressed, they fill the quota in {}.", duration(left * 1e3));
                 }
                 let fix = match is_events {
                     true => "Find their source with `kubectl get events --namespace NAME`.",
