@@ -127,11 +127,11 @@ fn promises_that_were_once_broken_are_kept() {
     }
 }
 
-/// The request waits at a paused leader while its repetition adds a learner, which is then removed.
+/// The request arrives after its retry has added a learner, and after that one was removed.
 #[test]
 fn a_member_that_a_late_request_adds_can_be_removed() {
     let dir = tempfile::tempdir().expect("a folder");
-    let trace = trace_of(&[], "walk", "478", &dir.path().join("trace"));
+    let trace = trace_of(&["--path", "add-late"], "walk", "1", &dir.path().join("trace"));
     assert!(String::from_utf8_lossy(&trace).contains("was added twice"), "no request was late");
 }
 

@@ -3,12 +3,14 @@
 //! exist.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kelson_api::etcdserverpb::Member;
 use kelson_raft::{MemberChange, Node, ProposeError};
 use parking_lot::Mutex;
 
 use super::super::world::{Job, Task};
+use super::table::Who;
 use super::{PATIENCE, Role, Walk};
 
 /// Longest wait for an answer. Unit: milliseconds.
@@ -130,6 +132,18 @@ impl Walk {
             }
         }
         None
+    }
+
+    /// Sends a request that is delayed on its way to the leader, and does not wait for the answer.
+    pub(super) fn request_late(&mut self, change: MemberChange) {
+        let Some(leader) = self.resolve(Who::Leader).pop() else { return };
+        let request = Arc::clone(&self.requests);
+        self.is_open = true;
+        self.ask(leader, 0, move |node| async move {
+            let _request = request;
+            tokio::time::sleep(Duration::from_millis(ANSWER)).await;
+            node.change_members(change).await
+        });
     }
 
     fn judge(&self, text: &str, change: &MemberChange) {

@@ -18,6 +18,12 @@ impl Walk {
         match step {
             Step::AddVoter => self.add(false),
             Step::AddLearner => self.add(true),
+            Step::AddLate => {
+                self.request_late(MemberChange::Add {
+                    peer_urls: vec![url(self.newest)],
+                    is_learner: true,
+                });
+            }
             Step::Join => self.join(),
             Step::Vote => {
                 self.must("each that is to have a vote has it", |walk| {

@@ -21,6 +21,8 @@ pub enum Step {
     AddVoter,
     /// Adds a learner.
     AddLearner,
+    /// A request to add the newest member, which the operator has given up, arrives after a delay.
+    AddLate,
     /// The newest member starts for the first time.
     Join,
     /// Waits until all members that should have a vote have it.
@@ -188,6 +190,9 @@ pub const TABLE: &[Transition] = &[
     row("last-with-received-state", (3, 3), &[FallBehind(Follower), LoseLast(Log), Replace], CALM),
 ];
 
+/// Only `--path` selects this. Another row in [`TABLE`] would change the walk of every seed that a test names.
+const LATE: Transition = row("add-late", (1, 3), &[AddLearner, Remove(Newest), Step::AddLate], &[]);
+
 impl Hurt {
     /// The name for statistics.
     pub fn name(self) -> &'static str {
@@ -206,7 +211,7 @@ impl Hurt {
 impl Transition {
     /// Finds a transition by its name.
     pub fn named(name: &str) -> Option<&'static Transition> {
-        TABLE.iter().find(|row| row.name == name)
+        TABLE.iter().chain([&LATE]).find(|row| row.name == name)
     }
 
     /// The number of voters after this transition, if there are `before` voters at its beginning.
