@@ -29,12 +29,21 @@ async fn files_bytes(cluster: &Cluster) -> u64 {
     status.expect("a status").into_inner().db_size.unsigned_abs()
 }
 
+/// Leaves files of which two thirds are unused.
+async fn fragment(cluster: &mut Cluster) {
+    put_short_values(cluster, ["key", "key", "kept"]).await;
+    // A stop takes a checkpoint. Rows that are deleted before their first one never reach the files.
+    cluster.stop(0);
+    cluster.spawn(0);
+    cluster.wait_ready(0);
+    delete_and_compact(cluster, true).await;
+    let_it_check_its_space().await;
+}
+
 #[test]
 fn the_copy_needs_no_room_for_deleted_data_even_on_a_full_disk() {
     on_a_volume(500, &[], async |cluster, image| {
-        put_short_values(cluster, ["key", "key", "kept"]).await;
-        delete_and_compact(cluster, true).await;
-        let_it_check_its_space().await;
+        fragment(cluster).await;
         let before = files_bytes(cluster).await;
         assert!(before > 8 * MIB, "a copy of all {before} bytes must not fit");
         leave(image, 39 * MIB);
@@ -48,9 +57,7 @@ fn the_copy_needs_no_room_for_deleted_data_even_on_a_full_disk() {
 fn without_room_each_command_fails_and_the_member_starts() {
     let at_start = ["--bootstrap-defrag-threshold-megabytes=1".to_owned()];
     on_a_volume(200, &at_start, async |cluster, image| {
-        put_short_values(cluster, ["key", "key", "kept"]).await;
-        delete_and_compact(cluster, true).await;
-        let_it_check_its_space().await;
+        fragment(cluster).await;
         leave(image, 30 * MIB);
         assert_no_room(defragment(cluster.channel(0)).await);
         cluster.stop(0);
@@ -61,7 +68,8 @@ fn without_room_each_command_fails_and_the_member_starts() {
         cluster.spawn(0);
         cluster.wait_ready(0);
         let log = std::fs::read_to_string(cluster.log_path(0)).expect("a log");
-        assert_eq!(log.matches("defragmentation failed").count(), 2, "{}", cluster.log_tail(0));
+        let lines = Vec::from_iter(log.lines().filter(|line| line.contains("defragment")));
+        assert_eq!(log.matches("defragmentation failed").count(), 2, "{lines:#?}");
     });
 }
 
