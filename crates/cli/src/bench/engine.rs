@@ -164,8 +164,8 @@ impl Running {
 
     fn is_over(&self, run: &Run) -> bool {
         let is_late = run.end().is_some_and(|end| Instant::now() > end + PATIENCE);
-        let is_silent = run.is_resting() && self.events.1.elapsed() > PATIENCE;
-        run.is_done() || is_late || is_silent
+        let is_silent = self.events.1.elapsed() > PATIENCE;
+        run.is_done() || is_silent && (run.is_resting() || is_late)
     }
 }
 

@@ -1,5 +1,7 @@
 //! Runs `kelson bench` against members that the tests start.
 
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -70,6 +72,35 @@ fn every_command_gets_all_responses() {
     assert_eq!(count(&mixed, "read") + count(&mixed, "write"), 100);
     assert!(count(&mixed, "read") > 10 && count(&mixed, "write") > 10, "{mixed}");
     assert!(count(&result(&endpoint, "watch-get --watchers=50 --events=4"), "range") > 0);
+}
+
+/// Forwards one connection to `port`, and its responses at 100 kB a second. Returns its own endpoint.
+fn slow_proxy(port: u16) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let endpoint = listener.local_addr().expect("an address").to_string();
+    std::thread::spawn(move || {
+        let (client, _) = listener.accept().expect("a client");
+        let server = TcpStream::connect(("127.0.0.1", port)).expect("the member listens");
+        std::thread::scope(|scope| {
+            scope.spawn(|| std::io::copy(&mut &client, &mut &server));
+            let mut bytes = [0; 10_000];
+            while let Ok(count @ 1..) = (&server).read(&mut bytes)
+                && (&client).write_all(&bytes[..count]).is_ok()
+            {
+                std::thread::sleep(Duration::from_micros(10) * count as u32);
+            }
+        });
+    });
+    endpoint
+}
+
+/// Slow events must not be reported as lost ones.
+#[test]
+fn a_run_waits_beyond_its_duration_while_events_arrive() {
+    let server = process::start(&[]);
+    let line =
+        "watch --duration=1s --put-total=1 --val-size=50000 --streams=1 --watch-per-stream=15";
+    assert_eq!(count(&result(&slow_proxy(server.client_port), line), "event"), 15);
 }
 
 #[test]

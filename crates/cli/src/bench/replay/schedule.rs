@@ -67,10 +67,7 @@ impl Replay {
             work.spawn(self.check_cache(server, times));
         }
         work.join_all().await;
-        let given_up = Instant::now() + CALL_MAX;
-        while !self.unseen.lock().is_empty() && Instant::now() < given_up {
-            tokio::time::sleep(LOOK).await;
-        }
+        wait_for_zero(|| self.unseen.lock().len()).await;
         let unseen = self.unseen.lock().values().map(|(_, watchers)| *watchers as u64).sum();
         if unseen > 0 {
             self.tally.lock().errors.insert("an event has not arrived".to_owned(), unseen);
@@ -158,4 +155,31 @@ impl Replay {
 
 fn moments(times: Times, interval: Duration) -> impl Iterator<Item = Instant> {
     (1..).map(move |number| times.start + interval * number).take_while(move |at| *at < times.end)
+}
+
+/// Gives up when `left` has not fallen for [`CALL_MAX`].
+async fn wait_for_zero(left: impl Fn() -> usize) {
+    let (mut lowest, mut since) = (left(), Instant::now());
+    while lowest > 0 && since.elapsed() < CALL_MAX {
+        tokio::time::sleep(LOOK).await;
+        if left() < lowest {
+            (lowest, since) = (left(), Instant::now());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Watchers that are minutes behind have lost nothing.
+    #[tokio::test(start_paused = true)]
+    async fn the_wait_for_events_lasts_while_they_arrive() {
+        for (lost, seconds) in [(0, 300), (1, 300 + CALL_MAX.as_secs())] {
+            let start = Instant::now();
+            let delayed = || 10_usize.saturating_sub(start.elapsed().as_secs() as usize / 30);
+            wait_for_zero(|| lost + delayed()).await;
+            assert_eq!(start.elapsed().as_secs(), seconds);
+        }
+    }
 }
