@@ -129,20 +129,22 @@ fn a_member_that_avoids_leadership_leads_only_while_no_other_can() {
     (0..3).for_each(|member| cluster.kill(member));
     (0..2).for_each(|member| cluster.spawn_with(member, &["--avoid-leadership".to_owned()]));
     cluster.wait_ready(0);
-    cluster.spawn(2);
-    cluster.wait_ready(2);
-    eventually("the third leads", || metric(&cluster, 2, "etcd_server_is_leader") == 1);
-    // It does not get leadership back while it stops.
     let changes = |cluster: &Cluster| metric(cluster, 0, "etcd_server_leader_changes_seen_total");
-    eventually("the first knows it", || metric(&cluster, 0, "etcd_server_has_leader") == 1);
-    let before = changes(&cluster);
-    // A request that is still arriving keeps it running after it has handed over.
-    let mut slow =
-        TcpStream::connect(cluster.endpoint(2).trim_start_matches("http://")).expect("connects");
-    let head = "POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\n\r\n{\"key\"";
-    slow.write_all(head.as_bytes()).expect("is sent");
-    std::thread::sleep(Duration::from_millis(200));
-    cluster.stop(2);
-    run(Ledger::default().write_once(&cluster.endpoint(0)));
-    assert_eq!(changes(&cluster), before + 1);
+    // In the second round, leadership returns to the member that gave it away a moment ago.
+    for _ in 0..2 {
+        cluster.spawn(2);
+        cluster.wait_ready(2);
+        // A request that is still arriving keeps it running after it has handed over.
+        let mut slow = TcpStream::connect(("127.0.0.1", cluster.client_port(2))).expect("connects");
+        let head = "POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\n\r\n{\"key\"";
+        slow.write_all(head.as_bytes()).expect("is sent");
+        std::thread::sleep(Duration::from_millis(200));
+        eventually("the third leads", || metric(&cluster, 2, "etcd_server_is_leader") == 1);
+        // After this write, the first knows the new leader.
+        run(Ledger::default().write_once(&cluster.endpoint(0)));
+        let before = changes(&cluster);
+        cluster.stop(2);
+        run(Ledger::default().write_once(&cluster.endpoint(0)));
+        assert_eq!(changes(&cluster), before + 1, "it got leadership back while it stopped");
+    }
 }

@@ -57,12 +57,14 @@ pub(super) async fn run(app: App) {
 
 /// Hands over while this member is much slower than the others or should not lead, until the future is dropped.
 pub(super) async fn yield_to_better(app: App) {
-    let mut followed = Instant::now();
+    let (mut term, mut followed) = (app.node.status().term, Instant::now());
     loop {
         let committed = app.node.status().committed_index;
         tokio::time::sleep(CHECK_INTERVAL / 4).await;
-        if !app.node.status().is_leader {
-            followed = Instant::now();
+        let status = app.node.status();
+        // Leadership can leave and return between two checks.
+        if !status.is_leader || status.term != term {
+            (term, followed) = (status.term, Instant::now());
         }
         // The former leader may be stopping, which it tells with its next answer to a probe.
         if followed.elapsed() < 2 * CHECK_INTERVAL {
