@@ -13,19 +13,23 @@ const SUMMARIES: [&str; 3] = [
     "work on snapshots and on the files of a stopped member",
 ];
 
-/// The pages, each with the name of its program. A program for another architecture cannot print
-/// its help on this machine, so its packages have no manual pages.
+/// The pages, each with the name of its program. A program for another architecture prints its help
+/// under qemu-user; without that, its packages have no manual pages.
 pub(super) fn pages(release: &Release) -> Result<Vec<(&'static str, String)>, String> {
-    if !release.program.target.triple.starts_with(std::env::consts::ARCH) {
-        println!(
-            "no manual pages: this machine cannot run a program for {}",
-            release.program.target.triple
-        );
+    let architecture = release.program.target.triple.split('-').next().unwrap_or_default();
+    let (is_native, qemu) =
+        (architecture == std::env::consts::ARCH, format!("qemu-{architecture}"));
+    if !is_native && let Err(error) = capture(Command::new(&qemu).arg("--version")) {
+        println!("no manual pages without {qemu}, which is in Debian's qemu-user: {error}");
         return Ok(Vec::new());
     }
     let mut pages = Vec::new();
     for (name, summary) in PROGRAMS.into_iter().zip(SUMMARIES) {
-        let help = capture(Command::new(&release.path).arg0(name).arg("--help"))?;
+        let help = if is_native {
+            capture(Command::new(&release.path).arg0(name).arg("--help"))?
+        } else {
+            capture(Command::new(&qemu).args(["-0", name]).arg(&release.path).arg("--help"))?
+        };
         let day = release.date.split('T').next().unwrap_or_default();
         let version = &release.program.kelson_version;
         pages.push((name, page(name, summary, &help, day, version)));
