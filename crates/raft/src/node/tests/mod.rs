@@ -448,7 +448,7 @@ async fn a_purged_log_restarts() {
         .await
         .expect("first start");
     write_until_purged(&node).await;
-    let kept = node.log().last_id().index - node.log().first_index();
+    let kept = node.log().last_id().index - node.log().purged().index;
     assert!(kept >= 20, "{kept} entries are kept for slow members");
     node.shutdown().await;
 
