@@ -11,6 +11,7 @@
 //! - `open`: opens the state of a member.
 //! - `transfer`: sends the whole state to another member, and receives it.
 //! - `etcd`: reads and writes etcd's files, and computes etcd's hashes of them.
+//! - `repair`: replaces a damaged state by that of another member.
 //! - `offline`: the state of a stopped member, for tools.
 //! - `former_paths`: what has moved, at its old place.
 
@@ -21,6 +22,7 @@ mod former_paths;
 mod mvcc;
 pub mod offline;
 mod open;
+pub mod repair;
 mod transfer;
 mod wal;
 
@@ -29,7 +31,9 @@ pub use backend::dir::{DataDir, Identity, is_foreign};
 pub use backend::disk_space::{DiskSpace, volume_bytes};
 pub use backend::exchange::{check_movable, place_member};
 pub use backend::marks::Fence;
+pub use backend::persist::on_damage;
 pub use backend::pin::with_real_paths;
+pub use backend::recover::is_reading_abandoned;
 pub use backend::rewrite::DefragmentError;
 pub use base::error::OpenError;
 pub use base::failpoint;
@@ -47,6 +51,7 @@ pub use mvcc::changed::PreviousRows;
 pub use mvcc::compact::RevisionPin;
 pub use mvcc::event_batches::{EventBatch, EventSelection, PinnedEvents};
 pub use mvcc::feed::Feed;
+pub use mvcc::index::put_memory;
 pub use mvcc::journal::{LeaseTimes, TableChange, TableOp};
 pub use mvcc::listing::Listing;
 pub use mvcc::reader::Reader;

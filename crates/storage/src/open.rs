@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::backend::dir::DataDir;
+use crate::backend::disk_space::volume_bytes;
 use crate::backend::engine::Values;
 use crate::backend::generation::StateDir;
 use crate::backend::persist::{PersistConfig, PersistProgress, Persister};
@@ -15,6 +16,9 @@ use crate::mvcc::reader::Reader;
 use crate::mvcc::state::StorageConfig;
 use crate::mvcc::store::{self, Store};
 use crate::wal::DurableIndex;
+
+/// A checkpoint has to fit into the reserve of a small volume, so it takes at most this part of one.
+const VOLUME_PART: u64 = 32;
 
 /// Opens the state of a member, or creates an empty one in a new directory. The data directory must
 /// be locked and the log open. All keys are read and checked, which takes seconds per million. The
@@ -57,7 +61,7 @@ pub(crate) fn open_for(
     let state_dir =
         StateDir { path, cache_bytes: options.sled_cache_bytes, claimed: Arc::default() };
     let persist = PersistConfig {
-        checkpoint_bytes: options.checkpoint_bytes,
+        checkpoint_bytes: options.checkpoint_bytes.min(volume_bytes(&state_dir.path) / VOLUME_PART),
         checkpoint_interval: options.checkpoint_interval,
         written_bytes: options.written_bytes,
         state_dir: Some(state_dir.clone()),

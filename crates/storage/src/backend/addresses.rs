@@ -12,6 +12,7 @@ use crate::base::types::LogId;
 
 /// First line of the file.
 const MAGIC: &str = "kelson addresses 1";
+const LAST_KNOWN: &str = "peers";
 
 /// New peer URLs of the members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,7 +35,26 @@ impl Addresses {
     /// # Errors
     /// The file cannot be read, or is damaged.
     pub fn read(dir: &DataDir) -> Result<Option<Self>, OpenError> {
-        let path = dir.member_dir().join("addresses");
+        Self::read_file(dir, "addresses")
+    }
+
+    /// The members that the state had lately. With these, a member whose state is damaged finds the others.
+    /// `None` if they were never noted, or cannot be read.
+    #[must_use]
+    pub fn read_last_known(dir: &DataDir) -> Option<Self> {
+        Self::read_file(dir, LAST_KNOWN).ok().flatten()
+    }
+
+    /// Notes them durably.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn write_last_known(&self, dir: &DataDir) -> Result<(), OpenError> {
+        replace_file(&dir.member_dir().join(LAST_KNOWN), self.text().as_bytes())
+    }
+
+    fn read_file(dir: &DataDir, name: &str) -> Result<Option<Self>, OpenError> {
+        let path = dir.member_dir().join(name);
         let text = match fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => String::new(),
@@ -53,12 +73,16 @@ impl Addresses {
     /// # Errors
     /// The file cannot be written.
     pub fn write(&self, dir: &DataDir) -> Result<(), OpenError> {
+        replace_file(&dir.member_dir().join("addresses"), self.text().as_bytes())
+    }
+
+    fn text(&self) -> String {
         let mut text = format!("{MAGIC}\nsince {} {}\n", self.since.term, self.since.index);
         for (id, urls) in &self.peer_urls {
             text += &format!("{id:016x} {}\n", urls.join(","));
         }
-        text += &format!("crc {:08x}\n", crc32c::crc32c(text.as_bytes()));
-        replace_file(&dir.member_dir().join("addresses"), text.as_bytes())
+        let crc = crc32c::crc32c(text.as_bytes());
+        text + &format!("crc {crc:08x}\n")
     }
 }
 

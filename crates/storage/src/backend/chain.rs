@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 
 use super::keys;
-use crate::base::types::{Delta, ETCD_MARK, HashChain, MetaChange};
+use crate::base::types::{Delta, ETCD_MARK, HashChain, MetaChange, Row};
 
 /// Number of recent hashes that are kept, which takes 64 KiB.
 const HASHES_KEPT: usize = 4096;
@@ -63,19 +63,42 @@ impl ContentHasher {
 }
 
 impl HashChain {
-    /// Returns the chain after one more entry.
+    /// Returns the chain after one more entry, which has no earlier parts.
+    #[cfg(test)]
     pub(crate) fn after(self, delta: &Delta) -> Self {
+        self.begin_entry(delta).finish(delta)
+    }
+
+    /// Begins the entry that ends with this delta.
+    pub(crate) fn begin_entry(self, last: &Delta) -> EntryHasher {
         let mut digest = ContentHasher::new(self.hash);
-        digest.add_word(delta.id.index);
-        digest.add_word(delta.id.term);
-        digest.add_word(delta.rows.len() as u64);
-        for row in &delta.rows {
-            digest.add_word(row.key.main.cast_unsigned());
-            digest.add_word(row.key.sub.cast_unsigned() << 1 | u64::from(row.tombstone));
-            digest.add_bytes(&row.kv);
+        digest.add_word(last.id.index);
+        digest.add_word(last.id.term);
+        digest.add_word((last.earlier_rows + last.rows.len()) as u64);
+        EntryHasher { digest, since: self.since }
+    }
+}
+
+/// The hash of one entry, while its rows are added.
+pub(crate) struct EntryHasher {
+    digest: ContentHasher,
+    since: u64,
+}
+
+impl EntryHasher {
+    pub(crate) fn add(&mut self, rows: &[Row]) {
+        for row in rows {
+            self.digest.add_word(row.key.main.cast_unsigned());
+            self.digest.add_word(row.key.sub.cast_unsigned() << 1 | u64::from(row.tombstone));
+            self.digest.add_bytes(&row.kv);
         }
-        delta.meta.iter().for_each(|change| add_meta(&mut digest, change));
-        Self { hash: digest.finish(), since: self.since }
+    }
+
+    /// Adds the last delta of the entry, and returns the chain after it.
+    pub(crate) fn finish(mut self, last: &Delta) -> HashChain {
+        self.add(&last.rows);
+        last.meta.iter().for_each(|change| add_meta(&mut self.digest, change));
+        HashChain { hash: self.digest.finish(), since: self.since }
     }
 }
 
@@ -147,6 +170,7 @@ mod tests {
             meta: vec![MetaChange::LeasePut(lease), MetaChange::LeaseRemove(9)],
             chain: HashChain::default(),
             bytes: 0,
+            ..Delta::default()
         }
     }
 

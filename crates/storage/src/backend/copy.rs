@@ -59,6 +59,12 @@ impl Cursor {
         Ok(pairs.iter().map(|(key, value)| copied(key, value)).collect())
     }
 
+    /// The revision of the last row that was read; 0 before the first.
+    pub(crate) fn revision(&self) -> i64 {
+        let key = self.next_row.split_last().map_or(&[][..], |(_, key)| key);
+        keys::parse_row_key(key).map_or(0, |(at, _)| at.main)
+    }
+
     /// The next of the rows that have not been read yet.
     pub(crate) fn new_rows(&mut self, old: &mut dyn Backend) -> Result<Vec<Pair>, EngineError> {
         self.next = self.next_row.clone();

@@ -1,4 +1,8 @@
-//! Free and used disk space, as the file system reports it.
+//! Free and used disk space, as the file system reports it, and the reserve.
+//!
+//! Writes of clients must leave the reserve free, and work that frees space may use it. It has a base for
+//! the next segment of the log, a checkpoint and the collection of one value file. The persister adds what
+//! grows with the state: see `Persister::disk_space`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -14,7 +18,11 @@ const FREE_SHARE_MAX: u64 = 1 << 30;
 /// On small disks, at most the size of the disk divided by this has to stay free, so that the rest
 /// can be used.
 const FREE_PART_MAX: u64 = 8;
-
+/// The least base, unless that is more than a third of the disk: segments and value files have a minimum
+/// length. Unit: bytes.
+const BASE_MIN: u64 = 24 << 20;
+/// One step of a copy of the state writes up to 12 MiB and one value. Unit: bytes.
+const COPY_STEP_BYTES: u64 = 14 << 20;
 /// Free space on the file system that holds the member's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
@@ -79,9 +87,26 @@ pub(crate) fn is_low(dir: &Path) -> bool {
     DiskSpace::of(dir).is_some_and(|space| space.is_short())
 }
 
-/// Bytes that should stay free on a file system of `total` bytes.
+/// The free space that a copy of the state must leave before each of its steps, because a write to a full
+/// disk ends the process. The rest of the reserve is open to it. Unit: bytes.
+pub(crate) fn left_by_copies(base: &DiskSpace) -> u64 {
+    (base.wanted_bytes / 2).clamp(COPY_STEP_BYTES, FREE_BYTES_MIN)
+}
+
+/// Whether a copy of the state in `dir` may do another step.
+pub(crate) fn has_room_to_copy(dir: &Path) -> bool {
+    DiskSpace::of(dir).is_none_or(|space| space.free_bytes >= left_by_copies(&space))
+}
+
+/// The most that a row of this length takes in the files. sled rounds a leaf up by a quarter at most.
+pub(crate) fn row_bytes(len: usize) -> u64 {
+    (len + len / 4 + 32) as u64
+}
+
+/// The base of the reserve on a file system of `total` bytes.
 fn wanted(total: u64) -> u64 {
-    (total / FREE_SHARE_MIN).clamp(FREE_BYTES_MIN, FREE_SHARE_MAX).min(total / FREE_PART_MAX)
+    let share = (total / FREE_SHARE_MIN).clamp(FREE_BYTES_MIN, FREE_SHARE_MAX);
+    share.min(total / FREE_PART_MAX).max(BASE_MIN.min(total / 3))
 }
 
 #[cfg(test)]

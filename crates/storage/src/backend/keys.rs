@@ -380,6 +380,12 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
+    /// The store revision, if the newest row has this one. It is never lower than the last compaction, and an
+    /// empty store is at revision 1.
+    pub(crate) fn revision(&self, newest_row: i64) -> i64 {
+        newest_row.max(self.compacted().unwrap_or(1)).max(1)
+    }
+
     /// Revision of the last compaction; `None` = never.
     pub(crate) fn compacted(&self) -> Option<i64> {
         self.scheduled_compaction.max(self.finished_compaction)

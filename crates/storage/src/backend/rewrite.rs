@@ -4,10 +4,8 @@ use std::cell::OnceCell;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kelson_api::order::IntoMap;
-
 use super::copy::{Cursor, DatabaseCopy};
-use super::disk_space::{DiskSpace, used_bytes};
+use super::disk_space::{DiskSpace, left_by_copies, used_bytes};
 use super::engine::watchdog::Watchdog;
 use super::engine::{Backend, EngineError, Values};
 use super::generation::{StateDir, failed, make_current, next_generation, sync_tree};
@@ -18,9 +16,11 @@ use crate::base::types::Fatal;
 
 /// A rewrite must free at least this many bytes (two blocks). Unit: bytes.
 const REWRITE_GAIN_MIN: u64 = 8 << 10;
-/// The least and the most that stays free beside a copy, because a write to a full disk ends the
-/// process. One step of the copy writes up to 12 MiB and one value. Unit: bytes.
-const SPARE_BYTES: (u64, u64) = (32 << 20, 256 << 20);
+/// So many times, the copy catches up with the writes that arrived while it caught up the time before. Then
+/// writes wait for it.
+const ROUNDS: u32 = 4;
+/// Pairs of the tables that are compared at once.
+const TABLE_PAIRS: usize = 4096;
 
 /// Why the files of the state stay as they are, although a rewrite might shrink them.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -53,11 +53,25 @@ pub(crate) struct Contents {
     pub(crate) long_bytes: u64,
     /// The length of all rows; `u64::MAX` if it is not known.
     pub(crate) data_bytes: u64,
+    /// The bytes of its value files that no row needs.
+    pub(crate) unused_bytes: u64,
 }
 
 /// The database that a rewrite copies. Meanwhile it may gain rows and change its tables, but loses no row.
 pub(crate) trait Original {
     fn backend(&mut self) -> &mut dyn Backend;
+
+    /// The revision of its newest row.
+    fn revision(&self) -> i64 {
+        0
+    }
+
+    fn note_copied(&mut self, _bytes: u64) {}
+
+    /// False = the copy is not wanted any more.
+    fn is_wanted(&self) -> bool {
+        true
+    }
 
     /// Writes what waits. False = the copy is not wanted any more.
     fn keep_up(&mut self) -> Result<bool, EngineError> {
@@ -79,20 +93,49 @@ impl Original for (&mut Box<dyn Backend>, Tally) {
     }
 }
 
+/// Lets the original take writes while its rows are copied, but not for ever: writers may be faster than the
+/// copy, or add a row during each of its syncs.
+struct Chase {
+    /// The round ends when the copy has the rows up to here.
+    revision: i64,
+    rounds_left: u32,
+}
+
+impl Chase {
+    fn of(old: &dyn Original) -> Self {
+        Self { revision: old.revision(), rounds_left: ROUNDS }
+    }
+
+    /// As [`Original::keep_up`].
+    fn keep_up(&mut self, old: &mut dyn Original, cursor: &Cursor) -> Result<bool, EngineError> {
+        if cursor.revision() >= self.revision && old.revision() > self.revision {
+            let Some(rounds_left) = self.rounds_left.checked_sub(1) else {
+                return Ok(old.is_wanted());
+            };
+            *self = Self { revision: old.revision(), rounds_left };
+        }
+        old.keep_up()
+    }
+}
+
 /// Gives a copy with the tally `rows` all that was written since it began. False = it was given up.
 fn catch_up(
     old: &mut dyn Original,
     new: &mut dyn Backend,
     (mut cursor, mut rows): (Cursor, Tally),
-    has_room: impl Fn() -> bool,
+    has_room: impl Fn(&mut dyn Original) -> bool,
 ) -> Result<bool, EngineError> {
-    let mut pairs = cursor.new_rows(old.backend())?;
-    while !pairs.is_empty() {
+    let mut chase = Chase::of(old);
+    loop {
+        let pairs = cursor.new_rows(old.backend())?;
+        if pairs.is_empty() {
+            break;
+        }
         pairs.iter().for_each(|(key, value)| rows.add(key, value));
         new.write(pairs)?;
         new.flush()?;
-        pairs = cursor.new_rows(old.backend())?;
-        if !(pairs.is_empty() || has_room() && old.keep_up()?) {
+        let is_behind = cursor.revision() < old.revision();
+        if !has_room(old) || is_behind && !chase.keep_up(old, &cursor)? {
             return Ok(false);
         }
     }
@@ -100,20 +143,38 @@ fn catch_up(
     if rows != wanted {
         return Err(failed(&format!("the copy has {rows:?} instead of {wanted:?}")));
     }
-    let tables = |backend: &mut dyn Backend| {
-        let pairs = backend.scan(keys::tables_range(), usize::MAX, usize::MAX, Values::Read)?;
-        Ok::<_, EngineError>(pairs.into_iter().filter(|(key, _)| key != keys::SCHEMA).into_map())
-    };
-    let (wanted, found) = (tables(old.backend())?, tables(new)?);
-    if wanted != found {
-        for key in found.keys().filter(|key| !wanted.contains_key(*key)) {
-            new.remove(key)?;
-        }
-        let changed = wanted.iter().filter(|(key, value)| found.get(*key) != Some(value));
-        new.write(changed.map(|(key, value)| (key.to_vec(), value.to_vec())).collect())?;
+    if update_tables(old.backend(), new)? {
         new.flush()?;
     }
     Ok(true)
+}
+
+/// Makes the tables of `new` equal to those of `old`. Returns whether they were different.
+fn update_tables(old: &mut dyn Backend, new: &mut dyn Backend) -> Result<bool, EngineError> {
+    let mut rest = keys::tables_range();
+    let mut has_changed = false;
+    while !rest.is_empty() {
+        let wanted = old.scan(rest.clone(), TABLE_PAIRS, usize::MAX, Values::Read)?;
+        let end =
+            wanted.last().map_or(rest.end.clone(), |(last, _)| [last.as_ref(), &[0]].concat());
+        let found = new.scan(rest.start..end.clone(), usize::MAX, usize::MAX, Values::Read)?;
+        rest.start = end;
+        for (key, _) in found.iter().filter(|(key, _)| key != keys::SCHEMA) {
+            if wanted.binary_search_by_key(&key, |(key, _)| key).is_err() {
+                new.remove(key)?;
+                has_changed = true;
+            }
+        }
+        let changed = wanted
+            .iter()
+            .filter(|pair| pair.0 != keys::SCHEMA && found.binary_search(pair).is_err());
+        let changed: Vec<_> = changed.map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
+        if !changed.is_empty() {
+            new.write(changed)?;
+            has_changed = true;
+        }
+    }
+    Ok(has_changed)
 }
 
 /// A new generation that replaced the old one: its directory and its handle.
@@ -122,8 +183,7 @@ type Rewritten = Option<(PathBuf, Box<dyn Backend>)>;
 /// Demands room for a copy of `copy_bytes`, of which the disk already holds `written_bytes`.
 fn demand_room(dir: &Path, copy_bytes: u64, written_bytes: u64) -> Result<(), DefragmentError> {
     let Some(disk) = DiskSpace::of(dir) else { return Ok(()) };
-    // Half, so that a rewrite can relieve a full disk.
-    let spare_bytes = (disk.wanted_bytes / 2).clamp(SPARE_BYTES.0, SPARE_BYTES.1);
+    let spare_bytes = left_by_copies(&disk);
     let free_bytes = disk.free_bytes.saturating_add(written_bytes);
     let needed_bytes = copy_bytes.saturating_add(spare_bytes);
     if free_bytes < needed_bytes {
@@ -152,7 +212,7 @@ pub(crate) fn rewrite(
     state_dir: &StateDir,
     current: &Path,
     old: &mut dyn Original,
-    Contents { long_bytes, data_bytes }: Contents,
+    Contents { long_bytes, data_bytes, unused_bytes }: Contents,
     open: impl Fn(&Path) -> Result<Box<dyn Backend>, EngineError>,
 ) -> Result<Result<Rewritten, DefragmentError>, EngineError> {
     let dir = match next_generation(state_dir, current) {
@@ -161,7 +221,7 @@ pub(crate) fn rewrite(
     };
     let before = used_bytes(current);
     // Values in a leaf pack beside their neighbors, which may be far better than each on its own.
-    let expected = data_bytes.min(before + long_bytes);
+    let expected = data_bytes.min(before.saturating_sub(unused_bytes) + long_bytes);
     if let Err(no_room) = demand_room(&state_dir.path, expected, 0) {
         return Ok(Err(no_room));
     }
@@ -170,13 +230,18 @@ pub(crate) fn rewrite(
     let discard = || fs::remove_dir_all(&dir).map_err(|error| failed(&error));
     // The copy may be larger than expected, and the log and other programs take space meanwhile.
     let no_room = OnceCell::new();
-    let has_room = || {
+    let has_room = |old: &mut dyn Original| {
         let written = used_bytes(&dir);
+        old.note_copied(written);
         demand_room(&dir, written, written).map_err(|error| no_room.set(error)).is_ok()
     };
     let give_up = || discard().map(|()| no_room.get().cloned().map_or(Ok(None), Err));
     let mut cursor = Cursor::default();
-    while old.keep_up()? && has_room() && copy.put_next(old.backend(), &mut cursor)? {}
+    let mut chase = Chase::of(old);
+    while chase.keep_up(old, &cursor)?
+        && has_room(old)
+        && copy.put_next(old.backend(), &mut cursor)?
+    {}
     let mut goes_on = Ok(no_room.get().is_none());
     let checked = copy.finish(|| {
         if matches!(goes_on, Ok(true)) {

@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::sync::{Arc, OnceLock, Weak};
 
-use super::handle::Handle;
+use super::handle::{Handle, Wait};
 use super::packed::Dictionary;
 
 /// A thread keeps a buffer up to this size between reads. Unit: bytes.
@@ -39,13 +39,13 @@ pub(crate) struct Address {
 impl Address {
     /// Whether [`Self::read`] would find the bytes now.
     pub(crate) fn is_cached(&self) -> bool {
-        self.with_stored(|_, _| Some(())).is_some()
+        self.with_stored(Wait::Never, |_, _| Some(())).is_some()
     }
 
     /// The checked value of a row that lacks it. `None` if that needs the disk, the value has moved, or
     /// it is damaged.
-    pub(crate) fn read(&self, row: &[u8]) -> Option<Vec<u8>> {
-        let value = self.with_stored(|file, stored| {
+    pub(crate) fn read(&self, row: &[u8], wait: Wait) -> Option<Vec<u8>> {
+        let value = self.with_stored(wait, |file, stored| {
             if self.stored_len >= self.len {
                 return Some(std::mem::take(stored));
             }
@@ -60,12 +60,13 @@ impl Address {
 
     fn with_stored<T>(
         &self,
+        wait: Wait,
         work: impl FnOnce(&SharedFile, &mut Vec<u8>) -> Option<T>,
     ) -> Option<T> {
         let (file, len) = (self.file.upgrade()?, self.stored_len as usize);
         let read = |stored: &mut Vec<u8>| {
             stored.resize(len, 0);
-            let is_read = file.handle.get()?.read_cached(self.offset.into(), stored);
+            let is_read = file.handle.get()?.read_cached(self.offset.into(), stored, wait);
             is_read.then(|| work(&file, stored))?
         };
         if len > KEPT_BYTES || self.stored_len >= self.len {

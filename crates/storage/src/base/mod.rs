@@ -2,12 +2,14 @@
 //! failpoints.
 
 pub(crate) mod address;
+pub(crate) mod blocking;
 pub(crate) mod error;
 pub mod failpoint;
 pub(crate) mod foreign;
 pub(crate) mod handle;
 pub(crate) mod options;
 pub(crate) mod packed;
+pub(crate) mod preallocation;
 pub(crate) mod row;
 pub(crate) mod sync_delay;
 pub(crate) mod timeout;

@@ -22,10 +22,10 @@ pub struct Options {
     pub slow_apply: Duration,
     /// Memory for recent revisions, which serve watchers; older ones are read from disk.
     pub recent_bytes: usize,
-    /// Memory for keys, their revisions and the newest values. Beyond it, the oldest values are read
-    /// from disk. Unit: bytes.
+    /// Memory for keys, their revisions, leases, and the room to delete all of them. The newest values get
+    /// what is left; the others are read from disk. Unit: bytes.
     pub keys_bytes: i64,
-    /// If this is less than `keys_bytes`, the rest of that is for keys and revisions alone. Unit: bytes.
+    /// Values also leave memory while they and the keys take more than this. Unit: bytes.
     pub values_bytes: i64,
     /// Memory that the engine may use for clean pages. It may use about as much again for pages
     /// written since it was opened; for a large database more, up to `written_bytes`. Unit: bytes.

@@ -307,8 +307,9 @@ impl AuthRows {
     }
 }
 
-/// Everything that one log entry changes. It becomes durable as a whole or not at all.
-#[derive(Clone, PartialEq, Debug)]
+/// Everything that one log entry changes, or a part of its rows. An entry becomes durable as a whole or
+/// not at all.
+#[derive(Clone, PartialEq, Debug, Default)]
 pub(crate) struct Delta {
     pub(crate) id: LogId,
     pub(crate) rows: Vec<Row>,
@@ -317,6 +318,10 @@ pub(crate) struct Delta {
     pub(crate) chain: HashChain,
     /// Approximate memory use, for the limit of the persister's queue.
     pub(crate) bytes: usize,
+    /// The next delta belongs to the same entry. A part has only rows, and no chain.
+    pub(crate) is_part: bool,
+    /// Number of rows in the earlier parts of the entry.
+    pub(crate) earlier_rows: usize,
 }
 
 /// Counters since the start, for metrics.

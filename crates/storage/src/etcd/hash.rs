@@ -62,7 +62,7 @@ impl Reader {
             let hashed = self.hash_rows(persister.clone(), revision, marker);
             // While this lock is held, the state cannot be replaced. If it was replaced during the
             // hashing, the result mixes two states: hash again.
-            let _index = self.state.index.read();
+            let _index = self.state.loaded_index();
             if Arc::ptr_eq(&persister, &self.state.persister()) {
                 return hashed;
             }
@@ -140,7 +140,7 @@ impl Reader {
                 after_read(rows.iter().map(|row| row.kv.len() as u64).sum())
             })?;
             // See `hash_kv`.
-            let _index = self.state.index.read();
+            let _index = self.state.loaded_index();
             if Arc::ptr_eq(&persister, &self.state.persister()) {
                 return Ok((file, hashing.result(), at));
             }
@@ -182,7 +182,7 @@ struct KeySpaceHash<'a> {
 impl<'a> KeySpaceHash<'a> {
     /// The caller has pinned the revision.
     fn begin(reader: &'a Reader, revision: i64, compacted: i64) -> Self {
-        let index = reader.state.index.read();
+        let index = reader.state.loaded_index();
         let has_keys = index.iter().any(|entry| index.visible(entry, revision) != Visible::Absent);
         let hash = crc32c::crc32c(KEY_BUCKET.as_bytes());
         let result = HashKv { hash, hash_revision: revision, compact_revision: compacted };
@@ -191,7 +191,7 @@ impl<'a> KeySpaceHash<'a> {
 
     fn add(&mut self, rows: &[Row]) {
         let HashKv { hash, hash_revision, compact_revision } = &mut self.result;
-        let index = self.reader.state.index.read();
+        let index = self.reader.state.loaded_index();
         for row in rows {
             let is_kept =
                 || !self.has_keys || row.kv.is_empty() || index.shows(row, *hash_revision);

@@ -36,7 +36,7 @@ impl Upkeep {
 }
 
 /// Records the revision of the row; 0 = there is none.
-pub(super) fn save(state_dir: &Path, revision: i64) -> Result<(), OpenError> {
+pub(crate) fn save(state_dir: &Path, revision: i64) -> Result<(), OpenError> {
     let path = state_dir.join(FILE);
     if revision == 0 && matches!(load(state_dir), Ok(None)) {
         return Ok(());

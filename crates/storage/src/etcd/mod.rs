@@ -52,6 +52,7 @@ pub(crate) use fuzz::restore as fuzz_restore;
 pub use hand_back::{HandedBack, finish_hand_back, prepare_hand_back};
 pub(crate) use import::REVISION_MAX;
 pub use import::{ImportError, ImportPlan, Imported, import, import_restored};
+pub(crate) use marker::save as save_marker;
 pub use metadata::{DatabaseMetadata, parse_member};
 pub use notes::Note;
 pub use outside_log::OutsideLog;

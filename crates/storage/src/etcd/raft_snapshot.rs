@@ -107,7 +107,7 @@ impl ScratchFile {
     /// # Errors
     /// The disk is nearly full, or fails.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), TransferError> {
-        if disk_space::is_low(&self.dir) {
+        if !disk_space::has_room_to_copy(&self.dir) {
             return Err(TransferError::NoSpace);
         }
         self.file.write_all(bytes).map_err(unusable)

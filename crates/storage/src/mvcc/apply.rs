@@ -42,7 +42,7 @@ pub(crate) fn apply(
     if let (Err(RequestError::Refused(error)), true) = (&result, writer.has_changed()) {
         return Err(Fatal(format!("a command was refused half way: {error}")));
     }
-    let revision = writer.publish();
+    let revision = writer.publish()?;
     match result {
         Ok(reply) => Ok(Outcome { revision, result: Ok(reply) }),
         Err(RequestError::Refused(error)) => Ok(Outcome { revision, result: Err(error) }),

@@ -222,11 +222,6 @@ impl Blocks {
         self.blocks.get_mut(number).map(|block| block.entries.as_mut_slice())
     }
 
-    /// The entries of one block; none if there is no such block.
-    pub(super) fn block(&self, number: usize) -> &[IndexEntry] {
-        self.blocks.get(number).map_or(&[], |block| &block.entries)
-    }
-
     pub(super) fn block_count(&self) -> usize {
         self.blocks.len()
     }

@@ -120,7 +120,7 @@ impl Reader {
             }
         };
         let row = |(key, revision): &(Bytes, i64)| {
-            let index = self.state.index.read();
+            let index = self.state.loaded_index();
             FoundRow::of(
                 &index,
                 index.get(key).filter(|_| *revision > pin.revision())?,

@@ -4,6 +4,7 @@
 use kelson_api::mvccpb::KeyValue;
 
 use crate::base::address::Address;
+use crate::base::handle::Wait;
 use crate::base::row::{self, ParsedRow, SharedRow};
 use crate::base::types::RevisionKey;
 
@@ -22,7 +23,7 @@ const FLAGS: u32 = 3;
 /// Memory of an entry in addition to the bytes of its row: the entry, its tag, the head of the row's
 /// allocation, and what an allocation leaves unused. Unit: bytes.
 const ENTRY_BYTES: i64 = 64;
-pub(super) const ADDRESS_BYTES: usize = size_of::<Address>();
+const ADDRESS_BYTES: usize = size_of::<Address>();
 /// A value leaves memory only if it is at least this part of its row.
 const VALUE_PART: usize = 4;
 
@@ -102,11 +103,11 @@ impl IndexEntry {
     }
 
     /// The `KeyValue` with its value, if the heap or the page cache has that.
-    pub(crate) fn in_memory(&self) -> Option<KeyValue> {
+    pub(crate) fn in_memory(&self, wait: Wait) -> Option<KeyValue> {
         if self.is_loaded() {
             return Some(self.key_value());
         }
-        let value = self.row.address()?.read(row::split_size(&self.row).0)?.into();
+        let value = self.row.address()?.read(row::split_size(&self.row).0, wait)?.into();
         Some(KeyValue { value, ..self.key_value() })
     }
 

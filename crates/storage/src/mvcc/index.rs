@@ -14,6 +14,7 @@ use super::entry::{self, NO_HISTORY};
 use super::slots::Slots;
 use super::span::{Bounds, KeySpan};
 use super::usage::Usage;
+use crate::backend::disk_space::row_bytes;
 use crate::base::row;
 use crate::base::types::{RevisionKey, Row};
 
@@ -21,6 +22,11 @@ use crate::base::types::{RevisionKey, Row};
 const OLD_REVISION_BYTES: i64 = 24;
 /// Memory of such a list itself.
 const HISTORY_BYTES: i64 = 24;
+/// Memory of a key beside its bytes and its value: the entry, the numbers in its row, and an address.
+const KEY_BYTES: i64 = 120;
+/// What its deletion takes beside two copies of the key: a row, a superseded revision, and a pair in sled
+/// until the next checkpoint. The allocator cannot reuse the former row for that, which has another size.
+const DELETION_BYTES: i64 = 152;
 /// Number of entries that are looked at to find out how old the values are.
 const SAMPLES: usize = 4096;
 
@@ -82,6 +88,31 @@ pub(crate) type Place = Result<Position, Position>;
 /// Rows that a compaction removes: revision key, and whether the row is a deletion.
 pub(crate) type RemovedRows = Vec<(RevisionKey, bool)>;
 
+/// What the keys need, whichever values are in memory. Unit: bytes.
+#[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
+pub(crate) struct KeyCosts {
+    /// Memory of keys and revisions.
+    pub(crate) memory: i64,
+    /// What the deletion of all keys would add to that, and to the files.
+    pub(crate) deletion_memory: i64,
+    pub(crate) deletion_disk: i64,
+}
+
+impl KeyCosts {
+    /// Counts `keys` more existing keys of this length, or fewer if that is negative.
+    fn add_live(&mut self, key: &[u8], keys: i64) {
+        self.deletion_memory += keys * (DELETION_BYTES + 2 * key.len() as i64);
+        // A deletion's row has a tag and a length before the key.
+        self.deletion_disk += keys * row_bytes(key.len() + 4).cast_signed();
+    }
+}
+
+/// The most that a put adds to the memory that cannot leave: see `Reader::keys_fill`. Unit: bytes.
+#[must_use]
+pub fn put_memory(key: &[u8]) -> i64 {
+    KEY_BYTES + DELETION_BYTES + 3 * key.len() as i64
+}
+
 /// All keys that have a retained revision.
 #[derive(Default)]
 pub(crate) struct Index {
@@ -92,6 +123,7 @@ pub(crate) struct Index {
     memory: i64,
     /// What the values that are not loaded would add to `memory`.
     unloaded: i64,
+    costs: KeyCosts,
     usage: Usage,
 }
 
@@ -118,6 +150,10 @@ impl Index {
     /// What the newest values would add to the memory if all were loaded. Unit: bytes.
     pub(crate) fn unloaded(&self) -> i64 {
         self.unloaded
+    }
+
+    pub(crate) fn costs(&self) -> KeyCosts {
+        self.costs
     }
 
     pub(crate) fn usage(&self) -> &Usage {
@@ -153,12 +189,15 @@ impl Index {
             Ok(position) => position,
             Err(position) => {
                 self.usage.record(key, row_size, entry.is_live(), None);
+                self.costs.memory += KEY_BYTES + key.len() as i64;
+                self.costs.add_live(key, entry.is_live().into());
                 return self.entries.insert(position, key, entry);
             }
         };
         let previous = self.entries.entry_at(position);
         let old = OldRevision::of(previous);
         self.usage.record(key, row_size, entry.is_live(), previous.is_live().then(|| old.size()));
+        self.costs.add_live(key, i64::from(entry.is_live()) - i64::from(previous.is_live()));
         self.memory -= previous.memory();
         self.unloaded -= previous.unloaded_bytes();
         entry.history = previous.history;
@@ -166,7 +205,9 @@ impl Index {
             entry.history = self.histories.take();
         }
         let history = &mut self.histories[entry.history];
-        self.memory += history_memory(history.len() + 1) - history_memory(history.len());
+        let added = history_memory(history.len() + 1) - history_memory(history.len());
+        self.memory += added;
+        self.costs.memory += added;
         // A list would begin with room for four and double, but most keys have one old revision.
         if history.len() == history.capacity() {
             history.reserve_exact((history.len() / 2).max(1));
@@ -298,15 +339,6 @@ impl Index {
         true
     }
 
-    /// Memory of one block of entries and their revisions, without the values that can leave it.
-    pub(crate) fn keys_memory(&self, block: usize) -> i64 {
-        let of = |entry: &IndexEntry| {
-            let value = entry.unloadable_bytes().unwrap_or(0) as i64;
-            entry.memory() - value + history_memory(self.history(entry).len())
-        };
-        self.entries.block(block).iter().map(of).sum()
-    }
-
     /// If a row is the newest of its key, `change` may give its entry another form.
     pub(crate) fn reshape(
         &mut self,
@@ -350,7 +382,9 @@ impl Index {
                 let freed = drop_old_revisions(old_revisions, entry, compacted, removed_rows);
                 let removed = i64::try_from(removed_rows.len() - removed_before).expect("one key");
                 self.in_use -= freed;
-                self.memory -= history_memory(len_before) - history_memory(old_revisions.len());
+                let freed_memory = history_memory(len_before) - history_memory(old_revisions.len());
+                self.memory -= freed_memory;
+                self.costs.memory -= freed_memory;
                 self.usage.forget(entry.key(), removed, freed - ROW_OVERHEAD * removed);
             }
         }
@@ -365,6 +399,7 @@ impl Index {
     fn remove_key(&mut self, key: &[u8], removed_rows: &mut RemovedRows) {
         let entry = self.entries.remove(key).expect("found in this walk, under the same lock");
         self.in_use -= cost(entry.size());
+        self.costs.memory -= KEY_BYTES + key.len() as i64;
         self.memory -= entry.memory();
         self.unloaded -= entry.unloaded_bytes();
         self.usage.forget(key, 1, entry.size().into());
@@ -449,7 +484,7 @@ mod tests {
             let taken = size_of_val(list) + list.capacity() * size_of::<OldRevision>();
             assert!(index.memory() - alone >= taken as i64, "{} revisions", list.len());
         }
-        assert_eq!(index.keys_memory(0), index.memory());
+        assert!(index.costs().memory >= index.memory());
         index.compact(99, None, 1, &mut RemovedRows::new());
         assert_eq!(index.memory(), alone);
     }

@@ -11,12 +11,22 @@ use bytes::Bytes;
 use super::journal::mix;
 use crate::base::types::{GrantedLease, LeaseRow};
 
+/// Memory of a lease: its place here and among the leader's deadlines, its pair in sled, and its copies for
+/// a snapshot. Unit: bytes.
+const LEASE_BYTES: i64 = 448;
+/// The first node of the set of its keys.
+const KEY_SET_BYTES: i64 = 192;
+/// Memory of an attached key beside its bytes.
+const KEY_BYTES: i64 = 48;
+
 /// All leases of the store.
 #[derive(Default)]
 pub(crate) struct Leases {
     by_id: BTreeMap<i64, Lease>,
     /// The sum of the digests of all rows.
     pub(super) digest: u64,
+    /// Unit: bytes.
+    pub(super) memory: i64,
 }
 
 struct Lease {
@@ -32,6 +42,10 @@ struct Lease {
 fn next_grant() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+fn key_memory(key: &[u8]) -> i64 {
+    KEY_BYTES + key.len() as i64
 }
 
 fn digest(row: LeaseRow) -> u64 {
@@ -90,24 +104,32 @@ impl Leases {
 
     /// Adds a lease, or replaces the TTLs of an existing one.
     pub(crate) fn put(&mut self, row: LeaseRow) {
-        let replaced = self.get(row.id).map_or(0, digest);
+        let known = self.get(row.id);
+        self.memory += if known.is_none() { LEASE_BYTES + KEY_SET_BYTES } else { 0 };
+        let replaced = known.map_or(0, digest);
         self.digest = self.digest.wrapping_sub(replaced).wrapping_add(digest(row));
         let fresh = || Lease { row, grant: next_grant(), keys: BTreeSet::new() };
         self.by_id.entry(row.id).or_insert_with(fresh).row = row;
     }
 
     pub(crate) fn remove(&mut self, id: i64) {
-        let removed = self.by_id.remove(&id).map_or(0, |lease| digest(lease.row));
-        self.digest = self.digest.wrapping_sub(removed);
+        let Some(lease) = self.by_id.remove(&id) else { return };
+        self.digest = self.digest.wrapping_sub(digest(lease.row));
+        self.memory -= LEASE_BYTES + KEY_SET_BYTES;
+        self.memory -= lease.keys.iter().map(|key| key_memory(key)).sum::<i64>();
     }
 
     /// Moves a key from one lease to another. 0 means no lease; unknown leases are ignored.
     pub(crate) fn reattach(&mut self, key: &[u8], from: i64, to: i64) {
-        if let Some(lease) = self.by_id.get_mut(&from) {
-            lease.keys.remove(key);
+        if let Some(lease) = self.by_id.get_mut(&from)
+            && lease.keys.remove(key)
+        {
+            self.memory -= key_memory(key);
         }
-        if let Some(lease) = self.by_id.get_mut(&to) {
-            lease.keys.insert(key.into());
+        if let Some(lease) = self.by_id.get_mut(&to)
+            && lease.keys.insert(key.into())
+        {
+            self.memory += key_memory(key);
         }
     }
 }

@@ -17,6 +17,7 @@ use super::span::KeySpan;
 use super::state::{RequestError, State, count};
 use super::txn;
 use super::walk::{FoundRow, KeyWalk, count_keys, resolve_all};
+use crate::base::handle::Wait;
 
 /// A chunk ends with the row that makes it this long. Unit: bytes.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -200,7 +201,9 @@ impl Listing {
         // The values are read at once, because the page cache may drop them.
         if self.found.iter().all(is_known) {
             let passing = self.found.iter().filter(|row| range::may_pass(request, row));
-            self.read = passing.map(|row| row.in_memory(&self.state, needs_values).ok()).collect();
+            self.read = passing
+                .map(|row| row.in_memory(&self.state, needs_values, Wait::Never).ok())
+                .collect();
         }
         Ok(self.read.is_some())
     }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kelson_api::etcdserverpb::Member;
+
 use kelson_api::order::IntoMap;
 
 use super::auth::Auth;
@@ -189,10 +189,6 @@ impl LoadedState {
         self.applied
     }
 
-    pub(crate) fn members(&self) -> Vec<Member> {
-        self.cluster.members()
-    }
-
     pub(crate) fn membership(&self) -> Option<(LogId, Bytes)> {
         self.cluster.membership.clone()
     }
@@ -200,14 +196,6 @@ impl LoadedState {
     /// The store revision.
     pub(crate) fn revision(&self) -> i64 {
         self.revision
-    }
-
-    pub(crate) fn chain(&self) -> HashChain {
-        self.chain
-    }
-
-    pub(crate) fn tally(&self) -> Tally {
-        self.tally
     }
 
     /// Revision of the last compaction whose rows are all removed; -1 = none.
@@ -318,11 +306,13 @@ impl Loader {
         self.unload_above = self.memory_max.max(memory + memory / MERGE_PART);
     }
 
-    /// Adds everything except the rows. The store revision is never lower than the last compaction.
+    /// Adds everything except the rows.
     pub(crate) fn finish(mut self, tables: Tables) -> LoadedState {
         self.unload_above = self.memory_max;
         self.merge();
-        let (scheduled, chain) = (tables.compacted(), tables.hash_chain());
+        let scheduled = tables.compacted();
+        let chain = tables.hash_chain();
+        let revision = tables.revision(self.newest_revision);
         let mut leases = Leases::default();
         for lease in tables.leases {
             leases.put(lease);
@@ -355,8 +345,7 @@ impl Loader {
             chain,
             installed: tables.installed,
             long_bytes: tables.long_bytes,
-            // An empty store is at revision 1.
-            revision: self.newest_revision.max(scheduled.unwrap_or(1)).max(1),
+            revision,
             scheduled: scheduled.unwrap_or(-1),
             finished: tables.finished_compaction.unwrap_or(-1),
         }

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
-use super::entry::ADDRESS_BYTES;
 use super::state::State;
 use super::view::next_revision_key;
 use crate::backend::persist::{Moves, Persister};
@@ -30,13 +29,13 @@ pub(super) struct Locator {
 fn is_small(state: &State) -> bool {
     let memory = state.index.read().memory();
     !state.memory.is_partial()
-        && memory < state.memory.max / 2
+        && memory < state.memory.index_max() / 2
         && are_few(memory.cast_unsigned(), state.storage.state_dir.cache_bytes)
 }
 
 impl Locator {
-    /// Passes some rows; the index may grow to `target` bytes. Returns whether more may be due.
-    pub(super) fn step(&mut self, state: &State, target: i64) -> bool {
+    /// Passes some rows. Returns whether more may be due.
+    pub(super) fn step(&mut self, state: &State) -> bool {
         let persister = self.follow(state);
         if is_small(state) {
             return false;
@@ -45,7 +44,7 @@ impl Locator {
         let end = RevisionKey { main: until + 1, sub: 0 };
         let mut has_more = false;
         if let Some(&from) = self.moved.first() {
-            let passed = self.pass(state, &persister, from..self.next, target);
+            let passed = self.pass(state, &persister, from..self.next);
             self.moved = self.moved.split_off(&passed);
             has_more = passed > from;
         }
@@ -53,7 +52,7 @@ impl Locator {
             self.next = self.next.max(end);
         } else if self.next < end {
             let from = self.next;
-            self.next = self.pass(state, &persister, from..end, target);
+            self.next = self.pass(state, &persister, from..end);
             has_more |= from < self.next && self.next < end;
         }
         has_more
@@ -65,7 +64,6 @@ impl Locator {
         state: &State,
         persister: &Arc<Persister>,
         rows: std::ops::Range<RevisionKey>,
-        target: i64,
     ) -> RevisionKey {
         let Ok(found) = persister.locate(rows.start, STEP_ROWS) else { return rows.start };
         let next =
@@ -76,9 +74,9 @@ impl Locator {
         }
         for (row, address) in found.into_iter().filter(|(row, _)| row.key < rows.end) {
             let Some(address) = address else { continue };
-            let has_room = index.memory() + ADDRESS_BYTES as i64 <= target;
+
             index.reshape((row.key, row::leading_key(&row.kv)), |entry| {
-                if entry.is_only_on_disk() && !has_room {
+                if entry.is_only_on_disk() && !state.memory.keeps_addresses() {
                     state.memory.set_exceeded();
                     return None;
                 }

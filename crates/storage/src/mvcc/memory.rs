@@ -6,18 +6,19 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 
 use super::cache::RowCache;
+use super::index::KeyCosts;
 
 /// The part of the limit that the cache gets in addition.
 const CACHE_PART: i64 = 16;
-/// Keys alone may take a tenth more than the limit, so at the limit they fill this. Deleting them needs
-/// memory, too. Unit: percent.
-const KEYS_FILL_AT_MAX: i64 = 91;
+/// Above this fill, addresses leave memory too. Only a state that was written under a higher limit gets there.
+/// Unit: percent.
+const ADDRESSES_FILL_MAX: i64 = 110;
 
 /// The limit, and whether it has ever mattered.
 pub(crate) struct MemoryLimit {
-    /// Memory for keys, revisions and values. Unit: bytes.
-    pub(crate) max: i64,
-    /// What keys and revisions may take when no value is left; at least `max`. Unit: bytes.
+    /// Memory for keys, revisions and values, if `keys_max` leaves that much. Unit: bytes.
+    max: i64,
+    /// Memory for keys, revisions and leases, with the room to delete them; at least `max`. Unit: bytes.
     pub(super) keys_max: i64,
     /// Values beyond the limit that were needed lately.
     cache: RowCache,
@@ -29,8 +30,11 @@ pub(crate) struct MemoryLimit {
     lacking_revision: AtomicI64,
     /// A state was loaded whose values are still to be checked.
     wants_scrub: AtomicBool,
-    /// The memory that no unloading frees, if that keeps the index above `keys_max`; else 0. Unit: bytes.
-    keys: AtomicI64,
+    /// How much of `keys_max` is taken, and the part of that which lies outside the index. Unit: bytes.
+    taken: AtomicI64,
+    beside_index: AtomicI64,
+    /// See `KeyCosts`.
+    deletion_disk: AtomicI64,
     is_stopping: Mutex<bool>,
     stop: Condvar,
 }
@@ -45,7 +49,9 @@ impl MemoryLimit {
             is_exceeded: AtomicBool::new(false),
             lacking_revision: AtomicI64::new(0),
             wants_scrub: AtomicBool::new(false),
-            keys: AtomicI64::new(0),
+            taken: AtomicI64::new(0),
+            beside_index: AtomicI64::new(0),
+            deletion_disk: AtomicI64::new(0),
             is_stopping: Mutex::new(false),
             stop: Condvar::new(),
         }
@@ -86,13 +92,41 @@ impl MemoryLimit {
         self.wants_scrub.swap(false, Ordering::AcqRel)
     }
 
-    pub(super) fn set_keys(&self, bytes: i64) {
-        self.keys.store(bytes, Ordering::Relaxed);
+    /// `others` is the memory of leases and of sled's index.
+    pub(super) fn set_costs(&self, keys: KeyCosts, others: i64) {
+        debug_assert!(keys.memory >= 0 && keys.deletion_memory >= 0 && others >= 0, "{keys:?}");
+        let beside_index = keys.deletion_memory + others;
+        self.taken.store(keys.memory + beside_index, Ordering::Relaxed);
+        self.beside_index.store(beside_index, Ordering::Relaxed);
+        self.deletion_disk.store(keys.deletion_disk, Ordering::Relaxed);
+    }
+
+    /// See [`Reader::keys_room`](crate::Reader::keys_room).
+    pub(super) fn keys_room(&self) -> i64 {
+        self.keys_max - self.taken.load(Ordering::Relaxed)
     }
 
     /// See [`Reader::keys_fill`](crate::Reader::keys_fill).
     pub(super) fn keys_fill(&self) -> i64 {
-        self.keys.load(Ordering::Relaxed).saturating_mul(KEYS_FILL_AT_MAX) / self.keys_max.max(1)
+        self.taken.load(Ordering::Relaxed).saturating_mul(100) / self.keys_max.max(1)
+    }
+
+    pub(super) fn deletion_disk(&self) -> u64 {
+        self.deletion_disk.load(Ordering::Relaxed).unsigned_abs()
+    }
+
+    /// The memory of the index above which values leave it. Unit: bytes.
+    pub(crate) fn index_max(&self) -> i64 {
+        self.max.min(self.keys_max - self.beside_index.load(Ordering::Relaxed)).max(0)
+    }
+
+    pub(super) fn keeps_addresses(&self) -> bool {
+        self.keys_fill() <= ADDRESSES_FILL_MAX
+    }
+
+    /// The limit for an index that is being loaded.
+    pub(super) fn loading_max(&self) -> i64 {
+        self.max
     }
 
     /// The cache for values beyond the limit; `None` as long as all data fits.

@@ -24,7 +24,7 @@ impl Reader {
     /// Whether a range needs no disk access and visits so few keys that it may run on an async
     /// thread.
     pub fn is_quick(&self, request: &RangeRequest) -> bool {
-        self.keys_visited(request) <= QUICK_KEYS
+        !self.state.is_loading() && self.keys_visited(request) <= QUICK_KEYS
     }
 
     /// Like `is_quick`, for a read-only transaction: all its compares and ranges together.
@@ -40,7 +40,8 @@ impl Reader {
             Some(Request::RequestRange(range)) => self.keys_visited(range),
             _ => usize::MAX,
         });
-        compares.chain(ranges).try_fold(QUICK_KEYS, usize::checked_sub).is_some()
+        !self.state.is_loading()
+            && compares.chain(ranges).try_fold(QUICK_KEYS, usize::checked_sub).is_some()
     }
 
     /// About how many keys a range holds in memory, and their bytes, judged by its first keys.

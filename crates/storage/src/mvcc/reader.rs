@@ -320,32 +320,32 @@ impl Reader {
 
     /// One lease.
     pub fn lease(&self, id: i64) -> Option<LeaseRow> {
-        self.state.leases.read().get(id)
+        self.state.loaded_leases().get(id)
     }
 
     /// All leases by ascending id.
     pub fn leases(&self) -> Vec<LeaseRow> {
-        self.state.leases.read().rows()
+        self.state.loaded_leases().rows()
     }
 
     /// One lease, with the number that identifies its grant.
     pub fn granted_lease(&self, id: i64) -> Option<GrantedLease> {
-        self.state.leases.read().granted(id)
+        self.state.loaded_leases().granted(id)
     }
 
     /// All leases by ascending id, with the numbers that identify their grants.
     pub fn granted_leases(&self) -> Vec<GrantedLease> {
-        self.state.leases.read().all_granted()
+        self.state.loaded_leases().all_granted()
     }
 
     /// The keys attached to a lease, in key order.
     pub fn lease_keys(&self, id: i64) -> Vec<Bytes> {
-        self.state.leases.read().keys(id)
+        self.state.loaded_leases().keys(id)
     }
 
     /// The memory of what [`Reader::lease_keys`] returns. Unit: bytes.
     pub fn lease_keys_memory(&self, id: i64) -> usize {
-        self.state.leases.read().keys_memory(id)
+        self.state.loaded_leases().keys_memory(id)
     }
 
     /// A watch channel that changes each time a lease is granted or revoked.
@@ -422,16 +422,26 @@ impl Reader {
 
     /// Bytes on disk, and bytes in use by the rows of keys and members.
     pub fn sizes(&self) -> Sizes {
-        let on_disk = self.state.persister().disk_bytes();
+        let on_disk = self.state.persister().footprint().files_bytes;
         let members = self.members().iter().map(Message::encoded_len).sum::<usize>();
         let members = i64::try_from(members).unwrap_or(i64::MAX);
         let in_use = self.state.index.read().in_use().saturating_add(members);
         Sizes { total: i64::try_from(on_disk).unwrap_or(i64::MAX), in_use }
     }
 
-    /// Memory of keys, their revisions and the values that are in memory. Unit: bytes.
+    /// What counts against the quota: the files, without the space that compactions have freed in them, but
+    /// at least half of them. Unit: bytes.
+    pub fn charged_bytes(&self) -> i64 {
+        let Sizes { total, in_use } = self.sizes();
+        let unused = self.state.persister().footprint().unused_bytes.cast_signed();
+        in_use.min(total - unused).clamp(total / 2, total)
+    }
+
+    /// Memory of keys, their revisions, leases, and the values that are in memory. Unit: bytes.
     pub fn keys_memory(&self) -> i64 {
-        self.state.index.read().memory()
+        let index = self.state.index.read().memory();
+        let leases = self.state.leases.read().memory;
+        index + leases + self.state.persister().leaves_memory()
     }
 
     /// Whether all newest values are on the heap, so that responses share them with the store.
@@ -439,15 +449,28 @@ impl Reader {
         !self.state.memory.is_partial() || self.state.index.read().unloaded() == 0
     }
 
-    /// How much of their room the keys and their revisions take, which cannot leave memory. At 100, the
-    /// store must not grow. Up to 91 the answer may be 0. Unit: percent.
+    /// How much of its room is taken by what cannot leave memory: keys, revisions, leases, and what their
+    /// deletion needs. At 100, the store must not grow. Unit: percent.
     pub fn keys_fill(&self) -> i64 {
         self.state.memory.keys_fill()
     }
 
-    /// Free space on the file system of the state; `None` if the file system does not report it.
+    /// What is left of that room; negative if it is exceeded. Unit: bytes.
+    pub fn keys_room(&self) -> i64 {
+        self.state.memory.keys_room()
+    }
+
+    /// Free space on the file system of the state, and the reserve that writes must leave of it; `None` if
+    /// the file system does not report it.
     pub fn disk_space(&self) -> Option<DiskSpace> {
-        self.state.persister().disk_space()
+        self.state.persister().disk_space(self.state.memory.deletion_disk())
+    }
+
+    /// Whether the state cannot catch up for lack of disk space: a checkpoint waits for it, or another
+    /// member's state has not fitted beside this one.
+    pub fn lacks_disk_space(&self) -> bool {
+        self.state.persister().lacks_room()
+            || self.state.was_transfer_refused.load(Ordering::Relaxed)
     }
 
     /// Durations of the checkpoints since the last call.

@@ -4,12 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::{AlarmMember, AlarmType, Member};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
 use super::auth::Auth;
@@ -23,6 +23,7 @@ use super::schedule::CompactionSchedule;
 use crate::backend::chain::HashChainHistory;
 use crate::backend::generation::StateDir;
 use crate::backend::persist::{PersistConfig, Persister};
+use crate::base::blocking::blocking;
 use crate::base::times::StateTimes;
 use crate::base::types::{Fatal, LogId, Position, etcd_mark};
 use crate::wal::DurableIndex;
@@ -50,6 +51,11 @@ impl From<Fatal> for RequestError {
 
 /// The shared state.
 pub(crate) struct State {
+    /// Held while `index` and `leases` are empty, because another state is being loaded in their place.
+    pub(super) loading: Mutex<()>,
+    /// Says the same, and changes only under the locks of both.
+    pub(super) is_loading: AtomicBool,
+    /// A read that needs the keys uses [`State::loaded_index`].
     pub(crate) index: RwLock<Index>,
     pub(crate) memory: MemoryLimit,
     pub(crate) leases: RwLock<Leases>,
@@ -66,6 +72,8 @@ pub(crate) struct State {
     /// Changes when a lease is granted or revoked.
     pub(crate) lease_changes: watch::Sender<u64>,
     pub(crate) journal: Mutex<Journal>,
+    /// The disk had no room for the last state that another member has sent.
+    pub(crate) was_transfer_refused: Arc<AtomicBool>,
     pub(crate) counters: StoreCounters,
     pub(crate) times: StateTimes,
     pub(crate) storage: StorageConfig,
@@ -82,6 +90,40 @@ impl State {
     /// The newest revision that readers may see.
     pub(crate) fn current(&self) -> i64 {
         self.feed.current()
+    }
+
+    pub(crate) fn is_loading(&self) -> bool {
+        self.is_loading.load(Ordering::Relaxed)
+    }
+
+    /// Locks the index for reading. Waits while another state is being loaded.
+    pub(crate) fn loaded_index(&self) -> RwLockReadGuard<'_, Index> {
+        self.loaded(&self.index)
+    }
+
+    /// The same for the leases.
+    pub(crate) fn loaded_leases(&self) -> RwLockReadGuard<'_, Leases> {
+        self.loaded(&self.leases)
+    }
+
+    fn loaded<'a, T>(&self, part: &'a RwLock<T>) -> RwLockReadGuard<'a, T> {
+        loop {
+            let guard = part.read();
+            if !self.is_loading() {
+                return guard;
+            }
+            drop(guard);
+            blocking(|| drop(self.loading.lock()));
+        }
+    }
+
+    /// Brings up to date what the admission of writes reads.
+    pub(super) fn count_costs(&self) {
+        let index = self.index.read();
+        if !self.is_loading() {
+            let others = self.leases.read().memory + self.persister.read().leaves_memory();
+            self.memory.set_costs(index.costs(), others);
+        }
     }
 
     pub(crate) fn persister(&self) -> Arc<Persister> {

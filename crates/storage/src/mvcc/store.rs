@@ -3,6 +3,7 @@
 //! full.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
@@ -15,26 +16,32 @@ use super::apply::{apply, change_members};
 use super::auth::tokens::Tokens;
 use super::compact::{self, CompactionPace};
 use super::feed::Feed;
+use super::index::Index;
 use super::journal::{Noted, TableChange};
+use super::lease::Leases;
 use super::load::LoadedState;
 use super::memory::MemoryLimit;
 use super::reader::Reader;
 use super::schedule::CompactionSchedule;
 use super::state::{State, StorageConfig, StoreCounters};
 use super::unload::Unloader;
+use super::view::next_revision_key;
 use crate::backend::chain::HashChainHistory;
 use crate::backend::persist::Persister;
 use crate::base::failpoint;
 use crate::base::options::Options;
 use crate::base::times::StateTimes;
 use crate::base::types::{
-    Delta, Fatal, HashChain, LogId, MetaChange, Outcome, Position, etcd_mark,
+    Delta, Fatal, HashChain, LogId, MetaChange, Outcome, Position, RevisionKey, etcd_mark,
 };
 
 /// Memory of a delta without its rows. Unit: bytes.
 const DELTA_COST: usize = 128;
 /// A larger scratch buffer is freed after the entry. Unit: bytes.
 const SCRATCH_MAX: usize = 1 << 20;
+/// Limits for one step in which the rows of an entry are read again.
+const SCAN_ROWS: usize = 4096;
+const SCAN_BYTES: usize = 1 << 20;
 
 /// What takes values out of memory.
 enum Unloading {
@@ -48,6 +55,8 @@ enum Unloading {
 pub struct Store {
     state: Arc<State>,
     scratch: Vec<u8>,
+    /// The store revision before the entry that is being applied.
+    revision_before: i64,
     compactor: Option<JoinHandle<()>>,
     unloading: Unloading,
     /// The thread that frees a replaced state.
@@ -182,30 +191,42 @@ impl Store {
         self.finish(delta, Vec::new())
     }
 
-    fn begin(&self, id: LogId) -> Result<Delta, Fatal> {
+    fn begin(&mut self, id: LogId) -> Result<Delta, Fatal> {
         let applied = self.applied();
         if id.index <= applied.index {
             let text = format!("entry {} comes after entry {}", id.index, applied.index);
             return Err(Fatal(text));
         }
-        Ok(Delta {
-            id,
-            rows: Vec::new(),
-            meta: Vec::new(),
-            chain: HashChain::default(),
-            bytes: DELTA_COST,
-        })
+        self.revision_before = self.state.current();
+        Ok(Delta { id, bytes: DELTA_COST, ..Delta::default() })
+    }
+
+    /// The hash chain after the entry that ends with this delta. Its hash begins with the number of its
+    /// rows, so those of earlier parts have to be read again.
+    fn chain_after(&self, last: &Delta) -> Result<HashChain, Fatal> {
+        let mut hasher = self.state.chains.read().newest().begin_entry(last);
+        let mut from = RevisionKey { main: self.revision_before + 1, sub: 0 };
+        let mut missing = last.earlier_rows;
+        while missing > 0 {
+            let rows = self.state.persister().scan(from, missing.min(SCAN_ROWS), SCAN_BYTES)?;
+            let lost = || Fatal(format!("{missing} rows of entry {} are lost", last.id.index));
+            from = next_revision_key(rows.last().ok_or_else(lost)?.key);
+            missing -= rows.len();
+            hasher.add(&rows);
+        }
+        Ok(hasher.finish(last))
     }
 
     fn finish(&mut self, mut delta: Delta, noted: Vec<Noted>) -> Result<(), Fatal> {
         let id = delta.id;
         // Before `push`, which may block.
         self.state.feed.announce();
-        let chain = self.state.chains.read().newest().after(&delta);
+        let chain = self.chain_after(&delta)?;
         delta.chain = chain;
         failpoint::hit("beforeWritebackBuf");
-        self.state.persister().push(delta)?;
+        self.state.persister().push_up_to(delta, self.state.current())?;
         self.state.feed.hand_over(self.state.current());
+        self.state.count_costs();
         failpoint::hit("afterWritebackBuf");
         let end = Position { revision: self.state.current(), entry: id.index };
         self.state.journal.lock().add(noted, end);
@@ -227,19 +248,34 @@ impl Store {
         self.state.persister().durable_watch()
     }
 
-    /// Replaces the whole state by a newer one. Readers, the feed and all watch channels stay
-    /// valid. A reader in the middle of a walk continues in the new state, which has the same
-    /// history, or gets the error that its revision is compacted. The old state is freed on its own
-    /// thread.
+    /// Replaces the whole state by a newer one, which `load` reads with this limit for its index. The old keys
+    /// and leases are freed before that, so reads of them wait meanwhile. Readers, the feed and all watch
+    /// channels stay valid. A reader in the middle of a walk continues in the new state, which has the
+    /// same history, or gets the error that its revision is compacted.
     ///
     /// # Errors
-    /// The thread cannot be started; the new state is already in force.
+    /// The member cannot go on: it has neither state in memory, or a thread cannot be started.
     pub(crate) fn replace(
         &mut self,
-        mut loaded: LoadedState,
-        persister: Persister,
+        load: impl FnOnce(i64) -> Result<(LoadedState, Persister), Fatal>,
     ) -> Result<(), Fatal> {
-        let state = &self.state;
+        let state = self.state.clone();
+        let loading = state.loading.lock();
+        let unloaded: (Index, Leases) = {
+            let mut index = state.index.write();
+            let mut leases = state.leases.write();
+            state.is_loading.store(true, Ordering::Relaxed);
+            (std::mem::take(&mut index), std::mem::take(&mut leases))
+        };
+        drop(unloaded);
+        let (mut loaded, persister) = match load(state.memory.loading_max()) {
+            Ok(loaded) => loaded,
+            Err(fatal) => {
+                // Readers must not go on before the caller has ended the process.
+                std::mem::forget(loading);
+                return Err(fatal);
+            }
+        };
         let old = {
             // A reader that holds the index lock sees one state with everything that belongs to it.
             let mut index = state.index.write();
@@ -260,8 +296,13 @@ impl Store {
             *state.installed.write() = loaded.installed;
             // Last, because it wakes watchers, which then read the history.
             state.feed.restart(loaded.revision);
+            let _leases = state.leases.write();
+            state.is_loading.store(false, Ordering::Relaxed);
             old
         };
+        drop(loading);
+        state.count_costs();
+        state.was_transfer_refused.store(false, Ordering::Relaxed);
         state.restart_journal();
         state.announce_lease_change();
         self.free_in_background(move || drop((old, loaded)))?;
@@ -352,6 +393,8 @@ pub(crate) fn assemble(
     let memory = MemoryLimit::new(options.index_bytes(), options.keys_bytes);
     loaded.announce_to(&memory);
     let state = Arc::new(State {
+        loading: Default::default(),
+        is_loading: false.into(),
         index: RwLock::new(loaded.index),
         memory,
         leases: RwLock::new(loaded.leases),
@@ -366,11 +409,13 @@ pub(crate) fn assemble(
         installed: RwLock::new(loaded.installed),
         lease_changes: watch::Sender::new(0),
         journal: Default::default(),
+        was_transfer_refused: Arc::default(),
         counters: StoreCounters::default(),
         times: StateTimes::new(options.slow_apply),
         storage,
     });
     state.restart_journal();
+    state.count_costs();
     let pace = CompactionPace {
         batch_limit: options.compaction_batch_limit,
         sleep: options.compaction_sleep,
@@ -391,8 +436,18 @@ pub(crate) fn assemble(
     };
     let reader = Reader::new(state.clone());
     state.wait_until_idle();
-    let (scratch, retiring) = (Vec::new(), None);
-    Ok((Store { state, scratch, compactor: Some(compactor), unloading, retiring }, reader))
+    let compactor = Some(compactor);
+    Ok((
+        Store {
+            state,
+            scratch: Vec::new(),
+            revision_before: 0,
+            compactor,
+            unloading,
+            retiring: None,
+        },
+        reader,
+    ))
 }
 
 #[cfg(test)]

@@ -181,7 +181,7 @@ pub(crate) fn check_ignore_flags(
 
 /// The lease of a put must exist.
 pub(crate) fn check_lease(state: &State, request: &PutRequest) -> Result<(), Error> {
-    if request.lease != 0 && !state.leases.read().contains(request.lease) {
+    if request.lease != 0 && !state.loaded_leases().contains(request.lease) {
         return Err(Error::LeaseNotFound);
     }
     Ok(())

@@ -33,7 +33,7 @@ pub(crate) struct Unloader {
 impl Unloader {
     /// Returns whether more may be due.
     fn step(&mut self, state: &State) -> bool {
-        self.locator.step(state, target(state.memory.keys_max)) | self.scrubber.step(state)
+        self.locator.step(state) | self.scrubber.step(state)
     }
 
     /// Runs until told to stop.
@@ -62,19 +62,21 @@ impl Unloader {
 
     /// Frees memory if keys and values need too much.
     fn unload(&mut self, state: &State) {
-        let (max, keys_max) = (state.memory.max, state.memory.keys_max);
+        // A compaction changes them, too.
+        state.count_costs();
+        let max = state.memory.index_max();
         let memory = state.index.read().memory();
         if memory <= max {
             self.skips = 0;
-            return state.memory.set_keys(0);
+            return;
         }
         if self.skips > 0 && memory <= self.skip_up_to {
             self.skips -= 1;
             return;
         }
         self.skips = 0;
-        // Addresses belong to the part of the keys.
-        let (target, keeps_addresses) = (target(max), memory <= keys_max);
+        let target = target(max);
+        let keeps_addresses = state.memory.keeps_addresses();
         let (newest, blocks) = {
             let index = state.index.read();
             (index.revision_to_free(memory - target, keeps_addresses), index.block_count())
@@ -90,17 +92,15 @@ impl Unloader {
                 index.unload_block(self.next_block, (until, keeps_addresses), &mut self.scratch);
             self.next_block = if is_block { self.next_block + 1 } else { 0 };
             if index.memory() <= target {
-                return state.memory.set_keys(0);
+                return;
             }
         }
         let left = state.index.read().memory();
         if left <= max {
-            return state.memory.set_keys(0);
+            return;
         }
-        let keys = || (0..blocks).map(|block| state.index.read().keys_memory(block)).sum();
-        state.memory.set_keys(if left > keys_max { keys() } else { 0 });
         self.skips = LOOKS_SKIPPED;
-        self.skip_up_to = left + keys_max / FREED_PART;
+        self.skip_up_to = left + state.memory.keys_max / FREED_PART;
     }
 }
 

@@ -7,6 +7,9 @@ use super::reader::Reader;
 use super::state::State;
 use crate::backend::rewrite::DefragmentError;
 
+/// Full leaves take less than a fiftieth of the memory of their keys.
+const SPARSE_PART: i64 = 16;
+
 /// Maintains the store of a member. Cheap to clone. For tokens, `now` is in milliseconds, by any clock
 /// of the caller that never goes back.
 #[derive(Clone)]
@@ -36,9 +39,15 @@ impl Upkeep {
     /// The length of all rows on disk, or `u64::MAX` while compacted rows are among them, which nobody counts.
     fn data_bytes(&self) -> u64 {
         // Read first, so that a compaction that lowers it is seen below.
-        let in_use = self.state.index.read().in_use();
+        let in_use = self.state.loaded_index().in_use();
         let is_removing = self.finished_compaction() < self.reader().compacted();
         u64::try_from(in_use).ok().filter(|_| !is_removing).unwrap_or(u64::MAX)
+    }
+
+    /// Whether compactions have left so many nearly empty leaves that a defragmentation would free much of the
+    /// memory for keys.
+    pub fn has_sparse_leaves(&self) -> bool {
+        self.state.persister().leaves_memory() > self.state.memory.keys_max / SPARSE_PART
     }
 
     /// The revision of the last compaction whose rows have left the disk; -1 = none.

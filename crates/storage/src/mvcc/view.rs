@@ -81,7 +81,7 @@ impl StateView {
             view.rows.left_out = Arc::new(view.rows.superseded(state, compacted)?);
             view.rows.hold = Arc::new(view.rows.hold.except(view.rows.left_out.clone()));
             // The index of a state that has replaced this one says nothing about these rows.
-            let _index = state.index.read();
+            let _index = state.loaded_index();
             if Arc::ptr_eq(&view.rows.persister, &state.persister()) {
                 return Ok((view, pin));
             }
@@ -109,7 +109,7 @@ impl ViewRows {
     fn superseded(&self, state: &State, revision: i64) -> Result<Vec<RevisionKey>, Fatal> {
         let mut found = Vec::new();
         Self { revision: revision - 1, ..self.clone() }.for_each(|rows| {
-            let index = state.index.read();
+            let index = state.loaded_index();
             let hidden =
                 rows.iter().filter(|row| !row.kv.is_empty() && !index.shows(row, revision));
             found.extend(hidden.map(|row| row.key));

@@ -13,6 +13,7 @@ use super::index::{Index, IndexEntry, Visible};
 use super::span::{Bounds, KeySpan};
 use super::state::{RequestError, State, count};
 use crate::backend::engine::Values;
+use crate::base::handle::Wait;
 use crate::base::row;
 use crate::base::types::{Fatal, RevisionKey};
 
@@ -72,12 +73,13 @@ impl FoundRow {
         &self,
         state: &State,
         needs_value: bool,
+        wait: Wait,
     ) -> Result<KeyValue, RevisionKey> {
         if !needs_value && let Some(kv) = self.without_value() {
             return Ok(kv);
         }
         match self {
-            Self::Newest(entry) => entry.in_memory().ok_or_else(|| entry.at()),
+            Self::Newest(entry) => entry.in_memory(wait).ok_or_else(|| entry.at()),
             Self::Older { at, successor, .. } => state.feed.replaced_by(*successor).ok_or(*at),
         }
     }
@@ -90,7 +92,7 @@ impl FoundRow {
 
     /// Returns the row as a `KeyValue`. Reads the disk if the value is not in memory.
     pub(crate) fn resolve(&self, state: &State, revision: i64) -> Result<KeyValue, RequestError> {
-        self.in_memory(state, true).or_else(|at| read_row(state, at, revision))
+        self.in_memory(state, true, Wait::IfUnknown).or_else(|at| read_row(state, at, revision))
     }
 
     /// Like `resolve`, but the value of a newest row stays missing unless it is loaded. The second
@@ -122,7 +124,7 @@ pub(super) fn resolve_all(
 ) -> Result<(), RequestError> {
     let (mut missing, mut wanted) = (Vec::new(), Vec::new());
     for row in found {
-        kvs.push(row.in_memory(state, needs_values).unwrap_or_else(|at| {
+        kvs.push(row.in_memory(state, needs_values, Wait::IfUnknown).unwrap_or_else(|at| {
             missing.push(kvs.len());
             wanted.push(at);
             KeyValue::default()
@@ -244,7 +246,7 @@ impl KeyWalk {
     ) -> Result<(), Error> {
         let found_max = found.len().saturating_add(wanted);
         let last = {
-            let index = state.index.read();
+            let index = state.loaded_index();
             let Some(bounds) = self.span.bounds(self.last.as_ref().map(IndexEntry::key)) else {
                 self.done = true;
                 return state.compaction.check_present(self.revision);
@@ -280,7 +282,7 @@ pub(crate) fn find_row(
     revision: i64,
 ) -> Result<Option<FoundRow>, Error> {
     let found = {
-        let index = state.index.read();
+        let index = state.loaded_index();
         index.get(key).and_then(|entry| FoundRow::of(&index, entry, revision))
     };
     state.compaction.check_readable(revision)?;
@@ -301,13 +303,13 @@ pub(crate) fn find(
 /// later changes in the feed. If the feed does not go back that far, a walk finds those changes.
 pub(crate) fn count_keys(state: &State, span: &KeySpan, revision: i64) -> Result<i64, Error> {
     if let Some(key) = span.single() {
-        let index = state.index.read();
+        let index = state.loaded_index();
         let found = index.get(key).map(|entry| index.visible(entry, revision));
         return Ok(i64::from(!matches!(found, None | Some(Visible::Absent))));
     }
     {
         // While this lock is held, the index and the feed contain the same changes.
-        let index = state.index.read();
+        let index = state.loaded_index();
         if let Some(added) = state.feed.keys_added_since(revision, span) {
             return Ok(index.count(span).cast_signed() - added);
         }
@@ -334,7 +336,7 @@ pub(super) fn walk_changes(
 ) -> bool {
     let mut after: Option<IndexEntry> = None;
     while let Some((start, end)) = span.bounds(after.as_ref().map(IndexEntry::key)) {
-        let index = state.index.read();
+        let index = state.loaded_index();
         let mut entries = Vec::from_iter(index.range_since((start, end), from).take(CHANGES_STEP));
         let last = entries.get(CHANGES_STEP - 1).copied().cloned();
         entries.retain(|entry| entry.main() >= from);

@@ -12,8 +12,9 @@ use super::index::{Index, IndexEntry, Place};
 use super::span::KeySpan;
 use super::state::{RequestError, State, count};
 use super::walk::{FoundRow, KeyWalk, read_row};
+use crate::base::handle::Wait;
 use crate::base::row::{self, RowFields};
-use crate::base::types::{Delta, FeedEvent, RevisionKey, Row};
+use crate::base::types::{Delta, Fatal, FeedEvent, RevisionKey, Row};
 
 /// Memory of a queued row without its bytes. Unit: bytes.
 const ROW_COST: usize = 96;
@@ -24,6 +25,8 @@ const UNPACKED_MAX: usize = 1 << 20;
 /// An event takes about 400 bytes, so one revision in the feed takes up to a tenth of the memory for keys.
 const KEY_BYTES_PER_EVENT: i64 = 4096;
 const EVENTS_MIN: i64 = 16_384;
+/// An entry with more rows goes to the persister in parts of this many.
+const PART_ROWS: usize = 4096;
 
 /// The changes of a put; `None` keeps the current value or lease.
 pub(crate) struct Put<'a> {
@@ -100,15 +103,15 @@ impl<'a> CommandWriter<'a> {
     }
 
     /// Makes the changes visible to readers, if there are any. Returns the store revision.
-    pub(crate) fn publish(self) -> i64 {
+    pub(crate) fn publish(mut self) -> Result<i64, Fatal> {
         if self.changes == 0 {
-            return self.revision_before;
+            return Ok(self.revision_before);
         }
         count(&self.state.counters.events, self.changes.cast_unsigned());
         if self.changes >= self.events_max() {
-            self.state.persister().show(&self.delta.rows);
+            self.pass_on(self.revision())?;
         }
-        self.state.feed.publish()
+        Ok(self.state.feed.publish())
     }
 
     /// Puts a key. Returns its previous state if that is wanted.
@@ -141,7 +144,7 @@ impl<'a> CommandWriter<'a> {
         index.record_at(place, key, IndexEntry::new(row, at.sub, false));
         self.state.feed.stage(event, is_changed_again);
         drop(index);
-        self.add_row(Row { key: at, tombstone: false, kv: bytes });
+        self.add_row(Row { key: at, tombstone: false, kv: bytes })?;
         if lease != old_lease {
             self.state.leases.write().reattach(key, old_lease, lease);
         }
@@ -168,7 +171,7 @@ impl<'a> CommandWriter<'a> {
         index.record_at(place, key, IndexEntry::new(row, at.sub, true));
         self.state.feed.stage(event, is_changed_again);
         drop(index);
-        self.add_row(Row { key: at, tombstone: true, kv: bytes });
+        self.add_row(Row { key: at, tombstone: true, kv: bytes })?;
         if lease != 0 {
             self.state.leases.write().reattach(key, lease, 0);
         }
@@ -247,7 +250,7 @@ impl<'a> CommandWriter<'a> {
                 && !entry.is_loaded()
                 && (needs_value || self.unpacked < UNPACKED_MAX)
             {
-                whole = entry.in_memory();
+                whole = entry.in_memory(Wait::Never);
                 self.unpacked += whole.as_ref().map_or(0, |kv| kv.value.len());
             }
             let lacks_value = !entry.is_loaded() && whole.is_none();
@@ -265,16 +268,32 @@ impl<'a> CommandWriter<'a> {
         }
     }
 
-    fn add_row(&mut self, row: Row) {
+    fn add_row(&mut self, row: Row) -> Result<(), Fatal> {
         self.delta.bytes += row.kv.len() + ROW_COST;
         self.delta.rows.push(row);
         self.changes += 1;
-        if self.changes == self.events_max() {
-            let earlier = self.delta.rows.partition_point(|it| it.key.main <= self.revision_before);
-            self.state.persister().show(&self.delta.rows[..earlier]);
+        let overflows = self.changes == self.events_max();
+        if overflows || self.delta.rows.len() >= PART_ROWS {
+            self.pass_on(self.revision_before)?;
+            // Otherwise the feed would keep all revisions of an entry, such as the ends of many leases.
+            self.state.feed.hand_over(self.revision_before);
+        }
+        if overflows {
             self.state.memory.note_lacking(self.revision_before + 1);
             self.state.feed.overflow();
         }
+        Ok(())
+    }
+
+    /// Gives the persister the rows so far, after which it has all rows up to revision `complete`.
+    fn pass_on(&mut self, complete: i64) -> Result<(), Fatal> {
+        let rows = std::mem::take(&mut self.delta.rows);
+        let bytes = std::mem::take(&mut self.delta.bytes);
+        self.delta.earlier_rows += rows.len();
+        let part = Delta { id: self.delta.id, rows, bytes, is_part: true, ..Delta::default() };
+        // The push may block.
+        self.state.feed.announce();
+        self.state.persister().push_up_to(part, complete)
     }
 
     /// A revision with so many changes stays out of the feed.

@@ -5,15 +5,17 @@
 use super::ReceivedState;
 use crate::backend::generation::make_current;
 use crate::backend::persist::Persister;
+use crate::backend::recover;
 use crate::base::failpoint;
 use crate::base::types::Fatal;
+use crate::mvcc::load::{Loader, RowRun};
 use crate::mvcc::store::Store;
 
 impl Store {
     /// Replaces the whole state by a received one; durable when this returns. Readers, the feed and
     /// all watch channels stay valid and refer to the new state: its history, leases, alarms and
     /// members. The caller must empty the log up to the new position afterwards, never before.
-    /// Blocking, but short: two syncs of small files.
+    /// Blocking, for seconds per million keys; reads of keys and leases wait meanwhile.
     ///
     /// # Errors
     /// The received state is older than what is applied, or an operation on files or threads
@@ -27,23 +29,28 @@ impl Store {
             return Err(Fatal(format!("{text} that of entry {}", applied.index)));
         }
         failpoint::hit("raftBeforeApplySnap");
-        let storage = &self.state().storage;
-        let (state_dir, dir) = received.state_dir();
-        if state_dir.path != storage.state_dir.path {
+        let state = self.state().clone();
+        let storage = &state.storage;
+        let draft = received.keep();
+        if draft.state_dir.path != storage.state_dir.path {
             return Err(Fatal("the received state belongs to another store".to_owned()));
         }
-        let state_dir = state_dir.clone();
-        let dir = dir.to_owned();
-        let progress = self.state().persister().progress();
-        let (loaded, backend, start, _claim) =
-            received.into_parts(progress).map_err(|error| Fatal(error.to_string()))?;
-        make_current(&state_dir, &dir).map_err(|error| Fatal(error.to_string()))?;
+        make_current(&draft.state_dir, &draft.dir).map_err(|error| Fatal(error.to_string()))?;
         failpoint::hit("applyBeforeOpenSnapshot");
-        let persister =
-            Persister::start(backend, storage.persist.clone(), storage.durable.clone(), start)
-                .map_err(|error| Fatal(format!("cannot start the state threads: {error}")))?;
+        self.replace(|memory_max| {
+            let mut loader = Loader::new(memory_max);
+            let add = |_, run| loader.add(run);
+            let (dir, backend, tables) =
+                recover::load(&draft.dir, draft.state_dir.cache_bytes, RowRun::new, add)
+                    .map_err(|error| Fatal(error.to_string()))?;
+            let loaded = loader.finish(tables);
+            let start = loaded.persister_start(dir, state.persister().progress());
+            let persister =
+                Persister::start(backend, storage.persist.clone(), storage.durable.clone(), start)
+                    .map_err(|error| Fatal(format!("cannot start the state threads: {error}")))?;
+            Ok((loaded, persister))
+        })?;
         tracing::info!(index = incoming.index, from = applied.index, "installed a received state");
-        self.replace(loaded, persister)?;
         failpoint::hit("raftAfterApplySnap");
         Ok(())
     }

@@ -5,9 +5,8 @@
 //!
 //! Neither side holds the state in memory. The sender holds one chunk, one batch of rows, and the
 //! tables (leases, members, alarms), which are in memory anyway. The receiver holds one chunk and
-//! what the engine keeps for writes, which is bounded by closing and reopening it. Only
-//! `StateReceiver::finish` builds the index of the new state; until the installation ends, the live
-//! index and the new one are both in memory.
+//! what the engine keeps for writes, which is bounded by closing and reopening it. The
+//! installation frees the old index before it loads the new one.
 
 mod install;
 mod receive;

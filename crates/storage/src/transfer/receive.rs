@@ -3,8 +3,9 @@
 //! installed, it is removed when it is dropped, or at the next start.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::Member;
@@ -18,14 +19,14 @@ use crate::backend::disk_space;
 use crate::backend::engine::{Backend, EngineError, PackedRow, PackedRows, Pair};
 use crate::backend::generation::{self, GenerationClaim, StateDir};
 use crate::backend::keys::{self, Tables, Tally};
-use crate::backend::persist::{PersistProgress, PersisterStart};
+
 use crate::backend::values::Database;
 use crate::backend::{pointer, recover};
 use crate::base::failpoint;
 use crate::base::packed::Dictionary;
 use crate::base::row;
 use crate::base::types::{HashChain, LogId};
-use crate::mvcc::load::{LoadedState, Loader, RowRun};
+use crate::mvcc::load::RowRun;
 use crate::mvcc::upkeep::Upkeep;
 
 /// Limits, in pairs and bytes, of what is written and flushed together. Each flush costs several syncs.
@@ -35,43 +36,36 @@ const STEP_BYTES: usize = 8 << 20;
 /// Freeing them reopens the database, which takes the longer the larger it is.
 const WRITTEN_CACHES: u64 = 8;
 
-/// Part of the memory for keys and values that a received state may use in any case. Until it is installed, the
-/// old one needs memory, too.
-const MEMORY_PART: i64 = 4;
-
 /// Opens the database of a draft. Called several times.
 type OpenDatabase = Box<dyn FnMut() -> Result<Box<dyn Backend>, EngineError> + Send>;
 
 /// A generation that is being filled. Dropping it removes its files.
-struct GenerationDraft {
-    state_dir: StateDir,
-    dir: PathBuf,
+pub(crate) struct GenerationDraft {
+    pub(crate) state_dir: StateDir,
+    pub(crate) dir: PathBuf,
     copy: DatabaseCopy<OpenDatabase>,
     /// Pairs for the next write.
     waiting: Vec<Pair>,
     waiting_packed: PackedRows,
     waiting_bytes: usize,
-    /// The completed generation, opened as a state.
-    finished: Option<Box<dyn Backend>>,
+    /// Says whether the disk has lacked room for it.
+    was_refused: Arc<AtomicBool>,
     is_kept: bool,
     _claim: GenerationClaim,
 }
 
 impl GenerationDraft {
-    /// `current` returns the generation in force. It is called after the claim is taken, because
-    /// until then the generation can change.
+    /// `dir` returns its directory. It is called after the claim is taken, because until then the current
+    /// generation can change.
     fn new(
         state_dir: &StateDir,
         written_bytes: u64,
-        current: impl FnOnce() -> Option<PathBuf>,
+        was_refused: Arc<AtomicBool>,
+        dir: impl FnOnce() -> Result<PathBuf, TransferError>,
     ) -> Result<Self, TransferError> {
         let claim = state_dir.claim().ok_or(TransferError::Busy)?;
-        if disk_space::is_low(&state_dir.path) {
-            return Err(TransferError::NoSpace);
-        }
-        let current =
-            current().ok_or_else(|| TransferError::Storage("there is no state".into()))?;
-        let dir = generation::next_generation(state_dir, &current)?;
+        demand_room(state_dir, &was_refused)?;
+        let dir = dir()?;
         let path = dir.clone();
         let cache_bytes = state_dir.cache_bytes;
         let open: OpenDatabase = Box::new(move || Database::open(&path, cache_bytes));
@@ -82,7 +76,7 @@ impl GenerationDraft {
             waiting: Vec::new(),
             waiting_packed: Vec::new(),
             waiting_bytes: 0,
-            finished: None,
+            was_refused,
             is_kept: false,
             _claim: claim,
         })
@@ -110,10 +104,7 @@ impl GenerationDraft {
     }
 
     fn flush(&mut self) -> Result<(), TransferError> {
-        // The engine cannot recover from a full disk.
-        if disk_space::is_low(&self.dir) {
-            return Err(TransferError::NoSpace);
-        }
+        demand_room(&self.state_dir, &self.was_refused)?;
         self.waiting_bytes = 0;
         self.copy.put_packed(std::mem::take(&mut self.waiting_packed))?;
         Ok(self.copy.put(std::mem::take(&mut self.waiting))?)
@@ -129,6 +120,13 @@ impl GenerationDraft {
     }
 }
 
+/// The engine cannot recover from a full disk.
+fn demand_room(state_dir: &StateDir, was_refused: &AtomicBool) -> Result<(), TransferError> {
+    let has_room = disk_space::has_room_to_copy(&state_dir.path);
+    was_refused.fetch_or(!has_room, Ordering::Relaxed);
+    if has_room { Ok(()) } else { Err(TransferError::NoSpace) }
+}
+
 impl Drop for GenerationDraft {
     fn drop(&mut self) {
         if self.is_kept {
@@ -136,9 +134,7 @@ impl Drop for GenerationDraft {
         }
         // The files are removed, so an error does not matter.
         let _unwritten = self.copy.close();
-        if let Some(backend) = self.finished.take() {
-            backend.close();
-        }
+
         if let Err(error) = fs::remove_dir_all(&self.dir) {
             // The next start removes it.
             tracing::warn!(path = %self.dir.display(), %error, "cannot remove a part of a state");
@@ -172,7 +168,6 @@ struct TransferProgress {
 /// closed.
 pub struct StateReceiver {
     draft: GenerationDraft,
-    memory_max: i64,
     stage: ReceiveStage,
     number: u64,
 }
@@ -184,16 +179,34 @@ impl Upkeep {
     /// `Busy`, `NoSpace`, or `Storage` if the files cannot be made.
     pub fn receive(&self) -> Result<StateReceiver, TransferError> {
         let storage = &self.state.storage;
-        let current = || self.state.persister().generation_dir();
-        let draft =
-            GenerationDraft::new(&storage.state_dir, storage.persist.written_bytes, current)?;
-        let max = self.state.memory.max;
-        let memory_max = (max - self.state.index.read().memory()).max(max / MEMORY_PART);
-        Ok(StateReceiver { draft, memory_max, stage: ReceiveStage::Head, number: 0 })
+        let dir = || {
+            let current = self.state.persister().generation_dir();
+            let current =
+                current.ok_or_else(|| TransferError::Storage("there is no state".into()))?;
+            Ok(generation::next_generation(&storage.state_dir, &current)?)
+        };
+        let was_refused = self.state.was_transfer_refused.clone();
+        let draft = GenerationDraft::new(
+            &storage.state_dir,
+            storage.persist.written_bytes,
+            was_refused,
+            dir,
+        )?;
+        Ok(StateReceiver { draft, stage: ReceiveStage::Head, number: 0 })
     }
 }
 
 impl StateReceiver {
+    /// Receives the first generation of an empty state directory.
+    pub(crate) fn first_in(
+        state_dir: &StateDir,
+        written_bytes: u64,
+    ) -> Result<Self, TransferError> {
+        let dir = || Ok(generation::first_generation(state_dir));
+        let draft = GenerationDraft::new(state_dir, written_bytes, Arc::default(), dir)?;
+        Ok(Self { draft, stage: ReceiveStage::Head, number: 0 })
+    }
+
     /// Processes the next chunk. Blocking: it writes and sometimes flushes. After an error no
     /// further chunk is accepted.
     ///
@@ -353,8 +366,8 @@ impl StateReceiver {
         Ok(())
     }
 
-    /// Makes the received state durable, reads its tree back from disk, checks that again and builds its
-    /// index. Blocking, for seconds per million keys.
+    /// Makes the received state durable, reads its tree back from disk and checks that again.
+    /// Blocking, for seconds per million keys.
     ///
     /// # Errors
     /// `Incomplete` if the last chunk was not received, `BadChunk` if the chunks are valid but do
@@ -394,71 +407,66 @@ impl StateReceiver {
             self.draft.put(pair)?;
         }
         self.draft.sync()?;
-        let mut loader = Loader::new(self.memory_max);
-        let cache_bytes = self.draft.state_dir.cache_bytes;
-        let (_, backend, tables) =
-            recover::load(&self.draft.dir, cache_bytes, RowRun::new, |advance, run| {
+        let mut newest = 0;
+        let check = |rows: &[keys::RowRef<'_>]| RowRun::new(rows).map(drop);
+        let (_, backend, tables) = recover::load(
+            &self.draft.dir,
+            self.draft.state_dir.cache_bytes,
+            check,
+            |advance, ()| {
                 read(advance.bytes);
-                loader.add(run)
-            })?;
-        self.draft.finished = Some(backend);
-        let loaded = loader.finish(tables);
-        if (loaded.applied(), loaded.chain(), loaded.tally()) != (applied, chain, tally) {
+                newest = newest.max(advance.revision);
+                Ok(())
+            },
+        )?;
+        backend.close();
+        if (tables.applied, tables.hash_chain(), tables.tally) != (applied, chain, tally) {
             return Err(EngineError { doing: "read back", cause: "it differs".to_owned() }.into());
         }
-        if loaded.revision() != revision {
-            let found = loaded.revision();
+        let found = tables.revision(newest);
+        if found != revision {
             return Err(self.bad(format!("revision {revision} is missing, the newest is {found}")));
         }
         failpoint::hit("raftAfterSaveSnap");
-        Ok(ReceivedState { draft: self.draft, loaded })
+        let Tables { members, membership, .. } = tables;
+        Ok(ReceivedState { draft: self.draft, applied, revision, members, membership })
     }
 }
 
 /// A state that is completely on disk and checked, ready to be installed. Dropping it removes it.
 pub struct ReceivedState {
     draft: GenerationDraft,
-    loaded: LoadedState,
+    applied: LogId,
+    revision: i64,
+    members: Vec<Member>,
+    membership: Option<(LogId, Bytes)>,
 }
 
 impl ReceivedState {
     /// The last log entry that the state contains.
     pub fn applied(&self) -> LogId {
-        self.loaded.applied()
+        self.applied
     }
 
     /// The store revision of the state.
     pub fn revision(&self) -> i64 {
-        self.loaded.revision()
+        self.revision
     }
 
     /// The members of the state.
     pub fn members(&self) -> Vec<Member> {
-        self.loaded.members()
+        self.members.clone()
     }
 
     /// The raft membership of the state, and the log position of that change.
     pub fn membership(&self) -> Option<(LogId, Bytes)> {
-        self.loaded.membership()
+        self.membership.clone()
     }
 
-    /// Splits it for the installation: what goes into memory, and how its persister starts. From
-    /// now on dropping it does not remove the files, because they may become the live ones. The
-    /// last part of the result holds the claim, so that no other generation can be created while it
-    /// exists.
-    pub(super) fn into_parts(
-        self,
-        progress: Arc<PersistProgress>,
-    ) -> Result<(LoadedState, Box<dyn Backend>, PersisterStart, impl Sized), TransferError> {
-        let Self { mut draft, loaded } = self;
-        let backend = draft.finished.take().ok_or(TransferError::Incomplete)?;
-        draft.is_kept = true;
-        let start = loaded.persister_start(draft.dir.clone(), progress);
-        Ok((loaded, backend, start, draft))
-    }
-
-    /// The state directory, and the directory of this generation in it.
-    pub(super) fn state_dir(&self) -> (&StateDir, &Path) {
-        (&self.draft.state_dir, &self.draft.dir)
+    /// From now on the files stay, because they may become the live ones. No other generation can be created
+    /// while the result exists.
+    pub(crate) fn keep(mut self) -> GenerationDraft {
+        self.draft.is_kept = true;
+        self.draft
     }
 }

@@ -126,6 +126,8 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        // A segment gets its name when it has its whole length.
+        crate::base::preallocation::release(from);
         std::fs::rename(from, to)
     }
 

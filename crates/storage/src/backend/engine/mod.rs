@@ -158,9 +158,14 @@ pub(crate) trait Backend: Send {
     ) -> Result<(), EngineError>;
 
     /// Does one step to free the space of removed pairs, which a later `flush` completes. Returns
-    /// `None` if there is nothing to do.
-    fn collect(&mut self) -> Result<Option<Moved>, EngineError> {
+    /// `None` if there is nothing to do. On a full disk, smaller gains are worth it.
+    fn collect(&mut self, _is_full: bool) -> Result<Option<Moved>, EngineError> {
         Ok(None)
+    }
+
+    /// The bytes of the value files that no row needs.
+    fn unused_bytes(&self) -> u64 {
+        0
     }
 
     /// Returns a read-only handle for another thread.

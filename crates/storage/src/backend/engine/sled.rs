@@ -20,14 +20,16 @@
 use std::fs;
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
 use sled::{Config, Db};
 
 use super::{Backend, EngineError, Pair, Pairs, Stored, Values};
+use crate::base::preallocation;
 use crate::base::timeout::Timeout;
 
 /// Pairs per leaf, fixed when the database is created. sled rewrites whole leaves, so small leaves
@@ -39,6 +41,13 @@ const FANOUT: usize = 128;
 const REREAD_EVERY: usize = 16;
 /// About a century. Unit: milliseconds.
 const NEVER_MS: usize = 100 * 365 * 24 * 3600 * 1000;
+/// Memory of a loaded leaf beside its pairs, however few it has. Unit: bytes.
+pub(crate) const LOADED_LEAF_BYTES: u64 = 2560;
+/// Memory of each leaf in sled's indexes, loaded or not. Unit: bytes.
+pub(crate) const INDEXED_LEAF_BYTES: u64 = 400;
+/// sled counts a loaded leaf by its encoded length, and merges only empty ones. After compactions, a leaf
+/// with one short row takes this many times what it counts.
+const CACHE_UNDERCOUNT: u64 = 16;
 /// zstd level: the fastest, because most values are small and written once.
 const ZSTD_LEVEL: i32 = 1;
 
@@ -51,6 +60,7 @@ const LOCK_RETRY: Duration = Duration::from_millis(10);
 pub(crate) struct SledBackend {
     /// `None` only during `close`.
     db: Option<Db<FANOUT>>,
+    path: PathBuf,
     is_broken: bool,
 }
 
@@ -62,7 +72,9 @@ impl SledBackend {
     pub(crate) fn open(path: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
         let config = Config::new()
             .path(path)
-            .cache_capacity_bytes(usize::try_from(cache_bytes).unwrap_or(usize::MAX))
+            .cache_capacity_bytes(
+                usize::try_from(cache_bytes / CACHE_UNDERCOUNT).unwrap_or(usize::MAX),
+            )
             .zstd_compression_level(ZSTD_LEVEL)
             .flush_every_ms(Some(NEVER_MS));
         let metadata = path.join("metadata");
@@ -71,7 +83,7 @@ impl SledBackend {
             create_log_after_snapshot(&metadata)?;
             config.open::<FANOUT>()
         })?;
-        Ok(Self { db: Some(db), is_broken: false })
+        Ok(Self { db: Some(db), path: path.to_owned(), is_broken: false })
     }
 
     fn run<T>(
@@ -100,6 +112,24 @@ pub(crate) fn check_files(path: &Path) -> Result<(), EngineError> {
         return missing(format!("the snapshot is missing in {}", metadata.display()));
     }
     file_names(&path.join("slabs")).map(drop)
+}
+
+/// The files that hold the leaves of the database in `path`, each with the size of its slots.
+fn slabs(path: &Path) -> impl Iterator<Item = (u64, fs::DirEntry)> {
+    let entries = fs::read_dir(path.join("slabs")).into_iter().flatten().flatten();
+    entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry)))
+}
+
+/// The bytes of those files, and the number of their slots. Each leaf has one.
+pub(crate) fn tree_size(path: &Path) -> (u64, u64) {
+    let mut bytes = 0;
+    let mut slots = 0;
+    for (slot_bytes, slab) in slabs(path) {
+        let Ok(about) = slab.metadata() else { continue };
+        bytes += about.len().min(about.blocks() * 512);
+        slots += about.len().checked_div(slot_bytes).unwrap_or(0);
+    }
+    (bytes, slots)
 }
 
 fn file_names(dir: &Path) -> Result<Vec<String>, EngineError> {
@@ -195,7 +225,10 @@ impl Backend for SledBackend {
     }
 
     fn flush(&mut self) -> Result<u64, EngineError> {
-        self.run("flush", |db| Ok(db.flush()?.write_batch.heap_bytes_written))
+        let written = self.run("flush", |db| Ok(db.flush()?.write_batch.heap_bytes_written))?;
+        // Only a flush writes to the slabs.
+        slabs(&self.path).for_each(|(_, slab)| preallocation::release(&slab.path()));
+        Ok(written)
     }
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
@@ -249,7 +282,7 @@ impl Backend for SledBackend {
     }
 
     fn reader(&self) -> Box<dyn Backend> {
-        Box::new(Self { db: self.db.clone(), is_broken: self.is_broken })
+        Box::new(Self { db: self.db.clone(), path: self.path.clone(), is_broken: self.is_broken })
     }
 
     fn close(mut self: Box<Self>) {

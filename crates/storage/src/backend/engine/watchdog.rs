@@ -205,8 +205,12 @@ impl Backend for Watched {
         self.record_call("get", |inner| inner.get_with(key, values))
     }
 
-    fn collect(&mut self) -> Result<Option<Moved>, EngineError> {
-        self.record_call("step that frees space", |inner| inner.collect())
+    fn unused_bytes(&self) -> u64 {
+        self.inner.unused_bytes()
+    }
+
+    fn collect(&mut self, is_full: bool) -> Result<Option<Moved>, EngineError> {
+        self.record_call("step that frees space", |inner| inner.collect(is_full))
     }
 
     fn reader(&self) -> Box<dyn Backend> {

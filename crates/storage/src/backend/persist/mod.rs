@@ -9,15 +9,17 @@
 //! The first error or panic of the database ends the process. Nothing is retried: after a failed
 //! flush the database may report success for data that it lost.
 
+mod failure;
+mod footprint;
 mod moves;
 mod queue;
 mod reads;
 mod writer;
 
 use std::collections::VecDeque;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -26,18 +28,23 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, RwLock};
 use tokio::sync::watch;
 
-use crate::backend::disk_space::{self, DiskSpace};
+use crate::backend::disk_space::volume_bytes;
 use crate::backend::engine::watchdog::{CALL_MAX, Watchdog, wait_out_disk_stall};
 use crate::backend::engine::{Backend, Values};
 use crate::backend::generation::{self, StateDir};
 use crate::backend::keys::{Tables, Tally};
 use crate::backend::pointer::INLINE_MAX;
 use crate::backend::rewrite::DefragmentError;
+use crate::base::blocking::blocking;
 use crate::base::types::{Delta, Fatal, HashChain, LogId, RevisionKey, Row};
 use crate::wal::DurableIndex;
+pub use failure::on_damage;
+use failure::{damaged, die};
+use footprint::Footprint;
 pub(crate) use moves::Moves;
 use queue::{
-    CompactionSlice, GATHER_BYTES, HeldRows, Queue, RewriteRequest, TablesRequest, cost, row_cost,
+    CompactionSlice, GATHER_BYTES, HeldRows, Queue, RewriteRequest, TablesRequest, cost, disk_cost,
+    row_cost,
 };
 use reads::ReadQueue;
 pub(crate) use reads::{Scan, Scanned};
@@ -45,6 +52,8 @@ pub(crate) use reads::{Scan, Scanned};
 /// Limit for deltas that wait to be written. At the limit `push` blocks, which slows down the apply
 /// loop. Unit: bytes. If memory is short, the limit is `written_bytes`.
 const QUEUE_BYTES: u64 = 256 << 20;
+/// On a small volume it is this part of that, because the log keeps the entries of these deltas.
+const QUEUE_VOLUME_PART: u64 = 8;
 /// Limit for compaction slices that wait for removal. At the limit `remove_rows` blocks, which
 /// slows down the compaction thread.
 const QUEUE_SLICES: usize = 4;
@@ -105,10 +114,11 @@ struct PersisterShared {
     queued_rows: RwLock<VecDeque<Row>>,
     reads: ReadQueue,
     moves: Mutex<Moves>,
-    /// Newest revision among the pushed rows.
+    /// All rows up to this revision are pushed.
     newest_revision: AtomicI64,
-    /// So many rows of the next delta are in `queued_rows` already.
-    shown_rows: AtomicUsize,
+    /// What the pushed deltas will add to the files with their checkpoints. Unit: bytes.
+    unflushed_bytes: AtomicU64,
+    footprint: Mutex<Footprint>,
     newest_long_revision: AtomicI64,
     progress: Arc<PersistProgress>,
     checkpoints: Mutex<CheckpointStats>,
@@ -159,6 +169,9 @@ impl Persister {
     ) -> Result<Self, std::io::Error> {
         let (reads, requests) = ReadQueue::new();
         let has_files = !backend.shared_files().is_empty();
+        let footprint =
+            Footprint::of(start.generation_dir.as_deref(), backend.as_ref(), start.tally);
+        let volume = config.state_dir.as_ref().map_or(u64::MAX, |dir| volume_bytes(&dir.path));
         let shared = Arc::new(PersisterShared {
             queue: Mutex::default(),
             work: Condvar::new(),
@@ -167,12 +180,14 @@ impl Persister {
             reads,
             moves: Mutex::default(),
             newest_revision: AtomicI64::new(start.revision),
-            shown_rows: AtomicUsize::new(0),
+            unflushed_bytes: AtomicU64::new(0),
+            footprint: Mutex::new(footprint),
             newest_long_revision: AtomicI64::new(if has_files { start.revision } else { 0 }),
             progress: start.progress.clone(),
             checkpoints: Mutex::default(),
             generation_dir: Mutex::new(start.generation_dir.clone()),
-            queue_bytes: QUEUE_BYTES.min(config.written_bytes) as usize,
+            queue_bytes: QUEUE_BYTES.min(config.written_bytes).min(volume / QUEUE_VOLUME_PART)
+                as usize,
             synchronous: config.synchronous,
         });
         // Only tests use an in-memory database, which has no path.
@@ -184,7 +199,7 @@ impl Persister {
                 return;
             }
             let text = format!("the state database does not come back from a {doing}");
-            die(&state_path, &Fatal(text));
+            damaged(&state_path, &Fatal(text));
         })?;
         let backend = watchdog.wrap(backend);
         let read_handle = backend.reader();
@@ -199,21 +214,40 @@ impl Persister {
         Ok(Self { shared, threads: Mutex::new(vec![writer, reader]), state_dir })
     }
 
-    /// Queues the changes of one entry. Its rows are readable when this returns. Blocks while the
-    /// queue is over its limit.
+    /// As [`Self::push_up_to`], for a whole entry.
+    #[cfg(test)]
+    pub(crate) fn push(&self, delta: Delta) -> Result<(), Fatal> {
+        let complete = delta.rows.last().map_or(0, |row| row.key.main);
+        self.push_up_to(delta, complete)
+    }
+
+    /// Queues the changes of one entry, or a part of them. With it, all rows up to revision `complete` are
+    /// pushed. They are readable when this returns. Blocks while the queue is over its limit.
     ///
     /// # Errors
     /// The persister was shut down.
-    pub(crate) fn push(&self, delta: Delta) -> Result<(), Fatal> {
+    pub(crate) fn push_up_to(&self, delta: Delta, complete: i64) -> Result<(), Fatal> {
+        let is_part = delta.is_part;
+        let is_begun = is_part || delta.earlier_rows > 0;
         let mut queue = self.shared.queue.lock();
-        while queue.bytes > self.shared.queue_bytes && !queue.is_closed() {
-            self.shared.changed.wait(&mut queue);
+        // An entry that has begun ends also on a full disk: the member must be able to start and to stop.
+        while queue.bytes > self.shared.queue_bytes
+            && !queue.is_closed()
+            && !(is_begun && queue.lacks_room)
+        {
+            blocking(|| self.shared.changed.wait(&mut queue));
         }
         if queue.is_closed() {
             return Err(stopped());
         }
-        self.show(&delta.rows);
-        self.shared.shown_rows.store(0, Ordering::Relaxed);
+        if !delta.rows.is_empty() {
+            self.shared.queued_rows.write().extend(delta.rows.iter().cloned());
+        }
+        if let Some(row) = delta.rows.iter().rfind(|row| row.kv.len() > INLINE_MAX) {
+            self.shared.newest_long_revision.store(row.key.main, Ordering::Release);
+        }
+        self.shared.newest_revision.fetch_max(complete, Ordering::AcqRel);
+        self.shared.unflushed_bytes.fetch_add(disk_cost(&delta), Ordering::Relaxed);
         let is_first = queue.deltas.is_empty();
         if is_first {
             queue.first_pushed = Some(Instant::now());
@@ -228,21 +262,10 @@ impl Persister {
             self.shared.work.notify_one();
         }
         drop(queue);
-        if self.shared.synchronous {
+        if self.shared.synchronous && !is_part {
             self.wait_until_idle();
         }
         Ok(())
-    }
-
-    /// Makes the first rows of the next delta readable before it is pushed.
-    pub(crate) fn show(&self, rows: &[Row]) {
-        let rows = &rows[self.shared.shown_rows.swap(rows.len(), Ordering::Relaxed)..];
-        let Some(last) = rows.last() else { return };
-        self.shared.queued_rows.write().extend(rows.iter().cloned());
-        self.shared.newest_revision.store(last.key.main, Ordering::Release);
-        if let Some(row) = rows.iter().rfind(|row| row.kv.len() > INLINE_MAX) {
-            self.shared.newest_long_revision.store(row.key.main, Ordering::Release);
-        }
     }
 
     /// Whether `push` blocks. Only the caller of `push` can make that true.
@@ -421,16 +444,6 @@ impl Persister {
         self.shared.generation_dir.lock().clone()
     }
 
-    /// Disk space that the files of the database use; 0 for an in-memory database. Unit: bytes.
-    pub(crate) fn disk_bytes(&self) -> u64 {
-        self.generation_dir().map_or(0, |dir| disk_space::used_bytes(&dir))
-    }
-
-    /// Free disk space for the database; `None` for an in-memory database.
-    pub(crate) fn disk_space(&self) -> Option<DiskSpace> {
-        self.generation_dir().and_then(|dir| DiskSpace::of(&dir))
-    }
-
     /// Rewrites the database into new files if that saves space. Returns whether it did.
     /// Blocks, and delays compactions. `data_bytes` is the length of all rows, or
     /// `u64::MAX` if that is not known.
@@ -568,14 +581,6 @@ impl Drop for RemovalHold {
 
 fn stopped() -> Fatal {
     Fatal("the store was shut down".to_owned())
-}
-
-/// Ends the process, because the state on disk may not match the log. `path` is the directory of
-/// the state; database errors often name no file.
-fn die(path: &Path, error: &dyn std::error::Error) -> ! {
-    let path = path.display();
-    tracing::error!(%path, %error, "the state storage failed; the process ends to protect the data");
-    std::process::abort();
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};
 
+use crate::backend::disk_space::row_bytes;
 use crate::backend::keys::Tables;
 use crate::backend::rewrite::DefragmentError;
 use crate::base::types::{Delta, RevisionKey, Row};
@@ -40,6 +41,8 @@ pub(super) struct Queue {
     pub(super) written: u64,
     pub(super) holds: Vec<Arc<HeldRows>>,
     pub(super) is_removing: bool,
+    /// A checkpoint waits for disk space.
+    pub(super) lacks_room: bool,
     pub(super) rewrites: Vec<RewriteRequest>,
     pub(super) tables_requests: VecDeque<TablesRequest>,
     pub(super) is_stopping: bool,
@@ -97,7 +100,9 @@ impl Queue {
         let request = self.tables_requests.pop_front()?;
         let unwritten = request.after.saturating_sub(self.written);
         let unwritten = usize::try_from(unwritten).unwrap_or(usize::MAX);
-        let deltas = self.deltas.iter().take(unwritten).cloned().collect();
+        // An entry whose last part is missing has not been applied.
+        let whole = self.deltas.iter().take(unwritten).rposition(|delta| !delta.is_part);
+        let deltas = self.deltas.iter().take(whole.map_or(0, |last| last + 1)).cloned().collect();
         Some((request, deltas))
     }
 
@@ -146,21 +151,25 @@ impl Queue {
         (!is_awaited && Instant::now() < until).then_some(until)
     }
 
-    /// Takes the deltas for the next write. Empty if there are none.
+    /// Takes the deltas for the next write: whole entries, or the first part of one. Empty if there are none.
     pub(super) fn take_deltas(&mut self) -> Vec<Delta> {
         // The tables are read between two writes, so a write must end where a request for them
         // waits.
         let next_request = self.tables_requests.front();
-        let count_max = next_request.map_or(u64::MAX, |request| request.after - self.written);
+        let count_max =
+            next_request.map_or(u64::MAX, |request| request.after.saturating_sub(self.written));
         let (mut rows, mut bytes, mut count) = (0, 0, 0);
         for delta in &self.deltas {
             rows += delta.rows.len() + delta.meta.len();
             bytes += cost(delta);
             let is_full = rows > BATCH_ROWS || bytes > BATCH_BYTES || count as u64 >= count_max;
-            if count > 0 && is_full {
+            if count > 0 && (is_full || delta.is_part) {
                 break;
             }
             count += 1;
+            if delta.is_part {
+                break;
+            }
         }
         self.deltas.drain(..count).collect()
     }
@@ -171,6 +180,12 @@ pub(super) fn row_cost(row: &Row) -> usize {
     row.kv.len() + 96
 }
 
+/// The most that a delta adds to the files. Unit: bytes.
+pub(super) fn disk_cost(delta: &Delta) -> u64 {
+    let rows: u64 = delta.rows.iter().map(|row| row_bytes(row.kv.len())).sum();
+    rows + delta.meta.len() as u64 * row_bytes(32)
+}
+
 pub(super) fn cost(delta: &Delta) -> usize {
     delta.bytes.max(delta.rows.iter().map(row_cost).sum()) + 64
 }
@@ -178,13 +193,11 @@ pub(super) fn cost(delta: &Delta) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::types::{HashChain, LogId};
 
     #[test]
     fn deltas_are_gathered_until_somebody_waits_for_them() {
         let (rows, meta) = (Vec::new(), Vec::new());
-        let delta =
-            Delta { id: LogId::default(), rows, meta, chain: HashChain::default(), bytes: 1 };
+        let delta = Delta { rows, meta, bytes: 1, ..Delta::default() };
         // Pushed in the future, so that the test does not depend on its speed.
         let first_pushed = Some(Instant::now() + Duration::from_secs(3600));
         let gathering =

@@ -12,6 +12,7 @@ use super::{die, stopped};
 use crate::backend::engine::{Backend, EngineError, PackedRow, Values};
 use crate::backend::keys;
 use crate::base::address::Address;
+use crate::base::blocking::blocking;
 use crate::base::types::{Fatal, RevisionKey, Row};
 
 /// Limit for waiting requests. At the limit, callers block.
@@ -62,21 +63,23 @@ impl ReadQueue {
         keys: Vec<RevisionKey>,
         values: Values,
     ) -> Result<Vec<Option<Bytes>>, Fatal> {
-        let (answer, wait) = sync_channel(1);
-        self.requests.send(ReadRequest::Get(keys, values, answer)).map_err(|_| stopped())?;
-        wait.recv().map_err(|_| stopped())
+        self.ask(|answer| ReadRequest::Get(keys, values, answer))
     }
 
     pub(super) fn scan(&self, scan: Scan) -> Result<Scanned, Fatal> {
-        let (answer, wait) = sync_channel(1);
-        self.requests.send(ReadRequest::Scan(scan, answer)).map_err(|_| stopped())?;
-        wait.recv().map_err(|_| stopped())
+        self.ask(|answer| ReadRequest::Scan(scan, answer))
     }
 
     pub(super) fn locate(&self, from: RevisionKey, rows: usize) -> Result<LocatedRows, Fatal> {
+        self.ask(|answer| ReadRequest::Locate(from, rows, answer))
+    }
+
+    fn ask<T>(&self, request: impl FnOnce(SyncSender<T>) -> ReadRequest) -> Result<T, Fatal> {
         let (answer, wait) = sync_channel(1);
-        self.requests.send(ReadRequest::Locate(from, rows, answer)).map_err(|_| stopped())?;
-        wait.recv().map_err(|_| stopped())
+        blocking(|| {
+            self.requests.send(request(answer)).map_err(|_| stopped())?;
+            wait.recv().map_err(|_| stopped())
+        })
     }
 
     /// Makes the reader thread close its handle. Returns the sender for the next handle; `None`

@@ -2,8 +2,8 @@
 //! The values of a large state may be left to the caller.
 //!
 //! Each value has a checksum, and all rows together must match the tally of the last checkpoint. A
-//! damaged database is not repaired. If the log still has all entries, the database is set aside
-//! and the state is rebuilt from the log. A file that cannot be read counts neither as damaged nor
+//! damaged database is never changed. If the log still has all entries, it is set aside and the state is
+//! rebuilt from the log; otherwise the caller may fetch another member's. A file that cannot be read counts neither as damaged nor
 //! as missing: the start fails, and nothing is changed.
 //!
 //! `state/CURRENT` names the current generation, which is a directory next to it. Other generations
@@ -27,8 +27,12 @@ use crate::backend::state_error::{StateError, damaged};
 use crate::backend::values::Database;
 use crate::base::error::OpenError;
 use crate::base::types::{Fatal, HashChain, LogId};
+pub use reading::is_reading_abandoned;
 pub(crate) use reading::{Advance, Prepare, are_few, load};
 use reading::{OpenedGeneration, read_back};
+
+/// The name of a damaged state in `member`, before its number.
+pub(crate) const SET_ASIDE: &str = "state.bad-";
 
 /// A state that was read from disk, with its open database.
 pub(crate) struct RecoveredState<L> {
@@ -54,7 +58,7 @@ impl<L> RecoveredState<L> {
         tracing::info!(bytes, "converting the state: long values move into files of their own");
         let failed = |error| OpenError::io("convert", &state_dir.path, io::Error::other(error));
         let open = |dir: &Path| Database::open(dir, state_dir.cache_bytes);
-        let rows = Contents { long_bytes: bytes, data_bytes: u64::MAX };
+        let rows = Contents { long_bytes: bytes, data_bytes: u64::MAX, unused_bytes: 0 };
         let rewritten =
             rewrite(state_dir, &self.dir, &mut (&mut self.backend, self.tables.tally), rows, open);
         match rewritten.map_err(failed)? {
@@ -226,9 +230,9 @@ fn clear_unfinished(state_dir: &StateDir) -> Result<(), OpenError> {
 }
 
 /// Finds an unused name for a state that is set aside.
-fn unused_path(member_dir: &Path) -> Result<PathBuf, OpenError> {
+pub(crate) fn unused_path(member_dir: &Path) -> Result<PathBuf, OpenError> {
     for number in 1_u32.. {
-        let path = member_dir.join(format!("state.bad-{number}"));
+        let path = member_dir.join(format!("{SET_ASIDE}{number}"));
         match path.try_exists() {
             Ok(true) => {}
             Ok(false) => return Ok(path),

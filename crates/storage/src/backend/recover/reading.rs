@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
@@ -43,6 +44,14 @@ const SILENCE_MAX: Duration = Duration::from_secs(120);
 const CPU_TIME_MAX: Duration = Duration::from_secs(10);
 /// Time between two checks of these limits.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+static IS_ABANDONED: AtomicBool = AtomicBool::new(false);
+
+/// Whether this process has left a thread behind that reads a damaged state without end.
+#[must_use]
+pub fn is_reading_abandoned() -> bool {
+    IS_ABANDONED.load(Ordering::Relaxed)
+}
 
 pub(crate) type OpenedGeneration = (PathBuf, Box<dyn Backend>, Tables);
 
@@ -159,7 +168,10 @@ fn take_parts<P>(
 ) -> Result<OpenedGeneration, StateError> {
     // `Refused`, not `Damaged`: the process must end, because that is the only way to stop the
     // reading thread.
-    let give_up = |reason| Err(StateError::refused(dir, reason));
+    let give_up = |reason| {
+        IS_ABANDONED.store(true, Ordering::Relaxed);
+        Err(StateError::refused(dir, reason))
+    };
     let mut thread = None;
     // CPU time of the thread at the first timeout since the last message.
     let mut cpu_time_before = None;

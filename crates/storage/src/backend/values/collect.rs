@@ -1,5 +1,5 @@
 //! Frees files in which many entries are unused, by moving the others to the newest file. That writes
-//! at most four times what compactions have removed.
+//! at most four times what compactions have removed, and more only while the disk is full.
 
 use std::collections::BTreeSet;
 
@@ -33,9 +33,10 @@ impl Collector {
         files: &mut Files,
         tree: &mut dyn Backend,
         values: &ValueReader,
+        is_full: bool,
     ) -> Result<Option<(Vec<Pair>, PackedRows)>, EngineError> {
         let begun = self.next.take().filter(|(number, _)| files.records.contains_key(number));
-        let next = begun.or_else(|| Some((files.sparsest(&self.left)?, 0)));
+        let next = begun.or_else(|| Some((files.sparsest(&self.left, is_full)?, 0)));
         let Some((number, mut at)) = next else { return Ok(None) };
         if files.records.last_key_value().is_some_and(|(last, _)| *last == number) {
             files.begin_file()?;

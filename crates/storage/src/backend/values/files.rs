@@ -20,6 +20,7 @@ use crate::backend::engine::{Backend, EngineError, PackedRow, Pair, Values};
 use crate::backend::keys::{self, FileRecord};
 use crate::backend::pointer::{Location, Pointer, SplitRow};
 use crate::base::packed::{DICTIONARY_MAX, Dictionary};
+use crate::base::preallocation;
 
 /// A file is full at this part of all files, so that their number stays small ...
 const FULL_PART: u64 = 32;
@@ -27,6 +28,8 @@ const FULL_PART: u64 = 32;
 const FULL_MAX: u64 = 128 << 20;
 /// The unused entries of all files may take this part of what the used ones take. The quota counts them.
 const WASTE_PART: u64 = 4;
+/// The same while the disk is full.
+const WASTE_PART_IF_FULL: u64 = 32;
 /// Number of dictionaries of earlier files that are tried for a new one.
 const TRIED_DICTIONARIES: usize = 8;
 /// A dictionary is trained for one in so many files, and after the compression ratio has changed by this part.
@@ -202,16 +205,17 @@ impl Files {
 
     /// The emptiest file that is worth freeing, of those that are not `left`. That is so if moving its
     /// values frees more than it writes, or if all files together waste too much.
-    pub(super) fn sparsest(&self, left: &BTreeSet<u64>) -> Option<u64> {
+    pub(super) fn sparsest(&self, left: &BTreeSet<u64>, is_full: bool) -> Option<u64> {
+        let part = if is_full { WASTE_PART_IF_FULL } else { WASTE_PART };
         // A new file may get a dictionary too, so that part is never gained.
         let waste = |it: &FileRecord| it.len.saturating_sub(it.used + DICTIONARY_MAX as u64);
         let files = || self.records.iter().filter(|(n, it)| it.used > 0 && !left.contains(n));
         let used: u64 = files().map(|(_, it)| it.used).sum();
-        let is_wasteful = files().map(|(_, it)| waste(it)).sum::<u64>() > used / WASTE_PART;
+        let is_wasteful = files().map(|(_, it)| waste(it)).sum::<u64>() > used / part;
         let is_worth_it = |it: &FileRecord| {
             let unused = it.len.saturating_sub(it.used);
-            unused > self.full_min / 4
-                && (unused > it.used || is_wasteful && waste(it) > it.used / WASTE_PART)
+            unused > self.full_min / part
+                && (unused > it.used || is_wasteful && waste(it) > it.used / part)
         };
         let sparse = files().filter(|(_, it)| is_worth_it(it));
         sparse.min_by_key(|(_, it)| it.used * 1000 / it.len.max(1)).map(|(number, _)| *number)
@@ -252,6 +256,7 @@ impl Files {
         }
         let created = open[&number].write_tail().map_err(failure("flush", &self.dir, number))?;
         drop(open);
+        preallocation::release(&path_of(&self.dir, number));
         if created.is_some() {
             sync_dir(&self.dir).map_err(unnamed)?;
         }

@@ -260,9 +260,14 @@ impl Backend for Database {
         Ok(())
     }
 
-    fn collect(&mut self) -> Result<Option<Moved>, EngineError> {
+    fn unused_bytes(&self) -> u64 {
+        let records = self.files.iter().flat_map(|files| files.records.values());
+        records.map(|record| record.len.saturating_sub(record.used)).sum()
+    }
+
+    fn collect(&mut self, is_full: bool) -> Result<Option<Moved>, EngineError> {
         let files = writable(&mut self.files);
-        let taken = self.collector.take(files, self.tree.as_mut(), &self.values);
+        let taken = self.collector.take(files, self.tree.as_mut(), &self.values, is_full);
         let Some((rows, packed)) = self.values.watch(taken)? else { return Ok(None) };
         let whole = rows.iter().map(|(key, row)| (key.clone(), row.len()));
         let all =

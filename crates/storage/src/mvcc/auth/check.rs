@@ -48,7 +48,7 @@ fn check_permission(
     if !state.auth.read().is_enabled {
         return Ok(());
     }
-    let leases = state.leases.read();
+    let leases = state.loaded_leases();
     let auth = state.auth.read();
     if !auth.is_enabled {
         return Ok(());

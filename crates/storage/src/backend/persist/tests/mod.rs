@@ -65,7 +65,14 @@ fn delta(index: u64) -> Delta {
         3 => meta.push(MetaChange::AlarmRemove(AlarmMember { member_id: 1, alarm: 1 })),
         _ => {}
     }
-    Delta { id: LogId { term: 1, index }, rows, meta, chain: chain(index), bytes: 100 }
+    Delta {
+        id: LogId { term: 1, index },
+        rows,
+        meta,
+        chain: chain(index),
+        bytes: 100,
+        ..Delta::default()
+    }
 }
 
 type Content = BTreeMap<Vec<u8>, Bytes>;
@@ -305,7 +312,7 @@ fn a_retired_persister_writes_nothing_but_can_be_read() {
 }
 
 /// A directory for on-disk databases that are reopened after every checkpoint.
-fn state_dir(path: &Path) -> StateDir {
+fn state_dir(path: &std::path::Path) -> StateDir {
     StateDir { path: path.to_owned(), cache_bytes: 1, claimed: Arc::default() }
 }
 

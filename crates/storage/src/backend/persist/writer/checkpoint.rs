@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::{EngineError, StateWriter};
-use crate::backend::persist::{CHECKPOINT_SAMPLES, DurableLog, PersistProgress};
+use super::{EngineError, FULL_PAUSE, StateWriter};
+use crate::backend::persist::{CHECKPOINT_SAMPLES, DurableLog, Footprint, PersistProgress};
 use crate::backend::rewrite::DefragmentError;
 use crate::backend::{disk_space, keys};
 use crate::base::failpoint;
@@ -15,14 +15,14 @@ const CHEAP_BYTES: u64 = 1 << 20;
 /// Most intervals between two checkpoints, however expensive they are. Waiting is safe, because the
 /// log has all entries.
 const INTERVALS_MAX: u32 = 60;
-/// Free space that a checkpoint may need in addition to the new rows and the size of the last
-/// checkpoint. Unit: bytes.
+/// Free space that a checkpoint may need in addition to rows and leaves.
+/// Unit: bytes.
 const ROOM_BYTES: u64 = 2 << 20;
 /// The syncs of a checkpoint are slow if it takes this much longer than its bytes do on a slow disk.
 const SLOW_SYNCS: Duration = Duration::from_millis(150);
 const SLOW_BYTES_PER_MS: u64 = 20_000;
-/// Time between two checks of the free space while the disk is too full for a checkpoint.
-const FULL_PAUSE: Duration = Duration::from_millis(500);
+/// One step of the collector moves about this much. Unit: bytes.
+const STEP_BYTES: u64 = 6 << 20;
 
 impl<D: DurableLog> StateWriter<D> {
     pub(super) fn checkpoint_if_due(&mut self) -> Result<(), EngineError> {
@@ -52,7 +52,13 @@ impl<D: DurableLog> StateWriter<D> {
         let intervals = u32::try_from(extra_bytes / CHEAP_BYTES).unwrap_or(INTERVALS_MAX);
         let intervals = intervals.clamp(1, INTERVALS_MAX);
         self.interval = self.config.checkpoint_interval.saturating_mul(intervals);
-        self.last_checkpoint_bytes = written;
+        self.last_extra_bytes = extra_bytes;
+        self.measure();
+        self.shared
+            .unflushed_bytes
+            .fetch_sub(std::mem::take(&mut self.delta_bytes), Ordering::Relaxed);
+        self.moved_bytes = 0;
+        self.thinned_bytes = 0;
         let usual = SLOW_SYNCS + Duration::from_millis(written / SLOW_BYTES_PER_MS);
         self.has_slow_syncs = !self.config.synchronous && start.elapsed() > usual;
         self.dirty_bytes = 0;
@@ -69,13 +75,24 @@ impl<D: DurableLog> StateWriter<D> {
 
     /// Free space that the next checkpoint may need. Unit: bytes.
     pub(super) fn needed_bytes(&self) -> u64 {
-        self.last_checkpoint_bytes + self.dirty_bytes + ROOM_BYTES
+        let tree_bytes = self.shared.footprint.lock().tree_bytes;
+        let leaves = (self.thinned_bytes + self.last_extra_bytes).min(tree_bytes);
+        self.delta_bytes + self.moved_bytes + leaves + ROOM_BYTES
     }
 
-    /// Whether a checkpoint would not have to wait for space, even if it were as large as it gets.
-    pub(super) fn has_room_to_collect(&self) -> bool {
-        let needed = self.needed_bytes().saturating_add(self.config.checkpoint_bytes);
+    /// Whether a checkpoint would not have to wait for space after one more step of any task.
+    pub(super) fn has_room_for_step(&self) -> bool {
+        let needed = self.needed_bytes() + STEP_BYTES;
         self.config.state_dir.as_ref().is_none_or(|dir| disk_space::free_bytes(&dir.path) >= needed)
+    }
+
+    /// Measures the files, which have changed.
+    pub(super) fn measure(&mut self) {
+        let dir = self.shared.generation_dir.lock().clone();
+        let tally = self.tally;
+        let measured = Footprint::of(dir.as_deref(), self.backend(), tally);
+        let mut footprint = self.shared.footprint.lock();
+        *footprint = Footprint { copy_bytes: footprint.copy_bytes, ..measured };
     }
 
     /// Waits while the disk is too full. Waiting is safe, because the log has all entries, whereas
@@ -90,6 +107,7 @@ impl<D: DurableLog> StateWriter<D> {
             let dir = state_dir.path.display();
             if free >= needed {
                 if has_warned {
+                    self.shared.queue.lock().lacks_room = false;
                     tracing::info!(%dir, free, "the disk has room again; the state is written");
                 }
                 return Ok(true);
@@ -99,6 +117,8 @@ impl<D: DurableLog> StateWriter<D> {
                 has_warned = true;
             }
             let mut queue = self.shared.queue.lock();
+            queue.lacks_room = true;
+            self.shared.changed.notify_all();
             if queue.is_stopping {
                 return Ok(false);
             }

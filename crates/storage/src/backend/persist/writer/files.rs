@@ -25,6 +25,8 @@ const REOPEN_FILES_PART: u64 = 16;
 const IDLE_CACHE_PART: u64 = 2;
 /// ... and at least the size of the files divided by this.
 const IDLE_FILES_PART: u64 = 64;
+/// The most that sled's metadata has about a leaf. Unit: bytes.
+const METADATA_BYTES_PER_LEAF: u64 = 64;
 
 impl<D: DurableLog> StateWriter<D> {
     /// Reopens the database if written data uses too much memory. This happens only right after a
@@ -34,9 +36,7 @@ impl<D: DurableLog> StateWriter<D> {
         if self.dirty_since.is_some() || self.unevicted_bytes < state_dir.cache_bytes {
             return Ok(());
         }
-        let dir = self.shared.generation_dir.lock().clone();
-        let Some(dir) = dir else { return Ok(()) };
-        let files_part = disk_space::used_bytes(&dir) / REOPEN_FILES_PART;
+        let files_part = self.shared.footprint.lock().files_bytes / REOPEN_FILES_PART;
         // Reads of the disk wait for the syncs of a reopening, so a slow disk puts it off.
         let due = if self.has_slow_syncs { u64::MAX } else { files_part };
         if self.unevicted_bytes < due.min(self.config.written_bytes) {
@@ -53,8 +53,7 @@ impl<D: DurableLog> StateWriter<D> {
 
     /// Frees memory while the writer is idle.
     pub(super) fn free_memory(&mut self) -> Result<(), EngineError> {
-        let dir = self.shared.generation_dir.lock().clone();
-        let files_bytes = dir.as_deref().map_or(0, disk_space::used_bytes);
+        let files_bytes = self.shared.footprint.lock().files_bytes;
         if self.unevicted_bytes < files_bytes / IDLE_FILES_PART {
             // Wait until there is more, because measuring the files again would give the same
             // answer.
@@ -70,6 +69,11 @@ impl<D: DurableLog> StateWriter<D> {
         let cache_bytes = state_dir.cache_bytes;
         let dir = self.shared.generation_dir.lock().clone();
         let Some(dir) = dir else { return Ok(()) };
+        // sled writes all its metadata again when it opens a database, and cannot recover from a full disk.
+        let metadata_bytes = self.shared.footprint.lock().leaves * METADATA_BYTES_PER_LEAF;
+        if disk_space::free_bytes(&dir) < self.needed_bytes() + metadata_bytes {
+            return Ok(());
+        }
         let start = Instant::now();
         let send_handle = self.shared.reads.pause();
         let files = self.backend().shared_files();
@@ -90,6 +94,7 @@ impl<D: DurableLog> StateWriter<D> {
         let _ = send_handle.send(Some(reopened.reader()));
         self.backend = Some(reopened);
         self.free_memory_from = 0;
+        self.measure();
         let (held_bytes, took) = (self.unevicted_bytes, start.elapsed());
         tracing::info!(target: DEBUG_LOG, held_bytes, ?took, "reopened the state");
         self.unevicted_bytes = 0;
@@ -125,9 +130,12 @@ impl<D: DurableLog> StateWriter<D> {
         let Some(current) = current else { return Ok(Ok(false)) };
         let watchdog = self.watchdog.clone();
         let open = |dir: &Path| open_watched(dir, state_dir.cache_bytes, &watchdog);
-        let (rows, tally) = (Contents { long_bytes: self.long_bytes, data_bytes }, self.tally);
+        let unused_bytes = self.backend().unused_bytes();
+        let rows = Contents { long_bytes: self.long_bytes, data_bytes, unused_bytes };
+        let tally = self.tally;
         let mut serving = Serving { writer: self, next_write: Instant::now() };
         let rewritten = rewrite(&state_dir, &current, &mut serving, rows, open)?;
+        self.shared.footprint.lock().copy_bytes = 0;
         let Ok(Some((dir, new_backend))) = rewritten else { return Ok(rewritten.map(|_| false)) };
         let send_handle = self.shared.reads.pause();
         if let Some(old) = self.backend.replace(new_backend) {
@@ -140,6 +148,7 @@ impl<D: DurableLog> StateWriter<D> {
         generation::remove_superseded(&state_dir, &dir);
         *self.shared.generation_dir.lock() = Some(dir);
         self.long_bytes = 0;
+        self.measure();
         if self.tally == tally {
             self.unevicted_bytes = 0;
         }
@@ -147,7 +156,7 @@ impl<D: DurableLog> StateWriter<D> {
     }
 }
 
-/// The copy gets this multiple of the time that writes take, so that it ends under any load.
+/// The copy gets this multiple of the time that writes take.
 const COPY_SHARE: u32 = 3;
 /// A longer write has waited for the disk.
 const WRITE_TIME_MAX: Duration = Duration::from_millis(300);
@@ -163,6 +172,18 @@ impl<D: DurableLog> Original for Serving<'_, D> {
         self.writer.backend()
     }
 
+    fn revision(&self) -> i64 {
+        self.writer.revision
+    }
+
+    fn note_copied(&mut self, bytes: u64) {
+        self.writer.shared.footprint.lock().copy_bytes = bytes;
+    }
+
+    fn is_wanted(&self) -> bool {
+        !self.writer.shared.queue.lock().is_stopping
+    }
+
     fn keep_up(&mut self) -> Result<bool, EngineError> {
         let (writer, start) = (&mut *self.writer, Instant::now());
         let shared = writer.shared.clone();
@@ -176,18 +197,18 @@ impl<D: DurableLog> Original for Serving<'_, D> {
             let _ = request.answer.send(writer.tables_after(&[])?);
         } else if !queue.deltas.is_empty()
             && queue.gathers_until().is_none()
-            && writer.has_room_to_collect()
+            && writer.has_room_for_step()
         {
             let deltas = queue.take_deltas();
             drop(queue);
-            if !writer.durable.wait_for(deltas.last().map_or(0, |delta| delta.id.index)) {
+            if !writer.write_entries(deltas)? {
                 // The log is closed. No later delta may be written without these.
                 let mut queue = shared.queue.lock();
                 queue.is_stopping = true;
                 queue.deltas.clear();
                 return Ok(false);
             }
-            writer.write(deltas)?;
+
             writer.checkpoint_if_due()?;
             writer.reopen_if_due()?;
         }
@@ -197,8 +218,9 @@ impl<D: DurableLog> Original for Serving<'_, D> {
 
     fn settle(&mut self) -> Result<Option<Tally>, EngineError> {
         let writer = &mut *self.writer;
-        let is_durable =
-            writer.dirty_since.is_none() || writer.has_room_to_collect() && writer.checkpoint()?;
+        let is_durable = !writer.is_within_entry
+            && (writer.dirty_since.is_none()
+                || writer.has_room_for_step() && writer.checkpoint()?);
         Ok(is_durable.then_some(writer.tally))
     }
 }

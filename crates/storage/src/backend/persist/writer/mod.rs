@@ -11,8 +11,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::queue::{BATCH_BYTES, BATCH_ROWS, CompactionSlice, RewriteRequest, TablesRequest, cost};
-use super::{DurableLog, PersistConfig, PersisterShared, PersisterStart, die};
+use super::queue::{
+    BATCH_BYTES, BATCH_ROWS, CompactionSlice, RewriteRequest, TablesRequest, cost, disk_cost,
+};
+use super::{DurableLog, PersistConfig, PersisterShared, PersisterStart, damaged, die};
+use crate::backend::disk_space::{DiskSpace, row_bytes};
+use crate::backend::engine::sled::LOADED_LEAF_BYTES;
 use crate::backend::engine::watchdog::Watchdog;
 use crate::backend::engine::{Backend, EngineError, Moved, Pair, Values};
 use crate::backend::keys::{self, Tables, Tally};
@@ -27,6 +31,8 @@ const ROW_COST: usize = 64;
 
 /// An idle writer frees memory when it has had no work for this long.
 const IDLE_TIME: Duration = Duration::from_secs(1);
+/// Time between two checks of the free space while the disk is too full for the next step.
+const FULL_PAUSE: Duration = Duration::from_millis(500);
 
 /// State of the writer thread.
 pub(super) struct StateWriter<D> {
@@ -46,20 +52,27 @@ pub(super) struct StateWriter<D> {
     /// Newest scheduled compaction that was written.
     scheduled: i64,
     dirty_bytes: u64,
+    /// The most that the next checkpoint writes: for the deltas, for moved values, and for the leaves from which
+    /// rows were removed. Unit: bytes.
+    delta_bytes: u64,
+    moved_bytes: u64,
+    thinned_bytes: u64,
+    /// The database has only some rows of the last entry, so it must not be flushed.
+    is_within_entry: bool,
     /// Time of the oldest write since the last checkpoint.
     dirty_since: Option<Instant>,
     /// Longest time between a write and its checkpoint. Depends on the cost of the last checkpoint.
     interval: Duration,
-    /// Size of the last checkpoint.
-    last_checkpoint_bytes: u64,
+    /// What the last checkpoint has written beside the new data.
+    last_extra_bytes: u64,
     /// The last checkpoint took far longer than its size explains.
     has_slow_syncs: bool,
     /// Estimated memory that the database uses for data written since it was opened.
     unevicted_bytes: u64,
     /// An idle writer considers reopening again once `unevicted_bytes` reaches this value.
     free_memory_from: u64,
-    /// Removed rows may have left files that are worth freeing.
-    may_collect: bool,
+    /// When to look for files that are worth freeing; `None` until more rows are removed.
+    collect_at: Option<Instant>,
     /// See `Tables::long_bytes`. A rewrite needs room for them.
     long_bytes: u64,
 }
@@ -90,7 +103,7 @@ impl<D: DurableLog> StateWriter<D> {
             backend: Some(backend),
             watchdog,
             interval: config.checkpoint_interval,
-            last_checkpoint_bytes: 0,
+            last_extra_bytes: 0,
             has_slow_syncs: false,
             config,
             durable,
@@ -101,10 +114,14 @@ impl<D: DurableLog> StateWriter<D> {
             checkpoint_pairs: Vec::new(),
             scheduled: start.scheduled,
             dirty_bytes: 0,
+            delta_bytes: 0,
+            moved_bytes: 0,
+            thinned_bytes: 0,
+            is_within_entry: false,
             dirty_since: None,
             unevicted_bytes: 0,
             free_memory_from: 0,
-            may_collect: true,
+            collect_at: Some(Instant::now()),
             long_bytes: start.long_bytes,
         }
     }
@@ -118,7 +135,7 @@ impl<D: DurableLog> StateWriter<D> {
             Ok(Ok(())) => {}
             Ok(Err(error)) => die(path, &error),
             // The panic hook has already logged the location.
-            Err(_) => die(path, &Fatal("the state writer panicked".to_owned())),
+            Err(_) => damaged(path, &Fatal("the state writer panicked".to_owned())),
         }
     }
 
@@ -128,12 +145,10 @@ impl<D: DurableLog> StateWriter<D> {
             match self.next_task() {
                 Task::FreeMemory => self.free_memory()?,
                 Task::Deltas(deltas) => {
-                    let last = deltas.last().map_or(0, |delta| delta.id.index);
-                    if !self.durable.wait_for(last) {
-                        // The log is closed. The next start applies the remaining entries again.
+                    if !self.write_entries(deltas)? {
+                        // The next start applies the remaining entries again.
                         return self.finish();
                     }
-                    self.write(deltas)?;
                     self.checkpoint_if_due()?;
                     // A busy writer has no other time for it.
                     self.collect()?;
@@ -204,7 +219,7 @@ impl<D: DurableLog> StateWriter<D> {
             if gathers_until.is_none() && !queue.deltas.is_empty() {
                 return Task::Deltas(queue.take_deltas());
             }
-            if self.may_collect {
+            if self.is_collection_due() {
                 return Task::Collect;
             }
             if gathers_until.is_none() {
@@ -212,7 +227,7 @@ impl<D: DurableLog> StateWriter<D> {
                 self.shared.changed.notify_all();
             }
             let checkpoint_due = self.dirty_since.map(|since| since + self.interval);
-            match gathers_until.into_iter().chain(checkpoint_due).min() {
+            match gathers_until.into_iter().chain(checkpoint_due).chain(self.collect_at).min() {
                 Some(until) => {
                     self.shared.work.wait_until(&mut queue, until);
                 }
@@ -228,6 +243,27 @@ impl<D: DurableLog> StateWriter<D> {
 
     fn backend(&mut self) -> &mut dyn Backend {
         self.backend.as_mut().expect("only a rewrite or a reopening takes the handle").as_mut()
+    }
+
+    /// Writes deltas once the log has them. After a part, it also waits for the rest of that entry, so no other
+    /// task sees an entry in part. Returns false if the log or the persister was closed first.
+    fn write_entries(&mut self, mut deltas: Vec<Delta>) -> Result<bool, EngineError> {
+        loop {
+            let Some(last) = deltas.last() else { return Ok(!self.is_within_entry) };
+            if !self.durable.wait_for(last.id.index) {
+                return Ok(false);
+            }
+            self.is_within_entry = last.is_part;
+            self.write(deltas)?;
+            if !self.is_within_entry {
+                return Ok(true);
+            }
+            let mut queue = self.shared.queue.lock();
+            while queue.deltas.is_empty() && !queue.is_closed() {
+                self.shared.work.wait(&mut queue);
+            }
+            deltas = Vec::from_iter(queue.deltas.pop_front());
+        }
     }
 
     fn write(&mut self, deltas: Vec<Delta>) -> Result<(), EngineError> {
@@ -254,11 +290,12 @@ impl<D: DurableLog> StateWriter<D> {
         if is_first {
             failpoint::hit("afterStartDBTxn");
         }
-        if let Some(last) = deltas.last() {
+        if let Some(last) = deltas.last().filter(|last| !last.is_part) {
             (self.applied, self.chain) = (last.id, last.chain);
         }
         self.revision = newest_revision(&deltas).unwrap_or(self.revision);
         let bytes: usize = deltas.iter().map(cost).sum();
+        self.delta_bytes += deltas.iter().map(disk_cost).sum::<u64>();
         let lens = deltas.iter().flat_map(|delta| &delta.rows).map(|row| row.kv.len());
         self.add_dirty_bytes(bytes, lens.map(|len| len - len_in_tree(len)).sum());
         let written_rows: usize = deltas.iter().map(|delta| delta.rows.len()).sum();
@@ -306,29 +343,33 @@ impl<D: DurableLog> StateWriter<D> {
     /// Returns the contents of all tables and the newest revision, as they are after `queued`: the
     /// deltas that follow the written ones.
     fn tables_after(&mut self, queued: &[Delta]) -> Result<(Tables, i64), EngineError> {
-        let mut table_pairs: BTreeMap<Vec<u8>, Bytes> = BTreeMap::new();
-        let mut range = keys::tables_range();
-        loop {
-            let pairs =
-                self.backend().scan(range.clone(), BATCH_ROWS, BATCH_BYTES, Values::Read)?;
-            let Some((last, _)) = pairs.last() else { break };
-            range.start = [last.as_ref(), &[0]].concat();
-            table_pairs.extend(pairs.into_iter().map(|(key, value)| (key.to_vec(), value)));
-        }
+        // By key; `None` for a removed pair.
+        let mut changed: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
         for change in queued.iter().flat_map(|delta| &delta.meta) {
             let writes = keys::encode_meta(change);
-            table_pairs
-                .extend(writes.puts.into_iter().map(|(key, value)| (key, Bytes::from(value))));
-            for key in &writes.removes {
-                table_pairs.remove(key);
-            }
+            changed.extend(writes.puts.into_iter().map(|(key, value)| (key, Some(value))));
+            changed.extend(writes.removes.into_iter().map(|key| (key, None)));
         }
         let mut tables = Tables::default();
-        for (key, value) in &table_pairs {
-            tables.add_pair(key, value).map_err(|malformed| EngineError {
-                doing: "read a table",
-                cause: format!("{malformed} at {key:02x?}"),
-            })?;
+        let mut range = keys::tables_range();
+        loop {
+            let stored =
+                self.backend().scan(range.clone(), BATCH_ROWS, BATCH_BYTES, Values::Read)?;
+            let next = stored.last().map(|(last, _)| [last.as_ref(), &[0]].concat());
+            let later = next.as_ref().map(|next| changed.split_off(next)).unwrap_or_default();
+            let mut pairs = BTreeMap::new();
+            pairs.extend(stored.iter().map(|(key, value)| (key.as_ref(), Some(value.as_ref()))));
+            pairs.extend(changed.iter().map(|(key, value)| (key.as_slice(), value.as_deref())));
+            for (key, value) in pairs {
+                let Some(value) = value else { continue };
+                tables.add_pair(key, value).map_err(|malformed| EngineError {
+                    doing: "read a table",
+                    cause: format!("{malformed} at {key:02x?}"),
+                })?;
+            }
+            let Some(next) = next else { break };
+            range.start = next;
+            changed = later;
         }
         // The database still has the position and the chain of the last checkpoint.
         let (applied, chain) =
@@ -347,13 +388,17 @@ impl<D: DurableLog> StateWriter<D> {
             failpoint::hit("compactBeforeCommitBatch");
         }
         let (mut removed_bytes, mut loaded_bytes, mut counted_until) = (0, 0, Bytes::new());
+        // Earlier compactions may have left few rows in each leaf.
+        let leaves = self.shared.footprint.lock().leaves;
+        let row_cost = ROW_COST + (LOADED_LEAF_BYTES * leaves / self.tally.rows.max(1)) as usize;
         for (revision, tombstone) in slice.rows {
             let key = keys::row_key(revision, tombstone);
             // Neither the number of rows between two revisions nor their sizes are known without a look.
             if key > counted_until {
                 let range = keys::rows_from(revision);
                 let leaf = self.backend().scan(range, LEAF_ROWS, BATCH_BYTES, Values::Skip)?;
-                loaded_bytes += leaf.iter().map(|(_, row)| row.len() + ROW_COST).sum::<usize>();
+                loaded_bytes += leaf.iter().map(|(_, row)| row.len() + row_cost).sum::<usize>();
+                self.thinned_bytes += leaf.iter().map(|(_, row)| row_bytes(row.len())).sum::<u64>();
                 counted_until = leaf.last().map_or(counted_until, |(last, _)| last.clone());
             }
             if let Some(value) = self.backend().remove(&key)? {
@@ -371,7 +416,9 @@ impl<D: DurableLog> StateWriter<D> {
         let mut queue = self.shared.queue.lock();
         queue.is_removing = false;
         // Earlier, it would move rows that the next slices remove. While rows are held, no slice is the last.
-        self.may_collect |= slice.last || !queue.holds.is_empty();
+        if slice.last || !queue.holds.is_empty() {
+            self.collect_at = Some(Instant::now());
+        }
         drop(queue);
         self.shared.changed.notify_all();
         self.add_dirty_bytes(loaded_bytes, 0);
@@ -389,17 +436,28 @@ impl<D: DurableLog> StateWriter<D> {
         Ok(())
     }
 
+    fn is_collection_due(&self) -> bool {
+        self.collect_at.is_some_and(|at| at <= Instant::now())
+    }
+
     /// Does one step to free the space of removed values.
     fn collect(&mut self) -> Result<(), EngineError> {
-        // It needs space before it frees any.
-        self.may_collect = self.may_collect && self.has_room_to_collect();
-        if !self.may_collect {
+        if !self.is_collection_due() {
             return Ok(());
         }
-        match self.backend().collect()? {
+        // It needs space before it frees any.
+        if !self.has_room_for_step() {
+            self.collect_at = Some(Instant::now() + FULL_PAUSE);
+            return Ok(());
+        }
+        let tree_bytes = self.shared.footprint.lock().tree_bytes;
+        let space = self.config.state_dir.as_ref().and_then(|dir| DiskSpace::of(&dir.path));
+        let is_full = space.is_some_and(|it| it.free_bytes < 2 * (it.wanted_bytes + tree_bytes));
+        match self.backend().collect(is_full)? {
             Some(Moved { keys, bytes, ends_file }) => {
                 let rows = keys.iter().filter_map(|key| keys::parse_row_key(key).ok());
                 self.shared.moves.lock().add(rows.map(|(at, _)| at));
+                self.moved_bytes += (bytes + keys.len() * len_in_tree(usize::MAX)) as u64;
                 self.add_dirty_bytes(bytes + keys.len() * len_in_tree(usize::MAX), bytes);
                 // A checkpoint writes the moved values before it removes their old files, and the
                 // quota counts both. So each one gets the values of one file only.
@@ -408,14 +466,14 @@ impl<D: DurableLog> StateWriter<D> {
                 }
                 self.checkpoint_if_due()?;
             }
-            None => self.may_collect = false,
+            None => self.collect_at = None,
         }
         Ok(())
     }
 
     fn finish(&mut self) -> Result<(), EngineError> {
         let is_dirty = self.dirty_since.is_some() && !self.shared.queue.lock().is_retired;
-        let is_durable = !is_dirty || self.checkpoint()?;
+        let is_durable = !self.is_within_entry && (!is_dirty || self.checkpoint()?);
         // The reader closes its handle first, because the writer's handle must be closed last.
         let _ = self.shared.reads.pause().send(None);
         let backend = self.backend.take().expect("only a rewrite or a reopening takes the handle");
