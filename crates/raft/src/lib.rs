@@ -52,7 +52,7 @@ pub use self::core::propose_error::ProposeError;
 pub use etcd::message as etcd_message;
 pub use former_paths::*;
 pub use membership::member_change::MemberChange;
-pub use node::{Ending, FailoverState, Node};
+pub use node::{Ending, FailoverState, Node, is_repairing};
 pub use offline::check::{CheckReport, check};
 pub use offline::dump::{DecodedRecord, DumpError, decode_log};
 pub use offline::export::{

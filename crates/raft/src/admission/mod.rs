@@ -184,6 +184,23 @@ fn is_restored(incarnation: Option<Incarnation>) -> bool {
     incarnation.is_some_and(|it| it != Incarnation::FOUNDED)
 }
 
+/// Whether a member that has lost its state, but not its vote and log, may take that of another member. That
+/// one has this `record` of it, and has `applied` so much. The own log goes on after `needed`.
+///
+/// Applied entries are committed, so any state of the same incarnation is right. Only the id of the directory
+/// proves that incarnation.
+pub(crate) fn judge_donor(record: Record, applied: LogId, needed: LogId) -> Verdict {
+    if record == Record::OtherDirectory || contradict(applied, needed) {
+        Verdict::Refuse
+    } else if applied.index < needed.index {
+        Verdict::Wait
+    } else if record == Record::SameDirectory {
+        Verdict::Serve
+    } else {
+        Verdict::Refuse
+    }
+}
+
 /// Whether no log can have both entries: terms never fall along a log.
 pub(crate) fn contradict(one: LogId, other: LogId) -> bool {
     one.index <= other.index && one.term > other.term

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 use super::*;
 
-/// Most steps of a run, and most wipes, reverts, restores and migrations among them.
+/// Most steps of a run, and most wipes, reverts, restores, migrations and repairs among them.
 const STEPS: usize = 6;
 const FAULTS: u8 = 3;
 
@@ -24,6 +24,8 @@ enum Step {
     Restore(usize),
     /// From etcd to Kelson.
     Migrate(usize),
+    /// The first member has purged its log and lost its state, and asks the second for one.
+    Repair(usize, usize),
 }
 
 /// A check that is taken out.
@@ -34,6 +36,8 @@ enum Hole {
     ClaimsOnlyWhileEmpty,
     RestoreNotMarked,
     ContradictionIgnored,
+    DonorNotAskedForDirectory,
+    DonorMayBeBehind,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -126,8 +130,11 @@ impl Run {
     /// Returns the number of states, or a shortest run that breaks a property.
     fn explore(&self) -> Result<usize, (Violation, Vec<Step>)> {
         let single = [Step::Restart, Step::Wipe, Step::Revert, Step::Restore, Step::Migrate];
-        let of =
-            |id| (0..3).map(move |other| Step::Lead(id, other)).chain(single.map(|step| step(id)));
+        let of = |id| {
+            let pairs =
+                (0..3).flat_map(move |other| [Step::Lead(id, other), Step::Repair(id, other)]);
+            pairs.chain(single.map(|step| step(id)))
+        };
         let steps = Vec::from_iter((0..3).flat_map(of));
         let (mut seen, mut frontier) = (HashSet::new(), vec![(self.first.clone(), Vec::new())]);
         for _ in 0..STEPS {
@@ -188,6 +195,7 @@ impl Run {
                 members[other] = members[one].clone();
             }
             Step::Migrate(id) => drop(members[id].directory.get_or_insert(fresh)),
+            Step::Repair(id, donor) => self.repair(world, id, donor)?,
             Step::Revert(_) => {}
         }
         for Member { admission, truth, is_sole_voter, .. } in &world.members {
@@ -200,6 +208,42 @@ impl Run {
                 return Err("an emptied member serves beside the majority");
             }
         }
+        Ok(())
+    }
+
+    fn repair(&self, world: &mut World, id: usize, from: usize) -> Result<(), Violation> {
+        let donor = world.members[from].clone();
+        let member = &mut world.members[id];
+        let can_ask = |it: &Member| {
+            it.directory.is_some() && it.admission.fence.is_none() && !it.log.is_empty()
+        };
+        if id == from || !can_ask(member) || !can_ask(&donor) {
+            return Ok(());
+        }
+        let last = |it: &Member| LogId { term: it.last().0.into(), index: it.log.len() as u64 };
+        let record = match self.hole {
+            Some(Hole::DonorNotAskedForDirectory) => Record::SameDirectory,
+            _ => donor.record(id, member),
+        };
+        let needed = match self.hole {
+            Some(Hole::DonorMayBeBehind) => LogId::default(),
+            _ => last(member),
+        };
+        if judge_donor(record, last(&donor), needed) != Verdict::Serve {
+            return Ok(());
+        }
+        if donor.truth.incarnation != member.truth.incarnation {
+            return Err("two incarnations meet");
+        }
+        // The logs then differ already, and the damaged state is kept.
+        if !donor.log.starts_with(&member.log) && !world.has_unwitnessed_vote {
+            return Err("an acknowledged write is overwritten");
+        }
+        member.term = member.term.max(donor.term);
+        member.log = donor.log;
+        member.published = donor.published;
+        member.is_sole_voter = donor.is_sole_voter;
+        member.acknowledged = Default::default();
         Ok(())
     }
 
@@ -317,6 +361,8 @@ fn each_check_is_needed() {
         (Hole::ClaimsOnlyWhileEmpty, KELSON, "an emptied member serves beside the majority"),
         (Hole::RestoreNotMarked, MIXED, "two incarnations meet"),
         (Hole::ContradictionIgnored, KELSON, "an acknowledged write is overwritten"),
+        (Hole::DonorNotAskedForDirectory, KELSON, "two incarnations meet"),
+        (Hole::DonorMayBeBehind, KELSON, "an acknowledged write is overwritten"),
     ] {
         let found = Run::new(directories, true, Some(hole)).explore();
         println!("{hole:?}: {found:?}");

@@ -1,10 +1,12 @@
 //! A running member, as the server sees it. [`Node`] starts consensus and its background tasks and
 //! passes each call to the module that implements it.
 
+mod disk;
 mod ending;
 mod failover;
 mod membership;
 mod parts;
+mod repair;
 mod start;
 #[cfg(test)]
 mod tests;
@@ -20,6 +22,7 @@ use kelson_api::command::AuthInfo;
 use kelson_api::command::command::Op;
 use kelson_api::order::IntoMap;
 use kelson_api::peer::donor_server::DonorServer;
+use kelson_api::peer::repair_server::RepairServer;
 use kelson_storage::log::Log;
 use kelson_storage::{DataDir, Identity, Outcome, Reader};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -33,6 +36,7 @@ use tonic::service::Routes;
 pub use self::ending::Ending;
 use self::ending::Waiting;
 pub use self::failover::FailoverState;
+pub use self::repair::is_repairing;
 use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
 use crate::core::ids::{LogIndex, MemberId, Term};
@@ -52,6 +56,7 @@ use crate::requests::reads::ReadBarriers;
 use crate::snapshot::Transfers;
 use crate::snapshot::donor::DonorService;
 use crate::snapshot::purge::Retention;
+use crate::snapshot::repair::RepairService;
 use crate::storage::state_machine::{Raft, SharedStore};
 use crate::storage::status::{NodeCounters, Status};
 use crate::storage::waiters::ProposalTimes;
@@ -175,7 +180,13 @@ impl Node {
             peers: inner.peers.clone(),
             progress: inner.progress.clone(),
         };
-        Routes::new(service.server()).add_service(DonorServer::new(donor))
+        let repair = RepairService {
+            raft: inner.raft.clone(),
+            transfers: inner.transfers.clone(),
+            identity: inner.identity,
+        };
+        let routes = Routes::new(service.server()).add_service(DonorServer::new(donor));
+        routes.add_service(RepairServer::new(repair))
     }
 
     /// A channel to another member, for the server's own services. It connects on the first call.

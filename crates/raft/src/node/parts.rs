@@ -135,7 +135,7 @@ impl<'a> Base<'a> {
         let progress = Arc::new(Progress::new(own, term, store.applied(), log.last_id()));
         progress.note_elected(&vote);
         progress.note_etcd_change(files.last_etcd_change);
-        let data_dir = Arc::new(files.data_dir);
+        let data_dir = files.data_dir;
         let moved = Moved {
             addresses: Mutex::new(files.addresses),
             data_dir: Arc::downgrade(&data_dir),

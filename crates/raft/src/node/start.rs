@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use kelson_storage::{DataDir, Fence, OpenError, Reader};
+use kelson_storage::{DataDir, Fence, OpenError, Reader, Store};
 use openraft::ServerState;
 
 use super::ending::Waiting;
-use super::{Inner, Node, close, parts};
+use super::{Inner, Node, close, parts, repair};
 use crate::core::config::NodeConfig;
 use crate::core::error::{StartError, TakeoverError};
 use crate::core::types::Peer;
 use crate::membership::join::{self, FirstStart};
 use crate::membership::sole_voter;
-use crate::offline::open::{OpenedFiles, open_files, run_blocking};
+use crate::offline::open::{OpenedFiles, OwnLog, join_files, open_log, open_state, run_blocking};
 use crate::offline::takeover::{self, PendingTakeover};
 use crate::requests::read_index;
 use crate::snapshot::purge::Retention;
@@ -79,9 +79,15 @@ async fn open(
         None => Some(join::prepare_first_start(config).await.map_err(|it| record(&data_dir, it))?),
     };
     let first_identity = first_start.as_ref().map(|first_start| first_start.identity);
+    let for_member = |error: StartError| error.for_member(stored_member_id);
+    let own = config.clone();
+    let log = run_blocking(is_simulated, move || open_log(&own, data_dir, first_identity));
+    let mut log = log.await.map_err(for_member)?;
+    let may_repair = is_in_place && !config.force_new_cluster;
+    let state = open_or_repair_state(config, &mut log, may_repair).await.map_err(for_member)?;
     let own = config.clone();
     let files = run_blocking(is_simulated, move || {
-        let files = open_files(&own, data_dir, first_identity)?;
+        let files = join_files(&own, log, state)?;
         if is_in_place {
             if let Err(error) = files.data_dir.write_placeholder() {
                 tracing::warn!(%error, "installers may take this member's volume for an empty one");
@@ -90,7 +96,7 @@ async fn open(
         }
         Ok(files)
     });
-    let files = files.await.map_err(|error| error.for_member(stored_member_id))?;
+    let files = files.await.map_err(for_member)?;
     if let Err(error) = check_recovery(&files) {
         close(&Arc::new(Some(files.store).into()), &files.log).await;
         return Err(error);
@@ -107,6 +113,36 @@ async fn open(
         return Err(record(&files.data_dir, error));
     }
     Ok((files, first_start))
+}
+
+async fn open_or_repair_state(
+    config: &NodeConfig,
+    log: &mut OwnLog,
+    may_repair: bool,
+) -> Result<(Store, Reader), StartError> {
+    let is_simulated = config.simulated.is_some();
+    let open = |log: OwnLog| {
+        let config = config.clone();
+        run_blocking(is_simulated, move || open_state(&config, &log))
+    };
+    let data_dir = Arc::clone(&log.data_dir);
+    let take_mark = move || {
+        kelson_storage::repair::clear(&data_dir)?;
+        Ok(data_dir.take_wants_state()?)
+    };
+    if run_blocking(is_simulated, take_mark).await? && may_repair {
+        repair::replace_superseded(config, log).await?;
+    }
+    match open(log.clone()).await {
+        Err(damage @ StartError::Store(OpenError::Damaged { .. })) if may_repair => {
+            if repair::replace_damaged(config, log, &damage).await? {
+                open(log.clone()).await
+            } else {
+                Err(damage)
+            }
+        }
+        opened => opened,
+    }
 }
 
 /// A survivor whose revision was not raised would repeat revisions that clients have seen. A recovery

@@ -1,6 +1,8 @@
 //! Opens a member's files, or creates them at the first start. Refuses a log and a state that do
 //! not belong together.
 
+use std::sync::Arc;
+
 use kelson_storage::log::{Log, LogOptions};
 use kelson_storage::{Addresses, DataDir, Identity, LogId, Reader, Store};
 
@@ -16,7 +18,7 @@ use crate::storage::state_machine::replay;
 
 /// The opened files of a member.
 pub(crate) struct OpenedFiles {
-    pub(crate) data_dir: DataDir,
+    pub(crate) data_dir: Arc<DataDir>,
     pub(crate) log: Log,
     pub(crate) vote: Vote,
     pub(crate) store: Store,
@@ -29,6 +31,16 @@ pub(crate) struct OpenedFiles {
     pub(crate) last_etcd_change: u64,
     /// Where the members can be reached, if `kelson readdress` was used.
     pub(crate) addresses: Option<Addresses>,
+}
+
+/// The files with all promises of a member. Clones share them.
+#[derive(Clone)]
+pub(crate) struct OwnLog {
+    pub(crate) data_dir: Arc<DataDir>,
+    pub(crate) identity: Identity,
+    pub(crate) log: Log,
+    pub(crate) vote: Vote,
+    pub(crate) committed_hint: Option<LogId>,
 }
 
 /// Runs a blocking step of the startup.
@@ -45,6 +57,17 @@ pub(crate) fn open_files(
     data_dir: DataDir,
     first_identity: Option<Identity>,
 ) -> Result<OpenedFiles, StartError> {
+    let own = open_log(config, data_dir, first_identity)?;
+    let state = open_state(config, &own)?;
+    join_files(config, own, state)
+}
+
+/// The first step of [`open_files`].
+pub(crate) fn open_log(
+    config: &NodeConfig,
+    data_dir: DataDir,
+    first_identity: Option<Identity>,
+) -> Result<OwnLog, StartError> {
     let stored_identity = data_dir.identity();
     let Some(identity) = stored_identity.or(first_identity) else {
         return Err(StartError::NoIdentity);
@@ -72,7 +95,7 @@ pub(crate) fn open_files(
         Some(simulated) => Log::open_on(log_options, simulated.disk.clone())?,
         None => Log::open(log_options)?,
     };
-    let mut vote = match opened.vote {
+    let vote = match opened.vote {
         Some(bytes) => codec::decode_vote(bytes)?,
         // A member writes its first vote before its identity, see below.
         None if stored_identity.is_some() => return Err(StartError::NoLog),
@@ -84,15 +107,30 @@ pub(crate) fn open_files(
         // its log was lost, and the member must not vote as if it were new.
         data_dir.set_identity(identity)?;
     }
+    let data_dir = Arc::new(data_dir);
+    Ok(OwnLog { data_dir, identity, log: opened.log, vote, committed_hint: opened.committed_hint })
+}
+
+/// The second step.
+pub(crate) fn open_state(config: &NodeConfig, own: &OwnLog) -> Result<(Store, Reader), StartError> {
     let options = kelson_storage::Options {
         data_dir: config.data_dir.clone(),
-        log_purged: opened.purged,
+        log_purged: own.log.purged(),
         ..config.storage.clone()
     };
-    let (mut store, reader) = kelson_storage::open_in(&data_dir, &options, opened.log.durable())?;
+    Ok(kelson_storage::open_in(&own.data_dir, &options, own.log.durable())?)
+}
+
+/// The last step: checks that log and state belong together, and applies what is known to be committed.
+pub(crate) fn join_files(
+    config: &NodeConfig,
+    own: OwnLog,
+    (mut store, reader): (Store, Reader),
+) -> Result<OpenedFiles, StartError> {
+    let OwnLog { data_dir, identity, log, mut vote, committed_hint } = own;
     let applied = store.applied().index;
-    let purged = opened.purged.index;
-    let last = opened.last.index.max(purged);
+    let purged = log.purged().index;
+    let last = log.last_id().index.max(purged);
     if applied > last {
         // This is valid only after a crash between installing a snapshot and purging the log. Purge
         // it now. The sender of that snapshot was a leader whose term this member had already
@@ -101,28 +139,27 @@ pub(crate) fn open_files(
         if reader.installed() != store.applied() || !has_voted {
             return Err(StartError::LogLost { log: last, state: applied });
         }
-        run_durably(|done| opened.log.purge(store.applied(), done))?;
+        run_durably(|done| log.purge(store.applied(), done))?;
     }
     if applied < purged {
         return Err(StartError::StateLost { log: purged, state: applied });
     }
     let addresses = Addresses::read(&data_dir)?;
-    let mut saved = opened.committed_hint.map_or(0, |id| id.index);
+    let mut saved = committed_hint.map_or(0, |id| id.index);
     if config.force_new_cluster {
         let peer =
             Peer { name: config.name.clone(), peer_urls: config.advertise_peer_urls.clone() };
         let addresses = addresses.as_ref();
-        let forced = make_sole_member(&opened.log, &reader, identity, peer, addresses, &mut vote)?;
+        let forced = make_sole_member(&log, &reader, identity, peer, addresses, &mut vote)?;
         saved = saved.max(forced);
         data_dir.lift_fence(identity.member_id)?;
     }
-    let commit = implied_commit(&opened.log, saved.max(applied))?;
-    replay(&opened.log, &mut store, &reader, commit).map_err(StartError::consensus)?;
-    let memberships = memberships(&opened.log, &reader)?;
+    let commit = implied_commit(&log, saved.max(applied))?;
+    replay(&log, &mut store, &reader, commit).map_err(StartError::consensus)?;
+    let memberships = memberships(&log, &reader)?;
     let unapplied = memberships.iter().find(|(id, _)| id.index > reader.applied().index);
-    let last_etcd_change =
-        unapplied.map_or(Ok(0), |(id, _)| last_etcd_change(&opened.log, id.index))?;
-    let log = opened.log;
+    let last_etcd_change = unapplied.map_or(Ok(0), |(id, _)| last_etcd_change(&log, id.index))?;
+
     Ok(OpenedFiles {
         began_empty: data_dir.began_empty()?,
         data_dir,

@@ -23,7 +23,7 @@ use crate::core::types::Vote;
 const APPLIED_ELECTION_TIMEOUTS: u32 = 5;
 
 /// What the state has about a member that names this directory, or none.
-pub(super) fn record_of(reader: &Reader, id: u64, named: Option<[u8; 16]>) -> Record {
+pub(crate) fn record_of(reader: &Reader, id: u64, named: Option<[u8; 16]>) -> Record {
     // The URLs first: both are published in one step, which may be applied between the two reads.
     let has_served = reader.has_served(id);
     match (reader.storage_uuid(id), named) {

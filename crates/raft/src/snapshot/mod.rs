@@ -8,6 +8,7 @@ mod outgoing;
 pub(crate) mod pace;
 pub(crate) mod purge;
 mod receive;
+pub(crate) mod repair;
 mod send;
 pub(crate) mod throttle;
 

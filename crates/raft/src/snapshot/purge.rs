@@ -21,6 +21,9 @@ const CATCH_UP_ENTRIES: u64 = 5_000;
 
 /// Keeping entries for members that were offline may use the size of the volume divided by this.
 const VOLUME_FRACTION: u64 = 16;
+/// With less free space than this multiple of the reserve, a growing log is checked so many times as often.
+const TIGHT_RESERVES: u64 = 8;
+const HASTE: u32 = 10;
 
 /// Shorter stalls say nothing about a member's throughput.
 const LAG_WINDOW: Duration = Duration::from_secs(3);
@@ -81,9 +84,12 @@ impl Retention {
 
 /// Purges the log until openraft stops.
 pub(crate) async fn run(raft: Raft, reader: Reader, transfers: Transfers, retention: Retention) {
-    let (log, mut purged) = (&transfers.log, 0);
+    let log = &transfers.log;
+    let mut purged = 0;
+    let mut pause = retention.check_interval;
     loop {
-        tokio::time::sleep(retention.check_interval).await;
+        let before = (log.last_id(), purged);
+        tokio::time::sleep(std::mem::replace(&mut pause, retention.check_interval)).await;
         let (last, snapshot, is_leader) = {
             let metrics = raft.data_metrics();
             let metrics = metrics.borrow_watched();
@@ -96,7 +102,8 @@ pub(crate) async fn run(raft: Raft, reader: Reader, transfers: Transfers, retent
             continue;
         }
         let durable = reader.durable_applied().borrow().index;
-        let is_full = reader.disk_space().is_some_and(|disk| disk.is_short());
+        let disk = reader.disk_space();
+        let is_full = disk.as_ref().is_some_and(|disk| disk.is_short());
         let own = if is_full {
             Retention { keep_bytes_max: retention.keep_bytes, ..retention }
         } else {
@@ -120,6 +127,12 @@ pub(crate) async fn run(raft: Raft, reader: Reader, transfers: Transfers, retent
         }
         if snapshot < purge_index && raft.trigger().snapshot().await.is_err() {
             return;
+        }
+        // On a small volume, the entries of two intervals would take the room of the data.
+        let is_busy = (log.last_id(), purged) != before || snapshot < purge_index;
+        if is_busy && disk.is_some_and(|disk| disk.free_bytes < TIGHT_RESERVES * disk.wanted_bytes)
+        {
+            pause /= HASTE;
         }
     }
 }

@@ -401,6 +401,8 @@ impl Peer for PeerService {
             history: self.progress.history(),
             transfer_version: kelson_storage::TRANSFER_VERSION,
             incoming: self.transfers.incoming_position(),
+            disk_room: Some(self.proposer.disk_room(&self.reader)),
+            state_bytes: Some(self.reader.charged_bytes().unsigned_abs()),
             members,
         }))
     }

@@ -262,7 +262,17 @@ impl Proposer {
 
     /// Whether this member's disk is so full that it may soon accept no more entries.
     pub(crate) fn is_short_of_disk(&self, reader: &Reader) -> bool {
-        !self.log.can_grow() || reader.disk_space().is_some_and(|space| space.is_short())
+        self.disk_room(reader) == 0
+    }
+
+    /// The free bytes of its disk beyond the reserve.
+    pub(crate) fn disk_room(&self, reader: &Reader) -> u64 {
+        if !self.log.can_grow() {
+            return 0;
+        }
+        reader
+            .disk_space()
+            .map_or(u64::MAX, |space| space.free_bytes.saturating_sub(space.wanted_bytes))
     }
 
     fn admit(&self, bytes: usize, urgency: Urgency) -> Result<(), Error> {
