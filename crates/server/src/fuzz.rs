@@ -109,7 +109,7 @@ fn op(kind: u8, bytes: &[u8]) -> Option<Op> {
     Some(match kind {
         0 => {
             let request = PutRequest::decode(bytes).ok()?;
-            assert!(quota::put_cost(&request) > 0);
+            assert_ne!(quota::put_cost(&request), quota::Cost::default());
             validate::put(&request).ok()?;
             Op::Put(request)
         }
@@ -123,7 +123,7 @@ fn op(kind: u8, bytes: &[u8]) -> Option<Op> {
             let cost = quota::txn_cost(&request);
             validate::txn(&request, Limits::default().max_txn_ops).ok()?;
             if validate::is_read_only(&request) {
-                assert_eq!(cost, 0, "reading costs nothing");
+                assert_eq!(cost, quota::Cost::default(), "reading costs nothing");
                 return None;
             }
             Op::Txn(request)

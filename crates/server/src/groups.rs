@@ -12,13 +12,16 @@ pub(crate) struct Groups {
 
 impl Groups {
     pub(crate) fn own() -> Self {
-        let listed = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        // Without the list, the files at the top are still those of a container.
+        let listed = fs::read_to_string("/proc/self/cgroup");
+        let listed = listed.unwrap_or_else(|_| "1:cpu,memory:/\n0::/\n".to_owned());
         Self { root: "/sys/fs/cgroup".into(), listed }
     }
 
-    /// The lowest one.
+    /// The lowest one. Above `memory.high`, the kernel slows the process down until it hardly runs.
     pub(crate) fn memory_limit(&self) -> Option<u64> {
-        let limits = self.read("memory", "memory.limit_in_bytes", "memory.max");
+        let mut limits = self.read("memory", "memory.limit_in_bytes", "memory.max");
+        limits.extend(self.read("memory", "memory.limit_in_bytes", "memory.high"));
         limits.iter().filter_map(|text| text.trim().parse().ok()).min()
     }
 

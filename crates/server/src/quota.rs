@@ -1,10 +1,9 @@
-//! Keeps the store within its quota: computes what a request costs, checks whether it fits, and
-//! raises the NOSPACE alarm if it does not. The alarm is a command in the log; whether it refuses a
-//! write is decided when the write is applied.
+//! Admits writes: computes what a request costs, checks that it fits the quota and leaves the reserves of
+//! memory and disk free, and raises the NOSPACE alarm if it does not. The alarm is a command in the log;
+//! whether it refuses a write is decided when the write is applied.
 
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::Instant;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::{Duration, Instant};
 
 use kelson_api::Error;
 use kelson_api::command::command::Op;
@@ -14,121 +13,207 @@ use kelson_api::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, PutRequest, RequestOp, TxnRequest,
 };
 use kelson_raft::ProposeError;
-use kelson_storage::Sizes;
+use kelson_storage::put_memory;
+use parking_lot::Mutex;
 
 use crate::app::App;
 
 /// What a key costs in addition to its own bytes and its value. Unit: bytes.
 const KEY_OVERHEAD: usize = 256;
 
-/// What a lease costs. Unit: bytes.
-pub(crate) const LEASE_COST: i64 = 64;
+/// What a lease costs.
+pub(crate) const LEASE_COST: Cost = Cost { bytes: 64, memory: 640 };
 
-/// For how long a measured size on disk is reused. Measuring walks a directory, and the files grow
-/// only at checkpoints anyway. Unit: milliseconds.
-const SAMPLE_MS: u64 = 500;
+/// A write takes its bytes in the log, in the state, and in the reserve for rewriting the state.
+const DISK_COPIES: u64 = 3;
 
-/// Bytes that a put adds.
-#[must_use]
-pub(crate) fn put_cost(request: &PutRequest) -> i64 {
-    let bytes = KEY_OVERHEAD + request.key.len() + request.value.len();
-    i64::try_from(bytes).unwrap_or(i64::MAX)
+/// Writes may take this part of the measured room, within this time, before it is measured again.
+const CREDIT_PART: i64 = 8;
+const CREDIT_TIME: Duration = Duration::from_millis(100);
+
+/// Longest wait of a write for others to end, and for the log and the checkpoint to give back what a burst has
+/// taken. Clients wait for five seconds.
+const WAIT_MAX: Duration = Duration::from_millis(2500);
+const WAIT_STEP: Duration = Duration::from_millis(20);
+
+/// The most that a request adds. Unit: bytes.
+#[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
+pub(crate) struct Cost {
+    /// To the database, as etcd counts it.
+    bytes: i64,
+    /// To the memory that cannot be given back.
+    memory: i64,
 }
 
-/// Most bytes that a transaction can add: those of its more expensive branch.
-#[must_use]
-pub(crate) fn txn_cost(request: &TxnRequest) -> i64 {
-    branch_cost(&request.success).max(branch_cost(&request.failure))
+impl Cost {
+    fn plus(self, other: Self) -> Self {
+        Self { bytes: self.bytes + other.bytes, memory: self.memory + other.memory }
+    }
 }
 
-fn branch_cost(ops: &[RequestOp]) -> i64 {
+#[must_use]
+pub(crate) fn put_cost(request: &PutRequest) -> Cost {
+    let bytes = (KEY_OVERHEAD + request.key.len() + request.value.len()) as i64;
+    Cost { bytes, memory: put_memory(&request.key) }
+}
+
+/// A transaction costs as much as its more expensive branch.
+#[must_use]
+pub(crate) fn txn_cost(request: &TxnRequest) -> Cost {
+    let success = branch_cost(&request.success);
+    let failure = branch_cost(&request.failure);
+    Cost { bytes: success.bytes.max(failure.bytes), memory: success.memory.max(failure.memory) }
+}
+
+fn branch_cost(ops: &[RequestOp]) -> Cost {
     let costs = ops.iter().map(|op| match &op.request {
         Some(Request::RequestPut(request)) => put_cost(request),
         Some(Request::RequestTxn(request)) => txn_cost(request),
-        Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => 0,
+        Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => Cost::default(),
     });
-    costs.fold(0, i64::saturating_add)
+    costs.fold(Cost::default(), Cost::plus)
+}
+
+/// What has no room for a write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lack {
+    Quota,
+    Memory,
+    Disks,
 }
 
 /// The quota of this member.
 pub(crate) struct Quota {
     app: App,
-    size: CachedSize,
+    /// The cost of the admitted writes that have not ended.
+    pending_bytes: AtomicI64,
+    pending_memory: AtomicI64,
+    /// How many more bytes fit the quota and the disk for certain, and until when.
+    credit: Mutex<(i64, Instant)>,
+}
+
+/// An admitted write. Its cost counts until this is dropped, when the store counts it.
+pub(crate) struct Admitted<'a> {
+    quota: &'a Quota,
+    cost: Cost,
+}
+
+impl Drop for Admitted<'_> {
+    fn drop(&mut self) {
+        self.quota.pending_bytes.fetch_sub(self.cost.bytes, Ordering::Relaxed);
+        self.quota.pending_memory.fetch_sub(self.cost.memory, Ordering::Relaxed);
+    }
 }
 
 impl Quota {
-    /// Creates the quota from the limits of `app`. All services share it, so that they measure the
-    /// disk only once.
+    /// Creates the quota from the limits of `app`. All services share it.
     #[must_use]
     pub(crate) fn new(app: &App) -> Self {
-        Self { app: app.clone(), size: CachedSize::new() }
+        Self {
+            app: app.clone(),
+            pending_bytes: 0.into(),
+            pending_memory: 0.into(),
+            credit: Mutex::new((0, Instant::now())),
+        }
     }
 
     /// Admits a request of this cost, or raises this member's alarm.
     ///
     /// # Errors
     /// `NoSpace` if the request does not fit, or the reason why the alarm could not be raised.
-    pub(crate) async fn admit(&self, cost: i64) -> Result<(), Error> {
-        // 0 or less means no quota.
-        let limit = self.app.limits.quota_backend_bytes;
-        let measure = || charged(self.app.reader.sizes());
-        let has_memory = cost == 0 || self.app.reader.keys_fill() < 100;
-        // A defragmentation may have freed space since the last measurement.
-        let has_disk = limit <= 0
-            || fits(limit, self.size.get(measure), cost)
-            || !is_raised(&self.app) && fits(limit, self.size.remeasure(measure), cost);
-        if has_memory && has_disk {
-            return Ok(());
+    pub(crate) async fn admit(&self, cost: Cost) -> Result<Admitted<'_>, Error> {
+        let (admitted, pending) = self.count(cost);
+        if cost.bytes == 0
+            || self.app.reader.keys_room() >= pending.memory && self.take_credit(cost.bytes)
+        {
+            return Ok(admitted);
         }
-        self.app.alarm_causes.quota.store(true, Ordering::Relaxed);
-        raise(&self.app).await?;
+        drop(admitted);
+        // In a box, because each write would otherwise copy the large state of this future.
+        Box::pin(self.admit_measured(cost)).await
+    }
+
+    /// Also returns the cost of all pending writes with this one.
+    fn count(&self, cost: Cost) -> (Admitted<'_>, Cost) {
+        let bytes = self.pending_bytes.fetch_add(cost.bytes, Ordering::Relaxed);
+        let memory = self.pending_memory.fetch_add(cost.memory, Ordering::Relaxed);
+        (Admitted { quota: self, cost }, cost.plus(Cost { bytes, memory }))
+    }
+
+    fn take_credit(&self, bytes: i64) -> bool {
+        let now = Instant::now();
+        let (left, until) = &mut *self.credit.lock();
+        *left = left.saturating_sub(bytes);
+        *left >= 0 && now < *until
+    }
+
+    async fn admit_measured(&self, cost: Cost) -> Result<Admitted<'_>, Error> {
+        let app = &self.app;
+        let deadline = Instant::now() + WAIT_MAX;
+        let lack = loop {
+            let quota_room = quota_room(app.limits.quota_backend_bytes, app.reader.charged_bytes());
+            if quota_room < cost.bytes {
+                break Lack::Quota;
+            }
+            if app.reader.keys_room() < cost.memory {
+                break Lack::Memory;
+            }
+            let disk_room = self.disk_room(cost).await;
+            let is_last_try = Instant::now() >= deadline || has_alarm(app);
+            let (admitted, pending) = self.count(cost);
+            if disk_room >= pending.bytes && app.reader.keys_room() >= pending.memory {
+                let credit = quota_room.min(disk_room - pending.bytes) / CREDIT_PART;
+                *self.credit.lock() = (credit, Instant::now() + CREDIT_TIME);
+                return Ok(admitted);
+            }
+            if is_last_try && disk_room < cost.bytes {
+                break Lack::Disks;
+            }
+            // The writes before it may well fit, too.
+            if is_last_try {
+                return Err(if has_alarm(app) { Error::NoSpace } else { Error::TooManyRequests });
+            }
+            drop(admitted);
+            tokio::time::sleep(WAIT_STEP).await;
+        };
+        if lack == Lack::Disks {
+            raise_for_disks(app).await?;
+        } else {
+            app.alarm_causes.quota.store(true, Ordering::Relaxed);
+            raise(app).await?;
+        }
         Err(Error::NoSpace)
     }
-}
 
-/// A number that is expensive to measure and may be slightly out of date.
-struct CachedSize {
-    start: Instant,
-    /// When the next caller measures again. Unit: milliseconds after `start`.
-    due: AtomicU64,
-    value: OnceLock<AtomicI64>,
-}
-
-impl CachedSize {
-    fn new() -> Self {
-        Self { start: Instant::now(), due: AtomicU64::new(SAMPLE_MS), value: OnceLock::new() }
-    }
-
-    fn get(&self, measure: impl Fn() -> i64) -> i64 {
-        let value = self.value.get_or_init(|| AtomicI64::new(measure()));
-        let now = u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let due = self.due.load(Ordering::Relaxed);
-        if now >= due {
-            let next = now.saturating_add(SAMPLE_MS);
-            let moved =
-                self.due.compare_exchange(due, next, Ordering::Relaxed, Ordering::Relaxed).is_ok();
-            // The caller that moves the time forward measures; the others use the old value.
-            if moved {
-                value.store(measure(), Ordering::Relaxed);
-            }
+    /// The cost in bytes for which there is disk space. The other members are asked only if this one has too
+    /// little; otherwise they raise the alarm themselves.
+    async fn disk_room(&self, cost: Cost) -> i64 {
+        let wanted = self.pending_bytes.load(Ordering::Relaxed) + cost.bytes;
+        let mut room = self.app.node.disk_room();
+        if room / DISK_COPIES < wanted.unsigned_abs() {
+            room = room.max(self.app.alarm_causes.survey.ask(&self.app.node).await.quorum);
         }
-        value.load(Ordering::Relaxed)
-    }
-
-    fn remeasure(&self, measure: impl Fn() -> i64) -> i64 {
-        let size = measure();
-        self.value.get_or_init(|| AtomicI64::new(size)).store(size, Ordering::Relaxed);
-        size
+        (room / DISK_COPIES).cast_signed()
     }
 }
 
-/// What counts against the quota. Space that the files have yet to give back does not, up to half of them.
-pub(super) fn charged(sizes: Sizes) -> i64 {
-    sizes.in_use.clamp(sizes.total / 2, sizes.total)
+/// How many bytes may be added. A limit of 0 or less means no quota.
+fn quota_room(limit: i64, size: i64) -> i64 {
+    if limit <= 0 { i64::MAX } else { limit.saturating_sub(size).saturating_sub(1) }
 }
 
-fn fits(limit: i64, size: i64, cost: i64) -> bool {
-    limit <= 0 || cost == 0 || size.saturating_add(cost) < limit
+/// Whether any member's NOSPACE alarm is active.
+pub(super) fn has_alarm(app: &App) -> bool {
+    app.reader.alarms().iter().any(|on| on.alarm() == AlarmType::Nospace)
+}
+
+/// Raises this member's NOSPACE alarm because of full disks. `background::disk` ends it.
+pub(super) async fn raise_for_disks(app: &App) -> Result<(), ProposeError> {
+    let causes = &app.alarm_causes;
+    causes.disks.store(true, Ordering::Relaxed);
+    // Before the proposal, whose entry may be applied although its caller is gone.
+    causes.only_disks.fetch_or(!is_raised(app), Ordering::Relaxed);
+    raise(app).await
 }
 
 /// Whether this member's NOSPACE alarm is active.
@@ -146,9 +231,10 @@ pub(super) async fn raise(app: &App) -> Result<(), ProposeError> {
         size = app.reader.sizes().total,
         quota = app.limits.quota_backend_bytes,
         keys_percent_of_memory = app.reader.keys_fill(),
-        "raising the NOSPACE alarm, which refuses writes: the database has reached its quota, its keys \
-         fill --memory-limit, or too many members have a full disk. Delete keys and compact, or free \
-         disk space; the alarm then ends by itself"
+        disk_room = app.node.disk_room(),
+        "raising the NOSPACE alarm, which refuses writes: the database has reached its quota, its keys and \
+         leases fill --memory-limit, or too many members have a full disk. Delete keys, revoke leases and \
+         compact, or free disk space; the alarm then ends by itself"
     );
     set(app, AlarmAction::Activate).await
 }
@@ -207,8 +293,8 @@ mod tests {
 
     #[test]
     fn a_put_costs_its_bytes_and_a_fixed_share() {
-        assert_eq!(put_cost(&put("", "")), 256);
-        assert_eq!(put_cost(&put("abc", "12345")), 264);
+        assert_eq!(put_cost(&put("", "")).bytes, 256);
+        assert_eq!(put_cost(&put("abc", "12345")).bytes, 264);
     }
 
     #[test]
@@ -222,46 +308,18 @@ mod tests {
             success: vec![op(Request::RequestPut(put("a", "1"))), op(Request::RequestTxn(nested))],
             failure: vec![op(Request::RequestDeleteRange(Default::default()))],
         };
-        assert_eq!(txn_cost(&request), 2 * 258);
+        assert_eq!(txn_cost(&request).bytes, 2 * 258);
         let reading = TxnRequest {
             success: vec![op(Request::RequestRange(Default::default()))],
             ..Default::default()
         };
-        assert_eq!(txn_cost(&reading), 0);
-    }
-
-    #[test]
-    fn the_size_is_looked_up_once_per_interval() {
-        let looked = std::cell::Cell::new(0);
-        let measure = || {
-            looked.set(looked.get() + 1);
-            looked.get()
-        };
-        let mut sampled = CachedSize::new();
-        assert_eq!((sampled.get(measure), sampled.get(measure)), (1, 1));
-        // Makes the next call measure again, as after the interval.
-        sampled.due = AtomicU64::new(0);
-        assert_eq!(sampled.get(measure), 2);
-        assert!(sampled.due.load(Ordering::Relaxed) >= SAMPLE_MS);
-    }
-
-    /// A defragmentation may have made the state smaller since the last measurement.
-    #[test]
-    fn a_size_that_refuses_is_looked_up_again() {
-        let sampled = CachedSize::new();
-        assert_eq!(sampled.get(|| 900), 900);
-        assert_eq!(sampled.get(|| 100), 900, "not old enough");
-        assert_eq!(sampled.remeasure(|| 100), 100);
-        assert_eq!(sampled.get(|| 500), 100, "what was found stays known");
+        assert_eq!(txn_cost(&reading), Cost::default());
     }
 
     #[test]
     fn a_request_must_leave_the_size_below_the_quota() {
-        assert!(fits(1000, 742, 257));
-        assert!(!fits(1000, 743, 257));
-        assert!(fits(1000, 5000, 0), "what adds nothing always fits");
-        assert!(fits(0, i64::MAX, 257), "no quota");
-        assert!(fits(-1, i64::MAX, 257), "no quota");
-        assert!(!fits(1000, i64::MAX, 257));
+        assert_eq!(quota_room(1000, 742), 257);
+        assert!(quota_room(1000, i64::MAX) < 0);
+        assert_eq!([0, -1].map(|no_quota| quota_room(no_quota, i64::MAX)), [i64::MAX; 2]);
     }
 }

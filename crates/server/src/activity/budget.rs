@@ -24,11 +24,10 @@ pub(crate) const PIECE: usize = 16 << 10;
 /// A holder may always have this much. Unit: bytes.
 pub(crate) const SMALL: usize = 64 << 10;
 
-/// The budget is `--memory-limit` divided by this, within the two sizes below.
-const MEMORY_PART: u64 = 8;
-const BYTES_MIN: u64 = 64 << 20;
-const BYTES_MAX: u64 = 16 << 30;
-
+/// All bounds below are fractions of `--memory-limit`, in so many parts. Clients hold at most 12 of them.
+const PARTS: u64 = 32;
+/// A higher limit counts as this one.
+const LIMIT_MAX: u64 = 128 << 30;
 /// Longest wait for memory, and how often the first waiter of each holder looks for room.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 const WAIT_STEP: Duration = Duration::from_millis(5);
@@ -49,7 +48,7 @@ pub(crate) enum Use {
 }
 
 impl Use {
-    /// How full the account may be. Unit: quarters of the budget.
+    /// How full the account may be. Unit: 32nds of the limit.
     fn ceiling(self) -> usize {
         match self {
             Self::Response | Self::Backlog | Self::Stream | Self::Lease => 9,
@@ -59,7 +58,7 @@ impl Use {
 }
 
 /// What all responses may hold, and all streams. Idle streams never give their memory back, so they
-/// must leave room for responses. Unit: quarters of the budget.
+/// must leave room for responses. Unit: 32nds of the limit.
 const RESPONSES: usize = 7;
 const STREAMS: usize = 6;
 const BACKLOG: usize = 3;
@@ -80,9 +79,9 @@ struct Sums {
 /// Lets a response leave the values uncounted that it shares with the store, until it is dropped.
 pub(crate) type Sharing = Arc<u64>;
 
-/// The account. It has three times [`Budget::bytes`].
+/// The memory of all clients.
 pub struct Budget {
-    /// The unit of all limits.
+    /// An eighth of the memory limit, which one connection may hold beside others that want as much.
     pub bytes: usize,
     sums: Sums,
     /// One handle for each call that waits for memory, and this one.
@@ -107,7 +106,7 @@ impl Default for Budget {
 impl Budget {
     pub(crate) fn new(memory_limit: u64) -> Self {
         Self {
-            bytes: (memory_limit / MEMORY_PART).clamp(BYTES_MIN, BYTES_MAX) as usize,
+            bytes: (memory_limit.min(LIMIT_MAX) / PARTS * 4) as usize,
             sums: Sums::default(),
             waiting: Arc::default(),
             large: Mutex::default(),
@@ -145,16 +144,16 @@ impl Budget {
         let mut oldest = self.sharing.lock();
         let sharing = oldest.upgrade().unwrap_or_else(|| Arc::new(written));
         *oldest = Arc::downgrade(&sharing);
-        (written.saturating_sub(*sharing) <= self.quarters(2) as u64).then_some(sharing)
+        (written.saturating_sub(*sharing) <= self.parts(2) as u64).then_some(sharing)
     }
 
-    fn quarters(&self, number: usize) -> usize {
+    fn parts(&self, number: usize) -> usize {
         self.bytes / 4 * number
     }
 
     /// Whether memory was lacking since the last call.
     pub(super) fn take_shortage(&self) -> bool {
-        self.is_short.swap(false, Relaxed) || self.held() > self.quarters(Use::Transfer.ceiling())
+        self.is_short.swap(false, Relaxed) || self.held() > self.parts(Use::Transfer.ceiling())
     }
 
     /// Returns the large holders, and takes the small ones off the list.
@@ -269,8 +268,8 @@ impl Hold {
         // slow reader makes another one wait.
         let is_response = matches!(purpose, Use::Response | Use::Backlog);
         let most = match purpose {
-            Use::Response => holder.budget.quarters(RESPONSES) / 2,
-            Use::Backlog => holder.budget.quarters(BACKLOG) / 2,
+            Use::Response => holder.budget.parts(RESPONSES) / 2,
+            Use::Backlog => holder.budget.parts(BACKLOG) / 2,
             _ => usize::MAX,
         };
         let (sums, bytes) = (&holder.budget.sums, bytes.min(most));
@@ -315,13 +314,13 @@ impl Hold {
     pub(crate) fn is_within_limits(&self) -> bool {
         let Holder { budget, held, closing, .. } = &*self.holder;
         let (sums, own) = (&budget.sums, held.load(Relaxed));
-        let is_below = |sum: &AtomicUsize, quarters| sum.load(Relaxed) <= budget.quarters(quarters);
+        let is_below = |sum: &AtomicUsize, parts| sum.load(Relaxed) <= budget.parts(parts);
         if own <= SMALL {
             return true;
         }
-        // Holders with no more than an even share get a quarter more of each limit.
+        // Holders with no more than an even share get one part more of each bound.
         let extra = || {
-            let even_share = budget.quarters(SHARED) / budget.large.lock().len().max(1);
+            let even_share = budget.parts(SHARED) / budget.large.lock().len().max(1);
             usize::from(closing.is_some() && own <= even_share.min(budget.bytes))
         };
         if self.lacks_login && !is_below(&sums.without_login, 3) {
@@ -371,7 +370,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     fn holders<const N: usize>() -> [Arc<Holder>; N] {
-        let budget = Arc::new(Budget::new(0));
+        let budget = Arc::new(Budget::new(512 << 20));
         std::array::from_fn(|_| Holder::new(&budget, Some(Arc::default())))
     }
 
@@ -381,7 +380,7 @@ mod tests {
 
     #[test]
     fn lagging_clients_leave_room_for_prompt_ones() {
-        let budget = Arc::new(Budget::new(0));
+        let budget = Arc::new(Budget::new(512 << 20));
         let hold =
             |purpose, bytes| Holder::new(&budget, Some(Arc::default())).try_hold(purpose, bytes);
         let lagging = Vec::from_iter(std::iter::from_fn(|| hold(Use::Backlog, LARGE)));
@@ -412,7 +411,7 @@ mod tests {
                 if random.u8(..4) == 0 && !holds.is_empty() {
                     holds.swap_remove(random.usize(..holds.len()));
                 }
-                assert!(budget.held() <= budget.quarters(12) + 40 * SMALL, "seed {seed}");
+                assert!(budget.held() <= budget.parts(12) + 40 * SMALL, "seed {seed}");
                 assert!(holder.try_hold(Use::Lease, 4096).is_some(), "seed {seed}");
             }
             assert!(budget.held() > 2 * budget.bytes, "seed {seed} has not filled the account");
@@ -431,7 +430,7 @@ mod tests {
 
     #[test]
     fn values_are_shared_only_while_little_was_written_beside_a_response() {
-        let budget = Budget::new(0);
+        let budget = Budget::new(512 << 20);
         let oldest = budget.share_values(5 << 30).expect("the first");
         let later = budget.share_values((5 << 30) + (32 << 20)).expect("half a budget later");
         drop(oldest);

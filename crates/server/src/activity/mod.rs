@@ -64,7 +64,9 @@ impl Activity {
     /// Reads the flags. Call it inside the runtime.
     #[must_use]
     pub fn new(config: &Config) -> Self {
-        let budget = Arc::new(Budget::new(config.memory_limit.0));
+        // `serve` always sets the limit.
+        let limit = Some(config.memory_limit.0).filter(|limit| *limit > 0);
+        let budget = Arc::new(limit.map_or_else(Budget::default, Budget::new));
         let read_notices = ReadNotices::new(config.feature_gates.enabled("ProgressAfterReads"));
         Self { budget, read_notices, tracer: Tracer::start(config), ..Self::default() }
     }

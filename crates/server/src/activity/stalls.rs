@@ -206,7 +206,7 @@ mod tests {
 
     /// The tick at which a response ends whose client takes a piece at every `interval`.
     fn ends_at(is_shut: bool, interval: u32, prepare: impl Fn(&Activity, &Call)) -> Option<u32> {
-        let activity = Activity { budget: Arc::new(Budget::new(0)), ..Activity::default() };
+        let activity = Activity { budget: Arc::new(Budget::new(512 << 20)), ..Activity::default() };
         let call = activity.begin(&Arc::default(), |_| None);
         call.notes().response = call.holder.try_hold(Use::Response, 50 << 20);
         let blockage = || Blockage { task: Waker::noop().clone(), queued: 1, is_shut };

@@ -3,6 +3,7 @@
 //! startup.
 
 mod backup_health;
+mod disks;
 mod header;
 pub(crate) mod leader_quality;
 mod probes;
@@ -13,7 +14,7 @@ use std::sync::atomic::AtomicBool;
 use kelson_api::etcdserverpb::ResponseHeader;
 use kelson_config::limits::Limits;
 use kelson_raft::Node;
-use kelson_storage::Reader;
+use kelson_storage::{Reader, repair, with_real_paths};
 use tokio::sync::watch;
 
 use crate::activity::Activity;
@@ -52,15 +53,25 @@ pub struct App {
 /// Why this member has raised its NOSPACE alarm. An alarm without a cause was raised by a client.
 #[derive(Default)]
 pub struct AlarmCauses {
-    /// The database has reached its quota.
+    /// The database has reached its quota, or its keys the memory limit.
     pub(crate) quota: AtomicBool,
-    /// This member leads, and the disks of too many voters are full.
+    /// The disks of too many voters are full.
     pub(crate) disks: AtomicBool,
+    /// It was not active before that, so it ends with that.
+    pub(crate) only_disks: AtomicBool,
+    pub(crate) survey: disks::DiskSurvey,
     /// The alarm stood when this member had caught up after its start. Nobody knows who raised it.
     pub(crate) earlier_start: AtomicBool,
 }
 
 impl App {
+    /// The paths of the damaged states that this member has set aside.
+    pub(crate) fn damaged_states(&self) -> Vec<String> {
+        let Some(dir) = self.node.data_dir() else { return Vec::new() };
+        let paths = repair::damaged_states(dir.member_dir()).unwrap_or_default();
+        paths.iter().map(|path| with_real_paths(&path.display().to_string()).to_string()).collect()
+    }
+
     /// The header of a response at this store revision, or at 0 where etcd omits it.
     #[must_use]
     pub fn header(&self, revision: i64) -> Option<ResponseHeader> {

@@ -61,7 +61,12 @@ pub(super) async fn run(app: App) {
                  Delete keys and compact, or raise --quota-backend-bytes"
             );
         }
-        if space.should_rewrite(sizes.total, sizes.in_use, is_raised, Chance::of(&app.reader)) {
+        let chance = Chance::of(&app.reader);
+        let is_pressed = app.node.disk_room() < super::disk::ROOM_AGAIN
+            || app.reader.keys_fill() >= NEARLY_FULL && Upkeep::of(&app.reader).has_sparse_leaves();
+        let relieves =
+            is_pressed && space.should_relieve(sizes.in_use, quota::has_alarm(&app), chance);
+        if space.should_rewrite(sizes.total, sizes.in_use, is_raised, chance) || relieves {
             take_turn(&app).await;
             let (upkeep, start) = (Upkeep::of(&app.reader), Instant::now());
             let rewritten = tokio::task::spawn_blocking(move || upkeep.defragment()).await;
@@ -81,7 +86,7 @@ pub(super) async fn run(app: App) {
         let is_own = is_from_before || causes.quota.load(Ordering::Relaxed);
         let could_end = is_raised && is_own && !causes.disks.load(Ordering::Relaxed);
         let could_end = could_end && app.reader.keys_fill() < ROOM_AGAIN;
-        if space.should_end_alarm(quota::charged(app.reader.sizes()), could_end) {
+        if space.should_end_alarm(app.reader.charged_bytes(), could_end) {
             // Cleared first: a write that is refused from now on raises the alarm again.
             causes.quota.store(false, Ordering::Relaxed);
             match quota::set(&app, AlarmAction::Deactivate).await {
@@ -169,6 +174,9 @@ struct Space {
     tried: Option<i64>,
     /// The free space after the last rewrite, if that had no room. Unit: bytes.
     too_little: Option<u64>,
+    /// The finished compaction and the amount of data at the last rewrite for a full disk or memory, or the
+    /// largest amount since.
+    relieved: (i64, i64),
     /// Number of checks until a better chance is taken.
     rest: u32,
     /// The finished compaction at the last check.
@@ -185,6 +193,7 @@ impl Space {
             rewrite_pause: 0,
             tried: None,
             too_little: None,
+            relieved: (-1, 0),
             rest: 0,
             finished_compaction: -1,
             calm_checks: 0,
@@ -231,6 +240,24 @@ impl Space {
         self.most_in_use = in_use;
         self.rewrite_pause = REWRITE_CHECKS;
         self.tried = is_raised.then_some(chance.finished_compaction);
+        true
+    }
+
+    /// Whether rewriting the files may relieve a full disk or memory, whatever the quota is. sled gives back
+    /// neither the space nor the leaves of removed rows by itself.
+    fn should_relieve(&mut self, in_use: i64, has_alarm: bool, chance: Chance) -> bool {
+        let (compaction, most_in_use) = &mut self.relieved;
+        *most_in_use = in_use.max(*most_in_use);
+        let has_got_room =
+            self.too_little.is_some_and(|free| chance.free_bytes.saturating_sub(free) >= MORE_ROOM);
+        let is_new = chance.finished_compaction != *compaction || has_got_room;
+        let has_freed = *most_in_use - in_use >= *most_in_use / 100 * FREED;
+        let is_due = has_alarm || has_freed || self.rewrite_pause == 0;
+        if chance.is_removing || self.rest > 0 || !is_new || !is_due {
+            return false;
+        }
+        self.relieved = (chance.finished_compaction, in_use);
+        self.rewrite_pause = REWRITE_CHECKS;
         true
     }
 

@@ -33,6 +33,7 @@ use crate::events::{USERS, unix_ms};
 use crate::logging::timestamp;
 use crate::text::shortened;
 pub use fill::fill;
+pub(crate) use findings::REPAIRING;
 use history::History;
 use model::{Member, Report, State};
 pub use timeline::timeline;

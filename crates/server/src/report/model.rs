@@ -103,6 +103,8 @@ pub struct State {
     pub waits_for_disk: bool,
     pub disk_free_bytes: Option<u64>,
     pub is_disk_full: bool,
+    /// The damaged states that it has set aside.
+    pub damaged_states: Vec<String>,
     pub database_bytes: i64,
     /// Size of all retained revisions without compression. Earlier versions do not tell it.
     pub unpacked_bytes: Option<i64>,

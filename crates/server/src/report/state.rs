@@ -46,6 +46,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
         waits_for_disk: app.node.failover_state().refuses_requests,
         disk_free_bytes: app.reader.disk_space().map(|space| space.free_bytes),
         is_disk_full: app.node.is_short_of_disk(),
+        damaged_states: app.damaged_states(),
         database_bytes: sizes.total,
         unpacked_bytes: Some(sizes.in_use),
         quota_bytes: app.limits.quota_backend_bytes,

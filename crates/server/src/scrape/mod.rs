@@ -33,6 +33,11 @@ pub(crate) fn page(
     let mut families = MetricFamilies::default();
     versions(&mut families, gates);
     process(&mut families);
+    families.gauge(
+        "kelson_state_repairing",
+        "1 while this member fetches another member's state in place of its own.",
+        f64::from(kelson_raft::is_repairing()),
+    );
     match app {
         Some(app) => {
             consensus(&mut families, app);
@@ -221,8 +226,14 @@ fn store(families: &mut MetricFamilies, app: &App) {
     );
     families.gauge(
         "kelson_keys_memory_bytes",
-        "Memory of the keys, their revisions and the values that are in memory.",
+        "Memory of the keys, their revisions, leases, and the values that are in memory.",
         reader.keys_memory() as f64,
+    );
+    families.gauge("kelson_keys_memory_fill_ratio", "How much of their part of the memory limit keys and leases take. At 1, writes are refused.", reader.keys_fill() as f64 / 100.0);
+    families.gauge(
+        "kelson_damaged_states",
+        "Damaged states that this member has set aside, and nobody has deleted.",
+        app.damaged_states().len() as f64,
     );
     let keys = reader.key_count() as f64;
     families.gauge("etcd_debugging_mvcc_keys_total", "Total number of keys.", keys);

@@ -6,17 +6,21 @@ use std::path::Path;
 use kelson_config::Config;
 use kelson_config::limits::DEFAULT_QUOTA_BYTES;
 use kelson_storage::{Options, volume_bytes};
-use procfs::{Current, Meminfo};
 
 use crate::groups::Groups;
 
 /// The part of the available memory that is used without the flag, in quarters. The rest is for other
 /// programs and for the files that the kernel keeps in memory.
 const QUARTERS: u64 = 3;
-/// What queues, caches and the allocator take beside keys and values while writes arrive at full speed.
-const WORKING_BYTES: u64 = 1 << 30;
-/// Their part of a small limit. With half of 384 MiB, a compaction came close to a container's 512 MiB.
-const WORKING_EIGHTHS: u64 = 5;
+/// What the process takes without data or clients, with the least sizes of its queues and caches.
+const BASE_BYTES: u64 = 64 << 20;
+/// The part of the rest for keys, leases and the room to delete them, in eighths.
+const KEYS_EIGHTHS: u64 = 5;
+/// Keys keep this part of any limit.
+const KEYS_PART_MIN: u64 = 4;
+/// Values stay in memory while they and the keys take less than this part, in eighths. Unlike the room for a
+/// deletion, they are there while queues and clients need their memory.
+const VALUES_EIGHTHS: u64 = 3;
 /// What heavy work takes also under a small limit. Values make room for it, because the disk has them too.
 const WORKING_MIN: u64 = 352 << 20;
 /// Values keep this part of any limit.
@@ -28,17 +32,18 @@ const QUOTA_FIFTHS: u64 = 2;
 /// The bytes that `--memory-limit` names, or its default on this machine.
 pub fn memory_limit(config: &Config) -> u64 {
     match config.memory_limit.0 {
-        0 => default_limit().unwrap_or(i64::MAX as u64),
+        0 => default_limit(),
         bytes => bytes,
     }
 }
 
-/// `None` if the system does not tell its memory.
-fn default_limit() -> Option<u64> {
-    let machine = Meminfo::current().ok().map(|info| info.mem_total);
-    let available = machine.into_iter().chain(Groups::own().memory_limit()).min()?;
+fn default_limit() -> u64 {
+    // A system call, because `/proc/meminfo` may be hidden.
+    let info = rustix::system::sysinfo();
+    let machine = info.totalram * u64::from(info.mem_unit);
+    let available = Groups::own().memory_limit().map_or(machine, |group| group.min(machine));
     // Whole MiB are easier to read in the log.
-    Some((available / 4 * QUARTERS) >> 20 << 20)
+    (available / 4 * QUARTERS) >> 20 << 20
 }
 
 /// The quota if the flag is not set: what the disk has room for, and what the memory holds, so that
@@ -55,9 +60,10 @@ fn quota(volume: u64, memory_limit: u64) -> i64 {
 
 /// Divides the limit among the parts of the store.
 pub(super) fn divide(limit: u64, storage: &mut Options) {
-    let working = WORKING_BYTES.clamp(limit / 4, limit / 8 * WORKING_EIGHTHS);
-    storage.keys_bytes = i64::try_from(limit - working).unwrap_or(i64::MAX);
-    let values = limit.saturating_sub(WORKING_MIN).max(limit / VALUES_PART);
+    let keys = (limit.saturating_sub(BASE_BYTES) / 8 * KEYS_EIGHTHS).max(limit / KEYS_PART_MIN);
+    storage.keys_bytes = i64::try_from(keys).unwrap_or(i64::MAX);
+    let values =
+        limit.saturating_sub(WORKING_MIN).clamp(limit / VALUES_PART, limit / 8 * VALUES_EIGHTHS);
     storage.values_bytes = i64::try_from(values).unwrap_or(i64::MAX);
     storage.written_bytes = (limit / 16).max(storage.sled_cache_bytes);
     storage.checkpoint_bytes = storage.checkpoint_bytes.min(storage.written_bytes);
@@ -80,7 +86,7 @@ mod tests {
     #[test]
     fn under_a_small_limit_values_make_room_for_work_and_keys_keep_theirs() {
         for (limit, keys, values) in
-            [(256, 96, 16), (384, 144, 32), (512, 192, 160), (1024, 384, 384)]
+            [(64, 16, 4), (256, 120, 16), (384, 200, 32), (512, 280, 160), (1024, 600, 384)]
         {
             let mut storage = Options::new("");
             divide(limit << 20, &mut storage);

@@ -6,6 +6,7 @@ mod heal;
 mod memory;
 mod node_config;
 mod notify;
+mod repair;
 mod replace;
 mod server;
 
@@ -123,6 +124,7 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
         TokenProvider::from_flag(&config.auth_token).map_err(ServeError::AuthToken)?;
     let traffic = TrafficByUrl::default();
     let dialer = Dialer::new(&config, &config.peer_tls)?.counting(traffic.clone());
+    repair::restart_at_damage(Path::new(&config.data_dir));
     let server = Server::start(&config)?;
     let started = tokio::select! {
         started = server.start_member(&config, &dialer, traffic, token_provider) => Ok(started?),
@@ -137,10 +139,14 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
             return end;
         }
     };
+    repair::note_start(Path::new(&config.data_dir));
     let served = tokio::select! {
         error = server.serve_member(&member, &config) => Err(error),
         signal = signals.received() => Ok(ExitReason::Signal(signal)),
         error = until_displaced(&member.app.node, &config) => Err(error),
+        () = repair::until_state_is_in_the_way(&member.app.node) => {
+            again::start_again("the disk has no room to catch up; starting again to fetch another member's state in place of this one's")
+        }
         ending = member.app.node.ended() => match ending {
             Ending::Removed => Ok(ExitReason::Removed),
             Ending::Outdated => {

@@ -36,7 +36,7 @@ use crate::net::listen::{ConnectionLimit, ConnectionRules, Listener, OverTls};
 use crate::net::peer_layer::PeerGrpcService;
 use crate::net::shutdown::Shutdown;
 use crate::quota;
-use crate::report::Reporter;
+use crate::report::{REPAIRING, Reporter};
 use crate::services;
 
 /// Pause between two attempts to publish this member's name and client URLs.
@@ -226,6 +226,9 @@ impl Server {
                 match service {
                     None => http.call(ListenerKind::Peer, request).await,
                     Some(Some(service)) => service.call(request).await,
+                    Some(None) if kelson_raft::is_repairing() => {
+                        Status::unavailable(REPAIRING).into_http()
+                    }
                     Some(None) => Status::unavailable("the member is starting").into_http(),
                 }
             }

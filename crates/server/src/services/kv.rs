@@ -107,7 +107,7 @@ impl KvService {
         let caller = self.admission.admit_call(info, false)?;
         caller.call.note_range(&request.key, &Bytes::new());
         let cost = quota::put_cost(&request);
-        self.quota.admit(cost).await?;
+        let _admitted = self.quota.admit(cost).await?;
         validate::put(&request)?;
         let (mut response, revision) = caller.put(request).await?;
         caller.keep(sizes::of_keys(response.prev_kv.as_slice()), false);
@@ -144,7 +144,7 @@ impl KvService {
             caller.call.notes().audited = Audited::OnlyReads;
         }
         let cost = quota::txn_cost(&request);
-        self.quota.admit(cost).await?;
+        let _admitted = self.quota.admit(cost).await?;
         validate::txn(&request, self.app.limits.max_txn_ops)?;
         let durations = &self.app.metrics.grpc;
         let durations = if is_read_only { &durations.read_only_txn } else { &durations.txn };

@@ -126,7 +126,7 @@ impl Lease for LeaseService {
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
         let (caller, mut request) = self.admission.admit(request)?;
-        self.quota.admit(LEASE_COST).await?;
+        let _admitted = self.quota.admit(LEASE_COST).await?;
         if request.id == kelson_api::MIRROR_LEASE {
             caller.require_admin().await?;
             let lease = format!("{:x}", request.id);

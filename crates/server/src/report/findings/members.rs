@@ -18,6 +18,9 @@ const CLOCK_MS: u64 = 1000;
 /// So many elections or crashes within this time are a finding.
 const REPEATED: usize = 3;
 const LATELY_MS: i64 = 10 * 60_000;
+/// What a member answers the others while it has no state.
+pub(crate) const REPAIRING: &str =
+    "the member is fetching another member's state in place of its own";
 
 fn has_leader(report: &Report) -> bool {
     report.states().any(|(_, state)| state.has_leader)
@@ -114,10 +117,16 @@ impl Findings {
         let count = |code| {
             state.events.iter().filter(|it| it.code == code && is_recent(it.unix_ms)).count()
         };
-        if count("damage") > 0 {
-            let evidence = "It has set its state aside, and rebuilds it from its log.".to_owned();
-            let fix =
-                "Its log names the file. Check its disk, and delete member/state.bad-N afterwards.";
+        if count("damage") > 0 || !state.damaged_states.is_empty() {
+            let evidence =
+                "It has got its state back from its log or from another member.".to_owned();
+            let fix = &match &state.damaged_states[..] {
+                [] => "Its log names the file. Check its disk.".to_owned(),
+                kept => format!(
+                    "Its log names the file. Check its disk, and then delete {}.",
+                    kept.join(" and ")
+                ),
+            };
             self.add(
                 "damage",
                 false,
@@ -235,6 +244,19 @@ impl Findings {
         let (Member { id, name, error, .. }, asked) = (member, &report.served_by);
         if member.has_other_leader && !has_leader(report) {
             return;
+        }
+        if error.contains(REPAIRING) {
+            let evidence =
+                "Its own is damaged, or has no room to catch up. It serves no clients meanwhile."
+                    .to_owned();
+            let fix = "It returns by itself. If that takes long, its log says what it waits for.";
+            return self.add(
+                "repair",
+                true,
+                format!("{name} is repairing its state"),
+                evidence,
+                fix,
+            );
         }
         let mut others = String::new();
         for (other, state) in report.states().filter(|(other, _)| other != asked) {

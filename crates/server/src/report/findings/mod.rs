@@ -12,6 +12,7 @@ use kelson_api::order::OrderBy;
 use super::keys;
 use super::model::{Finding, Member, OLDER_VERSION, Report, State};
 use super::tables::{duration, size};
+pub(crate) use members::REPAIRING;
 
 const SLOW_SYNC_MS: f64 = 50.0;
 /// Stops within five seconds from which they explain slow syncs: in half of the usual periods of 100 ms.
@@ -219,7 +220,8 @@ impl Findings {
         }
         if state.is_disk_full {
             let evidence = format!("{} are free.", size(state.disk_free_bytes.unwrap_or(0) as f64));
-            let fix = "Delete other files there, or enlarge it. The member recovers by itself.";
+            let fix = "Delete other files there, enlarge it, or delete keys and run `kelson compaction REVISION`. \
+                       The member recovers by itself.";
             self.add("full-disk", true, format!("The disk of {name} is full"), evidence, fix);
         }
         if state.quota_bytes > 0 && state.database_bytes >= state.quota_bytes / 5 * 4 {
