@@ -335,6 +335,9 @@ pub struct DescribeReply {
     pub disk_room: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "21")]
     pub state_bytes: ::core::option::Option<u64>,
+    /// The index of the last entry that its state has on disk.
+    #[prost(uint64, tag = "22")]
+    pub durable_index: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KnownIdentity {

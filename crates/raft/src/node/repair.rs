@@ -14,7 +14,7 @@ use kelson_api::peer::repair_client::RepairClient;
 use kelson_api::peer::snapshot_part::Part;
 use kelson_api::peer::{FetchRequest, KnownIdentity, SnapshotHeader, SnapshotPart};
 use kelson_storage::{
-    Addresses, DiskSpace, LogId, ReceivedState, TRANSFER_VERSION, repair, with_real_paths,
+    Addresses, DataDir, DiskSpace, LogId, ReceivedState, TRANSFER_VERSION, repair, with_real_paths,
 };
 use tonic::{Code, Status, Streaming};
 
@@ -66,6 +66,15 @@ enum Failure {
     /// It will not later either.
     Refused(String),
     NotNow(String),
+    /// This member's disk is too small for it.
+    NoRoom(String),
+}
+
+impl Failure {
+    fn reason(&self) -> &str {
+        let (Self::Refused(reason) | Self::NotNow(reason) | Self::NoRoom(reason)) = self;
+        reason
+    }
 }
 
 fn not_now(reason: impl ToString) -> Failure {
@@ -117,16 +126,15 @@ pub(super) async fn replace_damaged(
     loop {
         let mut reasons = Vec::new();
         let mut may_wait = false;
+        let mut advice =
+            "start the other members; if all have lost theirs, restore a backup".to_owned();
         for url in &urls {
-            let (Failure::Refused(reason) | Failure::NotNow(reason)) =
-                &match fetch(config, own, url, Own::Damaged).await {
-                    Ok(()) => return Ok(true),
-                    Err(failure) => {
-                        may_wait |= matches!(failure, Failure::NotNow(_));
-                        failure
-                    }
-                };
-            reasons.push(format!("{url}: {reason}"));
+            let Err(failure) = fetch(config, own, url, Own::Damaged).await else { return Ok(true) };
+            may_wait |= !matches!(failure, Failure::Refused(_));
+            if let Failure::NoRoom(reason) = &failure {
+                advice.clone_from(reason);
+            }
+            reasons.push(format!("{url}: {}", failure.reason()));
         }
         let reasons = reasons.join("; ");
         if !may_wait {
@@ -135,11 +143,7 @@ pub(super) async fn replace_damaged(
         }
         if reminded.is_none_or(|at| at.elapsed() >= REMINDER) {
             reminded = Some(Instant::now());
-            tracing::warn!(
-                reasons,
-                "waiting for another member's state: start the other members; if all have lost theirs, \
-                 restore a backup"
-            );
+            tracing::warn!(reasons, "waiting for another member's state: {advice}");
         }
         (config.start_report)("waiting for another member's state");
         tokio::time::sleep(pause).await;
@@ -157,10 +161,10 @@ pub(super) async fn replace_superseded(
     for url in other_urls(config, own).await? {
         match fetch(config, own, &url, Own::Superseded).await {
             Ok(()) => break,
-            Err(Failure::Refused(reason) | Failure::NotNow(reason)) => {
+            Err(failure) => {
                 tracing::warn!(
                     url,
-                    reason,
+                    reason = failure.reason(),
                     "another member's state cannot take the place of this one's"
                 );
             }
@@ -194,6 +198,13 @@ async fn other_urls(config: &NodeConfig, own: &OwnLog) -> Result<BTreeSet<String
 /// Receives and installs the state of the member at `url`.
 async fn fetch(config: &NodeConfig, own: &mut OwnLog, url: &str, kind: Own) -> Result<(), Failure> {
     let needed = if kind == Own::Damaged { own.log.purged() } else { own.log.last_id() };
+    let is_simulated = config.simulated.is_some();
+    let described = join::describe(&config.connect, url).await.map_err(not_now)?;
+    let Some(bytes) = described.state_bytes else {
+        return Err(Failure::Refused("it runs etcd, or an earlier version of Kelson".to_owned()));
+    };
+    let data_dir = Arc::clone(&own.data_dir);
+    blocking(is_simulated, move || check_room(&data_dir, bytes, kind)).await?;
     let (header, mut parts) = begin(config, own, url, needed).await?;
     let theirs = wire::decode_vote(header.leader.as_ref())?;
     let applied = wire::decode_log_id(header.applied.as_ref());
@@ -201,24 +212,9 @@ async fn fetch(config: &NodeConfig, own: &mut OwnLog, url: &str, kind: Own) -> R
     {
         return Err(Failure::Refused("its state does not fit this member's log".to_owned()));
     }
-    let is_simulated = config.simulated.is_some();
     let data_dir = Arc::clone(&own.data_dir);
     let options = config.storage.clone();
     let prepare = move || {
-        repair::clear(&data_dir).map_err(not_now)?;
-        let own_bytes = repair::state_bytes(&data_dir);
-        let freed = if kind == Own::Superseded { own_bytes } else { 0 };
-        if let Some(disk) = DiskSpace::of(data_dir.member_dir())
-            && let Some(lacking @ 1..) =
-                (header.size_hint + disk.wanted_bytes / 2).checked_sub(disk.free_bytes + freed)
-        {
-            let state = with_real_paths(&disk.dir.join("state").display().to_string()).to_string();
-            return Err(not_now(format!(
-                "its state needs {} MiB more on this disk: enlarge that, or move {state} ({} MiB) to another one",
-                lacking.div_ceil(1 << 20),
-                own_bytes >> 20
-            )));
-        }
         if kind == Own::Superseded {
             tracing::warn!(
                 bytes = header.size_hint,
@@ -269,6 +265,24 @@ async fn fetch(config: &NodeConfig, own: &mut OwnLog, url: &str, kind: Own) -> R
     Ok(())
 }
 
+/// Removes what an earlier attempt has left, and checks that a state of `bytes` fits. Blocks.
+fn check_room(data_dir: &DataDir, bytes: u64, kind: Own) -> Result<(), Failure> {
+    repair::clear(data_dir).map_err(not_now)?;
+    let own_bytes = repair::state_bytes(data_dir);
+    let freed = if kind == Own::Superseded { own_bytes } else { 0 };
+    let Some(disk) = DiskSpace::of(data_dir.member_dir()) else { return Ok(()) };
+    let lacking = (bytes + disk.wanted_bytes / 2).saturating_sub(disk.free_bytes + freed);
+    if lacking == 0 {
+        return Ok(());
+    }
+    let state = with_real_paths(&disk.dir.join("state").display().to_string()).to_string();
+    Err(Failure::NoRoom(format!(
+        "it needs {} MiB more on this disk: enlarge that, or move {state} ({} MiB) to another one",
+        lacking.div_ceil(1 << 20),
+        own_bytes >> 20
+    )))
+}
+
 /// Asks for a state that has the entry `needed`.
 async fn begin(
     config: &NodeConfig,
@@ -276,10 +290,6 @@ async fn begin(
     url: &str,
     needed: LogId,
 ) -> Result<(SnapshotHeader, Streaming<SnapshotPart>), Failure> {
-    let described = join::describe(&config.connect, url).await.map_err(not_now)?;
-    if described.state_bytes.is_none() {
-        return Err(Failure::Refused("it runs etcd, or an earlier version of Kelson".to_owned()));
-    }
     let storage_uuid = Bytes::copy_from_slice(&own.data_dir.storage_uuid());
     let request = FetchRequest {
         cluster_id: own.identity.cluster_id,

@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::channel::mpsc;
 use futures::{FutureExt, SinkExt};
-use kelson_api::peer::{SnapshotHeader, SnapshotPart, TransferPosition, snapshot_part::Part};
+use kelson_api::peer::{
+    DescribeReply, SnapshotHeader, SnapshotPart, TransferPosition, snapshot_part::Part,
+};
 use kelson_storage::{Fatal, StateSender};
 use tokio::time::Instant;
 use tonic::Status;
@@ -30,9 +32,9 @@ const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 
 /// The newest version of a state that a member can receive.
-pub(super) async fn version_of(link: &Link) -> Result<u32, Status> {
+pub(super) async fn describe(link: &Link) -> Result<DescribeReply, Status> {
     let described = link.describe(DESCRIBE_TIMEOUT).await;
-    Ok(described.ok_or_else(|| Status::unavailable("the member does not answer"))?.transfer_version)
+    described.ok_or_else(|| Status::unavailable("the member does not answer"))
 }
 
 pub(crate) fn header(
@@ -72,7 +74,7 @@ impl Outgoing {
         vote: &Vote,
         link: &Link,
     ) -> Result<Self, Status> {
-        let (reader, version) = (transfers.reader.clone(), version_of(link).await?);
+        let (reader, version) = (transfers.reader.clone(), describe(link).await?.transfer_version);
         let open = move || Ok::<_, Fatal>((reader.etcd_marker()?, reader.transfer_to(version)?));
         let (etcd_marker, state) =
             blocking(transfers.is_simulated, open).await.map_err(internal)?.map_err(internal)?;

@@ -403,6 +403,7 @@ impl Peer for PeerService {
             incoming: self.transfers.incoming_position(),
             disk_room: Some(self.proposer.disk_room(&self.reader)),
             state_bytes: Some(self.reader.charged_bytes().unsigned_abs()),
+            durable_index: self.reader.durable_applied().borrow().index,
             members,
         }))
     }

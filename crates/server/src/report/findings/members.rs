@@ -249,7 +249,7 @@ impl Findings {
             let evidence =
                 "Its own is damaged, or has no room to catch up. It serves no clients meanwhile."
                     .to_owned();
-            let fix = "It returns by itself. If that takes long, its log says what it waits for.";
+            let fix = "It returns by itself, once another member is up and its disk has room for a second state. Its log says what it waits for.";
             return self.add(
                 "repair",
                 true,
