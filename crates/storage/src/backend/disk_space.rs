@@ -117,7 +117,8 @@ mod tests {
     #[test]
     fn what_stays_free_grows_with_the_disk() {
         let (mib, gib) = (1 << 20, 1 << 30);
-        assert_eq!(wanted(64 * mib), 8 * mib);
+        assert_eq!(wanted(60 * mib), 20 * mib);
+        assert_eq!(wanted(100 * mib), 24 * mib);
         assert_eq!(wanted(2 * gib), 256 * mib);
         assert_eq!(wanted(10 * gib), 256 * mib);
         assert_eq!(wanted(25 * gib), gib / 2);

@@ -52,6 +52,9 @@ pub(crate) fn ticket(state: &State, revision: i64) -> CompactionTicket {
     CompactionTicket { revision, finished: state.persister().finished_compaction() }
 }
 
+/// How often a compaction looks whether a snapshot is loaded.
+const LOADING_PAUSE: Duration = Duration::from_millis(10);
+
 /// How fast a compaction runs. The defaults are etcd's; flags can change them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompactionPace {
@@ -82,6 +85,14 @@ fn compact(state: &State, revision: i64, epoch: u64, pace: CompactionPace) -> bo
             let mut index = state.index.write();
             if state.compaction.epoch() != epoch {
                 return true;
+            }
+            if state.is_loading() {
+                // The index is empty, and a new epoch follows.
+                drop(index);
+                if state.compaction.pause(LOADING_PAUSE) {
+                    continue;
+                }
+                return false;
             }
             let step = Instant::now();
             after = index.compact(revision, after.as_deref(), STEP, &mut removed_rows);

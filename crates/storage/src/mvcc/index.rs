@@ -125,16 +125,24 @@ pub(crate) struct Index {
     unloaded: i64,
     costs: KeyCosts,
     usage: Usage,
+    /// The number of keys that [`Index::take_keys`] has removed.
+    taken: u64,
 }
 
 impl Index {
+    /// Moves all keys out, and leaves their number and size behind for those who only report them.
+    pub(crate) fn take_keys(&mut self) -> Self {
+        let usage = self.usage.clone();
+        let figures = Self { in_use: self.in_use, taken: self.live(), usage, ..Self::default() };
+        std::mem::replace(self, figures)
+    }
     pub(crate) fn get(&self, key: &[u8]) -> Option<&IndexEntry> {
         self.entries.get(key)
     }
 
     /// Number of keys that exist at the newest revision.
     pub(crate) fn live(&self) -> u64 {
-        self.entries.live()
+        self.entries.live() + self.taken
     }
 
     /// Bytes of all retained revisions.

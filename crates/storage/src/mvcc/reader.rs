@@ -483,6 +483,11 @@ impl Reader {
         self.state.index.read().usage().clone()
     }
 
+    /// The size of a key with its newest value, or 0. Reads no disk. Unit: bytes.
+    pub fn size_of(&self, key: &[u8]) -> usize {
+        self.state.index.read().get(key).map_or(0, |entry| entry.size() as usize)
+    }
+
     /// Number of keys that exist at the store revision.
     pub fn key_count(&self) -> u64 {
         self.state.index.read().live()

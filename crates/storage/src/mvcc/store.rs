@@ -231,6 +231,8 @@ impl Store {
         let end = Position { revision: self.state.current(), entry: id.index };
         self.state.journal.lock().add(noted, end);
         *self.state.applied.write() = id;
+        // The log may serve again, for example that of another leader.
+        self.state.was_transfer_refused.store(false, Ordering::Relaxed);
         self.state.chains.write().push(id.index, chain);
         if self.scratch.capacity() > SCRATCH_MAX {
             self.scratch = Vec::new();
@@ -265,7 +267,7 @@ impl Store {
             let mut index = state.index.write();
             let mut leases = state.leases.write();
             state.is_loading.store(true, Ordering::Relaxed);
-            (std::mem::take(&mut index), std::mem::take(&mut leases))
+            (index.take_keys(), std::mem::take(&mut leases))
         };
         drop(unloaded);
         let (mut loaded, persister) = match load(state.memory.loading_max()) {

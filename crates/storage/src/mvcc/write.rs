@@ -25,8 +25,9 @@ const UNPACKED_MAX: usize = 1 << 20;
 /// An event takes about 400 bytes, so one revision in the feed takes up to a tenth of the memory for keys.
 const KEY_BYTES_PER_EVENT: i64 = 4096;
 const EVENTS_MIN: i64 = 16_384;
-/// An entry with more rows goes to the persister in parts of this many.
+/// An entry goes to the persister in parts of at most so many rows, and about so many bytes.
 const PART_ROWS: usize = 4096;
+const PART_BYTES: usize = 16 << 20;
 
 /// The changes of a put; `None` keeps the current value or lease.
 pub(crate) struct Put<'a> {
@@ -273,7 +274,7 @@ impl<'a> CommandWriter<'a> {
         self.delta.rows.push(row);
         self.changes += 1;
         let overflows = self.changes == self.events_max();
-        if overflows || self.delta.rows.len() >= PART_ROWS {
+        if overflows || self.delta.rows.len() >= PART_ROWS || self.delta.bytes >= PART_BYTES {
             self.pass_on(self.revision_before)?;
             // Otherwise the feed would keep all revisions of an entry, such as the ends of many leases.
             self.state.feed.hand_over(self.revision_before);

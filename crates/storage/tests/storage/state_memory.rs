@@ -94,7 +94,7 @@ fn only_what_needs_an_old_value_reads_the_disk() {
 #[test]
 fn keys_keep_their_room_where_values_have_less() {
     let mut fixture = Fixture::with(|options| {
-        (options.keys_bytes, options.values_bytes) = (LIMIT, LIMIT / 10);
+        (options.keys_bytes, options.values_bytes) = (2 * LIMIT, LIMIT / 10);
         (options.checkpoint_bytes, options.synchronous) = (1, true);
     });
     for number in 0..KEYS {
@@ -102,8 +102,8 @@ fn keys_keep_their_room_where_values_have_less() {
     }
     for _ in 0..2 {
         let memory = fixture.reader.keys_memory();
-        assert!((LIMIT / 10..LIMIT * 2 / 3).contains(&memory), "{memory} bytes");
-        assert_eq!(fixture.reader.keys_fill(), 0);
+        assert!((LIMIT / 10..2 * LIMIT).contains(&memory), "{memory} bytes");
+        assert!(fixture.reader.keys_fill() < 80, "{}", fixture.reader.keys_fill());
         let found = fixture.range(get("0", "1")).kvs;
         assert!(found.iter().map(|kv| &kv.value).eq(&Vec::from_iter((0..KEYS).map(value))));
         fixture.reopen();

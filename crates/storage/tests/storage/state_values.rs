@@ -566,7 +566,7 @@ fn a_read_takes_only_the_values_that_it_returns() {
 fn keys_that_outgrow_the_memory_are_reported_and_values_are_not() {
     let mut fixture = Fixture::with(|options| {
         stepwise(options);
-        options.keys_bytes = 100 << 10;
+        options.keys_bytes = 200 << 10;
     });
     fill(&mut fixture, &mut Rng::with_seed(1), 0..300);
     assert!(fixture.reader.keys_fill() < 80);

@@ -76,7 +76,9 @@ impl<D: DurableLog> StateWriter<D> {
     /// Free space that the next checkpoint may need. Unit: bytes.
     pub(super) fn needed_bytes(&self) -> u64 {
         let tree_bytes = self.shared.footprint.lock().tree_bytes;
-        let leaves = (self.thinned_bytes + self.last_extra_bytes).min(tree_bytes);
+        let estimate = self.thinned_bytes + self.last_extra_bytes;
+        // At most the whole tree is written again, if its size is known.
+        let leaves = if tree_bytes == 0 { estimate } else { estimate.min(tree_bytes) };
         self.delta_bytes + self.moved_bytes + leaves + ROOM_BYTES
     }
 
