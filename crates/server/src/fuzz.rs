@@ -109,7 +109,7 @@ fn op(kind: u8, bytes: &[u8]) -> Option<Op> {
     Some(match kind {
         0 => {
             let request = PutRequest::decode(bytes).ok()?;
-            assert_ne!(quota::put_cost(&request), quota::Cost::default());
+            assert_ne!(quota::put_cost(&request, &|_| 0), quota::Cost::default());
             validate::put(&request).ok()?;
             Op::Put(request)
         }
@@ -120,7 +120,7 @@ fn op(kind: u8, bytes: &[u8]) -> Option<Op> {
         }
         2 => {
             let request = TxnRequest::decode(bytes).ok()?;
-            let cost = quota::txn_cost(&request);
+            let cost = quota::txn_cost(&request, &|_| 0);
             validate::txn(&request, Limits::default().max_txn_ops).ok()?;
             if validate::is_read_only(&request) {
                 assert_eq!(cost, quota::Cost::default(), "reading costs nothing");

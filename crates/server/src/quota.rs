@@ -22,7 +22,10 @@ use crate::app::App;
 const KEY_OVERHEAD: usize = 256;
 
 /// What a lease costs.
-pub(crate) const LEASE_COST: Cost = Cost { bytes: 64, memory: 640 };
+pub(crate) const LEASE_COST: Cost = Cost { bytes: 64, memory: 640, kept: 0 };
+
+/// A value that a put keeps is in memory as the old row, the new one, and twice in the checkpoint.
+const KEPT_COPIES: i64 = 4;
 
 /// A write takes its bytes in the log, in the state, and in the reserve for rewriting the state.
 const DISK_COPIES: u64 = 3;
@@ -43,32 +46,45 @@ pub(crate) struct Cost {
     bytes: i64,
     /// To the memory that cannot be given back.
     memory: i64,
+    /// The part of `memory` that `ignore_value` needs, only until the next checkpoint.
+    kept: i64,
 }
 
 impl Cost {
     fn plus(self, other: Self) -> Self {
-        Self { bytes: self.bytes + other.bytes, memory: self.memory + other.memory }
+        Self {
+            bytes: self.bytes + other.bytes,
+            memory: self.memory + other.memory,
+            kept: self.kept + other.kept,
+        }
     }
 }
 
+/// `size_of` tells the current size of a key with its value, which `ignore_value` writes again.
 #[must_use]
-pub(crate) fn put_cost(request: &PutRequest) -> Cost {
-    let bytes = (KEY_OVERHEAD + request.key.len() + request.value.len()) as i64;
-    Cost { bytes, memory: put_memory(&request.key) }
+pub(crate) fn put_cost(request: &PutRequest, size_of: &impl Fn(&[u8]) -> usize) -> Cost {
+    let old = if request.ignore_value { size_of(&request.key) } else { 0 };
+    let bytes = (KEY_OVERHEAD + request.key.len() + request.value.len() + old) as i64;
+    let kept = KEPT_COPIES * old as i64;
+    Cost { bytes, memory: put_memory(&request.key) + kept, kept }
 }
 
 /// A transaction costs as much as its more expensive branch.
 #[must_use]
-pub(crate) fn txn_cost(request: &TxnRequest) -> Cost {
-    let success = branch_cost(&request.success);
-    let failure = branch_cost(&request.failure);
-    Cost { bytes: success.bytes.max(failure.bytes), memory: success.memory.max(failure.memory) }
+pub(crate) fn txn_cost(request: &TxnRequest, size_of: &impl Fn(&[u8]) -> usize) -> Cost {
+    let success = branch_cost(&request.success, size_of);
+    let failure = branch_cost(&request.failure, size_of);
+    Cost {
+        bytes: success.bytes.max(failure.bytes),
+        memory: success.memory.max(failure.memory),
+        kept: success.kept.max(failure.kept),
+    }
 }
 
-fn branch_cost(ops: &[RequestOp]) -> Cost {
+fn branch_cost(ops: &[RequestOp], size_of: &impl Fn(&[u8]) -> usize) -> Cost {
     let costs = ops.iter().map(|op| match &op.request {
-        Some(Request::RequestPut(request)) => put_cost(request),
-        Some(Request::RequestTxn(request)) => txn_cost(request),
+        Some(Request::RequestPut(request)) => put_cost(request, size_of),
+        Some(Request::RequestTxn(request)) => txn_cost(request, size_of),
         Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => Cost::default(),
     });
     costs.fold(Cost::default(), Cost::plus)
@@ -137,7 +153,7 @@ impl Quota {
     fn count(&self, cost: Cost) -> (Admitted<'_>, Cost) {
         let bytes = self.pending_bytes.fetch_add(cost.bytes, Ordering::Relaxed);
         let memory = self.pending_memory.fetch_add(cost.memory, Ordering::Relaxed);
-        (Admitted { quota: self, cost }, cost.plus(Cost { bytes, memory }))
+        (Admitted { quota: self, cost }, cost.plus(Cost { bytes, memory, kept: 0 }))
     }
 
     fn take_credit(&self, bytes: i64) -> bool {
@@ -155,8 +171,13 @@ impl Quota {
             if quota_room < cost.bytes {
                 break Lack::Quota;
             }
-            if app.reader.keys_room() < cost.memory {
+            let keys_room = app.reader.keys_room();
+            if keys_room < cost.memory - cost.kept {
                 break Lack::Memory;
+            }
+            // Smaller requests still fit, so this is no case for the alarm.
+            if keys_room < cost.memory {
+                return Err(Error::RequestTooLarge);
             }
             let disk_room = self.disk_room(cost).await;
             let is_last_try = Instant::now() >= deadline || has_alarm(app);
@@ -293,8 +314,10 @@ mod tests {
 
     #[test]
     fn a_put_costs_its_bytes_and_a_fixed_share() {
-        assert_eq!(put_cost(&put("", "")).bytes, 256);
-        assert_eq!(put_cost(&put("abc", "12345")).bytes, 264);
+        assert_eq!(put_cost(&put("", ""), &|_| 1000).bytes, 256);
+        assert_eq!(put_cost(&put("abc", "12345"), &|_| 1000).bytes, 264);
+        let keeping = PutRequest { ignore_value: true, ..put("abc", "") };
+        assert_eq!(put_cost(&keeping, &|_| 1000).bytes, 1259);
     }
 
     #[test]
@@ -308,12 +331,12 @@ mod tests {
             success: vec![op(Request::RequestPut(put("a", "1"))), op(Request::RequestTxn(nested))],
             failure: vec![op(Request::RequestDeleteRange(Default::default()))],
         };
-        assert_eq!(txn_cost(&request).bytes, 2 * 258);
+        assert_eq!(txn_cost(&request, &|_| 0).bytes, 2 * 258);
         let reading = TxnRequest {
             success: vec![op(Request::RequestRange(Default::default()))],
             ..Default::default()
         };
-        assert_eq!(txn_cost(&reading), Cost::default());
+        assert_eq!(txn_cost(&reading, &|_| 0), Cost::default());
     }
 
     #[test]

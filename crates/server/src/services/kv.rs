@@ -106,7 +106,7 @@ impl KvService {
     ) -> Result<PutResponse, Status> {
         let caller = self.admission.admit_call(info, false)?;
         caller.call.note_range(&request.key, &Bytes::new());
-        let cost = quota::put_cost(&request);
+        let cost = quota::put_cost(&request, &|key| self.app.reader.size_of(key));
         let _admitted = self.quota.admit(cost).await?;
         validate::put(&request)?;
         let (mut response, revision) = caller.put(request).await?;
@@ -143,7 +143,7 @@ impl KvService {
         if is_read_only {
             caller.call.notes().audited = Audited::OnlyReads;
         }
-        let cost = quota::txn_cost(&request);
+        let cost = quota::txn_cost(&request, &|key| self.app.reader.size_of(key));
         let _admitted = self.quota.admit(cost).await?;
         validate::txn(&request, self.app.limits.max_txn_ops)?;
         let durations = &self.app.metrics.grpc;

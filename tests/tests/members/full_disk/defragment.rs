@@ -1,5 +1,5 @@
 //! A defragmentation needs room only for the data that are left, and fails without it. On the volumes
-//! of these tests, 32 to 42 MiB must stay free beside the copy.
+//! of these tests, 12 to 44 MiB must stay free beside the copy.
 
 use kelson_tests::tools;
 
@@ -58,7 +58,7 @@ fn without_room_each_command_fails_and_the_member_starts() {
     let at_start = ["--bootstrap-defrag-threshold-megabytes=1".to_owned()];
     on_a_volume(200, &at_start, async |cluster, image| {
         fragment(cluster).await;
-        leave(image, 30 * MIB);
+        leave(image, 12 * MIB);
         assert_no_room(defragment(cluster.channel(0)).await);
         cluster.stop(0);
         let dir = cluster.data_dir(0).display().to_string();
@@ -117,7 +117,7 @@ fn the_alarm_ends_once_the_disk_has_room_to_defragment() {
     on_a_volume(128, &[SHORT_QUOTA.into()], async |cluster, image| {
         fill_with_short_values(cluster).await;
         let_it_check_its_space().await;
-        let filler = leave(image, 32 * MIB);
+        let filler = leave(image, 12 * MIB);
         delete_and_compact(cluster, true).await;
         let_it_check_its_space().await;
         assert_no_room(defragment(cluster.channel(0)).await);

@@ -3,6 +3,7 @@
 //! volumes are usable. A database that has reached its quota recovers on its own, too.
 
 mod defragment;
+mod large_values;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
