@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use kelson_storage::Position;
 
 use super::changes::{Catalog, Listed, Moment, MomentError, Moments};
-use super::folder::{Backup, Folder};
 use super::record::Record;
+use super::repository::{Backup, Folder};
 use super::utc::UtcTime;
 
 /// Which backups the user means.
@@ -185,8 +185,8 @@ impl Wish {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::folder::tests::backup;
     use crate::record::tests::record;
+    use crate::repository::tests::backup;
 
     fn time(day: u32) -> UtcTime {
         UtcTime::parse(&format!("2026-12-{day:02}")).expect("a time")

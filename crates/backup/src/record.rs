@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::history::History;
+use super::timeline::History;
 use super::utc::UtcTime;
 
 /// Facts about one backup.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::folder::Backup;
+use super::repository::Backup;
 use super::utc::UtcTime;
 
 const HOUR: u64 = 3600;
@@ -79,8 +79,8 @@ pub(super) fn fates<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::folder::tests::backup;
     use crate::record::tests::record;
+    use crate::repository::tests::backup;
 
     fn found(time: &str, revision: i64, verified: bool) -> Backup {
         backup(record(time, revision, verified))

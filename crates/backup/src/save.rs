@@ -8,10 +8,10 @@ use sha2::{Digest, Sha256};
 
 use super::encryption::Keys;
 use super::error::BackupError;
-use super::folder::Folder;
-use super::history::History;
 use super::record::{Cluster, Notes, Record};
+use super::repository::Folder;
 use super::streams::{AfterBytes, Hashed};
+use super::timeline::History;
 use super::utc::UtcTime;
 
 /// Level of the compression. Higher ones take much more processor time.

@@ -10,7 +10,7 @@ use kelson_api::authpb::{Role, User};
 use kelson_storage::{Position, Reader, Row, TableChange};
 use sha2::{Digest, Sha256};
 
-use super::lineage::Lineage;
+use super::current_timeline::Lineage;
 use crate::error::BackupError;
 use crate::utc::UtcTime;
 

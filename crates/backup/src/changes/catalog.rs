@@ -7,10 +7,10 @@ use kelson_api::order::OrderBy;
 use kelson_storage::Position;
 
 use super::file::{ChangeFile, files, reach};
+use crate::backend::Place;
 use crate::error::BackupError;
-use crate::folder::{Backup, Folder};
-use crate::history::{Cause, End, History, Parent, RAISE};
-use crate::place::Place;
+use crate::repository::{Backup, Folder};
+use crate::timeline::{Cause, End, History, Parent, RAISE};
 
 /// Backups, changes and their histories.
 #[derive(Debug)]
@@ -229,9 +229,9 @@ fn sort_in_former(backups: &mut [Backup]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::folder::tests::backup;
     use crate::record::Record;
     use crate::record::tests::record;
+    use crate::repository::tests::backup;
 
     #[test]
     fn a_former_restore_succeeds_only_what_had_ended() {

@@ -8,8 +8,8 @@ use kelson_api::order::OrderBy;
 
 use super::block::Mark;
 use super::file::ChangeFile;
+use crate::backend::Place;
 use crate::error::BackupError;
-use crate::place::Place;
 use crate::utc::UtcTime;
 
 /// Longest pause within one deletion. By default, Kubernetes gives a pod half of it to end. Unit: seconds.

@@ -13,9 +13,9 @@ use kelson_api::order::OrderBy;
 use kelson_storage::Position;
 
 use super::block::{Block, Blocks, Mark};
+use crate::backend::{ENCRYPTED, Place};
 use crate::error::BackupError;
-use crate::folder::NO_KEY;
-use crate::place::{ENCRYPTED, Place};
+use crate::repository::NO_KEY;
 use crate::utc::UtcTime;
 
 const ENDING: &str = ".changes";

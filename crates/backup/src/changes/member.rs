@@ -7,12 +7,12 @@ use kelson_api::order::OrderBy;
 use kelson_storage::Reader;
 
 use super::catalog::{Catalog, Listed};
-use super::lineage::Lineage;
+use super::current_timeline::Lineage;
 use super::resume::{Fit, fit};
 use crate::error::BackupError;
-use crate::folder::Folder;
-use crate::history::{Cause, History, Parent};
 use crate::record::Cluster;
+use crate::repository::Folder;
+use crate::timeline::{Cause, History, Parent};
 use crate::utc::UtcTime;
 
 /// A running member, as its backups see it.

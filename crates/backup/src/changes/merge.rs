@@ -11,11 +11,11 @@ use kelson_storage::etcd::{Database, DatabaseMetadata, SnapshotWriter};
 use kelson_storage::{AuthRows, LeaseRow, LeaseTimes, RevisionKey, Row, TableChange, TableOp};
 
 use super::block::{Block, ChangedRow};
-use super::moment::Moment;
+use super::point::Moment;
 use crate::AfterBytes;
 use crate::error::BackupError;
-use crate::folder::Folder;
-use crate::trial::unpack;
+use crate::repository::Folder;
+use crate::verification::unpack;
 
 /// TTL of a lease that was granted and ended between two blocks of f9b9dbb, so that only its keys are known.
 /// Unit: seconds.

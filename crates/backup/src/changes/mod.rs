@@ -2,9 +2,9 @@
 //! after they were made: rows of etcd's bucket `key`, and each change of a lease, a user or a role.
 //!
 //! - `block` and `file`: what is saved, and under which names. `catalog` sorts a place into histories.
-//! - `member` finds the `lineage` of a member, `resume` where it can go on, and `ship` saves its changes
-//!   with the `marks` of their times. `retention` removes what no backup needs.
-//! - `moments` finds a `moment` by its revision, by `times` or by a `deletion`, and `merge` makes a snapshot
+//! - `member` finds the `current_timeline` of a member, `resume` where it can go on, and `ship` saves its changes
+//!   with the `time_index` of their times. `retention` removes what no backup needs.
+//! - `points` finds a `point` by its revision, by `times` or by a `deletion`, and `merge` makes a snapshot
 //!   of it from a backup and the changes after that.
 //!
 //! A new leader continues the last file only if it has the same state there, and all changes since. Otherwise
@@ -12,27 +12,27 @@
 
 mod block;
 mod catalog;
+mod current_timeline;
 mod deletion;
 mod file;
-mod lineage;
-mod marks;
 mod member;
 mod merge;
-mod moment;
-mod moments;
+mod point;
+mod points;
 mod resume;
 mod retention;
 mod ship;
+mod time_index;
 mod times;
 
 pub use block::{Block, Blocks, ChangedRow, Lease, LeaseChanges, Mark, Seal, Users, fuzz};
 pub use catalog::{Catalog, Listed};
+pub use current_timeline::Lineage;
 pub use file::ChangeFile;
-pub use lineage::Lineage;
-pub use marks::Marks;
 pub use member::Member;
-pub use moment::Moment;
-pub use moments::{MomentError, Moments, Range, Stretch};
+pub use point::Moment;
+pub use points::{MomentError, Moments, Range, Stretch};
 pub use retention::Superseded;
 pub(crate) use retention::remove_strays;
 pub use ship::{Hold, Shipper};
+pub use time_index::Marks;

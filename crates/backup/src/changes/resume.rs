@@ -9,11 +9,11 @@ use kelson_storage::{Position, Reader, RevisionPin, TableOp};
 
 use super::block::{Mark, Seal};
 use super::catalog::Catalog;
+use super::current_timeline::Lineage;
 use super::file::ChangeFile;
-use super::lineage::Lineage;
+use crate::backend::Place;
 use crate::error::BackupError;
-use crate::folder::Backup;
-use crate::place::Place;
+use crate::repository::Backup;
 
 /// Rows that are read in one step. Unit: bytes.
 const STEP: usize = 4 << 20;

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::catalog::Catalog;
 use super::file::ChangeFile;
 use crate::error::BackupError;
-use crate::folder::{Backup, Folder};
 use crate::record::{Cluster, Record};
+use crate::repository::{Backup, Folder};
 use crate::retention::{Fate, Keep, fates};
 use crate::utc::UtcTime;
 
@@ -111,8 +111,8 @@ pub(crate) fn remove_strays(
 mod tests {
     use super::super::file::tests::file;
     use super::*;
-    use crate::folder::tests::backup;
     use crate::record::tests::record;
+    use crate::repository::tests::backup;
 
     fn found(revision: i64, chain: &str) -> Backup {
         backup(Record { chain: Some(chain.to_owned()), ..record("2026-12-01", revision, true) })

@@ -7,14 +7,14 @@ use kelson_storage::{Position, Reader, RevisionPin, Row};
 
 use super::block::{Block, ChangedRow, Mark, Seal};
 use super::catalog::Catalog;
+use super::current_timeline::Lineage;
 use super::file::ChangeFile;
-use super::lineage::Lineage;
-use super::marks::Marks;
 use super::member::Member;
 use super::resume::{Fit, Start, fit};
+use super::time_index::Marks;
+use crate::backend::Place;
 use crate::error::BackupError;
-use crate::folder::Folder;
-use crate::place::Place;
+use crate::repository::Folder;
 use crate::streams::AfterBytes;
 use crate::utc::UtcTime;
 

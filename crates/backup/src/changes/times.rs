@@ -6,8 +6,8 @@ use kelson_storage::Position;
 
 use super::block::Mark;
 use super::file::ChangeFile;
+use crate::backend::Place;
 use crate::error::BackupError;
-use crate::place::Place;
 use crate::utc::UtcTime;
 
 /// f9b9dbb noted the revision about once a second, so it may have left one out.

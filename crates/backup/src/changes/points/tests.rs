@@ -6,8 +6,8 @@ use kelson_api::mvccpb::KeyValue;
 use super::super::block::tests::block;
 use super::super::file::tests::{X, Y, file};
 use super::*;
-use crate::folder::tests::at;
 use crate::record::tests::record;
+use crate::repository::tests::at;
 
 /// A backup. Revision N is the newest one N seconds after half past six.
 fn found(revision: i64, chain: &str) -> Found {

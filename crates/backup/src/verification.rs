@@ -11,8 +11,8 @@ use sha2::{Digest, Sha256};
 
 use super::AfterBytes;
 use super::error::BackupError;
-use super::folder::Folder;
 use super::record::Record;
+use super::repository::Folder;
 use super::streams::{Hashed, SteadyFile};
 
 /// Bytes that are unpacked in one step.

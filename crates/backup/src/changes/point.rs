@@ -7,8 +7,8 @@ use kelson_storage::Position;
 use super::block::{Block, Seal};
 use super::file::ChangeFile;
 use crate::error::BackupError;
-use crate::folder::Folder;
 use crate::record::Record;
+use crate::repository::Folder;
 
 /// A moment that can be restored.
 #[derive(Debug)]

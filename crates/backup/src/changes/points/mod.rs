@@ -8,11 +8,11 @@ use kelson_storage::Position;
 use super::catalog::Catalog;
 use super::deletion::{Deletion, missing_after};
 use super::file::{ChangeFile, distinct, reach};
-use super::moment::Moment;
+use super::point::Moment;
 use super::times::{self, Span};
 use crate::error::BackupError;
-use crate::folder::{Folder, Found};
 use crate::record::Record;
+use crate::repository::{Folder, Found};
 use crate::utc::UtcTime;
 
 /// Why a moment cannot be restored.

@@ -9,14 +9,14 @@ use super::changes::{Catalog, Member, Superseded, remove_strays};
 use super::encryption::Keys;
 use super::error::BackupError;
 use super::files::{self, PART};
-use super::folder::{Backup, Folder};
-use super::history::History;
 use super::record::{Notes, Record};
+use super::repository::{Backup, Folder};
 use super::retention::Keep;
 use super::save::save;
 use super::streams::AfterBytes;
-use super::trial::verify;
+use super::timeline::History;
 use super::utc::UtcTime;
+use super::verification::verify;
 
 /// Begins the name of the file that a backup is unpacked to for its trial.
 const SCRATCH: &str = "backup-trial";

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::changes::{Catalog, Listed};
-use super::history::{Cause, Parent, RAISE};
+use super::timeline::{Cause, Parent, RAISE};
 
 /// The restore of one member.
 #[derive(Debug)]
@@ -81,9 +81,9 @@ impl Raise<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::folder::tests::backup;
     use crate::record::Record;
     use crate::record::tests::record;
+    use crate::repository::tests::backup;
 
     /// A restore by f9b9dbb names no parent, but keeps the id of the cluster.
     #[test]

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::history::History;
+use crate::timeline::History;
 
 /// The history of one process. Its backups and its changes share it, so that they begin no two.
 pub struct Lineage {

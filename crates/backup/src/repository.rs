@@ -9,10 +9,10 @@ use kelson_storage::Position;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
+use super::backend::{ENCRYPTED, NewBackup, Place};
 use super::bucket::BucketSettings;
 use super::encryption::plain_len;
 use super::error::{BackupError, OTHER_KEY};
-use super::place::{ENCRYPTED, NewBackup, Place};
 use super::record::{Cluster, Notes, Record, parse_name};
 use super::utc::UtcTime;
 
