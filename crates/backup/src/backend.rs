@@ -17,17 +17,17 @@ pub(super) const ENCRYPTED: &str = ".age";
 
 /// Where backups are kept. All calls block.
 #[derive(Clone, Debug)]
-pub enum Place {
+pub enum Backend {
     /// A folder.
     Folder(PathBuf),
     /// A bucket of an S3-compatible store, or the names in it that begin with a prefix.
     Bucket(Bucket),
     /// One of them, with encrypted files. Those whose names end with `.json` stay readable: they must have
     /// no data of clients.
-    Encrypted(Box<Place>, Keys),
+    Encrypted(Box<Backend>, Keys),
 }
 
-impl Place {
+impl Backend {
     /// Takes the path of a folder, or `s3://BUCKET/PREFIX`. Nothing is read from it yet. `runtime` does
     /// the work for a bucket.
     ///
@@ -64,7 +64,7 @@ impl Place {
         match self {
             Self::Folder(folder) => folder,
             Self::Bucket(bucket) => bucket.url(),
-            Self::Encrypted(place, _) => place.path(),
+            Self::Encrypted(backend, _) => backend.path(),
         }
     }
 
@@ -74,11 +74,11 @@ impl Place {
         match self {
             Self::Folder(folder) => Some(folder),
             Self::Bucket(_) => None,
-            Self::Encrypted(place, _) => place.folder(),
+            Self::Encrypted(backend, _) => backend.folder(),
         }
     }
 
-    /// The folder, if a backup may be unpacked in it: one for encrypted backups must never hold plain text.
+    /// The folder, if a backup may be decompressed in it: one for encrypted backups must never hold plain text.
     #[must_use]
     pub fn plain_folder(&self) -> Option<&Path> {
         self.folder().filter(|_| !matches!(self, Self::Encrypted(..)))
@@ -88,7 +88,7 @@ impl Place {
     /// an encrypted file is a little too high, because its header may have any length.
     ///
     /// # Errors
-    /// The place cannot be read.
+    /// The backend cannot be read.
     pub fn names(&self) -> Result<Vec<(String, u64)>, BackupError> {
         let mut names = self.stored_names()?;
         if self.keys().is_some() {
@@ -99,12 +99,12 @@ impl Place {
         Ok(names)
     }
 
-    /// Names and sizes of the complete files as the place has them, in no order.
+    /// Names and sizes of the complete files as the backend has them, in no order.
     pub(super) fn stored_names(&self) -> Result<Vec<(String, u64)>, BackupError> {
         let mut names = match self {
             Self::Folder(folder) => files::names(folder)?,
             Self::Bucket(bucket) => bucket.names()?,
-            Self::Encrypted(place, _) => place.stored_names()?,
+            Self::Encrypted(backend, _) => backend.stored_names()?,
         };
         names.retain(|(name, _)| !name.ends_with(PART));
         Ok(names)
@@ -114,13 +114,13 @@ impl Place {
         if let Self::Encrypted(_, keys) = self { Some(keys) } else { None }
     }
 
-    /// Whether the place has a file. A missing folder is an error.
+    /// Whether the backend has a file. A missing folder is an error.
     pub(super) fn has(&self, name: &str) -> Result<bool, BackupError> {
         match self {
             Self::Folder(folder) => files::has(folder, name),
             Self::Bucket(bucket) => bucket.has(name),
-            Self::Encrypted(place, _) => {
-                Ok(place.has(&format!("{name}{ENCRYPTED}"))? || place.has(name)?)
+            Self::Encrypted(backend, _) => {
+                Ok(backend.has(&format!("{name}{ENCRYPTED}"))? || backend.has(name)?)
             }
         }
     }
@@ -134,10 +134,10 @@ impl Place {
         match self {
             Self::Folder(folder) => files::read(folder, name),
             Self::Bucket(bucket) => bucket.read(name),
-            Self::Encrypted(place, keys) if is_encrypted(name) => {
-                let encrypted = match place.read(&format!("{name}{ENCRYPTED}")) {
+            Self::Encrypted(backend, keys) if is_encrypted(name) => {
+                let encrypted = match backend.read(&format!("{name}{ENCRYPTED}")) {
                     // It is older than the key.
-                    Err(BackupError::Damaged { .. }) => return place.read(name),
+                    Err(BackupError::Damaged { .. }) => return backend.read(name),
                     encrypted => encrypted?,
                 };
                 let decrypted = keys.decrypt(encrypted);
@@ -145,7 +145,7 @@ impl Place {
                     decrypted.map_err(BackupError::io("decrypt", &self.path().join(name)))?;
                 Ok(Box::new(decrypted))
             }
-            Self::Encrypted(place, _) => place.read(name),
+            Self::Encrypted(backend, _) => backend.read(name),
         }
     }
 
@@ -157,8 +157,8 @@ impl Place {
         match self {
             Self::Folder(folder) => files::write(folder, name, content),
             Self::Bucket(bucket) => bucket.write(name, content.to_vec()),
-            Self::Encrypted(place, keys) if is_encrypted(name) => {
-                // The leader writes its changes to one place for as long as it leads.
+            Self::Encrypted(backend, keys) if is_encrypted(name) => {
+                // The leader writes its changes to one backend for as long as it leads.
                 let encrypted = keys.read_again().and_then(|keys| {
                     let mut new = keys.encrypt(Vec::new())?;
                     new.write_all(content)?;
@@ -166,9 +166,9 @@ impl Place {
                 });
                 let encrypted =
                     encrypted.map_err(BackupError::io("encrypt", &self.path().join(name)))?;
-                place.write(&format!("{name}{ENCRYPTED}"), &encrypted)
+                backend.write(&format!("{name}{ENCRYPTED}"), &encrypted)
             }
-            Self::Encrypted(place, _) => place.write(name, content),
+            Self::Encrypted(backend, _) => backend.write(name, content),
         }
     }
 
@@ -177,9 +177,9 @@ impl Place {
         let written = match self {
             Self::Folder(folder) => files::write_new(folder, name, content),
             Self::Bucket(bucket) => bucket.write_new(name, content.to_vec()),
-            Self::Encrypted(place, _) => return place.write_new(name, content),
+            Self::Encrypted(backend, _) => return backend.write_new(name, content),
         };
-        // Some places cannot do both in one step. A file that is there now may be that of the failed attempt.
+        // Some repositories cannot do both in one step. A file that is there now may be that of the failed attempt.
         written.or_else(|error| {
             if self.has(name)? { Err(error) } else { self.write(name, content).map(|()| true) }
         })
@@ -190,8 +190,8 @@ impl Place {
         match self {
             Self::Folder(folder) => NewFile::create(folder, name, owner).map(NewBackup::File),
             Self::Bucket(bucket) => bucket.create(name, owner).map(NewBackup::Object),
-            Self::Encrypted(place, keys) => {
-                let new = place.create(&format!("{name}{ENCRYPTED}"), owner)?;
+            Self::Encrypted(backend, keys) => {
+                let new = backend.create(&format!("{name}{ENCRYPTED}"), owner)?;
                 let new = keys.encrypt(Counted(new, 0));
                 let new = new.map_err(BackupError::io("write a backup to", self.path()))?;
                 Ok(NewBackup::Encrypted(Box::new(new)))
@@ -207,11 +207,11 @@ impl Place {
         match self {
             Self::Folder(folder) => files::remove_in(folder, name),
             Self::Bucket(bucket) => bucket.remove(name),
-            Self::Encrypted(place, _) => {
+            Self::Encrypted(backend, _) => {
                 if is_encrypted(name) {
-                    place.remove(&format!("{name}{ENCRYPTED}"))?;
+                    backend.remove(&format!("{name}{ENCRYPTED}"))?;
                 }
-                place.remove(name)
+                backend.remove(name)
             }
         }
     }
@@ -229,7 +229,7 @@ impl Place {
         match self {
             Self::Folder(folder) => files::remove_parts(folder, owners),
             Self::Bucket(bucket) => bucket.remove_parts(owners),
-            Self::Encrypted(place, _) => place.remove_parts(owners),
+            Self::Encrypted(backend, _) => backend.remove_parts(owners),
         }
     }
 }
@@ -296,20 +296,20 @@ mod tests {
     #[test]
     fn files_are_complete_or_missing() {
         let dir = tempfile::tempdir().expect("a directory");
-        let place = Place::Folder(dir.path().to_owned());
-        place.write("b", b"old").expect("writes");
-        place.write("b", b"new text").expect("replaces");
-        place.write("a", b"").expect("writes");
+        let backend = Backend::Folder(dir.path().to_owned());
+        backend.write("b", b"old").expect("writes");
+        backend.write("b", b"new text").expect("replaces");
+        backend.write("a", b"").expect("writes");
         fs::write(dir.path().join("c.1.part"), "half").expect("writes");
         fs::create_dir(dir.path().join("folder")).expect("a folder");
-        let names = place.names().expect("lists");
+        let names = backend.names().expect("lists");
         assert_eq!(names, [("a".to_owned(), 0), ("b".to_owned(), 8)]);
         let mut text = String::new();
-        place.read("b").expect("opens").read_to_string(&mut text).expect("reads");
+        backend.read("b").expect("opens").read_to_string(&mut text).expect("reads");
         assert_eq!(text, "new text");
-        place.remove("b").expect("removes");
-        place.remove("b").expect("it is gone");
-        let missing = place.read("b").err().expect("it is missing");
+        backend.remove("b").expect("removes");
+        backend.remove("b").expect("it is gone");
+        let missing = backend.read("b").err().expect("it is missing");
         assert!(missing.to_string().ends_with("b is damaged: it is missing"), "{missing}");
     }
 }

@@ -1,15 +1,15 @@
 //! By how much a restore raises the revision. No client may see a revision twice, so the new cluster begins above
-//! all that the place knows of. And all its members must take the same number, also one that is restored after
-//! the others have begun to write to the place.
+//! all that the repository knows of. And all its members must take the same number, also one that is restored after
+//! the others have begun to write to the repository.
 
 use std::collections::BTreeSet;
 
-use super::changes::{Catalog, Listed};
-use super::timeline::{Cause, Parent, RAISE};
+use super::changes::{Catalog, ListedTimeline};
+use super::timeline::{Cause, Parent, REVISION_BUMP};
 
 /// The restore of one member.
 #[derive(Debug)]
-pub struct Raise<'a> {
+pub struct RevisionBump<'a> {
     /// What is restored, and into which cluster. Its `raise` does not count.
     pub origin: &'a Parent,
     /// The name of this member.
@@ -20,7 +20,7 @@ pub struct Raise<'a> {
     pub given: Option<u64>,
 }
 
-impl Raise<'_> {
+impl RevisionBump<'_> {
     /// The number, and whether this member joins others that have started already.
     ///
     /// # Errors
@@ -30,7 +30,8 @@ impl Raise<'_> {
         let distance = |highest: Option<i64>| {
             highest.unwrap_or(0).saturating_sub(*revision).max(0).cast_unsigned()
         };
-        let above = |highest| ((distance(highest) + RAISE / 2) / RAISE + 1) * RAISE;
+        let above =
+            |highest| ((distance(highest) + REVISION_BUMP / 2) / REVISION_BUMP + 1) * REVISION_BUMP;
         let backups = catalog.backups.iter().map(|backup| backup.found.revision);
         let listed =
             backups.chain(catalog.histories.iter().map(|listed| listed.end.revision)).max();
@@ -68,7 +69,7 @@ impl Raise<'_> {
     }
 
     /// The last restore of this cluster, if only some of its members have started since.
-    fn begun<'c>(&self, catalog: &'c Catalog) -> Option<(&'c Listed, &'c Parent)> {
+    fn begun<'c>(&self, catalog: &'c Catalog) -> Option<(&'c ListedTimeline, &'c Parent)> {
         let last = catalog.relatives(&self.origin.id).last()?;
         let history = last.history.as_ref().filter(|history| history.cause == Cause::Restore)?;
         let parent =
@@ -85,7 +86,7 @@ mod tests {
     use crate::record::tests::record;
     use crate::repository::tests::backup;
 
-    /// A restore by f9b9dbb names no parent, but keeps the id of the cluster.
+    /// A restore by format version 1 names no parent, but keeps the id of the cluster.
     #[test]
     fn a_given_number_may_not_repeat_the_revisions_of_a_former_restore() {
         let later = record("2026-12-03", 1_000_000_050, true);
@@ -102,10 +103,10 @@ mod tests {
         };
         let choose = |given| {
             let names = BTreeSet::from(["m".to_owned()]);
-            Raise { origin: &origin, name: "m", names, given: Some(given) }.choose(&catalog)
+            RevisionBump { origin: &origin, name: "m", names, given: Some(given) }.choose(&catalog)
         };
-        let refused = choose(RAISE).expect_err("it repeats revisions");
+        let refused = choose(REVISION_BUMP).expect_err("it repeats revisions");
         assert!(refused.contains("may have seen revision 1000000050"), "{refused}");
-        assert_eq!(choose(2 * RAISE), Ok((2 * RAISE, false)));
+        assert_eq!(choose(2 * REVISION_BUMP), Ok((2 * REVISION_BUMP, false)));
     }
 }

@@ -1,29 +1,29 @@
-//! Chooses a backup or a moment. If it is not clear which one is meant, or if that one cannot be used, the answer
+//! Chooses a backup or a recovery point. If it is not clear which one is meant, or if that one cannot be used, the answer
 //! is an error: an older one is taken only if the user asks for it.
 
 use std::collections::BTreeSet;
 
 use kelson_storage::Position;
 
-use super::changes::{Catalog, Listed, Moment, MomentError, Moments};
+use super::changes::{Catalog, ListedTimeline, RecoveryPoint, RecoveryPointError, RecoveryPoints};
 use super::record::Record;
-use super::repository::{Backup, Folder};
+use super::repository::{Backup, Repository};
 use super::utc::UtcTime;
 
 /// Which backups the user means.
 #[derive(Clone, Debug, Default)]
-pub struct Wish {
+pub struct RestoreTarget {
     /// Not after this revision.
     pub revision: Option<i64>,
     /// Not after this time.
     pub time: Option<UtcTime>,
     /// Id of the cluster.
     pub cluster: Option<String>,
-    /// Id of the history.
+    /// Id of the timeline.
     pub history: Option<String>,
 }
 
-impl Wish {
+impl RestoreTarget {
     /// Whether it is about an older backup than the newest.
     #[must_use]
     pub fn is_named(&self) -> bool {
@@ -42,11 +42,11 @@ impl Wish {
             && self.time.is_none_or(|time| backup.found.time <= time)
     }
 
-    /// The histories that are meant, the oldest first. Each has ended before the next began.
+    /// The timelines that are meant, the oldest first. Each has ended before the next began.
     ///
     /// # Errors
-    /// A question: there are several clusters, or histories that ran side by side.
-    pub fn histories<'a>(&self, catalog: &'a Catalog) -> Result<Vec<&'a Listed>, String> {
+    /// A question: there are several clusters, or timelines that ran side by side.
+    pub fn histories<'a>(&self, catalog: &'a Catalog) -> Result<Vec<&'a ListedTimeline>, String> {
         let fitting = || catalog.backups.iter().filter(|backup| self.fits(backup));
         let records = fitting().filter_map(|backup| backup.found.record.as_ref());
         let clusters: BTreeSet<&str> = records.map(|record| record.cluster_id.as_str()).collect();
@@ -56,18 +56,18 @@ impl Wish {
                 "there are backups of several clusters: choose with --cluster: {clusters}"
             ));
         }
-        // The exact time of a backup names its history.
+        // The exact time of a backup names its timeline.
         let named = fitting().filter(|backup| {
             self.time == Some(backup.found.time)
                 && self.revision.is_none_or(|it| it == backup.found.revision)
         });
         let named = Vec::from_iter(BTreeSet::from_iter(named.map(|backup| &backup.history)));
         let id = if let [id] = named[..] { Some(id) } else { self.history.as_ref() };
-        let is_meant = |listed: &&Listed| {
+        let is_meant = |listed: &&ListedTimeline| {
             clusters.contains(listed.cluster_id.as_str()) && id.is_none_or(|id| *id == listed.id)
         };
-        let meant: Vec<&Listed> = catalog.histories.iter().filter(is_meant).collect();
-        let succeeds_all = |(index, listed): (usize, &&Listed)| {
+        let meant: Vec<&ListedTimeline> = catalog.histories.iter().filter(is_meant).collect();
+        let succeeds_all = |(index, listed): (usize, &&ListedTimeline)| {
             meant[..index].iter().all(|it| listed.succeeds(it))
         };
         if !meant.iter().enumerate().all(succeeds_all) {
@@ -81,7 +81,7 @@ impl Wish {
         Ok(meant)
     }
 
-    /// The backups that fit, each with the rank of its history.
+    /// The backups that fit, each with the rank of its timeline.
     fn fitting<'a>(&self, catalog: &'a Catalog) -> Result<Vec<(usize, &'a Backup)>, String> {
         let histories = self.histories(catalog)?;
         let rank = |backup: &Backup| match backup.found.record {
@@ -99,7 +99,7 @@ impl Wish {
     pub fn choose<'a>(&self, catalog: &'a Catalog) -> Result<(&'a Backup, &'a Record), String> {
         let fitting = self.fitting(catalog)?;
         let by_time = |backup: &Backup| (backup.found.time, backup.order());
-        // f9b9dbb knew no histories, so only the clock can tell that one of its clusters went back.
+        // format version 1 knew no timelines, so only the clock can tell that one of its clusters went back.
         let is_former = fitting.iter().all(|(_, backup)| backup.notes.is_none());
         let latest = match is_former || self.time.is_some() {
             true => fitting.iter().max_by_key(|(_, backup)| by_time(backup)),
@@ -129,33 +129,37 @@ impl Wish {
         }
     }
 
-    /// The moments that follow the backups that fit.
+    /// The recovery points that follow the backups that fit.
     ///
     /// # Errors
     /// No backup can be used, or it is not clear which ones are meant.
-    pub fn moments<'a>(
+    pub fn points<'a>(
         &self,
-        folder: &'a Folder,
+        repository: &'a Repository,
         catalog: &'a Catalog,
-    ) -> Result<Moments<'a>, String> {
+    ) -> Result<RecoveryPoints<'a>, String> {
         let fitting = self.fitting(catalog)?;
         if fitting.iter().all(|(_, backup)| backup.found.good().is_none()) {
             // None can be used, and this says why.
             self.choose(catalog)?;
         }
-        Ok(Moments::of(folder, catalog, fitting.into_iter().map(|(_, backup)| &backup.found)))
+        Ok(RecoveryPoints::of(
+            repository,
+            catalog,
+            fitting.into_iter().map(|(_, backup)| &backup.found),
+        ))
     }
 
-    /// The last moment that the place has.
+    /// The last recovery point that the repository has.
     ///
     /// # Errors
-    /// It cannot be restored, or it is not clear which history is meant.
+    /// It cannot be restored, or it is not clear which timeline is meant.
     pub fn latest<'a>(
         &self,
-        folder: &'a Folder,
+        repository: &'a Repository,
         catalog: &'a Catalog,
-    ) -> Result<Moment<'a>, MomentError> {
-        let end = |listed: &Listed| {
+    ) -> Result<RecoveryPoint<'a>, RecoveryPointError> {
+        let end = |listed: &ListedTimeline| {
             let verified = catalog
                 .backups_of(&listed.id)
                 .filter(|it| it.found.record.as_ref().is_some_and(|it| it.verified));
@@ -164,21 +168,24 @@ impl Wish {
                 .chain(catalog.files_of(&listed.id).map(|file| file.to))
                 .max()
         };
-        let histories = self.histories(catalog).map_err(MomentError::Unknown)?;
+        let histories = self.histories(catalog).map_err(RecoveryPointError::Unknown)?;
         let at = histories.last().and_then(|last| end(last)).unwrap_or(Position::at(1));
         if let [.., last] = histories[..]
             && let Some(higher) =
                 histories.iter().find(|it| it.id != last.id && it.end.revision > at.revision)
         {
-            return Err(MomentError::Unknown(format!(
+            return Err(RecoveryPointError::Unknown(format!(
                 "an earlier history has higher revisions than the last one: choose with --history-id:\n  {higher}\n  {last}"
             )));
         }
-        let wish = Self {
+        let target = Self {
             history: histories.last().map(|last| last.id.clone()).or(self.history.clone()),
             ..self.clone()
         };
-        wish.moments(folder, catalog).map_err(MomentError::Unknown)?.at_position(at, true)
+        target
+            .points(repository, catalog)
+            .map_err(RecoveryPointError::Unknown)?
+            .at_position(at, true)
     }
 }
 
@@ -200,19 +207,19 @@ mod tests {
         backup
     }
 
-    fn chosen(all: &[Backup], wish: &Wish) -> Result<i64, String> {
-        wish.choose(&Catalog::new(all.to_vec(), Vec::new())).map(|(_, record)| record.revision)
+    fn chosen(all: &[Backup], target: &RestoreTarget) -> Result<i64, String> {
+        target.choose(&Catalog::new(all.to_vec(), Vec::new())).map(|(_, record)| record.revision)
     }
 
     #[test]
     fn the_last_backup_not_after_the_wish_is_chosen() {
         let all = [found(1, 10, "a"), found(2, 20, "a"), found(3, 30, "a")];
-        let wish = |revision, time| Wish { revision, time, ..Wish::default() };
-        assert_eq!(chosen(&all, &Wish::default()), Ok(30));
-        assert_eq!(chosen(&all, &wish(Some(29), None)), Ok(20));
-        assert_eq!(chosen(&all, &wish(Some(20), None)), Ok(20));
-        assert_eq!(chosen(&all, &wish(None, Some(time(1)))), Ok(10));
-        let none = chosen(&all, &wish(Some(9), None)).expect_err("none is so old");
+        let target = |revision, time| RestoreTarget { revision, time, ..RestoreTarget::default() };
+        assert_eq!(chosen(&all, &RestoreTarget::default()), Ok(30));
+        assert_eq!(chosen(&all, &target(Some(29), None)), Ok(20));
+        assert_eq!(chosen(&all, &target(Some(20), None)), Ok(20));
+        assert_eq!(chosen(&all, &target(None, Some(time(1)))), Ok(10));
+        let none = chosen(&all, &target(Some(9), None)).expect_err("none is so old");
         assert!(none.contains("no such backup"), "{none}");
     }
 
@@ -220,32 +227,41 @@ mod tests {
     fn in_doubt_the_user_decides() {
         // A cluster was restored with its old revisions.
         let all = [found(1, 10, "a"), found(2, 20, "a"), found(3, 15, "a")];
-        let doubt = chosen(&all, &Wish::default()).expect_err("two could be meant");
+        let doubt = chosen(&all, &RestoreTarget::default()).expect_err("two could be meant");
         assert!(doubt.contains("--time or --revision"), "{doubt}");
-        let wish = |revision, time| Wish { revision, time, ..Wish::default() };
-        assert_eq!(chosen(&all, &wish(None, Some(time(3)))), Ok(15));
-        assert_eq!(chosen(&all, &wish(Some(100), None)), Ok(20));
+        let target = |revision, time| RestoreTarget { revision, time, ..RestoreTarget::default() };
+        assert_eq!(chosen(&all, &target(None, Some(time(3)))), Ok(15));
+        assert_eq!(chosen(&all, &target(Some(100), None)), Ok(20));
         for one in &all {
             assert_eq!(
-                chosen(&all, &wish(Some(one.found.revision), Some(one.found.time))),
+                chosen(&all, &target(Some(one.found.revision), Some(one.found.time))),
                 Ok(one.found.revision)
             );
         }
 
         let all = [found(1, 10, "a"), found(2, 20, "b")];
-        let doubt = chosen(&all, &Wish::default()).expect_err("two clusters");
+        let doubt = chosen(&all, &RestoreTarget::default()).expect_err("two clusters");
         assert!(doubt.contains("--cluster: a, b"), "{doubt}");
-        assert_eq!(chosen(&all, &Wish { cluster: Some("a".into()), ..Wish::default() }), Ok(10));
+        assert_eq!(
+            chosen(&all, &RestoreTarget { cluster: Some("a".into()), ..RestoreTarget::default() }),
+            Ok(10)
+        );
     }
 
     #[test]
     fn no_older_backup_stands_in_for_a_damaged_one() {
         let mut all = [found(1, 10, "a"), found(2, 20, "a")];
         all[1].found.problem = Some("it is short".to_owned());
-        let refused = chosen(&all, &Wish::default()).expect_err("it is damaged");
+        let refused = chosen(&all, &RestoreTarget::default()).expect_err("it is damaged");
         assert!(refused.contains("2-20 cannot be used: it is short"), "{refused}");
-        assert_eq!(chosen(&all, &Wish { revision: Some(19), ..Wish::default() }), Ok(10));
+        assert_eq!(
+            chosen(&all, &RestoreTarget { revision: Some(19), ..RestoreTarget::default() }),
+            Ok(10)
+        );
         all[1].found.record = None;
-        assert!(chosen(&all, &Wish { cluster: Some("a".into()), ..Wish::default() }).is_err());
+        assert!(
+            chosen(&all, &RestoreTarget { cluster: Some("a".into()), ..RestoreTarget::default() })
+                .is_err()
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! One look of the leader at the place: it makes a backup if one is due or needed, and removes old ones.
+//! One backup cycle of the leader: it makes a backup if one is due or needed, and removes old ones.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,39 +10,39 @@ use super::encryption::Keys;
 use super::error::BackupError;
 use super::files::{self, PART};
 use super::record::{Notes, Record};
-use super::repository::{Backup, Folder};
+use super::repository::{Backup, Repository};
 use super::retention::Keep;
 use super::save::save;
 use super::streams::AfterBytes;
-use super::timeline::History;
+use super::timeline::Timeline;
 use super::utc::UtcTime;
 use super::verification::verify;
 
-/// Begins the name of the file that a backup is unpacked to for its trial.
+/// Begins the name of the file that a backup is decompressed to for its verification.
 const SCRATCH: &str = "backup-trial";
 
-/// What a look needs.
-pub struct Turn<'a> {
-    /// The place.
-    pub folder: &'a Folder,
-    /// The member that looks.
+/// One backup cycle: takes a backup if due, verifies it, applies retention.
+pub struct BackupCycle<'a> {
+    /// The repository.
+    pub folder: &'a Repository,
+    /// The member on duty.
     pub member: &'a Member<'a>,
     /// Which backups stay.
     pub keep: Keep,
     /// Up to which position changes are saved, or from which on they will be; `None` if none are.
     pub saved: Option<Position>,
-    /// Where a backup is unpacked for its trial.
+    /// Where a backup is decompressed for its verification.
     pub work_dir: &'a Path,
     /// Whether no backup is due yet, if the last one has this time.
     pub is_recent: &'a dyn Fn(UtcTime) -> bool,
 }
 
-/// What the place has after a look.
+/// What the repository has after a cycle.
 #[derive(Debug)]
-pub struct Seen {
+pub struct CycleOutcome {
     /// The newest good backup.
     pub newest: Record,
-    /// Id of its history.
+    /// Id of its timeline.
     pub history: String,
     /// The revisions after which some changes are missing.
     pub gaps: BTreeSet<i64>,
@@ -50,12 +50,12 @@ pub struct Seen {
     pub removal: Result<(), BackupError>,
 }
 
-impl Turn<'_> {
+impl BackupCycle<'_> {
     /// `after` is called with the number of bytes after each step of a backup. Blocking.
     ///
     /// # Errors
-    /// The place cannot be read, or a backup is needed and cannot be made.
-    pub fn run(&self, after: AfterBytes<'_>) -> Result<Seen, BackupError> {
+    /// The repository cannot be read, or a backup is needed and cannot be made.
+    pub fn run(&self, after: AfterBytes<'_>) -> Result<CycleOutcome, BackupError> {
         let mut catalog = Catalog::read(self.folder)?;
         let history = self.member.history(self.folder, &catalog)?;
         let is_cut_off = |catalog: &Catalog| {
@@ -73,7 +73,7 @@ impl Turn<'_> {
                     record.clone()
                 }
                 None => {
-                    // The place may have room only without them. A failure is reported after the backup.
+                    // The repository may have room only without them. A failure is reported after the backup.
                     let _is_tried_again = self.remove_old(&catalog, &history);
                     let record = self.make(&catalog, &history, after)?;
                     let (name, revision, size) = (record.name(), record.revision, record.size);
@@ -91,7 +91,12 @@ impl Turn<'_> {
                 }
             };
         let gaps = self.saved.map(|saved| catalog.gaps(&history.id, saved)).unwrap_or_default();
-        Ok(Seen { newest, gaps, removal: self.remove_old(&catalog, &history), history: history.id })
+        Ok(CycleOutcome {
+            newest,
+            gaps,
+            removal: self.remove_old(&catalog, &history),
+            history: history.id,
+        })
     }
 
     /// Whether the next changes can be restored with this backup.
@@ -101,13 +106,13 @@ impl Turn<'_> {
 
     /// After a change of the key, a backup lets the new one open all that follows.
     fn is_enough(&self, catalog: &Catalog, backup: &Backup) -> bool {
-        let keys = self.folder.place().keys().map(Keys::prints).unwrap_or_default();
+        let keys = self.folder.backend().keys().map(Keys::prints).unwrap_or_default();
         (self.is_recent)(backup.found.time)
             && self.leads_on(catalog, backup)
             && backup.notes.as_ref().is_some_and(|notes| notes.keys == keys)
     }
 
-    /// Adds new members to the newest record. They find their history by it, also once all others are gone.
+    /// Adds new members to the newest record. They find their timeline by it, also once all others are gone.
     fn name_members(&self, record: &Record, notes: &Notes) -> Result<(), BackupError> {
         let joined = |known: &[String], present: &[String]| -> Vec<String> {
             known.iter().chain(present.iter().filter(|one| !known.contains(one))).cloned().collect()
@@ -123,7 +128,7 @@ impl Turn<'_> {
         )
     }
 
-    fn remove_old(&self, catalog: &Catalog, history: &History) -> Result<(), BackupError> {
+    fn remove_old(&self, catalog: &Catalog, history: &Timeline) -> Result<(), BackupError> {
         let now = (self.member.now)().map_err(BackupError::State)?;
         Superseded::of(catalog, &history.id, self.keep, now).remove(self.folder)?;
         remove_strays(self.folder, catalog, (&self.member.cluster, &history.id))
@@ -132,7 +137,7 @@ impl Turn<'_> {
     fn make(
         &self,
         catalog: &Catalog,
-        history: &History,
+        history: &Timeline,
         after: AfterBytes<'_>,
     ) -> Result<Record, BackupError> {
         let Member { reader, cluster, now, .. } = self.member;
@@ -142,14 +147,14 @@ impl Turn<'_> {
                 "what an interrupted backup has left stays; a bucket needs s3:AbortMultipartUpload"
             );
         }
-        // An earlier attempt, perhaps of another leader, may have ended before the trial.
+        // An earlier attempt, perhaps of another leader, may have ended before the verification.
         let last = newest(catalog, history, false);
         if let Some((backup, record, notes)) = last
             && !record.verified
             && backup.found.problem.is_none()
             && self.is_enough(catalog, backup)
         {
-            match self.try_out(record, notes, after) {
+            match self.verify(record, notes, after) {
                 Err(error) if error.is_lasting() => {}
                 tried => return tried,
             }
@@ -157,11 +162,11 @@ impl Turn<'_> {
         let number = last.map_or(0, |(.., notes)| notes.number + 1);
         let now = now().map_err(BackupError::State)?;
         let (record, notes) = save(self.folder, (reader, cluster), (history, number, now), after)?;
-        self.try_out(&record, &notes, after)
+        self.verify(&record, &notes, after)
     }
 
     /// Reads a backup back, and notes that it is good.
-    fn try_out(
+    fn verify(
         &self,
         record: &Record,
         notes: &Notes,
@@ -182,10 +187,10 @@ impl Turn<'_> {
     }
 }
 
-/// The newest backup that names a history.
+/// The newest backup that names a timeline.
 fn newest<'a>(
     catalog: &'a Catalog,
-    history: &'a History,
+    history: &'a Timeline,
     must_be_good: bool,
 ) -> Option<(&'a Backup, &'a Record, &'a Notes)> {
     let own =

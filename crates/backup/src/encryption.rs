@@ -163,7 +163,7 @@ impl Keys {
 }
 
 /// The length of a file before it was encrypted, if its header is as short as one with a single classic key
-/// can be. f9b9dbb has written only such headers.
+/// can be. Format version 1 has written only such headers.
 pub(super) fn plain_len(encrypted: u64) -> u64 {
     const HEADER_LEN: u64 = 184;
     const CHUNK_LEN: u64 = 64 << 10;

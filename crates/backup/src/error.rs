@@ -72,7 +72,7 @@ impl BackupError {
         Self::Damaged { path: path.to_owned(), reason: reason.to_string() }
     }
 
-    /// An error about the snapshot that was unpacked from the backup at `path`.
+    /// An error about the snapshot that was decompressed from the backup at `path`.
     pub(super) fn content(path: &Path, error: EtcdFileError) -> Self {
         match error {
             EtcdFileError::Io { doing, path, source } => Self::Io { doing, path, source },

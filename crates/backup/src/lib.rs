@@ -9,19 +9,20 @@
 //! - `timeline`: what tells the backups of two clusters apart, or of one before and after a restore.
 //! - `record`: what is known about a backup.
 //! - `deadline`: ends the wait for a folder that hangs.
-//! - `files`: a folder as a place.
+//! - `files`: a folder as a backend.
 //! - `credentials`: where the credentials for a bucket come from.
-//! - `bucket`: a bucket as a place.
+//! - `bucket`: a bucket as a backend.
 //! - `encryption`: keys and files of age.
-//! - `backend`: either place, with or without encryption.
+//! - `backend`: either backend, with or without encryption.
 //! - `repository`: which files belong to a backup.
 //! - `save`: writes a backup.
 //! - `verification`: reads it back and checks it.
 //! - `retention`: decides which old ones go.
-//! - `changes`: what changes between two backups, and any moment in it.
-//! - `cycle`: what the leader does each time that it looks at the place.
-//! - `choose`: the backup or the moment that a user means.
+//! - `changes`: what changes between two backups, and any recovery point in it.
+//! - `cycle`: what the leader does each time that it looks at the repository.
+//! - `choose`: the backup or the recovery point that a user means.
 //! - `bump`: the revision with which a restored cluster begins.
+//! - `former_paths`: what has another name now, under its old one.
 
 mod backend;
 mod bucket;
@@ -34,6 +35,7 @@ mod deadline;
 mod encryption;
 mod error;
 mod files;
+mod former_paths;
 mod record;
 mod repository;
 mod retention;
@@ -43,16 +45,17 @@ mod timeline;
 mod utc;
 mod verification;
 
-pub use backend::Place;
+pub use backend::Backend;
 pub use bucket::{Bucket, BucketSettings};
-pub use bump::Raise;
-pub use choose::Wish;
-pub use cycle::{Seen, Turn};
+pub use bump::RevisionBump;
+pub use choose::RestoreTarget;
+pub use cycle::{BackupCycle, CycleOutcome};
 pub use error::BackupError;
+pub use former_paths::*;
 pub use record::{Cluster, Notes, Record};
-pub use repository::{Backup, Folder, Found};
+pub use repository::{Backup, Found, Repository};
 pub use retention::Keep;
 pub use streams::AfterBytes;
-pub use timeline::{Cause, End, History, Parent, RAISE};
+pub use timeline::{Cause, End, Parent, REVISION_BUMP, Timeline};
 pub use utc::UtcTime;
-pub use verification::{unpack, verify};
+pub use verification::{decompress, verify};

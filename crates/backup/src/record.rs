@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::timeline::History;
+use super::timeline::Timeline;
 use super::utc::UtcTime;
 
 /// Facts about one backup.
@@ -29,7 +29,7 @@ pub struct Record {
     /// Ids of the members' data directories while it was the newest backup. Clusters with the same flags
     /// have the same cluster id, but never a data directory in common.
     pub data_dirs: Vec<String>,
-    /// Only in records of f9b9dbb: the files with the changes after it have this name in common.
+    /// Only in records of format version 1: the files with the changes after it have this name in common.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chain: Option<String>,
 }
@@ -48,12 +48,12 @@ impl Record {
     }
 }
 
-/// What a record has that those of f9b9dbb lack.
+/// What a record has that those of format version 1 lack.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notes {
-    /// Its history.
-    pub history: History,
-    /// Counts the backups of that history, whatever the clock says.
+    /// Its timeline.
+    pub history: Timeline,
+    /// Counts the backups of that timeline, whatever the clock says.
     pub number: u64,
     /// The last log entry in the backup.
     pub entry: u64,
@@ -85,7 +85,7 @@ pub struct Cluster {
     pub data_dirs: Vec<String>,
     /// Names of the members that have run.
     pub members: Vec<String>,
-    /// See [`History::epoch`].
+    /// See [`Timeline::epoch`].
     pub epoch: u64,
 }
 

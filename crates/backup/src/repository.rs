@@ -9,7 +9,7 @@ use kelson_storage::Position;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
-use super::backend::{ENCRYPTED, NewBackup, Place};
+use super::backend::{Backend, ENCRYPTED, NewBackup};
 use super::bucket::BucketSettings;
 use super::encryption::plain_len;
 use super::error::{BackupError, OTHER_KEY};
@@ -73,9 +73,9 @@ impl Found {
 pub struct Backup {
     /// Its files.
     pub found: Found,
-    /// `None` if f9b9dbb has made it, or if its record cannot be read.
+    /// `None` if format version 1 has made it, or if its record cannot be read.
     pub notes: Option<Notes>,
-    /// Id of its history; empty if that is not known.
+    /// Id of its timeline; empty if that is not known.
     pub history: String,
     pub(super) is_encrypted: bool,
 }
@@ -88,14 +88,14 @@ impl Backup {
         Position { revision: self.found.revision, entry }
     }
 
-    /// Orders the backups of one history.
+    /// Orders the backups of one timeline.
     pub(super) fn order(&self) -> (Position, u64, UtcTime) {
         (self.position(), self.notes.as_ref().map_or(0, |notes| notes.number), self.found.time)
     }
 
-    /// Makes it a problem if the place has no key for it.
-    pub(super) fn check_key(&mut self, place: &Place) {
-        let problem = match (place.keys(), &self.notes) {
+    /// Makes it a problem if the repository has no key for it.
+    pub(super) fn check_key(&mut self, backend: &Backend) {
+        let problem = match (backend.keys(), &self.notes) {
             _ if !self.is_encrypted => return,
             (None, _) => NO_KEY,
             (Some(keys), Some(notes)) if !keys.opens(&notes.keys) => {
@@ -118,12 +118,12 @@ struct Stored {
 
 /// A folder or a bucket with backups.
 #[derive(Clone, Debug)]
-pub struct Folder {
-    place: Place,
+pub struct Repository {
+    backend: Backend,
 }
 
-impl Folder {
-    /// Names a folder or a bucket, as [`Place::open`] and [`Place::encrypted`] do.
+impl Repository {
+    /// Names a folder or a bucket, as [`Backend::open`] and [`Backend::encrypted`] do.
     ///
     /// # Errors
     /// As there.
@@ -133,19 +133,19 @@ impl Folder {
         key_file: &str,
         runtime: &Handle,
     ) -> Result<Self, BackupError> {
-        Ok(Self { place: Place::open(text, settings, runtime)?.encrypted(key_file)? })
+        Ok(Self { backend: Backend::open(text, settings, runtime)?.encrypted(key_file)? })
     }
 
     /// Where the files are.
     #[must_use]
-    pub fn place(&self) -> &Place {
-        &self.place
+    pub fn backend(&self) -> &Backend {
+        &self.backend
     }
 
     /// The file with the data of a backup, for messages.
     #[must_use]
     pub fn data_file(&self, record: &Record) -> PathBuf {
-        self.place.path().join(record.name() + DATA)
+        self.backend.path().join(record.name() + DATA)
     }
 
     /// All backups, the oldest first, also those that cannot be used.
@@ -153,8 +153,8 @@ impl Folder {
     /// # Errors
     /// The folder cannot be read.
     pub fn list(&self) -> Result<Vec<Found>, BackupError> {
-        let mut all = self.backups(&self.place.stored_names()?.into_iter().collect());
-        all.iter_mut().for_each(|backup| backup.check_key(&self.place));
+        let mut all = self.backups(&self.backend.stored_names()?.into_iter().collect());
+        all.iter_mut().for_each(|backup| backup.check_key(&self.backend));
         Ok(all.into_iter().map(|backup| backup.found).collect())
     }
 
@@ -173,14 +173,14 @@ impl Folder {
                 false => Err(format!("{name}{NO_RECORD}")),
             };
             // Somebody may have decrypted it by hand.
-            let encrypted = encrypted.filter(|_| plain.is_none() || self.place.keys().is_some());
+            let encrypted = encrypted.filter(|_| plain.is_none() || self.backend.keys().is_some());
             let (problem, record, notes) = match stored {
                 Ok(stored) => {
                     (problem(plain, encrypted, &stored), Some(stored.record), stored.notes)
                 }
                 Err(reason) => (Some(reason), None, None),
             };
-            let path = self.place.path().join(format!("{name}{DATA}"));
+            let path = self.backend.path().join(format!("{name}{DATA}"));
             let history = notes.as_ref().map(|notes| notes.history.id.clone()).unwrap_or_default();
             let found = Found { time, revision, path, record, problem };
             Backup { found, notes, history, is_encrypted: encrypted.is_some() }
@@ -190,9 +190,9 @@ impl Folder {
 
     fn read_record(&self, name: &str) -> Result<Stored, String> {
         let file_name = format!("{name}{RECORD}");
-        let path = self.place.path().join(&file_name);
+        let path = self.backend.path().join(&file_name);
         let mut text = Vec::new();
-        let read = self.place.read(&file_name).and_then(|file| {
+        let read = self.backend.read(&file_name).and_then(|file| {
             file.take(RECORD_MAX).read_to_end(&mut text).map_err(BackupError::io("read", &path))
         });
         read.map_err(|error| error.to_string())?;
@@ -206,30 +206,30 @@ impl Folder {
 
     /// Opens the data of a backup.
     pub(super) fn read_data(&self, record: &Record) -> Result<Box<dyn Read + Send>, BackupError> {
-        self.place.read(&(record.name() + DATA))
+        self.backend.read(&(record.name() + DATA))
     }
 
     /// Begins the data of a backup. Fails if its name is taken: another cluster may use the folder, too.
     pub(super) fn create(&self, record: &Record, owner: &str) -> Result<NewBackup, BackupError> {
         let names = [record.name() + DATA, record.name() + RECORD];
-        if self.place.has(&names[0])? || self.place.has(&names[1])? {
+        if self.backend.has(&names[0])? || self.backend.has(&names[1])? {
             return Err(self.taken());
         }
-        self.place.create(&names[0], owner)
+        self.backend.create(&names[0], owner)
     }
 
     /// Writes the first record of a backup, which makes the name its own. Another cluster may have taken the
     /// name since the data were begun.
     pub(super) fn claim(&self, record: &Record, notes: Option<&Notes>) -> Result<(), BackupError> {
         let is_written =
-            self.place.write_new(&(record.name() + RECORD), &self.text(record, notes)?)?;
+            self.backend.write_new(&(record.name() + RECORD), &self.text(record, notes)?)?;
         if is_written { Ok(()) } else { Err(self.taken()) }
     }
 
     fn taken(&self) -> BackupError {
         let text = "another backup has the same second and revision";
         let taken = io::Error::new(io::ErrorKind::AlreadyExists, text);
-        BackupError::io("write a backup to", self.place.path())(taken)
+        BackupError::io("write a backup to", self.backend.path())(taken)
     }
 
     /// Writes or replaces the record of a backup.
@@ -238,25 +238,25 @@ impl Folder {
         record: &Record,
         notes: Option<&Notes>,
     ) -> Result<(), BackupError> {
-        self.place.write(&(record.name() + RECORD), &self.text(record, notes)?)
+        self.backend.write(&(record.name() + RECORD), &self.text(record, notes)?)
     }
 
     fn text(&self, record: &Record, notes: Option<&Notes>) -> Result<Vec<u8>, BackupError> {
         let stored = Stored { record: record.clone(), notes: notes.cloned() };
         let text = serde_json::to_string_pretty(&stored).map_err(io::Error::other);
-        let text = text.map_err(BackupError::io("write a backup to", self.place.path()))? + "\n";
+        let text = text.map_err(BackupError::io("write a backup to", self.backend.path()))? + "\n";
         Ok(text.into_bytes())
     }
 
     /// Removes a backup: first the data, so that what is left still names its cluster.
     pub(super) fn remove(&self, record: &Record) -> Result<(), BackupError> {
-        self.place.remove_any(&(record.name() + DATA))?;
-        self.place.remove(&(record.name() + RECORD))
+        self.backend.remove_any(&(record.name() + DATA))?;
+        self.backend.remove(&(record.name() + RECORD))
     }
 
     /// Removes what interrupted attempts of this cluster have left.
     pub(super) fn remove_parts(&self, cluster: &Cluster) -> Result<(), BackupError> {
-        self.place.remove_parts(&cluster.data_dirs)
+        self.backend.remove_parts(&cluster.data_dirs)
     }
 }
 
@@ -279,29 +279,29 @@ pub(super) mod tests {
     use super::super::record::tests::record;
     use super::*;
 
-    /// A good backup of f9b9dbb.
+    /// A good backup of format version 1.
     pub(crate) fn backup(record: Record) -> Backup {
         let (time, revision, path) = (record.time, record.revision, record.name().into());
         let found = Found { time, revision, path, record: Some(record), problem: None };
         Backup { found, notes: None, history: String::new(), is_encrypted: false }
     }
 
-    pub(crate) fn at(path: &Path) -> Folder {
-        Folder { place: Place::Folder(path.to_owned()) }
+    pub(crate) fn at(path: &Path) -> Repository {
+        Repository { backend: Backend::Folder(path.to_owned()) }
     }
 
     #[test]
     fn foreign_files_are_neither_listed_nor_removed() {
         let dir = tempfile::tempdir().expect("a directory");
-        let folder = at(dir.path());
+        let repository = at(dir.path());
         let foreign = ["notes.json", "old.db.zst", "x.part", "x.stranger.part", "snapshot.db"];
         for name in foreign {
             fs::write(dir.path().join(name), "x").expect("writes");
         }
         fs::write(dir.path().join("x.a.part"), "x").expect("writes");
         let cluster = Cluster { data_dirs: vec!["a".to_owned()], ..Cluster::default() };
-        folder.remove_parts(&cluster).expect("removes");
-        assert!(folder.list().expect("lists").is_empty());
+        repository.remove_parts(&cluster).expect("removes");
+        assert!(repository.list().expect("lists").is_empty());
         assert!(foreign.iter().all(|name| dir.path().join(name).exists()));
         assert!(!dir.path().join("x.a.part").exists());
     }
@@ -309,24 +309,24 @@ pub(super) mod tests {
     #[test]
     fn of_two_backups_with_one_name_the_first_stays() {
         let dir = tempfile::tempdir().expect("a directory");
-        let folder = at(dir.path());
+        let repository = at(dir.path());
         let first = record("2026-12-01", 1, true);
         let second = Record { cluster_id: "other".to_owned(), ..first.clone() };
-        let data = [(&first, "a"), (&second, "b")].map(|(it, owner)| folder.create(it, owner));
+        let data = [(&first, "a"), (&second, "b")].map(|(it, owner)| repository.create(it, owner));
         assert!(data.iter().all(Result::is_ok));
-        folder.claim(&first, None).expect("the name is free");
-        let refused = folder.claim(&second, None).expect_err("the name is taken");
+        repository.claim(&first, None).expect("the name is free");
+        let refused = repository.claim(&second, None).expect_err("the name is taken");
         assert!(refused.to_string().contains("same second and revision"), "{refused}");
-        assert_eq!(folder.list().expect("lists")[0].record, Some(first));
+        assert_eq!(repository.list().expect("lists")[0].record, Some(first));
     }
 
     #[test]
     fn a_backup_that_cannot_be_used_is_listed_with_the_reason() {
         let dir = tempfile::tempdir().expect("a directory");
-        let folder = at(dir.path());
+        let repository = at(dir.path());
         let add = |record: &Record, content: &str| {
-            folder.write_record(record, None).expect("writes");
-            fs::write(folder.data_file(record), content).expect("writes");
+            repository.write_record(record, None).expect("writes");
+            fs::write(repository.data_file(record), content).expect("writes");
         };
         let good = record("2026-12-01", 1, true);
         let short = record("2026-12-02", 2, true);
@@ -334,17 +334,17 @@ pub(super) mod tests {
         let torn = record("2026-12-04", 4, true);
         add(&good, "123");
         add(&short, "12");
-        fs::write(folder.data_file(&lonely), "123").expect("writes");
+        fs::write(repository.data_file(&lonely), "123").expect("writes");
         fs::write(dir.path().join(torn.name() + RECORD), "{").expect("writes");
-        let found = folder.list().expect("lists");
+        let found = repository.list().expect("lists");
         let reasons: Vec<String> =
             found.iter().map(|one| one.problem.clone().unwrap_or_default()).collect();
         assert_eq!((found[0].record.as_ref(), reasons[0].as_str()), (Some(&good), ""));
         assert_eq!(reasons[1], "it has 2 bytes instead of 3");
         assert!(reasons[2].ends_with(".json is missing"), "{reasons:?}");
         assert!(reasons[3].contains("EOF"), "{reasons:?}");
-        folder.remove(&good).expect("removes");
-        assert_eq!(folder.list().expect("lists").len(), 3);
+        repository.remove(&good).expect("removes");
+        assert_eq!(repository.list().expect("lists").len(), 3);
         let missing = at(&dir.path().join("none")).list().expect_err("it is missing");
         assert!(missing.to_string().contains("none: No such file"), "{missing}");
     }

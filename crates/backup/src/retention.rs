@@ -1,4 +1,4 @@
-//! Decides which old backups of a history may go. Their order comes from their positions, never from a clock.
+//! Decides which old backups of a timeline may go. Their order comes from their positions, never from a clock.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ pub(super) enum Fate {
     Goes,
 }
 
-/// Judges the backups of one history, the newest first. A damaged one goes with those of its age, because
+/// Judges the backups of one timeline, the newest first. A damaged one goes with those of its age, because
 /// the disk may only be out of reach. One that was never verified goes once a good one follows it.
 pub(super) fn fates<'a>(
     own: impl Iterator<Item = &'a Backup>,

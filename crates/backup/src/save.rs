@@ -9,20 +9,20 @@ use sha2::{Digest, Sha256};
 use super::encryption::Keys;
 use super::error::BackupError;
 use super::record::{Cluster, Notes, Record};
-use super::repository::Folder;
+use super::repository::Repository;
 use super::streams::{AfterBytes, Hashed};
-use super::timeline::History;
+use super::timeline::Timeline;
 use super::utc::UtcTime;
 
 /// Level of the compression. Higher ones take much more processor time.
 const LEVEL: i32 = 3;
 
 /// Writes a backup of everything applied so far, under the name of the time `now`, with this number in its
-/// history. `after` is called with the number of bytes after each step. Blocking.
+/// timeline. `after` is called with the number of bytes after each step. Blocking.
 pub(super) fn save(
-    folder: &Folder,
+    repository: &Repository,
     (reader, cluster): (&Reader, &Cluster),
-    (history, number, now): (&History, u64, UtcTime),
+    (history, number, now): (&Timeline, u64, UtcTime),
     after: AfterBytes<'_>,
 ) -> Result<(Record, Notes), BackupError> {
     let (snapshot, hash, at) =
@@ -40,8 +40,8 @@ pub(super) fn save(
         data_dirs: cluster.data_dirs.clone(),
         chain: None,
     };
-    let new = folder.create(&record, &cluster.data_dirs[0])?;
-    let failed = BackupError::io("write a backup to", folder.place().path());
+    let new = repository.create(&record, &cluster.data_dirs[0])?;
+    let failed = BackupError::io("write a backup to", repository.backend().path());
     let mut out = zstd::Encoder::new(Hashed::new(new), LEVEL).map_err(&failed)?;
     out.include_checksum(true).map_err(&failed)?;
     let mut digest = Sha256::new();
@@ -66,11 +66,11 @@ pub(super) fn save(
         is_at_revision: since_revision.is_some_and(|changes| changes.is_empty()),
         tables: reader.tables_digest(at),
         members: cluster.members.clone(),
-        keys: folder.place().keys().map(Keys::prints).unwrap_or_default(),
+        keys: repository.backend().keys().map(Keys::prints).unwrap_or_default(),
         encrypted_size,
     };
     // The record comes first: whatever a crash leaves then names its cluster.
-    folder.claim(&record, Some(&notes))?;
+    repository.claim(&record, Some(&notes))?;
     new.finish()?;
     Ok((record, notes))
 }

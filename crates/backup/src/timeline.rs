@@ -1,6 +1,6 @@
-//! Histories, as PostgreSQL has timelines. The start of a cluster, each restore, each `recover` and each
-//! rollback that is noticed begins one. Within a history, a position has one state. The record of each backup
-//! describes its history, so no single file is needed to tell them apart.
+//! Timelines, as PostgreSQL has them. The start of a cluster, each restore, each `recover` and each
+//! rollback that is noticed begins one. Within a timeline, a position has one state. The record of each backup
+//! describes its timeline, so no single file is needed to tell them apart.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,28 +15,28 @@ use super::utc::UtcTime;
 
 /// A restore raises by a multiple of this. No cluster writes half as much between two backups. It is what
 /// etcd's documentation recommends.
-pub const RAISE: u64 = 1_000_000_000;
+pub const REVISION_BUMP: u64 = 1_000_000_000;
 
-/// How a history began. It never changes.
+/// How a timeline began. It never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct History {
+pub struct Timeline {
     /// Hexadecimal digits.
     pub id: String,
-    /// Higher than that of each history that it follows.
+    /// Higher than that of each timeline that it follows.
     pub number: u64,
-    /// When the place first heard of it.
+    /// When the repository first heard of it.
     pub began: UtcTime,
     /// Why it began.
     pub cause: Cause,
     /// Changes with each `recover`, which raises the terms of Raft by a large step.
     pub epoch: u64,
-    /// Where it left another history.
+    /// Where it left another timeline.
     pub parent: Option<Parent>,
     /// How far its relatives had come when it began. One that has gone on since then ran beside it.
     pub follows: BTreeMap<String, End>,
 }
 
-impl History {
+impl Timeline {
     /// The revision at which it began. Only a restore notes that; for the others, it is that of an empty store.
     pub(super) fn first_revision(&self) -> i64 {
         let restored = self.parent.as_ref().filter(|_| self.cause == Cause::Restore);
@@ -44,24 +44,24 @@ impl History {
     }
 }
 
-/// Why a history began.
+/// Why a timeline began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Cause {
-    /// The place had no history of this cluster, or none that it provably continues.
+    /// The repository had no timeline of this cluster, or none that it provably continues.
     Start,
     /// `kelson backup restore`.
     Restore,
     /// One member went on alone.
     Recover,
-    /// The members lack something that the place has from them.
+    /// The members lack something that the repository has from them.
     Rollback,
 }
 
-/// Where a history left another one.
+/// Where a timeline left another one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parent {
-    /// The other history.
+    /// The other timeline.
     pub id: String,
     /// The position that was restored. Without a restore, they have parted here or earlier.
     pub revision: i64,
@@ -71,11 +71,11 @@ pub struct Parent {
     pub raise: u64,
     /// The members and the token that a restore was given.
     pub cluster: String,
-    /// The related histories that the place had at a restore.
+    /// The related timelines that the repository had at a restore.
     pub known: Vec<String>,
 }
 
-/// The last that a place has of a history.
+/// The last that a repository has of a timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct End {
     /// See [`Position`].
@@ -111,7 +111,7 @@ impl Parent {
         write().map_err(BackupError::io("write", &path))
     }
 
-    /// What a restore has told this member. Without it, the next restore asks which history is meant.
+    /// What a restore has told this member. Without it, the next restore asks which timeline is meant.
     pub(super) fn read(data_dir: &Path) -> Option<Self> {
         let path = Self::path(data_dir);
         match fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {

@@ -12,69 +12,69 @@ use sha2::{Digest, Sha256};
 use super::AfterBytes;
 use super::error::BackupError;
 use super::record::Record;
-use super::repository::Folder;
+use super::repository::Repository;
 use super::streams::{Hashed, SteadyFile};
 
-/// Bytes that are unpacked in one step.
+/// Bytes that are decompressed in one step.
 const STEP: usize = 256 << 10;
 /// Length of the digest at the end of a snapshot file.
 const DIGEST_LEN: u64 = 32;
 
-/// Unpacks a backup and checks the size and the digest of its file. `to` must not exist; after an
+/// Decompresses a backup and checks the size and the digest of its file. `to` must not exist; after an
 /// error it is gone again. `after` is called with the number of bytes after each step. Blocking.
 ///
 /// # Errors
 /// The backup is damaged, a file cannot be read or written, or an error of `after`.
-pub fn unpack(
-    folder: &Folder,
+pub fn decompress(
+    repository: &Repository,
     record: &Record,
     to: &Path,
     after: AfterBytes<'_>,
 ) -> Result<(), BackupError> {
     let out = SteadyFile::create(to).map_err(BackupError::io("create", to))?;
-    let unpacked = unpack_into(folder, record, (to, out), after);
-    if unpacked.is_err() {
+    let decompressed = decompress_into(repository, record, (to, out), after);
+    if decompressed.is_err() {
         // The first error says more.
         let _ = fs::remove_file(to);
     }
-    unpacked
+    decompressed
 }
 
-fn unpack_into(
-    folder: &Folder,
+fn decompress_into(
+    repository: &Repository,
     record: &Record,
     (to, mut out): (&Path, SteadyFile),
     after: AfterBytes<'_>,
 ) -> Result<(), BackupError> {
-    let backup = &folder.data_file(record);
+    let backup = &repository.data_file(record);
     let damaged = |reason: &str| BackupError::damaged(backup, reason);
-    // The unpacker has errors of its own, which come neither from the system nor from a bucket.
+    // The decoder has errors of its own, which come neither from the system nor from a bucket.
     let failed = |error: io::Error| match error.downcast() {
         Ok(error) => error,
         Err(error) if error.raw_os_error().is_some() => BackupError::io("read", backup)(error),
         Err(error) => damaged(&error.to_string()),
     };
-    let file = folder.read_data(record)?;
+    let file = repository.read_data(record)?;
     let mut input = Hashed::new(file);
-    let mut unpacker = zstd::Decoder::new(&mut input).map_err(failed)?;
+    let mut decoder = zstd::Decoder::new(&mut input).map_err(failed)?;
     let mut buffer = vec![0; STEP];
     // The last bytes are the digest of all before them.
     let (mut digest, mut last_bytes) = (Sha256::new(), Vec::new());
     let mut left = record.snapshot_size;
     loop {
-        let read = unpacker.read(&mut buffer).map_err(failed)?;
+        let read = decoder.read(&mut buffer).map_err(failed)?;
         if read == 0 {
             break;
         }
-        let unpacked = &buffer[..read];
+        let decompressed = &buffer[..read];
         let content = left.saturating_sub(DIGEST_LEN).min(read as u64) as usize;
         left = left.checked_sub(read as u64).ok_or_else(|| damaged("it is longer than it was"))?;
-        digest.update(&unpacked[..content]);
-        last_bytes.extend_from_slice(&unpacked[content..]);
-        out.write_all(unpacked).map_err(BackupError::io("write", to))?;
+        digest.update(&decompressed[..content]);
+        last_bytes.extend_from_slice(&decompressed[content..]);
+        out.write_all(decompressed).map_err(BackupError::io("write", to))?;
         after(read as u64).map_err(BackupError::io("read", backup))?;
     }
-    drop(unpacker);
+    drop(decoder);
     if (input.bytes, input.sha256()) != (record.size, record.sha256.clone()) {
         return Err(damaged("its size or its SHA-256 is not that of its record"));
     }
@@ -84,19 +84,19 @@ fn unpack_into(
     Ok(())
 }
 
-/// Unpacks a backup to `scratch`, reads it as a restore does, and compares the hash of its keys.
+/// Decompresses a backup to `scratch`, reads it as a restore does, and compares the hash of its keys.
 /// Removes `scratch` afterwards. Blocking.
 ///
 /// # Errors
 /// As [`unpack`].
 pub fn verify(
-    folder: &Folder,
+    repository: &Repository,
     record: &Record,
     scratch: &Path,
     after: AfterBytes<'_>,
 ) -> Result<(), BackupError> {
-    let backup = &folder.data_file(record);
-    unpack(folder, record, scratch, after)?;
+    let backup = &repository.data_file(record);
+    decompress(repository, record, scratch, after)?;
     let hashed = hash(backup, record, scratch, after);
     fs::remove_file(scratch).map_err(BackupError::io("remove", scratch))?;
     let expected = HashKv {

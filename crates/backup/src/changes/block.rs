@@ -10,7 +10,7 @@ use kelson_api::authpb::{Role, User};
 use kelson_storage::{Position, Reader, Row, TableChange};
 use sha2::{Digest, Sha256};
 
-use super::current_timeline::Lineage;
+use super::current_timeline::CurrentTimeline;
 use crate::error::BackupError;
 use crate::utc::UtcTime;
 
@@ -40,11 +40,11 @@ pub struct Block {
     pub last: i64,
     /// When which revision was the newest one, by ascending revision.
     #[prost(message, repeated, tag = "5")]
-    pub marks: Vec<Mark>,
+    pub marks: Vec<TimeIndexEntry>,
     /// The compaction revision after the last revision; -1 = never compacted.
     #[prost(int64, tag = "6")]
     pub compacted: i64,
-    /// Only f9b9dbb has written this, in place of `tables`. `None`: as before.
+    /// Only format version 1 has written this, in place of `tables`. `None`: as before.
     #[prost(message, optional, tag = "7")]
     pub leases: Option<LeaseChanges>,
     /// As `leases`.
@@ -64,15 +64,15 @@ pub struct Block {
     pub tables: Vec<TableChange>,
     /// What its writer had before the block.
     #[prost(message, optional, tag = "13")]
-    pub after_seal: Option<Seal>,
+    pub after_seal: Option<StateDigest>,
     /// What its writer had at its end.
     #[prost(message, optional, tag = "14")]
-    pub last_seal: Option<Seal>,
+    pub last_seal: Option<StateDigest>,
 }
 
 /// Digests that tell whether two members had the same state at a position.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct Seal {
+pub struct StateDigest {
     /// Of the rows of its revision; `None` if a compaction may have removed some.
     #[prost(fixed64, optional, tag = "1")]
     pub rows: Option<u64>,
@@ -91,9 +91,9 @@ pub struct Seal {
     pub request: Option<u64>,
 }
 
-impl Seal {
+impl StateDigest {
     pub(super) fn new(
-        (reader, lineage): (&Reader, &Lineage),
+        (reader, lineage): (&Reader, &CurrentTimeline),
         at: Position,
         rows: Option<u64>,
         tables: u64,
@@ -135,7 +135,7 @@ impl Seal {
 
 /// A time, and a position that has everything that was acknowledged before.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct Mark {
+pub struct TimeIndexEntry {
     /// Unit: seconds since 1970.
     #[prost(uint64, tag = "1")]
     pub time: u64,
@@ -221,18 +221,18 @@ impl Block {
     }
 
     /// The bytes for a file.
-    pub fn pack(&self) -> std::io::Result<Vec<u8>> {
+    pub fn compress(&self) -> std::io::Result<Vec<u8>> {
         let content = self.encode_to_vec();
-        let packed = zstd::encode_all(content.as_slice(), LEVEL)?;
-        let sizes = [content.len() as u64, packed.len() as u64].map(u64::to_le_bytes).concat();
-        let digest = Sha256::new().chain_update(&sizes).chain_update(&packed).finalize();
-        Ok([MAGIC.as_slice(), &sizes, &digest, &packed].concat())
+        let compressed = zstd::encode_all(content.as_slice(), LEVEL)?;
+        let sizes = [content.len() as u64, compressed.len() as u64].map(u64::to_le_bytes).concat();
+        let digest = Sha256::new().chain_update(&sizes).chain_update(&compressed).finalize();
+        Ok([MAGIC.as_slice(), &sizes, &digest, &compressed].concat())
     }
 
     /// Why the block cannot be what a member has written.
     fn flaw(&self) -> Option<&'static str> {
         let Self { after, last, .. } = *self;
-        let is_mark = |mark: &Mark| mark.position() <= self.to() && mark.utc().is_some();
+        let is_mark = |mark: &TimeIndexEntry| mark.position() <= self.to() && mark.utc().is_some();
         let is_change = |change: &TableChange| {
             self.from() < change.position() && change.position() <= self.to()
         };
@@ -246,7 +246,7 @@ impl Block {
         {
             Some("it has another revision than it says")
         } else if !self.rows.is_sorted_by_key(|row| (row.revision, row.sub))
-            || !self.marks.is_sorted_by_key(Mark::position)
+            || !self.marks.is_sorted_by_key(TimeIndexEntry::position)
             || !self.tables.is_sorted_by_key(TableChange::position)
         {
             Some("its revisions are out of order")
@@ -256,7 +256,7 @@ impl Block {
     }
 }
 
-impl Mark {
+impl TimeIndexEntry {
     /// The position at that time.
     pub fn position(&self) -> Position {
         Position { revision: self.revision, entry: self.entry }
@@ -306,21 +306,21 @@ impl<R: Read> Blocks<R> {
         let size = |bytes: &[u8]| {
             bytes.iter().rev().fold(0, |size: u64, byte| (size << 8) | u64::from(*byte))
         };
-        let (content_len, packed_len) = (size(&sizes[..8]), size(&sizes[8..]));
-        if content_len.max(packed_len) > BYTES_MAX {
+        let (content_len, compressed_len) = (size(&sizes[..8]), size(&sizes[8..]));
+        if content_len.max(compressed_len) > BYTES_MAX {
             return Err(damaged("a block in it is too large"));
         }
-        let packed = self.bytes(input, packed_len)?;
-        if (packed.len() as u64) < packed_len {
+        let compressed = self.bytes(input, compressed_len)?;
+        if (compressed.len() as u64) < compressed_len {
             return Err(damaged("its end is missing"));
         }
-        if Sha256::new().chain_update(sizes).chain_update(&packed).finalize()[..] != *digest {
+        if Sha256::new().chain_update(sizes).chain_update(&compressed).finalize()[..] != *digest {
             return Err(damaged("a block in it does not fit its SHA-256"));
         }
         let mut content = Vec::new();
-        let unpacked = zstd::Decoder::new(packed.as_slice())
-            .and_then(|unpacker| unpacker.take(content_len + 1).read_to_end(&mut content));
-        if unpacked.is_err() || content.len() as u64 != content_len {
+        let decompressed = zstd::Decoder::new(compressed.as_slice())
+            .and_then(|decoder| decoder.take(content_len + 1).read_to_end(&mut content));
+        if decompressed.is_err() || content.len() as u64 != content_len {
             return Err(damaged("a block in it cannot be unpacked"));
         }
         let block = Block::decode(Bytes::from(content));
@@ -351,12 +351,12 @@ impl<R: Read> Iterator for Blocks<R> {
 pub fn fuzz(data: &[u8]) -> usize {
     let read = |file: &[u8]| Blocks::new(Path::new("changes"), file).collect::<Vec<_>>();
     let mut accepted = read(data).into_iter().flatten().count();
-    let Ok(packed) = zstd::encode_all(data, 1) else { return accepted };
-    let sizes = [data.len() as u64, packed.len() as u64].map(u64::to_le_bytes).concat();
-    let digest = Sha256::new().chain_update(&sizes).chain_update(&packed).finalize();
-    let file = [MAGIC.as_slice(), &sizes, &digest, &packed].concat();
+    let Ok(compressed) = zstd::encode_all(data, 1) else { return accepted };
+    let sizes = [data.len() as u64, compressed.len() as u64].map(u64::to_le_bytes).concat();
+    let digest = Sha256::new().chain_update(&sizes).chain_update(&compressed).finalize();
+    let file = [MAGIC.as_slice(), &sizes, &digest, &compressed].concat();
     for block in read(&file).into_iter().flatten() {
-        let again = block.pack().map(|file| read(&file)).unwrap_or_default();
+        let again = block.compress().map(|file| read(&file)).unwrap_or_default();
         assert!(matches!(&again[..], [Ok(same)] if *same == block), "nothing is lost");
         accepted += 1;
     }
@@ -376,10 +376,10 @@ pub(super) mod tests {
             let kv = KeyValue { key, mod_revision: revision, version: 1, ..KeyValue::default() };
             ChangedRow { revision, sub: 0, tombstone: false, kv: kv.encode_to_vec().into() }
         };
-        let mark = |revision: i64| Mark {
+        let mark = |revision: i64| TimeIndexEntry {
             time: 1_798_137_000 + revision.cast_unsigned(),
             revision,
-            ..Mark::default()
+            ..TimeIndexEntry::default()
         };
         Block {
             cluster_id: "c1".to_owned(),
@@ -401,15 +401,16 @@ pub(super) mod tests {
     #[test]
     fn a_file_has_its_blocks_in_order() {
         let blocks = [block(1, 5, "a"), block(5, 5, "a"), block(5, 9, "b")];
-        let file: Vec<u8> = blocks.iter().flat_map(|block| block.pack().expect("packs")).collect();
+        let file: Vec<u8> =
+            blocks.iter().flat_map(|block| block.compress().expect("packs")).collect();
         assert_eq!(read(&file), blocks.map(Ok));
         assert_eq!(read(&[]), []);
     }
 
     #[test]
     fn each_changed_byte_and_each_cut_is_noticed() {
-        let first = block(1, 5, "a").pack().expect("packs");
-        let file = [first.clone(), block(5, 6, "a").pack().expect("packs")].concat();
+        let first = block(1, 5, "a").compress().expect("packs");
+        let file = [first.clone(), block(5, 6, "a").compress().expect("packs")].concat();
         for at in 0..file.len() {
             let mut changed = file.clone();
             changed[at] ^= 1;
@@ -428,7 +429,10 @@ pub(super) mod tests {
         let refused = |change: &dyn Fn(&mut Block)| {
             let mut block = block(1, 5, "a");
             change(&mut block);
-            read(&block.pack().expect("packs")).pop().expect("a block").expect_err("it is wrong")
+            read(&block.compress().expect("packs"))
+                .pop()
+                .expect("a block")
+                .expect_err("it is wrong")
         };
         assert!(refused(&|block| block.last = 0).contains("not possible"));
         assert!(refused(&|block| block.last = 4).contains("another revision"));

@@ -1,4 +1,4 @@
-//! What a place has, sorted into histories. Listing, choosing, verifying and retention all begin here.
+//! What a repository has, sorted into timelines. Listing, choosing, verifying and retention all begin here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,12 +7,12 @@ use kelson_api::order::OrderBy;
 use kelson_storage::Position;
 
 use super::file::{ChangeFile, files, reach};
-use crate::backend::Place;
+use crate::backend::Backend;
 use crate::error::BackupError;
-use crate::repository::{Backup, Folder};
-use crate::timeline::{Cause, End, History, Parent, RAISE};
+use crate::repository::{Backup, Repository};
+use crate::timeline::{Cause, End, Parent, REVISION_BUMP, Timeline};
 
-/// Backups, changes and their histories.
+/// Backups, changes and their timelines.
 #[derive(Debug)]
 pub struct Catalog {
     /// The oldest first.
@@ -20,35 +20,35 @@ pub struct Catalog {
     /// By their first positions.
     pub files: Vec<ChangeFile>,
     /// Each comes after those that it follows.
-    pub histories: Vec<Listed>,
+    pub histories: Vec<ListedTimeline>,
 }
 
-/// A history that has backups in the place.
+/// A timeline that has backups in the repository.
 #[derive(Debug)]
-pub struct Listed {
+pub struct ListedTimeline {
     /// Its id.
     pub id: String,
     /// Id of its cluster.
     pub cluster_id: String,
-    /// `None` if only f9b9dbb has made its backups.
-    pub history: Option<History>,
+    /// `None` if only format version 1 has made its backups.
+    pub history: Option<Timeline>,
     /// Ids of the data directories that its backups name.
     pub data_dirs: BTreeSet<String>,
     /// The members that its backups name.
     pub members: BTreeSet<String>,
-    /// Its first revision and its first time, as far as the place knows.
+    /// Its first revision and its first time, as far as the repository knows.
     pub begin: End,
-    /// The last that the place has of it.
+    /// The last that the repository has of it.
     pub end: End,
 }
 
-impl Listed {
-    /// Whether another history had ended when this one began.
+impl ListedTimeline {
+    /// Whether another timeline had ended when this one began.
     pub(crate) fn succeeds(&self, other: &Self) -> bool {
         let noted = self.history.as_ref().and_then(|history| history.follows.get(&other.id));
-        // f9b9dbb and `snapshot restore` name no parent. Only their raised revisions tell of the restore.
-        let is_raised =
-            self.begin.revision.saturating_sub(other.end.revision) > (RAISE / 2).cast_signed();
+        // format version 1 and `snapshot restore` name no parent. Only their raised revisions tell of the restore.
+        let is_raised = self.begin.revision.saturating_sub(other.end.revision)
+            > (REVISION_BUMP / 2).cast_signed();
         noted.map_or(is_raised && other.end.time <= self.begin.time, |noted| other.end <= *noted)
     }
 
@@ -57,10 +57,10 @@ impl Listed {
     }
 }
 
-impl fmt::Display for Listed {
+impl fmt::Display for ListedTimeline {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{}: cluster {}", self.id, self.cluster_id)?;
-        if let Some(History { began, cause, parent, .. }) = &self.history {
+        if let Some(Timeline { began, cause, parent, .. }) = &self.history {
             let members = Vec::from_iter(self.members.iter().map(String::as_str)).join(",");
             write!(out, ", members {members}, since {began}")?;
             let how = match cause {
@@ -81,10 +81,10 @@ impl Catalog {
     /// Reads the names and the records. It needs no key.
     ///
     /// # Errors
-    /// The place cannot be read.
-    pub fn read(folder: &Folder) -> Result<Self, BackupError> {
-        let names = BTreeMap::from_iter(folder.place().stored_names()?);
-        Ok(Self::new(folder.backups(&names), files(names.keys())))
+    /// The repository cannot be read.
+    pub fn read(repository: &Repository) -> Result<Self, BackupError> {
+        let names = BTreeMap::from_iter(repository.backend().stored_names()?);
+        Ok(Self::new(repository.backups(&names), files(names.keys())))
     }
 
     pub(crate) fn new(mut backups: Vec<Backup>, files: Vec<ChangeFile>) -> Self {
@@ -96,24 +96,25 @@ impl Catalog {
         });
         let ends: Vec<End> = ends.collect();
         catalog.histories.iter_mut().zip(ends).for_each(|(listed, end)| listed.end = end);
-        let number = |listed: &Listed| listed.history.as_ref().map_or(0, |history| history.number);
+        let number =
+            |listed: &ListedTimeline| listed.history.as_ref().map_or(0, |history| history.number);
         catalog.histories.order_by_key(|listed| (number(listed), listed.end.time));
         catalog
     }
 
-    /// Makes it a problem of a backup if the place has no key for it.
+    /// Makes it a problem of a backup if the repository has no key for it.
     #[must_use]
-    pub fn with_keys(mut self, place: &Place) -> Self {
-        self.backups.iter_mut().for_each(|backup| backup.check_key(place));
+    pub fn with_keys(mut self, backend: &Backend) -> Self {
+        self.backups.iter_mut().for_each(|backup| backup.check_key(backend));
         self
     }
 
-    /// The backups of a history.
+    /// The backups of a timeline.
     pub fn backups_of(&self, history: &str) -> impl Iterator<Item = &Backup> {
         self.backups.iter().filter(move |backup| backup.history == history)
     }
 
-    /// The files of a history, also those of f9b9dbb.
+    /// The files of a timeline, also those of format version 1.
     pub fn files_of(&self, history: &str) -> impl Iterator<Item = &ChangeFile> {
         let records = self.backups_of(history).filter_map(|backup| backup.found.record.as_ref());
         let chains = BTreeSet::from_iter(records.filter_map(|record| record.chain.as_ref()));
@@ -127,7 +128,7 @@ impl Catalog {
         Parent { id, revision, entry, known, ..Parent::default() }
     }
 
-    /// The files that name a history.
+    /// The files that name a timeline.
     pub(crate) fn exact_files(&self, history: &str) -> impl Iterator<Item = &ChangeFile> {
         self.files.iter().filter(move |file| file.line == history)
     }
@@ -153,9 +154,9 @@ impl Catalog {
         reached.filter(|reached| *reached < saved.revision).collect()
     }
 
-    /// A history, those that it follows, and those that follow any of them.
-    pub(crate) fn relatives(&self, id: &str) -> impl Iterator<Item = &Listed> {
-        let follows = |listed: &Listed| {
+    /// A timeline, those that it follows, and those that follow any of them.
+    pub(crate) fn relatives(&self, id: &str) -> impl Iterator<Item = &ListedTimeline> {
+        let follows = |listed: &ListedTimeline| {
             let earlier = listed.history.iter().flat_map(|history| history.follows.keys().cloned());
             BTreeSet::from_iter(earlier.chain([listed.id.clone()]))
         };
@@ -165,13 +166,13 @@ impl Catalog {
     }
 }
 
-/// The histories that backups name.
-fn listed(backups: &[Backup]) -> Vec<Listed> {
-    let mut all: BTreeMap<&str, Listed> = BTreeMap::new();
+/// The timelines that backups name.
+fn listed(backups: &[Backup]) -> Vec<ListedTimeline> {
+    let mut all: BTreeMap<&str, ListedTimeline> = BTreeMap::new();
     for backup in backups.iter().filter(|backup| !backup.history.is_empty()) {
         let Some(record) = &backup.found.record else { continue };
         let end = End::new(backup.position(), record.time);
-        let listed = all.entry(&backup.history).or_insert_with(|| Listed {
+        let listed = all.entry(&backup.history).or_insert_with(|| ListedTimeline {
             id: backup.history.clone(),
             cluster_id: record.cluster_id.clone(),
             history: None,
@@ -192,7 +193,7 @@ fn listed(backups: &[Backup]) -> Vec<Listed> {
     all.into_values().collect()
 }
 
-/// Gives the backups of f9b9dbb a history. Those that are connected by their members have the same one. It is
+/// Gives the backups of format version 1 a timeline. Those that are connected by their members have the same one. It is
 /// the one in which these members have gone on, or is named after one of them.
 fn sort_in_former(backups: &mut [Backup]) {
     let named = listed(backups);
@@ -214,7 +215,7 @@ fn sort_in_former(backups: &mut [Backup]) {
     for (cluster_id, data_dirs, indexes) in groups {
         let own_id: String = data_dirs.first().unwrap_or(&cluster_id).chars().take(8).collect();
         let own = named.iter().filter(|listed| listed.has_member(&cluster_id, &data_dirs));
-        let own: Vec<&History> = own.filter_map(|listed| listed.history.as_ref()).collect();
+        let own: Vec<&Timeline> = own.filter_map(|listed| listed.history.as_ref()).collect();
         for index in indexes {
             let time = backups[index].found.time;
             let begun = own

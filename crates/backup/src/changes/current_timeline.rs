@@ -1,21 +1,21 @@
-//! What one process knows of its history.
+//! What one process knows of its timeline.
 
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::timeline::History;
+use crate::timeline::Timeline;
 
-/// The history of one process. Its backups and its changes share it, so that they begin no two.
-pub struct Lineage {
+/// The timeline of one process. Its backups and its changes share it, so that they begin no two.
+pub struct CurrentTimeline {
     pub(super) data_dir: PathBuf,
-    pub(super) last: Mutex<Option<History>>,
+    pub(super) last: Mutex<Option<Timeline>>,
     has_followed: AtomicBool,
     requests: Box<dyn Fn(u64) -> Option<u64> + Send + Sync>,
 }
 
-impl Lineage {
-    /// The history is not known yet.
+impl CurrentTimeline {
+    /// The timeline is not known yet.
     #[must_use]
     pub fn new(data_dir: PathBuf) -> Self {
         Self {
@@ -47,7 +47,7 @@ impl Lineage {
         self.has_followed.load(Ordering::Relaxed)
     }
 
-    /// Whether the member is known to have left a history.
+    /// Whether the member is known to have left a timeline.
     pub(super) fn has_left(&self, id: &str) -> bool {
         self.last.try_lock().is_ok_and(|last| last.as_ref().is_some_and(|last| last.id != id))
     }

@@ -6,9 +6,9 @@ use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
 use kelson_api::order::OrderBy;
 
-use super::block::Mark;
+use super::block::TimeIndexEntry;
 use super::file::ChangeFile;
-use crate::backend::Place;
+use crate::backend::Backend;
 use crate::error::BackupError;
 use crate::utc::UtcTime;
 
@@ -31,7 +31,7 @@ pub(super) struct Deletion {
 impl Deletion {
     /// Reads the files of one line from their end.
     pub(super) fn find(
-        place: &Place,
+        backend: &Backend,
         files: &[ChangeFile],
         (key, is_prefix): (&[u8], bool),
     ) -> Result<Option<Self>, BackupError> {
@@ -41,16 +41,16 @@ impl Deletion {
         // All later revisions have been read. Two leaders may have saved the same ones.
         let mut unread = i64::MAX;
         for file in files.into_iter().rev() {
-            let blocks = file.blocks(place)?.collect::<Result<Vec<_>, _>>()?;
+            let blocks = file.blocks(backend)?.collect::<Result<Vec<_>, _>>()?;
             for block in blocks.into_iter().rev() {
-                let ended = block.marks.last().and_then(Mark::utc);
+                let ended = block.marks.last().and_then(TimeIndexEntry::utc);
                 if found.as_ref().is_some_and(|found| found.begins_after(ended)) {
                     return Ok(found);
                 }
                 if found.is_some() && block.last < unread {
                     return Ok(found.map(|found| Self { is_open: true, ..found }));
                 }
-                // Not beyond the name, because the moments are made from the names.
+                // Not beyond the name, because the recovery points are made from the names.
                 let until = unread.min(file.to.revision);
                 for row in block.rows.iter().rev().filter(|row| row.revision <= until) {
                     let Ok(kv) = KeyValue::decode(row.kv.clone()) else { continue };
@@ -58,7 +58,7 @@ impl Deletion {
                         continue;
                     }
                     let mark = block.marks.iter().find(|mark| mark.revision >= row.revision);
-                    let at = (row.revision, mark.and_then(Mark::utc));
+                    let at = (row.revision, mark.and_then(TimeIndexEntry::utc));
                     match &mut found {
                         None if row.tombstone => {
                             let key = kv.key.escape_ascii().to_string();

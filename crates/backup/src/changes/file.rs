@@ -1,8 +1,8 @@
 //! The files with changes. Their names tell what they have, so that a listing is enough to know what can be
 //! restored. `TIME-after-N-until-M-entries-I-J-seconds-S-HISTORY.changes` has the positions after (N, I) until
-//! (M, J) of a history, and knows the position for each of S seconds from TIME on.
+//! (M, J) of a timeline, and knows the position for each of S seconds from TIME on.
 //!
-//! f9b9dbb has written `TIME-after-N-until-M-CHAIN.changes`. Those with the same chain continue each other, and
+//! Format version 1 has written `TIME-after-N-until-M-CHAIN.changes`. Those with the same chain continue each other, and
 //! the record of a backup names the chain that follows it.
 
 use std::cmp::Reverse;
@@ -12,8 +12,8 @@ use std::path::Path;
 use kelson_api::order::OrderBy;
 use kelson_storage::Position;
 
-use super::block::{Block, Blocks, Mark};
-use crate::backend::{ENCRYPTED, Place};
+use super::block::{Block, Blocks, TimeIndexEntry};
+use crate::backend::{Backend, ENCRYPTED};
 use crate::error::BackupError;
 use crate::repository::NO_KEY;
 use crate::utc::UtcTime;
@@ -29,14 +29,14 @@ pub struct ChangeFile {
     pub from: Position,
     /// The position at its end.
     pub to: Position,
-    /// How many seconds it covers; `None` if f9b9dbb has written it.
+    /// How many seconds it covers; `None` if format version 1 has written it.
     pub seconds: Option<u64>,
-    /// Its history, or its chain if f9b9dbb has written it.
+    /// Its timeline, or its chain if format version 1 has written it.
     pub line: String,
 }
 
 impl ChangeFile {
-    /// The name of the file in its place.
+    /// The name of the file in its repository.
     pub fn name(&self) -> String {
         let Self { time, from, to, seconds, line } = self;
         let more = seconds
@@ -95,20 +95,20 @@ impl ChangeFile {
     }
 
     /// Reads its blocks. There are more if the leader has joined it with other files since it was listed.
-    pub fn blocks(&self, place: &Place) -> Result<Blocks<Box<dyn Read + Send>>, BackupError> {
+    pub fn blocks(&self, backend: &Backend) -> Result<Blocks<Box<dyn Read + Send>>, BackupError> {
         let mut file = self.clone();
         loop {
-            let missing = match place.read(&file.name()) {
+            let missing = match backend.read(&file.name()) {
                 Err(missing @ BackupError::Damaged { .. }) => missing,
                 read => return Ok(Blocks::new(Path::new(&file.name()), read?)),
             };
-            let listed = place.stored_names()?;
+            let listed = backend.stored_names()?;
             let joined = files(listed.iter().map(|(name, _)| name))
                 .into_iter()
                 .rfind(|it| it.includes(&file));
             file = match joined {
                 Some(joined) if joined != file => joined,
-                Some(_) if place.keys().is_none() => {
+                Some(_) if backend.keys().is_none() => {
                     let no_key = io::Error::new(io::ErrorKind::InvalidData, NO_KEY);
                     return Err(BackupError::io("read", Path::new(&file.name()))(no_key));
                 }
@@ -117,19 +117,19 @@ impl ChangeFile {
         }
     }
 
-    /// Reads all its marks.
-    pub(super) fn marks(&self, place: &Place) -> Result<Vec<Mark>, BackupError> {
+    /// Reads all its time index entries.
+    pub(super) fn marks(&self, backend: &Backend) -> Result<Vec<TimeIndexEntry>, BackupError> {
         let mut marks = Vec::new();
-        for block in self.blocks(place)? {
+        for block in self.blocks(backend)? {
             marks.extend(block?.marks);
         }
         Ok(marks)
     }
 
     /// Reads the first block.
-    pub fn first_block(&self, place: &Place) -> Result<Block, BackupError> {
+    pub fn first_block(&self, backend: &Backend) -> Result<Block, BackupError> {
         let empty = || BackupError::damaged(Path::new(&self.name()), "it is empty");
-        self.blocks(place)?.next().unwrap_or_else(|| Err(empty()))
+        self.blocks(backend)?.next().unwrap_or_else(|| Err(empty()))
     }
 }
 
@@ -163,7 +163,7 @@ pub(super) mod tests {
     use super::super::block::tests::block;
     use super::*;
 
-    /// A file of f9b9dbb.
+    /// A file of format version 1.
     pub(crate) fn file(time: UtcTime, (after, last): (i64, i64), chain: &str) -> ChangeFile {
         let (from, to) = (Position::at(after), Position::at(last));
         ChangeFile { time, from, to, seconds: None, line: chain.to_owned() }
@@ -176,18 +176,18 @@ pub(super) mod tests {
     fn a_file_is_found_after_the_leader_has_continued_it() {
         for seconds in [None, Some(1)] {
             let dir = tempfile::tempdir().expect("a directory");
-            let (place, time) = (Place::Folder(dir.path().to_owned()), UtcTime::now());
+            let (backend, time) = (Backend::Folder(dir.path().to_owned()), UtcTime::now());
             let file = |revisions, line| ChangeFile { seconds, ..file(time, revisions, line) };
             let write = |file: ChangeFile| {
-                let content = block(file.from.revision, file.to.revision, "k").pack();
-                place.write(&file.name(), &content.expect("packs")).expect("writes");
+                let content = block(file.from.revision, file.to.revision, "k").compress();
+                backend.write(&file.name(), &content.expect("packs")).expect("writes");
             };
             write(file((5, 9), X));
             write(file((1, 8), Y));
-            let missing = file((1, 5), X).first_block(&place).expect_err("none continues it");
+            let missing = file((1, 5), X).first_block(&backend).expect_err("none continues it");
             assert!(missing.to_string().ends_with("it is missing"), "{missing}");
             write(file((1, 7), X));
-            assert_eq!(file((1, 5), X).first_block(&place).expect("it is continued").last, 7);
+            assert_eq!(file((1, 5), X).first_block(&backend).expect("it is continued").last, 7);
         }
     }
 

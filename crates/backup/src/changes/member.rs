@@ -1,4 +1,4 @@
-//! Finds the history that a member is in, or begins one.
+//! Finds the timeline that a member is in, or begins one.
 
 use std::io;
 use std::sync::PoisonError;
@@ -6,13 +6,13 @@ use std::sync::PoisonError;
 use kelson_api::order::OrderBy;
 use kelson_storage::Reader;
 
-use super::catalog::{Catalog, Listed};
-use super::current_timeline::Lineage;
+use super::catalog::{Catalog, ListedTimeline};
+use super::current_timeline::CurrentTimeline;
 use super::resume::{Fit, fit};
 use crate::error::BackupError;
 use crate::record::Cluster;
-use crate::repository::Folder;
-use crate::timeline::{Cause, History, Parent};
+use crate::repository::Repository;
+use crate::timeline::{Cause, Parent, Timeline};
 use crate::utc::UtcTime;
 
 /// A running member, as its backups see it.
@@ -21,23 +21,23 @@ pub struct Member<'a> {
     pub reader: &'a Reader,
     /// Its cluster.
     pub cluster: Cluster,
-    /// Its history.
-    pub lineage: &'a Lineage,
+    /// Its timeline.
+    pub lineage: &'a CurrentTimeline,
     /// Returns a time once the store has everything that was acknowledged before.
     pub now: &'a dyn Fn() -> io::Result<UtcTime>,
 }
 
 impl Member<'_> {
-    /// The history of this member in a place. Blocking.
+    /// The timeline of this member in a repository. Blocking.
     pub(crate) fn history(
         &self,
-        folder: &Folder,
+        repository: &Repository,
         catalog: &Catalog,
-    ) -> Result<History, BackupError> {
+    ) -> Result<Timeline, BackupError> {
         // Only now is this member sure to have all that another leader has saved.
         let now = (self.now)().map_err(BackupError::State)?;
         let mut last = self.lineage.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let found = self.find(folder, catalog, last.as_ref(), now)?;
+        let found = self.find(repository, catalog, last.as_ref(), now)?;
         if last.as_ref() != Some(&found) {
             let parent = found.parent.as_ref().map(|parent| parent.id.as_str());
             tracing::info!(history = found.id, cause = ?found.cause, parent, "backups belong to this history");
@@ -47,27 +47,28 @@ impl Member<'_> {
 
     fn find(
         &self,
-        folder: &Folder,
+        repository: &Repository,
         catalog: &Catalog,
-        last: Option<&History>,
+        last: Option<&Timeline>,
         now: UtcTime,
-    ) -> Result<History, BackupError> {
+    ) -> Result<Timeline, BackupError> {
         let Cluster { id, data_dirs, epoch, .. } = &self.cluster;
-        let is_last = |listed: &Listed| last.is_some_and(|last| last.id == listed.id);
+        let is_last = |listed: &ListedTimeline| last.is_some_and(|last| last.id == listed.id);
         let own = || {
             catalog
                 .histories
                 .iter()
                 .filter(|listed| is_last(listed) || listed.has_member(id, data_dirs))
         };
-        let mut open: Vec<&Listed> =
+        let mut open: Vec<&ListedTimeline> =
             own().filter(|it| !own().any(|other| other.succeeds(it))).collect();
         open.order_by_key(|listed| std::cmp::Reverse((is_last(listed), listed.end)));
         // Its first backup may be on its way, or in a folder that is not mounted.
         let unlisted =
             last.filter(|last| !catalog.histories.iter().any(|listed| listed.id == last.id));
-        let has_left =
-            |listed: &&Listed| unlisted.is_some_and(|last| last.follows.contains_key(&listed.id));
+        let has_left = |listed: &&ListedTimeline| {
+            unlisted.is_some_and(|last| last.follows.contains_key(&listed.id))
+        };
         if let Some(last) =
             unlisted.filter(|last| last.epoch == *epoch && open.iter().all(has_left))
         {
@@ -80,8 +81,8 @@ impl Member<'_> {
             let numbers =
                 relatives.iter().map(|it| it.history.as_ref().map_or(0, |it| it.number) + 1);
             let number = numbers.max().unwrap_or(0);
-            // A rehearsal may have begun since the restore, or while these members were in their last history.
-            let is_before = |listed: &&&Listed| {
+            // A rehearsal may have begun since the restore, or while these members were in their last timeline.
+            let is_before = |listed: &&&ListedTimeline| {
                 parent.as_ref().is_some_and(|parent| match cause {
                     Cause::Restore => parent.known.contains(&listed.id),
                     _ => listed
@@ -95,9 +96,9 @@ impl Member<'_> {
                 .filter(is_before)
                 .map(|listed| (listed.id.clone(), listed.end))
                 .collect();
-            History { id, number, began: now, cause, epoch: *epoch, parent, follows }
+            Timeline { id, number, began: now, cause, epoch: *epoch, parent, follows }
         };
-        let fit = |id| fit(folder.place(), catalog, id, self.reader, self.lineage);
+        let fit = |id| fit(repository.backend(), catalog, id, self.reader, self.lineage);
         let mut is_unproven = false;
         for listed in &open {
             let is_behind = at.revision < listed.end.revision || at.entry < listed.end.entry;

@@ -1,4 +1,4 @@
-//! Makes a snapshot file of a moment: the rows of a backup, and those of the changes after it.
+//! Makes a snapshot file of a recovery point: the rows of a backup, and those of the changes after it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
@@ -11,17 +11,17 @@ use kelson_storage::etcd::{Database, DatabaseMetadata, SnapshotWriter};
 use kelson_storage::{AuthRows, LeaseRow, LeaseTimes, RevisionKey, Row, TableChange, TableOp};
 
 use super::block::{Block, ChangedRow};
-use super::point::Moment;
+use super::point::RecoveryPoint;
 use crate::AfterBytes;
 use crate::error::BackupError;
-use crate::repository::Folder;
-use crate::verification::unpack;
+use crate::repository::Repository;
+use crate::verification::decompress;
 
-/// TTL of a lease that was granted and ended between two blocks of f9b9dbb, so that only its keys are known.
+/// TTL of a lease that was granted and ended between two blocks of format version 1, so that only its keys are known.
 /// Unit: seconds.
 const SHORT_TTL: i64 = 60;
 
-impl Moment<'_> {
+impl RecoveryPoint<'_> {
     /// Writes the snapshot into a folder. Returns its path, and its SHA-256 in hexadecimal digits: it is
     /// the same on each machine. `after` is called with the number of bytes after each step. Blocking.
     ///
@@ -29,13 +29,13 @@ impl Moment<'_> {
     /// A file is damaged or cannot be read or written, or an error of `after`.
     pub fn write(
         &self,
-        folder: &Folder,
+        repository: &Repository,
         dir: &Path,
         after: AfterBytes<'_>,
     ) -> Result<(PathBuf, String), BackupError> {
         let (base, path) = (dir.join("backup.db"), dir.join("snapshot.db"));
-        unpack(folder, self.base, &base, &mut *after)?;
-        let data_file = folder.data_file(self.base);
+        decompress(repository, self.base, &base, &mut *after)?;
+        let data_file = repository.data_file(self.base);
         let failed = |error| BackupError::content(&data_file, error);
         let database = Database::open(&base).map_err(failed)?;
         let mut writer = SnapshotWriter::create(&path).map_err(failed)?;
@@ -43,7 +43,7 @@ impl Moment<'_> {
         let metadata = database.metadata().map_err(failed)?;
         let mut tables = Tables::new(metadata);
         let (target, is_rough) = (self.position(), self.has_rough_tables());
-        self.for_each_block(folder, |name, mut block, reached| {
+        self.for_each_block(repository, |name, mut block, reached| {
             let new = reached.revision + 1..=target.revision;
             tables.grant(&block);
             let is_new =
@@ -119,7 +119,7 @@ impl Tables {
         }
     }
 
-    /// Adds the leases of a block of f9b9dbb. They may be needed in the middle of it.
+    /// Adds the leases of a block of format version 1. They may be needed in the middle of it.
     fn grant(&mut self, block: &Block) {
         for lease in block.leases.iter().flat_map(|leases| &leases.granted) {
             let row = LeaseRow { id: lease.id, ttl: lease.ttl, remaining_ttl: 0 };

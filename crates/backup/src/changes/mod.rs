@@ -1,20 +1,21 @@
-//! The changes between two backups, so that any moment can be restored. The leader saves them a few seconds
+//! The changes between two backups, so that any recovery point can be restored. The leader saves them a few seconds
 //! after they were made: rows of etcd's bucket `key`, and each change of a lease, a user or a role.
 //!
-//! - `block` and `file`: what is saved, and under which names. `catalog` sorts a place into histories.
+//! - `block` and `file`: what is saved, and under which names. `catalog` sorts a repository into timelines.
 //! - `member` finds the `current_timeline` of a member, `resume` where it can go on, and `ship` saves its changes
 //!   with the `time_index` of their times. `retention` removes what no backup needs.
 //! - `points` finds a `point` by its revision, by `times` or by a `deletion`, and `merge` makes a snapshot
 //!   of it from a backup and the changes after that.
 //!
 //! A new leader continues the last file only if it has the same state there, and all changes since. Otherwise
-//! it leaves a gap and makes a backup. So files of one history that touch each other continue each other.
+//! it leaves a gap and makes a backup. So files of one timeline that touch each other continue each other.
 
 mod block;
 mod catalog;
 mod current_timeline;
 mod deletion;
 mod file;
+mod former_paths;
 mod member;
 mod merge;
 mod point;
@@ -25,14 +26,17 @@ mod ship;
 mod time_index;
 mod times;
 
-pub use block::{Block, Blocks, ChangedRow, Lease, LeaseChanges, Mark, Seal, Users, fuzz};
-pub use catalog::{Catalog, Listed};
-pub use current_timeline::Lineage;
+pub use block::{
+    Block, Blocks, ChangedRow, Lease, LeaseChanges, StateDigest, TimeIndexEntry, Users, fuzz,
+};
+pub use catalog::{Catalog, ListedTimeline};
+pub use current_timeline::CurrentTimeline;
 pub use file::ChangeFile;
+pub use former_paths::*;
 pub use member::Member;
-pub use point::Moment;
-pub use points::{MomentError, Moments, Range, Stretch};
+pub use point::RecoveryPoint;
+pub use points::{Range, RecoveryPointError, RecoveryPoints, Stretch};
 pub use retention::Superseded;
 pub(crate) use retention::remove_strays;
 pub use ship::{Hold, Shipper};
-pub use time_index::Marks;
+pub use time_index::TimeIndex;

@@ -1,25 +1,25 @@
-//! One moment: a backup, and the files that lead from it to a position.
+//! One recovery point: a backup, and the files that lead from it to a position.
 
 use std::path::{Path, PathBuf};
 
 use kelson_storage::Position;
 
-use super::block::{Block, Seal};
+use super::block::{Block, StateDigest};
 use super::file::ChangeFile;
 use crate::error::BackupError;
 use crate::record::Record;
-use crate::repository::Folder;
+use crate::repository::Repository;
 
-/// A moment that can be restored.
+/// A recovery point that can be restored.
 #[derive(Debug)]
-pub struct Moment<'a> {
+pub struct RecoveryPoint<'a> {
     /// The backup to begin with.
     pub base: &'a Record,
     /// The last revision.
     pub revision: i64,
     /// With `revision`, its position.
     pub entry: u64,
-    /// Id of its history.
+    /// Id of its timeline.
     pub history: String,
     /// The position of the backup.
     pub(super) from: Position,
@@ -27,8 +27,8 @@ pub struct Moment<'a> {
     pub(super) files: Vec<ChangeFile>,
 }
 
-impl Moment<'_> {
-    /// Whether f9b9dbb has saved its changes, which did not say when leases and users changed.
+impl RecoveryPoint<'_> {
+    /// Whether format version 1 has saved its changes, which did not say when leases and users changed.
     #[must_use]
     pub fn has_rough_tables(&self) -> bool {
         self.files.iter().any(|file| !file.is_exact())
@@ -40,15 +40,15 @@ impl Moment<'_> {
         Position { revision: self.revision, entry: self.entry }
     }
 
-    /// Reads the files, and checks that they lead to the moment. `each` gets the name of a file, a block of it
+    /// Reads the files, and checks that they lead to the recovery point. `each` gets the name of a file, a block of it
     /// that may have something new, and the position before what is new.
     pub(super) fn for_each_block(
         &self,
-        folder: &Folder,
+        repository: &Repository,
         mut each: impl FnMut(&Path, Block, Position) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
         let (mut reached, target) = (self.from, self.position());
-        let mut sealed: Option<(Position, Seal)> = None;
+        let mut sealed: Option<(Position, StateDigest)> = None;
         let missing = |path: &Path, reached: Position| {
             BackupError::damaged(
                 path,
@@ -57,9 +57,9 @@ impl Moment<'_> {
         };
         for file in &self.files {
             let name = PathBuf::from(file.name());
-            for block in file.blocks(folder.place())? {
+            for block in file.blocks(repository.backend())? {
                 let block = block?;
-                // Another leader may have saved the same changes. A block of f9b9dbb without new revisions
+                // Another leader may have saved the same changes. A block of format version 1 without new revisions
                 // may have new leases.
                 if block.to() < reached || reached >= target {
                     continue;
@@ -73,7 +73,7 @@ impl Moment<'_> {
                     return Err(BackupError::damaged(&name, reason));
                 }
                 let end = block.to();
-                sealed = block.last_seal.map(|seal| (end, seal));
+                sealed = block.last_seal.map(|digest| (end, digest));
                 each(&name, block, reached)?;
                 reached = end.min(target);
             }
@@ -82,6 +82,10 @@ impl Moment<'_> {
                 return Err(missing(&name, reached));
             }
         }
-        if reached < target { Err(missing(&folder.data_file(self.base), reached)) } else { Ok(()) }
+        if reached < target {
+            Err(missing(&repository.data_file(self.base), reached))
+        } else {
+            Ok(())
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Compares a member with the last that a place has of a history: whether it has come the same way, and whether
+//! Compares a member with the last that a repository has of a timeline: whether it has come the same way, and whether
 //! it can go on with the changes where they end.
 
 use std::collections::BTreeSet;
@@ -7,22 +7,22 @@ use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
 use kelson_storage::{Position, Reader, RevisionPin, TableOp};
 
-use super::block::{Mark, Seal};
+use super::block::{StateDigest, TimeIndexEntry};
 use super::catalog::Catalog;
-use super::current_timeline::Lineage;
+use super::current_timeline::CurrentTimeline;
 use super::file::ChangeFile;
-use crate::backend::Place;
+use crate::backend::Backend;
 use crate::error::BackupError;
 use crate::repository::Backup;
 
 /// Rows that are read in one step. Unit: bytes.
 const STEP: usize = 4 << 20;
 
-/// How a member fits a history.
+/// How a member fits a timeline.
 pub(super) enum Fit {
     /// It has another state at one of its positions.
     Differs,
-    /// Its log does not reach back to the end of the history, so it may have been rolled back.
+    /// Its log does not reach back to the end of the timeline, so it may have been rolled back.
     Unproven,
     /// It cannot continue the changes, and begins again with a full backup.
     Later,
@@ -33,20 +33,20 @@ pub(super) enum Fit {
 /// Where a member begins to save changes.
 pub(super) struct Start {
     pub(super) at: Position,
-    pub(super) seal: Seal,
+    pub(super) state_digest: StateDigest,
     pub(super) pin: RevisionPin,
     /// The journal is needed from here on. Until here, the tables are those at `at`.
     pub(super) tables_from: Position,
-    /// The last file, and the last mark in it.
+    /// The last file, and the last time index entry in it.
     pub(super) file: Option<ChangeFile>,
-    pub(super) mark: Option<Mark>,
+    pub(super) mark: Option<TimeIndexEntry>,
 }
 
 impl Start {
     /// `None`: a compaction has passed this position.
     pub(super) fn new(
         reader: &Reader,
-        lineage: &Lineage,
+        lineage: &CurrentTimeline,
         at: Position,
     ) -> Result<Option<Self>, BackupError> {
         let tables_from = at.max(reader.journal_start());
@@ -56,10 +56,11 @@ impl Start {
         };
         let rows = reader.rows_after(at.revision - 1, 0).map_err(BackupError::state)?.0;
         // A compaction to exactly this revision may have removed its deletions.
-        let rows = (at.revision > reader.compacted()).then(|| Seal::of_rows(&rows, at.revision));
+        let rows =
+            (at.revision > reader.compacted()).then(|| StateDigest::of_rows(&rows, at.revision));
         Ok(Some(Self {
             at,
-            seal: Seal::new((reader, lineage), at, rows, tables),
+            state_digest: StateDigest::new((reader, lineage), at, rows, tables),
             pin,
             tables_from,
             file: None,
@@ -68,47 +69,51 @@ impl Start {
     }
 }
 
-/// The caller has made sure that the member is not behind the end of the history.
+/// The caller has made sure that the member is not behind the end of the timeline.
 pub(super) fn fit(
-    place: &Place,
+    backend: &Backend,
     catalog: &Catalog,
     history: &str,
     reader: &Reader,
-    lineage: &Lineage,
+    lineage: &CurrentTimeline,
 ) -> Result<Fit, BackupError> {
     let Some(file) = catalog.last_file(history) else { return Ok(Fit::Later) };
-    let own = Seal::new((reader, lineage), file.to, None, 0);
+    let own = StateDigest::new((reader, lineage), file.to, None, 0);
     let last =
-        file.blocks(place).and_then(|mut blocks| blocks.try_fold(None, |_, it| it.map(Some)));
+        file.blocks(backend).and_then(|mut blocks| blocks.try_fold(None, |_, it| it.map(Some)));
     let last = match last {
         Ok(Some(block)) if block.to() == file.to => Some(block),
-        Err(error) if error.is_other_key() && place.keys().is_some_and(|keys| keys.is_public()) => {
+        Err(error)
+            if error.is_other_key() && backend.keys().is_some_and(|keys| keys.is_public()) =>
+        {
             if !lineage.has_followed() || own.log.or(own.request).is_none() {
                 // Its election has added an entry, which no earlier leader can have saved.
                 let is_behind = reader.position().entry <= file.to.entry;
                 return Ok(if is_behind { Fit::Differs } else { Fit::Later });
             }
-            // A restore compares the seals then, because it has the secret.
+            // A restore compares the digests then, because it has the secret.
             None
         }
         Err(error) if !error.is_lasting() => return Err(error),
         _ => return Ok(Fit::Later),
     };
-    let seal = last.as_ref().and_then(|block| block.last_seal);
-    match seal.map(|seal| seal.logs(&own)) {
+    let state_digest = last.as_ref().and_then(|block| block.last_seal);
+    match state_digest.map(|state_digest| state_digest.logs(&own)) {
         Some(Some((saved, own))) if saved != own => return Ok(Fit::Differs),
         Some(None) => return Ok(Fit::Unproven),
         _ => {}
     }
     let Some(mut start) = Start::new(reader, lineage, file.to)? else { return Ok(Fit::Later) };
     let is_in_journal = start.tables_from == start.at;
-    if seal.is_some_and(|seal| {
-        seal.has_other_past(&start.seal) || is_in_journal && seal.differs(&start.seal)
+    if state_digest.is_some_and(|state_digest| {
+        state_digest.has_other_past(&start.state_digest)
+            || is_in_journal && state_digest.differs(&start.state_digest)
     }) {
         return Ok(Fit::Differs);
     }
     // The member has started since. The tables must be as they were, and must have been so in between.
-    let has_same_tables = seal.is_some_and(|seal| seal.tables == start.seal.tables);
+    let has_same_tables =
+        state_digest.is_some_and(|state_digest| state_digest.tables == start.state_digest.tables);
     if !(is_in_journal || has_same_tables && knows_leases(reader, start.at, start.tables_from)?) {
         return Ok(Fit::Later);
     }
@@ -116,11 +121,13 @@ pub(super) fn fit(
     let is_unproven = |backup: &&Backup| {
         backup.notes.is_some()
             && (backup.position() > file.to
-                || seal.is_none() && backup.found.revision == file.to.revision)
+                || state_digest.is_none() && backup.found.revision == file.to.revision)
     };
     let newest =
         catalog.backups_of(history).filter(is_unproven).max_by_key(|backup| backup.order());
-    match newest.map_or(Some(true), |backup| has_state_of(reader, backup, &start, seal.is_some())) {
+    match newest
+        .map_or(Some(true), |backup| has_state_of(reader, backup, &start, state_digest.is_some()))
+    {
         Some(true) => {}
         Some(false) => return Ok(Fit::Differs),
         None => return Ok(Fit::Later),

@@ -1,4 +1,4 @@
-//! Removes the backups of a history that newer ones replace, and the changes that no backup needs then.
+//! Removes the backups of a timeline that newer ones replace, and the changes that no backup needs then.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use super::catalog::Catalog;
 use super::file::ChangeFile;
 use crate::error::BackupError;
 use crate::record::{Cluster, Record};
-use crate::repository::{Backup, Folder};
+use crate::repository::{Backup, Repository};
 use crate::retention::{Fate, Keep, fates};
 use crate::utc::UtcTime;
 
@@ -20,12 +20,12 @@ pub struct Superseded<'a> {
 }
 
 impl<'a> Superseded<'a> {
-    /// What `keep` does not ask for. The newest good backup of the history is never part of it.
+    /// What `keep` does not ask for. The newest good backup of the timeline is never part of it.
     #[must_use]
     pub fn of(catalog: &'a Catalog, history: &'a str, keep: Keep, now: UtcTime) -> Self {
         let fates = fates(catalog.backups_of(history), keep, now);
         let with = |fate| fates.iter().rev().filter(move |one| one.1 == fate).map(|one| one.0);
-        // A record that cannot be read at the moment may be of this history, too.
+        // A record that cannot be read at the moment may be of this timeline, too.
         let bases: Vec<&Backup> = with(Fate::Stays).chain(unread(catalog)).collect();
         // The first backup may be on its way.
         let has_base = bases.iter().any(|base| base.notes.is_some() && base.found.good().is_some());
@@ -41,7 +41,7 @@ impl<'a> Superseded<'a> {
         }
     }
 
-    /// All that the place has of a history.
+    /// All that the repository has of a timeline.
     #[must_use]
     pub fn all(catalog: &'a Catalog, history: &'a str) -> Self {
         let backups = catalog.backups_of(history).filter_map(|backup| backup.found.record.as_ref());
@@ -52,9 +52,9 @@ impl<'a> Superseded<'a> {
     ///
     /// # Errors
     /// A file cannot be removed.
-    pub fn remove(&self, folder: &Folder) -> Result<(), BackupError> {
-        self.files.iter().try_for_each(|file| folder.place().remove_any(&file.name()))?;
-        self.backups.iter().try_for_each(|record| folder.remove(record))
+    pub fn remove(&self, repository: &Repository) -> Result<(), BackupError> {
+        self.files.iter().try_for_each(|file| repository.backend().remove_any(&file.name()))?;
+        self.backups.iter().try_for_each(|record| repository.remove(record))
     }
 }
 
@@ -65,7 +65,7 @@ fn unread(catalog: &Catalog) -> impl Iterator<Item = &Backup> {
         .filter(|backup| backup.found.record.is_none() && !backup.found.has_no_record())
 }
 
-/// Whether a file may have moments after a backup.
+/// Whether a file may have recovery points after a backup.
 fn needs(base: &Backup, file: &ChangeFile) -> bool {
     match &base.found.record {
         Some(_) if file.is_exact() => {
@@ -77,9 +77,9 @@ fn needs(base: &Backup, file: &ChangeFile) -> bool {
     }
 }
 
-/// Removes the changes that this cluster has saved for a history that never got a backup.
+/// Removes the changes that this cluster has saved for a timeline that never got a backup.
 pub(crate) fn remove_strays(
-    folder: &Folder,
+    repository: &Repository,
     catalog: &Catalog,
     (cluster, history): (&Cluster, &str),
 ) -> Result<(), BackupError> {
@@ -93,12 +93,12 @@ pub(crate) fn remove_strays(
         strays.entry(&file.line).or_default().push(file);
     }
     for files in strays.into_values() {
-        match files[0].first_block(folder.place()) {
+        match files[0].first_block(repository.backend()) {
             Ok(block)
                 if block.cluster_id == cluster.id
                     && cluster.data_dirs.contains(&block.data_dir) =>
             {
-                Superseded { backups: Vec::new(), files }.remove(folder)?;
+                Superseded { backups: Vec::new(), files }.remove(repository)?;
             }
             Err(error) if !error.is_lasting() => return Err(error),
             _ => {}

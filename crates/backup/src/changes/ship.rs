@@ -5,16 +5,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use kelson_storage::{Position, Reader, RevisionPin, Row};
 
-use super::block::{Block, ChangedRow, Mark, Seal};
+use super::block::{Block, ChangedRow, StateDigest, TimeIndexEntry};
 use super::catalog::Catalog;
-use super::current_timeline::Lineage;
+use super::current_timeline::CurrentTimeline;
 use super::file::ChangeFile;
 use super::member::Member;
 use super::resume::{Fit, Start, fit};
-use super::time_index::Marks;
-use crate::backend::Place;
+use super::time_index::TimeIndex;
+use crate::backend::Backend;
 use crate::error::BackupError;
-use crate::repository::Folder;
+use crate::repository::Repository;
 use crate::streams::AfterBytes;
 use crate::utc::UtcTime;
 
@@ -41,34 +41,34 @@ impl Hold {
 /// Saves changes. All its work blocks.
 pub struct Shipper {
     reader: Reader,
-    place: Place,
+    backend: Backend,
     /// What all its blocks have in common.
     blank: Block,
     history: String,
     /// Everything up to this position is saved.
     saved: Position,
-    seal: Seal,
+    state_digest: StateDigest,
     /// See [`Start::tables_from`].
     tables_from: Position,
     hold: Hold,
-    /// The last file, and the last mark that is saved.
+    /// The last file, and the last time index entry that is saved.
     file: Option<ChangeFile>,
-    mark: Option<Mark>,
+    mark: Option<TimeIndexEntry>,
     /// The last files while they are small, and their content.
     small: Vec<(ChangeFile, Vec<u8>)>,
 }
 
 impl Shipper {
-    /// Goes on where the changes of the member's history end. If it cannot, it begins with the present
+    /// Goes on where the changes of the member's timeline end. If it cannot, it begins with the present
     /// state, and a backup has to follow.
     ///
     /// # Errors
-    /// The place or the store cannot be read.
-    pub fn begin(folder: &Folder, member: &Member<'_>) -> Result<Self, BackupError> {
-        let (place, reader) = (folder.place().clone(), member.reader.clone());
-        let catalog = Catalog::read(folder)?;
-        let history = member.history(folder, &catalog)?.id;
-        let start = match fit(&place, &catalog, &history, &reader, member.lineage)? {
+    /// The repository or the store cannot be read.
+    pub fn begin(repository: &Repository, member: &Member<'_>) -> Result<Self, BackupError> {
+        let (backend, reader) = (repository.backend().clone(), member.reader.clone());
+        let catalog = Catalog::read(repository)?;
+        let history = member.history(repository, &catalog)?.id;
+        let start = match fit(&backend, &catalog, &history, &reader, member.lineage)? {
             Fit::Continues(start) => *start,
             Fit::Later | Fit::Unproven | Fit::Differs => {
                 let at = reader.position();
@@ -76,18 +76,18 @@ impl Shipper {
                     .ok_or(BackupError::Gap { after: at.revision })?
             }
         };
-        let Start { at: saved, seal, pin, tables_from, file, mark } = start;
+        let Start { at: saved, state_digest, pin, tables_from, file, mark } = start;
         let (cluster_id, data_dir) =
             (member.cluster.id.clone(), member.cluster.data_dirs[0].clone());
         let blank = Block { cluster_id, data_dir, ..Block::default() };
         let (hold, small) = (Hold(Arc::new(Mutex::new(Some(pin)))), Vec::new());
         Ok(Self {
             reader,
-            place,
+            backend,
             blank,
             history,
             saved,
-            seal,
+            state_digest,
             tables_from,
             hold,
             file,
@@ -96,14 +96,14 @@ impl Shipper {
         })
     }
 
-    /// Takes the place from this folder, which may have newer credentials.
-    pub fn reopen(&mut self, folder: &Folder) {
-        self.place = folder.place().clone();
+    /// Takes the backend of this repository, which may have newer credentials.
+    pub fn reopen(&mut self, repository: &Repository) {
+        self.backend = repository.backend().clone();
     }
 
     /// Where it writes.
-    pub fn place(&self) -> &Place {
-        &self.place
+    pub fn backend(&self) -> &Backend {
+        &self.backend
     }
 
     /// Everything up to this position is saved.
@@ -111,7 +111,7 @@ impl Shipper {
         self.saved
     }
 
-    /// Its hold on compactions, for a timer that does not wait for the place.
+    /// Its hold on compactions, for a timer that does not wait for the repository.
     pub fn hold(&self) -> Hold {
         self.hold.clone()
     }
@@ -119,22 +119,24 @@ impl Shipper {
     /// Whether there is something to save.
     pub fn is_behind(&self) -> bool {
         let at = self.reader.position();
-        at.revision > self.saved.revision || self.reader.tables_digest(at) != Some(self.seal.tables)
+        at.revision > self.saved.revision
+            || self.reader.tables_digest(at) != Some(self.state_digest.tables)
     }
 
-    /// Saves the marks, and the changes until the last of them or until `until`, whichever is later. Removes
-    /// the marks that are saved. `after` is called with the number of bytes after each block.
+    /// Saves the time index entries, and the changes until the last of them or until `until`, whichever is later. Removes
+    /// the time index entries that are saved. `after` is called with the number of bytes after each block.
     ///
     /// # Errors
     /// After [`BackupError::Gap`], another shipper has to begin. After others, this one can try again.
     pub fn ship(
         &mut self,
-        lineage: &Lineage,
-        (marks, until): (&mut Marks, Position),
+        lineage: &CurrentTimeline,
+        (marks, until): (&mut TimeIndex, Position),
         after: AfterBytes<'_>,
     ) -> Result<(), BackupError> {
         // A folder that was not mounted for a while lacks the last file.
-        let is_there = self.file.as_ref().map_or(Ok(true), |file| self.place.has(&file.name()))?;
+        let is_there =
+            self.file.as_ref().map_or(Ok(true), |file| self.backend.has(&file.name()))?;
         if !is_there || lineage.has_left(&self.history) {
             return Err(BackupError::Gap { after: self.saved.revision });
         }
@@ -144,23 +146,28 @@ impl Shipper {
             // A file covers its seconds without a pause.
             let count = 1 + all.windows(2).take_while(|pair| pair[0].leads_to(&pair[1])).count();
             let next = &all[..count.min(all.len())];
-            let mut block = self.read(lineage, next.last().map_or(until, Mark::position))?;
+            let mut block =
+                self.read(lineage, next.last().map_or(until, TimeIndexEntry::position))?;
             let taken = &next[..next.partition_point(|mark| mark.position() <= block.to())];
             let before =
                 self.mark.filter(|mark| taken.first().is_some_and(|first| mark.leads_to(first)));
             block.marks = before.into_iter().chain(taken.iter().copied()).collect();
-            let time =
-                block.marks.first().or(next.first()).or(self.mark.as_ref()).and_then(Mark::utc);
+            let time = block
+                .marks
+                .first()
+                .or(next.first())
+                .or(self.mark.as_ref())
+                .and_then(TimeIndexEntry::utc);
             let (count, time) = (taken.len(), time.unwrap_or_else(UtcTime::now));
             let bytes = self.write(&block, time, before.is_some())?;
             marks.0.drain(..count);
-            after(bytes).map_err(BackupError::io("write a backup to", self.place.path()))?;
+            after(bytes).map_err(BackupError::io("write a backup to", self.backend.path()))?;
         }
         Ok(())
     }
 
     /// The next changes until a position, or as many as fit in a block.
-    fn read(&self, lineage: &Lineage, until: Position) -> Result<Block, BackupError> {
+    fn read(&self, lineage: &CurrentTimeline, until: Position) -> Result<Block, BackupError> {
         let gap = || BackupError::Gap { after: self.saved.revision };
         let mut pin = self.hold.0.lock().unwrap_or_else(PoisonError::into_inner);
         if pin.is_none() {
@@ -171,9 +178,12 @@ impl Shipper {
         let to = if last < until.revision { Position::at(last).max(self.saved) } else { until };
         rows.retain(|row| row.key.main <= to.revision);
         let (from, end) = (self.saved.max(self.tables_from), to.max(self.tables_from));
-        let digest =
-            if rows.is_empty() { self.seal.rows } else { Some(Seal::of_rows(&rows, to.revision)) };
-        let seal = Seal::new(
+        let digest = if rows.is_empty() {
+            self.state_digest.rows
+        } else {
+            Some(StateDigest::of_rows(&rows, to.revision))
+        };
+        let state_digest = StateDigest::new(
             (&self.reader, lineage),
             to,
             digest,
@@ -189,10 +199,10 @@ impl Shipper {
         Ok(Block {
             after: self.saved.revision,
             after_entry: self.saved.entry,
-            after_seal: Some(self.seal),
+            after_seal: Some(self.state_digest),
             last: to.revision,
             last_entry: to.entry,
-            last_seal: Some(seal),
+            last_seal: Some(state_digest),
             compacted: if compacted <= to.revision { compacted } else { -1 },
             tables: self.reader.table_changes(from, end).ok_or_else(gap)?,
             rows: rows.into_iter().map(changed).collect(),
@@ -202,24 +212,24 @@ impl Shipper {
 
     /// `follows` says that its seconds follow those of the last file. Returns its size.
     fn write(&mut self, block: &Block, time: UtcTime, follows: bool) -> Result<u64, BackupError> {
-        let packed =
-            block.pack().map_err(BackupError::io("write a backup to", self.place.path()))?;
+        let compressed =
+            block.compress().map_err(BackupError::io("write a backup to", self.backend.path()))?;
         let seconds = block.marks.last().map_or(0, |last| last.time - time.seconds() + 1);
         let (from, to, line) = (block.from(), block.to(), self.history.clone());
         let file = ChangeFile { time, from, to, seconds: Some(seconds), line };
-        self.place.write(&file.name(), &packed)?;
-        (self.saved, self.seal) = (to, block.last_seal.unwrap_or_default());
+        self.backend.write(&file.name(), &compressed)?;
+        (self.saved, self.state_digest) = (to, block.last_seal.unwrap_or_default());
         (self.file, self.mark) = (Some(file.clone()), block.marks.last().copied().or(self.mark));
         // If a compaction has already passed this revision, the older pin still holds it up.
         if let Ok(pin) = self.reader.pin(to.revision) {
             *self.hold.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(pin);
         }
-        let size = packed.len();
+        let size = compressed.len();
         if !follows || size >= FILE_BYTES {
             self.small.clear();
         }
         if seconds > 0 && size < FILE_BYTES {
-            self.small.push((file, packed));
+            self.small.push((file, compressed));
             if let Err(error) = self.join() {
                 tracing::warn!(%error, "cannot join small files of changes; they stay as they are");
             }
@@ -237,11 +247,11 @@ impl Shipper {
         let [first, .., last] = &files[..] else { return Ok(()) };
         let seconds = Some(last.last_time().since(first.time).as_secs() + 1);
         let joined = ChangeFile { to: last.to, seconds, ..first.clone() };
-        self.place.write(&joined.name(), &contents.concat())?;
+        self.backend.write(&joined.name(), &contents.concat())?;
         self.file = Some(joined.clone());
         files
             .iter()
             .filter(|file| **file != joined)
-            .try_for_each(|file| self.place.remove(&file.name()))
+            .try_for_each(|file| self.backend.remove(&file.name()))
     }
 }

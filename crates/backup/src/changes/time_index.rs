@@ -4,47 +4,52 @@ use std::collections::VecDeque;
 
 use kelson_storage::Reader;
 
-use super::block::Mark;
+use super::block::TimeIndexEntry;
 use crate::utc::UtcTime;
 
-/// Most marks that are kept while they cannot be saved: those of a day. Beyond it, the oldest go.
-const MARKS_MAX: usize = 100_000;
-/// Longest time between two marks of one state that counts as quiet. After a longer one, the clock may have
+/// Most time index entries that are kept while they cannot be saved: those of a day. Beyond it, the oldest go.
+const ENTRIES_MAX: usize = 100_000;
+/// Longest time between two time index entries of one state that counts as quiet. After a longer one, the clock may have
 /// jumped. Unit: seconds.
 const QUIET_MAX: u64 = 3600;
 
 /// Times and positions, by ascending position.
 #[derive(Default)]
-pub struct Marks(pub(super) VecDeque<Mark>);
+pub struct TimeIndex(pub(super) VecDeque<TimeIndexEntry>);
 
-impl Mark {
+impl TimeIndexEntry {
     fn has_state_of(&self, other: &Self) -> bool {
         (self.revision, self.tables) == (other.revision, other.tables)
     }
 
-    /// Whether the state is known for each second from this mark until the next.
+    /// Whether the state is known for each second from this time index entry until the next.
     pub(super) fn leads_to(&self, next: &Self) -> bool {
         let longest = if self.has_state_of(next) { QUIET_MAX } else { 1 };
         next.time.checked_sub(self.time).is_some_and(|pause| pause <= longest)
     }
 }
 
-impl Marks {
+impl TimeIndex {
     /// Notes the position of a store that has everything that was acknowledged before `time`.
     pub fn note(&mut self, time: UtcTime, reader: &Reader) {
         let at = reader.position();
         if let Some(tables) = reader.tables_digest(at) {
-            self.add(Mark { time: time.seconds(), revision: at.revision, entry: at.entry, tables });
+            self.add(TimeIndexEntry {
+                time: time.seconds(),
+                revision: at.revision,
+                entry: at.entry,
+                tables,
+            });
         }
     }
 
-    /// Adds the marks that were noted after these.
+    /// Adds the time index entries that were noted after these.
     pub fn append(&mut self, later: Self) {
         later.0.into_iter().for_each(|mark| self.add(mark));
     }
 
-    fn add(&mut self, mark: Mark) {
-        // The last mark of a second is enough, and so are the first and the last one of a state.
+    fn add(&mut self, mark: TimeIndexEntry) {
+        // The last time index entry of a second is enough, and so are the first and the last one of a state.
         if let [last, before] = Vec::from_iter(self.0.iter().rev().take(2))[..]
             && (last.time == mark.time || last.has_state_of(before) && last.has_state_of(&mark))
             && before.leads_to(last)
@@ -53,7 +58,7 @@ impl Marks {
         {
             self.0.pop_back();
         }
-        if self.0.len() >= MARKS_MAX {
+        if self.0.len() >= ENTRIES_MAX {
             self.0.pop_front();
         }
         self.0.push_back(mark);
@@ -65,10 +70,10 @@ mod tests {
     use super::*;
 
     fn kept(pairs: &[(u64, i64)]) -> Vec<(u64, i64)> {
-        let mut marks = Marks::default();
-        pairs
-            .iter()
-            .for_each(|&(time, revision)| marks.add(Mark { time, revision, ..Mark::default() }));
+        let mut marks = TimeIndex::default();
+        pairs.iter().for_each(|&(time, revision)| {
+            marks.add(TimeIndexEntry { time, revision, ..TimeIndexEntry::default() })
+        });
         marks.0.iter().map(|mark| (mark.time, mark.revision)).collect()
     }
 
@@ -81,6 +86,6 @@ mod tests {
     #[test]
     fn there_are_never_too_many() {
         let many: Vec<(u64, i64)> = (1..150_000_i64).map(|at| (at.cast_unsigned(), at)).collect();
-        assert_eq!(kept(&many), many[many.len() - MARKS_MAX..]);
+        assert_eq!(kept(&many), many[many.len() - ENTRIES_MAX..]);
     }
 }

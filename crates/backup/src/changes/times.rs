@@ -4,13 +4,13 @@
 use kelson_api::order::OrderBy;
 use kelson_storage::Position;
 
-use super::block::Mark;
+use super::block::TimeIndexEntry;
 use super::file::ChangeFile;
-use crate::backend::Place;
+use crate::backend::Backend;
 use crate::error::BackupError;
 use crate::utc::UtcTime;
 
-/// f9b9dbb noted the revision about once a second, so it may have left one out.
+/// Format version 1 noted the revision about once a second, so it may have left one out.
 const FORMER_PAUSE: u64 = 2;
 
 /// A first and a last second.
@@ -49,13 +49,13 @@ pub(super) fn uncovered<'a>(files: impl Iterator<Item = &'a ChangeFile>, begin: 
 
 /// The positions at a time: none if it is not known, and several if the clock has shown it twice.
 pub(super) fn positions(
-    place: &Place,
+    backend: &Backend,
     files: &[ChangeFile],
     time: UtcTime,
     is_reached: impl Fn(Position) -> bool,
 ) -> Result<Vec<Position>, BackupError> {
     if files.first().is_some_and(|file| !file.is_exact()) {
-        return Ok(former_position(place, files, time)?.into_iter().collect());
+        return Ok(former_position(backend, files, time)?.into_iter().collect());
     }
     let covers =
         |file: &&ChangeFile| file.until().is_some_and(|until| (file.time..=until).contains(&time));
@@ -65,48 +65,49 @@ pub(super) fn positions(
         covering.retain(|file| is_reached(file.to));
         covering.drain(..covering.len().saturating_sub(1));
     }
-    let mut found: Vec<Mark> = Vec::new();
+    let mut found: Vec<TimeIndexEntry> = Vec::new();
     for file in covering {
-        let marks = file.marks(place)?;
-        // In a quiet time, the mark at its end has the same state, and no backup of that time is after it.
+        let marks = file.marks(backend)?;
+        // In a quiet time, the time index entry at its end has the same state, and no backup of that time is after it.
         let last_of_second = marks.iter().rfind(|mark| mark.time == time);
         found.extend(last_of_second.or_else(|| marks.iter().find(|mark| mark.time > time)));
     }
     found.dedup_by_key(|mark| (mark.revision, mark.tables));
-    Ok(found.iter().map(Mark::position).collect())
+    Ok(found.iter().map(TimeIndexEntry::position).collect())
 }
 
 /// The last time that files know, if it is not after `time`.
 pub(super) fn last_before(
-    place: &Place,
+    backend: &Backend,
     files: &[ChangeFile],
     time: UtcTime,
 ) -> Result<Option<UtcTime>, BackupError> {
     let begun = files.iter().filter(|file| file.time <= time && file.seconds != Some(0));
     match begun.max_by_key(|file| (file.last_time(), file.to)) {
         Some(file) if !file.is_exact() => {
-            Ok(file.marks(place)?.iter().filter_map(Mark::utc).rfind(|it| *it <= time))
+            Ok(file.marks(backend)?.iter().filter_map(TimeIndexEntry::utc).rfind(|it| *it <= time))
         }
         file => Ok(file.map(|file| file.last_time().min(time))),
     }
 }
 
-/// The names of f9b9dbb do not tell where the times end.
+/// The names of format version 1 do not tell where the times end.
 fn former_position(
-    place: &Place,
+    backend: &Backend,
     files: &[ChangeFile],
     time: UtcTime,
 ) -> Result<Option<Position>, BackupError> {
     let Some(index) = files.iter().rposition(|file| file.time <= time) else { return Ok(None) };
-    let (mut marks, time) = (files[index].marks(place)?, time.seconds());
+    let (mut marks, time) = (files[index].marks(backend)?, time.seconds());
     let next = files.get(index + 1).filter(|next| next.from <= files[index].to);
     if let Some(next) = next.filter(|_| marks.last().is_some_and(|last| last.time < time)) {
-        marks.extend(next.first_block(place)?.marks);
+        marks.extend(next.first_block(backend)?.marks);
     }
     let Some(index) = marks.iter().rposition(|mark| mark.time <= time) else { return Ok(None) };
     let mark = marks[index];
-    let is_followed =
-        |next: &Mark| next.revision == mark.revision || next.time <= mark.time + FORMER_PAUSE;
+    let is_followed = |next: &TimeIndexEntry| {
+        next.revision == mark.revision || next.time <= mark.time + FORMER_PAUSE
+    };
     Ok((mark.time == time || marks.get(index + 1).is_some_and(is_followed))
         .then(|| mark.position()))
 }

@@ -1,9 +1,9 @@
-//! Asks for moments, and compares the answers with the model.
+//! Asks for recovery points, and compares the answers with the model.
 
 use std::fs;
 
-use kelson_backup::changes::{Catalog, Moment, MomentError, Moments};
-use kelson_backup::{Folder, UtcTime, Wish};
+use kelson_backup::changes::{Catalog, RecoveryPoint, RecoveryPointError, RecoveryPoints};
+use kelson_backup::{Repository, RestoreTarget, UtcTime};
 
 use crate::cluster::{Branch, Past};
 use crate::store::State;
@@ -19,13 +19,16 @@ enum Question {
 
 /// Returns the numbers of right answers and of refusals.
 pub(crate) fn all(world: &mut World) -> (usize, usize) {
-    let (folder, catalog) = world.catalog();
+    let (repository, catalog) = world.catalog();
     let own = [world.left.clone(), vec![world.cluster().branch.clone()]].concat();
     let every = [own.clone(), world.strangers.clone()].concat();
     let mut answers = Vec::new();
-    let moments =
-        Moments::of(&folder, &catalog, catalog.backups.iter().map(|backup| &backup.found));
-    for stretch in moments.stretches().expect("the list") {
+    let points = RecoveryPoints::of(
+        &repository,
+        &catalog,
+        catalog.backups.iter().map(|backup| &backup.found),
+    );
+    for stretch in points.stretches().expect("the list") {
         let (from, until) = (stretch.range.from, stretch.range.until);
         let mut times =
             Vec::from_iter(from.0.seconds()..=until.0.seconds().min(from.0.seconds() + 100));
@@ -36,9 +39,10 @@ pub(crate) fn all(world: &mut World) -> (usize, usize) {
         let times = world.random.choose_multiple(times, 4).into_iter().map(Question::Time);
         let revisions =
             world.random.choose_multiple(from.1..=until.1, 3).into_iter().map(Question::Revision);
-        let wish = Wish { history: Some(stretch.history.clone()), ..Wish::default() };
+        let target =
+            RestoreTarget { history: Some(stretch.history.clone()), ..RestoreTarget::default() };
         for question in times.chain(revisions) {
-            let answer = ask(world, (&folder, &catalog), &wish, question, &every);
+            let answer = ask(world, (&repository, &catalog), &target, question, &every);
             assert!(
                 answer.is_ok(),
                 "{question:?} of {stretch:?} is refused: {answer:?}\n{}",
@@ -47,7 +51,7 @@ pub(crate) fn all(world: &mut World) -> (usize, usize) {
             answers.push(answer);
         }
     }
-    // Who names no history means the cluster, and never one beside it.
+    // Who names no timeline means the cluster, and never one beside it.
     let meant = if world.has_lost { &every } else { &own };
     for _ in 0..3 {
         let branch = world.random.choice(&every).expect("a branch");
@@ -57,7 +61,13 @@ pub(crate) fn all(world: &mut World) -> (usize, usize) {
         let key = Question::BeforeDelete(world.random.u8(..8));
         let question = if world.random.bool() { key } else { Question::Latest };
         for question in [Question::Revision(past.revision), Question::Time(time), question] {
-            answers.push(ask(world, (&folder, &catalog), &Wish::default(), question, meant));
+            answers.push(ask(
+                world,
+                (&repository, &catalog),
+                &RestoreTarget::default(),
+                question,
+                meant,
+            ));
         }
     }
     let right = answers.iter().flatten().count();
@@ -74,45 +84,43 @@ fn tell(world: &World) -> String {
 /// Panics if the answer is wrong. An error is a refusal.
 fn ask(
     world: &mut World,
-    (folder, catalog): (&Folder, &Catalog),
-    wish: &Wish,
+    (repository, catalog): (&Repository, &Catalog),
+    target: &RestoreTarget,
     question: Question,
     branches: &[Branch],
-) -> Result<(), MomentError> {
-    let moments = wish.moments(folder, catalog).map_err(MomentError::Unknown)?;
-    let moment = match question {
-        Question::Revision(revision) => moments.at_revision(revision, false)?,
-        Question::Time(time) => moments.at_time(UtcTime::from_seconds(time).expect("a time"))?,
-        Question::BeforeDelete(key) => {
-            moments.before_delete(format!("k{key}").as_bytes(), false)?.0
-        }
-        Question::Latest => wish.latest(folder, catalog)?,
+) -> Result<(), RecoveryPointError> {
+    let points = target.points(repository, catalog).map_err(RecoveryPointError::Unknown)?;
+    let point = match question {
+        Question::Revision(revision) => points.at_revision(revision, false)?,
+        Question::Time(time) => points.at_time(UtcTime::from_seconds(time).expect("a time"))?,
+        Question::BeforeDelete(key) => points.before_delete(format!("k{key}").as_bytes(), false)?.0,
+        Question::Latest => target.latest(repository, catalog)?,
     };
     let dir = world.new_dir();
-    let state = State::read(&moment.write(folder, &dir, &mut |_| Ok(()))?.0);
+    let state = State::read(&point.write(repository, &dir, &mut |_| Ok(()))?.0);
     fs::remove_dir_all(dir).expect("removes");
     let fits = |branch: &Branch| {
         let had = |(index, past): (usize, &Past)| {
-            (past.revision, &past.state) == (moment.revision, &state)
-                && is_meant(&branch.pasts, index, question, &moment)
+            (past.revision, &past.state) == (point.revision, &state)
+                && is_meant(&branch.pasts, index, question, &point)
         };
         branch.pasts.iter().enumerate().any(had)
     };
     assert!(
         branches.iter().any(fits),
-        "{question:?} has given {moment:?} with {state:?}\n{}",
+        "{question:?} has given {point:?} with {state:?}\n{}",
         tell(world)
     );
     Ok(())
 }
 
-fn is_meant(pasts: &[Past], index: usize, question: Question, moment: &Moment<'_>) -> bool {
+fn is_meant(pasts: &[Past], index: usize, question: Question, point: &RecoveryPoint<'_>) -> bool {
     let past = &pasts[index];
     match question {
         Question::Revision(revision) => {
             let is_right_after = index == 0 || pasts[index - 1].revision < revision;
             past.revision == revision
-                && (is_right_after || past.is_saved && moment.base.revision == revision)
+                && (is_right_after || past.is_saved && point.base.revision == revision)
         }
         Question::Time(time) => past.times.iter().any(|times| times.contains(&time)),
         Question::BeforeDelete(key) => {

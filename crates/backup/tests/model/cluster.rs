@@ -8,8 +8,8 @@ use fastrand::Rng;
 use kelson_api::authpb::UserAddOptions;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb as pb;
-use kelson_backup::changes::{Lineage, Marks, Member, Shipper};
-use kelson_backup::{BackupError, Folder, Keep, Turn, UtcTime};
+use kelson_backup::changes::{CurrentTimeline, Member, Shipper, TimeIndex};
+use kelson_backup::{BackupCycle, BackupError, Keep, Repository, UtcTime};
 use kelson_storage::Position;
 
 use crate::store::{Disk, State};
@@ -29,7 +29,7 @@ pub(crate) struct Past {
 #[derive(Clone, Debug)]
 pub(crate) struct Branch {
     pub(crate) pasts: Vec<Past>,
-    /// The histories that its backups have named.
+    /// The timelines that its backups have named.
     pub(crate) histories: BTreeSet<String>,
 }
 
@@ -48,11 +48,11 @@ pub(crate) struct Cluster {
     pub(crate) disk: Disk,
     pub(crate) names: kelson_backup::Cluster,
     pub(crate) branch: Branch,
-    /// The history of its last backup.
+    /// The timeline of its last backup.
     pub(crate) history: String,
-    lineage: Lineage,
+    lineage: CurrentTimeline,
     shipper: Option<Shipper>,
-    marks: Marks,
+    marks: TimeIndex,
     /// The leases that the place has heard of.
     saved_leases: BTreeSet<i64>,
 }
@@ -65,7 +65,7 @@ impl Cluster {
     /// Starts the process of its leader.
     pub(crate) fn start(mut disk: Disk, names: kelson_backup::Cluster, branch: Branch) -> Self {
         disk.apply(Vec::new());
-        let (lineage, marks) = (Lineage::new(disk.dir.clone()), Marks::default());
+        let (lineage, marks) = (CurrentTimeline::new(disk.dir.clone()), TimeIndex::default());
         Self {
             disk,
             names,
@@ -184,16 +184,16 @@ impl Cluster {
         self.marks.note(time(now), &self.disk.reader);
     }
 
-    /// The place has held up compactions for too long.
+    /// The repository has held up compactions for too long.
     pub(crate) fn give_way(&self) {
         self.shipper.iter().for_each(|shipper| shipper.hold().release());
     }
 
-    /// Saves the changes, as the server's task does. `full` is a place that takes no file.
+    /// Saves the changes, as the server's task does. `full` is a repository that takes no file.
     pub(crate) fn ship(
         &mut self,
-        folder: &Folder,
-        full: Option<&Folder>,
+        repository: &Repository,
+        full: Option<&Repository>,
         now: u64,
     ) -> Result<(), BackupError> {
         self.note(now);
@@ -202,8 +202,8 @@ impl Cluster {
             Member { reader: &self.disk.reader, cluster, lineage: &self.lineage, now: &clock };
         for _ in 0..2 {
             let mut shipper =
-                self.shipper.take().map_or_else(|| Shipper::begin(folder, &member), Ok)?;
-            shipper.reopen(full.unwrap_or(folder));
+                self.shipper.take().map_or_else(|| Shipper::begin(repository, &member), Ok)?;
+            shipper.reopen(full.unwrap_or(repository));
             let shipped = shipper.ship(
                 &self.lineage,
                 (&mut self.marks, Position::default()),
@@ -220,9 +220,9 @@ impl Cluster {
     }
 
     /// Looks at the place, as the server's schedule does.
-    pub(crate) fn turn(
+    pub(crate) fn cycle(
         &mut self,
-        folder: &Folder,
+        repository: &Repository,
         keep: Keep,
         now: u64,
         (is_due, is_full): (bool, bool),
@@ -231,16 +231,23 @@ impl Cluster {
         let member =
             &Member { reader: &self.disk.reader, cluster, lineage: &self.lineage, now: &clock };
         let (saved, work_dir) = (self.shipper.as_ref().map(Shipper::saved), &self.disk.dir);
-        let turn = Turn { folder, member, keep, saved, work_dir, is_recent: &|_| !is_due };
+        let cycle = BackupCycle {
+            folder: repository,
+            member,
+            keep,
+            saved,
+            work_dir,
+            is_recent: &|_| !is_due,
+        };
         let mut has_read = false;
-        let seen = turn.run(&mut |_| {
+        let seen = cycle.run(&mut |_| {
             has_read = true;
             if is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
         });
         self.branch.last().is_saved |= has_read;
         let Ok(seen) = seen else { return false };
         let is_there =
-            folder.list().expect("lists").iter().any(|found| {
+            repository.list().expect("lists").iter().any(|found| {
                 found.record.as_ref().is_some_and(|it| it.name() == seen.newest.name())
             });
         assert!(is_there, "the newest backup is gone: {seen:?}");

@@ -1,7 +1,7 @@
 //! A seeded model of a cluster and its backups. It draws writes, leases, users, compactions, changes of the leader
-//! and of members, restarts, restores, rollbacks, jumps of the clock, new keys, other clusters in the place, and a
-//! place that is away, full or loses files. Then it asks for moments. Each answer must be the model's state or a
-//! refusal, and no refusal where the list has promised the moment.
+//! and of members, restarts, restores, rollbacks, jumps of the clock, new keys, other clusters in the repository, and a
+//! repository that is away, full or loses files. Then it asks for recovery points. Each answer must be the model's state or a
+//! refusal, and no refusal where the list has promised the recovery point.
 //!
 //! `KELSON_BACKUP_SEEDS=1..1001` chooses the seeds. Stores, files and keys are real; Raft and the clock are not.
 

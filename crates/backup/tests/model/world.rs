@@ -1,4 +1,4 @@
-//! What happens to the cluster and to its place.
+//! What happens to the cluster and to its repository.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,14 +8,14 @@ use std::time::Duration;
 use age::secrecy::ExposeSecret;
 use fastrand::Rng;
 use kelson_backup::changes::Catalog;
-use kelson_backup::{BucketSettings, Folder, Keep, Raise, Wish};
+use kelson_backup::{BucketSettings, Keep, Repository, RestoreTarget, RevisionBump};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cluster::{Branch, Cluster};
 use crate::store::{Disk, State, copy};
 
-/// The state of the place.
+/// The state of the repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Trouble {
     None,
@@ -112,18 +112,18 @@ impl World {
         self.cluster.as_mut().expect("it runs")
     }
 
-    fn open(&self, place: &str, keys: &str) -> Folder {
+    fn open(&self, backend: &str, keys: &str) -> Repository {
         let text = |name| self.path(name).display().to_string();
         let keys = if self.secrets.is_empty() { String::new() } else { text(keys) };
-        Folder::open(&text(place), &BucketSettings::default(), &keys, self.runtime.handle())
+        Repository::open(&text(backend), &BucketSettings::default(), &keys, self.runtime.handle())
             .expect("opens")
     }
 
-    /// The place, as the operator sees it with all keys.
-    pub(crate) fn catalog(&self) -> (Folder, Catalog) {
-        let folder = self.open("place", "all-keys");
-        let catalog = Catalog::read(&folder).expect("reads").with_keys(folder.place());
-        (folder, catalog)
+    /// The repository, as the operator sees it with all keys.
+    pub(crate) fn catalog(&self) -> (Repository, Catalog) {
+        let repository = self.open("place", "all-keys");
+        let catalog = Catalog::read(&repository).expect("reads").with_keys(repository.backend());
+        (repository, catalog)
     }
 
     pub(crate) fn step(&mut self) {
@@ -197,8 +197,9 @@ impl World {
         let (at, history) = (cluster.disk.reader.revision(), Some(cluster.history.clone()));
         self.cluster = Some(cluster);
         if self.trouble == Trouble::None {
-            let (folder, catalog) = self.catalog();
-            let latest = Wish { history, ..Wish::default() }.latest(&folder, &catalog);
+            let (repository, catalog) = self.catalog();
+            let latest =
+                RestoreTarget { history, ..RestoreTarget::default() }.latest(&repository, &catalog);
             assert!(
                 latest.as_ref().is_ok_and(|it| it.revision == at),
                 "{latest:?} instead of {at}: {:#?}",
@@ -209,13 +210,13 @@ impl World {
 
     fn save_of(&mut self, cluster: &mut Cluster, is_due: bool) {
         let (gone, is_full) = (self.open("gone", "keys"), self.trouble == Trouble::Full);
-        let folder =
+        let repository =
             if self.trouble == Trouble::Away { gone.clone() } else { self.open("place", "keys") };
-        let shipped = cluster.ship(&folder, is_full.then_some(&gone), self.now);
+        let shipped = cluster.ship(&repository, is_full.then_some(&gone), self.now);
         // The name of a backup may be taken in this second.
         let mut has_backup = false;
         for _ in 0..6 {
-            has_backup = cluster.turn(&folder, self.keep, self.now, (is_due, is_full));
+            has_backup = cluster.cycle(&repository, self.keep, self.now, (is_due, is_full));
             if has_backup || self.trouble != Trouble::None {
                 break;
             }
@@ -237,7 +238,7 @@ impl World {
 
     fn lose_file(&mut self) {
         let files = fs::read_dir(self.path("place")).expect("lists").flatten();
-        // Ids of histories are drawn by the product, so only the beginning of a name follows from the seed.
+        // Ids of timelines are drawn by the product, so only the beginning of a name follows from the seed.
         let files = BTreeSet::from_iter(files.map(|entry| entry.path()));
         fs::remove_file(self.random.choice(files).unwrap_or_default()).expect("removes");
         self.has_lost = true;
@@ -288,7 +289,7 @@ impl World {
         self.roll_back();
     }
 
-    /// Another cluster with the same id writes to the place for a while, and so does this one afterwards.
+    /// Another cluster with the same id writes to the repository for a while, and so does this one afterwards.
     fn run_beside(&mut self, mut other: Cluster) {
         self.trouble = Trouble::None;
         for _ in 0..self.random.u8(1..4) {
@@ -312,7 +313,7 @@ impl World {
 
     /// Restores some revision of the cluster, in its place or beside it.
     fn restore(&mut self, is_rehearsal: bool) {
-        let (folder, catalog) = self.catalog();
+        let (repository, catalog) = self.catalog();
         let own = self.cluster().branch.clone();
         let branch =
             self.random.choice(Vec::from_iter(self.left.iter().chain([&own]))).expect("a branch");
@@ -323,18 +324,19 @@ impl World {
             .map(|listed| &listed.id)
             .filter(|id| branch.histories.contains(*id));
         let Some(history) = named.next_back().cloned() else { return };
-        let Ok(moments) =
-            Wish { history: Some(history), ..Wish::default() }.moments(&folder, &catalog)
+        let Ok(points) = RestoreTarget { history: Some(history), ..RestoreTarget::default() }
+            .points(&repository, &catalog)
         else {
             return;
         };
-        let Ok(moment) = moments.at_revision(revision, false) else { return };
-        let Ok((snapshot, _)) = moment.write(&folder, &self.new_dir(), &mut |_| Ok(())) else {
+        let Ok(point) = points.at_revision(revision, false) else { return };
+        let Ok((snapshot, _)) = point.write(&repository, &self.new_dir(), &mut |_| Ok(())) else {
             return;
         };
-        let mut origin = catalog.parent(moment.history.clone(), moment.position());
+        let mut origin = catalog.parent(point.history.clone(), point.position());
         let names = BTreeSet::from(["m".to_owned()]);
-        let raise = Raise { origin: &origin, name: "m", names, given: None }.choose(&catalog);
+        let raise =
+            RevisionBump { origin: &origin, name: "m", names, given: None }.choose(&catalog);
         origin.raise = raise.expect("one member needs no question").0;
         let disk = Disk::restore(&snapshot, self.new_dir(), origin.raise);
         origin.write(&disk.dir).expect("writes");
@@ -352,7 +354,7 @@ impl World {
         if is_rehearsal { self.run_beside(restored) } else { self.go_on_as(restored) }
     }
 
-    /// The highest revision of each branch that has a backup in the place, also if that revision was not saved.
+    /// The highest revision of each branch that has a backup in the repository, also if that revision was not saved.
     fn highest_seen(&mut self, catalog: &Catalog) -> i64 {
         let own = self.cluster().branch.clone();
         let is_listed =

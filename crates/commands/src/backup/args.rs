@@ -33,7 +33,7 @@ pub(super) fn command() -> Command {
             .conflicts_with("bump-revision")
             .help("do not raise the revisions: only if no client remembers any"),
     );
-    let restore = restore_flags(moment(choice(restore)))
+    let restore = restore_flags(recovery_point(choice(restore)))
         .arg(
             Arg::new("prefix")
                 .long("prefix")
@@ -148,7 +148,7 @@ fn restore_keys() -> Command {
         .arg(switch("overwrite", "also write keys that exist"))
         .arg(switch("dry-run", "print the keys, and change nothing"))
         .arg(work_dir());
-    moment(choice(command)).args(connection_flags())
+    recovery_point(choice(command)).args(connection_flags())
 }
 
 fn work_dir() -> Arg {
@@ -159,7 +159,7 @@ fn work_dir() -> Arg {
 }
 
 /// Flags for a bucket and for encrypted backups, as the server has them.
-pub(super) const PLACE_FLAGS: [(&str, &str, &str); 4] = [
+pub(super) const REPOSITORY_FLAGS: [(&str, &str, &str); 4] = [
     ("backup-s3-endpoint", "URL", "the store with the bucket, if it is not AWS"),
     ("backup-s3-region", "REGION", "the region of the bucket"),
     ("backup-s3-ca-file", "FILE", "CAs that may sign the store's certificate"),
@@ -173,7 +173,7 @@ pub(super) const CLOUD_CREDENTIALS: &str = "backup-s3-cloud-credentials";
 fn from(command: Command) -> Command {
     let from = Arg::new("from").long("from").value_name("FOLDER").required(true);
     let command = command.arg(from.help("the folder of the backups, or s3://BUCKET/PREFIX"));
-    let command = PLACE_FLAGS.into_iter().fold(command, |command, (name, value, help)| {
+    let command = REPOSITORY_FLAGS.into_iter().fold(command, |command, (name, value, help)| {
         command.arg(Arg::new(name).long(name).value_name(value).help(help))
     });
     let help = "ask the cloud that runs this machine for credentials";
@@ -198,8 +198,8 @@ fn time(text: &str) -> Result<UtcTime, &'static str> {
         .ok_or("expected a time such as 2026-12-24T18:30:05Z or 2026-12-24T19:30:05+01:00")
 }
 
-/// Adds the flags that choose a moment between two backups.
-fn moment(command: Command) -> Command {
+/// Adds the flags that choose a recovery point between two backups.
+fn recovery_point(command: Command) -> Command {
     command
         .arg(
             Arg::new("to-time")

@@ -11,15 +11,15 @@ use kelson_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::etcdserverpb::{Compare, PutRequest, RequestOp, ResponseHeader, TxnRequest};
 use kelson_api::mvccpb::KeyValue;
-use kelson_backup::{Folder, UtcTime};
+use kelson_backup::{Repository, UtcTime};
 use kelson_client::{CallError, Client};
 use kelson_storage::RevisionKey;
 use kelson_storage::etcd::Database;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
-use super::restore::moment;
-use super::{catalog, wish, work_dir};
+use super::restore::point;
+use super::{catalog, target, work_dir};
 use crate::ctl::settings::Settings;
 use crate::tools::progress::{Progress, Unit};
 use crate::tools::{out, report_io};
@@ -32,7 +32,7 @@ const SAVED_WITHIN: Duration = Duration::from_secs(15);
 
 type Failure = Box<dyn Error>;
 
-/// A key that exists at the chosen moment.
+/// A key that exists at the chosen recovery point.
 struct Wanted {
     /// Its last row.
     newest: RevisionKey,
@@ -43,7 +43,7 @@ struct Wanted {
 }
 
 pub(super) fn restore(
-    folder: &Folder,
+    repository: &Repository,
     matches: &ArgMatches,
     runtime: &Runtime,
 ) -> Result<String, Failure> {
@@ -55,9 +55,9 @@ pub(super) fn restore(
         let now = runtime.block_on(soon.call(TxnRequest::default()));
         let header =
             now.map_err(|error| format!("read the revision: {error}"))?.header.unwrap_or_default();
-        wait_until_saved(folder, matches, &header)?;
+        wait_until_saved(repository, matches, &header)?;
     }
-    let database = report_io(|| unpack(folder, matches))?;
+    let database = report_io(|| unpack(repository, matches))?;
     let mut wanted = wanted_keys(&database, matches)?;
     let total = wanted.len() as u64;
     if total == 0 {
@@ -119,16 +119,16 @@ pub(super) fn restore(
 
 /// The recovery point is often only seconds old. Until a deletion is saved, an earlier one would be taken for it.
 fn wait_until_saved(
-    folder: &Folder,
+    repository: &Repository,
     matches: &ArgMatches,
     now: &ResponseHeader,
 ) -> Result<(), Failure> {
-    let (wish, deadline) = (wish(matches), Instant::now() + SAVED_WITHIN);
+    let (target, deadline) = (target(matches), Instant::now() + SAVED_WITHIN);
     let revision = matches.get_one("to-revision").map_or(now.revision, |it| now.revision.min(*it));
     let time = matches.get_one::<UtcTime>("to-time");
-    while !wish.is_named() && wish.history.is_none() {
-        let catalog = catalog(folder)?;
-        let last = wish.histories(&catalog)?.pop();
+    while !target.is_named() && target.history.is_none() {
+        let catalog = catalog(repository)?;
+        let last = target.histories(&catalog)?.pop();
         let own = last.filter(|it| u64::from_str_radix(&it.cluster_id, 16) == Ok(now.cluster_id));
         let Some(own) = own else { break };
         // A full backup may be ahead of the changes, and does not tell what happened before it.
@@ -149,18 +149,21 @@ fn wait_until_saved(
     Ok(())
 }
 
-/// Opens the state of the chosen moment. Its file has no name any more, so nothing is left behind.
-fn unpack(folder: &Folder, matches: &ArgMatches) -> Result<Database, Failure> {
-    let catalog = catalog(folder)?;
-    let scratch = tempfile::tempdir_in(work_dir(folder, matches));
+/// Opens the state of the chosen recovery point. Its file has no name any more, so nothing is left behind.
+fn unpack(repository: &Repository, matches: &ArgMatches) -> Result<Database, Failure> {
+    let catalog = catalog(repository)?;
+    let scratch = tempfile::tempdir_in(work_dir(repository, matches));
     let scratch = scratch.map_err(|error| format!("{error}: choose another --work-dir"))?;
-    let path = match moment(folder, &catalog, matches)? {
-        Some(moment) => moment.write(folder, scratch.path(), &mut |_| Ok(()))?.0,
+    let path = match point(repository, &catalog, matches)? {
+        Some(point) => point.write(repository, scratch.path(), &mut |_| Ok(()))?.0,
         None => {
             let path = scratch.path().join("snapshot.db");
-            kelson_backup::unpack(folder, wish(matches).choose(&catalog)?.1, &path, &mut |_| {
-                Ok(())
-            })?;
+            kelson_backup::decompress(
+                repository,
+                target(matches).choose(&catalog)?.1,
+                &path,
+                &mut |_| Ok(()),
+            )?;
             path
         }
     };

@@ -1,17 +1,21 @@
-//! `kelson backup list`. Histories are named only if the place has several.
+//! `kelson backup list`. Timelines are named only if the repository has several.
 
-use kelson_backup::changes::{Catalog, Moments, Range, Stretch};
-use kelson_backup::{Backup, Folder, Found};
+use kelson_backup::changes::{Catalog, Range, RecoveryPoints, Stretch};
+use kelson_backup::{Backup, Found, Repository};
 
 use super::catalog;
 use crate::tools::human;
 
-pub(super) fn list(folder: &Folder) -> Result<String, String> {
-    let catalog = catalog(folder)?;
+pub(super) fn list(repository: &Repository) -> Result<String, String> {
+    let catalog = catalog(repository)?;
     let has_several = catalog.histories.len() > 1;
     let mut text = table(&catalog, has_several);
-    match Moments::of(folder, &catalog, catalog.backups.iter().map(|backup| &backup.found))
-        .stretches()
+    match RecoveryPoints::of(
+        repository,
+        &catalog,
+        catalog.backups.iter().map(|backup| &backup.found),
+    )
+    .stretches()
     {
         Ok(stretches) if stretches.is_empty() => {}
         Ok(stretches) => {

@@ -1,7 +1,7 @@
 //! `kelson backup`: the commands for the backups that a cluster makes by itself. Only `prune` changes their
 //! folder or bucket.
 //!
-//! `args` defines the flags. `list` shows what a place has. `restore` makes a member of a backup, and `keys`
+//! `args` defines the flags. `list` shows what a repository has. `restore` makes a member of a backup, and `keys`
 //! writes some of its keys into a running cluster. `now` asks the cluster for a backup.
 
 mod args;
@@ -15,8 +15,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::ArgMatches;
-use kelson_backup::changes::{Catalog, Moments, Superseded};
-use kelson_backup::{BackupError, BucketSettings, Folder, Keep, UtcTime, Wish};
+use kelson_backup::changes::{Catalog, RecoveryPoints, Superseded};
+use kelson_backup::{BackupError, BucketSettings, Keep, Repository, RestoreTarget, UtcTime};
 use tokio::runtime::Runtime;
 
 use crate::tools::{out, report_io};
@@ -37,17 +37,17 @@ pub fn run(arguments: &[String]) -> ExitCode {
     // Only a bucket needs it.
     let runtime = Runtime::new().map_err(|error| format!("cannot start the runtime: {error}"));
     let done = runtime.and_then(|runtime| match matches.subcommand() {
-        Some(("verify", matches)) => report_io(|| verify(&folder(matches, &runtime)?, matches)),
-        Some(("restore", matches)) => restore::restore(&folder(matches, &runtime)?, matches),
+        Some(("verify", matches)) => report_io(|| verify(&repository(matches, &runtime)?, matches)),
+        Some(("restore", matches)) => restore::restore(&repository(matches, &runtime)?, matches),
         Some(("restore-keys", matches)) => {
-            keys::restore(&folder(matches, &runtime)?, matches, &runtime)
+            keys::restore(&repository(matches, &runtime)?, matches, &runtime)
                 .map_err(|error| error.to_string())
         }
         Some(("now", matches)) => {
             runtime.block_on(now::now(matches)).map_err(|failure| failure.text)
         }
-        Some(("prune", matches)) => prune(&folder(matches, &runtime)?, matches),
-        Some((_, matches)) => list::list(&folder(matches, &runtime)?),
+        Some(("prune", matches)) => prune(&repository(matches, &runtime)?, matches),
+        Some((_, matches)) => list::list(&repository(matches, &runtime)?),
         None => Err("a command is missing".to_owned()),
     });
     match done {
@@ -62,7 +62,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
     }
 }
 
-fn folder(matches: &ArgMatches, runtime: &Runtime) -> Result<Folder, String> {
+fn repository(matches: &ArgMatches, runtime: &Runtime) -> Result<Repository, String> {
     let text = |flag: &str| matches.get_one::<String>(flag).cloned().unwrap_or_default();
     let settings = BucketSettings {
         endpoint: text("backup-s3-endpoint"),
@@ -70,47 +70,57 @@ fn folder(matches: &ArgMatches, runtime: &Runtime) -> Result<Folder, String> {
         ca_file: text("backup-s3-ca-file"),
         cloud_credentials: matches.get_flag(args::CLOUD_CREDENTIALS),
     };
-    let folder = Folder::open(&text("from"), &settings, &text("backup-key-file"), runtime.handle());
-    folder.map_err(|error| error.to_string())
+    let repository =
+        Repository::open(&text("from"), &settings, &text("backup-key-file"), runtime.handle());
+    repository.map_err(|error| error.to_string())
 }
 
-fn wish(matches: &ArgMatches) -> Wish {
-    Wish {
+fn target(matches: &ArgMatches) -> RestoreTarget {
+    RestoreTarget {
         revision: matches.get_one("revision").copied(),
         time: matches.get_one("time").copied(),
         ..origin(matches)
     }
 }
 
-fn origin(matches: &ArgMatches) -> Wish {
+fn origin(matches: &ArgMatches) -> RestoreTarget {
     let text = |flag| matches.get_one(flag).cloned();
-    Wish { cluster: text("cluster"), history: text("history-id"), ..Wish::default() }
+    RestoreTarget {
+        cluster: text("cluster"),
+        history: text("history-id"),
+        ..RestoreTarget::default()
+    }
 }
 
 /// What the place has, for the keys at hand.
-fn catalog(folder: &Folder) -> Result<Catalog, String> {
-    Ok(Catalog::read(folder).map_err(|error| error.to_string())?.with_keys(folder.place()))
+fn catalog(repository: &Repository) -> Result<Catalog, String> {
+    Ok(Catalog::read(repository)
+        .map_err(|error| error.to_string())?
+        .with_keys(repository.backend()))
 }
 
-/// Where a backup is unpacked for a short time.
-fn work_dir(folder: &Folder, matches: &ArgMatches) -> PathBuf {
+/// Where a backup is decompressed for a short time.
+fn work_dir(repository: &Repository, matches: &ArgMatches) -> PathBuf {
     let given = matches.get_one::<String>("work-dir").map(PathBuf::from);
-    let is_writable = |folder: &PathBuf| tempfile::tempfile_in(folder).is_ok();
-    let beside = || folder.place().plain_folder().map(PathBuf::from).filter(is_writable);
+    let is_writable = |repository: &PathBuf| tempfile::tempfile_in(repository).is_ok();
+    let beside = || repository.backend().plain_folder().map(PathBuf::from).filter(is_writable);
     given.or_else(beside).unwrap_or_else(std::env::temp_dir)
 }
 
-fn verify(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
-    let catalog = catalog(folder)?;
-    let (backup, record) = wish(matches).choose(&catalog)?;
-    let scratch =
-        work_dir(folder, matches).join(format!("{}.{}.verify", record.name(), std::process::id()));
-    let verified = kelson_backup::verify(folder, record, &scratch, &mut |_| Ok(()));
+fn verify(repository: &Repository, matches: &ArgMatches) -> Result<String, String> {
+    let catalog = catalog(repository)?;
+    let (backup, record) = target(matches).choose(&catalog)?;
+    let scratch = work_dir(repository, matches).join(format!(
+        "{}.{}.verify",
+        record.name(),
+        std::process::id()
+    ));
+    let verified = kelson_backup::verify(repository, record, &scratch, &mut |_| Ok(()));
     verified.map_err(|error| error.to_string())?;
     let (path, revision) = (backup.found.path.display(), record.revision);
     let mut text = format!("{path} is good: revision {revision}, hash {}\n", record.hash_kv);
     let own = || catalog.backups_of(&backup.history).map(|backup| &backup.found);
-    let ends = Moments::of(folder, &catalog, own()).verify();
+    let ends = RecoveryPoints::of(repository, &catalog, own()).verify();
     let ends = ends.map_err(|error| {
         format!("{path} can be restored, but not to every point in time: {error}")
     })?;
@@ -128,12 +138,14 @@ fn verify(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
 }
 
 /// Fails if the backup that replaces the others was damaged after the cluster had checked it.
-fn check_newest(folder: &Folder, history: &str) -> Result<(), String> {
-    let (catalog, wish) =
-        (catalog(folder)?, Wish { history: Some(history.to_owned()), ..Wish::default() });
-    let checked = wish.choose(&catalog).and_then(|(_, record)| {
+fn check_newest(repository: &Repository, history: &str) -> Result<(), String> {
+    let (catalog, target) = (
+        catalog(repository)?,
+        RestoreTarget { history: Some(history.to_owned()), ..RestoreTarget::default() },
+    );
+    let checked = target.choose(&catalog).and_then(|(_, record)| {
         let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
-        Ok(kelson_backup::verify(folder, record, &dir.path().join("backup"), &mut |_| Ok(())))
+        Ok(kelson_backup::verify(repository, record, &dir.path().join("backup"), &mut |_| Ok(())))
     });
     let reason = match checked {
         Ok(Ok(())) => return Ok(()),
@@ -147,7 +159,7 @@ fn check_newest(folder: &Folder, history: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn prune(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
+fn prune(repository: &Repository, matches: &ArgMatches) -> Result<String, String> {
     let count = |flag| matches.get_one(flag).copied().unwrap_or(0);
     let keep = Keep {
         count: count("keep"),
@@ -157,7 +169,7 @@ fn prune(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
         daily: count("keep-daily"),
         weekly: count("keep-weekly"),
     };
-    let catalog = Catalog::read(folder).map_err(|error| error.to_string())?;
+    let catalog = Catalog::read(repository).map_err(|error| error.to_string())?;
     let histories = origin(matches).histories(&catalog)?;
     if histories.is_empty() {
         return Err("there is no such backup: `kelson backup list` shows all".to_owned());
@@ -171,9 +183,9 @@ fn prune(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
         };
         if !is_dry {
             if !old.backups.is_empty() && !matches.get_flag("all") {
-                check_newest(folder, id)?;
+                check_newest(repository, id)?;
             }
-            old.remove(folder).map_err(|error| error.to_string())?;
+            old.remove(repository).map_err(|error| error.to_string())?;
         }
         old.backups.iter().for_each(|record| out(&format!("{verb} {}\n", record.name())));
         let (backups, files, all) =

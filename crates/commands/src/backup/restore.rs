@@ -5,27 +5,27 @@ use std::path::Path;
 
 use clap::ArgMatches;
 use kelson_api::etcdserverpb::Member;
-use kelson_backup::changes::{Catalog, Moment, Moments};
-use kelson_backup::{Backup, BackupError, Folder, Parent, Raise, Record, UtcTime};
+use kelson_backup::changes::{Catalog, RecoveryPoint, RecoveryPoints};
+use kelson_backup::{Backup, BackupError, Parent, Record, Repository, RevisionBump, UtcTime};
 use kelson_config::Url;
 use kelson_raft::{Restore, RestoreError};
 use kelson_server::serve::quoted;
 use kelson_storage::Position;
 use kelson_storage::etcd::Database;
 
-use super::args::{CLOUD_CREDENTIALS, PLACE_FLAGS};
-use super::{catalog, wish};
+use super::args::{CLOUD_CREDENTIALS, REPOSITORY_FLAGS};
+use super::{catalog, target};
 use crate::tools::snapshot::{carry_out, restore_options, warn_about_unused_flags};
 
-pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, String> {
-    let catalog = catalog(folder)?;
-    let moment = moment(folder, &catalog, matches)?;
-    let (record, id, Position { revision, entry }) = match &moment {
-        Some(moment) => (moment.base, moment.history.clone(), moment.position()),
+pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<String, String> {
+    let catalog = catalog(repository)?;
+    let point = point(repository, &catalog, matches)?;
+    let (record, id, Position { revision, entry }) = match &point {
+        Some(point) => (point.base, point.history.clone(), point.position()),
         None => {
-            let (backup, record) = wish(matches).choose(&catalog)?;
-            if !wish(matches).is_named() {
-                hint_at_changes(folder, &catalog, backup);
+            let (backup, record) = target(matches).choose(&catalog)?;
+            if !target(matches).is_named() {
+                hint_at_changes(repository, &catalog, backup);
             }
             (record, backup.history.clone(), backup.position())
         }
@@ -33,7 +33,7 @@ pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, S
     if !record.verified {
         eprintln!("warning: the cluster has not verified this backup; it is checked now");
     }
-    if moment.as_ref().is_some_and(Moment::has_rough_tables) {
+    if point.as_ref().is_some_and(RecoveryPoint::has_rough_tables) {
         eprintln!(
             "warning: an older Kelson has saved these changes: leases and users are those of its nearest save"
         );
@@ -54,23 +54,24 @@ pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, S
         let names = request.initial_cluster.iter().map(|(name, _)| name.clone()).collect();
         let joins;
         (origin.raise, joins) =
-            Raise { origin: &origin, name: &request.name, names, given }.choose(&catalog)?;
+            RevisionBump { origin: &origin, name: &request.name, names, given }.choose(&catalog)?;
         if joins {
             eprintln!(
                 "note: other members of this restore have started already, and this one joins them"
             );
         }
     }
-    request.snapshot = folder.data_file(record);
+    request.snapshot = repository.data_file(record);
     request.bump_revision = Some(origin.raise).filter(|by| *by > 0);
     let mut former_members = Vec::new();
-    // What tells the other members which moment is meant.
+    // What tells the other members which recovery point is meant.
     let mut moment_flags: Vec<Flag> = Vec::new();
     let unpack = |dir: &Path| {
         let failed = |error: BackupError| RestoreError::Unpack(error.to_string());
-        let path = match &moment {
-            Some(moment) => {
-                let (path, sha256) = moment.write(folder, dir, &mut |_| Ok(())).map_err(failed)?;
+        let path = match &point {
+            Some(point) => {
+                let (path, sha256) =
+                    point.write(repository, dir, &mut |_| Ok(())).map_err(failed)?;
                 check_digest(matches, &sha256)?;
                 moment_flags = vec![("to-revision", revision.to_string()), ("sha256", sha256)];
                 moment_flags.extend((entry > 0).then(|| ("to-entry", entry.to_string())));
@@ -78,7 +79,8 @@ pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, S
             }
             None => {
                 let path = dir.join("snapshot.db");
-                kelson_backup::unpack(folder, record, &path, &mut |_| Ok(())).map_err(failed)?;
+                kelson_backup::decompress(repository, record, &path, &mut |_| Ok(()))
+                    .map_err(failed)?;
                 path
             }
         };
@@ -89,9 +91,9 @@ pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, S
     carry_out(&request, unpack).map_err(|error| error.text)?;
     let mut text = String::new();
     let others = request.initial_cluster.iter().filter(|(name, _)| *name != request.name);
-    let place = place_flags(folder, matches);
+    let backend = repository_flags(repository, matches);
     let others = others.map(|(name, urls)| {
-        let flags = place.iter().chain(&moment_flags).cloned();
+        let flags = backend.iter().chain(&moment_flags).cloned();
         let flags = flags.chain([("history-id", origin.id.clone())]);
         restore_command(matches, record, &request, (name, urls), flags)
     });
@@ -107,37 +109,37 @@ pub(super) fn restore(folder: &Folder, matches: &ArgMatches) -> Result<String, S
     if start.contains("https://") {
         text += "\nAdd the flags for its certificates.\n";
     }
-    text += &format!("\nUnless this is a rehearsal, add {}\n", backup_flags(place));
+    text += &format!("\nUnless this is a rehearsal, add {}\n", backup_flags(backend));
     Ok(text)
 }
 
-/// The moment that the user asked for, if it is not that of a backup.
-pub(super) fn moment<'a>(
-    folder: &'a Folder,
+/// The recovery point that the user asked for, if it is not that of a backup.
+pub(super) fn point<'a>(
+    repository: &'a Repository,
     catalog: &'a Catalog,
     matches: &ArgMatches,
-) -> Result<Option<Moment<'a>>, String> {
+) -> Result<Option<RecoveryPoint<'a>>, String> {
     let revision = matches.get_one::<i64>("to-revision");
     let time = matches.get_one::<UtcTime>("to-time");
     let deleted = matches.get_one::<String>("before-delete");
     if revision.is_none() && time.is_none() && deleted.is_none() && !matches.get_flag("latest") {
         return Ok(None);
     }
-    let wish = wish(matches);
-    let moments = wish.moments(folder, catalog)?;
+    let target = target(matches);
+    let points = target.points(repository, catalog)?;
     let found = match (revision, time, deleted) {
-        (None, None, None) => wish.latest(folder, catalog),
+        (None, None, None) => target.latest(repository, catalog),
         (Some(&revision), ..) => {
             let entry = matches.try_get_one("to-entry").ok().flatten().copied().unwrap_or(0);
-            moments.at_position(Position { revision, entry }, wish.is_named())
+            points.at_position(Position { revision, entry }, target.is_named())
         }
-        (_, Some(time), _) => moments.at_time(*time),
+        (_, Some(time), _) => points.at_time(*time),
         (.., key) => {
             let key = key.map(String::as_bytes).unwrap_or_default();
-            let found = moments.before_delete(key, matches.get_flag("prefix"));
-            found.map(|(moment, text)| {
+            let found = points.before_delete(key, matches.get_flag("prefix"));
+            found.map(|(point, text)| {
                 eprintln!("{text}");
-                moment
+                point
             })
         }
     };
@@ -151,9 +153,9 @@ pub(super) fn moment<'a>(
 }
 
 /// Tells a user who wants the newest backup that there are newer changes.
-fn hint_at_changes(folder: &Folder, catalog: &Catalog, backup: &Backup) {
+fn hint_at_changes(repository: &Repository, catalog: &Catalog, backup: &Backup) {
     let own = catalog.backups_of(&backup.history).map(|backup| &backup.found);
-    match Moments::of(folder, catalog, own)
+    match RecoveryPoints::of(repository, catalog, own)
         .ranges()
         .map(|all| all.iter().map(|it| (it.until.1, it.until.0)).max())
     {
@@ -201,11 +203,11 @@ fn absolute(path: &Path) -> String {
 type Flag = (&'static str, String);
 
 /// Where the backups are: first the folder or the URL, and then how to reach and to decrypt them.
-fn place_flags(folder: &Folder, matches: &ArgMatches) -> Vec<Flag> {
-    let place = folder.place();
-    let place = place.folder().map_or_else(|| place.path().display().to_string(), absolute);
-    let mut flags = vec![("from", place)];
-    for (name, kind, _) in PLACE_FLAGS {
+fn repository_flags(repository: &Repository, matches: &ArgMatches) -> Vec<Flag> {
+    let backend = repository.backend();
+    let backend = backend.folder().map_or_else(|| backend.path().display().to_string(), absolute);
+    let mut flags = vec![("from", backend)];
+    for (name, kind, _) in REPOSITORY_FLAGS {
         let value = matches.get_one::<String>(name);
         let value =
             value.map(|text| if kind == "FILE" { absolute(Path::new(text)) } else { text.clone() });
@@ -264,10 +266,10 @@ fn start_command(request: &Restore, former_members: &[Member]) -> String {
     command(&["kelson"], &flags)
 }
 
-/// No part of the start command: a rehearsal that saves to the place would pass for the cluster's
+/// No part of the start command: a rehearsal that saves to the repository would pass for the cluster's
 /// successor, and the key file of a restore has the secret key.
-fn backup_flags(place: Vec<Flag>) -> String {
-    let flags = place.into_iter().map(|(name, value)| match name {
+fn backup_flags(backend: Vec<Flag>) -> String {
+    let flags = backend.into_iter().map(|(name, value)| match name {
         "from" => ("backup-to", value),
         "backup-key-file" => (name, "FILE_WITH_THE_PUBLIC_KEY".to_owned()),
         _ => (name, value),

@@ -17,7 +17,7 @@ pub(crate) enum BackupAbility {
     /// Also of earlier versions.
     #[default]
     Unknown,
-    /// It can read the place, while another member fails.
+    /// It can read the repository, while another member fails.
     Ready,
     /// Also of members without `--backup-to`.
     Failing,
@@ -46,7 +46,7 @@ impl BackupAbility {
 pub(crate) struct BackupHealth {
     /// The first and the last failure of each job since its last success.
     failures: Mutex<BTreeMap<&'static str, (Instant, Instant)>>,
-    reads_place: Mutex<bool>,
+    reads_repository: Mutex<bool>,
     lacks_schedule: Mutex<bool>,
 }
 
@@ -60,8 +60,8 @@ impl BackupHealth {
         self.failures.lock().remove(job);
     }
 
-    pub(crate) fn set_reads_place(&self, reads_place: bool) {
-        *self.reads_place.lock() = reads_place;
+    pub(crate) fn set_reads_repository(&self, reads_repository: bool) {
+        *self.reads_repository.lock() = reads_repository;
     }
 
     pub(crate) fn note_no_schedule(&self) {
@@ -81,7 +81,7 @@ impl BackupHealth {
         match self.failing_for() {
             Some(_) => BackupAbility::Failing,
             None if *self.lacks_schedule.lock() => BackupAbility::Failing,
-            None if *self.reads_place.lock() => BackupAbility::Ready,
+            None if *self.reads_repository.lock() => BackupAbility::Ready,
             None => BackupAbility::Unknown,
         }
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kelson_api::order::IntoMap;
-use kelson_backup::changes::{Lineage, Member};
+use kelson_backup::changes::{CurrentTimeline, Member};
 use kelson_backup::{Cluster, UtcTime};
 use tokio::runtime::Handle;
 
@@ -20,7 +20,7 @@ use crate::events::tell;
 /// Pause after the first failure. It doubles with each further one.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 
-/// Longer than the retries of the member on duty, so that it mostly keeps the duty after an outage of the place.
+/// Longer than the retries of the member on duty, so that it mostly keeps the duty after an outage of the repository.
 const STAND_BY_RETRY: Duration = Duration::from_secs(120);
 
 /// How often a member looks whether its duty or its cluster has changed.
@@ -38,7 +38,7 @@ fn candidates(app: &App) -> BTreeMap<u64, BackupAbility> {
 }
 
 /// Whether this member makes the backups. That is the leader's duty, or while an etcd leads, that of
-/// the first candidate. If that member fails, the first one that can read the place stands in.
+/// the first candidate. If that member fails, the first one that can read the repository stands in.
 pub(crate) fn is_on_duty(app: &App) -> bool {
     let (status, candidates) = (app.node.status(), candidates(app));
     let first = match status.leader {
@@ -53,14 +53,17 @@ pub(crate) fn is_on_duty(app: &App) -> bool {
 }
 
 /// While some member fails, finds out whether this one could stand in. `reads_place` blocks.
-pub(super) async fn stand_by(app: App, reads_place: impl Fn() -> bool + Clone + Send + 'static) {
+pub(super) async fn stand_by(
+    app: App,
+    reads_repository: impl Fn() -> bool + Clone + Send + 'static,
+) {
     let mut is_ready = false;
     loop {
         let is_needed = candidates(&app).values().any(|it| *it == BackupAbility::Failing);
         is_ready = is_needed
             && (is_ready
-                || tokio::task::spawn_blocking(reads_place.clone()).await.unwrap_or(false));
-        app.probes.own_backups.set_reads_place(is_ready);
+                || tokio::task::spawn_blocking(reads_repository.clone()).await.unwrap_or(false));
+        app.probes.own_backups.set_reads_repository(is_ready);
         tokio::time::sleep(if is_needed { STAND_BY_RETRY } else { LOOK }).await;
     }
 }
@@ -120,7 +123,7 @@ pub(super) async fn caught_up(app: &App) -> io::Result<UtcTime> {
 }
 
 /// Like [`caught_up`], and tells the lineage if another member leads.
-async fn confirm(app: &App, lineage: &Lineage) -> io::Result<UtcTime> {
+async fn confirm(app: &App, lineage: &CurrentTimeline) -> io::Result<UtcTime> {
     let term = app.node.status().term;
     let now = caught_up(app).await?;
     let status = app.node.status();
@@ -131,7 +134,7 @@ async fn confirm(app: &App, lineage: &Lineage) -> io::Result<UtcTime> {
 }
 
 /// Ends once the lineage knows of another leader.
-pub(super) async fn await_other_leader(app: App, lineage: Arc<Lineage>) {
+pub(super) async fn await_other_leader(app: App, lineage: Arc<CurrentTimeline>) {
     let mut status = app.node.watch_status();
     while !lineage.has_followed()
         && status.wait_for(|status| !status.is_leader && status.leader.is_some()).await.is_ok()
@@ -143,7 +146,11 @@ pub(super) async fn await_other_leader(app: App, lineage: Arc<Lineage>) {
 }
 
 /// Does blocking work as this member.
-pub(super) fn as_member<T>(app: &App, lineage: &Lineage, work: impl FnOnce(&Member<'_>) -> T) -> T {
+pub(super) fn as_member<T>(
+    app: &App,
+    lineage: &CurrentTimeline,
+    work: impl FnOnce(&Member<'_>) -> T,
+) -> T {
     let now = || Handle::current().block_on(confirm(app, lineage));
     work(&Member { reader: &app.reader, cluster: cluster(app), lineage, now: &now })
 }

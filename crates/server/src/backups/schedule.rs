@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use kelson_backup::changes::Lineage;
-use kelson_backup::{BackupError, BucketSettings, Cluster, Folder, Keep, Seen, Turn, UtcTime};
+use kelson_backup::changes::CurrentTimeline;
+use kelson_backup::{
+    BackupCycle, BackupError, BucketSettings, Cluster, CycleOutcome, Keep, Repository, UtcTime,
+};
 use kelson_config::{Config, Interval};
 use kelson_raft::Pace;
 use kelson_storage::{Position, Upkeep};
@@ -48,7 +50,7 @@ pub struct Schedule {
     to: String,
     bucket: BucketSettings,
     key_file: String,
-    /// A backup is unpacked here for its trial, if it is encrypted or in a bucket.
+    /// A backup is decompressed here for its verification, if it is encrypted or in a bucket.
     data_dir: PathBuf,
     interval: Interval,
     keep: Keep,
@@ -89,12 +91,12 @@ impl Schedule {
     }
 
     /// Opened anew each time, so that new credentials, certificates and keys count.
-    fn folder(&self) -> Result<Folder, BackupError> {
-        Folder::open(&self.to, &self.bucket, &self.key_file, &Handle::current())
+    fn repository(&self) -> Result<Repository, BackupError> {
+        Repository::open(&self.to, &self.bucket, &self.key_file, &Handle::current())
     }
 }
 
-/// Gets the name and the history of a backup that somebody has asked for, or why it has failed.
+/// Gets the name and the timeline of a backup that somebody has asked for, or why it has failed.
 type Order = oneshot::Sender<Result<(String, String), String>>;
 
 /// The running backups of a member.
@@ -110,7 +112,7 @@ impl Backups {
     /// Makes backups, and saves the changes between them, while this member leads, until `tasks` end.
     pub(crate) fn start(app: &App, schedule: Schedule, tasks: &mut JoinSet<()>) -> Self {
         let log = app.node.log().clone();
-        let lineage = Lineage::new(schedule.data_dir.clone())
+        let lineage = CurrentTimeline::new(schedule.data_dir.clone())
             .with_log(move |index| kelson_raft::last_request(&log, index));
         let (lag, lineage) = (schedule.lag, Arc::new(lineage));
         let (sender, saved) =
@@ -120,20 +122,27 @@ impl Backups {
             Maker { app: app.clone(), schedule: schedule.clone(), lineage: Arc::clone(&lineage) };
         tasks.spawn(maker.run(saved.clone(), ordered).boxed());
         let own = schedule.clone();
-        let reads_place = move || own.folder().and_then(|folder| folder.place().names()).is_ok();
-        tasks.spawn(stand_by(app.clone(), reads_place).boxed());
+        let reads_repository =
+            move || own.repository().and_then(|repository| repository.backend().names()).is_ok();
+        tasks.spawn(stand_by(app.clone(), reads_repository).boxed());
         if !lag.is_zero() {
             Upkeep::of(&app.reader).keep_table_changes(JOURNAL_BYTES);
             tasks.spawn(await_other_leader(app.clone(), Arc::clone(&lineage)).boxed());
             tasks.spawn(
-                task::run((app.clone(), lineage), move || schedule.folder(), lag, sender, asked)
-                    .boxed(),
+                task::run(
+                    (app.clone(), lineage),
+                    move || schedule.repository(),
+                    lag,
+                    sender,
+                    asked,
+                )
+                .boxed(),
             );
         }
         Self { app: app.clone(), saved, requests, orders }
     }
 
-    /// Makes a backup, and returns its name and its history. `None`: another member makes the backups.
+    /// Makes a backup, and returns its name and its timeline. `None`: another member makes the backups.
     pub(crate) async fn make_now(&self) -> Option<Result<(String, String), String>> {
         let (order, answer) = oneshot::channel();
         let made = async {
@@ -185,7 +194,7 @@ impl Backups {
 struct Maker {
     app: App,
     schedule: Schedule,
-    lineage: Arc<Lineage>,
+    lineage: Arc<CurrentTimeline>,
 }
 
 impl Maker {
@@ -211,8 +220,8 @@ impl Maker {
                 continue;
             }
             let (maker, is_ordered, members) = (self.clone(), order.is_some(), cluster(&self.app));
-            let turn = move || maker.turn(until, is_ordered).map_err(|error| error.to_string());
-            let seen = tokio::task::spawn_blocking(turn)
+            let cycle = move || maker.cycle(until, is_ordered).map_err(|error| error.to_string());
+            let seen = tokio::task::spawn_blocking(cycle)
                 .await
                 .unwrap_or_else(|error| Err(error.to_string()));
             if seen.is_err() && must_end(&self.app) {
@@ -275,9 +284,13 @@ impl Maker {
     }
 
     /// One look at the place, with a backup if one is due. Blocking.
-    fn turn(&self, saved: Option<Position>, is_ordered: bool) -> Result<Seen, BackupError> {
-        let folder = &self.schedule.folder()?;
-        let work_dir = folder.place().plain_folder().unwrap_or(&self.schedule.data_dir);
+    fn cycle(
+        &self,
+        saved: Option<Position>,
+        is_ordered: bool,
+    ) -> Result<CycleOutcome, BackupError> {
+        let repository = &self.schedule.repository()?;
+        let work_dir = repository.backend().plain_folder().unwrap_or(&self.schedule.data_dir);
         let is_recent = &|time: UtcTime| {
             let is_recent = !is_ordered && !self.rest(time).is_zero();
             if !is_recent && time.since(UtcTime::now()) > CLOCKS_DIFFER {
@@ -287,13 +300,13 @@ impl Maker {
         };
         let (mut steps, keep) = (Steps::new(&self.app, work_dir), self.schedule.keep);
         as_member(&self.app, &self.lineage, |member| {
-            Turn { folder, member, keep, saved, work_dir, is_recent }
+            BackupCycle { folder: repository, member, keep, saved, work_dir, is_recent }
                 .run(&mut |bytes| steps.after(bytes))
         })
     }
 
     /// `told` are the gaps that the log has already.
-    fn report(&self, seen: &Seen, told: &mut BTreeSet<i64>) {
+    fn report(&self, seen: &CycleOutcome, told: &mut BTreeSet<i64>) {
         let metrics = self.app.metrics.backups();
         metrics.verified_time.set(i64::try_from(seen.newest.time.seconds()).unwrap_or(i64::MAX));
         metrics.verified_revision.set(seen.newest.revision);

@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kelson_backup::changes::{Hold, Lineage, Marks, Shipper};
-use kelson_backup::{BackupError, Folder, UtcTime};
+use kelson_backup::changes::{CurrentTimeline, Hold, Shipper, TimeIndex};
+use kelson_backup::{BackupError, Repository, UtcTime};
 use kelson_raft::Pace;
 use kelson_storage::Position;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -19,7 +19,7 @@ use crate::app::App;
 const TICK_MAX: Duration = Duration::from_millis(400);
 /// Longest wait for the quorum that confirms such a look. After it, the position would not be that of the time.
 const CONFIRM_MAX: Duration = Duration::from_secs(1);
-/// While nothing changes, the leader saves a mark at this interval, which proves that no change is missing.
+/// While nothing changes, the leader saves a time index entry at this interval, which proves that no change is missing.
 const QUIET: Duration = Duration::from_secs(60);
 /// How long compactions wait for changes that cannot be saved.
 const HOLD_MAX: Duration = Duration::from_secs(60);
@@ -41,15 +41,15 @@ pub(super) enum Saved {
 pub(super) type Requests = mpsc::Receiver<oneshot::Sender<()>>;
 
 /// Saves changes at most `lag` after they were made, while this member leads, until the future is
-/// dropped. `folder` opens the place of the backups.
+/// dropped. `folder` opens the repository of the backups.
 pub(super) async fn run<F>(
-    (app, lineage): (App, Arc<Lineage>),
-    folder: F,
+    (app, lineage): (App, Arc<CurrentTimeline>),
+    repository: F,
     lag: Duration,
     saved: watch::Sender<Saved>,
     requests: Requests,
 ) where
-    F: Fn() -> Result<Folder, BackupError> + Clone + Send + 'static,
+    F: Fn() -> Result<Repository, BackupError> + Clone + Send + 'static,
 {
     // An alert has to see that nothing was ever saved.
     app.metrics.backup_changes();
@@ -57,10 +57,10 @@ pub(super) async fn run<F>(
         "saving the changes since the last backup failed",
         "the changes since the last backup are saved again",
     );
-    let (failures, marks) = (Failures::new(&app, texts, RETRY_MAX), Marks::default());
+    let (failures, marks) = (Failures::new(&app, texts, RETRY_MAX), TimeIndex::default());
     let tick = (lag / 4).min(TICK_MAX);
     let mut task =
-        Task { app, lineage, folder, lag, tick, saved, requests, failures, marks, late: None };
+        Task { app, lineage, repository, lag, tick, saved, requests, failures, marks, late: None };
     while until_on_duty(&task.app).await {
         let ended = task.lead().await;
         task.late = None;
@@ -77,35 +77,36 @@ pub(super) async fn run<F>(
                     task.note().await;
                 }
             }
-            _ => task.marks = Marks::default(),
+            _ => task.marks = TimeIndex::default(),
         }
     }
 }
 
 struct Task<F> {
     app: App,
-    lineage: Arc<Lineage>,
-    folder: F,
+    lineage: Arc<CurrentTimeline>,
+    repository: F,
     lag: Duration,
     tick: Duration,
     saved: watch::Sender<Saved>,
     requests: Requests,
     failures: Failures,
-    marks: Marks,
+    marks: TimeIndex,
     /// When the first attempt began that has not saved everything, and its hold on compactions.
     late: Option<(Instant, Hold)>,
 }
 
 impl<F> Task<F>
 where
-    F: Fn() -> Result<Folder, BackupError> + Clone + Send + 'static,
+    F: Fn() -> Result<Repository, BackupError> + Clone + Send + 'static,
 {
     /// Runs until this member leads no more, or has to begin anew.
     async fn lead(&mut self) -> Result<(), BackupError> {
         self.note().await;
-        let (app, lineage, folder) =
-            (self.app.clone(), Arc::clone(&self.lineage), self.folder.clone());
-        let begin = move || as_member(&app, &lineage, |member| Shipper::begin(&folder()?, member));
+        let (app, lineage, repository) =
+            (self.app.clone(), Arc::clone(&self.lineage), self.repository.clone());
+        let begin =
+            move || as_member(&app, &lineage, |member| Shipper::begin(&repository()?, member));
         let mut shipper = self.work(begin).await??;
         self.saved.send_replace(Saved::Until(shipper.saved()));
         let (mut due, mut request) = (Instant::now(), None);
@@ -141,7 +142,7 @@ where
         }
     }
 
-    /// Notes the position with the time, and lets compactions go on if the place has held them up for too
+    /// Notes the position with the time, and lets compactions go on if the repository has held them up for too
     /// long. Returns whether a quorum has confirmed the position.
     async fn note(&mut self) -> bool {
         if let Some((_, hold)) = self.late.as_ref().filter(|(since, _)| since.elapsed() >= HOLD_MAX)
@@ -167,25 +168,26 @@ where
         let (app, lineage, task) =
             (self.app.clone(), Arc::clone(&self.lineage), self.saved.subscribe());
         let (now, mut marks) = (UtcTime::now(), std::mem::take(&mut self.marks));
-        let folder = self.late.is_some().then(|| self.folder.clone());
+        let repository = self.late.is_some().then(|| self.repository.clone());
         self.late.get_or_insert_with(|| (Instant::now(), shipper.hold()));
         let ship = move || {
-            let shipped = folder.map(|folder| folder()).transpose().and_then(|folder| {
-                folder.iter().for_each(|folder| shipper.reopen(folder));
-                let path = shipper.place().path();
-                if shares_disk(&app, path) {
-                    check_disk(&app).map_err(BackupError::io("write a backup to", path))?;
-                }
-                let mut pace = Pace::new(app.node.log());
-                shipper.ship(&lineage, (&mut marks, until), &mut |bytes| {
-                    pace.after(bytes);
-                    let is_wanted = task.has_changed().is_ok()
-                        && (is_on_duty(&app) || app.node.status().leader.is_none());
-                    is_wanted
-                        .then_some(())
-                        .ok_or_else(|| io::Error::other("this member stops or no longer leads"))
-                })
-            });
+            let shipped =
+                repository.map(|repository| repository()).transpose().and_then(|repository| {
+                    repository.iter().for_each(|repository| shipper.reopen(repository));
+                    let path = shipper.backend().path();
+                    if shares_disk(&app, path) {
+                        check_disk(&app).map_err(BackupError::io("write a backup to", path))?;
+                    }
+                    let mut pace = Pace::new(app.node.log());
+                    shipper.ship(&lineage, (&mut marks, until), &mut |bytes| {
+                        pace.after(bytes);
+                        let is_wanted = task.has_changed().is_ok()
+                            && (is_on_duty(&app) || app.node.status().leader.is_none());
+                        is_wanted
+                            .then_some(())
+                            .ok_or_else(|| io::Error::other("this member stops or no longer leads"))
+                    })
+                });
             (shipper, marks, shipped)
         };
         let (shipper, marks, shipped) = self.work(ship).await?;

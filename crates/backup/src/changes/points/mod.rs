@@ -1,4 +1,4 @@
-//! Finds the moments that can be restored: each is a backup, and the changes after it up to a position.
+//! Finds the recovery points that can be restored: each is a backup, and the changes after it up to a position.
 
 use std::collections::BTreeMap;
 
@@ -8,50 +8,50 @@ use kelson_storage::Position;
 use super::catalog::Catalog;
 use super::deletion::{Deletion, missing_after};
 use super::file::{ChangeFile, distinct, reach};
-use super::point::Moment;
+use super::point::RecoveryPoint;
 use super::times::{self, Span};
 use crate::error::BackupError;
 use crate::record::Record;
-use crate::repository::{Folder, Found};
+use crate::repository::{Found, Repository};
 use crate::utc::UtcTime;
 
-/// Why a moment cannot be restored.
+/// Why a recovery point cannot be restored.
 #[derive(Debug, thiserror::Error)]
-pub enum MomentError {
+pub enum RecoveryPointError {
     /// A file cannot be used.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// The moment is in no backup, or it is not clear which one is meant.
+    /// The recovery point is in no backup, or it is not clear which one is meant.
     #[error("{0}")]
     Unknown(String),
 }
 
-/// Moments without a gap between them.
+/// Recovery points without a gap between them.
 #[derive(Debug)]
 pub struct Range<'a> {
     /// The cluster.
     pub cluster_id: &'a str,
-    /// The first moment.
+    /// The first recovery point.
     pub from: (UtcTime, i64),
-    /// The last moment.
+    /// The last recovery point.
     pub until: (UtcTime, i64),
 }
 
 /// A range, and what else is known about it.
 #[derive(Debug)]
 pub struct Stretch<'a> {
-    /// The moments.
+    /// The recovery points.
     pub range: Range<'a>,
-    /// Id of their history.
+    /// Id of their timeline.
     pub history: String,
     /// The first and the last second of each time in it that cannot be chosen.
     pub untimed: Vec<(UtcTime, UtcTime)>,
 }
 
-/// All moments of a history or of several.
+/// All recovery points of a timeline or of several.
 #[derive(Debug)]
-pub struct Moments<'a> {
-    folder: &'a Folder,
+pub struct RecoveryPoints<'a> {
+    repository: &'a Repository,
     /// The newest last.
     lines: Vec<Line<'a>>,
 }
@@ -65,12 +65,12 @@ struct Base<'a> {
     is_at_revision: bool,
 }
 
-/// The backups and changes of one history, or of one chain of f9b9dbb. Without a chain, such a backup is alone.
+/// The backups and changes of one timeline, or of one chain of format version 1. Without a chain, such a backup is alone.
 #[derive(Debug, Default)]
 struct Line<'a> {
     history: String,
     is_exact: bool,
-    /// The revision at which its history began, or one before that. f9b9dbb has not noted it.
+    /// The revision at which its timeline began, or one before that. Format version 1 has not noted it.
     begins: Option<i64>,
     /// By ascending position.
     bases: Vec<Base<'a>>,
@@ -80,11 +80,11 @@ struct Line<'a> {
 
 impl<'a> Line<'a> {
     /// The state at a position, from the last backup that is not after it.
-    fn moment(&self, at: Position) -> Option<Moment<'a>> {
+    fn point(&self, at: Position) -> Option<RecoveryPoint<'a>> {
         let base = self.bases.iter().rfind(|base| base.at <= at)?;
         let (mut reached, mut files) = (base.at, Vec::new());
         for file in &self.files {
-            // A file of f9b9dbb that ends with the backup may have later leases.
+            // A file of format version 1 that ends with the backup may have later leases.
             let is_new = file.to > reached || file.to == reached && !self.is_exact;
             if reached < at && file.from <= reached && is_new {
                 reached = file.to;
@@ -92,7 +92,7 @@ impl<'a> Line<'a> {
             }
         }
         let (Position { revision, entry }, history) = (at, self.history.clone());
-        (reached >= at).then_some(Moment {
+        (reached >= at).then_some(RecoveryPoint {
             base: base.record,
             revision,
             entry,
@@ -103,18 +103,23 @@ impl<'a> Line<'a> {
     }
 
     /// The state right after a revision. If no earlier backup leads there, that of a backup with this revision.
-    fn at_revision(&self, revision: i64) -> Option<Moment<'a>> {
+    fn at_revision(&self, revision: i64) -> Option<RecoveryPoint<'a>> {
         let mut same = self.bases.iter().filter(|base| base.at.revision == revision);
         let is_right_after = same.clone().rfind(|base| base.is_at_revision);
         let at = is_right_after.map_or(Position::at(revision), |base| base.at);
-        self.moment(at).or_else(|| self.moment(same.next()?.at))
+        self.point(at).or_else(|| self.point(same.next()?.at))
     }
 
     /// The states at a time: several if the clock has shown it twice.
-    fn at_time(&self, folder: &Folder, time: UtcTime) -> Result<Vec<Moment<'a>>, BackupError> {
-        let positions =
-            times::positions(folder.place(), &self.files, time, |at| self.moment(at).is_some())?;
-        let mut found: Vec<_> = positions.iter().filter_map(|at| self.moment(*at)).collect();
+    fn at_time(
+        &self,
+        repository: &Repository,
+        time: UtcTime,
+    ) -> Result<Vec<RecoveryPoint<'a>>, BackupError> {
+        let positions = times::positions(repository.backend(), &self.files, time, |at| {
+            self.point(at).is_some()
+        })?;
+        let mut found: Vec<_> = positions.iter().filter_map(|at| self.point(*at)).collect();
         // A backup tells its own second, and the time until the next one if nothing has changed.
         let next = self.bases.iter().skip(1).map(Some).chain([None]);
         let tells = |(base, next): &(&Base<'_>, Option<&Base<'_>>)| {
@@ -123,7 +128,7 @@ impl<'a> Line<'a> {
         };
         if found.is_empty() {
             let base = self.bases.iter().zip(next).filter(tells).last();
-            found.extend(base.and_then(|(base, _)| self.moment(base.at)));
+            found.extend(base.and_then(|(base, _)| self.point(base.at)));
         }
         Ok(found)
     }
@@ -144,21 +149,21 @@ impl<'a> Line<'a> {
     }
 }
 
-impl<'a> Moments<'a> {
-    /// Finds the moments that these backups and the changes between them have.
+impl<'a> RecoveryPoints<'a> {
+    /// Finds the recovery points that these backups and the changes between them have.
     ///
     /// # Errors
     /// The folder cannot be read.
     pub fn new(
-        folder: &'a Folder,
+        repository: &'a Repository,
         backups: impl IntoIterator<Item = &'a Found>,
     ) -> Result<Self, BackupError> {
-        Ok(Self::of(folder, &Catalog::read(folder)?, backups))
+        Ok(Self::of(repository, &Catalog::read(repository)?, backups))
     }
 
     /// Like [`Self::new`], with what the folder was seen to have.
     pub fn of(
-        folder: &'a Folder,
+        repository: &'a Repository,
         catalog: &Catalog,
         backups: impl IntoIterator<Item = &'a Found>,
     ) -> Self {
@@ -191,10 +196,10 @@ impl<'a> Moments<'a> {
             let times = line.bases.iter().map(|base| base.record.time);
             (rank, times.chain(line.files.iter().map(ChangeFile::last_time)).max())
         });
-        Self { folder, lines }
+        Self { repository, lines }
     }
 
-    /// The moments with changes between them, the oldest first.
+    /// The recovery points with changes between them, the oldest first.
     ///
     /// # Errors
     /// A file cannot be read.
@@ -216,7 +221,7 @@ impl<'a> Moments<'a> {
                     continue;
                 }
                 // That also shows whether the key for the newest changes is at hand.
-                let marks = last.map(|file| file.marks(self.folder.place())).transpose()?;
+                let marks = last.map(|file| file.marks(self.repository.backend())).transpose()?;
                 let until = marks.iter().flatten().rfind(|mark| mark.position() <= reached);
                 let until =
                     until.and_then(|mark| mark.utc()).unwrap_or(record.time).max(record.time);
@@ -244,16 +249,22 @@ impl<'a> Moments<'a> {
                 let (Position { revision, entry }, history) = (reached, line.history.clone());
                 let needed = |file: &&ChangeFile| base.at < file.to && file.to <= reached;
                 let files = line.files.iter().filter(needed).cloned().collect();
-                let all =
-                    Moment { base: base.record, revision, entry, history, from: base.at, files };
-                all.for_each_block(self.folder, |_, _, _| Ok(()))?;
+                let all = RecoveryPoint {
+                    base: base.record,
+                    revision,
+                    entry,
+                    history,
+                    from: base.at,
+                    files,
+                };
+                all.for_each_block(self.repository, |_, _, _| Ok(()))?;
                 end = reached;
                 ends.push(reached.revision);
             }
             if let Some(file) = line.files.iter().find(|file| file.from > end) {
                 let reason = format!("the changes after revision {} are missing", end.revision);
                 return Err(BackupError::damaged(
-                    &self.folder.place().path().join(file.name()),
+                    &self.repository.backend().path().join(file.name()),
                     reason,
                 ));
             }
@@ -262,12 +273,16 @@ impl<'a> Moments<'a> {
     }
 
     /// The state at a revision. `is_named` says that the user has chosen the backups by their time or
-    /// revision; the last one is then the base. Otherwise, two histories with this revision are an
+    /// revision; the last one is then the base. Otherwise, two timelines with this revision are an
     /// error.
     ///
     /// # Errors
-    /// No backup reaches the revision, or several histories do.
-    pub fn at_revision(&self, revision: i64, is_named: bool) -> Result<Moment<'a>, MomentError> {
+    /// No backup reaches the revision, or several timelines do.
+    pub fn at_revision(
+        &self,
+        revision: i64,
+        is_named: bool,
+    ) -> Result<RecoveryPoint<'a>, RecoveryPointError> {
         self.at_position(Position::at(revision), is_named)
     }
 
@@ -275,26 +290,29 @@ impl<'a> Moments<'a> {
     ///
     /// # Errors
     /// As there.
-    pub fn at_position(&self, at: Position, is_named: bool) -> Result<Moment<'a>, MomentError> {
+    pub fn at_position(
+        &self,
+        at: Position,
+        is_named: bool,
+    ) -> Result<RecoveryPoint<'a>, RecoveryPointError> {
         let revision = at.revision;
         let of = |line: &Line<'a>| {
-            if at.entry == 0 { line.at_revision(revision) } else { line.moment(at) }
+            if at.entry == 0 { line.at_revision(revision) } else { line.point(at) }
         };
         let mut found = Self::prefer_exact(
             self.lines.iter().filter_map(|line| Some((line, of(line)?))).collect(),
         );
-        found.order_by_key(|moment| moment.base.time);
-        let is_one_history = found.iter().all(|moment| moment.history == found[0].history);
+        found.order_by_key(|point| point.base.time);
+        let is_one_history = found.iter().all(|point| point.history == found[0].history);
         if found.len() > 1 && !(is_named && is_one_history) {
-            let times = found.iter().map(|moment| format!("--time {}", moment.base.time));
-            let ids =
-                Vec::from_iter(found.iter().map(|moment| moment.history.as_str())).join(" or ");
+            let times = found.iter().map(|point| format!("--time {}", point.base.time));
+            let ids = Vec::from_iter(found.iter().map(|point| point.history.as_str())).join(" or ");
             let by_id = if is_one_history {
                 String::new()
             } else {
                 format!(" with --history-id {ids}, or")
             };
-            return Err(MomentError::Unknown(format!(
+            return Err(RecoveryPointError::Unknown(format!(
                 "there are {} histories with revision {revision}: choose{by_id} the backup to begin with: {}",
                 found.len(),
                 times.collect::<Vec<_>>().join(", or ")
@@ -313,24 +331,26 @@ impl<'a> Moments<'a> {
         })
     }
 
-    /// Leaves out what f9b9dbb has saved of a moment that its history also has in the exact form.
-    fn prefer_exact(found: Vec<(&Line<'a>, Moment<'a>)>) -> Vec<Moment<'a>> {
+    /// Leaves out what format version 1 has saved of a recovery point that its timeline also has in the exact form.
+    fn prefer_exact(found: Vec<(&Line<'a>, RecoveryPoint<'a>)>) -> Vec<RecoveryPoint<'a>> {
         let exact =
             found.iter().filter(|(line, _)| line.is_exact).map(|(line, _)| line.history.clone());
         let exact: Vec<String> = exact.collect();
         let found =
             found.into_iter().filter(|(line, _)| line.is_exact || !exact.contains(&line.history));
-        found.map(|(_, moment)| moment).collect()
+        found.map(|(_, point)| point).collect()
     }
 
     /// The state at a time: everything that was acknowledged before it, and perhaps in that second.
     ///
     /// # Errors
     /// The changes at that time are not known, or it stands for several states.
-    pub fn at_time(&self, time: UtcTime) -> Result<Moment<'a>, MomentError> {
+    pub fn at_time(&self, time: UtcTime) -> Result<RecoveryPoint<'a>, RecoveryPointError> {
         let mut found = Vec::new();
         for line in &self.lines {
-            found.extend(line.at_time(self.folder, time)?.into_iter().map(|moment| (line, moment)));
+            found.extend(
+                line.at_time(self.repository, time)?.into_iter().map(|point| (line, point)),
+            );
         }
         let mut found = Self::prefer_exact(found);
         if found.len() > 1 {
@@ -338,12 +358,12 @@ impl<'a> Moments<'a> {
                 .iter()
                 .map(|it| format!("--history-id {} --to-revision {}", it.history, it.revision));
             let choices = Vec::from_iter(choices).join(", or ");
-            return Err(MomentError::Unknown(format!(
+            return Err(RecoveryPointError::Unknown(format!(
                 "the clock has shown {time} more than once: choose {choices}"
             )));
         }
-        if let Some(moment) = found.pop() {
-            return Ok(moment);
+        if let Some(point) = found.pop() {
+            return Ok(point);
         }
         let mut known = Vec::new();
         for line in &self.lines {
@@ -352,7 +372,8 @@ impl<'a> Moments<'a> {
                 let files: Vec<ChangeFile> = files.into_iter().cloned().collect();
                 let begins =
                     files.iter().filter(|file| file.seconds != Some(0)).map(|file| file.time);
-                let times = begins.chain(times::last_before(self.folder.place(), &files, time)?);
+                let times =
+                    begins.chain(times::last_before(self.repository.backend(), &files, time)?);
                 known.extend(times.filter(|known| *known > base.record.time));
             }
         }
@@ -370,14 +391,13 @@ impl<'a> Moments<'a> {
         &self,
         key: &[u8],
         is_prefix: bool,
-    ) -> Result<(Moment<'a>, String), MomentError> {
+    ) -> Result<(RecoveryPoint<'a>, String), RecoveryPointError> {
         for (index, line) in self.lines.iter().enumerate().rev() {
-            let found = Deletion::find(self.folder.place(), &line.files, (key, is_prefix))?;
+            let found = Deletion::find(self.repository.backend(), &line.files, (key, is_prefix))?;
             let Some(deletion) = found else { continue };
             let entry = if line.is_exact { u64::MAX } else { 0 };
-            let Some(moment) = line.moment(Position { revision: deletion.first.0 - 1, entry })
-            else {
-                return Err(MomentError::Unknown(format!(
+            let Some(point) = line.point(Position { revision: deletion.first.0 - 1, entry }) else {
+                return Err(RecoveryPointError::Unknown(format!(
                     "{deletion}, but no backup has the state before it: `kelson backup list` shows \
                      the recovery windows"
                 )));
@@ -400,19 +420,19 @@ impl<'a> Moments<'a> {
             } else if deletion.is_open && runs.iter().any(|run| run.1 < deletion.first.0) {
                 "the series may have begun before the changes that were read".to_owned()
             } else {
-                return Ok((moment, deletion.to_string()));
+                return Ok((point, deletion.to_string()));
             };
-            let before = moment.revision;
-            return Err(MomentError::Unknown(format!(
+            let before = point.revision;
+            return Err(RecoveryPointError::Unknown(format!(
                 "{deletion}, but {doubt}: choose --to-revision {before}, or another point in time"
             )));
         }
         let kind = if is_prefix { "a key with the prefix" } else { "the key" };
         let key = key.escape_ascii();
-        Err(MomentError::Unknown(format!("no deletion of {kind} {key} is known")))
+        Err(RecoveryPointError::Unknown(format!("no deletion of {kind} {key} is known")))
     }
 
-    /// The first and the last revision of each range of a history, in their order.
+    /// The first and the last revision of each range of a timeline, in their order.
     fn revisions(&self, history: &str) -> Vec<(i64, i64)> {
         let own = self.lines.iter().filter(|line| line.history == history).flat_map(Line::runs);
         let mut runs =
@@ -437,12 +457,12 @@ fn within(mut spans: Vec<Span>, (begin, end): Span) -> Vec<(UtcTime, UtcTime)> {
     cut.filter(|(first, last)| first <= last).filter_map(times).collect()
 }
 
-fn missing(what: &str, nearest: impl Iterator<Item = String>) -> MomentError {
+fn missing(what: &str, nearest: impl Iterator<Item = String>) -> RecoveryPointError {
     let nearest = match Vec::from_iter(nearest).as_slice() {
         [] => "`kelson backup list` shows those that can be restored".to_owned(),
         nearest => format!("the nearest that can be restored: {}", nearest.join(", ")),
     };
-    MomentError::Unknown(format!("the state at {what} is not in the backups; {nearest}"))
+    RecoveryPointError::Unknown(format!("the state at {what} is not in the backups; {nearest}"))
 }
 
 #[cfg(test)]

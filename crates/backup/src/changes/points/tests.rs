@@ -1,4 +1,4 @@
-//! Moments, on files of changes that are made up for them.
+//! Recovery points, on files of changes that are made up for them.
 
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
@@ -22,37 +22,37 @@ fn time(revision: i64) -> UtcTime {
 }
 
 /// Saves changes of the key `k`. The revisions in `deletions` delete it.
-fn save(folder: &Folder, (after, last): (i64, i64), chain: &str, deletions: &[i64]) {
+fn save(repository: &Repository, (after, last): (i64, i64), chain: &str, deletions: &[i64]) {
     let mut block = block(after, last, "k");
     for row in &mut block.rows {
         row.tombstone = deletions.contains(&row.revision);
     }
     let file = file(time(after), (after, last), chain);
-    let content = block.pack().expect("packs");
-    folder.place().write(&file.name(), &content).expect("writes");
+    let content = block.compress().expect("packs");
+    repository.backend().write(&file.name(), &content).expect("writes");
 }
 
 #[test]
 fn a_moment_is_found_by_revision_time_and_deletion() {
     let dir = tempfile::tempdir().expect("a directory");
-    let folder = at(dir.path());
-    save(&folder, (10, 20), X, &[15]);
-    save(&folder, (10, 25), X, &[15, 22]);
-    save(&folder, (25, 30), X, &[]);
+    let repository = at(dir.path());
+    save(&repository, (10, 20), X, &[15]);
+    save(&repository, (10, 25), X, &[15, 22]);
+    save(&repository, (25, 30), X, &[]);
     let backups = [found(10, X), found(24, X)];
-    let moments = Moments::new(&folder, &backups).expect("reads");
-    let base = |moment: Moment<'_>| (moment.base.revision, moment.revision);
-    let at = |revision| base(moments.at_revision(revision, false).expect("it is there"));
+    let points = RecoveryPoints::new(&repository, &backups).expect("reads");
+    let base = |point: RecoveryPoint<'_>| (point.base.revision, point.revision);
+    let at = |revision| base(points.at_revision(revision, false).expect("it is there"));
     assert_eq!([at(10), at(23), at(24), at(30)], [(10, 10), (10, 23), (24, 24), (24, 30)]);
-    assert_eq!(base(moments.at_time(time(17)).expect("it is there")), (10, 17));
-    assert_eq!(base(moments.at_time(time(30)).expect("it is there")), (24, 30));
-    let (moment, text) = moments.before_delete(b"k", false).expect("it was deleted");
-    assert_eq!(base(moment), (10, 21));
+    assert_eq!(base(points.at_time(time(17)).expect("it is there")), (10, 17));
+    assert_eq!(base(points.at_time(time(30)).expect("it is there")), (24, 30));
+    let (point, text) = points.before_delete(b"k", false).expect("it was deleted");
+    assert_eq!(base(point), (10, 21));
     assert_eq!(text, format!("k was deleted by revision 22 at {}", time(22)));
-    assert_eq!(base(moments.before_delete(b"", true).expect("a prefix").0), (10, 21));
-    let never = moments.before_delete(b"other", false).expect_err("it was never there");
+    assert_eq!(base(points.before_delete(b"", true).expect("a prefix").0), (10, 21));
+    let never = points.before_delete(b"other", false).expect_err("it was never there");
     assert_eq!(never.to_string(), "no deletion of the key other is known");
-    let ranges = moments.ranges().expect("reads");
+    let ranges = points.ranges().expect("reads");
     let ranges: Vec<_> = ranges.iter().map(|range| (range.from, range.until)).collect();
     assert_eq!(ranges, [((time(10), 10), (time(30), 30))]);
 }
@@ -61,7 +61,7 @@ fn a_moment_is_found_by_revision_time_and_deletion() {
 fn deletions_of_a_prefix_count_as_one_until_a_pause_or_a_new_key() {
     let before = |changes: &[(i64, &str)]| {
         let dir = tempfile::tempdir().expect("a directory");
-        let folder = at(dir.path());
+        let repository = at(dir.path());
         // Two leaders have saved revisions 181 to 190.
         for (after, last) in [(10, 190), (180, 200)] {
             let mut block = block(after, last, "other");
@@ -81,12 +81,15 @@ fn deletions_of_a_prefix_count_as_one_until_a_pause_or_a_new_key() {
                 }
             }
             let file = file(time(after), (after, last), X);
-            folder.place().write(&file.name(), &block.pack().expect("packs")).expect("writes");
+            repository
+                .backend()
+                .write(&file.name(), &block.compress().expect("packs"))
+                .expect("writes");
         }
         let backups = [found(10, X)];
-        let moments = Moments::new(&folder, &backups).expect("reads");
-        let (moment, text) = moments.before_delete(b"shop/", true).expect("it was deleted");
-        (moment.revision, text)
+        let points = RecoveryPoints::new(&repository, &backups).expect("reads");
+        let (point, text) = points.before_delete(b"shop/", true).expect("it was deleted");
+        (point.revision, text)
     };
     let deleted = |revision| (revision, "deleted");
     let (revision, text) =
@@ -102,13 +105,13 @@ fn deletions_of_a_prefix_count_as_one_until_a_pause_or_a_new_key() {
 fn a_deletion_beside_a_gap_is_a_question() {
     let before = |later: &[i64], is_prefix| {
         let dir = tempfile::tempdir().expect("a directory");
-        let folder = at(dir.path());
-        save(&folder, (10, 20), X, &[19]);
-        save(&folder, (30, 40), Y, later);
+        let repository = at(dir.path());
+        save(&repository, (10, 20), X, &[19]);
+        save(&repository, (30, 40), Y, later);
         let backups = [found(10, X), found(30, Y)];
-        let moments = Moments::new(&folder, &backups).expect("reads");
-        let found = moments.before_delete(b"k", is_prefix);
-        found.map(|(moment, _)| moment.revision).map_err(|error| error.to_string())
+        let points = RecoveryPoints::new(&repository, &backups).expect("reads");
+        let found = points.before_delete(b"k", is_prefix);
+        found.map(|(point, _)| point.revision).map_err(|error| error.to_string())
     };
     assert!(before(&[], false).expect_err("a doubt").contains("missing after revision 20"));
     assert!(before(&[31, 32], true).expect_err("a doubt").contains("may have begun before"));
@@ -118,34 +121,34 @@ fn a_deletion_beside_a_gap_is_a_question() {
 #[test]
 fn a_gap_is_refused_and_its_ends_are_named() {
     let dir = tempfile::tempdir().expect("a directory");
-    let folder = at(dir.path());
-    save(&folder, (10, 30), X, &[]);
-    save(&folder, (40, 50), X, &[]);
+    let repository = at(dir.path());
+    save(&repository, (10, 30), X, &[]);
+    save(&repository, (40, 50), X, &[]);
     let backups = [found(10, X), found(60, Y)];
-    let moments = Moments::new(&folder, &backups).expect("reads");
-    let refused = moments.at_revision(35, false).expect_err("it is missing").to_string();
+    let points = RecoveryPoints::new(&repository, &backups).expect("reads");
+    let refused = points.at_revision(35, false).expect_err("it is missing").to_string();
     assert!(refused.ends_with(": --to-revision 30, --to-revision 60"), "{refused}");
-    let refused = moments.at_time(time(35)).expect_err("it is missing").to_string();
+    let refused = points.at_time(time(35)).expect_err("it is missing").to_string();
     let ends = format!(": --to-time {}, --to-time {}", time(30), time(60));
     assert!(refused.ends_with(&ends), "{refused}");
-    let refused = moments.at_time(time(5)).expect_err("nothing is so old").to_string();
+    let refused = points.at_time(time(5)).expect_err("nothing is so old").to_string();
     assert!(refused.ends_with(&format!(": --to-time {}", time(10))), "{refused}");
-    assert!(moments.at_time(time(70)).is_err(), "nobody knows what came later");
+    assert!(points.at_time(time(70)).is_err(), "nobody knows what came later");
 }
 
-/// After `kelson recover`, the same revisions may be in a lost history.
+/// After `kelson recover`, the same revisions may be in a lost timeline.
 #[test]
 fn of_two_histories_the_user_chooses_one() {
     let dir = tempfile::tempdir().expect("a directory");
-    let folder = at(dir.path());
-    save(&folder, (10, 50), X, &[]);
-    save(&folder, (30, 50), Y, &[]);
+    let repository = at(dir.path());
+    save(&repository, (10, 50), X, &[]);
+    save(&repository, (30, 50), Y, &[]);
     let backups = [found(10, X), found(30, Y)];
-    let moments = Moments::new(&folder, &backups).expect("reads");
-    let doubt = moments.at_revision(40, false).expect_err("two could be meant").to_string();
+    let points = RecoveryPoints::new(&repository, &backups).expect("reads");
+    let doubt = points.at_revision(40, false).expect_err("two could be meant").to_string();
     assert!(doubt.contains(&format!("--time {}, or --time {}", time(10), time(30))), "{doubt}");
-    let chosen = moments.at_revision(40, true).expect("it is there");
+    let chosen = points.at_revision(40, true).expect("it is there");
     assert_eq!(chosen.base.revision, 30);
-    let moments = Moments::new(&folder, &backups[..1]).expect("reads");
-    assert_eq!(moments.at_revision(40, true).expect("it is there").base.revision, 10);
+    let points = RecoveryPoints::new(&repository, &backups[..1]).expect("reads");
+    assert_eq!(points.at_revision(40, true).expect("it is there").base.revision, 10);
 }
