@@ -1,5 +1,4 @@
-//! Chooses a backup or a recovery point. If it is not clear which one is meant, or if that one cannot be used, the answer
-//! is an error: an older one is taken only if the user asks for it.
+//! Finds the timelines and the backups that a user means. If that is not clear, the answer is a question.
 
 use std::collections::BTreeSet;
 
@@ -30,12 +29,20 @@ impl RestoreTarget {
         self.revision.is_some() || self.time.is_some()
     }
 
-    fn fits(&self, backup: &Backup) -> bool {
-        let cluster = backup.found.record.as_ref().map(|record| &record.cluster_id);
+    /// A restore may give a cluster another id. It is still the one that is meant.
+    fn means_cluster(&self, catalog: &Catalog, id: &str, timeline: &str) -> bool {
+        self.cluster.as_ref().is_none_or(|meant| {
+            meant == id
+                || catalog.predecessors(timeline).any(|earlier| earlier.cluster_id == *meant)
+        })
+    }
+
+    fn fits(&self, catalog: &Catalog, backup: &Backup) -> bool {
         // A record that cannot be read may be of any cluster.
-        let is_meant = cluster.is_none()
-            || (self.cluster.is_none() || self.cluster.as_ref() == cluster)
-                && self.history.as_ref().is_none_or(|history| *history == backup.history);
+        let is_meant = backup.found.record.as_ref().is_none_or(|record| {
+            self.means_cluster(catalog, &record.cluster_id, &backup.history)
+                && self.history.as_ref().is_none_or(|history| *history == backup.history)
+        });
         is_meant
             && !backup.found.is_unfinished()
             && self.revision.is_none_or(|revision| backup.found.revision <= revision)
@@ -47,10 +54,21 @@ impl RestoreTarget {
     /// # Errors
     /// A question: there are several clusters, or timelines that ran side by side.
     pub fn histories<'a>(&self, catalog: &'a Catalog) -> Result<Vec<&'a ListedTimeline>, String> {
-        let fitting = || catalog.backups.iter().filter(|backup| self.fits(backup));
+        let fitting = || catalog.backups.iter().filter(|backup| self.fits(catalog, backup));
         let records = fitting().filter_map(|backup| backup.found.record.as_ref());
         let clusters: BTreeSet<&str> = records.map(|record| record.cluster_id.as_str()).collect();
-        if clusters.len() > 1 {
+        let is_of_clusters = |listed: &&ListedTimeline| {
+            clusters.contains(listed.cluster_id.as_str())
+                && self.means_cluster(catalog, &listed.cluster_id, &listed.id)
+        };
+        let mut meant: Vec<&ListedTimeline> =
+            catalog.histories.iter().filter(is_of_clusters).collect();
+        let has_stranger = |(index, listed): (usize, &&ListedTimeline)| {
+            meant[..index]
+                .iter()
+                .any(|it| it.cluster_id != listed.cluster_id && !listed.replaces(it))
+        };
+        if self.cluster.is_none() && meant.iter().enumerate().any(has_stranger) {
             let clusters = Vec::from_iter(clusters).join(", ");
             return Err(format!(
                 "there are backups of several clusters: choose with --cluster: {clusters}"
@@ -63,10 +81,7 @@ impl RestoreTarget {
         });
         let named = Vec::from_iter(BTreeSet::from_iter(named.map(|backup| &backup.history)));
         let id = if let [id] = named[..] { Some(id) } else { self.history.as_ref() };
-        let is_meant = |listed: &&ListedTimeline| {
-            clusters.contains(listed.cluster_id.as_str()) && id.is_none_or(|id| *id == listed.id)
-        };
-        let meant: Vec<&ListedTimeline> = catalog.histories.iter().filter(is_meant).collect();
+        meant.retain(|listed| id.is_none_or(|id| *id == listed.id));
         let succeeds_all = |(index, listed): (usize, &&ListedTimeline)| {
             meant[..index].iter().all(|it| listed.succeeds(it))
         };
@@ -88,7 +103,7 @@ impl RestoreTarget {
             Some(_) => histories.iter().position(|listed| listed.id == backup.history),
             None => Some(histories.len().saturating_sub(1)),
         };
-        let fitting = catalog.backups.iter().filter(|backup| self.fits(backup));
+        let fitting = catalog.backups.iter().filter(|backup| self.fits(catalog, backup));
         Ok(fitting.filter_map(|backup| Some((rank(backup)?, backup))).collect())
     }
 
@@ -97,6 +112,15 @@ impl RestoreTarget {
     /// # Errors
     /// There is none, it cannot be used, or several could be meant.
     pub fn choose<'a>(&self, catalog: &'a Catalog) -> Result<(&'a Backup, &'a Record), String> {
+        let chosen = self.last_backup(catalog)?;
+        match (&chosen.found.record, &chosen.found.problem) {
+            (Some(record), None) => Ok((chosen, record)),
+            _ => Err(chosen.unusable()),
+        }
+    }
+
+    /// The last backup that fits, also if it cannot be used.
+    pub(super) fn last_backup<'a>(&self, catalog: &'a Catalog) -> Result<&'a Backup, String> {
         let fitting = self.fitting(catalog)?;
         let by_time = |backup: &Backup| (backup.found.time, backup.order());
         // format version 1 knew no timelines, so only the clock can tell that one of its clusters went back.
@@ -118,15 +142,7 @@ impl RestoreTarget {
                 latest.found.revision, highest.found.time, highest.found.revision
             ));
         }
-        let chosen = if self.time.is_some() { latest } else { highest };
-        match (&chosen.found.record, &chosen.found.problem) {
-            (Some(record), None) => Ok((chosen, record)),
-            (_, problem) => Err(format!(
-                "{} cannot be used: {}; choose an older one with --time or --revision",
-                chosen.found.path.display(),
-                problem.as_deref().unwrap_or("it has no record")
-            )),
-        }
+        Ok(if self.time.is_some() { latest } else { highest })
     }
 
     /// The recovery points that follow the backups that fit.

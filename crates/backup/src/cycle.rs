@@ -5,7 +5,7 @@ use std::path::Path;
 
 use kelson_storage::Position;
 
-use super::changes::{Catalog, Member, Superseded, remove_strays};
+use super::changes::{Catalog, Expiry, Member, remove_strays};
 use super::encryption::Keys;
 use super::error::BackupError;
 use super::files::{self, PART};
@@ -90,7 +90,9 @@ impl BackupCycle<'_> {
                     record
                 }
             };
-        let gaps = self.saved.map(|saved| catalog.gaps(&history.id, saved)).unwrap_or_default();
+        let now = (self.member.now)().map_err(BackupError::State)?;
+        let expiry = Expiry::of(&catalog, &history, self.keep, now);
+        let gaps = self.saved.map(|saved| expiry.gaps(saved.revision)).unwrap_or_default();
         Ok(CycleOutcome {
             newest,
             gaps,
@@ -130,7 +132,7 @@ impl BackupCycle<'_> {
 
     fn remove_old(&self, catalog: &Catalog, history: &Timeline) -> Result<(), BackupError> {
         let now = (self.member.now)().map_err(BackupError::State)?;
-        Superseded::of(catalog, &history.id, self.keep, now).remove(self.folder)?;
+        Expiry::of(catalog, history, self.keep, now).remove(self.folder)?;
         remove_strays(self.folder, catalog, (&self.member.cluster, &history.id))
     }
 

@@ -5,6 +5,7 @@
 //!
 //! - `error`: why a backup cannot be written or read.
 //! - `utc`: times, as they stand in names and records.
+//! - `kubernetes`: what a restore has to know of its objects.
 //! - `streams`: readers and writers that hash, or spare the page cache.
 //! - `timeline`: what tells the backups of two clusters apart, or of one before and after a restore.
 //! - `record`: what is known about a backup.
@@ -21,6 +22,7 @@
 //! - `changes`: what changes between two backups, and any recovery point in it.
 //! - `cycle`: what the leader does each time that it looks at the repository.
 //! - `choose`: the backup or the recovery point that a user means.
+//! - `restore`: the one function that chooses a recovery point, and the snapshot of it.
 //! - `bump`: the revision with which a restored cluster begins.
 //! - `former_paths`: what has another name now, under its old one.
 
@@ -36,8 +38,10 @@ mod encryption;
 mod error;
 mod files;
 mod former_paths;
+pub mod kubernetes;
 mod record;
 mod repository;
+mod restore;
 mod retention;
 mod save;
 mod streams;
@@ -54,6 +58,7 @@ pub use error::BackupError;
 pub use former_paths::*;
 pub use record::{Cluster, Notes, Record};
 pub use repository::{Backup, Found, Repository};
+pub use restore::{RestorePlan, Until};
 pub use retention::Keep;
 pub use streams::AfterBytes;
 pub use timeline::{Cause, End, Parent, REVISION_BUMP, Timeline};

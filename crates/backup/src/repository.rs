@@ -88,6 +88,21 @@ impl Backup {
         Position { revision: self.found.revision, entry }
     }
 
+    /// The error for a backup with a problem.
+    pub(super) fn unusable(&self) -> String {
+        format!(
+            "{} cannot be used: {}; choose an older one with --time or --revision",
+            self.found.path.display(),
+            self.found.problem.as_deref().unwrap_or("it has no record")
+        )
+    }
+
+    /// Whether it is encrypted, and no secret key is at hand.
+    #[must_use]
+    pub fn lacks_secret(&self) -> bool {
+        matches!(self.found.problem.as_deref(), Some(NO_KEY | NO_SECRET))
+    }
+
     /// Orders the backups of one timeline.
     pub(super) fn order(&self) -> (Position, u64, UtcTime) {
         (self.position(), self.notes.as_ref().map_or(0, |notes| notes.number), self.found.time)
@@ -104,7 +119,7 @@ impl Backup {
             }
             _ => return,
         };
-        self.found.problem = Some(problem.to_owned());
+        self.found.problem.get_or_insert_with(|| problem.to_owned());
     }
 }
 
@@ -156,6 +171,19 @@ impl Repository {
         let mut all = self.backups(&self.backend.stored_names()?.into_iter().collect());
         all.iter_mut().for_each(|backup| backup.check_key(&self.backend));
         Ok(all.into_iter().map(|backup| backup.found).collect())
+    }
+
+    /// Whether it has the backup of this name, or a later one that may have replaced it.
+    ///
+    /// # Errors
+    /// The repository cannot be read.
+    pub fn has_since(&self, name: &str) -> Result<bool, BackupError> {
+        let Some(wanted) = parse_name(name) else { return Ok(true) };
+        let is_later = |(name, _): &(String, u64)| {
+            name.strip_suffix(RECORD).and_then(parse_name) > Some(wanted)
+        };
+        Ok(self.backend.has(&format!("{name}{RECORD}"))?
+            || self.backend.stored_names()?.iter().any(is_later))
     }
 
     /// The backups among these files, the oldest first, whatever keys are at hand.

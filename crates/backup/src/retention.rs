@@ -15,7 +15,7 @@ const SINCE_MONDAY: u64 = 3 * DAY;
 pub struct Keep {
     /// The newest verified ones stay, however old they are. One always does.
     pub count: usize,
-    /// Younger ones stay, however many there are.
+    /// Each recovery point that is younger stays, however many backups that takes.
     pub time: Duration,
     /// From one backup to the next, no more than this time counts as age: the clock may have jumped.
     pub step: Duration,
@@ -37,19 +37,22 @@ pub(super) enum Fate {
     Goes,
 }
 
-/// Judges the backups of one timeline, the newest first. A damaged one goes with those of its age, because
-/// the disk may only be out of reach. One that was never verified goes once a good one follows it.
-pub(super) fn fates<'a>(
-    own: impl Iterator<Item = &'a Backup>,
-    keep: Keep,
-    now: UtcTime,
-) -> Vec<(&'a Backup, Fate)> {
+/// Orders the backups of one timeline.
+pub(super) fn newest_first<'a>(own: impl Iterator<Item = &'a Backup>) -> Vec<&'a Backup> {
     let mut own: Vec<&Backup> = own.collect();
     own.sort_by_key(|backup| std::cmp::Reverse(backup.order()));
+    own
+}
+
+/// Judges backups, the newest first. A damaged one goes with those of its age, because the disk may only be out of
+/// reach. One that was never verified goes once a good one follows it.
+pub(super) fn fates(own: Vec<&Backup>, keep: Keep, now: UtcTime) -> Vec<(&Backup, Fate)> {
     let mut periods = [(HOUR, keep.hourly), (DAY, keep.daily), (7 * DAY, keep.weekly)]
         .map(|(length, count)| (length, count, None));
     let (mut newer_good, mut age, mut later) = (0, Duration::ZERO, now);
-    let judge = |backup: &'a Backup| {
+    // A backup is the base of the recovery points until the next good one, so that one's age counts.
+    let mut is_in_span = true;
+    let mut judge = |backup: &Backup| {
         let (time, is_good) = (backup.found.time, backup.found.good().is_some());
         age = age.saturating_add(later.since(time).min(keep.step));
         later = time;
@@ -63,7 +66,7 @@ pub(super) fn fates<'a>(
         let is_untested = backup.found.record.as_ref().is_some_and(|record| !record.verified);
         let fate = if is_untested && newer_good > 0 {
             Fate::Goes
-        } else if newer_good < keep.count.max(1) || age.min(now.since(time)) < keep.time {
+        } else if newer_good < keep.count.max(1) || is_in_span {
             Fate::Stays
         } else if stands_for_period {
             Fate::StaysAlone
@@ -71,9 +74,12 @@ pub(super) fn fates<'a>(
             Fate::Goes
         };
         newer_good += usize::from(is_good);
-        (backup, fate)
+        if is_good {
+            is_in_span = age.min(now.since(time)) < keep.time;
+        }
+        fate
     };
-    own.into_iter().map(judge).collect()
+    own.into_iter().map(|backup| (backup, judge(backup))).collect()
 }
 
 #[cfg(test)]
@@ -92,7 +98,9 @@ mod tests {
 
     fn with_fate(own: &[Backup], keep: Keep, now: &str, fate: Fate) -> Vec<i64> {
         let keep = Keep { step: days(2), ..keep };
-        let all = fates(own.iter(), keep, UtcTime::parse(now).expect("a time")).into_iter().rev();
+        let all = fates(newest_first(own.iter()), keep, UtcTime::parse(now).expect("a time"))
+            .into_iter()
+            .rev();
         all.filter(|one| one.1 == fate).map(|(backup, _)| backup.found.revision).collect()
     }
 
@@ -126,9 +134,9 @@ mod tests {
     }
 
     #[test]
-    fn young_backups_stay_however_many_there_are() {
+    fn the_backups_of_a_span_stay_however_many_there_are() {
         let mut own = four_days();
-        assert_eq!(gone_after(&own, 1, 3), [1, 2]);
+        assert_eq!(gone_after(&own, 1, 3), [1], "the second is the base of its first day");
         assert_eq!(gone_after(&own, 3, 3), [1]);
         assert_eq!(gone_after(&own, 1, 30), [] as [i64; 0]);
         own.push(found("2026-12-04", 3, false));

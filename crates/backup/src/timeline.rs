@@ -37,10 +37,11 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// The revision at which it began. Only a restore notes that; for the others, it is that of an empty store.
+    /// The revision at which it began, or that of an empty store if it has left its parent at an unknown one.
     pub(super) fn first_revision(&self) -> i64 {
-        let restored = self.parent.as_ref().filter(|_| self.cause == Cause::Restore);
-        restored.map_or(1, |parent| parent.revision.saturating_add_unsigned(parent.raise))
+        let parent =
+            self.parent.as_ref().filter(|_| matches!(self.cause, Cause::Restore | Cause::Start));
+        parent.map_or(1, |parent| parent.revision.saturating_add_unsigned(parent.raise))
     }
 }
 
@@ -48,7 +49,8 @@ impl Timeline {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Cause {
-    /// The repository had no timeline of this cluster, or none that it provably continues.
+    /// The repository had no timeline of this cluster. With a parent, an earlier version could not prove that the
+    /// cluster continued that one.
     Start,
     /// `kelson backup restore`.
     Restore,

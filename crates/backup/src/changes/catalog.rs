@@ -52,6 +52,20 @@ impl ListedTimeline {
         noted.map_or(is_raised && other.end.time <= self.begin.time, |noted| other.end <= *noted)
     }
 
+    /// Like [`Self::succeeds`], and its records say so.
+    pub(crate) fn replaces(&self, other: &Self) -> bool {
+        let follows = self.history.as_ref().is_some_and(|it| it.follows.contains_key(&other.id));
+        follows && self.succeeds(other)
+    }
+
+    /// The revision at which it left its parent, or its first backup if `recover` has raised it since.
+    pub(super) fn first_revision(&self) -> i64 {
+        let parent = self.history.as_ref().and_then(|timeline| timeline.parent.as_ref());
+        let left = parent.map(|parent| parent.revision.saturating_add_unsigned(parent.raise));
+        let is_near = |left: &i64| self.begin.revision.abs_diff(*left) < REVISION_BUMP / 2;
+        left.filter(is_near).map_or(self.begin.revision, |left| left.min(self.begin.revision))
+    }
+
     pub(crate) fn has_member(&self, cluster_id: &str, data_dirs: &[String]) -> bool {
         self.cluster_id == cluster_id && data_dirs.iter().any(|id| self.data_dirs.contains(id))
     }
@@ -143,15 +157,18 @@ impl Catalog {
         reach(self.exact_files(&backup.history), backup.position())
     }
 
-    /// The revisions after which changes are missing, although all until `saved` were saved.
-    pub(crate) fn gaps(&self, history: &str, saved: Position) -> BTreeSet<i64> {
-        // Earlier backups stay without their changes.
-        let first = self.exact_files(history).next().map_or(saved, |file| file.from);
-        let bases = self.backups_of(history).filter(|backup| {
-            backup.notes.is_some() && backup.found.good().is_some() && backup.position() >= first
-        });
-        let reached = bases.map(|backup| self.reach(backup).revision);
-        reached.filter(|reached| *reached < saved.revision).collect()
+    /// The timelines that had ended when this one began, the newest first.
+    pub(crate) fn predecessors(&self, id: &str) -> impl Iterator<Item = &ListedTimeline> {
+        let own = self.histories.iter().find(|listed| listed.id == id);
+        self.histories.iter().rev().filter(move |it| own.is_some_and(|own| own.replaces(it)))
+    }
+
+    /// How many saved revisions come after one, in its timeline and in those that succeed it.
+    pub(crate) fn revisions_after(&self, id: &str, revision: i64) -> i64 {
+        let Some(own) = self.histories.iter().find(|listed| listed.id == id) else { return 0 };
+        let later = self.histories.iter().filter(|listed| listed.replaces(own));
+        let later = later.map(|listed| listed.end.revision.saturating_sub(listed.first_revision()));
+        later.fold(own.end.revision.saturating_sub(revision).max(0), i64::saturating_add)
     }
 
     /// A timeline, those that it follows, and those that follow any of them.

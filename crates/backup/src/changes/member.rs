@@ -8,7 +8,7 @@ use kelson_storage::Reader;
 
 use super::catalog::{Catalog, ListedTimeline};
 use super::current_timeline::CurrentTimeline;
-use super::resume::{Fit, fit};
+use super::resume::{Fit, fit, has_saved_keys};
 use crate::error::BackupError;
 use crate::record::Cluster;
 use crate::repository::Repository;
@@ -99,7 +99,7 @@ impl Member<'_> {
             Timeline { id, number, began: now, cause, epoch: *epoch, parent, follows }
         };
         let fit = |id| fit(repository.backend(), catalog, id, self.reader, self.lineage);
-        let mut is_unproven = false;
+
         for listed in &open {
             let is_behind = at.revision < listed.end.revision || at.entry < listed.end.entry;
             if is_behind || listed.history.as_ref().is_some_and(|history| history.epoch != *epoch) {
@@ -107,7 +107,7 @@ impl Member<'_> {
             }
             // Nothing goes back while a process runs.
             let fit = if is_last(listed) { Fit::Later } else { fit(&listed.id)? };
-            is_unproven |= matches!(fit, Fit::Unproven);
+
             if matches!(fit, Fit::Later | Fit::Continues(_)) {
                 let former = || last.filter(|_| is_last(listed)).cloned();
                 let history = listed.history.clone().or_else(former);
@@ -119,6 +119,11 @@ impl Member<'_> {
         let id = format!("{id:08x}");
         let Some(left) = open.first() else {
             let parent = Parent::read(&self.lineage.data_dir);
+            if parent.is_none()
+                && let Some(timeline) = self.before_migration(repository, catalog)?
+            {
+                return Ok(timeline);
+            }
             return Ok(begin(
                 id,
                 if parent.is_some() { Cause::Restore } else { Cause::Start },
@@ -128,12 +133,6 @@ impl Member<'_> {
         let is_recovered = left.history.as_ref().is_some_and(|history| history.epoch < *epoch);
         let cause = if is_recovered {
             Cause::Recover
-        } else if is_unproven {
-            tracing::warn!(
-                history = left.id,
-                "the log does not reach back to the last saved change; the backups stay, and a new history begins"
-            );
-            Cause::Start
         } else {
             tracing::warn!(
                 history = left.id,
@@ -145,5 +144,35 @@ impl Member<'_> {
         let revision = at.revision.min(left.end.revision);
         let parent = Parent { id: left.id.clone(), revision, ..Parent::default() };
         Ok(begin(id, cause, Some(parent)))
+    }
+
+    /// A migration gives a member a new data directory, and it may know those of the others only later. Its keys
+    /// tell its timeline then.
+    fn before_migration(
+        &self,
+        repository: &Repository,
+        catalog: &Catalog,
+    ) -> Result<Option<Timeline>, BackupError> {
+        let backend = repository.backend();
+        let at = self.reader.position();
+        let may_be_own = |listed: &&ListedTimeline| {
+            self.reader.is_imported()
+                && listed.cluster_id == self.cluster.id
+                && listed.end.revision <= at.revision
+                && listed.end.entry <= at.entry
+                && listed.history.as_ref().is_some_and(|it| it.epoch == self.cluster.epoch)
+                && !catalog.histories.iter().any(|later| later.replaces(listed))
+        };
+        for listed in catalog.histories.iter().rev().filter(may_be_own) {
+            if has_saved_keys(backend, catalog, &listed.id, self.reader)? == Some(true)
+                && !matches!(
+                    fit(backend, catalog, &listed.id, self.reader, self.lineage)?,
+                    Fit::Differs
+                )
+            {
+                return Ok(listed.history.clone());
+            }
+        }
+        Ok(None)
     }
 }

@@ -33,11 +33,22 @@ impl RecoveryPoint<'_> {
         dir: &Path,
         after: AfterBytes<'_>,
     ) -> Result<(PathBuf, String), BackupError> {
-        let (base, path) = (dir.join("backup.db"), dir.join("snapshot.db"));
+        let base = dir.join("backup.db");
         decompress(repository, self.base, &base, &mut *after)?;
+        self.merge(repository, &base, after)
+    }
+
+    /// Like [`Self::write`], if the backup is decompressed already. The snapshot takes its place in its folder.
+    pub(crate) fn merge(
+        &self,
+        repository: &Repository,
+        base: &Path,
+        after: AfterBytes<'_>,
+    ) -> Result<(PathBuf, String), BackupError> {
+        let path = base.with_file_name("snapshot.db");
         let data_file = repository.data_file(self.base);
         let failed = |error| BackupError::content(&data_file, error);
-        let database = Database::open(&base).map_err(failed)?;
+        let database = Database::open(base).map_err(failed)?;
         let mut writer = SnapshotWriter::create(&path).map_err(failed)?;
         database.for_each_row(|row| writer.add(row)).map_err(failed)?;
         let metadata = database.metadata().map_err(failed)?;
@@ -70,7 +81,7 @@ impl RecoveryPoint<'_> {
             Ok(())
         })?;
         let digest = writer.finish(tables.finish()).map_err(failed)?;
-        fs::remove_file(&base).map_err(BackupError::io("remove", &base))?;
+        fs::remove_file(base).map_err(BackupError::io("remove", base))?;
         Ok((path, digest.iter().map(|byte| format!("{byte:02x}")).collect()))
     }
 }

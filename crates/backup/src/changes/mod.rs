@@ -3,7 +3,7 @@
 //!
 //! - `block` and `file`: what is saved, and under which names. `catalog` sorts a repository into timelines.
 //! - `member` finds the `current_timeline` of a member, `resume` where it can go on, and `ship` saves its changes
-//!   with the `time_index` of their times. `retention` removes what no backup needs.
+//!   with the `time_index` of their times. `gaps` finds what is missing, and `retention` removes what no backup needs.
 //! - `points` finds a `point` by its revision, by `times` or by a `deletion`, and `merge` makes a snapshot
 //!   of it from a backup and the changes after that.
 //!
@@ -16,6 +16,7 @@ mod current_timeline;
 mod deletion;
 mod file;
 mod former_paths;
+mod gaps;
 mod member;
 mod merge;
 mod point;
@@ -33,10 +34,11 @@ pub use catalog::{Catalog, ListedTimeline};
 pub use current_timeline::CurrentTimeline;
 pub use file::ChangeFile;
 pub use former_paths::*;
+pub use gaps::Gap;
 pub use member::Member;
 pub use point::RecoveryPoint;
 pub use points::{Range, RecoveryPointError, RecoveryPoints, Stretch};
 pub use retention::Superseded;
-pub(crate) use retention::remove_strays;
+pub(crate) use retention::{Expiry, remove_strays};
 pub use ship::{Hold, Shipper};
 pub use time_index::TimeIndex;

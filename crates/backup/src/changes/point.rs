@@ -8,7 +8,7 @@ use super::block::{Block, StateDigest};
 use super::file::ChangeFile;
 use crate::error::BackupError;
 use crate::record::Record;
-use crate::repository::Repository;
+use crate::repository::{Backup, Repository};
 
 /// A recovery point that can be restored.
 #[derive(Debug)]
@@ -27,7 +27,14 @@ pub struct RecoveryPoint<'a> {
     pub(super) files: Vec<ChangeFile>,
 }
 
-impl RecoveryPoint<'_> {
+impl<'a> RecoveryPoint<'a> {
+    /// The state of a full backup.
+    pub(crate) fn of_backup(backup: &Backup, base: &'a Record) -> Self {
+        let from = backup.position();
+        let history = backup.history.clone();
+        Self { base, revision: from.revision, entry: from.entry, history, from, files: Vec::new() }
+    }
+
     /// Whether format version 1 has saved its changes, which did not say when leases and users changed.
     #[must_use]
     pub fn has_rough_tables(&self) -> bool {

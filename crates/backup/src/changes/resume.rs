@@ -7,12 +7,13 @@ use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
 use kelson_storage::{Position, Reader, RevisionPin, TableOp};
 
-use super::block::{StateDigest, TimeIndexEntry};
+use super::block::{ChangedRow, StateDigest, TimeIndexEntry};
 use super::catalog::Catalog;
 use super::current_timeline::CurrentTimeline;
 use super::file::ChangeFile;
 use crate::backend::Backend;
 use crate::error::BackupError;
+use crate::record::Record;
 use crate::repository::Backup;
 
 /// Rows that are read in one step. Unit: bytes.
@@ -22,8 +23,6 @@ const STEP: usize = 4 << 20;
 pub(super) enum Fit {
     /// It has another state at one of its positions.
     Differs,
-    /// Its log does not reach back to the end of the timeline, so it may have been rolled back.
-    Unproven,
     /// It cannot continue the changes, and begins again with a full backup.
     Later,
     /// It has all changes after the last file.
@@ -98,11 +97,17 @@ pub(super) fn fit(
         _ => return Ok(Fit::Later),
     };
     let state_digest = last.as_ref().and_then(|block| block.last_seal);
-    match state_digest.map(|state_digest| state_digest.logs(&own)) {
+    let is_proven = match state_digest.map(|state_digest| state_digest.logs(&own)) {
         Some(Some((saved, own))) if saved != own => return Ok(Fit::Differs),
-        Some(None) => return Ok(Fit::Unproven),
-        _ => {}
-    }
+        // The member got its state from an etcd or from another member, or has purged that part of its log.
+        Some(None) => match has_saved_keys(backend, catalog, history, reader)? {
+            Some(false) => return Ok(Fit::Differs),
+            // A compaction may hide an earlier difference, but only after a restart of all members.
+            Some(true) => lineage.has_followed(),
+            None => false,
+        },
+        _ => true,
+    };
     let Some(mut start) = Start::new(reader, lineage, file.to)? else { return Ok(Fit::Later) };
     let is_in_journal = start.tables_from == start.at;
     if state_digest.is_some_and(|state_digest| {
@@ -128,9 +133,9 @@ pub(super) fn fit(
     match newest
         .map_or(Some(true), |backup| has_state_of(reader, backup, &start, state_digest.is_some()))
     {
-        Some(true) => {}
+        Some(true) if is_proven => {}
         Some(false) => return Ok(Fit::Differs),
-        None => return Ok(Fit::Later),
+        _ => return Ok(Fit::Later),
     }
     (start.file, start.mark) =
         (Some(file.clone()), last.and_then(|block| block.marks.last().copied()));
@@ -146,6 +151,75 @@ fn has_state_of(reader: &Reader, backup: &Backup, start: &Start, is_sealed: bool
     if is_sealed && record.revision == start.at.revision {
         return Some(true);
     }
+    has_hash_of(reader, record)
+}
+
+/// Whether this member has the keys that a timeline has saved last; `None` if it cannot tell. It compares the changes
+/// since the last backup, as far as they are not compacted, or else that backup.
+pub(super) fn has_saved_keys(
+    backend: &Backend,
+    catalog: &Catalog,
+    history: &str,
+    reader: &Reader,
+) -> Result<Option<bool>, BackupError> {
+    let end = catalog.last_file(history).map_or(0, |file| file.to.revision);
+    let records = || catalog.backups_of(history).filter_map(|backup| backup.found.good());
+    let base = records().map(|record| record.revision).filter(|revision| *revision < end).max();
+    let mut compared = base.unwrap_or(0).max(reader.compacted());
+    let Ok(_pin) = reader.pin(compared.max(1)) else { return Ok(None) };
+    let mut has_compared = false;
+    for file in catalog.exact_files(history) {
+        if file.to.revision <= compared {
+            continue;
+        }
+        match has_rows_of(backend, file, reader, compared) {
+            Ok(Some(true)) => has_compared = true,
+            Err(error) if !error.is_lasting() => return Err(error),
+            other => return Ok(other.unwrap_or(None)),
+        }
+        compared = file.to.revision;
+    }
+    let newest = records().max_by_key(|record| record.position());
+    Ok(if has_compared {
+        Some(true)
+    } else {
+        newest.and_then(|record| has_hash_of(reader, record))
+    })
+}
+
+fn has_rows_of(
+    backend: &Backend,
+    file: &ChangeFile,
+    reader: &Reader,
+    after: i64,
+) -> Result<Option<bool>, BackupError> {
+    for block in file.blocks(backend)? {
+        let block = block?;
+        let mut saved = block.rows.iter().filter(|row| row.revision > after);
+        let mut read = block.after.max(after);
+        while read < block.last {
+            let (rows, last) = reader.rows_after(read, STEP).map_err(BackupError::state)?;
+            if last == read {
+                return Ok(None);
+            }
+            for own in rows.iter().take_while(|row| row.key.main <= block.last) {
+                let is_same = |row: &ChangedRow| {
+                    (row.revision, row.tombstone, &row.kv) == (own.key.main, own.tombstone, &own.kv)
+                };
+                if !saved.next().is_some_and(is_same) {
+                    return Ok(Some(false));
+                }
+            }
+            read = last;
+        }
+        if saved.next().is_some() {
+            return Ok(Some(false));
+        }
+    }
+    Ok(Some(true))
+}
+
+fn has_hash_of(reader: &Reader, record: &Record) -> Option<bool> {
     let hash = reader.hash_kv(record.revision).ok()?;
     (hash.compact_revision == record.compact_revision).then_some(hash.hash == record.hash_kv)
 }

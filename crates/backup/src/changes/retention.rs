@@ -1,14 +1,75 @@
 //! Removes the backups of a timeline that newer ones replace, and the changes that no backup needs then.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use super::catalog::Catalog;
+use super::catalog::{Catalog, ListedTimeline};
 use super::file::ChangeFile;
 use crate::error::BackupError;
 use crate::record::{Cluster, Record};
 use crate::repository::{Backup, Repository};
-use crate::retention::{Fate, Keep, fates};
+use crate::retention::{Fate, Keep, fates, newest_first};
+use crate::timeline::Timeline;
 use crate::utc::UtcTime;
+
+/// A cluster that runs saves to its change log every minute. Until it has been silent for longer, the timeline after
+/// its own may be that of a rehearsal.
+const SILENCE: Duration = Duration::from_secs(90);
+
+/// What becomes of the backups of a running timeline, and of those that have ended before it. They age as one row.
+pub(crate) struct Expiry<'a> {
+    catalog: &'a Catalog,
+    own: &'a str,
+    ended: Vec<&'a ListedTimeline>,
+    fates: Vec<(&'a Backup, Fate)>,
+}
+
+impl<'a> Expiry<'a> {
+    pub(crate) fn of(
+        catalog: &'a Catalog,
+        timeline: &'a Timeline,
+        keep: Keep,
+        now: UtcTime,
+    ) -> Self {
+        let own = timeline.id.as_str();
+        let has_base = catalog.backups_of(own).any(|backup| backup.found.good().is_some());
+        let has_ended = |listed: &&ListedTimeline| {
+            let silence = if catalog.last_file(&listed.id).is_some() { SILENCE } else { keep.step };
+            has_base && unread(catalog).next().is_none() && now.since(timeline.began) > silence
+        };
+        let ended: Vec<&ListedTimeline> = catalog.predecessors(own).take_while(has_ended).collect();
+        let ids = std::iter::once(own).chain(ended.iter().map(|listed| listed.id.as_str()));
+        let row = ids.flat_map(|id| newest_first(catalog.backups_of(id))).collect();
+        Self { catalog, own, ended, fates: fates(row, keep, now) }
+    }
+
+    /// The oldest timeline goes first, so that what is left has no hole.
+    pub(crate) fn remove(&self, repository: &Repository) -> Result<(), BackupError> {
+        for listed in self.ended.iter().rev() {
+            Superseded::by_fates(self.catalog, &listed.id, &self.fates, true).remove(repository)?;
+        }
+        Superseded::by_fates(self.catalog, self.own, &self.fates, false).remove(repository)
+    }
+
+    /// The revisions after which changes are missing that retention would have kept. All until `saved` were saved.
+    pub(crate) fn gaps(&self, saved: i64) -> BTreeSet<i64> {
+        let is_expired = |base: &Backup| {
+            self.fates
+                .iter()
+                .any(|(backup, fate)| std::ptr::eq(*backup, base) && *fate != Fate::Stays)
+        };
+        let mut ends = BTreeMap::from([(self.own, saved)]);
+        ends.extend(
+            self.catalog.predecessors(self.own).map(|it| (it.id.as_str(), it.end.revision)),
+        );
+        let mut gaps = self.catalog.gaps();
+        gaps.retain(|gap| {
+            ends.get(gap.timeline).is_some_and(|end| gap.after < *end)
+                && !gap.base.is_some_and(is_expired)
+        });
+        gaps.into_iter().map(|gap| gap.after).collect()
+    }
+}
 
 /// What can be removed.
 #[derive(Debug)]
@@ -23,16 +84,25 @@ impl<'a> Superseded<'a> {
     /// What `keep` does not ask for. The newest good backup of the timeline is never part of it.
     #[must_use]
     pub fn of(catalog: &'a Catalog, history: &'a str, keep: Keep, now: UtcTime) -> Self {
-        let fates = fates(catalog.backups_of(history), keep, now);
-        let with = |fate| fates.iter().rev().filter(move |one| one.1 == fate).map(|one| one.0);
+        let fates = fates(newest_first(catalog.backups_of(history)), keep, now);
+        Self::by_fates(catalog, history, &fates, false)
+    }
+
+    fn by_fates(
+        catalog: &'a Catalog,
+        history: &'a str,
+        fates: &[(&'a Backup, Fate)],
+        has_ended: bool,
+    ) -> Self {
+        let own = || fates.iter().rev().filter(|one| one.0.history == history);
+        let with = |fate| own().filter(move |one| one.1 == fate).map(|one| one.0);
         // A record that cannot be read at the moment may be of this timeline, too.
         let bases: Vec<&Backup> = with(Fate::Stays).chain(unread(catalog)).collect();
         // The first backup may be on its way.
         let has_base = bases.iter().any(|base| base.notes.is_some() && base.found.good().is_some());
         let last = catalog.last_file(history);
         let is_needed = |file: &ChangeFile| {
-            file.is_exact() && !has_base
-                || last == Some(file)
+            !has_ended && (file.is_exact() && !has_base || last == Some(file))
                 || bases.iter().any(|base| needs(base, file))
         };
         Self {

@@ -70,7 +70,7 @@ impl Shipper {
         let history = member.history(repository, &catalog)?.id;
         let start = match fit(&backend, &catalog, &history, &reader, member.lineage)? {
             Fit::Continues(start) => *start,
-            Fit::Later | Fit::Unproven | Fit::Differs => {
+            Fit::Later | Fit::Differs => {
                 let at = reader.position();
                 Start::new(&reader, member.lineage, at)?
                     .ok_or(BackupError::Gap { after: at.revision })?

@@ -1,12 +1,12 @@
 //! Finds the recovery points that can be restored: each is a backup, and the changes after it up to a position.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kelson_api::order::OrderBy;
 use kelson_storage::Position;
 
 use super::catalog::Catalog;
-use super::deletion::{Deletion, missing_after};
+use super::deletion::{Deletion, deleted_with, missing_after};
 use super::file::{ChangeFile, distinct, reach};
 use super::point::RecoveryPoint;
 use super::times::{self, Span};
@@ -81,7 +81,10 @@ struct Line<'a> {
 impl<'a> Line<'a> {
     /// The state at a position, from the last backup that is not after it.
     fn point(&self, at: Position) -> Option<RecoveryPoint<'a>> {
-        let base = self.bases.iter().rfind(|base| base.at <= at)?;
+        self.point_from(self.bases.iter().rfind(|base| base.at <= at)?, at)
+    }
+
+    fn point_from(&self, base: &Base<'a>, at: Position) -> Option<RecoveryPoint<'a>> {
         let (mut reached, mut files) = (base.at, Vec::new());
         for file in &self.files {
             // A file of format version 1 that ends with the backup may have later leases.
@@ -393,8 +396,11 @@ impl<'a> RecoveryPoints<'a> {
         is_prefix: bool,
     ) -> Result<(RecoveryPoint<'a>, String), RecoveryPointError> {
         for (index, line) in self.lines.iter().enumerate().rev() {
-            let found = Deletion::find(self.repository.backend(), &line.files, (key, is_prefix))?;
+            let found = Deletion::find(self.repository.backend(), &line.files, key, is_prefix)?;
             let Some(deletion) = found else { continue };
+            if deletion.is_hidden {
+                return Err(hidden(&deletion, key, is_prefix));
+            }
             let entry = if line.is_exact { u64::MAX } else { 0 };
             let Some(point) = line.point(Position { revision: deletion.first.0 - 1, entry }) else {
                 return Err(RecoveryPointError::Unknown(format!(
@@ -419,6 +425,11 @@ impl<'a> RecoveryPoints<'a> {
                 )
             } else if deletion.is_open && runs.iter().any(|run| run.1 < deletion.first.0) {
                 "the series may have begun before the changes that were read".to_owned()
+            } else if let Some(earlier) = deletion.earlier {
+                format!(
+                    "more were deleted just before, after --to-revision {}, and a key was made in between",
+                    earlier - 1
+                )
             } else {
                 return Ok((point, deletion.to_string()));
             };
@@ -428,8 +439,58 @@ impl<'a> RecoveryPoints<'a> {
             )));
         }
         let kind = if is_prefix { "a key with the prefix" } else { "the key" };
+        let hint = match is_prefix {
+            false if key.ends_with(b"/") => ": did you mean --prefix?",
+            _ if key.starts_with(b"/registry/") => {
+                ": if it is encrypted at rest and still terminating, name the key and use --to-time"
+            }
+            false => "; for all keys that begin with it, add --prefix",
+            true => "",
+        };
         let key = key.escape_ascii();
-        Err(RecoveryPointError::Unknown(format!("no deletion of {kind} {key} is known")))
+        Err(RecoveryPointError::Unknown(format!("no deletion of {kind} {key} is known{hint}")))
+    }
+
+    fn line_of(&self, point: &RecoveryPoint<'_>) -> Option<&Line<'a>> {
+        self.lines.iter().find(|line| match line.is_exact {
+            true => line.history == point.history && point.entry.max(point.from.entry) > 0,
+            false => line.bases.iter().any(|base| base.record == point.base),
+        })
+    }
+
+    /// The same state from the backup before its base.
+    pub(crate) fn with_older_base(&self, point: &RecoveryPoint<'_>) -> Option<RecoveryPoint<'a>> {
+        let line = self.line_of(point)?;
+        let is_older =
+            |base: &&Base<'a>| (base.at, base.record.time) < (point.from, point.base.time);
+        line.point_from(line.bases.iter().rfind(is_older)?, point.position())
+    }
+
+    /// The last time at which the cluster had the revision of a point, or else the first one after that.
+    pub(crate) fn time_of(&self, point: &RecoveryPoint<'_>) -> Result<UtcTime, BackupError> {
+        let files = self.line_of(point).into_iter().flat_map(|line| &line.files);
+        let has_it =
+            |file: &&ChangeFile| (file.from.revision..=file.to.revision).contains(&point.revision);
+        let timed =
+            files.filter(has_it).max_by_key(|file| (file.seconds != Some(0), file.last_time()));
+        let Some(file) = timed else { return Ok(point.base.time) };
+        let entries = match file.marks(self.repository.backend()) {
+            // The restore tells whether it needs this file.
+            Err(error) if error.is_lasting() => Vec::new(),
+            entries => entries?,
+        };
+        let same = entries.iter().rfind(|entry| entry.revision == point.revision);
+        let entry = same.or_else(|| entries.iter().find(|entry| entry.revision > point.revision));
+        Ok(entry.and_then(|entry| entry.utc()).unwrap_or(file.last_time()).max(point.base.time))
+    }
+
+    pub(crate) fn deleted_with(
+        &self,
+        point: &RecoveryPoint<'_>,
+        is_named: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<BTreeSet<Vec<u8>>, BackupError> {
+        let files = self.line_of(point).map_or(&[][..], |line| &line.files);
+        deleted_with(self.repository.backend(), files, point.revision, is_named)
     }
 
     /// The first and the last revision of each range of a timeline, in their order.
@@ -455,6 +516,21 @@ fn within(mut spans: Vec<Span>, (begin, end): Span) -> Vec<(UtcTime, UtcTime)> {
     let cut = spans.into_iter().map(|(first, last)| (first.max(begin), last.min(end)));
     let times = |(first, last)| UtcTime::from_seconds(first).zip(UtcTime::from_seconds(last));
     cut.filter(|(first, last)| first <= last).filter_map(times).collect()
+}
+
+fn hidden(deletion: &Deletion, key: &[u8], is_prefix: bool) -> RecoveryPointError {
+    let (first, time) = deletion.first;
+    // A recovery point may have the changes of a second or two after its time.
+    let time = time.and_then(|time| UtcTime::from_seconds(time.seconds().saturating_sub(3)));
+    let time = time.map_or("TIME".to_owned(), |time| time.to_string());
+    let prefix = if is_prefix { " --prefix" } else { "" };
+    RecoveryPointError::Unknown(format!(
+        "{deletion}, but encryption at rest hides when its deletion began. Choose a time before that. By its \
+         last changes, this may be one: --to-time {time}, or exactly --to-revision {}. Give restore-keys the \
+         key as well: {}{prefix}",
+        first - 1,
+        key.escape_ascii()
+    ))
 }
 
 fn missing(what: &str, nearest: impl Iterator<Item = String>) -> RecoveryPointError {

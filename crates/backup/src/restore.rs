@@ -1,0 +1,187 @@
+//! Chooses the recovery point for every command and flag, and makes its snapshot.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use kelson_api::Message;
+use kelson_api::mvccpb::KeyValue;
+use kelson_storage::Position;
+use kelson_storage::etcd::{Database, EtcdFileError};
+
+use super::changes::{Catalog, RecoveryPoint, RecoveryPointError, RecoveryPoints};
+use super::choose::RestoreTarget;
+use super::error::BackupError;
+use super::kubernetes::{ObjectKey, Value};
+use super::repository::Repository;
+use super::utc::UtcTime;
+use super::verification::decompress;
+
+/// How far a restore goes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Until {
+    /// To a full backup, without the changes after it.
+    Backup,
+    /// To the last change that is saved.
+    Latest,
+    /// To a revision, or with an entry to an exact position.
+    Position(Position),
+    /// To a time.
+    Time(UtcTime),
+    /// To the state before the last deletion of a key began.
+    BeforeDelete {
+        /// The key.
+        key: Vec<u8>,
+        /// It stands for all keys that begin with it.
+        is_prefix: bool,
+    },
+}
+
+/// A recovery point that was chosen, and what its user should know.
+#[derive(Debug)]
+pub struct RestorePlan<'a> {
+    /// The recovery point.
+    pub point: RecoveryPoint<'a>,
+    /// The last time at which the cluster is known to have had it.
+    pub time: UtcTime,
+    /// How many saved revisions come after it, also in the timelines that succeed its own.
+    pub later_revisions: i64,
+    /// The deletion that it comes before, for people.
+    pub deletion: Option<String>,
+    /// What is wrong with each newer backup that would have been its base.
+    pub bypassed: Vec<String>,
+    until: Until,
+    repository: &'a Repository,
+    /// All that its timeline has.
+    points: RecoveryPoints<'a>,
+}
+
+impl<'a> RestorePlan<'a> {
+    /// Chooses the recovery point.
+    ///
+    /// # Errors
+    /// It cannot be restored, or it is not clear which one is meant.
+    pub fn choose(
+        repository: &'a Repository,
+        catalog: &'a Catalog,
+        target: &RestoreTarget,
+        until: Until,
+    ) -> Result<Self, RecoveryPointError> {
+        let of_timeline = |id: &str| {
+            let backups = catalog.backups.iter().filter(|backup| backup.history == id);
+            RecoveryPoints::of(repository, catalog, backups.map(|backup| &backup.found))
+        };
+        let meant = || target.points(repository, catalog).map_err(RecoveryPointError::Unknown);
+        let mut deletion = None;
+        let mut bypassed = Vec::new();
+        let point = match &until {
+            Until::Backup => {
+                let backup = target.last_backup(catalog).map_err(RecoveryPointError::Unknown)?;
+                match (&backup.found.record, &backup.found.problem) {
+                    (Some(record), None) => RecoveryPoint::of_backup(backup, record),
+                    (_, problem) => {
+                        let points = match backup.history.as_str() {
+                            "" => meant()?,
+                            id => of_timeline(id),
+                        };
+                        let unusable = |_| RecoveryPointError::Unknown(backup.unusable());
+                        let path = backup.found.path.display();
+                        bypassed.extend(
+                            problem.iter().map(|it| format!("{path} cannot be used: {it}")),
+                        );
+                        points.at_position(backup.position(), true).map_err(unusable)?
+                    }
+                }
+            }
+            Until::Latest => target.latest(repository, catalog)?,
+            Until::Position(at) => meant()?.at_position(*at, target.is_named())?,
+            Until::Time(time) => meant()?.at_time(*time)?,
+            Until::BeforeDelete { key, is_prefix } => {
+                let (point, text) = meant()?.before_delete(key, *is_prefix)?;
+                deletion = Some(text);
+                point
+            }
+        };
+        let points = of_timeline(&point.history);
+        let time = match until {
+            Until::Backup if bypassed.is_empty() => point.base.time,
+            Until::Time(time) => time,
+            _ => points.time_of(&point)?,
+        };
+        let later_revisions = catalog.revisions_after(&point.history, point.revision);
+        Ok(Self { point, time, later_revisions, deletion, bypassed, until, repository, points })
+    }
+
+    /// What was asked for.
+    #[must_use]
+    pub fn until(&self) -> &Until {
+        &self.until
+    }
+
+    /// Writes the snapshot into a folder, from an older backup if the base of the point is damaged. Returns its
+    /// path and, unless it is a full backup as it was saved, its SHA-256. Blocking.
+    ///
+    /// # Errors
+    /// A file that no other replaces is damaged, or cannot be read or written.
+    pub fn write(&mut self, dir: &Path) -> Result<(PathBuf, Option<String>), RecoveryPointError> {
+        let base = dir.join("backup.db");
+        while let Err(error) = decompress(self.repository, self.point.base, &base, &mut |_| Ok(()))
+        {
+            if !error.is_lasting() {
+                return Err(error.into());
+            }
+            let Some(older) = self.points.with_older_base(&self.point) else {
+                return Err(RecoveryPointError::Unknown(format!(
+                    "{error}, and no older backup leads to revision {}: choose an earlier recovery point \
+                     from `kelson backup list`",
+                    self.point.revision
+                )));
+            };
+            self.bypassed.push(error.to_string());
+            self.point = older;
+        }
+        if self.until == Until::Backup && self.bypassed.is_empty() {
+            return Ok((base, None));
+        }
+        let (path, sha256) = self.point.merge(self.repository, &base, &mut |_| Ok(()))?;
+        if let Until::BeforeDelete { key, .. } = &self.until
+            && let Some(terminating) = terminating(&path, key)?
+        {
+            return Err(RecoveryPointError::Unknown(format!(
+                "{terminating}, and the change log lacks that time: choose an earlier recovery point with \
+                 --to-time or --time"
+            )));
+        }
+        Ok((path, Some(sha256)))
+    }
+
+    /// The keys that were deleted after the point, within a minute of the first one that `is_named` accepts.
+    ///
+    /// # Errors
+    /// The change log cannot be read.
+    pub fn deleted_with(
+        &self,
+        is_named: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<BTreeSet<Vec<u8>>, BackupError> {
+        self.points.deleted_with(&self.point, is_named)
+    }
+}
+
+/// Tells if an object or its namespace is terminating in a snapshot. Kubernetes would delete it again.
+fn terminating(snapshot: &Path, key: &[u8]) -> Result<Option<String>, BackupError> {
+    let Some(parts) = ObjectKey::parse(key) else { return Ok(None) };
+    let namespace = parts.namespace_key().unwrap_or_default();
+    let mut found = [(key, None), (namespace.as_bytes(), None)];
+    let failed = |error| BackupError::content(snapshot, error);
+    let database = Database::open(snapshot).map_err(failed)?;
+    let read = database.for_each_row::<EtcdFileError>(|row| {
+        let kv = KeyValue::decode(row.kv).unwrap_or_default();
+        for (_, since) in found.iter_mut().filter(|(key, _)| kv.key == *key) {
+            *since = Value::of(&kv.value).object().and_then(|object| object.deleted_at);
+        }
+        Ok(())
+    });
+    read.map_err(failed)?;
+    Ok(found.into_iter().find_map(|(key, since)| {
+        Some(format!("the deletion of {} began at {}", key.escape_ascii(), since?))
+    }))
+}
