@@ -56,7 +56,8 @@ pub use node::{Ending, FailoverState, Node, is_repairing};
 pub use offline::check::{CheckReport, check};
 pub use offline::dump::{DecodedRecord, DumpError, decode_log};
 pub use offline::export::{
-    Export, ExportError, HandBack, export, export_within, hand_back, hand_back_within,
+    Export, ExportError, HandBack, NEWEST_RELEASE, export, export_within, exported_release,
+    hand_back, hand_back_within, keep_migrated_release, migrated_release,
 };
 pub use offline::readdress::readdress;
 pub use offline::recover::{bump_revision, make_survivor, replace_member};

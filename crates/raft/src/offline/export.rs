@@ -3,11 +3,12 @@
 //! the same state. With `--in-place`, the member stays what it is in its cluster, and only runs etcd.
 
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use kelson_api::etcdserverpb::Member;
 use kelson_storage::etcd::{
-    EtcdVersion, HandedBack, NewClusterSpec, Note, QuotaNeed, QuotaRule, RaftEntry,
-    SnapshotMetadata, Takeover, finish_hand_back, prepare_hand_back,
+    Database, EtcdFileError, EtcdVersion, HandedBack, NewClusterSpec, Note, QuotaNeed, QuotaRule,
+    RaftEntry, SnapshotMetadata, Takeover, finish_hand_back, prepare_hand_back,
 };
 use kelson_storage::log::Log;
 use kelson_storage::offline::StoppedMember;
@@ -116,7 +117,7 @@ pub enum HandBack {
 }
 
 /// Turns the directory of a stopped member into one for etcd `version`, such as `3.6`, with the same ids,
-/// vote and log, whatever etcd's quota is. Blocks.
+/// vote and log, whatever etcd's quota is. An empty version is that of the cluster. Blocks.
 ///
 /// # Errors
 /// See [`ExportError`].
@@ -134,16 +135,21 @@ pub fn hand_back_within(
     version: &str,
     quota: QuotaRule,
 ) -> Result<(HandBack, Option<QuotaNeed>), ExportError> {
-    if let Some(aside) = finish_hand_back(data_dir)? {
-        return Ok((HandBack::Done(aside), None));
-    }
-    if Takeover::find(data_dir)?.is_some() {
-        return Ok((HandBack::IsEtcd, None));
+    let finished = finish_hand_back(data_dir)?;
+    if finished.is_some() || Takeover::find(data_dir)?.is_some() {
+        let release = exported_release(data_dir)?;
+        if !version.is_empty() && minor(&release) > minor(version) {
+            return Err(ExportError::Refused(format!(
+                "etcd {version} does not start on these files, which are for etcd {release}: start that release, or \
+             start Kelson on them, run `kelson hand-back NAME --etcd-version {version}`, stop it, and try again"
+            )));
+        }
+        return Ok((finished.map_or(HandBack::IsEtcd, HandBack::Done), None));
     }
     let mut config = NodeConfig::with_defaults(data_dir);
     config.storage.keys_bytes = KEYS_BYTES;
     let files = open_files(&config, DataDir::open_existing(data_dir)?, None)?;
-    let prepared = promises(&files, version).and_then(|member| {
+    let prepared = promises(&files, data_dir, version).and_then(|member| {
         let need = check_quota(&files.reader, quota, member.database_bytes())?;
         prepare_hand_back(data_dir, member)?;
         Ok(need)
@@ -151,12 +157,94 @@ pub fn hand_back_within(
     files.log.shutdown();
     files.store.shutdown();
     let need = prepared?;
+    // The next migration may come from another release. etcd ignores the file if it stays.
+    drop(fs::remove_file(data_dir.join(RELEASE_FILE)));
     Ok((finish_hand_back(data_dir)?.map_or(HandBack::IsEtcd, HandBack::Done), Some(need)))
 }
 
+/// The release of etcd for a cluster that came from none.
+pub const NEWEST_RELEASE: &str = "3.7";
+
+/// The file in `member` with the release that was migrated. It outlives etcd's files, which may be deleted.
+const RELEASE_FILE: &str = "member/migrated-release";
+
+fn minor(version: &str) -> Option<u32> {
+    version.split('.').nth(1)?.trim().parse().ok()
+}
+
+fn release_of(version: &str) -> Option<String> {
+    minor(version).map(|minor| format!("3.{minor}"))
+}
+
+fn release_in(member_dir: &Path) -> Result<Option<String>, EtcdFileError> {
+    Ok(release_of(&Database::open(&member_dir.join("snap/db"))?.metadata()?.cluster_version))
+}
+
+fn unreadable(error: impl ToString) -> ExportError {
+    ExportError::Refused(format!("cannot tell the release of etcd: {}", error.to_string()))
+}
+
+/// The oldest release that starts on a directory with files of etcd, such as `3.6`. Blocks.
+///
+/// # Errors
+/// Its database cannot be read.
+pub fn exported_release(data_dir: &Path) -> Result<String, ExportError> {
+    // Without a cluster version, each release that can share a cluster with Kelson starts.
+    Ok(release_in(&data_dir.join("member")).map_err(unreadable)?.unwrap_or("3.5".to_owned()))
+}
+
+/// The release of etcd that this member was migrated from, such as `3.6`. Blocks.
+///
+/// # Errors
+/// A file that would tell it cannot be read.
+pub fn migrated_release(data_dir: &Path) -> Result<Option<String>, ExportError> {
+    let path = data_dir.join(RELEASE_FILE);
+    match fs::read_to_string(&path) {
+        Ok(text) if minor(&text).is_some() => return Ok(release_of(&text)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            return Err(unreadable(format!("{}: {error}", path.display())));
+        }
+        _ => {}
+    }
+    for kept in ["member.etcd", "member/member.etcd"].map(|name| data_dir.join(name)) {
+        if kept.join("snap/db").try_exists().map_err(unreadable)? {
+            return release_in(&kept).map_err(unreadable);
+        }
+    }
+    Ok(None)
+}
+
+/// Like [`migrated_release`], and keeps the answer for the time after etcd's files are deleted.
+///
+/// # Errors
+/// As there, or the answer cannot be written.
+pub fn keep_migrated_release(data_dir: &Path) -> Result<Option<String>, ExportError> {
+    let path = data_dir.join(RELEASE_FILE);
+    let release = migrated_release(data_dir)?;
+    if let Some(release) = &release
+        && fs::read_to_string(&path).ok().as_ref() != Some(release)
+    {
+        let written = fs::write(&path, release).and_then(|()| fs::File::open(&path)?.sync_all());
+        written.map_err(|error| {
+            ExportError::Refused(format!("cannot write {}: {error}", path.display()))
+        })?;
+    }
+    Ok(release)
+}
+
 /// Everything that etcd has to know.
-fn promises(files: &OpenedFiles, version: &str) -> Result<HandedBack, ExportError> {
+fn promises(
+    files: &OpenedFiles,
+    data_dir: &Path,
+    version: &str,
+) -> Result<HandedBack, ExportError> {
     let OpenedFiles { reader, identity, vote, .. } = files;
+    let version = match version {
+        "" if reader.is_mixed() => reader.cluster_version().as_deref().and_then(release_of),
+        "" => migrated_release(data_dir)?,
+        given => Some(given.to_owned()),
+    };
+    let version = version.as_deref().unwrap_or(NEWEST_RELEASE);
     let command = format!("`kelson hand-back {:x} --etcd-version {version}`", identity.member_id);
     if !reader.is_mixed() {
         return Err(ExportError::Refused(format!(
@@ -164,7 +252,6 @@ fn promises(files: &OpenedFiles, version: &str) -> Result<HandedBack, ExportErro
              again"
         )));
     }
-    let minor = |text: &str| text.split('.').nth(1).and_then(|minor| minor.parse::<u32>().ok());
     if let Some(cluster) =
         reader.cluster_version().filter(|cluster| minor(cluster) > minor(version))
     {

@@ -1,4 +1,4 @@
-//! Whether a member can write backups. It tells that with each answer to a probe.
+//! Whether a member can write backups, and on duty, which one is the newest. It tells both with each answer to a probe.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 const HEADER: &str = "kelson-backups";
+const NEWEST_HEADER: &str = "kelson-newest-backup";
 /// How long a job must have failed before another member takes over.
 const GIVE_UP: Duration = Duration::from_secs(15);
 /// After this time without an attempt, the member tries again. Longer than the pause between retries.
@@ -32,7 +33,7 @@ impl BackupAbility {
         }
     }
 
-    pub(crate) fn write(self, metadata: &mut MetadataMap) {
+    fn write(self, metadata: &mut MetadataMap) {
         let word = match self {
             Self::Unknown => return,
             Self::Ready => "ready",
@@ -48,6 +49,12 @@ pub(crate) struct BackupHealth {
     failures: Mutex<BTreeMap<&'static str, (Instant, Instant)>>,
     reads_repository: Mutex<bool>,
     lacks_schedule: Mutex<bool>,
+    /// The name of the newest verified backup, while this member is on duty.
+    newest: Mutex<Option<String>>,
+    /// The last such name that another member has told.
+    heard: Mutex<Option<String>>,
+    /// Why the repository of this member lacks that backup.
+    unshared: Mutex<Option<String>>,
 }
 
 impl BackupHealth {
@@ -62,6 +69,36 @@ impl BackupHealth {
 
     pub(crate) fn set_reads_repository(&self, reads_repository: bool) {
         *self.reads_repository.lock() = reads_repository;
+    }
+
+    pub(crate) fn set_newest(&self, name: Option<String>) {
+        *self.newest.lock() = name;
+    }
+
+    pub(crate) fn tell(&self, metadata: &mut MetadataMap) {
+        self.ability().write(metadata);
+        if let Some(name) = self.newest.lock().as_deref().and_then(|name| name.parse().ok()) {
+            metadata.insert(NEWEST_HEADER, name);
+        }
+    }
+
+    pub(crate) fn hear(&self, metadata: &MetadataMap) {
+        if let Some(name) = metadata.get(NEWEST_HEADER).and_then(|name| name.to_str().ok()) {
+            *self.heard.lock() = Some(name.to_owned());
+        }
+    }
+
+    /// What was heard since the last call.
+    pub(crate) fn take_heard(&self) -> Option<String> {
+        self.heard.lock().take()
+    }
+
+    pub(crate) fn set_unshared(&self, reason: Option<String>) {
+        *self.unshared.lock() = reason;
+    }
+
+    pub(crate) fn unshared(&self) -> Option<String> {
+        self.unshared.lock().clone()
     }
 
     pub(crate) fn note_no_schedule(&self) {

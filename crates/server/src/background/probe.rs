@@ -115,6 +115,7 @@ async fn ask(app: App, member: u64) -> u64 {
                 false => quality.lock().avoiding.remove(&member),
             };
             app.probes.record_backup_ability(member, BackupAbility::read(answer.metadata()));
+            app.probes.own_backups.hear(answer.metadata());
             let answer = answer.into_inner();
             if app.probes.version(member).is_some() && app.probes.active_since(member).is_none() {
                 let detail = format!("{} answers again", member_name(&app.reader, member));

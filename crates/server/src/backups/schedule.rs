@@ -23,6 +23,7 @@ use super::leader::{
     Failures, LOOK, as_member, await_other_leader, check_disk, cluster, is_on_duty, must_end,
     shares_disk, stand_by, until_on_duty,
 };
+use super::sharing;
 use super::task::{self, Saved};
 use crate::app::App;
 
@@ -76,7 +77,7 @@ impl Schedule {
             interval: config.backup_interval.clone(),
             keep: Keep {
                 count: config.backup_keep,
-                time: config.backup_keep_for,
+                time: config.backup_keep_for.max(span(&config.backup_interval, config.backup_keep)),
                 step: config
                     .backup_interval
                     .longest(UtcTime::now().seconds())
@@ -90,10 +91,27 @@ impl Schedule {
         })
     }
 
+    /// How often a member looks whether the repository has lost something.
+    fn check(&self) -> Duration {
+        if self.to.starts_with("s3://") { BUCKET_CHECK } else { FOLDER_CHECK }
+    }
+
     /// Opened anew each time, so that new credentials, certificates and keys count.
     fn repository(&self) -> Result<Repository, BackupError> {
         Repository::open(&self.to, &self.bucket, &self.key_file, &Handle::current())
     }
+}
+
+/// The time from the oldest of so many scheduled backups to the newest. Others in between must not shorten it. Of a
+/// cron line with uneven pauses, it is the average.
+fn span(interval: &Interval, count: usize) -> Duration {
+    const RUNS: u32 = 1000;
+    let now = UtcTime::now().seconds();
+    let pause = |since: u64| interval.rest(Duration::ZERO, now.saturating_add(since));
+    let first = pause(0);
+    let last = (0..RUNS).fold(first, |time, _| time.saturating_add(pause(time.as_secs())));
+    ((last - first) / RUNS)
+        .saturating_mul(u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX))
 }
 
 /// Gets the name and the timeline of a backup that somebody has asked for, or why it has failed.
@@ -125,6 +143,8 @@ impl Backups {
         let reads_repository =
             move || own.repository().and_then(|repository| repository.backend().names()).is_ok();
         tasks.spawn(stand_by(app.clone(), reads_repository).boxed());
+        let own = schedule.clone();
+        tasks.spawn(sharing::run(app.clone(), move || own.repository(), schedule.check()).boxed());
         if !lag.is_zero() {
             Upkeep::of(&app.reader).keep_table_changes(JOURNAL_BYTES);
             tasks.spawn(await_other_leader(app.clone(), Arc::clone(&lineage)).boxed());
@@ -204,7 +224,7 @@ impl Maker {
         metrics.interval.set(i64::try_from(longest.as_secs()).unwrap_or(i64::MAX));
         let texts = ("the scheduled backup failed", "scheduled backups work again");
         let mut failures = Failures::new(&self.app, texts, RETRY_MAX.min(longest));
-        let check = if self.schedule.to.starts_with("s3://") { BUCKET_CHECK } else { FOLDER_CHECK };
+        let check = self.schedule.check();
         let (mut order, mut told, mut last) = (None::<Order>, BTreeSet::new(), None);
         while until_on_duty(&self.app).await {
             // A backup before the first saved change would not lead to it.
@@ -310,6 +330,7 @@ impl Maker {
         let metrics = self.app.metrics.backups();
         metrics.verified_time.set(i64::try_from(seen.newest.time.seconds()).unwrap_or(i64::MAX));
         metrics.verified_revision.set(seen.newest.revision);
+        self.app.probes.own_backups.set_newest(Some(seen.newest.name()));
         metrics.gaps.set(i64::try_from(seen.gaps.len()).unwrap_or(i64::MAX));
         for revision in seen.gaps.difference(told) {
             tracing::warn!(
@@ -349,5 +370,20 @@ impl<'a> Steps<'a> {
         }
         self.pace.after(std::mem::take(&mut self.bytes));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kelson_config::FlagValue;
+
+    use super::*;
+
+    #[test]
+    fn the_span_of_retention_follows_from_the_count_and_the_schedule() {
+        let hours =
+            |text, count| span(&Interval::parse(text).expect("valid"), count).as_secs() / 3600;
+        assert_eq!([hours("1h", 24), hours("1h", 1), hours("@daily", 8)], [23, 0, 7 * 24]);
+        assert_eq!(hours("0 2 * * MON-FRI", 6), 7 * 24);
     }
 }

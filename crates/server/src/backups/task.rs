@@ -23,6 +23,8 @@ const CONFIRM_MAX: Duration = Duration::from_secs(1);
 const QUIET: Duration = Duration::from_secs(60);
 /// How long compactions wait for changes that cannot be saved.
 const HOLD_MAX: Duration = Duration::from_secs(60);
+/// Time in which the next member on duty begins to save.
+const HAND_OVER: Duration = Duration::from_secs(3);
 /// Longest pause after a failure.
 const RETRY_MAX: Duration = Duration::from_secs(20);
 
@@ -115,7 +117,7 @@ where
             let is_confirmed = self.note().await;
             let has_duty = is_on_duty(&self.app);
             if is_confirmed && !has_duty {
-                return Ok(());
+                return self.hand_over(shipper).await;
             }
             // Without a quorum, what was acknowledged is saved at once and without its time: no other leader
             // may follow.
@@ -140,6 +142,29 @@ where
                 Some(asked) = self.requests.recv() => (request, due) = (Some(asked), Instant::now()),
             }
         }
+    }
+
+    /// Saves what the next member on duty may be unable to: one that was just migrated, or has got a snapshot, does not
+    /// know how leases and users changed before. If it begins with its present state, the second save reaches that.
+    async fn hand_over(&mut self, mut shipper: Shipper) -> Result<(), BackupError> {
+        // The times are the other member's now, and seconds that both cover could not be restored.
+        self.marks = TimeIndex::default();
+        let mut request = None;
+        for is_last in [false, true] {
+            if self.late.is_some() || is_on_duty(&self.app) {
+                break;
+            }
+            if shipper.is_behind() {
+                let until = self.app.reader.position();
+                shipper = self.ship(shipper, until).await?.0;
+                self.marks = TimeIndex::default();
+            }
+            let end = Instant::now() + if is_last { Duration::ZERO } else { HAND_OVER };
+            while request.is_none() && Instant::now() < end && !is_on_duty(&self.app) {
+                request = tokio::time::timeout(self.tick, self.requests.recv()).await.ok();
+            }
+        }
+        Ok(())
     }
 
     /// Notes the position with the time, and lets compactions go on if the repository has held them up for too
@@ -170,6 +195,7 @@ where
         let (now, mut marks) = (UtcTime::now(), std::mem::take(&mut self.marks));
         let repository = self.late.is_some().then(|| self.repository.clone());
         self.late.get_or_insert_with(|| (Instant::now(), shipper.hold()));
+        let is_final = !is_on_duty(&app);
         let ship = move || {
             let shipped =
                 repository.map(|repository| repository()).transpose().and_then(|repository| {
@@ -182,7 +208,7 @@ where
                     shipper.ship(&lineage, (&mut marks, until), &mut |bytes| {
                         pace.after(bytes);
                         let is_wanted = task.has_changed().is_ok()
-                            && (is_on_duty(&app) || app.node.status().leader.is_none());
+                            && (is_final || is_on_duty(&app) || app.node.status().leader.is_none());
                         is_wanted
                             .then_some(())
                             .ok_or_else(|| io::Error::other("this member stops or no longer leads"))

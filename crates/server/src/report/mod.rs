@@ -15,7 +15,7 @@ pub mod tables;
 mod timeline;
 mod views;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use kelson_api::command::AuthInfo;
@@ -62,6 +62,8 @@ pub struct Reporter {
     /// What the comparisons of the keys have found.
     pub(crate) comparisons: parking_lot::Mutex<Results>,
     config: Config,
+    /// See [`State::migrated_release`].
+    release: OnceLock<Option<String>>,
     history: History,
     /// The members as they were last seen. The lock lets one report be made at a time.
     seen: Mutex<Option<(Instant, Vec<Member>)>>,
@@ -74,6 +76,7 @@ impl Reporter {
             app: app.clone(),
             comparisons: Default::default(),
             config: config.clone(),
+            release: OnceLock::new(),
             history: History::default(),
             seen: Mutex::default(),
             browsing: Mutex::default(),
@@ -82,7 +85,19 @@ impl Reporter {
 
     /// Records the history until the future is dropped.
     pub(crate) async fn run(self: Arc<Self>) {
+        // At the start, while etcd's files are still there.
+        drop(self.blocking(Self::release).await);
         self.history.run(&self.app).await;
+    }
+
+    fn release(&self) -> Option<String> {
+        let keep = || {
+            let kept = kelson_raft::keep_migrated_release(self.config.data_dir.as_ref());
+            let warn =
+                |error: &_| tracing::warn!(%error, "give a rollback to etcd its --etcd-version");
+            kept.inspect_err(warn).ok().flatten()
+        };
+        self.release.get_or_init(keep).clone()
     }
 
     pub(crate) fn viewer(&self, user: AuthInfo) -> Viewer {
@@ -100,8 +115,10 @@ impl Reporter {
 
     /// This member's part of a report.
     pub(crate) async fn state(self: &Arc<Self>, for_support: bool) -> Result<State, Status> {
-        self.blocking(move |Self { app, config, history, comparisons, .. }| {
+        self.blocking(move |reporter| {
+            let Self { app, config, history, comparisons, .. } = reporter;
             let mut state = state::state(app, config, history);
+            state.migrated_release = reporter.release();
             let Results { revision, doubts, .. } = comparisons.lock().clone();
             state.compared_revision = Some(revision);
             for (id, doubt) in doubts {

@@ -81,6 +81,8 @@ pub struct Member {
 #[serde(default)]
 pub struct State {
     pub version: String,
+    /// The release of etcd that it was migrated from, such as `3.6`.
+    pub migrated_release: Option<String>,
     pub unix_ms: i64,
     pub is_leader: bool,
     pub has_leader: bool,
@@ -176,6 +178,8 @@ pub struct Backups {
     pub on_duty: bool,
     /// For how long it has failed to save changes or backups.
     pub failing_seconds: Option<u64>,
+    /// Why it does not find the newest backup of the member on duty in its own repository.
+    pub unshared: Option<String>,
 }
 
 /// What the clients of a member do.

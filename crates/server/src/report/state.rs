@@ -67,6 +67,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
             gaps: backups.gaps.get(),
             on_duty: crate::backups::is_on_duty(app),
             failing_seconds: app.probes.own_backups.failing_for().map(|time| time.as_secs()),
+            unshared: app.probes.own_backups.unshared(),
         }),
         history,
         load: load(app),

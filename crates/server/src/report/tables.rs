@@ -168,7 +168,11 @@ pub fn of_events(events: &[Event]) -> Table {
 fn cluster(report: &Report) -> Table {
     let each = |value: fn(&State) -> i64| report.states().map(move |(_, state)| value(state));
     let backups = || report.states().filter_map(|(_, state)| state.backups.as_ref());
-    let no_backup = if backups().next().is_some() { "none yet" } else { "no --backup-to" };
+    let no_backup = match backups().next() {
+        None => "no --backup-to",
+        Some(_) if backups().any(|backups| backups.on_duty) => "none yet",
+        Some(_) => "unknown",
+    };
     let alarms: Vec<_> = report.alarms.iter().map(|(alarm, _)| &alarm[..]).collect();
     let row = vec![
         text(&report.cluster_id),

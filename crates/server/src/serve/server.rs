@@ -38,6 +38,7 @@ use crate::net::shutdown::Shutdown;
 use crate::quota;
 use crate::report::{REPAIRING, Reporter};
 use crate::services;
+use crate::services::insight::EarlyReport;
 
 /// Pause between two attempts to publish this member's name and client URLs.
 const PUBLISH_RETRY: Duration = Duration::from_millis(500);
@@ -59,6 +60,8 @@ pub(super) struct Server {
     /// The gRPC services for other members; `None` until the member runs.
     peer_grpc: watch::Sender<Option<PeerGrpcService>>,
     app: Arc<OnceLock<App>>,
+    /// Answers `kelson doctor` until the member is ready, which takes a quorum.
+    early_report: Arc<OnceLock<EarlyReport>>,
     http: HttpService,
     rules: ConnectionRules,
     metrics: Arc<Metrics>,
@@ -147,6 +150,7 @@ impl Server {
             peer_grpc: watch::Sender::new(None),
             http: HttpService::new(config, Arc::clone(&metrics), Arc::clone(&app), gateway),
             app,
+            early_report: Arc::default(),
             rules: ConnectionRules::new(config),
             metrics,
             request_timeout: limits.request_timeout,
@@ -169,7 +173,12 @@ impl Server {
         let grpc = self.grpc.subscribe();
         let direct = (role != ClientRole::HttpOnly).then(|| grpc.clone());
         let app = Arc::clone(&self.app);
+        let early_report = Arc::clone(&self.early_report);
         let handler = move |request: Request<tonic::body::Body>| {
+            let early = early_report
+                .get()
+                .filter(|_| EarlyReport::serves(&request) && grpc.borrow().is_none())
+                .cloned();
             let (http, mut grpc, app) = (http.clone(), grpc.clone(), Arc::clone(&app));
             let is_tls = request.extensions().get::<OverTls>().is_some();
             let takes_grpc = match role {
@@ -180,6 +189,9 @@ impl Server {
             async move {
                 if !takes_grpc {
                     return http.call(ListenerKind::Client { is_tls }, request).await;
+                }
+                if let Some(early) = early {
+                    return early.call(request).await;
                 }
                 if app.get().is_some_and(|app| app.node.waits_for_majority()) {
                     let is_watch = request.uri().path() == "/etcdserverpb.Watch/Watch";
@@ -282,6 +294,7 @@ impl Server {
         let reporter = Reporter::new(&app, config);
         tasks.spawn(Arc::clone(&reporter).run().boxed());
         self.http.show(Arc::clone(&reporter));
+        self.early_report.get_or_init(|| EarlyReport::new(&reporter));
         self.http.serve_etcd_peers(app.clone(), background.lessor());
         let backups =
             Schedule::from_flags(config).map(|schedule| Backups::start(&app, schedule, &mut tasks));

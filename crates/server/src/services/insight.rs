@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use kelson_api::peer::insight_server::{Insight, InsightServer};
 use kelson_api::peer::{ReportReply, ReportRequest};
+use tonic::body::Body;
 use tonic::{Request, Response, Status};
+use tower::ServiceExt;
 
 use super::admission::Admission;
 use crate::report::Reporter;
@@ -13,6 +15,28 @@ pub(crate) struct InsightService(Arc<Reporter>);
 
 pub(crate) fn server(reporter: &Arc<Reporter>) -> InsightServer<InsightService> {
     InsightServer::new(InsightService(Arc::clone(reporter)))
+}
+
+/// The service before the member is ready. Its tokens come from the log then and may have expired, so none counts.
+#[derive(Clone)]
+pub(crate) struct EarlyReport(InsightServer<InsightService>);
+
+impl EarlyReport {
+    pub(crate) fn new(reporter: &Arc<Reporter>) -> Self {
+        Self(server(reporter))
+    }
+
+    pub(crate) fn serves(request: &http::Request<Body>) -> bool {
+        request.uri().path() == "/kelson.peer.Insight/Report"
+    }
+
+    pub(crate) async fn call(self, mut request: http::Request<Body>) -> http::Response<Body> {
+        for name in ["token", "authorization"] {
+            request.headers_mut().remove(name);
+        }
+        let Ok(response) = self.0.oneshot(request).await;
+        response
+    }
 }
 
 pub(super) fn reply(content: &impl serde::Serialize) -> Response<ReportReply> {

@@ -155,7 +155,7 @@ impl Side for MemberQueryService {
         {
             response.metadata_mut().insert(AVOIDS_LEADERSHIP, 1.into());
         }
-        self.app.probes.own_backups.ability().write(response.metadata_mut());
+        self.app.probes.own_backups.tell(response.metadata_mut());
         if !self.app.probes.has_published.load(Ordering::Relaxed) {
             response.metadata_mut().insert(STARTING, MetadataValue::from(1));
         }

@@ -298,6 +298,13 @@ impl Findings {
                 &fix,
             );
         }
+        if let Some(reason) = &backups.unshared {
+            let title = format!("{name} does not share the backup repository");
+            let evidence =
+                format!("{reason}. A restore from one of them may lack any amount of data.");
+            let fix = "Give all members the same --backup-to: a bucket, or a volume that all of them mount.";
+            self.add("backup-repository", false, title, evidence, fix);
+        }
         // A leader of an earlier version does not tell that it is on duty.
         if !(backups.on_duty || state.is_leader && backups.failing_seconds.is_none()) {
             return;
