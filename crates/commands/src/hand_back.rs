@@ -3,8 +3,9 @@
 use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command};
-use kelson_api::peer::HandBackRequest;
-use kelson_client::CallError;
+use kelson_api::peer::{HandBackRequest, ReportRequest};
+use kelson_client::{CallError, Client};
+use kelson_server::report::model::Report;
 use tonic::Code;
 
 use crate::ctl::Failure;
@@ -22,14 +23,18 @@ this, restart the member with Kelson.";
 
 /// Runs `kelson hand-back`. The first argument is that word.
 pub fn run(arguments: &[String]) -> ExitCode {
-    let version = text("etcd-version", "VERSION", "the release that will start");
+    let version = text(
+        "etcd-version",
+        "VERSION",
+        "the release that will start [default: the one that was migrated, or 3.7]",
+    );
     let command = Command::new("kelson hand-back")
         .bin_name("kelson hand-back")
         .about(ABOUT)
         .after_help("Example:\n  $ kelson hand-back m1 --etcd-version 3.6")
         .args_override_self(true)
         .arg(Arg::new("member").value_name("MEMBER").required(true).help("its name or its id"))
-        .arg(version.value_parser(["3.5", "3.6", "3.7"]).default_value("3.7"))
+        .arg(version.value_parser(["3.5", "3.6", "3.7"]))
         .args(quota_flags())
         .args(connection_flags())
         // Members of an older Kelson save the announcement with a checkpoint, which may take a minute.
@@ -45,7 +50,11 @@ async fn hand_back(matches: &ArgMatches) -> Result<(), Failure> {
     let value = |name| matches.get_one::<String>(name).cloned().unwrap_or_default();
     let settings = Settings::read(matches).await?;
     let client = settings.client(None).await?;
-    let (member, version) = (value("member"), value("etcd-version"));
+    let member = value("member");
+    let version = match matches.get_one::<String>("etcd-version") {
+        Some(given) => given.clone(),
+        None => migrated_release(&client.until(settings.deadline())).await?,
+    };
     let rule = quota_rule(matches);
     let request = HandBackRequest {
         member,
@@ -78,4 +87,25 @@ async fn hand_back(matches: &ArgMatches) -> Result<(), Failure> {
         text => text + ".\n",
     });
     Ok(())
+}
+
+/// The release that members run or have run. Those that have joined as Kelson know none.
+async fn migrated_release(client: &Client) -> Result<String, Failure> {
+    let report: Report = match client.call(ReportRequest::default()).await {
+        Ok(reply) => serde_json::from_slice(&reply.json).map_err(Failure::error)?,
+        // The next call names the problem.
+        Err(CallError::Status(status)) if status.code() == Code::Unimplemented => Report::default(),
+        Err(error) => return Err(Failure::error(error)),
+    };
+    let running =
+        report.members.iter().filter_map(|member| Some(member.etcd_version.rsplit_once('.')?.0));
+    let migrated =
+        || report.states().filter_map(|(_, state)| state.migrated_release.as_deref()).min();
+    match running.min().or_else(migrated).unwrap_or(kelson_raft::NEWEST_RELEASE) {
+        "3.4" => Err(Failure::error(
+            "this cluster came from etcd 3.4, which cannot share a cluster with Kelson: stop it and run `kelson \
+             export --each-member`, or choose a newer --etcd-version",
+        )),
+        release => Ok(release.to_owned()),
+    }
 }

@@ -20,12 +20,19 @@ any point in time between them.
 It prints the commands for the other members, and the one that starts this member. The revisions of the
 new cluster are so much higher that no client sees one twice.";
 
+const KEYS_EXAMPLES: &str = "\
+An object of Kubernetes comes back with all that was deleted with it, and a namespace with its contents.
+
+Examples:
+  $ kelson backup restore-keys --from /backups --before-delete shop/ --prefix
+  $ kelson backup restore-keys --from /backups --before-delete /registry/namespaces/shop";
+
 pub(super) fn command() -> Command {
     let verify = Command::new("verify")
         .about(
             "Reads a backup and the changes of its history, and compares it with what the cluster had.",
         )
-        .arg(work_dir());
+        .args([work_dir(), write_out()]);
     let restore = Command::new("restore").about(SHORT).long_about(RESTORE).arg(
         Arg::new("keep-revisions")
             .long("keep-revisions")
@@ -65,7 +72,10 @@ pub(super) fn command() -> Command {
         .about(ABOUT)
         .subcommand_required(true)
         .arg_required_else_help(true)
-        .subcommand(from(Command::new("list").about("Lists the backups, the oldest first.")))
+        .subcommand(
+            from(Command::new("list").about("Lists the backups, the oldest first."))
+                .arg(write_out()),
+        )
         .subcommand(choice(verify))
         .subcommand(restore)
         .subcommand(restore_keys())
@@ -112,7 +122,7 @@ fn prune() -> Command {
                 .alias("backup-keep-for")
                 .value_name("TIME")
                 .value_parser(duration)
-                .help("also keep all that are younger than this"),
+                .help("also keep each recovery point that is younger than this"),
         )
         .arg(
             switch(
@@ -141,14 +151,29 @@ fn switch(name: &'static str, help: &'static str) -> Arg {
 fn restore_keys() -> Command {
     let command = Command::new("restore-keys")
         .about("Writes keys of a backup into a running cluster. Keys that exist there stay.")
-        .after_help("Example:\n  $ kelson backup restore-keys --from /backups --before-delete shop/ --prefix")
-        .arg(Arg::new("name").value_name("KEY").required_unless_present("before-delete").help("the key to bring back [default: that of --before-delete]"))
+        .after_help(KEYS_EXAMPLES)
+        .arg(
+            Arg::new("name")
+                .value_name("KEY")
+                .required_unless_present("before-delete")
+                .help("the key to bring back [default: that of --before-delete]"),
+        )
         .arg(switch("prefix", "all keys that begin with KEY, also for --before-delete"))
         .arg(switch("history", "first write the earlier values that the backup has"))
         .arg(switch("overwrite", "also write keys that exist"))
-        .arg(switch("dry-run", "print the keys, and change nothing"))
+        .arg(switch("dry-run", "print the keys and their kinds, and change nothing"))
         .arg(work_dir());
     recovery_point(choice(command)).args(connection_flags())
+}
+
+fn write_out() -> Arg {
+    Arg::new("write-out")
+        .long("write-out")
+        .short('w')
+        .value_name("FORMAT")
+        .value_parser(["simple", "json"])
+        .default_value("simple")
+        .help("output format")
 }
 
 fn work_dir() -> Arg {
@@ -219,7 +244,7 @@ fn recovery_point(command: Command) -> Command {
             Arg::new("before-delete")
                 .long("before-delete")
                 .value_name("KEY")
-                .help("the state before the last deletion of this key"),
+                .help("the state before the last deletion of this key began"),
         )
         .arg(
             switch("latest", "the last state that is saved")
@@ -236,14 +261,14 @@ fn choice(command: Command) -> Command {
                 .long("revision")
                 .value_name("N")
                 .value_parser(value_parser!(i64))
-                .help("the last backup that is not after this revision"),
+                .help("the last full backup up to this revision, without later changes"),
         )
         .arg(
             Arg::new("time")
                 .long("time")
                 .value_name("TIME")
                 .value_parser(time)
-                .help("the last backup that is not after this time in UTC"),
+                .help("the last full backup up to this time in UTC, without later changes"),
         )
 }
 
@@ -261,6 +286,6 @@ fn origin(command: Command) -> Command {
             Arg::new("cluster")
                 .long("cluster")
                 .value_name("ID")
-                .help("only backups of this cluster, if the folder has some of several"),
+                .help("only backups of this cluster, and of those that were restored in its place"),
         )
 }

@@ -3,29 +3,26 @@
 
 use std::collections::HashMap;
 use std::error::Error;
+use std::path::Path;
 use std::time::Duration;
 
 use clap::ArgMatches;
 use kelson_api::Message;
-use kelson_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
-use kelson_api::etcdserverpb::request_op::Request;
-use kelson_api::etcdserverpb::{Compare, PutRequest, RequestOp, ResponseHeader, TxnRequest};
+use kelson_api::etcdserverpb::{PutRequest, ResponseHeader};
 use kelson_api::mvccpb::KeyValue;
-use kelson_backup::{Repository, UtcTime};
-use kelson_client::{CallError, Client};
+use kelson_backup::{Repository, RestorePlan, Until, UtcTime};
+use kelson_client::CallError;
 use kelson_storage::RevisionKey;
 use kelson_storage::etcd::Database;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
-use super::restore::point;
-use super::{catalog, target, work_dir};
+use super::live::{Live, Put, failure};
+use super::objects::{self, Request};
+use super::{catalog, point, target, work_dir};
 use crate::ctl::settings::Settings;
 use crate::tools::progress::{Progress, Unit};
 use crate::tools::{out, report_io};
-
-/// Time limit of each write.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
 /// Three times the default of `--backup-lag`.
 const SAVED_WITHIN: Duration = Duration::from_secs(15);
@@ -48,28 +45,75 @@ pub(super) fn restore(
     runtime: &Runtime,
 ) -> Result<String, Failure> {
     let client = runtime.block_on(async { Settings::read(matches).await?.client(None).await });
-    let client = client.map_err(|failure| failure.text)?;
+    let mut live = Live::new(client.map_err(|failure| failure.text)?, runtime);
+    let header = live.header()?;
     if matches.contains_id("moment") {
-        let soon = client.until(Some(Instant::now() + ANSWER_WITHIN));
-        // Unlike the status, an empty transaction is linearizable and needs no permission.
-        let now = runtime.block_on(soon.call(TxnRequest::default()));
-        let header =
-            now.map_err(|error| format!("read the revision: {error}"))?.header.unwrap_or_default();
         wait_until_saved(repository, matches, &header)?;
     }
-    let database = report_io(|| unpack(repository, matches))?;
-    let mut wanted = wanted_keys(&database, matches)?;
+    let catalog = catalog(repository)?;
+    let mut plan = point::choose(repository, &catalog, matches)?;
+    remark_on_cluster(&plan, &header);
+    let name = matches.get_one::<String>("name").or(matches.get_one("before-delete"));
+    let request = Request {
+        name: name.map(String::as_bytes).unwrap_or_default(),
+        is_prefix: matches.get_flag("prefix"),
+        overwrites: matches.get_flag("overwrite"),
+        is_dry: matches.get_flag("dry-run"),
+        work_dir: &work_dir(repository, matches),
+    };
+    let database = report_io(|| open(&mut plan, request.work_dir))?;
+    let has_history = matches.get_flag("history");
+    if has_history && request.name.starts_with(b"/registry/") {
+        eprintln!(
+            "warning: --history writes plain keys, without the objects that Kubernetes has deleted with them"
+        );
+    }
+    if has_history || !objects::restore(&mut live, &plan, &database, &request)? {
+        restore_plain(&mut live, &database, &request, has_history)?;
+    }
+    Ok(String::new())
+}
+
+fn remark_on_cluster(plan: &RestorePlan<'_>, now: &ResponseHeader) {
+    let saved = &plan.point.base.cluster_id;
+    if u64::from_str_radix(saved, 16) != Ok(now.cluster_id) {
+        eprintln!(
+            "note: the backup is of cluster {saved}, and its keys go to cluster {:x}",
+            now.cluster_id
+        );
+    } else if *plan.until() == Until::Backup
+        && plan.later_revisions == 0
+        && now.revision > plan.point.revision
+    {
+        eprintln!(
+            "note: the cluster has revision {}, so the values of this full backup may be stale; --latest, \
+             --to-time and --before-delete also use the change log",
+            now.revision
+        );
+    }
+}
+
+/// Writes keys that are no objects of Kubernetes.
+fn restore_plain(
+    live: &mut Live<'_>,
+    database: &Database,
+    request: &Request<'_>,
+    has_history: bool,
+) -> Result<(), Failure> {
+    let mut wanted = wanted_keys(database, request)?;
     let total = wanted.len() as u64;
     if total == 0 {
-        let prefix = if matches.get_flag("prefix") { "" } else { "add --prefix, or " };
+        let prefix = if request.is_prefix { "" } else { "add --prefix, or " };
         return Err(format!(
             "the backup has no such key: {prefix}choose a recovery point at which it existed, \
              with --before-delete or a --to-time at least 3 s before its deletion"
         )
         .into());
     }
-    let (has_history, is_dry) = (matches.get_flag("history"), matches.get_flag("dry-run"));
-    let (mut written, mut existing, mut expired) = (0, 0, 0);
+    let is_dry = request.is_dry;
+    let mut written = 0;
+    let mut existing = 0;
+    let mut expired = 0;
     let mut progress = Progress::new("restoring", Unit::Keys);
     database.for_each_row::<Failure>(|row| {
         let KeyValue { key, value, .. } = KeyValue::decode(row.kv)?;
@@ -78,8 +122,10 @@ pub(super) fn restore(
         if row.tombstone || !is_newest && (!has_history || is_dry) {
             return Ok(());
         }
-        let put = PutRequest { key: key.clone(), value, lease: state.lease, ..Default::default() };
-        match runtime.block_on(write(&client, put, state.expected, is_dry)) {
+        let request =
+            PutRequest { key: key.clone(), value, lease: state.lease, ..Default::default() };
+        let put = Put { request, expected: state.expected };
+        match if is_dry { rehearse(live, &put) } else { live.put(&put) } {
             Ok(Some(revision)) if !is_newest => {
                 state.expected = Some(revision);
                 return Ok(());
@@ -93,13 +139,8 @@ pub(super) fn restore(
             Ok(None) => existing += 1,
             Err(error) if error.is(kelson_api::Error::LeaseNotFound) => expired += 1,
             Err(error) => {
-                let (key, is_denied) =
-                    (key.escape_ascii(), error.is(kelson_api::Error::PermissionDenied));
-                let fix = if is_denied { "; name another user with --user" } else { "" };
-                return Err(format!(
-                    "write {key}: {error}; {written} of {total} keys are restored{fix}"
-                )
-                .into());
+                let failure = failure("write", &key, &error);
+                return Err(format!("{failure}; {written} of {total} keys are restored").into());
             }
         }
         wanted.remove(&key[..]);
@@ -114,7 +155,28 @@ pub(super) fn restore(
     if expired > 0 {
         text += &format!("{expired} stay deleted, because their leases have ended\n");
     }
-    Ok(text)
+    out(&text);
+    match expired {
+        0 => Ok(()),
+        _ => {
+            Err(format!("{expired} of {total} keys cannot be brought back without their leases")
+                .into())
+        }
+    }
+}
+
+/// What a put would answer.
+fn rehearse(
+    live: &mut Live<'_>,
+    Put { request, expected }: &Put,
+) -> Result<Option<i64>, CallError> {
+    if !expected.map_or(Ok(true), |revision| live.is_unchanged(&request.key, revision))? {
+        return Ok(None);
+    }
+    match live.has_lease(request.lease)? {
+        true => Ok(Some(0)),
+        false => Err(CallError::Status(kelson_api::Error::LeaseNotFound.into())),
+    }
 }
 
 /// The recovery point is often only seconds old. Until a deletion is saved, an earlier one would be taken for it.
@@ -150,66 +212,26 @@ fn wait_until_saved(
 }
 
 /// Opens the state of the chosen recovery point. Its file has no name any more, so nothing is left behind.
-fn unpack(repository: &Repository, matches: &ArgMatches) -> Result<Database, Failure> {
-    let catalog = catalog(repository)?;
-    let scratch = tempfile::tempdir_in(work_dir(repository, matches));
+fn open(plan: &mut RestorePlan<'_>, work_dir: &Path) -> Result<Database, Failure> {
+    let scratch = tempfile::tempdir_in(work_dir);
     let scratch = scratch.map_err(|error| format!("{error}: choose another --work-dir"))?;
-    let path = match point(repository, &catalog, matches)? {
-        Some(point) => point.write(repository, scratch.path(), &mut |_| Ok(()))?.0,
-        None => {
-            let path = scratch.path().join("snapshot.db");
-            kelson_backup::decompress(
-                repository,
-                target(matches).choose(&catalog)?.1,
-                &path,
-                &mut |_| Ok(()),
-            )?;
-            path
-        }
-    };
-    Ok(Database::open(&path)?)
+    Ok(Database::open(&point::write(plan, scratch.path())?.0)?)
 }
 
 fn wanted_keys(
     database: &Database,
-    matches: &ArgMatches,
+    request: &Request<'_>,
 ) -> Result<HashMap<Vec<u8>, Wanted>, Failure> {
-    let name = matches.get_one::<String>("name").or(matches.get_one("before-delete"));
-    let name = name.map(String::as_bytes).unwrap_or_default();
-    let is_prefix = matches.get_flag("prefix");
-    let expected = (!matches.get_flag("overwrite")).then_some(0);
+    let expected = (!request.overwrites).then_some(0);
     let mut wanted = HashMap::new();
     database.for_each_row::<Failure>(|row| {
         let KeyValue { key, lease, .. } = KeyValue::decode(row.kv)?;
         if row.tombstone {
             wanted.remove(&key[..]);
-        } else if !key.is_empty() && (key == name || is_prefix && key.starts_with(name)) {
+        } else if !key.is_empty() && request.names(&key) {
             wanted.insert(key.to_vec(), Wanted { newest: row.key, lease, expected });
         }
         Ok(())
     })?;
     Ok(wanted)
-}
-
-/// Returns the new revision of the key, or `None` if it did not have the expected one.
-async fn write(
-    client: &Client,
-    put: PutRequest,
-    expected: Option<i64>,
-    is_dry: bool,
-) -> Result<Option<i64>, CallError> {
-    let compare = expected.map(|revision| Compare {
-        key: put.key.clone(),
-        target: CompareTarget::Mod.into(),
-        target_union: Some(TargetUnion::ModRevision(revision)),
-        ..Default::default()
-    });
-    let put = (!is_dry).then_some(RequestOp { request: Some(Request::RequestPut(put)) });
-    let request = TxnRequest {
-        compare: Vec::from_iter(compare),
-        success: Vec::from_iter(put),
-        failure: Vec::new(),
-    };
-    let response = client.until(Some(Instant::now() + ANSWER_WITHIN)).call(request).await?;
-    Ok(response.header.filter(|_| response.succeeded).map(|header| header.revision))
 }

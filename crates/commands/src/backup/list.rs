@@ -1,34 +1,64 @@
-//! `kelson backup list`. Timelines are named only if the repository has several.
+//! `kelson backup list`. As text, it names timelines only if the repository has several.
 
-use kelson_backup::changes::{Catalog, Range, RecoveryPoints, Stretch};
-use kelson_backup::{Backup, Found, Repository};
+use kelson_backup::changes::{Catalog, Gap, ListedTimeline, Range, RecoveryPoints, Stretch};
+use kelson_backup::{Backup, BackupError, Found, Repository};
+use serde_json::{Value, json};
 
-use super::catalog;
 use crate::tools::human;
 
-pub(super) fn list(repository: &Repository) -> Result<String, String> {
-    let catalog = catalog(repository)?;
+pub(super) fn list(repository: &Repository, wants_json: bool) -> Result<String, String> {
+    let read = Catalog::read(repository).map_err(|error| error.to_string())?;
+    // The names alone tell them, so they need no key.
+    let gaps = read.gaps();
+    let gap_lines =
+        String::from_iter(gaps.iter().map(|gap| gap_line(gap, read.histories.len() > 1)));
+    let gaps = Vec::from_iter(gaps.iter().map(|Gap { timeline, after, until, .. }| {
+        json!({"timeline": timeline, "after_revision": after, "until_revision": until})
+    }));
+    let catalog = read.with_keys(repository.backend());
+    let backups = catalog.backups.iter().map(|backup| &backup.found);
+    let windows = RecoveryPoints::of(repository, &catalog, backups).stretches();
+    if wants_json {
+        return Ok(format!("{}\n", as_json(&catalog, &windows, gaps)));
+    }
     let has_several = catalog.histories.len() > 1;
     let mut text = table(&catalog, has_several);
-    match RecoveryPoints::of(
-        repository,
-        &catalog,
-        catalog.backups.iter().map(|backup| &backup.found),
-    )
-    .stretches()
-    {
-        Ok(stretches) if stretches.is_empty() => {}
-        Ok(stretches) => {
+    match windows {
+        Ok(windows) if windows.is_empty() => {}
+        Ok(windows) => {
             text += "\nAny moment between:\n";
-            text.extend(stretches.iter().map(|stretch| lines(stretch, has_several)));
+            text.extend(windows.iter().map(|window| lines(window, has_several)));
         }
         Err(error) => text += &format!("\nThe changes between them cannot be read: {error}\n"),
+    }
+    if catalog.backups.iter().any(Backup::lacks_secret) {
+        text += &format!("\n{NEEDS_SECRET}.\n");
+    }
+    if !gap_lines.is_empty() {
+        text += &format!("\nGaps, whose changes cannot be restored:\n{gap_lines}");
     }
     if has_several {
         text += "\nHistories:\n";
         text.extend(catalog.histories.iter().map(|listed| format!("{listed}\n")));
     }
     Ok(text)
+}
+
+const NEEDS_SECRET: &str =
+    "The recovery windows of encrypted backups need the secret key: give it with --backup-key-file";
+
+fn gap_line(Gap { timeline, after, until, .. }: &Gap<'_>, has_several: bool) -> String {
+    let timeline = if has_several { format!(", history {timeline}") } else { String::new() };
+    format!("after revision {after}, before the backup of revision {until}{timeline}\n")
+}
+
+fn is_verified(backup: &Backup) -> bool {
+    let was_verified = backup.found.record.as_ref().is_some_and(|record| record.verified);
+    was_verified && problem(backup).is_none()
+}
+
+fn problem(backup: &Backup) -> Option<&String> {
+    backup.found.problem.as_ref().filter(|_| !backup.lacks_secret())
 }
 
 fn lines(stretch: &Stretch<'_>, has_several: bool) -> String {
@@ -46,20 +76,77 @@ fn lines(stretch: &Stretch<'_>, has_several: bool) -> String {
 }
 
 fn table(catalog: &Catalog, has_several: bool) -> String {
+    const ENCRYPTED: &str = "yes (encrypted)";
+    let width = if catalog.backups.iter().any(Backup::lacks_secret) { ENCRYPTED.len() } else { 8 };
     let row = |[time, revision, size, verified, cluster, history]: [&str; 6]| {
         let last =
             if has_several { format!("{cluster:<16}  {history}") } else { cluster.to_owned() };
-        format!("{time:<20}  {revision:>12}  {size:>8}  {verified:<8}  {last}")
+        format!("{time:<20}  {revision:>12}  {size:>8}  {verified:<width$}  {last}")
     };
     let mut text = row(["TIME", "REVISION", "SIZE", "VERIFIED", "CLUSTER", "HISTORY"]) + "\n";
-    for Backup { found, history, .. } in &catalog.backups {
-        let Found { time, revision, record, problem, .. } = found;
+    for backup in &catalog.backups {
+        let Backup { found: Found { time, revision, record, .. }, history, .. } = backup;
         let size = record.as_ref().map_or("?".to_owned(), |record| human(record.size));
         let cluster = record.as_ref().map_or("?", |record| record.cluster_id.as_str());
-        let verified = if found.good().is_some() { "yes" } else { "no" };
+        let verified = match is_verified(backup) {
+            true if backup.lacks_secret() => ENCRYPTED,
+            true => "yes",
+            false => "no",
+        };
         text += &row([&time.to_string(), &revision.to_string(), &size, verified, cluster, history]);
-        text.extend(problem.iter().map(|problem| format!("  cannot be used: {problem}")));
+        text.extend(problem(backup).map(|problem| format!("  cannot be used: {problem}")));
         text += "\n";
     }
     text
+}
+
+fn as_json(
+    catalog: &Catalog,
+    windows: &Result<Vec<Stretch<'_>>, BackupError>,
+    gaps: Vec<Value>,
+) -> Value {
+    let backup = |backup: &Backup| {
+        let Found { time, revision, path, record, .. } = &backup.found;
+        json!({
+            "path": path.display().to_string(),
+            "time": time,
+            "revision": revision,
+            "size": record.as_ref().map(|record| record.size),
+            "verified": is_verified(backup),
+            "needs_key": backup.lacks_secret(),
+            "cluster": record.as_ref().map(|record| &record.cluster_id),
+            "timeline": record.as_ref().map(|_| &backup.history),
+            "problem": problem(backup),
+        })
+    };
+    let window = |Stretch { range, history, untimed }: &Stretch<'_>| {
+        let untimed = untimed.iter().map(|(from, until)| json!({"from": from, "until": until}));
+        json!({
+            "cluster": range.cluster_id,
+            "timeline": history,
+            "from": {"time": range.from.0, "revision": range.from.1},
+            "until": {"time": range.until.0, "revision": range.until.1},
+            "only_by_revision": Vec::from_iter(untimed),
+        })
+    };
+    let timeline = |listed: &ListedTimeline| {
+        let parent = listed.history.as_ref().and_then(|timeline| timeline.parent.as_ref());
+        json!({
+            "id": listed.id,
+            "cluster": listed.cluster_id,
+            "cause": listed.history.as_ref().map(|timeline| timeline.cause),
+            "parent": parent.map(|parent| json!({"id": parent.id, "revision": parent.revision})),
+            "from": {"time": listed.begin.time, "revision": listed.begin.revision},
+            "until": {"time": listed.end.time, "revision": listed.end.revision},
+        })
+    };
+    let needs_key = catalog.backups.iter().any(Backup::lacks_secret);
+    let error = windows.as_ref().err().map(ToString::to_string);
+    json!({
+        "backups": Vec::from_iter(catalog.backups.iter().map(backup)),
+        "windows": Vec::from_iter(windows.iter().flatten().map(window)),
+        "windows_error": error.or(needs_key.then(|| NEEDS_SECRET.to_owned())),
+        "gaps": gaps,
+        "timelines": Vec::from_iter(catalog.histories.iter().map(timeline)),
+    })
 }

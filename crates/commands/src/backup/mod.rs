@@ -1,21 +1,26 @@
 //! `kelson backup`: the commands for the backups that a cluster makes by itself. Only `prune` changes their
 //! folder or bucket.
 //!
-//! `args` defines the flags. `list` shows what a repository has. `restore` makes a member of a backup, and `keys`
-//! writes some of its keys into a running cluster. `now` asks the cluster for a backup.
+//! `args` defines the flags. `list` shows what a repository has, and `verify` checks it. `point` chooses the recovery
+//! point, and `restore` makes a member of it. `keys` writes some of its keys into the `live` cluster, and `objects`
+//! does that for those of Kubernetes. `now` asks the cluster for a backup.
 
 mod args;
 mod keys;
 mod list;
+mod live;
 mod now;
+mod objects;
+mod point;
 mod restore;
+mod verify;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::ArgMatches;
-use kelson_backup::changes::{Catalog, RecoveryPoints, Superseded};
+use kelson_backup::changes::{Catalog, Superseded};
 use kelson_backup::{BackupError, BucketSettings, Keep, Repository, RestoreTarget, UtcTime};
 use tokio::runtime::Runtime;
 
@@ -37,7 +42,9 @@ pub fn run(arguments: &[String]) -> ExitCode {
     // Only a bucket needs it.
     let runtime = Runtime::new().map_err(|error| format!("cannot start the runtime: {error}"));
     let done = runtime.and_then(|runtime| match matches.subcommand() {
-        Some(("verify", matches)) => report_io(|| verify(&repository(matches, &runtime)?, matches)),
+        Some(("verify", matches)) => {
+            report_io(|| verify::verify(&repository(matches, &runtime)?, matches))
+        }
         Some(("restore", matches)) => restore::restore(&repository(matches, &runtime)?, matches),
         Some(("restore-keys", matches)) => {
             keys::restore(&repository(matches, &runtime)?, matches, &runtime)
@@ -47,7 +54,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
             runtime.block_on(now::now(matches)).map_err(|failure| failure.text)
         }
         Some(("prune", matches)) => prune(&repository(matches, &runtime)?, matches),
-        Some((_, matches)) => list::list(&repository(matches, &runtime)?),
+        Some((_, matches)) => list::list(&repository(matches, &runtime)?, wants_json(matches)),
         None => Err("a command is missing".to_owned()),
     });
     match done {
@@ -107,34 +114,8 @@ fn work_dir(repository: &Repository, matches: &ArgMatches) -> PathBuf {
     given.or_else(beside).unwrap_or_else(std::env::temp_dir)
 }
 
-fn verify(repository: &Repository, matches: &ArgMatches) -> Result<String, String> {
-    let catalog = catalog(repository)?;
-    let (backup, record) = target(matches).choose(&catalog)?;
-    let scratch = work_dir(repository, matches).join(format!(
-        "{}.{}.verify",
-        record.name(),
-        std::process::id()
-    ));
-    let verified = kelson_backup::verify(repository, record, &scratch, &mut |_| Ok(()));
-    verified.map_err(|error| error.to_string())?;
-    let (path, revision) = (backup.found.path.display(), record.revision);
-    let mut text = format!("{path} is good: revision {revision}, hash {}\n", record.hash_kv);
-    let own = || catalog.backups_of(&backup.history).map(|backup| &backup.found);
-    let ends = RecoveryPoints::of(repository, &catalog, own()).verify();
-    let ends = ends.map_err(|error| {
-        format!("{path} can be restored, but not to every point in time: {error}")
-    })?;
-    if let Some(last) =
-        ends.iter().filter(|end| **end >= revision).min().filter(|end| **end > revision)
-    {
-        text += &format!("the changes after it are good until revision {last}\n");
-    }
-    for (found, problem) in own().filter_map(|found| Some((found, found.problem.as_ref()?))) {
-        if !found.is_unfinished() {
-            eprintln!("warning: {} cannot be used: {problem}", found.path.display());
-        }
-    }
-    Ok(text)
+fn wants_json(matches: &ArgMatches) -> bool {
+    matches.get_one::<String>("write-out").is_some_and(|format| format == "json")
 }
 
 /// Fails if the backup that replaces the others was damaged after the cluster had checked it.

@@ -5,8 +5,7 @@ use std::path::Path;
 
 use clap::ArgMatches;
 use kelson_api::etcdserverpb::Member;
-use kelson_backup::changes::{Catalog, RecoveryPoint, RecoveryPoints};
-use kelson_backup::{Backup, BackupError, Parent, Record, Repository, RevisionBump, UtcTime};
+use kelson_backup::{Parent, Record, Repository, RevisionBump};
 use kelson_config::Url;
 use kelson_raft::{Restore, RestoreError};
 use kelson_server::serve::quoted;
@@ -14,26 +13,19 @@ use kelson_storage::Position;
 use kelson_storage::etcd::Database;
 
 use super::args::{CLOUD_CREDENTIALS, REPOSITORY_FLAGS};
-use super::{catalog, target};
+use super::{catalog, point};
 use crate::tools::snapshot::{carry_out, restore_options, warn_about_unused_flags};
 
 pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<String, String> {
     let catalog = catalog(repository)?;
-    let point = point(repository, &catalog, matches)?;
-    let (record, id, Position { revision, entry }) = match &point {
-        Some(point) => (point.base, point.history.clone(), point.position()),
-        None => {
-            let (backup, record) = target(matches).choose(&catalog)?;
-            if !target(matches).is_named() {
-                hint_at_changes(repository, &catalog, backup);
-            }
-            (record, backup.history.clone(), backup.position())
-        }
-    };
+    let mut plan = point::choose(repository, &catalog, matches)?;
+    let record = plan.point.base;
+    let id = plan.point.history.clone();
+    let Position { revision, entry } = plan.point.position();
     if !record.verified {
         eprintln!("warning: the cluster has not verified this backup; it is checked now");
     }
-    if point.as_ref().is_some_and(RecoveryPoint::has_rough_tables) {
+    if plan.point.has_rough_tables() {
         eprintln!(
             "warning: an older Kelson has saved these changes: leases and users are those of its nearest save"
         );
@@ -65,26 +57,15 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
     request.bump_revision = Some(origin.raise).filter(|by| *by > 0);
     let mut former_members = Vec::new();
     // What tells the other members which recovery point is meant.
-    let mut moment_flags: Vec<Flag> = Vec::new();
+    let mut point_flags: Vec<Flag> = Vec::new();
     let unpack = |dir: &Path| {
-        let failed = |error: BackupError| RestoreError::Unpack(error.to_string());
-        let path = match &point {
-            Some(point) => {
-                let (path, sha256) =
-                    point.write(repository, dir, &mut |_| Ok(())).map_err(failed)?;
-                check_digest(matches, &sha256)?;
-                moment_flags = vec![("to-revision", revision.to_string()), ("sha256", sha256)];
-                moment_flags.extend((entry > 0).then(|| ("to-entry", entry.to_string())));
-                path
-            }
-            None => {
-                let path = dir.join("snapshot.db");
-                kelson_backup::decompress(repository, record, &path, &mut |_| Ok(()))
-                    .map_err(failed)?;
-                path
-            }
-        };
-        origin.write(dir).map_err(failed)?;
+        let (path, sha256) = point::write(&mut plan, dir).map_err(RestoreError::Unpack)?;
+        if let Some(sha256) = sha256 {
+            check_digest(matches, &sha256)?;
+            point_flags = vec![("to-revision", revision.to_string()), ("sha256", sha256)];
+            point_flags.extend((entry > 0).then(|| ("to-entry", entry.to_string())));
+        }
+        origin.write(dir).map_err(|error| RestoreError::Unpack(error.to_string()))?;
         former_members = Database::open(&path)?.metadata()?.members;
         Ok(path)
     };
@@ -93,9 +74,9 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
     let others = request.initial_cluster.iter().filter(|(name, _)| *name != request.name);
     let backend = repository_flags(repository, matches);
     let others = others.map(|(name, urls)| {
-        let flags = backend.iter().chain(&moment_flags).cloned();
+        let flags = backend.iter().chain(&point_flags).cloned();
         let flags = flags.chain([("history-id", origin.id.clone())]);
-        restore_command(matches, record, &request, (name, urls), flags)
+        restore_command(matches, plan.point.base, &request, (name, urls), flags)
     });
     let others: Vec<String> = others.collect();
     if !others.is_empty() {
@@ -111,60 +92,6 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
     }
     text += &format!("\nUnless this is a rehearsal, add {}\n", backup_flags(backend));
     Ok(text)
-}
-
-/// The recovery point that the user asked for, if it is not that of a backup.
-pub(super) fn point<'a>(
-    repository: &'a Repository,
-    catalog: &'a Catalog,
-    matches: &ArgMatches,
-) -> Result<Option<RecoveryPoint<'a>>, String> {
-    let revision = matches.get_one::<i64>("to-revision");
-    let time = matches.get_one::<UtcTime>("to-time");
-    let deleted = matches.get_one::<String>("before-delete");
-    if revision.is_none() && time.is_none() && deleted.is_none() && !matches.get_flag("latest") {
-        return Ok(None);
-    }
-    let target = target(matches);
-    let points = target.points(repository, catalog)?;
-    let found = match (revision, time, deleted) {
-        (None, None, None) => target.latest(repository, catalog),
-        (Some(&revision), ..) => {
-            let entry = matches.try_get_one("to-entry").ok().flatten().copied().unwrap_or(0);
-            points.at_position(Position { revision, entry }, target.is_named())
-        }
-        (_, Some(time), _) => points.at_time(*time),
-        (.., key) => {
-            let key = key.map(String::as_bytes).unwrap_or_default();
-            let found = points.before_delete(key, matches.get_flag("prefix"));
-            found.map(|(point, text)| {
-                eprintln!("{text}");
-                point
-            })
-        }
-    };
-    let found = found.map_err(|error| error.to_string())?;
-    let (time, base) = (found.base.time, found.base.revision);
-    eprintln!(
-        "restoring revision {}: the full backup of {time} has revision {base}",
-        found.revision
-    );
-    Ok(Some(found))
-}
-
-/// Tells a user who wants the newest backup that there are newer changes.
-fn hint_at_changes(repository: &Repository, catalog: &Catalog, backup: &Backup) {
-    let own = catalog.backups_of(&backup.history).map(|backup| &backup.found);
-    match RecoveryPoints::of(repository, catalog, own)
-        .ranges()
-        .map(|all| all.iter().map(|it| (it.until.1, it.until.0)).max())
-    {
-        Ok(Some((revision, time))) if revision > backup.found.revision => eprintln!(
-            "note: there are also changes until {time}: add --to-revision={revision} or --latest to restore them"
-        ),
-        Ok(_) => {}
-        Err(error) => eprintln!("warning: there are also later changes, but {error}"),
-    }
 }
 
 /// What the members of one restore have in common.

@@ -36,8 +36,7 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
         match ask_members(&settings, for_support).await {
             Ok(fetched) => report = fetched,
             Err(failure) => {
-                let fix = "Check --endpoints, --cacert, --cert, --key and --user. A member that has had no \
-                           leader since its start answers only on its status page, /status/. For a stopped one, \
+                let fix = "Check --endpoints, --cacert, --cert, --key and --user. For a stopped member, \
                            run `kelson doctor --data-dir DIR` without --endpoints and ETCDCTL_ENDPOINTS.";
                 let for_etcd = "`kelson doctor` needs a member that runs Kelson. `kelson preflight` checks an etcd for a migration.";
                 let (title, fix) = match failure.text.ends_with(super::NOT_KELSON) {
@@ -65,9 +64,18 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
 async fn ask_members(settings: &Settings, for_support: bool) -> Result<Report, Failure> {
     let mut opinions = opinions::ask(settings, for_support).await?;
     opinions.complete_views();
-    let Opinions { mut views, mut silent } = opinions;
-    silent.retain(|silence| !matches!(silence.kind, Kind::Etcd { .. }));
+    let Opinions { mut views, mut silent, strangers } = opinions;
+    silent.retain(|silence| {
+        !matches!(silence.kind, Kind::Etcd { .. }) && !strangers.contains(&silence.error)
+    });
     let mut report = combine(views.remove(0), views);
+    if !strangers.is_empty() {
+        let fix = "If these are meant to be separate, name the endpoints of one. Otherwise clients see different \
+               data: stop them, and restore all members again with the same --initial-cluster, or keep one \
+               cluster and add the other members to it with empty data directories.";
+        let title = "The endpoints belong to different clusters";
+        report.findings.insert(0, urgent("clusters", title, strangers.join("; ") + ".", fix));
+    }
     // Otherwise a finding about a member explains them.
     if !report.members.iter().any(|member| member.is_silent()) {
         let fix = "Check the address, the firewall, and --listen-client-urls of that member.";

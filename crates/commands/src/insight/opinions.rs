@@ -24,6 +24,8 @@ pub(super) struct Opinions {
     pub(super) views: Vec<Report>,
     /// The addresses that have given no report.
     pub(super) silent: Vec<Silence>,
+    /// For each endpoint that is not of the cluster of the first one, what shows that.
+    pub(super) strangers: Vec<String>,
 }
 
 pub(super) struct Silence {
@@ -39,7 +41,7 @@ pub(super) enum Kind {
     /// It may be a member that runs, such as one that asks for a certificate.
     Unknown,
     /// An etcd answers.
-    Etcd { has_leader: bool },
+    Etcd { has_leader: bool, cluster_id: Option<u64> },
 }
 
 /// Asks each endpoint, and then the members that are missing in the reports, at their client URLs.
@@ -49,7 +51,18 @@ pub(super) enum Kind {
 pub(super) async fn ask(settings: &Settings, for_support: bool) -> Result<Opinions, Failure> {
     let (named, mut opinions) = (&settings.options.endpoints, Opinions::default());
     let asked = named.iter().map(|endpoint| ask_at(settings, endpoint, true, for_support, None));
-    join_all(asked).await.into_iter().for_each(|answer| opinions.add(answer));
+    for answer in join_all(asked).await {
+        let stranger = opinions.add(answer);
+        opinions.strangers.extend(stranger);
+    }
+    if let Some(first) = opinions.views.first() {
+        let strangers = opinions.silent.iter().filter_map(|silence| {
+            let Kind::Etcd { cluster_id: Some(id), .. } = silence.kind else { return None };
+            let id = format!("{id:x}");
+            (id != first.cluster_id).then(|| of_other_cluster(&silence.address, &id, first))
+        });
+        opinions.strangers.extend(strangers);
+    }
     if opinions.views.is_empty() {
         let errors: Vec<_> = opinions.silent.into_iter().map(|silence| silence.error).collect();
         let text =
@@ -62,7 +75,10 @@ pub(super) async fn ask(settings: &Settings, for_support: bool) -> Result<Opinio
     let asked = further.iter().map(|url| {
         ask_at(settings, url, url.starts_with("https://"), for_support, Some(SECOND_OPINION_TIME))
     });
-    join_all(asked).await.into_iter().for_each(|answer| opinions.add(answer));
+    for answer in join_all(asked).await {
+        // Another cluster may have taken the address of a member. The user has not named it.
+        let _stranger = opinions.add(answer);
+    }
     Ok(opinions)
 }
 
@@ -123,19 +139,51 @@ async fn ask_at(
 
 async fn etcd(settings: &Settings, client: &Client) -> Kind {
     let status = client.until(settings.deadline()).call(StatusRequest {}).await;
-    Kind::Etcd { has_leader: status.is_ok_and(|status| status.leader != 0) }
+    let status = status.unwrap_or_default();
+    Kind::Etcd { has_leader: status.leader != 0, cluster_id: status.header.map(|it| it.cluster_id) }
+}
+
+fn of_other_cluster(address: &str, id: &str, first: &Report) -> String {
+    format!(
+        "{address} belongs to another cluster, {id}, than {} with {}",
+        first.served_by, first.cluster_id
+    )
+}
+
+/// Restores with the same flags give the same ids, so the views of one cluster must also have a member in common.
+fn share_a_member(one: &Report, other: &Report) -> bool {
+    let is_same = |own: &Member, other: &Member| {
+        let is_unpublished = own.client_urls.is_empty() || other.client_urls.is_empty();
+        own.id == other.id
+            && (is_unpublished
+                || (&own.name, &own.client_urls) == (&other.name, &other.client_urls))
+    };
+    // A member that has just joined knows only the past of its cluster.
+    let is_behind = |view: &Report| !view.members.iter().any(|it| it.name == view.served_by);
+    is_behind(one)
+        || is_behind(other)
+        || one.members.iter().any(|own| other.members.iter().any(|other| is_same(own, other)))
 }
 
 impl Opinions {
-    fn add(&mut self, answer: Result<(String, Report), Silence>) {
-        match answer {
-            Ok((address, view)) if self.views.iter().any(|it| it.cluster_id != view.cluster_id) => {
-                let error = format!("{address} belongs to another cluster, {}", view.cluster_id);
-                self.silent.push(Silence { address, error, kind: Kind::Unknown });
+    /// Returns what shows that the answer comes from another cluster than the first one.
+    fn add(&mut self, answer: Result<(String, Report), Silence>) -> Option<String> {
+        let (address, view) = answer.map_err(|silence| self.silent.push(silence)).ok()?;
+        let error = match self.views.first() {
+            Some(first) if first.cluster_id != view.cluster_id => {
+                of_other_cluster(&address, &view.cluster_id, first)
             }
-            Ok((_, view)) => self.views.push(view),
-            Err(silence) => self.silent.push(silence),
-        }
+            Some(first) if !share_a_member(first, &view) => format!(
+                "{address} belongs to another cluster than {}: it has the same id, but no member in common",
+                first.served_by
+            ),
+            _ => {
+                self.views.push(view);
+                return None;
+            }
+        };
+        self.silent.push(Silence { address, error: error.clone(), kind: Kind::Unknown });
+        Some(error)
     }
 
     /// Adds what this program has learned at the client URLs of the members that a view lacks.
@@ -145,8 +193,14 @@ impl Opinions {
             let at = |url: &String| self.silent.iter().find(|it| is_same(url, &it.address));
             let tried: Vec<&Silence> = member.client_urls.iter().filter_map(at).collect();
             let has = |kind| tried.iter().any(|silence| silence.kind == kind);
-            member.has_other_leader = has(Kind::Etcd { has_leader: true });
-            member.is_cut_off = member.has_other_leader || has(Kind::Etcd { has_leader: false });
+            let etcds = || {
+                tried.iter().filter_map(|silence| match silence.kind {
+                    Kind::Etcd { has_leader, .. } => Some(has_leader),
+                    _ => None,
+                })
+            };
+            member.has_other_leader = etcds().any(|has_leader| has_leader);
+            member.is_cut_off = etcds().next().is_some();
             member.is_unreachable = has(Kind::Closed)
                 && tried.iter().all(|it| it.kind == Kind::Closed)
                 && tried.len() == member.client_urls.len();
@@ -186,8 +240,11 @@ mod tests {
                 kind,
             };
             let silent = kinds.iter().zip(0..).map(silence).collect();
-            let mut opinions =
-                Opinions { views: vec![Report { members, ..Report::default() }], silent };
+            let mut opinions = Opinions {
+                views: vec![Report { members, ..Report::default() }],
+                silent,
+                strangers: Vec::new(),
+            };
             opinions.complete_views();
             let member = &opinions.views[0].members[0];
             (member.is_unreachable, member.is_cut_off, member.has_other_leader)
@@ -195,6 +252,9 @@ mod tests {
         assert_eq!(learned(&[Kind::Closed, Kind::Closed]), (true, false, false));
         assert_eq!(learned(&[Kind::Closed, Kind::Unknown]), (false, false, false));
         assert_eq!(learned(&[Kind::Closed]), (false, false, false));
-        assert_eq!(learned(&[Kind::Etcd { has_leader: true }]), (false, true, true));
+        assert_eq!(
+            learned(&[Kind::Etcd { has_leader: true, cluster_id: None }]),
+            (false, true, true)
+        );
     }
 }

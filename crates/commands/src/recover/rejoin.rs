@@ -2,6 +2,7 @@
 //! without it. The order of the steps lets each be interrupted: first the cluster gets the new
 //! member, then its directory is made, and then it takes the place of the old one in one step.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -100,7 +101,17 @@ async fn add(
         // A directory that has served where its member never has is from before a restore.
         let is_former = survey.own().is_some_and(has_served);
         lost = row.filter(|row| is_fenced || if has_served(row) { is_empty } else { is_former });
-        if row.is_some() && lost.is_none() {
+        if let Some(row) = row.filter(|_| lost.is_none()) {
+            let given = peer_urls(flags, dir, Some(row))?;
+            if BTreeSet::from_iter(&given) != BTreeSet::from_iter(&row.peer_ur_ls) {
+                return Err(Failure::error(format!(
+                    "{dir} already belongs to a member of this cluster, but the cluster has the peer URLs {} for it: \
+         run `kelson member update {:x} --peer-urls={}`",
+                    row.peer_ur_ls.join(","),
+                    own.member_id,
+                    given.join(",")
+                )));
+            }
             eprintln!(
                 "{dir} already belongs to a member of this cluster: start it with its usual flags. \
                  If the others refuse it, run `etcdctl member remove {:x}` and this command again",

@@ -263,9 +263,9 @@ fn export() -> Command {
         )
         .arg(Arg::new("wal-dir").long("wal-dir").conflicts_with("to").help("etcd's --wal-dir, with --in-place"))
         .arg(
-            text("etcd-version", "3.7")
+            Arg::new("etcd-version").long("etcd-version")
                 .value_parser(PossibleValuesParser::new(["3.4", "3.5", "3.6", "3.7"]))
-                .help("release that will start on it"),
+                .help("release that will start on it [default: the one that was migrated, or 3.7]"),
         )
         .arg(
             switch("each-member")

@@ -2,6 +2,8 @@
 //! to the raft and storage crates and print the results.
 
 use std::collections::HashSet;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
@@ -26,6 +28,7 @@ pub(super) fn status(matches: &ArgMatches) -> Result<(), ToolError> {
     let path = offline::file(matches, "snapshot status")?;
     print::check_format(matches)?;
     offline::must_exist(&path)?;
+    refuse_backup(&path)?;
     let database = Database::open(&path).map_err(ToolError::new)?;
     let status = database.status().map_err(ToolError::new)?;
     if let DigestCheck::Differs { .. } = check_digest(&path).map_err(ToolError::new)? {
@@ -61,6 +64,7 @@ pub(super) fn restore(matches: &ArgMatches) -> Result<(), ToolError> {
         return Err(ToolError::arguments("--mark-compacted required if --revision-bump > 0"));
     }
     offline::must_exist(&snapshot)?;
+    refuse_backup(&snapshot)?;
     warn_about_unused_flags(matches);
     let request = Restore {
         snapshot: snapshot.clone(),
@@ -69,6 +73,23 @@ pub(super) fn restore(matches: &ArgMatches) -> Result<(), ToolError> {
         ..restore_options(matches)?
     };
     carry_out(&request, |_| Ok(snapshot))
+}
+
+/// A file of `--backup-to` is easily taken for a snapshot.
+fn refuse_backup(path: &Path) -> Result<(), ToolError> {
+    const ZSTD: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
+    let mut head = [0; 4];
+    // The command itself says what is wrong with a file that cannot be read.
+    let read = File::open(path).and_then(|file| file.read_exact_at(&mut head, 0));
+    let kind = match &head[..] {
+        ZSTD if read.is_ok() => "a compressed",
+        b"age-" => "an encrypted",
+        _ => return Ok(()),
+    };
+    Err(ToolError::new(format!(
+        "{} is {kind} backup: use `kelson backup restore` or `kelson backup verify` with --from and its folder",
+        path.display()
+    )))
 }
 
 /// Restores a member from the snapshot that `unpack` makes in the directory that it gets.
@@ -142,6 +163,10 @@ fn export_in_place(
     super::refuse_root_for_others(dir, "member/identity").map_err(ToolError::new)?;
     let (done, need) =
         kelson_raft::hand_back_within(dir, version, quota).map_err(ToolError::new)?;
+    let version = match version {
+        "" => kelson_raft::exported_release(dir).map_err(ToolError::new)?,
+        given => given.to_owned(),
+    };
     let outside = OutsideLog::at(dir, Path::new(wal_dir)).filter(|_| !wal_dir.is_empty());
     if let Some(outside) = &outside {
         let _no_etcd_runs =
@@ -178,14 +203,23 @@ fn export_member(
     member: Restore,
     target: PathBuf,
 ) -> Result<(), ToolError> {
+    let release = match matches.get_one::<String>("etcd-version") {
+        Some(given) => given.clone(),
+        None => {
+            let dir = matches.get_one::<String>("data-dir").map_or("", String::as_str);
+            kelson_raft::migrated_release(Path::new(dir))
+                .map_err(ToolError::new)?
+                .unwrap_or(kelson_raft::NEWEST_RELEASE.to_owned())
+        }
+    };
     let request = Export {
         name: member.name,
         initial_cluster: member.initial_cluster,
         initial_cluster_token: member.initial_cluster_token,
         advertise_peer_urls: member.advertise_peer_urls,
-        version: match matches.get_one::<String>("etcd-version").map(String::as_str) {
-            Some("3.4" | "3.5") => EtcdVersion::V3_5,
-            Some("3.6") => EtcdVersion::V3_6,
+        version: match release.as_str() {
+            "3.4" | "3.5" => EtcdVersion::V3_5,
+            "3.6" => EtcdVersion::V3_6,
             _ => EtcdVersion::V3_7,
         },
         target,
@@ -207,6 +241,7 @@ fn export_member(
         request.name,
         list.join(",")
     ));
+    say(&format!("the directory is for etcd {release}"));
     say(&need.to_string());
     Ok(())
 }
