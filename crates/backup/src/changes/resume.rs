@@ -87,7 +87,7 @@ pub(super) fn fit(
         {
             if !lineage.has_followed() || own.log.or(own.request).is_none() {
                 // Its election has added an entry, which no earlier leader can have saved.
-                let is_behind = reader.position().entry <= file.to.entry;
+                let is_behind = !lineage.has_followed() && reader.position().entry <= file.to.entry;
                 return Ok(if is_behind { Fit::Differs } else { Fit::Later });
             }
             // A restore compares the digests then, because it has the secret.
@@ -175,7 +175,12 @@ pub(super) fn has_saved_keys(
         match has_rows_of(backend, file, reader, compared) {
             Ok(Some(true)) => has_compared = true,
             Err(error) if !error.is_lasting() => return Err(error),
-            other => return Ok(other.unwrap_or(None)),
+            Ok(Some(false)) => return Ok(Some(false)),
+            // The backup needs no key.
+            _ => {
+                has_compared = false;
+                break;
+            }
         }
         compared = file.to.revision;
     }

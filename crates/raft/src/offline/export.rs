@@ -2,8 +2,10 @@
 //! `restore`, it creates one member of a new cluster. For several members, run it once for each on
 //! the same state. With `--in-place`, the member stays what it is in its cluster, and only runs etcd.
 
+use std::fs;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use kelson_api::etcdserverpb::Member;
 use kelson_storage::etcd::{
@@ -224,7 +226,10 @@ pub fn keep_migrated_release(data_dir: &Path) -> Result<Option<String>, ExportEr
     if let Some(release) = &release
         && fs::read_to_string(&path).ok().as_ref() != Some(release)
     {
-        let written = fs::write(&path, release).and_then(|()| fs::File::open(&path)?.sync_all());
+        let file =
+            fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
+        let written = file
+            .and_then(|mut file| file.write_all(release.as_bytes()).and_then(|()| file.sync_all()));
         written.map_err(|error| {
             ExportError::Refused(format!("cannot write {}: {error}", path.display()))
         })?;
