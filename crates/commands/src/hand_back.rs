@@ -97,8 +97,10 @@ async fn migrated_release(client: &Client) -> Result<String, Failure> {
         Err(CallError::Status(status)) if status.code() == Code::Unimplemented => Report::default(),
         Err(error) => return Err(Failure::error(error)),
     };
-    let running =
-        report.members.iter().filter_map(|member| Some(member.etcd_version.rsplit_once('.')?.0));
+    let running = report.members.iter().filter_map(|member| {
+        let (end, _) = member.etcd_version.match_indices('.').nth(1)?;
+        Some(&member.etcd_version[..end])
+    });
     let migrated =
         || report.states().filter_map(|(_, state)| state.migrated_release.as_deref()).min();
     match running.min().or_else(migrated).unwrap_or(kelson_raft::NEWEST_RELEASE) {

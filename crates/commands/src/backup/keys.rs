@@ -10,6 +10,7 @@ use clap::ArgMatches;
 use kelson_api::Message;
 use kelson_api::etcdserverpb::{PutRequest, ResponseHeader};
 use kelson_api::mvccpb::KeyValue;
+use kelson_backup::changes::Catalog;
 use kelson_backup::{Repository, RestorePlan, Until, UtcTime};
 use kelson_client::CallError;
 use kelson_storage::RevisionKey;
@@ -47,10 +48,10 @@ pub(super) fn restore(
     let client = runtime.block_on(async { Settings::read(matches).await?.client(None).await });
     let mut live = Live::new(client.map_err(|failure| failure.text)?, runtime);
     let header = live.header()?;
-    if matches.contains_id("moment") {
-        wait_until_saved(repository, matches, &header)?;
-    }
-    let catalog = catalog(repository)?;
+    let catalog = match matches.contains_id("moment") {
+        true => wait_until_saved(repository, matches, &header)?,
+        false => catalog(repository)?,
+    };
     let mut plan = point::choose(repository, &catalog, matches)?;
     remark_on_cluster(&plan, &header);
     let name = matches.get_one::<String>("name").or(matches.get_one("before-delete"));
@@ -184,18 +185,24 @@ fn wait_until_saved(
     repository: &Repository,
     matches: &ArgMatches,
     now: &ResponseHeader,
-) -> Result<(), Failure> {
+) -> Result<Catalog, Failure> {
     let (target, deadline) = (target(matches), Instant::now() + SAVED_WITHIN);
     let revision = matches.get_one("to-revision").map_or(now.revision, |it| now.revision.min(*it));
     let time = matches.get_one::<UtcTime>("to-time");
     while !target.is_named() && target.history.is_none() {
-        let catalog = catalog(repository)?;
+        let mut catalog = catalog(repository)?;
         let last = target.histories(&catalog)?.pop();
         let own = last.filter(|it| u64::from_str_radix(&it.cluster_id, 16) == Ok(now.cluster_id));
         let Some(own) = own else { break };
         // A full backup may be ahead of the changes, and does not tell what happened before it.
         let last = catalog.files_of(&own.id).map(|file| (file.to.revision, file.time)).max();
         let (saved, since) = last.unwrap_or((own.begin.revision, own.begin.time));
+        if saved >= revision && matches.contains_id("before-delete") {
+            // A backup that was made since this command began would look as if changes were missing before it.
+            let id = own.id.clone();
+            catalog.backups.retain(|backup| backup.history != id || backup.found.revision <= saved);
+            return Ok(catalog);
+        }
         if saved >= revision || time.is_some_and(|time| *time < since) {
             break;
         }
@@ -208,7 +215,7 @@ fn wait_until_saved(
         }
         std::thread::sleep(Duration::from_millis(500));
     }
-    Ok(())
+    Ok(catalog(repository)?)
 }
 
 /// Opens the state of the chosen recovery point. Its file has no name any more, so nothing is left behind.

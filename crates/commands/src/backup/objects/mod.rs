@@ -15,6 +15,8 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kelson_api::Message;
+use kelson_api::mvccpb::KeyValue;
 use kelson_backup::kubernetes::Value;
 use kelson_backup::{RestorePlan, Until};
 use kelson_storage::etcd::Database;
@@ -51,7 +53,7 @@ pub(super) fn restore(
     database: &Database,
     request: &Request<'_>,
 ) -> Result<bool, Box<dyn Error>> {
-    if !request.name.starts_with(b"/") {
+    if !request.name.starts_with(b"/") || !has_objects(database, request)? {
         return Ok(false);
     }
     let snapshot = &Snapshot::read(database, request.name, request.is_prefix)?;
@@ -85,6 +87,17 @@ pub(super) fn restore(
     }
     report::print(&writer, &chosen, &roots, request.is_dry)?;
     Ok(true)
+}
+
+/// Spares other stores the index of all their keys.
+fn has_objects(database: &Database, request: &Request<'_>) -> Result<bool, Box<dyn Error>> {
+    let mut has_any = false;
+    database.for_each_row::<Box<dyn Error>>(|row| {
+        let KeyValue { key, value, .. } = KeyValue::decode(row.kv)?;
+        has_any = has_any || request.names(&key) && Value::of(&value) != Value::Other;
+        Ok(())
+    })?;
+    Ok(has_any)
 }
 
 /// Whether the cluster has had this object ever since the recovery point.
@@ -153,10 +166,10 @@ fn choose(
             )
             .into());
         }
-        if !opaque.is_empty() {
+        for id in &opaque {
+            let key = snapshot.objects[*id].key.escape_ascii();
             eprintln!(
-                "note: {} encrypted objects were deleted at the same time, and count as its dependents",
-                opaque.len()
+                "note: {key} is encrypted and was deleted at the same time, so it counts as a dependent"
             );
         }
         chosen.extend(snapshot.with_dependents(opaque));

@@ -30,10 +30,15 @@ pub(super) fn waves(snapshot: &Snapshot, chosen: &BTreeSet<Id>) -> [Vec<Wave>; 2
     let mut ranks =
         BTreeMap::from_iter(by_age.iter().map(|id| (*id, (object(*id).is_namespace(), 0))));
     for _ in 0..DEPTH_MAX {
+        let mut has_changed = false;
         for &id in &by_age {
             let below = above(id).map(|above| (ranks[&above].0, ranks[&above].1 + 1));
             let (is_late, depth) = below.fold(ranks[&id], Ord::max);
-            ranks.insert(id, (is_late || object(id).is_namespace(), depth.min(DEPTH_MAX)));
+            let rank = (is_late, depth.min(DEPTH_MAX));
+            has_changed |= ranks.insert(id, rank) != Some(rank);
+        }
+        if !has_changed {
+            break;
         }
     }
     // The owners of an opaque object are not known, but they are nearly always older. One watch tells of the objects

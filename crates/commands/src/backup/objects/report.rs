@@ -35,7 +35,7 @@ pub(super) fn print(
             }
             Fate::Missing => problems.push(format!("{key}: Kubernetes deletes it again")),
             Fate::Blocked(reason) => problems.push(format!("{key}: {reason}")),
-            Fate::Exists | Fate::Replaced if roots.contains(id) => {
+            Fate::Exists | Fate::Replaced if roots == chosen => {
                 count("exist and stay as they are; --overwrite replaces them");
             }
             Fate::Exists => count("exist and stay as they are"),
