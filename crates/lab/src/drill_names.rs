@@ -18,7 +18,11 @@ const ALL: [(Drill, &str, &str); 9] = [
     (Drill::DeadMember, "dead-member", "the disk of a member is gone"),
     (Drill::LostQuorum, "lost-quorum", "two of three machines are gone for good"),
     (Drill::FullDisk, "full-disk", "the volume of a member is full"),
-    (Drill::DeletedNamespace, "deleted-namespace", "keys are deleted by mistake"),
+    (
+        Drill::DeletedNamespace,
+        "deleted-namespace",
+        "a namespace of Kubernetes is deleted by mistake",
+    ),
     (Drill::ExpiredCertificate, "expired-certificate", "nobody has renewed the certificates"),
     (Drill::MovedAddresses, "moved-addresses", "all machines have new addresses"),
     (Drill::Restore, "restore", "all data have to go back to an earlier backup"),

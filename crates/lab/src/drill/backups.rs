@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::follower::all_keys;
@@ -13,9 +14,9 @@ use super::stage::{RETRY, Stage};
 use crate::folder::name;
 
 const FLAGS: [&str; 3] = ["--backup-to=backups", "--backup-interval=2s", "--backup-keep=100"];
-/// The keys that are deleted by mistake.
-const NAMESPACE: &str = "shop/";
-const KEYS: usize = 100;
+/// The key of the namespace that is deleted by mistake.
+const NAMESPACE: &str = "/registry/namespaces/shop";
+const PODS: usize = 20;
 
 async fn begin(stage: &mut Stage) -> Result<(), String> {
     stage.prepare(false, &FLAGS)?;
@@ -43,37 +44,70 @@ async fn backup_of(stage: &mut Stage, revision: i64) -> Result<i64, String> {
     }
 }
 
-/// The keys come back from a backup, while everything else goes on.
+/// A namespace of Kubernetes comes back from the backups, while everything else goes on. The drill writes what
+/// kube-apiserver and the namespace controller would.
 pub(super) async fn deleted_namespace(stage: &mut Stage) -> Result<(), String> {
     begin(stage).await?;
     let clients = stage.clients().await?;
-    let put = |number| {
-        let (key, value) = (format!("{NAMESPACE}{number}"), value_of(number));
-        let put = PutRequest { key: key.into(), value: value.into(), ..Default::default() };
-        RequestOp { request: Some(Request::RequestPut(put)) }
+    let write = async |objects: &[(String, Value)]| {
+        let put = |(key, object): &(String, Value)| {
+            let put = PutRequest {
+                key: key.clone().into(),
+                value: object.to_string().into(),
+                ..Default::default()
+            };
+            RequestOp { request: Some(Request::RequestPut(put)) }
+        };
+        let all = TxnRequest { success: objects.iter().map(put).collect(), ..Default::default() };
+        let written = load::answer(|| clients[0].call_idempotent(all.clone())).await?;
+        Ok::<_, String>(written.header.map_or(0, |header| header.revision))
     };
-    let all = TxnRequest { success: (0..KEYS).map(put).collect(), ..Default::default() };
-    let written = load::answer(|| clients[0].call_idempotent(all.clone())).await?;
-    let revision = written.header.map_or(0, |header| header.revision);
-    let backup = backup_of(stage, revision).await?;
-    stage
-        .tell(&format!("Somebody deletes all keys under {NAMESPACE}, which an application needs."));
-    stage.kelson(&format!("del --prefix {NAMESPACE}")).await?;
+    let mut objects = vec![
+        object(NAMESPACE, "Namespace", None),
+        object("/registry/deployments/shop/web", "Deployment", None),
+        object("/registry/secrets/shop/password", "Secret", None),
+    ];
+    objects.push(object("/registry/replicasets/shop/web-1", "ReplicaSet", Some(&objects[1].1)));
+    let pod =
+        |number| object(&format!("/registry/pods/shop/web-1-{number}"), "Pod", Some(&objects[3].1));
+    objects.extend(Vec::from_iter((0..PODS).map(pod)));
+    let revision = write(&objects).await?;
+    backup_of(stage, revision).await?;
 
-    stage.tell("Bring them back from the last backup before that.");
-    let from = format!("--from backups --revision {backup}");
-    stage.kelson(&format!("backup restore-keys {from} --prefix {NAMESPACE}")).await?;
-    let all = RangeRequest { keys_only: false, ..all_keys(NAMESPACE) };
+    stage.tell("Somebody runs `kubectl delete namespace shop`. Kubernetes marks it as terminating, and deletes its objects.");
+    let mut marked = objects[0].clone();
+    marked.1["metadata"]["deletionTimestamp"] = "2027-01-01T00:00:00Z".into();
+    write(&[marked]).await?;
+    for resource in ["pods", "replicasets", "deployments", "secrets"] {
+        stage.kelson(&format!("del --prefix /registry/{resource}/shop/")).await?;
+    }
+    stage.kelson(&format!("del {NAMESPACE}")).await?;
+    let later = object("/registry/namespaces/blog", "Namespace", None);
+    write(std::slice::from_ref(&later)).await?;
+    objects.push(later);
+
+    let restore = format!("backup restore-keys --from backups --before-delete {NAMESPACE}");
+    stage.tell("See what it had before the deletion began.");
+    stage.kelson(&format!("{restore} --dry-run")).await?;
+    stage.tell("Bring it back. What has changed elsewhere since then stays.");
+    stage.kelson(&restore).await?;
+    let all = RangeRequest { keys_only: false, ..all_keys("/registry/") };
     let found = load::answer(|| clients[1].call(all.clone())).await?;
-    let is_complete = (0..KEYS).all(|number| {
-        let (key, value) = (format!("{NAMESPACE}{number}"), value_of(number));
-        found.kvs.iter().any(|kv| kv.key == key && kv.value == value)
-    });
-    if is_complete { Ok(()) } else { Err(format!("keys under {NAMESPACE} are missing")) }
+    let is_missing = |(key, object): &&(String, Value)| {
+        let value = object.to_string();
+        !found.kvs.iter().any(|kv| kv.key == key && kv.value == value)
+    };
+    objects
+        .iter()
+        .find(is_missing)
+        .map_or(Ok(()), |(key, _)| Err(format!("{key} is not as it was")))
 }
 
-fn value_of(number: usize) -> String {
-    format!("value of {number}")
+/// Its key stands for its UID.
+fn object(key: &str, kind: &str, owner: Option<&Value>) -> (String, Value) {
+    let owner = owner.map(|owner| json!({"kind": owner["kind"], "uid": owner["metadata"]["uid"]}));
+    let metadata = json!({"uid": key, "ownerReferences": Vec::from_iter(owner)});
+    (key.to_owned(), json!({"apiVersion": "v1", "kind": kind, "metadata": metadata}))
 }
 
 /// All data go back to a backup. Clients go on, and see higher revisions than before.
