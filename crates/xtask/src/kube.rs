@@ -27,8 +27,24 @@ pub(crate) fn test(server: &Path, pattern: &str, release: Release) -> Result<(),
     run_command(&mut command(server, pattern, release)?)
 }
 
-/// The command for those tests.
+/// Tests with the controllers of Kubernetes. They take kube-apiserver from the same package, which has their version.
+pub(crate) fn with_controllers(server: &Path, pattern: &str) -> Result<(), String> {
+    const PACKAGE: &str = "kubernetes-server=1.34.3";
+    let home = root().join("target/kube").join(PACKAGE.replace('=', "-"));
+    let controllers = home.join("bin/kube-controller-manager");
+    if !controllers.exists() {
+        peers::install(&home, PACKAGE)?;
+    }
+    let mut command = command_with(server, pattern, &home.join("bin/kube-apiserver"));
+    run_command(command.env("KUBE_CONTROLLER_MANAGER_BIN", controllers))
+}
+
+/// The command for the tests of [`test`].
 pub(crate) fn command(server: &Path, pattern: &str, release: Release) -> Result<Command, String> {
+    Ok(command_with(server, pattern, &apiserver(release)?))
+}
+
+fn command_with(server: &Path, pattern: &str, apiserver: &Path) -> Command {
     let mut command = peers::go("test");
     command
         // vet would read all of client-go once more. The apiserver runs with Go's usual collector.
@@ -42,8 +58,8 @@ pub(crate) fn command(server: &Path, pattern: &str, release: Release) -> Result<
         ])
         .current_dir(root().join(MODULE_DIR))
         .env("KELSON_BIN", server)
-        .env("KUBE_APISERVER_BIN", apiserver(release)?);
-    Ok(command)
+        .env("KUBE_APISERVER_BIN", apiserver);
+    command
 }
 
 /// Builds the unmodified kube-apiserver if it is missing, and returns its path.

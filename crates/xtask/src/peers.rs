@@ -114,7 +114,7 @@ pub(crate) fn ensure_with_packages() -> Result<(), String> {
 }
 
 /// Installs packages of conda-forge in a folder of their own.
-fn install(home: &Path, packages: &str) -> Result<(), String> {
+pub(crate) fn install(home: &Path, packages: &str) -> Result<(), String> {
     let mut install = Command::new("micromamba");
     install.args(["create", "--yes", "--channel=conda-forge", "--prefix"]).arg(home);
     capture(install.args(packages.split(' '))).map(drop).map_err(|error| {

@@ -259,7 +259,7 @@ async fn files_of_others_stay_and_remains_of_this_cluster_go() {
 }
 
 #[tokio::test]
-async fn a_damaged_backup_is_refused_and_an_older_one_can_be_chosen() {
+async fn a_damaged_backup_is_bypassed_or_refused() {
     let folder = tempfile::tempdir().expect("a directory");
     let mut server = Member::start(&kelson_binary(), &flags(folder.path(), "1s", 100));
     let early = put(channel(&server), "early").await;
@@ -279,6 +279,23 @@ async fn a_damaged_backup_is_refused_and_an_older_one_can_be_chosen() {
     let from = format!("--from={}", folder.path().display());
     let refused = kelson(&["backup", "verify", &from]).failure(1);
     assert!(refused.contains("is damaged"), "{refused}");
+    for (index, choice) in [None, Some("--latest"), Some(format!("--revision={late}").as_str())]
+        .into_iter()
+        .enumerate()
+    {
+        let data_dir = format!("--data-dir={}", folder.path().join(index.to_string()).display());
+        let said = kelson(
+            &[&["backup", "restore", &from, &data_dir, "--keep-revisions"], choice.as_slice()]
+                .concat(),
+        );
+        assert!(said.code == Some(0) && said.err.contains("taking an older backup"), "{said:?}");
+        assert!(kelson(&["hashkv", &data_dir]).ok().contains(&format!(", {late}, ")));
+    }
+    for entry in std::fs::read_dir(folder.path()).expect("lists").flatten() {
+        if entry.path().extension().is_some_and(|extension| extension == "changes") {
+            std::fs::remove_file(entry.path()).expect("loses it");
+        }
+    }
     let target = folder.path().join("target");
     let data_dir = format!("--data-dir={}", target.display());
     let refused = kelson(&["backup", "restore", &from, &data_dir]).failure(1);

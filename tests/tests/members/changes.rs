@@ -418,8 +418,17 @@ async fn keys_come_back_into_a_running_cluster() {
     assert!(restore(&["a/1", "--dry-run"]).ok().starts_with("a/1\nwould restore 1 of 1"));
     assert!(restore(&["a/"]).failure(1).contains("add --prefix"));
     assert_eq!(ctl("get a c"), "a/2\nnew\n");
-    let said = restore(&["a/", "--prefix", "--history"]).ok();
-    assert!(said.contains("1 of 3 keys\n1 exist") && said.contains("1 stay deleted"), "{said}");
+    let expired = restore(&["a/lock", "--dry-run"]);
+    assert!(
+        expired.code == Some(1) && expired.out.starts_with("would restore 0 of 1"),
+        "{expired:?}"
+    );
+    let said = restore(&["a/", "--prefix", "--history"]);
+    assert!(
+        said.out.contains("1 of 3 keys\n1 exist") && said.out.contains("1 stay deleted"),
+        "{said:?}"
+    );
+    assert!(said.failure(1).contains("1 of 3 keys cannot be brought back"));
     assert_eq!(ctl("get a c"), "a/1\ntwo\na/2\nnew\n");
     assert_eq!(ctl(&format!("get a/1 --rev={}", deleted + 2)), "a/1\none\n");
     restore(&["a/2", "--overwrite"]).ok();

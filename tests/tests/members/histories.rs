@@ -19,18 +19,18 @@ use crate::changes::{
 /// The public key of the first of [`KEYS`].
 const PUBLIC_KEY: &str = "age1xj62e50deqexhsknt49ap7km420y0hd6wc0d9d74rl55c3pu6dhs7dck7l";
 
-fn dir() -> tempfile::TempDir {
+pub(crate) fn dir() -> tempfile::TempDir {
     tempfile::tempdir().expect("a directory")
 }
 
 /// The flags for a backup each hour.
-fn hourly(folder: &Path) -> Vec<String> {
+pub(crate) fn hourly(folder: &Path) -> Vec<String> {
     let mut flags = flags(folder);
     flags[1] = "--backup-interval=1h".to_owned();
     flags
 }
 
-fn ctl(server: &Member, line: &str) -> String {
+pub(crate) fn ctl(server: &Member, line: &str) -> String {
     run(&kelson_binary(), line.split(' ').chain(["--endpoints", &server.endpoint()])).ok()
 }
 
@@ -272,7 +272,11 @@ async fn a_moment_has_its_users_and_a_lease_its_time() {
 /// tests/samples/README.md says what was written to them.
 #[tokio::test]
 async fn the_sample_folders_restore_to_a_moment() {
-    for name in ["backups-f9b9dbb", "backups-with-histories"] {
+    for (name, hash) in [
+        ("backups-f9b9dbb", 599_926_665_u32),
+        ("backups-with-histories", 3_537_154_332),
+        ("backups-be5ab7da", 2_038_588_476),
+    ] {
         let (folder, target) = (dir(), dir());
         let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("samples").join(name).join(".");
         run(Path::new("cp"), [Path::new("-r"), &sample, folder.path()]).ok();
@@ -280,6 +284,9 @@ async fn the_sample_folders_restore_to_a_moment() {
         fs::write(&keys, KEYS[0]).expect("writes");
         let key_flag = format!("--backup-key-file={}", keys.display());
         backup("verify", folder.path(), &[&key_flag]).ok();
+        let whole = format!("--data-dir={}", target.path().join("whole").display());
+        backup("restore", folder.path(), &[&key_flag, &whole, "--latest", "--keep-revisions"]).ok();
+        assert_eq!(run(&kelson_binary(), ["hashkv", &whole]).ok(), format!("{hash}, 5, -1\n"));
         let data_dir = target.path().join("data");
         let to = format!("--data-dir={}", data_dir.display());
         backup("restore", folder.path(), &[&key_flag, &to, "--before-delete=b"]).ok();

@@ -37,6 +37,8 @@ mod promises;
 mod read_progress;
 mod recover;
 mod repair;
+mod restores;
 mod space;
 mod ten_times;
+mod undelete;
 mod watch_rules;

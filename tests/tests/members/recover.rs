@@ -133,6 +133,8 @@ fn one_survivor_brings_back_the_cluster() {
         assert_eq!(said.code, Some(0), "{said:?}");
         let said = recover(&cluster, &[2], &[&survivor]);
         assert!(said.code == Some(0) && said.err.contains("already belongs"), "{said:?}");
+        let corrected = recover(&cluster, &[2], &[&survivor, "--peer-urls=http://127.0.0.1:1"]);
+        assert!(corrected.failure(1).contains("run `kelson member update "));
         cluster.spawn(2);
         cluster.wait_for(2, "/readyz");
         put(&cluster, 2, "e").await;

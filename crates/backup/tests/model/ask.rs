@@ -3,7 +3,8 @@
 use std::fs;
 
 use kelson_backup::changes::{Catalog, RecoveryPoint, RecoveryPointError, RecoveryPoints};
-use kelson_backup::{Repository, RestoreTarget, UtcTime};
+use kelson_backup::{Repository, RestorePlan, RestoreTarget, Until, UtcTime};
+use kelson_storage::Position;
 
 use crate::cluster::{Branch, Past};
 use crate::store::State;
@@ -74,6 +75,41 @@ pub(crate) fn all(world: &mut World) -> (usize, usize) {
     (right, answers.len() - right)
 }
 
+/// Restores each revision in the span of retention, unless it is listed as a gap. Returns how many there were.
+pub(crate) fn span(world: &mut World) -> usize {
+    world.settle();
+    let (repository, catalog) = world.catalog();
+    let branch = world.cluster().branch.clone();
+    let target = RestoreTarget {
+        history: Some(world.cluster().history.clone()),
+        ..RestoreTarget::default()
+    };
+    let since = world.now - world.keep.time.as_secs();
+    let first = world.kept_from.expect("it has saved");
+    let is_made_in_span = |pair: &&[Past]| {
+        pair[0].revision < pair[1].revision
+            && pair[1].revision > first
+            && *pair[1].times[0].start() > since
+    };
+    let mut revisions = Vec::from_iter(
+        branch.pasts.windows(2).filter(is_made_in_span).map(|pair| pair[1].revision),
+    );
+    let gaps = catalog.gaps();
+    revisions
+        .retain(|revision| !gaps.iter().any(|gap| gap.after < *revision && *revision < gap.until));
+    for &revision in &revisions {
+        let question = Question::Revision(revision);
+        let answer =
+            ask(world, (&repository, &catalog), &target, question, std::slice::from_ref(&branch));
+        assert!(
+            answer.is_ok(),
+            "{question:?} is in no gap of {gaps:?}: {answer:?}\n{}",
+            tell(world)
+        );
+    }
+    revisions.len()
+}
+
 fn tell(world: &World) -> String {
     let files = fs::read_dir(world.path("place")).expect("lists").flatten();
     let mut names = Vec::from_iter(files.map(|entry| entry.file_name().display().to_string()));
@@ -89,15 +125,18 @@ fn ask(
     question: Question,
     branches: &[Branch],
 ) -> Result<(), RecoveryPointError> {
-    let points = target.points(repository, catalog).map_err(RecoveryPointError::Unknown)?;
-    let point = match question {
-        Question::Revision(revision) => points.at_revision(revision, false)?,
-        Question::Time(time) => points.at_time(UtcTime::from_seconds(time).expect("a time"))?,
-        Question::BeforeDelete(key) => points.before_delete(format!("k{key}").as_bytes(), false)?.0,
-        Question::Latest => target.latest(repository, catalog)?,
+    let until = match question {
+        Question::Revision(revision) => Until::Position(Position::at(revision)),
+        Question::Time(time) => Until::Time(UtcTime::from_seconds(time).expect("a time")),
+        Question::BeforeDelete(key) => {
+            Until::BeforeDelete { key: format!("k{key}").into(), is_prefix: false }
+        }
+        Question::Latest => Until::Latest,
     };
+    let mut plan = RestorePlan::choose(repository, catalog, target, until)?;
     let dir = world.new_dir();
-    let state = State::read(&point.write(repository, &dir, &mut |_| Ok(()))?.0);
+    let state = State::read(&plan.write(&dir)?.0);
+    let point = plan.point;
     fs::remove_dir_all(dir).expect("removes");
     let fits = |branch: &Branch| {
         let had = |(index, past): (usize, &Past)| {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 
 use fastrand::Rng;
 use kelson_api::authpb::UserAddOptions;
@@ -87,6 +88,17 @@ impl Cluster {
         let (disk, mut names, branch) = self.stop();
         names.data_dirs.rotate_left(1);
         Self::start(disk, names, branch)
+    }
+
+    /// A member leads that has got its state from an etcd, or in a snapshot from the last leader.
+    pub(crate) fn transfer(self, dir: PathBuf, has_followed: bool) -> Self {
+        let (disk, names, branch) = self.stop();
+        let next = Self::start(disk.transfer(dir), names, branch);
+        disk.close();
+        if has_followed {
+            next.lineage.note_other_leader();
+        }
+        next
     }
 
     /// Applies an entry with a few commands.

@@ -1,7 +1,8 @@
 //! A seeded model of a cluster and its backups. It draws writes, leases, users, compactions, changes of the leader
-//! and of members, restarts, restores, rollbacks, jumps of the clock, new keys, other clusters in the repository, and a
-//! repository that is away, full or loses files. Then it asks for recovery points. Each answer must be the model's state or a
-//! refusal, and no refusal where the list has promised the recovery point.
+//! and of members, restarts, crash loops, migrations, snapshots to new leaders, manual backups, restores, rollbacks,
+//! jumps of the clock, new keys, other clusters in the repository, and a repository that is away, full or loses
+//! files. Then it asks for recovery points. Each answer must be the model's state or a refusal. None is refused that
+//! the list has promised, nor one in the span of retention unless it is listed as a gap.
 //!
 //! `KELSON_BACKUP_SEEDS=1..1001` chooses the seeds. Stores, files and keys are real; Raft and the clock are not.
 
@@ -10,6 +11,9 @@ mod cluster;
 mod store;
 mod world;
 
+use std::time::Duration;
+
+use kelson_backup::Keep;
 use world::World;
 
 /// Events between the start and the last questions.
@@ -24,6 +28,7 @@ fn each_restore_is_right_or_refused() {
     let seeds: std::ops::Range<u64> =
         seeds.expect("KELSON_BACKUP_SEEDS has a form such as 1..1001");
     let (mut right, mut refused) = (0, 0);
+    let mut in_span = 0;
     for seed in seeds.clone() {
         println!("KELSON_BACKUP_SEEDS={seed}..{}", seed + 1);
         let mut world = World::new(seed);
@@ -34,7 +39,53 @@ fn each_restore_is_right_or_refused() {
                 (right, refused) = (right + answers.0, refused + answers.1);
             }
         }
+        in_span += ask::span(&mut world);
     }
-    println!("{} seeds: {right} right answers, {refused} refusals", seeds.count());
+    println!(
+        "{} seeds: {right} right answers, {refused} refusals, {in_span} revisions in the span",
+        seeds.count()
+    );
     assert!(right > 0, "nothing was restored");
+}
+
+#[test]
+fn an_ended_timeline_expires_with_the_span() {
+    let mut world = World::new(1);
+    world.keep =
+        Keep { count: 1, time: Duration::from_secs(200), step: Duration::MAX, ..Keep::default() };
+    world.write_and_save(false);
+    world.restore(false);
+    let timelines_after = |world: &mut World, seconds| {
+        world.wait(seconds, false);
+        world.write_and_save(true);
+        let (_, catalog) = world.catalog();
+        assert!(
+            catalog.files.iter().all(|file| catalog.histories.iter().any(|it| it.id == file.line))
+        );
+        catalog.histories.len()
+    };
+    assert_eq!([1, 150, 100].map(|seconds| timelines_after(&mut world, seconds)), [2, 2, 1]);
+}
+
+/// The cluster saves only once a minute while it is idle, and a rehearsal may keep fewer backups.
+#[test]
+fn a_timeline_that_has_just_been_followed_stays() {
+    let mut world = World::new(1);
+    world.keep = Keep { count: 1, step: Duration::MAX, ..Keep::default() };
+    world.restore(false);
+    for _ in 0..4 {
+        world.wait(20, false);
+        world.write_and_save(true);
+    }
+    assert_eq!(world.catalog().1.histories.len(), 2);
+}
+
+#[test]
+fn a_migrated_member_finds_its_timeline_by_its_keys() {
+    let mut world = World::new(1);
+    (0..5).for_each(|_| world.write_and_save(false));
+    world.transfer(true);
+    world.cluster().names.data_dirs = vec!["new".to_owned()];
+    world.write_and_save(false);
+    assert_eq!(world.catalog().1.histories.len(), 1);
 }

@@ -109,6 +109,23 @@ impl Disk {
             raise: Some(raise),
             ..ImportPlan::default()
         };
+        Self::import(snapshot, dir, plan)
+    }
+
+    /// The same state in a new directory, without the log that has led to it.
+    pub(crate) fn transfer(&self, dir: PathBuf) -> Self {
+        let (snapshot, ..) = self.reader.snapshot_for_backup(|_| Ok(())).expect("a snapshot");
+        let chunks = snapshot.chunks.collect::<Result<Vec<_>, _>>().expect("its content");
+        let path = dir.with_extension("db");
+        fs::write(&path, chunks.concat()).expect("writes");
+        Self::import(
+            &path,
+            dir,
+            ImportPlan { applied: self.reader.applied(), ..ImportPlan::default() },
+        )
+    }
+
+    fn import(snapshot: &Path, dir: PathBuf, plan: ImportPlan) -> Self {
         let target = DataDir::open(&dir).expect("a directory");
         import(&Database::open(snapshot).expect("a snapshot"), &target, plan, &mut |_| {})
             .expect("imports");

@@ -34,12 +34,14 @@ pub(crate) struct World {
     pub(crate) strangers: Vec<Branch>,
     /// Some files are lost, so that the place may no longer show which cluster is a stranger.
     pub(crate) has_lost: bool,
-    now: u64,
+    /// The first revision of the present branch that retention has to keep for its span.
+    pub(crate) kept_from: Option<i64>,
+    pub(crate) now: u64,
     cluster: Option<Cluster>,
     /// A copy of the stopped member, and what it had been through.
     copy: Option<(PathBuf, kelson_backup::Cluster, Branch)>,
     trouble: Trouble,
-    keep: Keep,
+    pub(crate) keep: Keep,
     /// All secret keys, the newest first. The members have only the newest, or only its public key.
     secrets: Vec<age::x25519::Identity>,
     runtime: Runtime,
@@ -52,6 +54,7 @@ impl World {
         let keep = Keep {
             count: random.usize(1..8),
             daily: random.usize(..3),
+            time: Duration::from_secs(random.choice([0, 15, 100]).expect("a number")),
             step: Duration::MAX,
             ..Keep::default()
         };
@@ -61,6 +64,7 @@ impl World {
             left: Vec::new(),
             strangers: Vec::new(),
             has_lost: false,
+            kept_from: None,
             now: 1_800_000_000,
             cluster: None,
             copy: None,
@@ -128,7 +132,7 @@ impl World {
 
     pub(crate) fn step(&mut self) {
         let (now, mut random) = (self.now, self.random.fork());
-        let (event, happen): (_, &dyn Fn(&mut Self)) = match self.random.u8(..100) {
+        let (event, happen): (_, &dyn Fn(&mut Self)) = match self.random.u8(..108) {
             0..28 => ("write", &|world| world.cluster().write(&mut random.clone(), now)),
             28..48 => ("second", &|world| world.wait(1, false)),
             48..62 => ("ship", &|world| world.save(false)),
@@ -149,6 +153,12 @@ impl World {
             94 if random.u8(..4) == 0 => {
                 ("flood", &|world| world.cluster().flood(&mut random.clone(), now))
             }
+            100..102 => ("crash loop", &Self::crash_loop),
+            102..104 => {
+                ("manual backups", &|world| (0..3).for_each(|_| world.write_and_save(true)))
+            }
+            104..106 => ("migration", &|world| world.transfer(true)),
+            106..108 => ("snapshot to a new leader", &|world| world.transfer(false)),
             _ => ("trouble", &Self::change_trouble),
         };
         happen(self);
@@ -161,7 +171,7 @@ impl World {
         ));
     }
 
-    fn wait(&mut self, seconds: u64, is_stuck: bool) {
+    pub(crate) fn wait(&mut self, seconds: u64, is_stuck: bool) {
         let (before, now) = (self.now, self.now + seconds);
         // The leader looks several times in a second.
         if !is_stuck {
@@ -187,6 +197,7 @@ impl World {
         let (before, now) = (self.now, self.now.saturating_add_signed(by));
         // A short jump ahead cannot be told from a pause.
         self.cluster().wait(before.min(now)..=now, false);
+        self.kept_from = None;
         self.now = now;
     }
 
@@ -205,7 +216,48 @@ impl World {
                 "{latest:?} instead of {at}: {:#?}",
                 self.story
             );
+            self.kept_from.get_or_insert(at);
+            // Only the loss of a record, or the same story on another disk, may part a branch.
+            let timelines = self.cluster().branch.histories.len();
+            assert!(
+                timelines == 1 || self.has_lost || !self.left.is_empty(),
+                "{timelines} timelines: {:#?}",
+                self.story
+            );
         }
+    }
+
+    pub(crate) fn write_and_save(&mut self, is_due: bool) {
+        let mut random = self.random.fork();
+        let now = self.now;
+        self.cluster().write(&mut random, now);
+        self.save(is_due);
+    }
+
+    /// Each start loses the changes of leases that were not saved, and a backup has to close that gap.
+    fn crash_loop(&mut self) {
+        for _ in 0..self.random.u8(2..5) {
+            let mut random = self.random.fork();
+            let now = self.now;
+            self.cluster().write(&mut random, now);
+            let (disk, names, branch) = self.cluster.take().expect("it runs").stop();
+            self.cluster = Some(Cluster::start(Disk::open(disk.close()), names, branch));
+            self.write_and_save(false);
+        }
+    }
+
+    pub(crate) fn transfer(&mut self, is_migration: bool) {
+        let dir = self.new_dir();
+        let has_followed = !is_migration || self.random.bool();
+        let mut cluster = self.cluster.take().expect("it runs").transfer(dir, has_followed);
+        cluster.names.data_dirs.rotate_left(1);
+        self.cluster = Some(cluster);
+    }
+
+    /// Saves all that there is, so that each revision is either restorable or in a gap.
+    pub(crate) fn settle(&mut self) {
+        self.trouble = Trouble::None;
+        self.save(false);
     }
 
     fn save_of(&mut self, cluster: &mut Cluster, is_due: bool) {
@@ -240,7 +292,11 @@ impl World {
         let files = fs::read_dir(self.path("place")).expect("lists").flatten();
         // Ids of timelines are drawn by the product, so only the beginning of a name follows from the seed.
         let files = BTreeSet::from_iter(files.map(|entry| entry.path()));
-        fs::remove_file(self.random.choice(files).unwrap_or_default()).expect("removes");
+        let Some(lost) = self.random.choice(files) else { return };
+        if !lost.to_string_lossy().contains(".changes") {
+            self.kept_from = None;
+        }
+        fs::remove_file(lost).expect("removes");
         self.has_lost = true;
     }
 
@@ -273,6 +329,7 @@ impl World {
         let (disk, _, branch) = self.cluster.replace(next).expect("it runs").stop();
         disk.close();
         self.left.push(branch);
+        self.kept_from = None;
     }
 
     fn roll_back(&mut self) {
@@ -312,7 +369,7 @@ impl World {
     }
 
     /// Restores some revision of the cluster, in its place or beside it.
-    fn restore(&mut self, is_rehearsal: bool) {
+    pub(crate) fn restore(&mut self, is_rehearsal: bool) {
         let (repository, catalog) = self.catalog();
         let own = self.cluster().branch.clone();
         let branch =

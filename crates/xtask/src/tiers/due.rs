@@ -8,7 +8,7 @@ const CONSENSUS: &[&str] = &["simulation", "soak"];
 
 /// Each row that is a prefix of a changed path counts. A path without a row, such as `Cargo.lock`,
 /// makes every step due.
-pub(super) const TABLE: [(&str, &[&str]); 23] = [
+pub(super) const TABLE: [(&str, &[&str]); 24] = [
     ("crates/raft/", CONSENSUS),
     ("crates/raft/src/etcd/", &["etcd"]),
     ("crates/raft/src/offline/", &["etcd", "operator"]),
@@ -22,7 +22,7 @@ pub(super) const TABLE: [(&str, &[&str]); 23] = [
     ("crates/server/src/watch/", &["soak"]),
     ("crates/server/src/lease/", &["soak"]),
     ("crates/server/src/report/", &["doctor", "status-page"]),
-    ("crates/backup/", &["crates", "members"]),
+    ("crates/backup/", &["crates", "members", "kube-undelete"]),
     ("crates/http2/", &["clients", "fuzzers"]),
     ("crates/net/", &["clients", "faults"]),
     ("crates/config/", &["etcd"]),
@@ -30,6 +30,7 @@ pub(super) const TABLE: [(&str, &[&str]); 23] = [
     ("crates/lab/", &["members"]),
     ("crates/cli/", &["members"]),
     ("crates/commands/", &["members"]),
+    ("crates/commands/src/backup/", &["kube-undelete"]),
     ("crates/commands/src/ctl/", &["clients"]),
     ("crates/commands/src/mirror/", &["etcd"]),
 ];

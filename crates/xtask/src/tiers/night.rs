@@ -149,8 +149,8 @@ mod tests {
     }
 
     #[test]
-    fn the_budgets_are_those_of_the_manual_and_add_up_to_100_minutes() {
-        assert_eq!(STEPS.iter().map(|(_, minutes, _)| minutes).sum::<u64>(), 100);
+    fn the_budgets_are_those_of_the_manual_and_add_up_to_106_minutes() {
+        assert_eq!(STEPS.iter().map(|(_, minutes, _)| minutes).sum::<u64>(), 106);
         let manual =
             dist::read(&root().join("CONTRIBUTING.md")).expect("the page").replace('*', "");
         for (name, minutes, _) in STEPS {

@@ -16,7 +16,7 @@ use crate::{faults, guarantees, kube, operator, pasts, sabotage};
 /// A name, the budget in minutes, and the test.
 pub(super) type NightlyStep = (&'static str, u64, fn(&Budget) -> Result<(), String>);
 
-pub(super) const STEPS: [NightlyStep; 23] = [
+pub(super) const STEPS: [NightlyStep; 24] = [
     ("packages", 1, |budget| budget.build(shipped).and_then(|_| dist::run(Default::default()))),
     ("promises", 15, promises),
     ("crates", 5, crates),
@@ -34,6 +34,11 @@ pub(super) const STEPS: [NightlyStep; 23] = [
     }),
     ("kube-swap", 3, |budget| apiserver(budget, "TestSwapUnderAPIServer", kube::CURRENT)),
     ("kube-failover", 2, |budget| apiserver(budget, "TestFailover", kube::CURRENT)),
+    ("kube-undelete", 6, |budget| {
+        let server = budget.build(shipped)?;
+        budget.build(|| kube::with_controllers(&server, "^$"))?;
+        kube::with_controllers(&server, "TestUndelete")
+    }),
     ("status-page", 2, status_page),
     ("pasts", 2, histories),
     ("upgrade", 4, upgrade),

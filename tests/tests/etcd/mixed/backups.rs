@@ -3,6 +3,8 @@
 use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::run;
 
+use serde_json::Value;
+
 use super::{Mixed, retry};
 
 #[test]
@@ -39,4 +41,39 @@ fn one_member_makes_the_backups_while_an_etcd_leads() {
         false => Err(mixed.cluster.log_tail(higher)),
     });
     run(&kelson_binary(), ["backup", "verify", "--from", &place]).ok();
+}
+
+/// Each member takes the duty as it is migrated. Its log begins after the last saved change then.
+#[test]
+fn a_rolling_migration_keeps_one_timeline_without_a_gap() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let from = format!("--from={}", folder.path().display());
+    let list = || -> Value {
+        let said = run(&kelson_binary(), ["backup", "list", &from, "-w=json"]).ok();
+        serde_json::from_str(&said).expect("JSON")
+    };
+    let mut mixed = Mixed::start("3.7", 3, &[]);
+    let mut members = [0, 1, 2];
+    members
+        .sort_by_cached_key(|member| u64::from_str_radix(&mixed.id(*member), 16).expect("an id"));
+    let [last, second, first] = members;
+    mixed.lead(last);
+    mixed.cluster.become_of(&kelson_binary());
+    for (member, other) in [(first, last), (second, last), (last, first)] {
+        mixed.cluster.stop(member);
+        mixed.ctl(other, &["lease", "grant", "600"]);
+        mixed.ctl(other, &["put", "meanwhile", "x"]);
+        mixed.cluster.spawn_with(member, &[from.replace("--from", "--backup-to")]);
+        mixed.wait_healthy(member);
+        retry(|| {
+            if list()["backups"][0]["verified"] == true { Ok(()) } else { Err("no backup".into()) }
+        });
+        let revision = &mixed.json(other, &["put", "key", "x"])["header"]["revision"];
+        retry(|| match list() {
+            list if list["windows"][0]["until"]["revision"] == *revision => Ok(()),
+            list => Err(list.to_string()),
+        });
+    }
+    let list = list();
+    assert!(list["timelines"][1].is_null() && list["gaps"][0].is_null(), "{list}");
 }

@@ -65,6 +65,48 @@ fn a_cluster_that_kelson_has_founded_goes_to_etcd() {
     mixed.assert_same();
 }
 
+#[test]
+fn a_rollback_goes_to_the_release_that_was_migrated() {
+    let mut mixed = Mixed::start("3.5", 1, &[]);
+    let release = mixed.release;
+    mixed.ctl(0, &["put", "a", "b"]);
+    let dir = mixed.cluster.data_dir(0);
+    let export = |words: &[&str]| {
+        run(
+            &kelson_binary(),
+            [&["export", "--data-dir", &dir.display().to_string()], words].concat(),
+        )
+    };
+    let migrate = |mixed: &mut Mixed| {
+        mixed.swap_in(0);
+        retry(|| match kelson_testkit::http::http_get(mixed.cluster.client_port(0), "/version") {
+            Some((_, text)) if text.contains("\"etcdcluster\":\"3.7.") => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    };
+    migrate(&mut mixed);
+    // etcd's files may be deleted.
+    mixed.cluster.stop(0);
+    std::fs::remove_dir_all(dir.join("member.etcd")).expect("removes");
+    let copy = export(&["--to", &mixed.cluster.dir().join("copy").display().to_string()]);
+    assert!(copy.err.contains(&format!("is for etcd {release}")), "{copy:?}");
+    mixed.start_kelson(0);
+    assert!(
+        mixed.kelson(0, &["hand-back", "m0"]).ok().contains(&format!("accepts etcd {release} now"))
+    );
+    mixed.cluster.stop(0);
+    assert!(export(&["--in-place"]).ok().starts_with(&format!("start etcd {release} on")));
+    mixed.start_etcd(0);
+    assert_eq!(mixed.ctl(0, &["get", "a"]), "a\nb\n");
+
+    migrate(&mut mixed);
+    mixed.kelson(0, &["hand-back", "m0", "--etcd-version=3.7"]).ok();
+    mixed.cluster.stop(0);
+    export(&["--in-place"]).ok();
+    let refused = export(&["--in-place", "--etcd-version=3.5"]).failure(1);
+    assert!(refused.contains("etcd 3.5 does not start on these files"), "{refused}");
+}
+
 /// The member that stays is no majority, so it cannot learn of the etcd again from a leader.
 #[test]
 fn one_of_two_goes_back_although_the_other_is_killed_at_once() {

@@ -51,7 +51,7 @@ fn a_moment_is_found_by_revision_time_and_deletion() {
     assert_eq!(text, format!("k was deleted by revision 22 at {}", time(22)));
     assert_eq!(base(points.before_delete(b"", true).expect("a prefix").0), (10, 21));
     let never = points.before_delete(b"other", false).expect_err("it was never there");
-    assert_eq!(never.to_string(), "no deletion of the key other is known");
+    assert!(never.to_string().starts_with("no deletion of the key other is known"), "{never}");
     let ranges = points.ranges().expect("reads");
     let ranges: Vec<_> = ranges.iter().map(|range| (range.from, range.until)).collect();
     assert_eq!(ranges, [((time(10), 10), (time(30), 30))]);
@@ -59,7 +59,7 @@ fn a_moment_is_found_by_revision_time_and_deletion() {
 
 #[test]
 fn deletions_of_a_prefix_count_as_one_until_a_pause_or_a_new_key() {
-    let before = |changes: &[(i64, &str)]| {
+    let find = |changes: &[(i64, &str)]| {
         let dir = tempfile::tempdir().expect("a directory");
         let repository = at(dir.path());
         // Two leaders have saved revisions 181 to 190.
@@ -69,8 +69,14 @@ fn deletions_of_a_prefix_count_as_one_until_a_pause_or_a_new_key() {
                 let Some(row) = block.rows.iter_mut().find(|row| row.revision == *revision) else {
                     continue;
                 };
-                let (key, version) =
-                    (format!("shop/{revision}").into(), i64::from(*change == "made"));
+                let (key, version) = (
+                    format!(
+                        "shop/{}",
+                        change.strip_prefix("made ").map_or(revision.to_string(), str::to_owned)
+                    )
+                    .into(),
+                    i64::from(change.starts_with("made")),
+                );
                 row.kv = KeyValue { key, version, ..KeyValue::default() }.encode_to_vec().into();
                 row.tombstone = change.starts_with("deleted");
                 if *change == "deleted with another" {
@@ -88,16 +94,21 @@ fn deletions_of_a_prefix_count_as_one_until_a_pause_or_a_new_key() {
         }
         let backups = [found(10, X)];
         let points = RecoveryPoints::new(&repository, &backups).expect("reads");
-        let (point, text) = points.before_delete(b"shop/", true).expect("it was deleted");
-        (point.revision, text)
+        let found = points.before_delete(b"shop/", true);
+        found.map(|(point, text)| (point.revision, text)).map_err(|error| error.to_string())
     };
+    let before = |changes: &[(i64, &str)]| find(changes).expect("it was deleted");
     let deleted = |revision| (revision, "deleted");
     let (revision, text) =
         before(&[deleted(20), deleted(130), (150, "changed"), deleted(185), deleted(195)]);
     assert_eq!(revision, 129, "{text}");
     assert!(text.contains(", and 2 more with the prefix since revision 130 at "), "{text}");
     assert!(before(&[(170, "deleted with another")]).1.contains(", and 1 more"));
-    assert_eq!(before(&[deleted(170), (175, "made"), deleted(185), deleted(195)]).0, 184);
+    assert_eq!(before(&[deleted(170), (175, "made 170"), deleted(185), deleted(195)]).0, 184);
+    assert_eq!(before(&[deleted(20), (175, "made"), deleted(185)]).0, 184);
+    let part = find(&[deleted(160), deleted(170), (175, "made 170"), deleted(185)])
+        .expect_err("160 would stay lost");
+    assert!(part.contains("--to-revision 159") && part.contains("--to-revision 184"), "{part}");
     assert_eq!(before(&[deleted(170), deleted(185), (195, "made")]).0, 169);
 }
 

@@ -86,6 +86,8 @@ fn each_problem_is_found_by_itself() {
     assert_eq!(codes(|_, leader| leader.backups = failing), "backup-failure");
     let gap = Some(Backups { gaps: 1, ..Backups::default() });
     assert_eq!(codes(|_, leader| leader.backups = gap), "backup-gap");
+    let unshared = Some(Backups { unshared: Some("it lacks it".to_owned()), ..Backups::default() });
+    assert_eq!(codes(|_, leader| leader.backups = unshared), "backup-repository");
 }
 
 #[test]
