@@ -16,7 +16,7 @@ use super::disk::{Disk, LogFile, write_all};
 use super::segment::{SPARES_MAX, Segment, UNFINISHED_NAME, spare_name};
 
 /// Zeros written between two syncs. The step is small, so that the writer's fdatasync does not wait
-/// long for the disk.
+/// long for the disk. Once the writer waits for the spare itself, one sync covers the rest.
 const FILL_STEP_BYTES: usize = 1 << 20;
 
 /// Pause after a failed attempt to create or remove a file. The usual cause is a full disk.
@@ -43,6 +43,8 @@ struct SparesState {
     /// Length that the writer waits for if an entry needs a longer segment than usual, otherwise 0.
     /// Unit: bytes.
     long_bytes: u64,
+    /// The writer has found no spare, and waits for one.
+    is_awaited: bool,
     failed: bool,
     stop: bool,
     /// The helper thread is waiting for work.
@@ -95,6 +97,7 @@ impl Spares {
     pub(super) fn take(&self, bytes: u64, wait: Duration) -> Option<Spare> {
         let mut state = self.state.lock();
         if state.find(bytes).is_none() {
+            state.is_awaited = true;
             if bytes > self.usual_bytes {
                 state.long_bytes = bytes;
                 self.changed.notify_all();
@@ -106,6 +109,7 @@ impl Spares {
         let at = state.find(bytes)?;
         let spare = state.ready.remove(at)?;
         state.long_bytes = 0;
+        state.is_awaited = false;
         state.taken = Some(spare.path.clone());
         drop(state);
         self.changed.notify_all();
@@ -233,7 +237,8 @@ impl Spares {
 
     fn make(&self, name: PathBuf, bytes: u64) -> io::Result<Spare> {
         let unfinished = self.dir.join(UNFINISHED_NAME);
-        let made = fill(self.disk.as_ref(), &unfinished, bytes).and_then(|file| {
+        let is_awaited = || self.state.lock().is_awaited;
+        let made = fill(self.disk.as_ref(), &unfinished, bytes, is_awaited).and_then(|file| {
             self.disk.rename(&unfinished, &name)?;
             self.disk.sync_dir(&self.dir)?;
             Ok(Spare { path: name, file, bytes })
@@ -264,15 +269,43 @@ impl Spares {
 
 /// Creates a file of this length and fills it with zeros, so that all its blocks are allocated and
 /// durable.
-pub(super) fn fill(disk: &dyn Disk, path: &Path, bytes: u64) -> io::Result<Arc<dyn LogFile>> {
+pub(super) fn fill(
+    disk: &dyn Disk,
+    path: &Path,
+    bytes: u64,
+    is_awaited: impl Fn() -> bool,
+) -> io::Result<Arc<dyn LogFile>> {
     let file = disk.create(path)?;
     let zeros = vec![0; FILL_STEP_BYTES.min(bytes as usize)];
     let mut offset = 0;
     while offset < bytes {
         let step = (bytes - offset).min(zeros.len() as u64);
         write_all(file.as_ref(), &zeros[..step as usize], offset)?;
-        file.sync_data()?;
         offset += step;
+        if offset == bytes || !is_awaited() {
+            file.sync_data()?;
+        }
     }
     Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::sim::{DiskCall, SimDisk};
+    use super::*;
+
+    #[test]
+    fn a_spare_for_which_the_writer_waits_takes_one_sync() {
+        const STEPS: usize = 8;
+        let bytes = (STEPS * FILL_STEP_BYTES) as u64;
+        let disk = SimDisk::new();
+        let spares = Spares::new(Arc::new(disk.clone()), "wal".into(), bytes);
+        let syncs = || disk.calls().iter().filter(|it| matches!(it, DiskCall::SyncData(_))).count();
+        assert!(spares.take(bytes, Duration::ZERO).is_none());
+        spares.step(None, Some("wal/first".into()), Some(bytes));
+        assert_eq!(syncs(), 1);
+        assert!(spares.take(bytes, Duration::ZERO).is_some());
+        spares.step(None, Some("wal/second".into()), Some(bytes));
+        assert_eq!(syncs(), 1 + STEPS, "nobody waits for this one");
+    }
 }

@@ -441,7 +441,7 @@ pub(super) fn create_first(
         bytes: options.first_segment_bytes(),
     };
     let unfinished = options.dir.join(UNFINISHED_NAME);
-    let file = fill(disk, &unfinished, header.bytes)?;
+    let file = fill(disk, &unfinished, header.bytes, || true)?;
     let (first_block, position) = first_block(&header, None, LogId::default());
     write_all(file.as_ref(), &first_block, 0)?;
     file.sync_data()?;
