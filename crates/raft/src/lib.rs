@@ -9,7 +9,7 @@
 //! - `storage`: openraft's log and state machine, the callers that wait for them, the status.
 //! - `snapshot`: sends and receives the whole state, and purges the log that it replaces.
 //! - `requests`: passes writes and linearizable reads to the leader.
-//! - `membership`: starts, elections and membership changes.
+//! - `membership`: starts, elections, hand-overs and membership changes.
 //! - `transport`: openraft's messages to other members, and the service that answers theirs.
 //! - `offline`: opens, makes, takes over, exports, checks and recovers the files of a member that does
 //!   not run.
@@ -52,6 +52,7 @@ pub use self::core::propose_error::ProposeError;
 pub use etcd::message as etcd_message;
 pub use former_paths::*;
 pub use membership::member_change::MemberChange;
+pub use membership::succession::Opinions;
 pub use node::{Ending, FailoverState, Node, is_repairing};
 pub use offline::check::{CheckReport, check};
 pub use offline::dump::{DecodedRecord, DumpError, decode_log};

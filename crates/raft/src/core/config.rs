@@ -164,6 +164,7 @@ impl NodeConfig {
             election_timeout_min: election_timeout - 1,
             // For this time after a heartbeat, a member votes for no other candidate.
             election_timeout_max: election_timeout,
+            // Except after a failed `transfer`.
             enable_elect: false,
             enable_heartbeat: false,
             enable_pre_vote: Some(true),

@@ -14,7 +14,9 @@ pub(crate) struct DiskBacklog {
     /// Counts the finished operations of the log.
     pub(crate) finished: AtomicU64,
     pub(crate) stall_ms: AtomicU64,
-    /// The disk has stalled, and the member cannot apply any more.
+    /// The disk has stalled, and the member has no room for more. Another one should lead.
+    pub(crate) is_stuck: AtomicBool,
+    /// It has been stuck for so long that it refuses requests.
     pub(crate) is_exhausted: AtomicBool,
 }
 

@@ -56,7 +56,8 @@ pub(crate) struct Progress {
     leader_contact_ms: AtomicU64,
     /// Time of the last vote for another member, in the same form.
     vote_ms: AtomicU64,
-    vote_save: Mutex<VoteSave>,
+    is_saving_vote: AtomicBool,
+    heard: Mutex<Option<Heard>>,
     /// The highest `last_index` since the start. The log is cut before a snapshot replaces it.
     highest_index: AtomicU64,
     /// The term and the id of the last leader that this member knows to be elected.
@@ -65,24 +66,21 @@ pub(crate) struct Progress {
     /// The last term whose leader was found to have no process, and how often that has happened.
     pub(crate) crashed_term: AtomicU64,
     pub(crate) leader_crashes: AtomicU64,
+    /// The term of a leader whose host does not answer; 0 once it does.
+    pub(crate) vanished_term: AtomicU64,
     pub(crate) avoids_leadership: AtomicBool,
     /// The others reach this member through a proxy.
     pub(crate) is_proxied: AtomicBool,
     pub(crate) disk: DiskBacklog,
 }
 
-/// How long the disk takes to save a vote.
-#[derive(Debug, Default)]
-struct VoteSave {
-    /// When the save that is under way began.
-    since: Option<Instant>,
-    /// The duration of the last one.
-    last: Duration,
+/// The arrival of the last message from a leader. Unlike a contact, it does not wait for the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Heard {
+    pub(crate) leader: u64,
+    pub(crate) term: u64,
+    pub(crate) at: Instant,
 }
-
-/// How many votes are saved one after another in an election: the candidate's, the voter's, and the
-/// new leader's.
-const VOTE_SAVES_PER_ELECTION: u32 = 3;
 
 /// The voters. In a joint configuration there are two sets, and a majority of each must agree.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -145,12 +143,14 @@ impl Progress {
             at_start: LogId { term: voted_term, index: last.index },
             leader_contact_ms: AtomicU64::new(0),
             vote_ms: AtomicU64::new(0),
-            vote_save: Mutex::default(),
+            is_saving_vote: AtomicBool::new(false),
+            heard: Mutex::default(),
             highest_index: AtomicU64::new(last.index.max(applied.index)),
             elected: Mutex::default(),
             new_term_applied: Notify::new(),
             crashed_term: AtomicU64::new(0),
             leader_crashes: AtomicU64::new(0),
+            vanished_term: AtomicU64::new(0),
             avoids_leadership: AtomicBool::new(false),
             is_proxied: AtomicBool::new(false),
             disk: DiskBacklog::default(),
@@ -329,6 +329,21 @@ impl Progress {
         self.leader_contact_ms.fetch_max(self.millis_since_start(), Ordering::AcqRel);
     }
 
+    /// Records the arrival of a message from a leader, unless a later term is known.
+    pub(crate) fn note_heard(&self, vote: &Vote) {
+        let term = vote.leader_id.term;
+        let mut heard = self.heard.lock();
+        if term >= self.voted_term() && heard.is_none_or(|heard| heard.term <= term) {
+            *heard = Some(Heard { leader: vote.leader_id.voted_for, term, at: Instant::now() });
+        }
+    }
+
+    /// The last message from a leader, if it has arrived within this time and its term is not over.
+    pub(crate) fn heard_within(&self, time: Duration) -> Option<Heard> {
+        let heard = *self.heard.lock();
+        heard.filter(|heard| heard.term >= self.voted_term() && heard.at.elapsed() < time)
+    }
+
     fn millis_since_start(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX - 1) + 1
     }
@@ -348,25 +363,25 @@ impl Progress {
 
     /// Call this before a vote is saved, and [`Progress::end_vote_save`] afterwards.
     pub(crate) fn begin_vote_save(&self) {
-        self.vote_save.lock().since = Some(Instant::now());
+        self.is_saving_vote.store(true, Ordering::SeqCst);
     }
 
     pub(crate) fn end_vote_save(&self) {
-        let mut vote_save = self.vote_save.lock();
-        if let Some(since) = vote_save.since.take() {
-            vote_save.last = since.elapsed();
+        // The candidate gets this vote only now, so the wait for its victory begins now.
+        if self.awaits_leader() && self.candidate_term() == 0 {
+            self.vote_ms.fetch_max(self.millis_since_start(), Ordering::AcqRel);
         }
+        self.is_saving_vote.store(false, Ordering::SeqCst);
     }
 
     pub(crate) fn is_saving_vote(&self) -> bool {
-        self.vote_save.lock().since.is_some()
+        self.is_saving_vote.load(Ordering::SeqCst)
     }
 
-    /// How long the disks hold up an election, judged by the disk of this member; at most `max`.
-    pub(crate) fn disk_delay(&self, max: Duration) -> Duration {
-        let vote_save = self.vote_save.lock();
-        let under_way = vote_save.since.map(|since| since.elapsed()).unwrap_or_default();
-        vote_save.last.max(under_way).saturating_mul(VOTE_SAVES_PER_ELECTION).min(max)
+    /// How many terms have begun since the last one with a leader, or since the start.
+    pub(crate) fn terms_without_leader(&self) -> u64 {
+        let elected = self.elected.lock().map_or(0, |(term, _)| term);
+        self.voted_term().saturating_sub(elected.max(self.at_start.term))
     }
 
     /// Time since the last contact from a leader; `None` = never.

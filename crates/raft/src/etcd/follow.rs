@@ -169,6 +169,7 @@ async fn accept(
     {
         return false;
     }
+    local.progress.note_heard(&vote);
     let request = AppendEntriesRequest {
         vote,
         prev_log_id: previous.and_then(raft_log_id),

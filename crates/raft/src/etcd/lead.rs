@@ -35,7 +35,7 @@ pub(super) async fn propose(link: &EtcdLink, entry: RaftEntry) {
         loop {
             let leader = next_leader(local).await.map_err(text)?;
             if leader != local.identity.member_id {
-                match local.forwarder.forward_batch(leader, commands.0.clone()).await {
+                match local.forwarder.forward_batch(leader, commands.0.clone(), None).await {
                     Err(ProposeError::NotProposed(Error::NotLeader)) => {}
                     _ => return Ok(()),
                 }
@@ -80,7 +80,7 @@ async fn change_members(link: &EtcdLink, entry: RaftEntry) -> Result<(), String>
             }
             leader if local.peers.link_to_etcd(leader).is_some() => {
                 let passed =
-                    local.forwarder.forward_batch(leader, with_original(&[], Some(entry)).0);
+                    local.forwarder.forward_batch(leader, with_original(&[], Some(entry)).0, None);
                 return passed.await.map_err(|error| error.to_string());
             }
             _ => return Err("it changes the members, and another Kelson leads".to_owned()),

@@ -2,7 +2,8 @@
 //! campaign after one election timeout without a leader, at staggered times: two simultaneous
 //! candidates on a slow network would both lose. On a network with a high latency, these times are
 //! still too close together, so a voter also gives way to one whose turn comes earlier. A candidate
-//! that has lost campaigns again soon.
+//! that has lost campaigns again soon. One that waits for a voter's disk does not: its request lasts as
+//! long as its term, and no timeout here depends on this member's own disk.
 //!
 //! openraft's own timer uses one setting for both the pause between elections and the timeout of a
 //! vote request. That is too long for nearby members, or too short for distant ones and slow disks.
@@ -18,14 +19,14 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::core::progress::Progress;
+use crate::core::progress::{Heard, Progress};
 use crate::peers::Peers;
 use crate::storage::state_machine::Raft;
 
 /// How many times per election timeout the state of a running election is checked.
 const CHECKS_PER_ELECTION: u32 = 50;
-/// How many election timeouts an election takes at most when disks are slow.
-const DISK_ELECTION_TIMEOUTS: u32 = 5;
+/// How often the wait for slow voters doubles while one term after the other ends without a leader.
+const WAIT_DOUBLINGS: u64 = 3;
 
 /// This member's vote requests that are not answered yet, and the members that ask for its vote.
 #[derive(Debug, Default)]
@@ -33,6 +34,8 @@ pub(crate) struct VoteRequests {
     under_way: AtomicUsize,
     /// The term of the last vote request that was not a pre-vote.
     term: AtomicU64,
+    /// The term and the time of each unanswered request that is not a pre-vote, by voter.
+    unanswered: Mutex<BTreeMap<u64, (u64, Instant)>>,
     /// Whether a member has refused its pre-vote.
     is_pre_vote_refused: AtomicBool,
     /// When this member last granted a pre-vote, for each candidate.
@@ -54,15 +57,36 @@ impl Default for Predecessors {
 }
 
 /// One vote request. Drop it when the request has ended in any way.
-pub(crate) struct VoteRequestGuard(Arc<VoteRequests>);
+pub(crate) struct VoteRequestGuard {
+    requests: Arc<VoteRequests>,
+    voter: u64,
+    /// `None` for a pre-vote.
+    term: Option<u64>,
+}
 
 impl VoteRequests {
-    pub(crate) fn begin(self: &Arc<Self>, term: u64, is_pre_vote: bool) -> VoteRequestGuard {
+    pub(crate) fn begin(
+        self: &Arc<Self>,
+        voter: u64,
+        term: u64,
+        is_pre_vote: bool,
+    ) -> VoteRequestGuard {
         self.under_way.fetch_add(1, Ordering::AcqRel);
         if !is_pre_vote {
             self.term.fetch_max(term, Ordering::AcqRel);
+            self.unanswered.lock().insert(voter, (term, Instant::now()));
         }
-        VoteRequestGuard(self.clone())
+        VoteRequestGuard { requests: self.clone(), voter, term: (!is_pre_vote).then_some(term) }
+    }
+
+    /// Whether this voter has yet to answer the request of this term.
+    pub(crate) fn is_unanswered(&self, voter: u64, term: u64) -> bool {
+        self.unanswered.lock().get(&voter).is_some_and(|(asked, _)| *asked == term)
+    }
+
+    /// Whether a request of this term is unanswered, and younger than `time`.
+    fn is_awaited(&self, term: u64, time: Duration) -> bool {
+        self.unanswered.lock().values().any(|(asked, at)| *asked == term && at.elapsed() < time)
     }
 
     /// Records that a member refused the pre-vote. It may have heard from the lost leader a moment
@@ -94,7 +118,11 @@ impl VoteRequests {
 
 impl Drop for VoteRequestGuard {
     fn drop(&mut self) {
-        self.0.under_way.fetch_sub(1, Ordering::AcqRel);
+        let mut unanswered = self.requests.unanswered.lock();
+        if unanswered.get(&self.voter).map(|(term, _)| *term) == self.term {
+            unanswered.remove(&self.voter);
+        }
+        self.requests.under_way.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -137,7 +165,14 @@ impl Turn {
 pub(crate) struct Signals {
     /// By sender.
     pub(super) streams: Mutex<BTreeMap<u64, Streams>>,
-    pub(super) stream_ended: Notify,
+    /// A stream has ended, or the leader's host does not answer.
+    pub(super) leader_suspected: Notify,
+    /// The term of the leader whose host is probed whenever it falls silent.
+    pub(super) probed_term: AtomicU64,
+    /// The leader's last message before its host stopped answering.
+    pub(super) vanished_after: Mutex<Option<Heard>>,
+    /// The last term in which this member has ended its leader's lease early.
+    pub(super) unleased_term: AtomicU64,
     pub(crate) refused_candidate: Notify,
 }
 
@@ -201,7 +236,7 @@ impl Campaign {
         loop {
             let has_refused = tokio::select! {
                 biased;
-                () = self.signals.stream_ended.notified() => {
+                () = self.signals.leader_suspected.notified() => {
                     self.replace_crashed_leader().await;
                     continue;
                 }
@@ -227,12 +262,10 @@ impl Campaign {
                 continue;
             }
             may_go_next = false;
-            if self.progress.awaits_leader() {
-                let elected = last_contact + self.election_timeout + self.disk_delay();
-                if Instant::now() < elected {
-                    due = elected + turn.delay;
-                    continue;
-                }
+            // A pre-vote would wait for the save, and then depose the candidate that gets this vote.
+            if self.progress.is_saving_vote() {
+                due = self.next_attempt();
+                continue;
             }
             let state = self.raft.server_metrics().borrow_watched().state;
             if state == ServerState::Shutdown {
@@ -280,18 +313,25 @@ impl Campaign {
         true
     }
 
-    /// Whether the candidate that has this member's vote may have won, and only waits for the disks. A
-    /// rival that got a pre-vote now would depose it.
-    pub(crate) fn awaits_disks(&self) -> bool {
-        self.progress.awaits_leader() && self.progress.last_contact().elapsed() < self.disk_delay()
+    /// Whether an election is under way that may still be won, so that `rival` must not begin another.
+    /// The candidate that has this member's vote is no rival.
+    pub(crate) fn awaits_election(&self, rival: u64) -> bool {
+        let chosen = self.raft.server_metrics().borrow_watched().vote.leader_id.voted_for;
+        let has_just_voted = self.progress.awaits_leader()
+            && self.progress.last_contact().elapsed() < self.election_timeout / 2;
+        has_just_voted && rival != chosen || self.awaits_votes()
     }
 
-    /// How long the disks hold up an election.
-    fn disk_delay(&self) -> Duration {
-        self.progress.disk_delay(self.election_timeout * DISK_ELECTION_TIMEOUTS)
+    /// Whether this member is a candidate that still waits for slow voters. The wait has an end, because
+    /// a hung disk must not keep the others from electing without it. It doubles, because the voters
+    /// may all be slow.
+    fn awaits_votes(&self) -> bool {
+        let doublings = self.progress.terms_without_leader().saturating_sub(1).min(WAIT_DOUBLINGS);
+        let wait = self.election_timeout * (1 << doublings);
+        self.vote_requests.is_awaited(self.progress.candidate_term(), wait)
     }
 
-    /// Waits until an election is won or lost, but at most as long as a vote request. If a member
+    /// Waits until an election is won or lost, or its voters have had their time. If a member
     /// refused its pre-vote, this waits only a quarter of an election timeout, so that members that
     /// do not answer cannot delay the next attempt. Votes that arrive later still count.
     async fn wait_for_outcome(&self, former_term: u64) {
@@ -302,8 +342,8 @@ impl Campaign {
             // There is a moment without any request between the last pre-vote and the first vote.
             let candidate_term = self.progress.candidate_term();
             let is_asked = candidate_term != former_term;
-            let limit = if is_asked { self.disk_delay() } else { Duration::ZERO };
-            if begun.elapsed() >= self.election_timeout + limit {
+            let may_win = is_asked && self.progress.is_saving_vote() || self.awaits_votes();
+            if begun.elapsed() >= self.election_timeout && !may_win {
                 return;
             }
             let is_decided = self.vote_requests.is_decided(candidate_term);
@@ -326,16 +366,30 @@ mod tests {
     #[test]
     fn a_round_is_decided_when_all_have_answered() {
         let requests = Arc::new(VoteRequests::default());
-        let first = requests.begin(5, true);
+        let first = requests.begin(2, 5, true);
         assert!(!requests.is_decided(0));
         drop(first);
         assert!(requests.is_decided(0), "nobody would vote for it");
         assert!(!requests.is_decided(5), "its own vote is on the way to the disk");
-        let (first, second) = (requests.begin(5, false), requests.begin(5, false));
+        let first = requests.begin(2, 5, false);
+        let second = requests.begin(3, 5, false);
         drop(first);
         assert!(!requests.is_decided(5));
         drop(second);
         assert!(requests.is_decided(5));
+    }
+
+    #[test]
+    fn the_end_of_an_earlier_request_leaves_a_later_one_unanswered() {
+        let requests = Arc::new(VoteRequests::default());
+        let earlier = requests.begin(2, 5, false);
+        let later = requests.begin(2, 6, false);
+        drop(earlier);
+        drop(requests.begin(2, 7, true));
+        assert!(requests.is_unanswered(2, 6) && requests.is_awaited(6, Duration::MAX));
+        assert!(!requests.is_unanswered(2, 5) && !requests.is_awaited(6, Duration::ZERO));
+        drop(later);
+        assert!(!requests.is_unanswered(2, 6));
     }
 
     #[test]

@@ -1,21 +1,16 @@
 //! Watches for a stalled disk. The member serves beside it, also as the leader: a new term would make it
-//! wait for its vote to be saved. Once it cannot apply any more, it refuses requests and hands over.
-//!
-//! The same goes for a leader that cannot commit an open change of etcd's (`etcd_rule`). etcd would step
-//! down, and a member that knows the change to be committed can then lead without the former voters.
+//! wait for its vote to be saved. Once it cannot apply any more, it refuses requests, and `succession` looks
+//! for a better leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use kelson_api::order::OrderBy;
 use kelson_storage::log::Log;
-use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
 use crate::core::progress::Progress;
 use crate::peers::Peers;
-use crate::storage::state_machine::Raft;
 use crate::storage::status::Status;
 
 /// How many election timeouts written entries may wait for the disk.
@@ -23,8 +18,6 @@ const STALL_ELECTION_TIMEOUTS: u32 = 2;
 
 /// The same until a member that cannot apply refuses requests.
 const EXHAUSTED_ELECTION_TIMEOUTS: u32 = 4;
-/// The same for the commit of an open change.
-const CHANGE_ELECTION_TIMEOUTS: u32 = 4;
 
 /// The last durable index and when it was reached, while later entries wait for the disk.
 #[derive(Clone, Copy, Debug)]
@@ -53,9 +46,8 @@ fn stall_duration(
     }
 }
 
-/// Watches the log's disk and, if it stalls, hands leadership to another member.
+/// Watches the disk, and publishes its state in `DiskBacklog`.
 pub(crate) struct DiskStallMonitor {
-    pub(crate) raft: Raft,
     pub(crate) log: Log,
     pub(crate) progress: Arc<Progress>,
     pub(crate) peers: Peers,
@@ -67,18 +59,18 @@ pub(crate) struct DiskStallMonitor {
 impl DiskStallMonitor {
     /// Runs until consensus stops.
     pub(crate) async fn run(self) {
-        let (mut log, mut state, mut uncommitted, mut unapplied) = (None, None, None, None);
-        let (progress, disk) = (&self.progress, &self.progress.disk);
+        let [mut log, mut state, mut saturated, mut committed] = [None; 4];
+        let progress = &self.progress;
+        let disk = &progress.disk;
         // Counted in steps, so that a pause of the process is no stall of its disk.
         let mut now = Instant::now();
-        let (mut next_attempt, mut saturated, mut committed) = (now, None, None);
         loop {
             tokio::time::sleep(self.election_timeout / 4).await;
             now += self.election_timeout / 4;
             if self.status.has_changed().is_err() {
                 return;
             }
-            let (last, is_leader) = (progress.last_index(), self.status.borrow().is_leader);
+            let last = progress.last_index();
             let reader = &self.peers.programs().reader;
             let goal = |is_waiting: bool| if is_waiting { u64::MAX } else { 0 };
             let waits = disk.is_blocking() || self.log.durable().index() < last;
@@ -114,42 +106,9 @@ impl DiskStallMonitor {
                 && stall >= self.election_timeout * EXHAUSTED_ELECTION_TIMEOUTS
                 && !is_full();
             self.publish(stall, is_exhausted);
-            // Without a quorum of the others, no other leader could commit either.
-            let possible = if self.has_quorum_of_others() { last } else { 0 };
-            let commit_stall =
-                stall_duration(&mut uncommitted, progress.committed(), possible, now);
-            let needed = if is_leader && progress.awaits_etcd_change() { last } else { 0 };
-            let open = stall_duration(&mut unapplied, progress.applied(), needed, now);
-            let limit = self.election_timeout * STALL_ELECTION_TIMEOUTS;
-            let is_stuck = is_exhausted
-                || log_stall >= limit && (is_at_bound || commit_stall >= limit || is_full());
-            let (stall, reason) = if is_leader && is_stuck && now >= next_attempt {
-                (stall, "the disk does not answer")
-            } else if open >= self.election_timeout * CHANGE_ELECTION_TIMEOUTS {
-                (open, "a change of members is not committed")
-            } else {
-                continue;
-            };
-            let Some(target) = self.choose_successor().await else { continue };
-            tracing::warn!(
-                stalled = ?stall,
-                target = format!("{target:x}"),
-                event = "hand-over",
-                "member-id" = format!("{target:x}"),
-                detail = format!("The leader hands over to {target:x}, because {reason}"),
-                "{reason}: handing leadership on"
-            );
-            if self.raft.trigger().transfer_leader(target).await.is_err() {
-                return;
-            }
-            // Try again only after another stall of this length.
-            (next_attempt, unapplied) = (now + limit, None);
+            let is_stalled = log_stall >= self.election_timeout * STALL_ELECTION_TIMEOUTS;
+            disk.is_stuck.store(is_exhausted || is_stalled && (is_at_bound || is_full()), Relaxed);
         }
-    }
-
-    fn has_quorum_of_others(&self) -> bool {
-        let answering = self.raft.voter_ids().filter(|id| self.peers.active_since(*id).is_some());
-        2 * answering.count() > self.raft.voter_ids().count()
     }
 
     fn publish(&self, stall: Duration, is_exhausted: bool) {
@@ -172,26 +131,6 @@ impl DiskStallMonitor {
         };
         let detail = format!("The disk of {name} has stalled; the member {effect}");
         tracing::warn!(event = "disk-stall", detail, ?stall, "the disk has stalled");
-    }
-
-    /// Selects the voter with the longest replicated log among those that answer. If the target did
-    /// not take over, the cluster would have no leader until the next election.
-    async fn choose_successor(&self) -> Option<u64> {
-        let own = self.status.borrow().member_id;
-        let mut others: Vec<u64> = self.raft.voter_ids().filter(|id| *id != own).collect();
-        {
-            let metrics = self.raft.data_metrics();
-            let metrics = metrics.borrow_watched();
-            let matched = metrics.replication.as_ref()?;
-            let match_index = |id: &u64| matched.get(id).copied().flatten().map(|id| id.index);
-            others.order_by_key(|id| std::cmp::Reverse(match_index(id)));
-        }
-        for other in others {
-            if self.peers.link(other).describe(self.election_timeout / 4).await.is_some() {
-                return Some(other);
-            }
-        }
-        None
     }
 }
 

@@ -1,6 +1,7 @@
-//! Elects at once when the leader's process is gone: its stream of entries has ended, and its peer port
-//! refuses connections. Each voter checks both for itself before it grants a pre-vote, so one bad link
-//! moves no leader. No read trusts the lease that this ends, so a false alarm costs only an election.
+//! Elects at once when the leader is gone: its stream of entries has ended and its peer port refuses
+//! connections, or its host does not answer (`leader_host`). Each voter checks that for itself before it
+//! grants a pre-vote, so one bad link moves no leader. No read trusts the lease that this ends, so a false
+//! alarm costs only an election.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 
 use super::campaign::{Campaign, Signals, Streams};
+use crate::core::types::Vote;
 
 /// The turns of the voters are closer together by this factor than after a timeout.
 const SPEEDUP: u32 = 12;
@@ -23,7 +25,7 @@ pub(crate) struct OpenStream(Arc<Signals>, u64);
 impl Drop for OpenStream {
     fn drop(&mut self) {
         self.0.streams.lock().entry(self.1).or_default().open -= 1;
-        self.0.stream_ended.notify_one();
+        self.0.leader_suspected.notify_one();
     }
 }
 
@@ -40,7 +42,7 @@ impl Campaign {
         let since = self.progress.last_contact();
         tokio::time::sleep(turn.delay / SPEEDUP).await;
         for dial in 0..DIALS {
-            if self.end_lease_if_crashed().await {
+            if self.end_lease_if_gone().await {
                 self.attempt(since, turn.earlier.clone()).await;
             }
             if begun.elapsed() > self.election_timeout / 4 {
@@ -52,9 +54,34 @@ impl Campaign {
 
     /// Whether to refuse a pre-vote in openraft's place, whose lease stays off for the rest of the term.
     pub(crate) async fn keeps_leader(&self) -> bool {
-        !self.end_lease_if_crashed().await
+        self.wait_for_probe().await;
+        !self.end_lease_if_gone().await
             && self.has_lease()
-            && self.progress.crashed_term.load(SeqCst) == self.progress.voted_term()
+            && self.signals.unleased_term.load(SeqCst) == self.progress.voted_term()
+    }
+
+    /// Waits for a sign of the leader or of its loss. The candidate may have lost it a heartbeat
+    /// earlier, and a refusal would cost it its turn.
+    async fn wait_for_probe(&self) {
+        let heard = || self.progress.heard_within(self.election_timeout);
+        let Some(last) = heard() else { return };
+        let has_stream =
+            || self.signals.streams.lock().get(&last.leader).is_some_and(|it| it.open > 0);
+        let begun = Instant::now();
+        while self.signals.probed_term.load(SeqCst) == last.term
+            && heard() == Some(last)
+            && has_stream()
+            && !self.has_vanished(last.term)
+            && begun.elapsed() < self.election_timeout / 5
+        {
+            tokio::time::sleep(self.election_timeout / 500).await;
+        }
+    }
+
+    fn has_vanished(&self, term: u64) -> bool {
+        let last = *self.signals.vanished_after.lock();
+        last.is_some_and(|last| last.term == term)
+            && last == self.progress.heard_within(self.election_timeout)
     }
 
     fn has_lease(&self) -> bool {
@@ -62,9 +89,42 @@ impl Campaign {
     }
 
     /// Returns whether the leader is gone.
-    async fn end_lease_if_crashed(&self) -> bool {
+    async fn end_lease_if_gone(&self) -> bool {
         let vote = self.raft.server_metrics().borrow_watched().vote;
-        let (leader, term) = (vote.leader_id.voted_for, vote.leader_id.term);
+        let leader = vote.leader_id.voted_for;
+        let term = vote.leader_id.term;
+        // A dial to a host that has vanished would only wait, and the verdict may come during one.
+        let has_vanished = || vote.committed && self.has_vanished(term);
+        let is_gone = has_vanished() || self.has_crashed(&vote).await || has_vanished();
+        if !is_gone {
+            return false;
+        }
+        let has_crashed = self.progress.crashed_term.load(SeqCst) == term;
+        if self.signals.unleased_term.swap(term, SeqCst) != term {
+            let name = crate::member_name(&self.peers.programs().reader, leader);
+            let detail = match has_crashed {
+                true => {
+                    format!("The leader {name} refused connections, so an election began at once")
+                }
+                false => format!("The host of leader {name} does not answer"),
+            };
+            let own = self.raft.node_id();
+            tracing::warn!(
+                event = "leader-lost",
+                detail,
+                "raft.node: {own:x} lost leader {leader:x} at term {term}"
+            );
+        }
+        // A transfer to the leader itself only ends its lease here.
+        self.raft
+            .handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None))
+            .await
+            .is_ok()
+    }
+
+    async fn has_crashed(&self, vote: &Vote) -> bool {
+        let leader = vote.leader_id.voted_for;
+        let term = vote.leader_id.term;
         let is_suspect = || {
             let follows = vote.committed
                 && self.progress.voted_term() == term
@@ -86,20 +146,7 @@ impl Campaign {
         }
         if self.progress.crashed_term.swap(term, SeqCst) != term {
             self.progress.leader_crashes.fetch_add(1, SeqCst);
-            let name = crate::member_name(&self.peers.programs().reader, leader);
-            let detail =
-                format!("The leader {name} refused connections, so an election began at once");
-            let own = self.raft.node_id();
-            tracing::warn!(
-                event = "leader-lost",
-                detail,
-                "raft.node: {own:x} lost leader {leader:x} at term {term}"
-            );
         }
-        // A transfer to the leader itself only ends its lease here.
-        self.raft
-            .handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None))
-            .await
-            .is_ok()
+        true
     }
 }

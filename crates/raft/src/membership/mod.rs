@@ -1,4 +1,4 @@
-//! The members of the cluster and their leader: starts, elections and membership changes.
+//! The members of the cluster and their leader: starts, elections, hand-overs and membership changes.
 
 pub(crate) mod campaign;
 pub(crate) mod changes;
@@ -9,7 +9,9 @@ pub(crate) mod etcd_rule;
 pub(crate) mod force_new_cluster;
 pub(crate) mod join;
 pub(crate) mod leader_crash;
+pub(crate) mod leader_host;
 pub(crate) mod leaving;
 pub(crate) mod member_change;
 pub(crate) mod sole_voter;
+pub(crate) mod succession;
 pub(crate) mod transfer;

@@ -1,10 +1,12 @@
 //! Passes leadership to another voter.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use kelson_api::Error;
 use tokio::sync::watch;
 
+use crate::core::progress::Progress;
 use crate::peers::Peers;
 use crate::storage::state_machine::Raft;
 use crate::storage::status::Status;
@@ -17,6 +19,7 @@ const TRANSFER_RETRY: Duration = Duration::from_millis(30);
 pub(crate) struct LeadershipTransfer {
     pub(crate) raft: Raft,
     pub(crate) peers: Peers,
+    pub(crate) progress: Arc<Progress>,
     pub(crate) status: watch::Receiver<Status>,
     pub(crate) election_timeout: Duration,
 }
@@ -31,6 +34,7 @@ impl LeadershipTransfer {
         }
         let deadline = tokio::time::Instant::now() + self.election_timeout;
         let mut status = self.status.clone();
+        tokio::spawn(self.clone().campaign_after_failure(self.progress.leading_term()));
         loop {
             // The first call stops new entries. The target ignores these calls until it has all
             // earlier entries.
@@ -40,10 +44,30 @@ impl LeadershipTransfer {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(_)) => return Err(Error::Stopped),
                 Err(_) if tokio::time::Instant::now() >= deadline => {
-                    return Err(Error::TimeoutLeaderTransfer);
+                    // Beside a stalled disk, the status waits for the save of the new term.
+                    let heard = self.progress.heard_within(self.election_timeout);
+                    let has_moved = heard.is_some_and(|heard| heard.leader == target);
+                    return if has_moved { Ok(()) } else { Err(Error::TimeoutLeaderTransfer) };
                 }
                 Err(_) => {}
             }
         }
+    }
+
+    /// Ends a transfer that no election has ended once the other voters have had their turns. Only
+    /// openraft's own timer makes a leader campaign, so it runs until the term is over.
+    async fn campaign_after_failure(self, term: u64) {
+        let is_stuck = || {
+            term != 0 && self.progress.leading_term() == term && self.status.has_changed().is_ok()
+        };
+        tokio::time::sleep(self.election_timeout * 3 / 2).await;
+        if !is_stuck() {
+            return;
+        }
+        self.raft.runtime_config().elect(true);
+        while is_stuck() {
+            tokio::time::sleep(self.election_timeout / 50).await;
+        }
+        self.raft.runtime_config().elect(false);
     }
 }

@@ -1,9 +1,18 @@
 //! What the server sees and sets of the handling of slow disks, scarce CPU and lost leaders.
 
+use std::collections::HashSet;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use kelson_api::command::command::Op;
+use kelson_api::nested::decode_batch;
+use kelson_storage::LogId;
+
 use super::Node;
+use crate::core::codec;
+use crate::core::types::Payload;
+use crate::membership::succession::Opinions;
+use crate::storage::log_store::READ_CHUNK_BYTES;
 
 /// The state of this member's disk, and counters since its start.
 #[derive(Clone, Copy, Debug)]
@@ -21,6 +30,10 @@ pub struct FailoverState {
     pub proposals_retried: u64,
     /// Leaders that were found to have no process.
     pub leader_crashes: u64,
+    /// How often this member has handed over because it was slow.
+    pub slow_leader_transfers: u64,
+    /// Since this member has last followed a leader; `None` if it never has.
+    pub since_leader_contact: Option<Duration>,
 }
 
 impl Node {
@@ -34,6 +47,8 @@ impl Node {
             group_commit: self.inner.proposer.group.is_enabled.load(Relaxed),
             proposals_retried: self.inner.proposer.retried.load(Relaxed),
             leader_crashes: progress.leader_crashes.load(Relaxed),
+            slow_leader_transfers: self.inner.succession.slow_leader_transfers.load(Relaxed),
+            since_leader_contact: progress.since_leader_contact(),
         }
     }
 
@@ -42,7 +57,67 @@ impl Node {
         self.inner.proposer.group.is_enabled.store(is_enabled, Relaxed);
     }
 
-    /// From now on, this member campaigns after the others.
+    /// Sets where this member learns what the members say about each other. It asks several times a second.
+    pub fn set_opinions(&self, source: impl Fn() -> Opinions + Send + Sync + 'static) {
+        *self.inner.succession.opinions.lock() = Box::new(source);
+    }
+
+    /// Prepares the stop of this member: it hands over if it leads, and avoids leadership from now on.
+    pub async fn resign(&self) {
+        self.avoid_leadership();
+        self.inner.succession.step(true).await;
+    }
+
+    /// Records the event that this member has made `target` the leader. The `reason` follows the word
+    /// "because".
+    pub fn tell_hand_over(&self, target: u64, reason: &str) {
+        self.inner.succession.tell(target, reason);
+    }
+
+    /// The leader, even if this member's disk keeps it from following. For requests that need no disk.
+    pub fn heard_leader(&self) -> Option<u64> {
+        let status = self.inner.status.borrow();
+        let heard = self.inner.progress.heard_within(self.inner.election_timeout);
+        match heard {
+            Some(heard) if status.leader.is_none() || heard.term > status.term => {
+                Some(heard.leader)
+            }
+            _ => status.leader,
+        }
+    }
+
+    /// The ids of the leases that the entries after `from` up to `to` grant. `None` if the log does not
+    /// have them, or if a third term lies between the two. Blocks while it reads.
+    pub fn leases_granted_between(&self, from: LogId, to: LogId) -> Option<HashSet<i64>> {
+        let log = &self.inner.log;
+        if from.index > to.index || log.id_at(from.index) != Some(from) && log.purged() != from {
+            return None;
+        }
+        let mut granted = HashSet::new();
+        let mut last = from;
+        while last != to {
+            let entries = log.read(last.index + 1, to.index + 1, READ_CHUNK_BYTES).ok();
+            for entry in entries.filter(|entries| !entries.is_empty())? {
+                if entry.id.index != last.index + 1
+                    || ![from.term, to.term].contains(&entry.id.term)
+                {
+                    return None;
+                }
+                last = entry.id;
+                let Payload::Commands(batch) = codec::decode_entry(entry).ok()?.payload else {
+                    continue;
+                };
+                for command in decode_batch(batch.0).ok()?.commands {
+                    if let Some(Op::LeaseGrant(grant)) = command.op {
+                        granted.insert(grant.id);
+                    }
+                }
+            }
+        }
+        Some(granted)
+    }
+
+    /// From now on, this member campaigns after the others, and hands over if it leads.
     pub fn avoid_leadership(&self) {
         self.inner.progress.avoids_leadership.store(true, Relaxed);
     }

@@ -46,6 +46,7 @@ use crate::core::types::{RaftLogId, storage_log_id};
 use crate::etcd::EtcdPeers;
 use crate::membership::campaign::Campaign;
 use crate::membership::changes::MembershipChanger;
+use crate::membership::succession::Succession;
 use crate::membership::transfer::LeadershipTransfer;
 use crate::peers::link::PeerCounters;
 use crate::peers::{PeerChannel, Peers};
@@ -60,6 +61,7 @@ use crate::snapshot::repair::RepairService;
 use crate::storage::state_machine::{Raft, SharedStore};
 use crate::storage::status::{NodeCounters, Status};
 use crate::storage::waiters::ProposalTimes;
+use crate::transport::forwarded::Forwarded;
 use crate::transport::heartbeats::Heartbeats;
 use crate::transport::peer_service::PeerService;
 use crate::transport::pipeline::Pipeline;
@@ -88,7 +90,9 @@ struct Inner {
     campaign: Campaign,
     heartbeats: Heartbeats,
     pipeline: Pipeline,
+    forwarded: Arc<Forwarded>,
     leadership_transfer: LeadershipTransfer,
+    succession: Arc<Succession>,
     etcd_peers: Arc<EtcdPeers>,
     transfers: Transfers,
     status: watch::Receiver<Status>,
@@ -173,6 +177,7 @@ impl Node {
             campaign: inner.campaign.clone(),
             heartbeats: inner.heartbeats.clone(),
             pipeline: inner.pipeline.clone(),
+            forwarded: inner.forwarded.clone(),
             status: inner.status.clone(),
         };
         let donor = DonorService {

@@ -28,6 +28,8 @@ use crate::membership::disk_stall::DiskStallMonitor;
 use crate::membership::etcd_changes::EtcdChanges;
 use crate::membership::etcd_rule::EtcdRule;
 use crate::membership::join::{self, FirstStart};
+use crate::membership::leader_host::LeaderHost;
+use crate::membership::succession::Succession;
 use crate::membership::transfer::LeadershipTransfer;
 use crate::offline::open::OpenedFiles;
 use crate::peers::moved::Moved;
@@ -42,6 +44,7 @@ use crate::storage::log_store::LogStore;
 use crate::storage::state_machine::{Raft, SharedStore, StateMachine};
 use crate::storage::status::{self, Status, StatusTiming};
 use crate::storage::waiters::Waiters;
+use crate::transport::forwarded::Forwarded;
 use crate::transport::heartbeats::Heartbeats;
 use crate::transport::network::Network;
 use crate::transport::pipeline::Pipeline;
@@ -60,7 +63,15 @@ pub(super) async fn start(
     let (membership_changer, leadership_transfer) = base.start_changes(&consensus, &requests);
     let etcd_peers = base.start_etcd_peers(&consensus, &requests, &membership_changer);
     base.start_housekeeping(&consensus, &membership_changer, retention);
+    let succession = Succession::new(leadership_transfer.clone(), requests.proposer.clone());
+    tokio::spawn(succession.clone().run().boxed());
     Ok(Inner {
+        succession,
+        forwarded: Forwarded::new(
+            consensus.raft.clone(),
+            requests.proposer.clone(),
+            base.peers.programs().clone(),
+        ),
         pipeline: Pipeline::new(
             consensus.raft.clone(),
             base.progress.clone(),
@@ -277,7 +288,7 @@ impl<'a> Base<'a> {
         let limits = ProposerLimits { max_request_bytes: config.max_request_bytes, timeout };
         let (waiters, log) = (self.waiters.clone(), self.log.clone());
         let proposer = Proposer::new(own, limits, waiters, progress.clone(), log, status.clone());
-        let forwarder = Forwarder::new(peers.clone(), timeout);
+        let forwarder = Forwarder::new(peers.clone(), first_request_id(), timeout);
         let leadership_check =
             LeadershipCheck::new(own, progress.clone(), peers.clone(), config.election_timeout);
         let reads =
@@ -300,6 +311,7 @@ impl<'a> Base<'a> {
         let transfer = LeadershipTransfer {
             raft: raft.clone(),
             peers: peers.clone(),
+            progress: self.progress.clone(),
             status: status.clone(),
             election_timeout: config.election_timeout,
         };
@@ -355,14 +367,13 @@ impl<'a> Base<'a> {
 
     fn start_housekeeping(
         &self,
-        Consensus { raft, status, .. }: &Consensus,
+        Consensus { raft, status, campaign, .. }: &Consensus,
         membership_changer: &Arc<MembershipChanger>,
         retention: Retention,
     ) {
         tokio::spawn(membership_changer.clone().promote_new_voters(status.clone()).boxed());
         let disk_stall = DiskStallMonitor {
             bytes_max: self.config.unsynced_bytes_max().into(),
-            raft: raft.clone(),
             log: self.log.clone(),
             progress: self.progress.clone(),
             peers: self.peers.clone(),
@@ -370,6 +381,13 @@ impl<'a> Base<'a> {
             election_timeout: self.config.election_timeout,
         };
         tokio::spawn(disk_stall.run().boxed());
+        let leader_host = LeaderHost {
+            campaign: campaign.clone(),
+            status: status.clone(),
+            heartbeat_interval: self.config.heartbeat_interval,
+            is_simulated: self.config.simulated.is_some(),
+        };
+        tokio::spawn(leader_host.run().boxed());
         let (reader, transfers) = (self.reader.clone(), self.transfers.clone());
         tokio::spawn(purge::run(raft.clone(), reader, transfers, retention).boxed());
     }

@@ -237,6 +237,10 @@ impl Peers {
         others.flat_map(|id| self.inner.urls(id)).collect()
     }
 
+    pub(crate) fn urls_of(&self, id: u64) -> Vec<String> {
+        self.inner.urls(id)
+    }
+
     /// The peer URLs that `kelson readdress` has set, until the log has newer ones.
     pub(crate) fn moved(&self) -> &Moved {
         &self.inner.moved
@@ -505,13 +509,18 @@ impl Inner {
             format!("no peer URL of member {id:x} is known"),
         );
         for url in self.urls(id) {
-            match tokio::time::timeout(self.election_timeout, (self.connect)(url.clone())).await {
+            let dialing = tokio::time::timeout(self.election_timeout, (self.connect)(url.clone()));
+            let error = match dialing.await {
                 Ok(Ok(stream)) => return Ok(stream),
-                Ok(Err(error)) => failure = io::Error::new(error.kind(), format!("{url}: {error}")),
+                Ok(Err(error)) => io::Error::new(error.kind(), format!("{url}: {error}")),
                 Err(_) => {
                     let text = format!("{url}: no connection within {:?}", self.election_timeout);
-                    failure = io::Error::new(io::ErrorKind::TimedOut, text);
+                    io::Error::new(io::ErrorKind::TimedOut, text)
                 }
+            };
+            // A refusal shows that the process has ended, whatever a later URL does.
+            if failure.kind() != io::ErrorKind::ConnectionRefused {
+                failure = error;
             }
         }
         Err(failure)

@@ -14,31 +14,44 @@ use kelson_api::command::Batch;
 use kelson_api::peer::forward_reply::Outcome;
 use kelson_api::peer::{ChangeMembersRequest, ForwardRequest, ReadIndexReply, ReadIndexRequest};
 use kelson_api::{Error, Message};
-use tonic::{Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::core::ids::Term;
 use crate::core::propose_error::ProposeError;
 use crate::peers::link::Link;
 use crate::peers::{Peers, never_sent};
+use crate::requests::repeats::{BatchNumber, Numbering, Unsettled};
 
 /// Metadata key in the reply to a forwarded batch: the leader refused it because its disk is full.
 /// It comes with the outcome `Busy`, because older members take an outcome that they do not know
 /// for `Applied`.
 pub(crate) const NO_SPACE: &str = "kelson-no-space";
 
-/// A batch that may enter the log only in this term. No protobuf message begins with a zero, so an
-/// earlier version refuses it, where it would ignore an unknown field.
-pub(crate) fn bind(Term(term): Term, batch: &Batch) -> Bytes {
+/// The condition under which a batch may enter the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Binding {
+    /// Only in this term.
+    pub(crate) term: Term,
+    /// Only if the leader can tell that no other copy has entered it (`repeats`).
+    pub(crate) is_repeat: bool,
+}
+
+/// No protobuf message begins with 0 or 1. So a version that does not know the condition refuses the
+/// batch, where it would ignore an unknown field.
+pub(crate) fn bind(Binding { term, is_repeat }: Binding, batch: &Batch) -> Bytes {
     let mut bytes = Vec::with_capacity(9 + batch.encoded_len());
-    bytes.extend([0].into_iter().chain(term.to_be_bytes()));
+    bytes.extend([u8::from(is_repeat)].into_iter().chain(term.0.to_be_bytes()));
     batch.encode(&mut bytes).expect("a vector grows as needed");
     bytes.into()
 }
 
 /// The reverse of [`bind`], for a batch that is bound or not.
-pub(crate) fn unbind(bytes: Bytes) -> (Option<Term>, Bytes) {
+pub(crate) fn unbind(bytes: Bytes) -> (Option<Binding>, Bytes) {
     match bytes.first_chunk::<9>() {
-        Some(&[0, ref term @ ..]) => (Some(Term(u64::from_be_bytes(*term))), bytes.slice(9..)),
+        Some(&[kind @ (0 | 1), ref term @ ..]) => {
+            let term = Term(u64::from_be_bytes(*term));
+            (Some(Binding { term, is_repeat: kind == 1 }), bytes.slice(9..))
+        }
         _ => (None, bytes),
     }
 }
@@ -83,37 +96,56 @@ pub(crate) struct Forwarder {
     peers: Peers,
     /// The last term whose leader has refused a bound batch.
     unbound_term: Arc<AtomicU64>,
+    numbering: Arc<Numbering>,
     /// Maximum time for an answer.
     timeout: Duration,
 }
 
 impl Forwarder {
-    pub(crate) fn new(peers: Peers, timeout: Duration) -> Forwarder {
-        Forwarder { peers, unbound_term: Arc::default(), timeout }
+    /// `process` is a random number.
+    pub(crate) fn new(peers: Peers, process: u64, timeout: Duration) -> Forwarder {
+        Forwarder {
+            peers,
+            unbound_term: Arc::default(),
+            numbering: Numbering::new(process),
+            timeout,
+        }
     }
 
-    /// Whether the leader of this term may take a batch from [`bind`].
-    pub(crate) fn may_bind(&self, Term(term): Term) -> bool {
-        self.unbound_term.load(Relaxed) != term && !self.peers.programs().is_mixed()
+    /// The number for a batch, if the leader of this term may take one from [`bind`].
+    pub(crate) fn number_for(&self, leader: u64, Term(term): Term) -> Option<Unsettled> {
+        let may_bind =
+            self.unbound_term.load(Relaxed) != term && !self.peers.programs().may_run_etcd(leader);
+        may_bind.then(|| self.numbering.next())
     }
 
     /// Sends an encoded batch to the leader. Returns once the leader has applied it; this member
     /// will apply it too.
     ///
     /// # Errors
-    /// `NotProposed` with `NotLeader`: send it to the next leader.
+    /// `NotProposed` with `NotLeader`: send it to the next leader. With `NotCapable`: this leader takes
+    /// no repeats. Neither says anything about an earlier copy.
     pub(crate) async fn forward_batch(
         &self,
         leader: u64,
         batch: Bytes,
+        number: Option<BatchNumber>,
     ) -> Result<(), ProposeError> {
         let link = self.peers.link(leader);
-        let (mut client, (term, _)) = (link.bulk(), unbind(batch.clone()));
-        let answer = self.in_time(client.forward(ForwardRequest { batch })).await;
-        if let (Some(Term(term)), Err(status)) = (term, &answer)
+        let mut client = link.bulk();
+        let (binding, _) = unbind(batch.clone());
+        let mut request = Request::new(ForwardRequest { batch });
+        if let Some(number) = number {
+            number.write(request.metadata_mut());
+        }
+        let answer = self.in_time(client.forward(request)).await;
+        if let (Some(binding), Err(status)) = (binding, &answer)
             && status.code() == tonic::Code::InvalidArgument
         {
-            self.unbound_term.store(term, Relaxed);
+            if binding.is_repeat {
+                return Err(ProposeError::NotProposed(Error::NotCapable));
+            }
+            self.unbound_term.store(binding.term.0, Relaxed);
             return Err(NOT_LEADER);
         }
         let lacks_space =

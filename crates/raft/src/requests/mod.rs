@@ -6,3 +6,4 @@ pub(crate) mod group_commit;
 pub(crate) mod proposer;
 pub(crate) mod read_index;
 pub(crate) mod reads;
+pub(crate) mod repeats;

@@ -13,6 +13,8 @@ pub(super) struct Leaders {
     last: Option<Last>,
     /// The last term whose leader has crashed.
     pub(super) crashed_term: u64,
+    /// The term of a leader whose host does not answer.
+    pub(super) vanished_term: u64,
 }
 
 struct Last {
@@ -46,7 +48,8 @@ enum Change {
 
 impl Leaders {
     pub(super) fn new(own: u64, term: u64, election_timeout: Duration) -> Self {
-        Self { own, term, patience: election_timeout * 4 / 5, last: None, crashed_term: 0 }
+        let patience = election_timeout * 4 / 5;
+        Self { own, term, patience, last: None, crashed_term: 0, vanished_term: 0 }
     }
 
     /// Call it several times per election timeout.
@@ -103,7 +106,9 @@ impl Leaders {
         match seen {
             None => (is_silent && !last.is_lost).then_some(Change::Lost),
             Some(seen) if seen.term == self.term => last.is_lost.then_some(Change::Same),
-            Some(_) if is_silent || self.crashed_term == self.term => {
+            Some(_)
+                if is_silent || [self.crashed_term, self.vanished_term].contains(&self.term) =>
+            {
                 Some(Change::Election(silence))
             }
             Some(_) => Some(Change::HandOver),
@@ -122,6 +127,9 @@ impl Leaders {
                 let seconds = silence.as_secs_f64();
                 let cause = match self.last.as_ref().is_some_and(|last| last.id == own) {
                     true => format!("after {former} lost contact with a quorum for {seconds:.1} s"),
+                    false if self.vanished_term == self.term && self.crashed_term != self.term => {
+                        format!("after the host of leader {former} stopped answering")
+                    }
                     false if *silence < self.patience => {
                         format!("after the process of leader {former} ended")
                     }

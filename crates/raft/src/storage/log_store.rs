@@ -292,10 +292,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if let Some(hold) = &self.hold {
             return Err(hold.refuse().await);
         }
+        let is_promised = self.vote.lock().is_some_and(|saved| saved.leader_id == vote.leader_id);
         *self.vote.lock() = Some(*vote);
         // If this is a vote for another member, local reads must end before the vote can be sent.
         self.progress.set_vote(vote);
         let bytes = codec::encode_vote(vote);
+        if is_promised {
+            // The disk has this term and this candidate. That it has won is no promise, and the log
+            // keeps the news ahead of its entries.
+            self.log.save_vote(bytes, self.with_hook(Box::new(drop)));
+            return Ok(());
+        }
         self.progress.begin_vote_save();
         let saved = self.run_durably(|done| self.log.save_vote(bytes, done)).await;
         self.progress.end_vote_save();

@@ -194,6 +194,7 @@ pub(crate) async fn publish_changes(
             founder.map_or_else(|| member_name(&reader, id), |peer| peer.name.clone())
         };
         leaders.crashed_term = progress.crashed_term.load(std::sync::atomic::Ordering::SeqCst);
+        leaders.vanished_term = progress.vanished_term.load(std::sync::atomic::Ordering::SeqCst);
         leaders.note(seen, name_of, |id| membership.get_node(&id).is_some());
         // openraft's server metrics do not report the first quorum acknowledgement of a new leader,
         // or an old leader that falls silent. So check at intervals, too.

@@ -1,6 +1,6 @@
 //! openraft's network client. Log entries travel on one long-lived stream per member, heartbeats,
 //! votes and leadership transfers as separate calls on a second connection, and snapshots on a
-//! third. Every wait here has a timeout, because openraft sets none on streams.
+//! third. Every wait here has an end, because openraft sets no timeout on streams.
 
 use std::future::Future;
 use std::pin::pin;
@@ -502,16 +502,29 @@ impl MemberClient {
         is_pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let Network { vote_requests, progress, election_timeout, rule, .. } = &self.network;
-        let _request_guard = vote_requests.begin(request.vote.leader_id.term, is_pre_vote);
-        // The voter saves its vote before it answers, and its disk may be as slow as this one's.
-        let disk_delay = if is_pre_vote {
-            Duration::ZERO
-        } else {
-            progress.disk_delay(*election_timeout * REPLY_ELECTION_TIMEOUTS)
-        };
+        // The voter would answer both together, and its pre-vote could end a term that its vote wins.
+        if is_pre_vote && vote_requests.is_unanswered(self.target, progress.candidate_term()) {
+            return Err(unreachable_error(&Status::unavailable("it still saves its vote")));
+        }
+        let term = request.vote.leader_id.term;
+        let _request_guard = vote_requests.begin(self.target, term, is_pre_vote);
         let mut client = self.link.control();
         let call = client.vote(wire::encode_vote_request(request, is_pre_vote));
-        let reply = self.await_reply(*election_timeout + disk_delay, call).await;
+        let reply = if is_pre_vote {
+            self.await_reply(*election_timeout, call).await
+        } else {
+            // The voter saves its vote before it answers, however long its disk takes.
+            let term_ends = async {
+                while progress.candidate_term() == term {
+                    tokio::time::sleep(*election_timeout).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                reply = call => self.network.peers.check_reply(&self.link, reply),
+                () = term_ends => Err(Status::cancelled("the election is over")),
+            }
+        };
         let reply = reply.map_err(|status| unreachable_error(&status))?;
         let mut response =
             wire::decode_vote_reply(&reply).map_err(|status| unreachable_error(&status))?;
@@ -524,6 +537,8 @@ impl MemberClient {
             waiting.await.map_err(|status| unreachable_error(&status))?;
         }
         match (response.vote_granted, is_pre_vote) {
+            // A leader that campaigns after a failed hand-over has no turn among the others.
+            (true, true) if progress.leading_term() != 0 => {}
             (true, true) => response.vote_granted = !vote_requests.is_superseded(),
             (false, true) => vote_requests.note_refused_pre_vote(),
             (_, false) => {}

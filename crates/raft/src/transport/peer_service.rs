@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use kelson_api::DEBUG_LOG;
-use kelson_api::nested::decode_batch;
 use kelson_api::peer::forward_reply::Outcome;
 use kelson_api::peer::peer_server::{Peer, PeerServer};
 use kelson_api::peer::{
@@ -21,28 +20,24 @@ use kelson_api::{Error, Message};
 use kelson_storage::log::Log;
 use kelson_storage::{Identity, Reader, failpoint};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::ClientWriteError;
-use openraft::raft::{AppendEntriesRequest, AppendError, ClientWriteResult};
+use openraft::raft::{AppendEntriesRequest, AppendError};
 use tokio::sync::watch;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::core::etcd_entry::original_in;
 use crate::core::progress::Progress;
-use crate::core::types::{
-    CallbackResponder, Commands, CommittedLeaderId, RaftLogId, TypeConfig, storage_log_id,
-};
+use crate::core::types::{RaftLogId, TypeConfig, storage_log_id};
 use crate::core::wire;
 use crate::membership::campaign::Campaign;
 use crate::membership::changes::MembershipChanger;
 use crate::peers::{ACKNOWLEDGED, MESSAGE_MAX, Peers};
-use crate::requests::for_etcd::entry_of;
-use crate::requests::forward::{NO_SPACE, unbind};
+use crate::requests::forward::NO_SPACE;
 use crate::requests::proposer::Proposer;
 use crate::requests::read_index::LeadershipCheck;
 use crate::snapshot::{self, Transfers};
 use crate::storage::state_machine::Raft;
 use crate::storage::status;
+use crate::transport::forwarded::Forwarded;
 use crate::transport::heartbeats::Heartbeats;
 use crate::transport::pipeline::Pipeline;
 use crate::transport::replies::with_repeats_held;
@@ -66,6 +61,7 @@ pub(crate) struct PeerService {
     pub(crate) campaign: Campaign,
     pub(crate) heartbeats: Heartbeats,
     pub(crate) pipeline: Pipeline,
+    pub(crate) forwarded: Arc<Forwarded>,
     pub(crate) status: watch::Receiver<status::Status>,
 }
 
@@ -79,6 +75,7 @@ impl PeerService {
         let ids =
             entries.chain(&request.prev_log_id).chain(&request.leader_commit).map(storage_log_id);
         self.peers.admit_leader(&request.vote, ids, || self.status.borrow().leader)?;
+        self.progress.note_heard(&request.vote);
         Ok(request)
     }
 
@@ -217,7 +214,7 @@ impl Peer for PeerService {
             self.raft.vote(request).await
         };
         let mut response = response.map_err(consensus_stopped)?;
-        response.vote_granted &= !(message.is_pre_vote && self.campaign.awaits_disks());
+        response.vote_granted &= !(message.is_pre_vote && self.campaign.awaits_election(from));
         response.vote_granted &= !keeps_leader && !is_behind;
         if message.is_pre_vote && !response.vote_granted {
             self.campaign.signals.refused_candidate.notify_one();
@@ -253,69 +250,15 @@ impl Peer for PeerService {
         request: Request<ForwardRequest>,
     ) -> Result<Response<ForwardReply>, Status> {
         self.peers.check_sender(request.metadata())?;
-        let (term, batch) = unbind(request.into_inner().batch);
-        // Every member must be able to decode what enters the log, now and later.
-        let malformed = |error| Status::invalid_argument(format!("a malformed batch: {error}"));
-        let commands = decode_batch(batch.clone()).map_err(malformed)?.commands;
-        let forwarded_bytes = match self.proposer.admit_forwarded(batch.len()) {
-            Ok(bytes) => bytes,
-            Err(refusal) => {
-                let mut reply = self.peers.reply(ForwardReply { outcome: Outcome::Busy.into() });
-                if refusal == Error::NoSpace {
-                    reply.metadata_mut().insert(NO_SPACE, MetadataValue::from_static("1"));
-                }
-                return Ok(reply);
-            }
+        let (outcome, lacks_space) = match self.forwarded.receive(request).await? {
+            Ok(outcome) => (outcome, false),
+            Err(refusal) => (Outcome::Busy, refusal == Error::NoSpace),
         };
-        let _pending = self.proposer.group.join(commands.len(), batch.len());
-        let (raft, peers) = (self.raft.clone(), self.peers.clone());
-        let append = async move {
-            let mut entries = vec![Commands(batch)];
-            // An entry that already has a form for etcd comes from one, and stays as it is.
-            if peers.programs().is_mixed() && original_in(&entries[0]).is_none() {
-                // The sender has checked its commands, so one fails only if permissions have changed since.
-                entries = commands
-                    .iter()
-                    .flat_map(|command| entry_of(&peers.programs().reader, command))
-                    .collect();
-            }
-            let forwarded_bytes = Arc::new(forwarded_bytes);
-            let mut results = Vec::new();
-            for entry in entries {
-                let (sender, receiver) = tokio::sync::oneshot::channel();
-                let forwarded_bytes = forwarded_bytes.clone();
-                let responder =
-                    CallbackResponder::new(move |result: ClientWriteResult<TypeConfig>| {
-                        drop(forwarded_bytes);
-                        // Sending fails if the calling member canceled the call.
-                        drop(sender.send(result));
-                    });
-                let mut writing = raft.write(entry).responder(responder);
-                if let Some(term) = term {
-                    writing = writing.with_leader(CommittedLeaderId::new(term.0));
-                }
-                results.push(writing.await.map(|()| receiver));
-            }
-            results
-        };
-        let results = self.proposer.group.append_forwarded(append).await.unwrap_or_default();
-        let mut outcome = None;
-        for result in results {
-            let one = match result {
-                // Consensus has ended and accepted nothing.
-                Err(_) => Outcome::NotLeader,
-                Ok(receiver) => match receiver.await {
-                    Ok(Ok(_)) => Outcome::Applied,
-                    Ok(Err(ClientWriteError::ForwardToLeader(_))) => Outcome::NotLeader,
-                    Ok(Err(_)) | Err(_) => Outcome::Unknown,
-                },
-            };
-            // A batch of which a part was appended must not be proposed again.
-            outcome =
-                Some(if outcome.is_none_or(|all| all == one) { one } else { Outcome::Unknown });
+        let mut reply = self.peers.reply(ForwardReply { outcome: outcome.into() });
+        if lacks_space {
+            reply.metadata_mut().insert(NO_SPACE, MetadataValue::from_static("1"));
         }
-        let outcome = outcome.unwrap_or(Outcome::Unknown);
-        Ok(self.peers.reply(ForwardReply { outcome: outcome.into() }))
+        Ok(reply)
     }
 
     async fn read_index(

@@ -2,12 +2,19 @@
 //! reaches a majority.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use kelson_api::Error;
-use kelson_raft::NodeConfig;
+use kelson_api::command::command::Op;
+use kelson_api::etcdserverpb::PutRequest;
+use kelson_raft::{NodeConfig, PeerConnector, PeerIo, plain_connector};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::support::{Partition, TestCluster, leader, put_until_accepted, slow_connector};
+use crate::support::{
+    Partition, TestCluster, eventually, leader, put_until_accepted, slow_connector,
+};
 
 /// Time limit for a write: many election timeouts of these members.
 const SOON: Duration = Duration::from_secs(25);
@@ -90,4 +97,60 @@ async fn a_leader_goes_on_if_its_successor_does_not_answer() {
     for member in members {
         member.stop().await;
     }
+}
+
+/// The target answers but gets no entries, so it cannot take over, and no other voter could be elected.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_successor_cannot_take_over_is_elected_again() {
+    let test_cluster = TestCluster::new();
+    let is_limited = Arc::new(AtomicBool::new(false));
+    let members = test_cluster.start_with(&["a", "b"], |config| {
+        config.connect = connector_of_short_messages(is_limited.clone());
+    });
+    let members = members.await;
+    let old = &members[leader(&members).await];
+    let target = members.iter().find(|member| member.id() != old.id()).expect("another one");
+    let before = old.node.status();
+    is_limited.store(true, SeqCst);
+    let put =
+        PutRequest { key: "long".into(), value: vec![1; 50_000].into(), ..Default::default() };
+    let node = old.node.clone();
+    tokio::spawn(async move { node.propose(Op::Put(put)).await });
+    eventually(|| (old.node.status().last_index > before.last_index).then_some(())).await;
+    assert_eq!(old.node.move_leader(target.id()).await, Err(Error::TimeoutLeaderTransfer));
+    eventually(|| (old.node.status().term > before.term).then_some(())).await;
+    is_limited.store(false, SeqCst);
+    put_until_accepted(old, "after").await;
+    for member in members {
+        member.stop().await;
+    }
+}
+
+/// Closes each connection that sends much at once, while `is_limited`.
+fn connector_of_short_messages(is_limited: Arc<AtomicBool>) -> PeerConnector {
+    Arc::new(move |url| {
+        let connecting = plain_connector()(url);
+        let is_limited = is_limited.clone();
+        Box::pin(async move {
+            let (near, far) = tokio::io::duplex(1 << 20);
+            let (mut from_member, mut to_member) = tokio::io::split(connecting.await?);
+            let (mut from_here, mut to_here) = tokio::io::split(far);
+            let sending = async move {
+                let mut bytes = vec![0; 1 << 16];
+                while let Ok(count @ 1..) = from_here.read(&mut bytes).await {
+                    let is_refused = count > 10_000 && is_limited.load(SeqCst);
+                    if is_refused || to_member.write_all(&bytes[..count]).await.is_err() {
+                        return;
+                    }
+                }
+            };
+            tokio::spawn(async move {
+                tokio::select! {
+                    () = sending => {}
+                    _ = tokio::io::copy(&mut from_member, &mut to_here) => {}
+                }
+            });
+            Ok(Box::new(near) as Box<dyn PeerIo>)
+        })
+    })
 }

@@ -198,6 +198,8 @@ async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
                 SockRef::from(&stream).set_tcp_keepalive(&probes)?;
                 return Ok(stream);
             }
+            // A refusal shows that the process has ended, even if a later address has no route.
+            Err(_) if failure.kind() == io::ErrorKind::ConnectionRefused => {}
             Err(error) => failure = error,
         }
     }

@@ -1,8 +1,10 @@
 //! One attempt to get a batch into the log. It is bound to a term, so the first applied entry of a later
-//! term settles it: a command that is not applied by then is lost, and is proposed again.
+//! term settles it: a command that is not applied by then is lost, and is proposed again. Until then, a
+//! batch whose answer was lost goes to the same leader again (`repeats`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use kelson_api::command::Batch;
 use kelson_api::{Error, Message};
@@ -15,11 +17,16 @@ use super::{Proposer, QueuedCommand};
 use crate::core::ids::Term;
 use crate::core::propose_error::ProposeError;
 use crate::core::types::{CallbackResponder, Commands, CommittedLeaderId, TypeConfig};
-use crate::requests::forward::{Forwarder, bind};
+use crate::requests::forward::{Binding, Forwarder, bind};
 use crate::requests::reads::ReadBarriers;
+use crate::requests::repeats::Unsettled;
 use crate::storage::state_machine::Raft;
 
 const UNKNOWN: ProposeError = ProposeError::Unknown(Error::TimeoutLeaderFailure);
+
+/// The pause before a batch is sent again doubles from the first to the longest.
+const REPEAT_PAUSE_FIRST: Duration = Duration::from_millis(5);
+const REPEAT_PAUSE_MAX: Duration = Duration::from_millis(200);
 
 pub(super) struct Attempt {
     proposer: Arc<Proposer>,
@@ -64,28 +71,66 @@ impl Attempt {
         leader: u64,
         permit: OwnedSemaphorePermit,
     ) {
-        let (progress, is_bound) = (&self.proposer.progress, forwarder.may_bind(self.term));
-        let encoded =
-            if is_bound { bind(self.term, &self.batch) } else { self.batch.encode_to_vec().into() };
-        let outcome = tokio::select! {
-            biased;
-            outcome = forwarder.forward_batch(leader, encoded) => outcome,
-            () = progress.until_applied_after(self.term), if is_bound => Err(UNKNOWN),
+        let progress = &self.proposer.progress;
+        let unsettled = forwarder.number_for(leader, self.term);
+        let outcome = match &unsettled {
+            Some(unsettled) => tokio::select! {
+                biased;
+                outcome = self.deliver(&forwarder, leader, unsettled) => outcome,
+                () = progress.until_applied_after(self.term) => Err(UNKNOWN),
+            },
+            None => forwarder.forward_batch(leader, self.batch.encode_to_vec().into(), None).await,
         };
+        let is_bound = unsettled.is_some();
+        drop(unsettled);
         match outcome {
             // The local apply answers the callers.
             Ok(()) => {}
             Err(ProposeError::NotProposed(Error::NotLeader)) => self.requeue(),
             Err(refusal @ ProposeError::NotProposed(_)) => self.fail(refusal),
+            Err(ProposeError::Unknown(_)) if is_bound => {
+                drop(permit);
+                self.retry().await;
+            }
             Err(unknown @ ProposeError::Unknown(_)) => {
                 drop(permit);
-                // A committed batch is applied when the barrier returns. After an error, the shutdown or
-                // the deadline answers the callers.
-                match reads.barrier().await {
-                    Ok(_) if is_bound && progress.voted_term() > self.term.0 => self.retry().await,
-                    Ok(_) => self.fail(unknown),
-                    Err(_) => {}
+                // A later leader has committed the batch by then, or most likely never will. The same
+                // leader still may: the local apply or the deadline then answers the callers.
+                if reads.barrier().await.is_ok() && progress.voted_term() > self.term.0 {
+                    self.fail(unknown);
                 }
+            }
+        }
+    }
+
+    /// Sends the batch until the leader has applied it, or no caller waits.
+    async fn deliver(
+        &self,
+        forwarder: &Forwarder,
+        leader: u64,
+        unsettled: &Unsettled,
+    ) -> Result<(), ProposeError> {
+        let send = |is_repeat| {
+            let batch = bind(Binding { term: self.term, is_repeat }, &self.batch);
+            forwarder.forward_batch(leader, batch, Some(unsettled.number()))
+        };
+        match send(false).await {
+            Err(ProposeError::Unknown(_)) => {}
+            outcome => return outcome,
+        }
+        let ids = Vec::from_iter(self.batch.commands.iter().map(|command| command.request_id));
+        let mut pause = REPEAT_PAUSE_FIRST;
+        loop {
+            tokio::time::sleep(pause).await;
+            pause = REPEAT_PAUSE_MAX.min(2 * pause);
+            if !self.proposer.waiters.has_any(&ids) {
+                return Ok(());
+            }
+            // No refusal is final now, because the first copy may be in the log or on its way.
+            match send(true).await {
+                Ok(()) => return Ok(()),
+                Err(ProposeError::NotProposed(Error::NotCapable)) => return Err(UNKNOWN),
+                Err(_) => {}
             }
         }
     }

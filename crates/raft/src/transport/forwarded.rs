@@ -1,0 +1,147 @@
+//! Appends the batches that followers forward to this leader, each of them once.
+
+use std::sync::Arc;
+
+use futures::FutureExt;
+use kelson_api::Error;
+use kelson_api::command::Command;
+use kelson_api::nested::decode_batch;
+use kelson_api::peer::ForwardRequest;
+use kelson_api::peer::forward_reply::Outcome;
+use openraft::errors::ClientWriteError;
+use openraft::raft::ClientWriteResult;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tonic::{Request, Status};
+
+use crate::core::etcd_entry::original_in;
+use crate::core::ids::Term;
+use crate::core::programs::Programs;
+use crate::core::types::{CallbackResponder, Commands, CommittedLeaderId, TypeConfig};
+use crate::requests::for_etcd::entry_of;
+use crate::requests::forward::unbind;
+use crate::requests::proposer::{ForwardedBytes, Proposer};
+use crate::requests::repeats::{BatchNumber, Taken, Verdict};
+use crate::storage::state_machine::Raft;
+
+/// `None` until the outcome of a batch is known.
+type Awaited = watch::Receiver<Option<Outcome>>;
+
+pub(crate) struct Forwarded {
+    raft: Raft,
+    proposer: Arc<Proposer>,
+    programs: Programs,
+    taken: Mutex<Taken<Awaited>>,
+}
+
+impl Forwarded {
+    pub(crate) fn new(raft: Raft, proposer: Arc<Proposer>, programs: Programs) -> Arc<Self> {
+        Arc::new(Self { raft, proposer, programs, taken: Mutex::default() })
+    }
+
+    /// Returns once the batch is applied or refused. The inner error is that of
+    /// [`Proposer::admit_forwarded`].
+    pub(crate) async fn receive(
+        self: &Arc<Self>,
+        request: Request<ForwardRequest>,
+    ) -> Result<Result<Outcome, Error>, Status> {
+        let number = BatchNumber::read(request.metadata());
+        let (binding, batch) = unbind(request.into_inner().batch);
+        // Every member must be able to decode what enters the log, now and later.
+        let malformed = |error| Status::invalid_argument(format!("a malformed batch: {error}"));
+        let commands = decode_batch(batch.clone()).map_err(malformed)?.commands;
+        if binding.is_some_and(|binding| binding.is_repeat) && number.is_none() {
+            return Err(Status::invalid_argument("a repeated batch has no number"));
+        }
+        let bytes = match self.proposer.admit_forwarded(batch.len()) {
+            Ok(bytes) => bytes,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        let term = binding.map(|binding| binding.term);
+        if term.is_some_and(|term| term.0 != self.programs.progress.leading_term()) {
+            return Ok(Ok(Outcome::NotLeader));
+        }
+        let (settle, awaited) = watch::channel(None);
+        let numbered = binding.zip(number);
+        let verdict = numbered.map_or(Verdict::New, |(binding, number)| {
+            self.taken.lock().take(binding.term, number, binding.is_repeat, awaited.clone())
+        });
+        match verdict {
+            Verdict::New => {}
+            Verdict::Repeated(first) => return Ok(Ok(outcome_of(first).await)),
+            Verdict::Refused => return Ok(Ok(Outcome::NotLeader)),
+        }
+        // In a task, because a reset drops this call, and the number promises that the batch is appended.
+        let this = Arc::clone(self);
+        let appending = async move {
+            let outcome = this.append(term, Commands(batch), commands, bytes).await;
+            if let (Outcome::NotLeader, Some((binding, number))) = (outcome, numbered) {
+                this.taken.lock().release(binding.term, number);
+            }
+            settle.send_replace(Some(outcome));
+        };
+        tokio::spawn(appending.boxed());
+        Ok(Ok(outcome_of(awaited).await))
+    }
+
+    /// `NotLeader` means that nothing has entered the log.
+    async fn append(
+        &self,
+        term: Option<Term>,
+        batch: Commands,
+        commands: Vec<Command>,
+        bytes: ForwardedBytes,
+    ) -> Outcome {
+        let _pending = self.proposer.group.join(commands.len(), batch.0.len());
+        let raft = self.raft.clone();
+        let programs = self.programs.clone();
+        let append = async move {
+            let mut entries = vec![batch];
+            // An entry that already has a form for etcd comes from one, and stays as it is.
+            if programs.is_mixed() && original_in(&entries[0]).is_none() {
+                // The sender has checked its commands, so one fails only if permissions have changed since.
+                entries = commands.iter().flat_map(|it| entry_of(&programs.reader, it)).collect();
+            }
+            let bytes = Arc::new(bytes);
+            let mut results = Vec::new();
+            for entry in entries {
+                let (sender, receiver) = tokio::sync::oneshot::channel();
+                let bytes = bytes.clone();
+                let responder =
+                    CallbackResponder::new(move |result: ClientWriteResult<TypeConfig>| {
+                        drop(bytes);
+                        // Sending fails only if the runtime ends.
+                        drop(sender.send(result));
+                    });
+                let mut writing = raft.write(entry).responder(responder);
+                if let Some(term) = term {
+                    writing = writing.with_leader(CommittedLeaderId::new(term.0));
+                }
+                results.push(writing.await.map(|()| receiver));
+            }
+            results
+        };
+        let results = self.proposer.group.append_forwarded(append).await.unwrap_or_default();
+        let mut outcome = None;
+        for result in results {
+            let one = match result {
+                // Consensus has ended and accepted nothing.
+                Err(_) => Outcome::NotLeader,
+                Ok(receiver) => match receiver.await {
+                    Ok(Ok(_)) => Outcome::Applied,
+                    Ok(Err(ClientWriteError::ForwardToLeader(_))) => Outcome::NotLeader,
+                    Ok(Err(_)) | Err(_) => Outcome::Unknown,
+                },
+            };
+            // A batch of which a part was appended must not be proposed again.
+            outcome =
+                Some(if outcome.is_none_or(|all| all == one) { one } else { Outcome::Unknown });
+        }
+        outcome.unwrap_or(Outcome::Unknown)
+    }
+}
+
+async fn outcome_of(mut awaited: Awaited) -> Outcome {
+    let outcome = awaited.wait_for(Option::is_some).await;
+    outcome.ok().and_then(|outcome| *outcome).unwrap_or(Outcome::Unknown)
+}
