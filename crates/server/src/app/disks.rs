@@ -27,8 +27,6 @@ pub(crate) struct Rooms {
     pub(crate) quorum: u64,
     /// The least that a voter has told.
     least_told: u64,
-    /// The other voters that have any.
-    pub(crate) with_room: Vec<u64>,
 }
 
 impl Rooms {
@@ -63,11 +61,9 @@ impl DiskSurvey {
         let told: Vec<_> = answers.rooms.iter().map(|(_, room)| *room).chain(own_room).collect();
         let mut all: Vec<_> = told.iter().map(|room| room.unwrap_or(silent_room)).collect();
         all.sort_unstable();
-        let with_room = answers.rooms.iter().filter(|(_, room)| room.is_some_and(|room| room > 0));
         Rooms {
             quorum: all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or(u64::MAX),
             least_told: told.into_iter().flatten().min().unwrap_or(u64::MAX),
-            with_room: with_room.map(|(id, _)| *id).collect(),
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Watches this member's disk. If that is full, or this member leads, it also asks the other voters. While
 //! those with room are no majority, it keeps the NOSPACE alarm up: writes through members with larger disks
-//! must not take the reserves that deletions and compactions need. A leader whose disk is full hands
-//! leadership to a voter that has room.
+//! must not take the reserves that deletions and compactions need.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -9,7 +8,6 @@ use std::time::{Duration, Instant};
 use kelson_api::etcdserverpb::alarm_request::AlarmAction;
 use kelson_storage::DiskSpace;
 
-use super::leadership;
 use crate::app::App;
 use crate::quota;
 
@@ -50,9 +48,6 @@ pub(super) async fn run(app: App) {
             let rooms = causes.survey.ask(&app.node).await;
             let is_lacking = rooms.lack(if is_alarmed { ROOM_AGAIN } else { 1 });
             lacking_since = is_lacking.then(|| lacking_since.unwrap_or_else(Instant::now));
-            if is_due && is_short {
-                hand_over_leadership(&app, &rooms.with_room).await;
-            }
             match lacking_since {
                 Some(since)
                     if is_alarmed || since.elapsed() >= BURST_TIME || is_reserve_at_risk(&app) =>
@@ -105,13 +100,6 @@ fn log_disk_state(app: &App, is_short: bool) {
     } else {
         tracing::info!(dir, free, wanted, "the disk of this member has room again (bytes)");
     }
-}
-
-/// Hands leadership to one of these voters. Returns whether another member leads now.
-async fn hand_over_leadership(app: &App, with_space: &[u64]) -> bool {
-    !with_space.is_empty()
-        && leadership::hand_over(app, "its disk is nearly full", |id| with_space.contains(&id))
-            .await
 }
 
 /// Ends the alarm if this member has raised it for the disks alone. `space` ends the others.
