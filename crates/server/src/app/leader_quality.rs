@@ -4,10 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
+use kelson_raft::{Node, Opinions};
+use tonic::metadata::{MetadataMap, MetadataValue};
+
 /// Metadata of a probe to the leader.
 pub(crate) const SLOW_LEADER: &str = "kelson-slow-leader";
-/// Metadata of an answer.
-pub(crate) const AVOIDS_LEADERSHIP: &str = "kelson-avoids-leadership";
+/// Metadata of an answer. Earlier versions neither send nor read the value `STALLED`.
+const AVOIDS_LEADERSHIP: &str = "kelson-avoids-leadership";
+const STALLED: &str = "stalled";
 
 const WINDOW_SECONDS: u64 = 6;
 /// In so many seconds of the window, a round trip must have been slow. One long pause is not enough.
@@ -15,19 +19,25 @@ const SLOW_SECONDS: usize = 4;
 const SLOW: Duration = Duration::from_millis(50);
 /// How many times as slow as a majority of the others the leader must be.
 const FACTOR: u32 = 10;
-/// After a complaint, there is none about another leader for this long, because the load may follow the role.
-const COOLDOWN: Duration = Duration::from_secs(60);
 const COMPLAINT_LASTS: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(crate) struct LeaderQuality {
     /// The end and the duration of the round trips in the window.
     round_trips: BTreeMap<u64, VecDeque<(Instant, Duration)>>,
-    own_complaint: Option<(u64, Instant)>,
+    own_complaint: Option<Instant>,
     complaints: BTreeMap<u64, Instant>,
-    pub(crate) avoiding: BTreeSet<u64>,
-    /// How often this member has handed over because of complaints.
-    pub(crate) replacements: u64,
+    /// The members that should not lead, and whether a stalled disk is the reason.
+    avoiding: BTreeMap<u64, bool>,
+}
+
+/// Says in an answer whether this member should not lead.
+pub(crate) fn write_avoidance(node: &Node, answer: &mut MetadataMap) {
+    if !node.failover_state().disk_stall.is_zero() {
+        answer.insert(AVOIDS_LEADERSHIP, MetadataValue::from_static(STALLED));
+    } else if node.avoids_leadership() || node.is_short_of_disk() {
+        answer.insert(AVOIDS_LEADERSHIP, 1.into());
+    }
 }
 
 impl LeaderQuality {
@@ -56,11 +66,8 @@ impl LeaderQuality {
             self.round_trips.get(&leader).into_iter().flatten().filter(|(_, time)| *time > SLOW);
         let is_lasting =
             BTreeSet::from_iter(slow.map(|(end, _)| (now - *end).as_secs())).len() >= SLOW_SECONDS;
-        let may_complain =
-            self.own_complaint.is_none_or(|(id, at)| id == leader || now - at >= COOLDOWN);
-        let complains =
-            may_complain && is_lasting && self.mean(leader) > Some(SLOW.max(*usual * FACTOR));
-        self.own_complaint = complains.then_some((leader, now)).or(self.own_complaint);
+        let complains = is_lasting && self.mean(leader) > Some(SLOW.max(*usual * FACTOR));
+        self.own_complaint = complains.then_some(now).or(self.own_complaint);
         complains
     }
 
@@ -68,11 +75,23 @@ impl LeaderQuality {
         self.complaints.insert(member, now);
     }
 
-    /// The voters that find this member slow.
-    pub(crate) fn complainants(&self, voters: &[u64], now: Instant) -> Vec<u64> {
-        let complains =
-            |id: &u64| self.complaints.get(id).is_some_and(|at| now - *at < COMPLAINT_LASTS);
-        voters.iter().copied().filter(complains).collect()
+    pub(crate) fn record_avoidance(&mut self, member: u64, answer: &MetadataMap) {
+        match answer.get(AVOIDS_LEADERSHIP) {
+            Some(reason) => self.avoiding.insert(member, reason == STALLED),
+            None => self.avoiding.remove(&member),
+        };
+    }
+
+    pub(crate) fn opinions(&self, now: Instant) -> Opinions {
+        let is_recent = |at: &Instant| now - *at < COMPLAINT_LASTS;
+        let mut opinions = Opinions::default();
+        opinions.complains = self.own_complaint.as_ref().is_some_and(is_recent);
+        let complaints = self.complaints.iter().filter(|(_, at)| is_recent(at));
+        opinions.complainants.extend(complaints.map(|(id, _)| id));
+        opinions.avoiding.extend(self.avoiding.keys());
+        let stalled = self.avoiding.iter().filter(|(_, is_stalled)| **is_stalled);
+        opinions.stalled.extend(stalled.map(|(id, _)| id));
+        opinions
     }
 }
 
@@ -96,6 +115,6 @@ mod tests {
         assert!(!complains(1, [300, 100], 9), "all are slow");
         assert!(!complains(1, [40, 1], 9) && !complains(1, [900, 1], 1));
         assert!(complains(1, [150, 1], 4));
-        assert!(!complains(2, [1, 150], 30) && complains(2, [1, 150], 30));
+        assert!(!complains(1, [1, 150], 9) && complains(2, [1, 150], 1));
     }
 }

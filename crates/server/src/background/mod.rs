@@ -70,8 +70,7 @@ pub fn start(app: &App, checks: &CorruptionChecks) -> Tasks {
     tasks.spawn(Arc::clone(&lessor).run().boxed());
     tasks.spawn(Arc::clone(&lessor).watch_for_suspensions().boxed());
     tasks.spawn(probe::run(app.clone()).boxed());
-    tasks.spawn(leadership::run(app.clone()).boxed());
-    tasks.spawn(leadership::yield_to_better(app.clone()).boxed());
+    leadership::share_opinions(app);
     tasks.spawn(corruption::compare_chains(app.clone()).boxed());
     if let Some(every) = checks.corrupt_check_time {
         tasks.spawn(corruption::compare_hashes(app.clone(), every).boxed());

@@ -15,7 +15,7 @@ use kelson_raft::{Node, member_name};
 use tokio::task::{Id, JoinSet};
 use tonic::Code;
 
-use crate::app::leader_quality::{AVOIDS_LEADERSHIP, SLOW_LEADER};
+use crate::app::leader_quality::SLOW_LEADER;
 use crate::app::{App, BackupAbility};
 use crate::events::{tell, tell_trouble};
 use crate::text::shortened;
@@ -110,10 +110,7 @@ async fn ask(app: App, member: u64) -> u64 {
             peers.round_trip.with_label_values(&[&to]).observe(started.elapsed().as_secs_f64());
             app.probes.record_round_trip(member, started.elapsed());
             quality.lock().record(member, Instant::now(), started.elapsed());
-            match answer.metadata().contains_key(AVOIDS_LEADERSHIP) {
-                true => quality.lock().avoiding.insert(member),
-                false => quality.lock().avoiding.remove(&member),
-            };
+            quality.lock().record_avoidance(member, answer.metadata());
             app.probes.record_backup_ability(member, BackupAbility::read(answer.metadata()));
             app.probes.own_backups.hear(answer.metadata());
             let answer = answer.into_inner();

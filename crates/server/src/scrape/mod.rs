@@ -148,7 +148,7 @@ fn consensus(families: &mut MetricFamilies, app: &App) {
         (
             "kelson_slow_leader_transfers_total",
             "Transfers of leadership because this member was much slower than the others.",
-            app.probes.leader_quality.lock().replacements,
+            failover.slow_leader_transfers,
         ),
         (
             "etcd_server_proposals_failed_total",

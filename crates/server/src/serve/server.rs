@@ -23,7 +23,7 @@ use crate::activity::Activity;
 use crate::activity::audit::Audit;
 use crate::app::App;
 use crate::auth::authenticator::{Authenticator, TokenProvider};
-use crate::background::{self, changes, corruption, etcd_hashes, leadership, peer_reads};
+use crate::background::{self, changes, corruption, etcd_hashes, peer_reads};
 use crate::backups::{Backups, Schedule};
 use crate::events::{self, EventFile};
 use crate::gateway::Gateway;
@@ -401,8 +401,7 @@ impl Server {
         // The next leader may be about to stop, too.
         OptionFuture::from(backups.map(Backups::save_changes)).await;
         if let Some(RunningMember { app, .. }) = &member {
-            app.node.avoid_leadership();
-            leadership::hand_over(app, "it stops", |_| true).await;
+            app.node.resign().await;
         }
         self.shutdown.begin();
         self.shutdown.drained(self.request_timeout).await;

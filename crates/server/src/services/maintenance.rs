@@ -18,7 +18,6 @@ use super::admission::Admission;
 use super::{downgrade, snapshot};
 use crate::activity::blocking::BlockingPool;
 use crate::app::App;
-use crate::background::leadership::tell_hand_over;
 use crate::version::ETCD_VERSION;
 
 /// Serves operators and their tools.
@@ -192,7 +191,7 @@ impl Maintenance for MaintenanceService {
         // There is nothing to do if the target already leads.
         if target != self.app.node.status().member_id {
             self.app.node.move_leader(target).await?;
-            tell_hand_over(&self.app, target, "a client has asked for it");
+            self.app.node.tell_hand_over(target, "a client has asked for it");
         }
         Ok(Response::new(MoveLeaderResponse { header: None }))
     }

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 use super::cluster::ClusterService;
 use crate::activity::blocking::BlockingPool;
 use crate::app::App;
-use crate::app::leader_quality::{AVOIDS_LEADERSHIP, SLOW_LEADER};
+use crate::app::leader_quality::{SLOW_LEADER, write_avoidance};
 use crate::background::key_hashes::AS_ETCD;
 use crate::lease::Lessor;
 use crate::report::Reporter;
@@ -148,13 +148,7 @@ impl Side for MemberQueryService {
         if request.metadata().contains_key(SLOW_LEADER) {
             self.app.probes.leader_quality.lock().record_complaint(caller, Instant::now());
         }
-        let node = &self.app.node;
-        if node.avoids_leadership()
-            || !node.failover_state().disk_stall.is_zero()
-            || node.is_short_of_disk()
-        {
-            response.metadata_mut().insert(AVOIDS_LEADERSHIP, 1.into());
-        }
+        write_avoidance(&self.app.node, response.metadata_mut());
         self.app.probes.own_backups.tell(response.metadata_mut());
         if !self.app.probes.has_published.load(Ordering::Relaxed) {
             response.metadata_mut().insert(STARTING, MetadataValue::from(1));
