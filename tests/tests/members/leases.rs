@@ -194,6 +194,83 @@ fn a_renewed_lease_outlives_its_leaders() {
     });
 }
 
+/// Waits until the leader gives a lease at most so many seconds. A new one first gives it all.
+async fn has_at_most(leases: &mut Leases, id: i64, seconds: i64) {
+    let first = left(leases, id).await;
+    let begun = Instant::now();
+    loop {
+        // The time that passes meanwhile must not do it.
+        let passed = begun.elapsed().as_secs().cast_signed();
+        if first <= seconds || left(leases, id).await + passed + 1 < first {
+            return;
+        }
+        assert!(begun.elapsed() < PATIENCE / 4, "lease {id} was restarted with {first} s");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[test]
+fn the_next_leader_gets_the_remaining_times_unless_the_last_has_crashed() {
+    run(async {
+        let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &[]);
+        let first = cluster.leader().await;
+        let [second, third] = [1, 2].map(|step| (first + step) % 3);
+        let mut leases = LeaseClient::new(cluster.channel(third));
+        grant(&mut leases, 1, 600).await;
+        grant(&mut leases, 2, 600).await;
+        let granted = Instant::now();
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let renewed = Instant::now();
+        assert_eq!(renew(&mut leases, 2).await.expect("renewed"), 600);
+        let is_in_time = async |leases: &mut Leases| {
+            has_at_most(leases, 1, 597).await;
+            for (id, since) in [(1, granted), (2, renewed)] {
+                let left = left(leases, id).await;
+                assert!(left + since.elapsed().as_secs().cast_signed() >= 598, "{id}: {left} s");
+            }
+        };
+        move_leader(&cluster, first, second).await;
+        is_in_time(&mut leases).await;
+        cluster.stop(second);
+        is_in_time(&mut leases).await;
+        cluster.spawn(second);
+        cluster.wait_ready(second);
+        let frozen = cluster.leader().await;
+        cluster.pause(frozen);
+        let mut leases = LeaseClient::new(cluster.channel(second));
+        assert!(left(&mut leases, 1).await > 0);
+        cluster.resume(frozen);
+        is_in_time(&mut leases).await;
+    });
+}
+
+/// No leader lasts as long as the leases.
+#[test]
+fn leaders_that_keep_crashing_end_a_lease_that_nobody_renews_and_no_other() {
+    const TTL: i64 = 6;
+    run(async {
+        let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &[]);
+        let mut leases = LeaseClient::new(cluster.channel(0));
+        grant(&mut leases, 1, TTL).await;
+        grant(&mut leases, 2, TTL).await;
+        for _ in 0..12 {
+            let leader = cluster.leader().await;
+            cluster.kill(leader);
+            cluster.spawn(leader);
+            let mut leases = LeaseClient::new(cluster.channel((leader + 1) % 3));
+            for _ in 0..3 {
+                assert_eq!(renew(&mut leases, 2).await.expect("an answer"), TTL);
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            cluster.wait_ready(leader);
+            if left(&mut leases, 1).await < 0 {
+                return;
+            }
+        }
+        panic!("each election has restarted the lease");
+    });
+}
+
 /// Dashboards may ask any member. Only the one that served the client counted its leases.
 #[test]
 fn every_member_counts_all_leases() {

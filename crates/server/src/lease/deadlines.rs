@@ -16,31 +16,47 @@ use tokio::time::Instant;
 pub(super) struct Deadlines {
     /// The term in which this member leads.
     pub(super) term: Option<Term>,
-    leases: HashMap<i64, Deadline>,
+    pub(super) leases: HashMap<i64, Deadline>,
     /// When to check each lease. Exactly one entry per lease: (`Deadline::check_at`, id).
     order: BTreeSet<(Instant, i64)>,
-    open_proposals: OpenProposals,
+    pub(super) open_proposals: OpenProposals,
+    /// Renewed leases whose countdown is still in the log.
+    pub(super) stale_countdowns: HashSet<i64>,
 }
 
 /// Proposals of this member that may still be applied. They are kept when the member loses its
 /// quorum for a moment, because it may then continue to lead in the same term.
 #[derive(Default)]
-struct OpenProposals {
-    term: Term,
+pub(super) struct OpenProposals {
+    pub(super) term: Term,
     /// Ids whose end was proposed. A proposal names no grant, so it would end a later lease, too.
     revoked_ids: HashSet<i64>,
     /// Whether checkpoints were proposed. They name no grants either.
     has_checkpoints: bool,
+    /// The seconds of each countdown that was proposed, by id.
+    pub(super) countdowns: HashMap<i64, i64>,
 }
 
 #[derive(Clone, Copy)]
-struct Deadline {
-    grant: u64,
-    ends: Instant,
+pub(super) struct Deadline {
+    pub(super) grant: u64,
+    pub(super) ends: Instant,
     /// The same as `ends`, or later if the end was proposed and may have to be proposed again.
     check_at: Instant,
     /// A checkpoint that was applied, or may still be, gives the lease less time than it has.
-    has_checkpoint: bool,
+    pub(super) has_checkpoint: bool,
+    /// Its time comes from the election, not from a renewal or a grant.
+    pub(super) is_restarted: bool,
+    pub(super) countdown: Option<Countdown>,
+}
+
+/// See `countdown`.
+#[derive(Clone, Copy)]
+pub(super) struct Countdown {
+    /// At the election.
+    pub(super) seconds: i64,
+    /// An earlier leader has begun it.
+    pub(super) is_resumed: bool,
 }
 
 /// The result of an attempt to renew a lease.
@@ -73,12 +89,50 @@ impl Deadlines {
             let left = if row.remaining_ttl > 0 { row.remaining_ttl.min(row.ttl) } else { row.ttl };
             self.set(lease, later(now + grace, left));
         }
+        self.leases.values_mut().for_each(|deadline| deadline.is_restarted = true);
     }
 
-    pub(super) fn demote(&mut self) {
+    /// Returns the last deadlines.
+    pub(super) fn demote(&mut self) -> HashMap<i64, Deadline> {
         self.term = None;
-        self.leases = HashMap::new();
         self.order = BTreeSet::new();
+        self.stale_countdowns = HashSet::new();
+        std::mem::take(&mut self.leases)
+    }
+
+    /// Takes back the time that the election has added to a lease, unless it was renewed since.
+    pub(super) fn inherit(&mut self, id: i64, ends: Instant) {
+        let Some(deadline) = self.leases.get_mut(&id).filter(|it| it.is_restarted) else { return };
+        deadline.is_restarted = false;
+        deadline.countdown.take_if(|countdown| !countdown.is_resumed);
+        if ends < deadline.ends {
+            self.order.remove(&(deadline.check_at, id));
+            deadline.ends = ends;
+            deadline.check_at = ends;
+            self.order.insert((ends, id));
+        }
+    }
+
+    /// Goes on with the deadlines from before an `outage` within this term, but ends no lease before
+    /// `earliest`. Call it after [`Deadlines::promote`].
+    pub(super) fn resume(
+        &mut self,
+        before: &HashMap<i64, Deadline>,
+        outage: Duration,
+        earliest: Instant,
+    ) {
+        for (id, old) in before {
+            let Some(new) = self.leases.get(id).copied() else { continue };
+            let Some(ends) = old.ends.checked_add(outage).filter(|_| new.grant == old.grant) else {
+                continue;
+            };
+            self.inherit(*id, ends.max(earliest));
+            // The leader of the term before may still tell its time.
+            if let Some(deadline) = self.leases.get_mut(id).filter(|_| old.is_restarted) {
+                deadline.is_restarted = true;
+                deadline.countdown = new.countdown;
+            }
+        }
     }
 
     /// Updates the table from the store: new leases start now, and missing ones are removed.
@@ -116,6 +170,11 @@ impl Deadlines {
         self.set(lease, later(now, lease.row.ttl));
         let has_checkpoint = self.open_proposals.has_checkpoints
             || known.is_some_and(|deadline| deadline.has_checkpoint);
+        let is_counted =
+            lease.row.remaining_ttl > 0 || self.open_proposals.countdowns.contains_key(&id);
+        if is_counted && !has_checkpoint {
+            self.stale_countdowns.insert(id);
+        }
         if has_checkpoint { DeadlineRenewal::StaleCheckpoint } else { DeadlineRenewal::Renewed }
     }
 
@@ -188,7 +247,7 @@ impl Deadlines {
         }
     }
 
-    fn may_expire(&self, id: i64) -> bool {
+    pub(super) fn may_expire(&self, id: i64) -> bool {
         id == MIRROR_LEASE || !self.leases.contains_key(&MIRROR_LEASE)
     }
 
@@ -196,9 +255,19 @@ impl Deadlines {
         let (id, grant) = (lease.row.id, lease.grant);
         let known =
             self.leases.get(&id).is_some_and(|old| old.grant == grant && old.has_checkpoint);
-        let has_checkpoint =
-            known || self.open_proposals.has_checkpoints || lease.row.remaining_ttl > 0;
-        let deadline = Deadline { grant, ends, check_at: ends, has_checkpoint };
+        let shortens = |seconds: &i64| (1..lease.row.ttl).contains(seconds);
+        let has_checkpoint = known
+            || self.open_proposals.has_checkpoints
+            || self.open_proposals.countdowns.get(&id).is_some_and(shortens)
+            || shortens(&lease.row.remaining_ttl);
+        let deadline = Deadline {
+            grant,
+            ends,
+            check_at: ends,
+            has_checkpoint,
+            is_restarted: false,
+            countdown: None,
+        };
         if let Some(old) = self.leases.insert(id, deadline) {
             self.order.remove(&(old.check_at, id));
         }
@@ -351,6 +420,40 @@ mod tests {
         assert_eq!(deadlines.due(later + 6 * SECOND, 10, RETRY), [(3, 1)], "never above its TTL");
         assert_eq!(deadlines.due(later + 10 * SECOND, 10, RETRY), NONE);
         assert_eq!(deadlines.due(later + 11 * SECOND, 10, RETRY), [(1, 1)]);
+    }
+
+    #[test]
+    fn an_inherited_time_only_shortens_what_the_election_has_given() {
+        let start = Instant::now();
+        let mut deadlines = Deadlines::default();
+        let leases = [lease(1, 60), lease(2, 60), lease(3, 60), lease(4, 60)];
+        deadlines.promote(Term(4), &leases, start, SECOND);
+        deadlines.renew(&leases[1], start);
+        deadlines.reconcile_one(&again(3, 60, 2), start);
+        for (id, seconds) in [(1, 5), (1, 2), (2, 5), (3, 5), (4, 99), (9, 5)] {
+            deadlines.inherit(id, start + seconds * SECOND);
+        }
+        assert_eq!(deadlines.due(start + 4 * SECOND, 10, RETRY), NONE);
+        assert_eq!(deadlines.due(start + 59 * SECOND, 10, RETRY), [(1, 1)]);
+        assert_eq!(deadlines.due(start + 61 * SECOND, 10, RETRY), [(2, 1), (3, 2), (4, 1)]);
+    }
+
+    #[test]
+    fn a_moment_without_a_quorum_restarts_no_lease() {
+        let start = Instant::now();
+        let at = |seconds: u32| start + seconds * SECOND;
+        let mut deadlines = Deadlines::default();
+        let mut leases = [lease(1, 60), lease(2, 60), lease(3, 60), lease(4, 60)];
+        deadlines.promote(Term(4), &leases, start, SECOND);
+        deadlines.renew(&leases[1], at(10));
+        let before = deadlines.demote();
+        leases[2] = again(3, 60, 2);
+        deadlines.promote(Term(4), &leases, at(32), SECOND);
+        deadlines.resume(&before, 2 * SECOND, at(33));
+        // The former leader has not seen the renewal.
+        [1, 2].into_iter().for_each(|id| deadlines.inherit(id, at(40)));
+        let ends = leases.map(|lease| deadlines.left(&lease, start).map(whole_seconds));
+        assert_eq!(ends, [40, 72, 93, 63].map(Some));
     }
 
     #[test]

@@ -9,6 +9,8 @@ use kelson_raft::Node;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::leader::wait_for_leader;
+
 /// Returns the answer, or `None` if it only says that another member leads.
 pub(super) fn unless_moved<T>(answer: Result<T, Error>) -> Option<Result<T, Error>> {
     match answer {
@@ -57,10 +59,9 @@ async fn in_time<T>(
     deadline: Instant,
     asked: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Option<Result<T, Status>> {
-    let mut status = node.watch_status();
     let answer = tokio::select! {
-    answer = tokio::time::timeout_at(deadline, asked) => answer.ok()?,
-    _ = status.wait_for(|status| status.leader.is_some_and(|id| id != leader)) => return None,
+        answer = tokio::time::timeout_at(deadline, asked) => answer.ok()?,
+        _ = wait_for_leader(node, |id| id != leader) => return None,
     };
     Some(answer.map(tonic::Response::into_inner))
 }

@@ -1,11 +1,16 @@
 //! The lessor: decides when each lease ends. The leader's monotonic clock tells when to propose the
 //! end, and the lease exists until that entry is applied. Deadlines are not stored: a new leader
-//! restarts all of them. Other members forward every question about time to the leader (`forward`).
+//! takes them from the one before (`inherit`), and restarts them if that has crashed (`countdown`).
+//! Other members forward every question about time to the leader (`forward`).
 
+mod countdown;
 mod deadlines;
 mod forward;
+mod inherit;
+mod leader;
 mod proposals;
 mod suspension;
+mod tenure;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +18,7 @@ use std::time::Duration;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::LeaseTimeToLiveResponse;
 use kelson_raft::Term;
-use kelson_storage::GrantedLease;
+use kelson_storage::{GrantedLease, LogId};
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, watch};
 use tokio::task::JoinSet;
@@ -22,6 +27,7 @@ use tokio::time::Instant;
 use crate::app::App;
 use deadlines::{Deadlines, later, whole_seconds};
 use suspension::SuspensionDetector;
+use tenure::{LEGACY_TIME, Legacy, Promotion, Tenure};
 
 /// Time between two scans for expired leases.
 const SCAN_INTERVAL: Duration = Duration::from_millis(100);
@@ -58,6 +64,8 @@ enum RenewalResult {
 pub struct Lessor {
     app: App,
     deadlines: Mutex<Deadlines>,
+    /// Lock it after `deadlines`.
+    tenure: Mutex<Tenure>,
     /// Changes when the outcome of a proposal is known.
     outcomes: watch::Sender<()>,
     /// Held for writing while checkpoints are proposed, and for reading while one is cleared.
@@ -78,6 +86,7 @@ impl Lessor {
         Self {
             app: app.clone(),
             deadlines: Mutex::default(),
+            tenure: Mutex::default(),
             outcomes: watch::Sender::new(()),
             checkpoint_lock: RwLock::default(),
             suspension_detector: SuspensionDetector::new(
@@ -253,12 +262,22 @@ impl Lessor {
         let mut proposals = JoinSet::new();
         let mut last_checkpoint = Instant::now();
         let mut next_reconcile = Instant::now();
+        let mut known_promotion = None;
         // The first scan must compare all leases, even if none changes after this point.
         changes.mark_changed();
         loop {
             tick.tick().await;
             while proposals.try_join_next().is_some() {}
             let (term, mut due) = self.scan(&mut changes, &mut next_reconcile);
+            let promotion = self.tenure.lock().promotion;
+            if let Some(promotion) = promotion.filter(|_| promotion != known_promotion) {
+                proposals.spawn(Arc::clone(&self).inherit(promotion));
+                if promotion.has_countdowns {
+                    proposals.spawn(Arc::clone(&self).count_down(promotion));
+                }
+            }
+            known_promotion = promotion;
+            self.tenure.lock().legacy.take_if(|legacy| legacy.since.elapsed() > LEGACY_TIME);
             if !due.is_empty() && !self.still_leads(term).await {
                 for (id, _) in due.drain(..) {
                     self.record_outcome(|deadlines| deadlines.revocation_settled(id, term));
@@ -286,6 +305,9 @@ impl Lessor {
         changes: &mut watch::Receiver<u64>,
         next_reconcile: &mut Instant,
     ) -> (Term, Vec<(i64, u64)>) {
+        // A change of leases is announced before its entry counts as applied.
+        let applied = self.app.reader.applied();
+        let mut is_reconciled = changes.has_changed().is_ok_and(|has_changed| !has_changed);
         let Some(mut deadlines) = self.leading() else {
             return (Term::default(), Vec::new());
         };
@@ -293,10 +315,14 @@ impl Lessor {
         if now >= *next_reconcile && changes.has_changed().unwrap_or(false) {
             changes.borrow_and_update();
             deadlines.reconcile(&self.app.reader.granted_leases(), now);
+            is_reconciled = true;
             let pause = (RECONCILE_PART * now.elapsed()).min(RECONCILE_PAUSE_MAX);
             *next_reconcile = Instant::now() + pause;
         }
         let term = deadlines.term.unwrap_or_default();
+        if is_reconciled && applied.term == term.0 {
+            self.tenure.lock().position = applied;
+        }
         (term, deadlines.due(now, SCAN_MAX, self.app.limits.request_timeout))
     }
 
@@ -342,18 +368,63 @@ impl Lessor {
     /// have applied an entry of that term: until then the log may contain ends and renewals of
     /// leases from the previous leader that are not applied here yet.
     fn leading(&self) -> Option<parking_lot::MutexGuard<'_, Deadlines>> {
-        let status = self.app.node.status();
         let mut deadlines = self.deadlines.lock();
-        if !status.is_leader || self.app.reader.applied().term != status.term {
-            deadlines.demote();
-            return None;
+        // Under the lock, so that no caller brings back a term that another has seen end.
+        let status = self.app.node.status();
+        let applied = self.app.reader.applied();
+        let mut tenure = self.tenure.lock();
+        let leads =
+            status.is_leader && applied.term == status.term && status.term >= tenure.claimed_term;
+        if deadlines.term.is_some_and(|term| !leads || term.0 != status.term) {
+            let leases = deadlines.demote();
+            let position = tenure.position;
+            tenure.legacy =
+                Some(Legacy { since: Instant::now(), position, leases, is_claimed: false });
+            tenure.promotion = None;
         }
-        let term = Term(status.term);
-        if deadlines.term != Some(term) {
-            let leases = self.app.reader.granted_leases();
-            deadlines.promote(term, &leases, Instant::now(), self.grace());
+        let is_new_term = tenure.last_restart.is_none_or(|(term, _)| term != status.term);
+        if status.leader.is_some() && !status.is_leader && is_new_term {
+            tenure.last_restart = Some((status.term, Instant::now()));
         }
-        Some(deadlines)
+        if leads && deadlines.term.is_none() {
+            self.promote(&mut deadlines, &mut tenure, applied);
+        }
+        leads.then_some(deadlines)
+    }
+
+    /// Restarts all leases. `applied` is an entry of this member's term.
+    fn promote(&self, deadlines: &mut Deadlines, tenure: &mut Tenure, applied: LogId) {
+        let term = Term(applied.term);
+        let is_same_term = deadlines.open_proposals.term == term;
+        let leases = self.app.reader.granted_leases();
+        let at = Instant::now();
+        deadlines.promote(term, &leases, at, self.grace());
+        let since_restart = tenure.last_restart.replace((term.0, at)).map(|(_, last)| at - last);
+        let has_countdowns =
+            !self.app.node.is_mixed() && deadlines.begin_countdowns(&leases, since_restart);
+        let before = tenure.legacy.take_if(|legacy| legacy.position.term == term.0);
+        if let Some(before) = &before {
+            let earliest = at + self.app.limits.election_timeout;
+            deadlines.resume(&before.leases, at - before.since, earliest);
+        }
+        let may_inherit = !is_same_term || before.is_some();
+        let outage = self.app.node.failover_state().since_leader_contact;
+        // The entry that is being applied may have granted one of these leases.
+        let last = self.app.node.log().id_at(self.app.node.status().committed_index);
+        let position = last.filter(|last| last.term == term.0 && !leases.is_empty());
+        tenure.position = applied;
+        tenure.promotion = position.map(|position| Promotion {
+            at,
+            position,
+            may_inherit,
+            outage,
+            has_countdowns,
+        });
+    }
+
+    /// Whether the present deadlines began with this promotion.
+    fn is_current(&self, promotion: Promotion) -> bool {
+        self.tenure.lock().promotion == Some(promotion)
     }
 
     /// The time that a new leader adds to all leases. The previous leader may have renewed leases
@@ -374,20 +445,11 @@ impl Lessor {
 
     /// Waits until there is a leader and returns where it is.
     async fn find_leader(&self, deadline: Instant) -> Result<LeaderLocation, Error> {
-        if self.app.node.failover_state().refuses_requests {
-            return Err(Error::NoLeader);
-        }
-        let mut roles = self.app.node.watch_status();
-        let known = roles.wait_for(|status| status.leader.is_some());
-        let status = match tokio::time::timeout_at(deadline, known).await {
-            Ok(Ok(status)) => status,
-            Ok(Err(_)) => return Err(Error::Stopped),
-            Err(_) => return Err(Error::NoLeader),
-        };
-        match status.leader {
-            Some(member) if !status.is_leader => Ok(LeaderLocation::At(member)),
-            _ => Ok(LeaderLocation::Here),
-        }
+        let known = leader::wait_for_leader(&self.app.node, |_| true);
+        let leader =
+            tokio::time::timeout_at(deadline, known).await.map_err(|_| Error::NoLeader)??;
+        let (_, own) = self.app.node.ids();
+        Ok(if leader == own { LeaderLocation::Here } else { LeaderLocation::At(leader) })
     }
 }
 

@@ -14,10 +14,15 @@ use kelson_raft::{ProposeError, Term};
 use kelson_storage::GrantedLease;
 use tokio::time::Instant;
 
+use super::countdown::Round;
+use super::tenure::Promotion;
 use super::{Lessor, RETRY_PAUSE};
 
 /// Most leases in one checkpoint command.
 const CHECKPOINT_BATCH: usize = 1000;
+
+/// Time between two looks at the countdowns. The time between their checkpoints doubles from there.
+const COUNTDOWN_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Lessor {
     /// Proposes the end of one lease, but only as the leader of this term: clients may have renewed
@@ -62,7 +67,41 @@ impl Lessor {
             }
             None => return,
         };
-        for batch in long.chunks(CHECKPOINT_BATCH) {
+        self.record_checkpoints(&long, term).await;
+        self.record_outcome(|deadlines| deadlines.checkpoints_settled(term));
+    }
+
+    /// Records the countdowns of a promotion, as long as that lasts.
+    pub(super) async fn count_down(self: Arc<Self>, promotion: Promotion) {
+        let mut next_count = COUNTDOWN_INTERVAL;
+        let mut has_ended = false;
+        while self.is_current(promotion) {
+            tokio::time::sleep(COUNTDOWN_INTERVAL).await;
+            let elapsed = promotion.at.elapsed();
+            let round = if has_ended {
+                Round::Clear
+            } else if self.app.node.is_mixed() {
+                has_ended = true;
+                Round::End
+            } else if elapsed >= next_count {
+                next_count *= 2;
+                Round::Count(elapsed)
+            } else {
+                Round::Clear
+            };
+            let _exclusive = self.checkpoint_lock.write().await;
+            let checkpoints = match self.leading().filter(|_| self.is_current(promotion)) {
+                Some(mut it) => it.start_round(round, |id| self.app.reader.granted_lease(id)),
+                None => return,
+            };
+            self.record_checkpoints(&checkpoints, promotion.term()).await;
+            self.deadlines.lock().countdowns_settled(promotion.term());
+        }
+    }
+
+    /// Returns once none of them can be applied any more.
+    async fn record_checkpoints(&self, checkpoints: &[LeaseCheckpoint], term: Term) {
+        for batch in checkpoints.chunks(CHECKPOINT_BATCH) {
             if let Err(error) = self.propose_checkpoints(batch.to_vec(), term).await {
                 tracing::info!(
                     target: DEBUG_LOG,
@@ -75,7 +114,6 @@ impl Lessor {
                 break;
             }
         }
-        self.record_outcome(|deadlines| deadlines.checkpoints_settled(term));
     }
 
     /// Writes to the log that a lease has its full time again. The client gets its answer only

@@ -304,6 +304,7 @@ impl Server {
         let routes = app.node.peer_routes();
         let side = services::member_query::server(&app, background.lessor(), Arc::clone(&reporter));
         let routes = routes.add_service(side).add_service(peer_reads::server(&app));
+        let routes = routes.add_service(background.lessor().times_server());
         self.peer_grpc.send_replace(Some(PeerGrpcService::new(
             routes,
             app.reader.clone(),
@@ -410,6 +411,7 @@ impl Server {
         while self.tasks.join_next().await.is_some() {}
         OptionFuture::from(backups.map(Backups::save_changes)).await;
         if let Some(RunningMember { app, background, events, mut tasks, .. }) = member {
+            background.lessor().wait_for_heir().await;
             tasks.shutdown().await;
             background.stop().await;
             OptionFuture::from(events.as_ref().map(EventFile::flush)).await;

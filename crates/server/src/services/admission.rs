@@ -106,8 +106,9 @@ impl Admission {
         let caller = Caller::new(Arc::clone(&self.app), info.credentials, info.call);
         caller.call.open_stream(purpose, caller.has_login().await)?;
         let required = info.requires_leader;
-        let leader_watch = LeaderWatch { admission: self.clone(), required, misses: 0 };
-        if required {
+        let needs_disk = purpose != Use::Lease;
+        let leader_watch = LeaderWatch { admission: self.clone(), required, needs_disk, misses: 0 };
+        if required && !leader_watch.has_leader() {
             self.wait_for_leader(leader_watch.clone()).await?;
         }
         Ok((caller, leader_watch))
@@ -172,10 +173,17 @@ impl CallInfo {
 pub struct LeaderWatch {
     admission: Admission,
     required: bool,
+    /// Renewals need only a leader that this member hears.
+    needs_disk: bool,
     misses: u32,
 }
 
 impl LeaderWatch {
+    fn has_leader(&self) -> bool {
+        let node = &self.admission.app.node;
+        node.status().leader.is_some() || !self.needs_disk && node.heard_leader().is_some()
+    }
+
     /// Returns after three election timeouts in a row without a leader, if the client requires one.
     /// Otherwise it never returns.
     ///
@@ -187,8 +195,7 @@ impl LeaderWatch {
         }
         while self.misses < MISSES_MAX {
             tokio::time::sleep(self.admission.app.limits.election_timeout).await;
-            let lost = self.admission.app.node.status().leader.is_none();
-            self.misses = if lost { self.misses + 1 } else { 0 };
+            self.misses = if self.has_leader() { 0 } else { self.misses + 1 };
         }
     }
 

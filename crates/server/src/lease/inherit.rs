@@ -1,0 +1,143 @@
+//! Passes the remaining times of leases from one leader to the next, after a hand-over and after any election
+//! that the former leader survives.
+//!
+//! The new leader first restarts all leases, which is always safe, and then asks the other members. The times
+//! of a former leader count only if the log shows that nobody has led in between, and only for leases that
+//! were neither granted nor renewed since. None of this needs the former leader's disk.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use kelson_api::peer::lease_times_client::LeaseTimesClient;
+use kelson_api::peer::lease_times_server::{LeaseTimes, LeaseTimesServer};
+use kelson_api::peer::{InheritReply, InheritRequest};
+use kelson_storage::LogId;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Request, Response, Status};
+
+use super::tenure::{LEGACY_TIME, Promotion};
+use super::{Lessor, RETRY_PAUSE};
+
+/// Pause before a member that has not answered is asked again.
+const ASK_PAUSE: Duration = Duration::from_millis(500);
+/// Longest delay of a stop. A successor of an earlier version never asks.
+const HEIR_WAIT: Duration = Duration::from_secs(2);
+/// Enough for 15 million leases. Unit: bytes.
+const REPLY_MAX: usize = 256 << 20;
+
+/// Serves the next leader.
+pub(crate) struct LeaseTimesService(Arc<Lessor>);
+
+#[tonic::async_trait]
+impl LeaseTimes for LeaseTimesService {
+    async fn inherit(
+        &self,
+        request: Request<InheritRequest>,
+    ) -> Result<Response<InheritReply>, Status> {
+        self.0.app.node.check_peer(request.metadata())?;
+        Ok(Response::new(self.0.bequeath(request.get_ref().term)))
+    }
+}
+
+impl Lessor {
+    /// Creates the service for the peer listeners.
+    pub(crate) fn times_server(self: Arc<Self>) -> LeaseTimesServer<LeaseTimesService> {
+        LeaseTimesServer::new(LeaseTimesService(self))
+    }
+
+    /// The final times of this member's last term before `term`.
+    fn bequeath(&self, term: u64) -> InheritReply {
+        {
+            let mut tenure = self.tenure.lock();
+            tenure.claimed_term = tenure.claimed_term.max(term);
+        }
+        if self.leading().is_some() {
+            return InheritReply::default();
+        }
+        let mut tenure = self.tenure.lock();
+        let legacy = tenure.legacy.as_mut().filter(|legacy| legacy.position.term < term);
+        legacy.map_or_else(InheritReply::default, |legacy| {
+            legacy.is_claimed = true;
+            legacy.times(Instant::now())
+        })
+    }
+
+    /// Waits until the member that has just taken over has asked for the times. Call it before a stop.
+    pub(crate) async fn wait_for_heir(&self) {
+        let is_awaited = || {
+            let has_heir = self.leading().is_none() && self.app.node.heard_leader().is_some();
+            let tenure = self.tenure.lock();
+            let legacy = tenure.legacy.as_ref().filter(|it| it.since.elapsed() < HEIR_WAIT);
+            has_heir && legacy.is_some_and(|it| !it.is_claimed && !it.leases.is_empty())
+        };
+        if !is_awaited() || self.app.node.is_mixed() {
+            return;
+        }
+        while is_awaited() {
+            sleep(RETRY_PAUSE).await;
+        }
+        // The answer has yet to leave.
+        sleep(RETRY_PAUSE).await;
+    }
+
+    /// Looks for the times of the leader before this promotion.
+    pub(super) async fn inherit(self: Arc<Self>, promotion: Promotion) {
+        let own = self.tenure.lock().legacy.as_ref().map(|it| (it.times(Instant::now()), it.since));
+        if let Some((times, since)) = own {
+            // It was elected again. Clients of the other members had lost it before it noticed.
+            let outage = promotion.at - since + self.app.limits.election_timeout;
+            if self.adopt(promotion, times, outage).await {
+                return;
+            }
+        }
+        let Some(outage) = promotion.outage.filter(|_| promotion.may_inherit) else { return };
+        let (_, own) = self.app.node.ids();
+        let others = self.app.reader.members().into_iter().filter(|member| member.id != own);
+        let mut answers = FuturesUnordered::from_iter(others.map(|it| self.ask(it.id, promotion)));
+        while let Some(answer) = answers.next().await {
+            if self.adopt(promotion, answer, outage).await {
+                return;
+            }
+        }
+    }
+
+    async fn ask(&self, member: u64, promotion: Promotion) -> InheritReply {
+        let channel = self.app.node.peer_channel(member);
+        let mut client = LeaseTimesClient::new(channel).max_decoding_message_size(REPLY_MAX);
+        while self.is_current(promotion) && promotion.at.elapsed() < LEGACY_TIME {
+            let asked = client.inherit(InheritRequest { term: promotion.term().0 });
+            match timeout(self.app.limits.request_timeout, asked).await {
+                Ok(Ok(reply)) => return reply.into_inner(),
+                Ok(Err(status)) if status.code() == Code::Unimplemented => break,
+                _ => sleep(ASK_PAUSE).await,
+            }
+        }
+        InheritReply::default()
+    }
+
+    /// Returns whether these are the times of the leader before. The `outage` does not count against a
+    /// lease, because its client could not renew it.
+    async fn adopt(&self, promotion: Promotion, times: InheritReply, outage: Duration) -> bool {
+        let received = Instant::now();
+        let Some(from) = times.position.map(|it| LogId { term: it.term, index: it.index }) else {
+            return false;
+        };
+        let node = self.app.node.clone();
+        let reading = move || node.leases_granted_between(from, promotion.position);
+        let Ok(Some(granted)) = tokio::task::spawn_blocking(reading).await else { return false };
+        // A renewal that waited for the election must find its lease.
+        let earliest = promotion.at + self.app.limits.election_timeout;
+        let mut deadlines = self.deadlines.lock();
+        if self.is_current(promotion) {
+            for (id, millis) in times.ids.into_iter().zip(times.millis) {
+                let ends = (received + outage).checked_add(Duration::from_millis(millis));
+                if let Some(ends) = ends.filter(|_| !granted.contains(&id)) {
+                    deadlines.inherit(id, ends.max(earliest));
+                }
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,26 @@
+//! Finds the leader for questions about leases, which need nothing of this member's disk.
+
+use std::time::Duration;
+
+use kelson_api::Error;
+use kelson_raft::Node;
+
+/// Beside a stalled disk, the status does not announce a new leader.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Waits until a member leads for which `is_wanted` is true, and returns it.
+pub(super) async fn wait_for_leader(
+    node: &Node,
+    is_wanted: impl Fn(u64) -> bool,
+) -> Result<u64, Error> {
+    let mut status = node.watch_status();
+    loop {
+        status.mark_unchanged();
+        if let Some(leader) = node.heard_leader().filter(|leader| is_wanted(*leader)) {
+            return Ok(leader);
+        }
+        if let Ok(Err(_)) = tokio::time::timeout(CHECK_INTERVAL, status.changed()).await {
+            return Err(Error::Stopped);
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! What the lessor remembers of its terms: when it was elected, and its last deadlines once it no longer
+//! leads. Like `deadlines`, it has no clock and sends nothing.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use kelson_api::peer::{self, InheritReply};
+use kelson_raft::Term;
+use kelson_storage::LogId;
+use tokio::time::Instant;
+
+use super::deadlines::Deadline;
+
+/// For how long a former leader keeps its deadlines, and a new one asks for them.
+pub(super) const LEGACY_TIME: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct Tenure {
+    /// A member leads this term, so this one must renew nothing in an earlier one.
+    pub(super) claimed_term: u64,
+    /// The last term whose leader this member has seen restart the leases, and when.
+    pub(super) last_restart: Option<(u64, Instant)>,
+    /// While this member leads, unless it found no leases.
+    pub(super) promotion: Option<Promotion>,
+    /// The deadlines know each lease that was granted up to this entry.
+    pub(super) position: LogId,
+    pub(super) legacy: Option<Legacy>,
+}
+
+/// The moment in which the deadlines of a leader began.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Promotion {
+    pub(super) at: Instant,
+    /// The deadlines began with leases that were granted up to this entry.
+    pub(super) position: LogId,
+    /// False if it has forgotten which leases it has renewed earlier in this term.
+    pub(super) may_inherit: bool,
+    /// For how long no client could renew at the leader that this member followed.
+    pub(super) outage: Option<Duration>,
+    pub(super) has_countdowns: bool,
+}
+
+impl Promotion {
+    pub(super) fn term(&self) -> Term {
+        Term(self.position.term)
+    }
+}
+
+/// The last deadlines of a former leader.
+pub(super) struct Legacy {
+    pub(super) since: Instant,
+    pub(super) position: LogId,
+    pub(super) leases: HashMap<i64, Deadline>,
+    pub(super) is_claimed: bool,
+}
+
+impl Legacy {
+    pub(super) fn times(&self, now: Instant) -> InheritReply {
+        let millis = |deadline: &Deadline| {
+            let left = deadline.ends.saturating_duration_since(now);
+            u64::try_from(left.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+        };
+        let (ids, millis) = self.leases.iter().map(|(id, it)| (*id, millis(it))).unzip();
+        let LogId { term, index } = self.position;
+        InheritReply { position: Some(peer::LogId { term, index }), ids, millis }
+    }
+}
