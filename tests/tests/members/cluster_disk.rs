@@ -216,10 +216,81 @@ fn a_member_serves_beside_its_hung_disk_up_to_a_bound_and_recovers() {
                 "etcdserver: no leader"
             );
             assert!(!metrics().contains("\nkelson_disk_stall_seconds 0\n"));
+            renews_through(&held.cluster, victim).await;
             held.release(&[victim]);
             held.recover().await;
             assert!(http::http_ok(port, "/readyz"));
         }
+    });
+}
+
+/// Renews a new lease on a stream that requires a leader, for longer than such a stream lasts without one.
+async fn renews_through(cluster: &Cluster, member: usize) {
+    let client = |member| pb::lease_client::LeaseClient::new(cluster.channel(member % MEMBERS));
+    let grant = pb::LeaseGrantRequest { id: 0, ttl: 60 };
+    let id = client(member + 1).lease_grant(grant).await.expect("granted").into_inner().id;
+    let renewals = futures::stream::unfold((), move |()| async move {
+        tokio::time::sleep(Duration::from_millis(1200)).await;
+        Some((pb::LeaseKeepAliveRequest { id }, ()))
+    });
+    let mut request = tonic::Request::new(renewals);
+    request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
+    let mut answers = client(member).lease_keep_alive(request).await.expect("opens").into_inner();
+    for _ in 0..4 {
+        assert_eq!(answers.message().await.expect("renewed").expect("open").ttl, 60);
+    }
+}
+
+#[test]
+fn a_member_serves_beside_its_hung_disk_but_tells_maintenance_to_wait() {
+    run(async {
+        let held = Held::start(&[]);
+        for round in 0..2 {
+            held.recover().await;
+            let victim = victims(round, held.cluster.leader().await)[0];
+            let port = held.cluster.client_port(victim);
+            held.hold(&[victim]);
+            assert_eq!(held.acknowledged(0, PATIENCE).await, 4 * MEMBERS);
+            eventually("it is not ready", || !http::http_ok(port, "/readyz"));
+            let report = http::get(port, "/readyz").expect("an answer").body;
+            assert!(report.contains("[-]disk_stall failed"), "{report}");
+            assert!(!http::http_ok(port, "/health"));
+            for path in ["/livez", "/health?serializable=true", "/readyz?exclude=disk_stall"] {
+                assert!(http::http_ok(port, path), "{path}");
+            }
+            assert_eq!(held.acknowledged(1, PATIENCE).await, 4 * MEMBERS);
+            held.release(&[victim]);
+            eventually("it is ready", || http::http_ok(port, "/readyz"));
+        }
+    });
+}
+
+/// The candidate's own disk is fast, and its request must outlast several election timeouts.
+#[test]
+fn an_election_waits_for_a_slow_voter_and_takes_one_term() {
+    run(async {
+        let mut held = Held::start(&[]);
+        held.recover().await;
+        let leader = held.cluster.leader().await;
+        let [slow, fast] = [1, 2].map(|step| (leader + step) % MEMBERS);
+        let term = async |cluster: &Cluster| {
+            let mut client = MaintenanceClient::new(cluster.channel(fast));
+            client.status(pb::StatusRequest {}).await.expect("a status").into_inner().raft_term
+        };
+        let before = term(&held.cluster).await;
+        // It lacks an entry, so that it cannot win itself.
+        held.cluster.kill(slow);
+        Ledger::default().write_once(&held.cluster.endpoint(leader)).await;
+        held.cluster.pause(fast);
+        held.cluster.kill(leader);
+        held.cluster.spawn(slow);
+        held.cluster.wait_for(slow, "/livez");
+        held.hold(&[slow]);
+        held.cluster.resume(fast);
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        held.release(&[slow]);
+        assert_eq!(held.cluster.leader().await, fast);
+        assert_eq!(term(&held.cluster).await, before + 1);
     });
 }
 

@@ -1,6 +1,8 @@
 //! Health checks: `/health` in etcd's older format, and `/livez` and `/readyz`, which run a list of
 //! checks. Every request runs its checks again; no result is cached.
 
+use std::time::Duration;
+
 use http::{Method, Request, StatusCode};
 use kelson_api::etcdserverpb::{AlarmType, RangeRequest};
 
@@ -21,17 +23,23 @@ pub(super) enum HealthCheck {
     SerializableRead,
     LinearizableRead,
     NonLearner,
+    /// etcd has no such check, so `/readyz` lists it only when it fails.
+    DiskStall,
 }
+
+/// After a stall of this length, a member no longer counts as one on which a quorum can rely.
+const STALL_MAX: Duration = Duration::from_secs(5);
 
 /// What a check reports of a new member that cannot vote yet.
 const AWAITS_VOTE: &str = "the member has no vote yet: it has still to catch up";
 
 const LIVE: [HealthCheck; 1] = [HealthCheck::SerializableRead];
-const READY: [HealthCheck; 4] = [
+const READY: [HealthCheck; 5] = [
     HealthCheck::DataCorruption,
     HealthCheck::SerializableRead,
     HealthCheck::LinearizableRead,
     HealthCheck::NonLearner,
+    HealthCheck::DiskStall,
 ];
 
 /// The checks that a path asks for.
@@ -78,11 +86,17 @@ pub(super) async fn report<B>(
     let mut text = String::new();
     let mut is_fine = true;
     for check in checks.iter().filter(|check| !excluded.contains(&check.name())) {
+        let is_stalled = state.app.get().is_some_and(|app| check_disk(app).is_err());
+        if *check == HealthCheck::DiskStall && checks.len() > 1 && !is_stalled {
+            continue;
+        }
         let result = match state.app.get() {
             Some(app) => check.run(state, app).await,
             None => Err(STARTING.to_owned()),
         };
-        count(state, kind, *check, result.is_ok());
+        if *check != HealthCheck::DiskStall {
+            count(state, kind, *check, result.is_ok());
+        }
         match result {
             Ok(()) => text.push_str(&format!("[+]{} ok\n", check.name())),
             Err(reason) => {
@@ -117,6 +131,7 @@ impl HealthCheck {
             Self::SerializableRead => "serializable_read",
             Self::LinearizableRead => "linearizable_read",
             Self::NonLearner => "non_learner",
+            Self::DiskStall => "disk_stall",
         }
     }
 
@@ -129,6 +144,7 @@ impl HealthCheck {
             }
             Self::SerializableRead => read(state, app, true).await,
             Self::LinearizableRead => read(state, app, false).await,
+            Self::DiskStall => check_disk(app),
             Self::NonLearner => {
                 let status = app.node.status();
                 if status.awaits_vote {
@@ -137,6 +153,17 @@ impl HealthCheck {
                 if status.is_learner { Err("not supported for learner".to_owned()) } else { Ok(()) }
             }
         }
+    }
+}
+
+/// Such a member still serves, but a restart of another one may stop all writes.
+fn check_disk(app: &App) -> Result<(), String> {
+    match app.node.failover_state().disk_stall {
+        stall if stall < STALL_MAX => Ok(()),
+        stall => Err(format!(
+            "the disk has stalled for {} s: the member acknowledges no entries",
+            stall.as_secs()
+        )),
     }
 }
 
@@ -181,7 +208,7 @@ pub(super) async fn health<B>(state: &HttpState, request: &Request<B>) -> HttpRe
     error(StatusCode::SERVICE_UNAVAILABLE, &text)
 }
 
-/// Checks alarms first, then the leader, then a read. Returns the first failure.
+/// Checks alarms first, then the leader and the disk, then a read. Returns the first failure.
 async fn healthy(
     state: &HttpState,
     excluded: &[&str],
@@ -206,6 +233,9 @@ async fn healthy(
     // vote.
     if !is_serializable && status.awaits_vote {
         return Err(AWAITS_VOTE.to_owned());
+    }
+    if !is_serializable {
+        check_disk(app)?;
     }
     read(state, app, is_serializable).await.map_err(|error| format!("RANGE ERROR:{error}"))
 }
