@@ -18,7 +18,7 @@ use super::pages::{ANSWER_TIME, Metrics, Page, reachable};
 #[serde(default)]
 pub(super) struct Member {
     pub(super) id: u64,
-    name: String,
+    pub(super) name: String,
     #[serde(rename = "peerURLs")]
     peer_urls: Option<Vec<String>>,
     #[serde(rename = "isLearner")]

@@ -2,11 +2,12 @@
 //! and pages of the members that need no login.
 //!
 //! `settings` finds etcd's settings, and `local` checks what they name on this machine. `cluster` asks the
-//! members, through `pages`, and `keys` compares their hashes. `outlook` says what the swap costs. Each adds
-//! to the `answers`.
+//! members, through `pages`, `inbound` sees whether they reach this one, and `keys` compares their hashes.
+//! `outlook` says what the swap costs. Each adds to the `answers`.
 
 mod answers;
 mod cluster;
+mod inbound;
 mod keys;
 mod local;
 mod outlook;
@@ -89,7 +90,11 @@ async fn check(matches: &ArgMatches, answers: &mut Answers) -> Result<(), Stop> 
     let place = local::files(&config, answers)?;
     let dialer = local::certificates(&config, answers)?;
     local::listen_addresses(&config, answers);
+    let callers = inbound::callers(&config);
     let cluster = cluster::check(&config, &dialer, answers).await?;
+    if let Some(callers) = &callers {
+        inbound::check(&config, &cluster, callers, answers).await;
+    }
     let metrics = cluster::health(&config, given, answers).await?;
     keys::check(&cluster, &dialer, &metrics, answers).await;
     outlook::check(&config, &place, &cluster, &metrics, answers);

@@ -17,6 +17,9 @@ use super::leader_quality::LeaderQuality;
 /// connection may need several attempts.
 const UNKNOWN_TIME: Duration = Duration::from_secs(1);
 
+/// A member that runs calls more often than this.
+const CALL_GAP: Duration = Duration::from_secs(2);
+
 /// What this member knows of its connections to the others.
 #[derive(Default)]
 pub struct Probes {
@@ -39,6 +42,8 @@ struct PeerState {
     active_since: Option<Instant>,
     /// When it last called this member.
     last_heard: Option<Instant>,
+    /// Since when it has kept calling without an answer from it.
+    only_calls_since: Option<Instant>,
     /// From its last answer.
     version: Option<String>,
     backups: BackupAbility,
@@ -106,7 +111,9 @@ impl Probes {
         let is_active = {
             let mut members = self.members.lock();
             let peer = members.entry(member).or_default();
-            peer.last_heard = Some(now);
+            let has_paused = peer.last_heard.replace(now).is_none_or(|last| now - last >= CALL_GAP);
+            let since = peer.only_calls_since.filter(|_| !has_paused).unwrap_or(now);
+            peer.only_calls_since = peer.active_since.is_none().then_some(since);
             peer.active_since.is_some()
         };
         if !is_active {
@@ -119,6 +126,18 @@ impl Probes {
         let members = self.members.lock();
         let Some(peer) = members.get(&member) else { return false };
         peer.active_since.is_some() && peer.last_heard.is_none_or(|heard| heard < since)
+    }
+
+    /// The members that keep calling, and neither answer nor refuse.
+    pub(crate) fn only_calling(&self, now: Instant) -> Vec<u64> {
+        let only_calls = |peer: &PeerState| {
+            let Some((first, last)) = peer.only_calls_since.zip(peer.last_heard) else {
+                return false;
+            };
+            peer.refusal.is_none() && last - first >= CALL_GAP && now - last < CALL_GAP
+        };
+        let members = self.members.lock();
+        members.iter().filter(|(_, peer)| only_calls(peer)).map(|(id, _)| *id).collect()
     }
 
     /// Forgets all members except these. Returns the ones that it forgot.
@@ -137,6 +156,7 @@ impl Probes {
         let mut members = self.members.lock();
         let peer = members.entry(member).or_default();
         peer.active_since.get_or_insert(now);
+        peer.only_calls_since = None;
         (peer.version, peer.refusal) = (Some(version), None);
     }
 
@@ -213,6 +233,22 @@ mod tests {
         assert!(probes.only_answers(8, start), "it never called");
         assert!(probes.record_failure(8));
         assert!(!probes.only_answers(8, start), "it is away");
+    }
+
+    #[test]
+    fn one_that_keeps_calling_without_answering_is_told_from_one_that_starts_or_ends() {
+        let probes = Probes::default();
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        probes.record_answer(7, "3.7.3".to_owned(), at(0));
+        (0..5).for_each(|second| probes.record_call(7, at(second)));
+        probes.record_failure(7);
+        assert_eq!(probes.only_calling(at(5)), [0_u64; 0], "it has just ended");
+        probes.record_call(7, at(9));
+        assert_eq!(probes.only_calling(at(9)), [0_u64; 0], "it starts");
+        (10..12).for_each(|second| probes.record_call(7, at(second)));
+        assert_eq!(probes.only_calling(at(12)), [7]);
+        assert_eq!(probes.only_calling(at(13)), [0_u64; 0]);
     }
 
     #[tokio::test]

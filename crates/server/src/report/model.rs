@@ -97,6 +97,8 @@ pub struct State {
     pub round_trips_ms: BTreeMap<String, f64>,
     /// By the id of each member that takes no calls of it, the reason.
     pub refused_by: BTreeMap<String, String>,
+    /// Ids of the members that call it, although it cannot call them. Earlier versions have none.
+    pub only_calling: Vec<String>,
     /// The usual time for a sync of the log in the last seconds.
     pub sync_ms: f64,
     /// For how long the disk has finished nothing although work waits.

@@ -23,6 +23,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
     let backups = (!config.backup_to.is_empty()).then(|| app.metrics.backups());
     let round_trips = app.probes.round_trips().into_iter();
     let refusals = app.probes.refusals().into_iter();
+    let only_calling = app.probes.only_calling(std::time::Instant::now()).into_iter();
     let sizes = app.reader.sizes();
     let (certificates, unreadable_certificates) = certificates(config, now / 1000);
     State {
@@ -41,6 +42,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
             .into_map(),
         round_trips_ms: round_trips.map(|(id, time)| (format!("{id:x}"), ms(time))).into_map(),
         refused_by: refusals.map(|(id, reason)| (format!("{id:x}"), reason)).into_map(),
+        only_calling: only_calling.map(|id| format!("{id:x}")).collect(),
         sync_ms: usual_sync_ms(&history),
         disk_stall_ms: ms(app.node.failover_state().disk_stall),
         waits_for_disk: app.node.failover_state().refuses_requests,

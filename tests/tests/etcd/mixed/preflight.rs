@@ -7,6 +7,7 @@ use std::path::Path;
 use kelson_testkit::certs::Authority;
 use kelson_testkit::cluster::Cluster;
 use kelson_testkit::free_port;
+use kelson_tests::door::Door;
 use kelson_tests::programs::kelson_binary;
 use kelson_tests::tools::{Said, files, peer, run};
 use kelson_tests::users::CHEAP;
@@ -162,6 +163,22 @@ fn preflight_takes_no_silence_for_a_yes_and_names_the_damaged_member() {
     }
     mixed.cluster.stop(1);
     says_no(&beside(&mixed.cluster, 0), "no hash has a majority", "delete no data");
+}
+
+#[test]
+fn preflight_says_no_if_the_others_cannot_connect_to_this_member() {
+    kelson_tests::run(async {
+        let mut cluster = Cluster::reserved(&etcd(actual("3.7")), 2);
+        let flags = [format!("--initial-cluster={}", cluster.initial_cluster())];
+        let door = Door::before(&mut cluster, 0).await;
+        (0..2).for_each(|member| cluster.spawn_finding(member, &flags));
+        (0..2).for_each(|member| cluster.wait_ready(member));
+        says_yes(|| beside(&cluster, 0));
+        door.remove();
+        let text = "has no connection to the peer port";
+        kelson_testkit::eventually(text, || beside(&cluster, 0).out.contains(text));
+        says_no(&beside(&cluster, 0), text, "firewall");
+    });
 }
 
 #[test]

@@ -27,7 +27,13 @@ fn has_leader(report: &Report) -> bool {
 }
 
 /// Failures that the cluster has handled: the code of an event, words of its text, a title and advice.
-const FAILOVERS: [(&str, &str, &str, &str); 4] = [
+const FAILOVERS: [(&str, &str, &str, &str); 5] = [
+    (
+        "election",
+        "stopped answering",
+        "The host of a leader has vanished, and the leader was replaced",
+        "Check that machine and its network.",
+    ),
     (
         "leader-lost",
         "connections, so an election",
@@ -257,6 +263,19 @@ impl Findings {
                 evidence,
                 fix,
             );
+        }
+        let is_called = |(_, state): &(&str, &State)| state.only_calling.contains(id);
+        let called: Vec<_> = report.states().filter(is_called).map(|(other, _)| other).collect();
+        if !called.is_empty() {
+            let called = called.join(", ");
+            let title = format!("Connections to {name} are blocked");
+            let evidence =
+                format!("{name} reaches {called}, but {called} cannot connect to {name}.");
+            let fix = format!(
+                "Let the other members connect to the peer URL of {name}: check its firewall and its \
+                 certificate. Unlike etcd, Kelson needs connections in both directions."
+            );
+            return self.add("cut-off", true, title, evidence, &fix);
         }
         let mut others = String::new();
         for (other, state) in report.states().filter(|(other, _)| other != asked) {

@@ -64,6 +64,16 @@ fn nospace_is_disarmed_only_if_that_ends_no_other_alarm() {
 }
 
 #[test]
+fn a_member_that_only_calls_has_its_direction_named() {
+    let found = findings(|report, leader| {
+        report.members[1].state = None;
+        leader.only_calling.push("b".to_owned());
+    });
+    assert_eq!(found[0].title, "Connections to b are blocked");
+    assert_eq!(found[0].evidence, "b reaches a, but a cannot connect to b.");
+}
+
+#[test]
 fn each_problem_is_found_by_itself() {
     assert_eq!(codes(|_, _| {}), "");
     assert_eq!(codes(|report, _| report.members.truncate(2)), "membership");
