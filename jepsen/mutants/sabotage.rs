@@ -29,6 +29,7 @@ const VARIANTS: &[(&str, u8, &str)] = &[
     ),
     ("blind-retry", 6, "a write is proposed again without proof that it was lost"),
     ("forwarded-twice", 6, "a slow leader is sent the same batch again"),
+    ("repeat-appended", 6, "the leader appends a batch again that is repeated after a reset"),
     ("revision-per-change", 7, "each change of a txn gets a revision"),
     ("revision-forgotten", 8, "after a start the revision is one too low"),
     ("applied-behind", 8, "a checkpoint records an older log position than that of its rows"),

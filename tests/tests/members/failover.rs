@@ -1,10 +1,10 @@
-//! What the clients of the other members notice when the leader crashes, freezes or is slow.
+//! What the clients of the other members notice when the leader crashes, vanishes, freezes or is slow.
 
 use std::io::Write;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use kelson_testkit::cluster::Cluster;
+use kelson_testkit::cluster::{CALM, Cluster};
 use kelson_testkit::ledger::Ledger;
 use kelson_testkit::{PATIENCE, eventually, http};
 use kelson_tests::door::Door;
@@ -13,6 +13,18 @@ use kelson_tests::run;
 
 fn start() -> Cluster {
     Cluster::start(&kelson_binary(), 3, "http", &[])
+}
+
+async fn behind_proxies(flags: &[String]) -> (Cluster, Vec<Door>) {
+    let mut cluster = Cluster::reserved(&kelson_binary(), 3);
+    let flags = [&[format!("--initial-cluster={}", cluster.initial_cluster())], flags].concat();
+    let mut doors = Vec::new();
+    for member in 0..3 {
+        doors.push(Door::before(&mut cluster, member).await);
+        cluster.spawn_finding(member, &flags);
+    }
+    (0..3).for_each(|member| cluster.wait_ready(member));
+    (cluster, doors)
 }
 
 fn metric(cluster: &Cluster, member: usize, name: &str) -> u64 {
@@ -72,19 +84,72 @@ fn a_lost_leader_fails_no_write_elsewhere_and_none_applies_twice() {
 #[test]
 fn a_proxy_that_refuses_connections_is_not_taken_for_a_crashed_leader() {
     run(async {
-        let (mut cluster, mut doors) = (Cluster::reserved(&kelson_binary(), 3), Vec::new());
-        let flags = [format!("--initial-cluster={}", cluster.initial_cluster())];
-        for member in 0..3 {
-            doors.push(Door::before(&mut cluster, member).await);
-            cluster.spawn_finding(member, &flags);
-        }
-        (0..3).for_each(|member| cluster.wait_ready(member));
+        let (cluster, doors) = behind_proxies(&[]).await;
         let leader = cluster.leader().await;
         Ledger::default().write_once(&cluster.endpoint(leader)).await;
         doors.iter().for_each(Door::remove);
         let has_leader = || of_others(&cluster, leader, "etcd_server_has_leader") > 0;
         eventually("they have lost it", || !has_leader());
         assert_eq!(of_others(&cluster, leader, "kelson_leader_crashes_total"), 0);
+    });
+}
+
+#[test]
+fn a_reset_connection_fails_no_write_and_none_applies_twice() {
+    run(async {
+        let (cluster, doors) = behind_proxies(&[CALM.to_owned()]).await;
+        let leader = cluster.leader().await;
+        let mut ledger = Ledger::default();
+        let loads = [1, 2].map(|step| ledger.start(&cluster.endpoint((leader + step) % 3), 8));
+        for round in 0..20 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            // Then requests are lost, too, and not only their answers.
+            doors[leader].shut(round % 2 == 0);
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            doors[leader].cut();
+            doors[leader].shut(false);
+        }
+        for load in loads {
+            ledger.finish(load).await;
+        }
+        assert_eq!(ledger.failures(), [""; 0]);
+        assert_eq!(ledger.judge(&cluster.endpoint(leader)).await, Ok(()));
+    });
+}
+
+/// A kernel whose queue of connections is full answers no new one, like a host that is gone.
+#[test]
+fn a_vanished_host_is_told_from_a_frozen_process() {
+    let cluster = Cluster::start(&kelson_binary(), 3, "http", &[CALM.to_owned()]);
+    let leader = run(cluster.leader());
+    let follower = (leader + 1) % 3;
+    run(Ledger::default().write_once(&cluster.endpoint(follower)));
+    cluster.wait_for_version();
+    // With this election timeout, a follower looks for its leader's host within 1.25 s, and gives it up
+    // after 2.05 s.
+    std::thread::sleep(Duration::from_millis(1500));
+    cluster.pause(leader);
+    std::thread::sleep(Duration::from_secs(3));
+    let log = || cluster.members[follower].log();
+    assert!(!log().contains("The host of leader"), "its kernel answers");
+    let address = SocketAddr::from(([127, 0, 0, 1], cluster.members[leader].peer_port));
+    while TcpStream::connect_timeout(&address, Duration::from_millis(500)).is_ok() {}
+    run(Ledger::default().write_once(&cluster.endpoint(follower)));
+    eventually("the cause is told", || log().contains("stopped answering"));
+}
+
+#[test]
+fn doctor_names_the_direction_in_which_connections_are_blocked() {
+    run(async {
+        let (mut cluster, doors) = behind_proxies(&[]).await;
+        let leader = cluster.leader().await;
+        let blocked = (leader + 1) % 3;
+        cluster.stop(blocked);
+        doors[blocked].remove();
+        cluster.spawn(blocked);
+        let doctor = format!("doctor --endpoints={}", cluster.endpoint(leader));
+        let finding = format!("Connections to m{blocked} are blocked");
+        eventually(&finding, || crate::admission::kelson(&doctor).out.contains(&finding));
     });
 }
 

@@ -44,7 +44,7 @@ const DELAY: Test = Test::Jepsen(&["smoke", "--only", "delay-50-ms", "--seconds"
 const SEEDS: &str = "1..41";
 
 /// All variants, in the order of the claims.
-pub(crate) const MUTANTS: [Mutant; 82] = [
+pub(crate) const MUTANTS: [Mutant; 83] = [
     of("local-reads", ALONE),
     of(
         "late-readers",
@@ -83,6 +83,10 @@ pub(crate) const MUTANTS: [Mutant; 82] = [
         Test::Cargo("moments", "a_change_of_members_is_answered_as_it_ended"),
     ),
     of("forwarded-twice", Test::Cargo("promises", "a_leader_that_stands_still_gets_a_write_once")),
+    of(
+        "repeat-appended",
+        Test::Cargo("failover", "a_reset_connection_fails_no_write_and_none_applies_twice"),
+    ),
     of("revision-per-change", WATCHERS),
     of("revision-forgotten", Test::Script("kv/restart")),
     of("applied-behind", Test::Cargo("crash", "every_acknowledged_write_survives_kill_9")),

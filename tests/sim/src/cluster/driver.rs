@@ -65,6 +65,7 @@ impl Driver {
                 dir: home.join(name(member)),
                 disk: LogDisk::new(SimDisk::new(), lies),
                 life: 0,
+                resets: Default::default(),
                 cluster: founders.clone(),
                 is_joining: member >= run.members,
                 is_wanted: member < run.members,
@@ -156,6 +157,7 @@ impl Driver {
             self.admit_spare();
         }
         self.end_faults();
+        self.reset_connections();
         self.take_occasions();
     }
 

@@ -36,6 +36,8 @@ impl Driver {
             }
             // Takes effect in `refresh_latency`, together with the other delays.
             Fault::Latency(_) => {}
+            // Takes effect in `reset_connections`.
+            Fault::Resets(_) => {}
             Fault::Ring(order) => {
                 let ring = self.present(order);
                 happens = self.cut_ring(&ring, true);
@@ -123,6 +125,17 @@ impl Driver {
             _ => return,
         }
         self.say(&format!("over {fault:?}"));
+    }
+
+    pub(super) fn reset_connections(&self) {
+        for (_, fault) in &self.active {
+            if let Fault::Resets(every) = fault
+                && self.now.is_multiple_of(*every)
+            {
+                let member = (self.now / every) as usize % self.world.slots.len();
+                self.world.slots[member].lock().resets.send_replace(());
+            }
+        }
     }
 
     /// Triggers faults that wait for an event.

@@ -6,11 +6,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use futures::FutureExt;
+use futures::future::{BoxFuture, Fuse, FusedFuture};
 use http::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
 use kelson_raft::{Node, PeerConnector, PeerIo};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::transport::Server;
@@ -31,6 +34,62 @@ pub(super) fn connector() -> PeerConnector {
             Ok(Box::new(TcpStream::connect(address).await?) as Box<dyn PeerIo>)
         })
     })
+}
+
+/// The same, but each change of `resets` breaks the open connections.
+pub(super) fn resettable_connector(resets: watch::Sender<()>) -> PeerConnector {
+    let connect = connector();
+    Arc::new(move |url| {
+        let connecting = connect(url);
+        let mut resets = resets.subscribe();
+        let reset = async move { drop(resets.changed().await) }.boxed().fuse();
+        Box::pin(async move {
+            Ok(Box::new(Resettable { stream: connecting.await?, reset }) as Box<dyn PeerIo>)
+        })
+    })
+}
+
+/// What was written before a reset still arrives, but its answer does not.
+struct Resettable {
+    stream: Box<dyn PeerIo>,
+    reset: Fuse<BoxFuture<'static, ()>>,
+}
+
+impl Resettable {
+    fn stream(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut Box<dyn PeerIo>>> {
+        if self.reset.is_terminated() || self.reset.poll_unpin(context).is_ready() {
+            return Err(io::ErrorKind::ConnectionReset.into());
+        }
+        Ok(Pin::new(&mut self.stream))
+    }
+}
+
+impl AsyncRead for Resettable {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.stream(context)?.poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Resettable {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.stream(context)?.poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream(context)?.poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream(context)?.poll_shutdown(context)
+    }
 }
 
 /// Serves the member that runs on this host until the host stops.

@@ -20,6 +20,8 @@ pub enum Fault {
     Latency(u64),
     /// Links break at random: one of this many messages breaks its link.
     Loss(u64),
+    /// Once in so many milliseconds, the connections that one member has opened are reset.
+    Resets(u64),
     /// The process is killed. Everything that it has written survives.
     Kill(usize),
     /// These members lose power. Unsynced data is lost or torn.
@@ -61,6 +63,7 @@ impl Fault {
             Fault::Hold(..) => "hold",
             Fault::Latency(_) => "latency",
             Fault::Loss(_) => "loss",
+            Fault::Resets(_) => "resets",
             Fault::Kill(_) => "kill",
             Fault::Power(members) if members.len() > 1 => "power-many",
             Fault::Power(_) => "power-one",
@@ -117,6 +120,13 @@ pub fn draw(seed: u64, members: usize, seconds: u64) -> Vec<Step> {
     }
     for _ in 0..1 + rng.below(2) {
         transfer(&mut rng, members, end, &mut steps);
+    }
+    // Around other faults, so that repeated batches meet elections and slow disks.
+    for _ in 0..2 {
+        let beside = steps.get(rng.below(steps.len().max(1) as u64) as usize);
+        let at = beside.map_or(QUIET, |step| step.at.saturating_sub(500).max(QUIET));
+        let fault = Fault::Resets(20 + rng.below(100));
+        steps.push(Step { at, lasts: 1_000 + rng.below(2_000), fault });
     }
     steps.sort_by_key(|step| step.at);
     steps
@@ -222,6 +232,6 @@ mod tests {
         assert_eq!(draw(7, 3, 20), draw(7, 3, 20));
         let steps = (0..200).flat_map(|seed| draw(seed, 5, 20));
         let kinds: std::collections::BTreeSet<_> = steps.map(|step| step.fault.kind()).collect();
-        assert_eq!(kinds.len(), 16, "{kinds:?}");
+        assert_eq!(kinds.len(), 17, "{kinds:?}");
     }
 }

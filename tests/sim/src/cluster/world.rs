@@ -12,7 +12,7 @@ use kelson_raft::{MemberChange, Node, NodeConfig, StartError};
 use kelson_random::Rng;
 use kelson_storage::{Options, Reader};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::clients::Client;
 use super::disk::LogDisk;
@@ -45,6 +45,8 @@ pub(super) struct Slot {
     pub(super) dir: PathBuf,
     pub(super) disk: LogDisk,
     pub(super) life: u64,
+    /// A change resets the connections that the member has opened.
+    pub(super) resets: watch::Sender<()>,
     /// The initial cluster in the member's configuration.
     pub(super) cluster: Cluster,
     pub(super) is_joining: bool,
@@ -197,7 +199,7 @@ fn config(world: &World, member: usize, slot: &Slot) -> NodeConfig {
         snapshot_catchup_entries: if world.run.is_mixed { u64::MAX } else { 40 },
         max_learners: if world.run.is_mixed { world.slots.len() } else { 1 },
         log_segment_bytes: 64 << 10,
-        connect: net::connector(),
+        connect: net::resettable_connector(slot.resets.clone()),
         force_new_cluster: slot.is_forced,
         simulated: Some(slot.disk.for_a_life(Rng::fork(world.run.seed, stream))),
         storage,
