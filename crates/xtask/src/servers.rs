@@ -8,6 +8,8 @@ use std::time::Duration;
 use kelson_testkit::cluster::Cluster;
 use procfs::process::Process;
 
+pub(crate) const FLAGS: [&str; 2] = ["--log-level=error", "--quota-backend-bytes=34359738368"];
+
 /// Starts a new cluster and waits until it is calm.
 pub(crate) fn start(binary: &Path, members: usize) -> Cluster {
     start_over("http", binary, members)
@@ -15,8 +17,7 @@ pub(crate) fn start(binary: &Path, members: usize) -> Cluster {
 
 /// The same, with this scheme between the members.
 pub(crate) fn start_over(scheme: &'static str, binary: &Path, members: usize) -> Cluster {
-    let flags = ["--log-level=error", "--quota-backend-bytes=34359738368"];
-    let flags = flags.into_iter().chain((scheme == "https").then_some("--peer-auto-tls"));
+    let flags = FLAGS.into_iter().chain((scheme == "https").then_some("--peer-auto-tls"));
     let mut cluster =
         Cluster::start(binary, members, scheme, &Vec::from_iter(flags.map(str::to_owned)));
     // A start reads all data, which takes minutes with many millions of keys.

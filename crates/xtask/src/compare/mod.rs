@@ -43,7 +43,8 @@ const KEYS: u64 = 100_000;
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The works. `load` and `size` draw plots in target/compare, and `scale`, `overload`, `clients`,
-    /// `kube`, `everyday`, `pods`, `resume`, `failover` and `replay` print tables of their own
+    /// `kube`, `everyday`, `pods`, `resume`, `failover`, `fault-mixes` and `replay` print tables of
+    /// their own
     #[arg(value_parser = PossibleValuesParser::new(names_all()))]
     names: Vec<String>,
     /// Rounds are repeated until the next one would not end within this time
@@ -52,7 +53,7 @@ pub(crate) struct Args {
     /// Length of one measurement
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Number of mixes for `clients`
+    /// Number of mixes for `clients` and `fault-mixes`
     #[arg(long, default_value_t = 12)]
     seeds: u64,
     /// The first of them
@@ -164,6 +165,9 @@ pub(crate) fn run(args: Args) -> Result<(), String> {
     }
     if options.names.iter().any(|name| name == failover::NAME) {
         failover::measure(&options).map_err(|error| error.to_string())?;
+    }
+    if options.names.iter().any(|name| name == failover::mixes::NAME) {
+        failover::mixes::compare(&options).map_err(|error| error.to_string())?;
     }
     let is_wanted =
         |name: &str| options.names.is_empty() || options.names.iter().any(|n| n == name);
@@ -277,6 +281,7 @@ fn names_all() -> impl Iterator<Item = &'static str> {
         .map(|work| work.name)
         .chain([million::NAME, scale::NAME, overload::NAME, clients::NAME, replay::NAME])
         .chain([kube::NAME, everyday::NAME, pods::NAME, resume::NAME, failover::NAME])
+        .chain([failover::mixes::NAME])
         .chain(plots::NAMES)
 }
 

@@ -2,6 +2,8 @@
 //! that begins its puts on schedule, whether or not earlier ones have ended.
 
 mod fault;
+pub(super) mod mixes;
+mod network;
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -10,6 +12,7 @@ use std::time::{Duration, Instant};
 use clap::ValueEnum;
 use kelson_api::etcdserverpb::kv_client::KvClient;
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest};
+use kelson_testkit::cluster::once_healthy;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
@@ -21,6 +24,8 @@ use super::{Cluster, Options, Peer, columns, plots};
 pub(super) const NAME: &str = "failover";
 const BEFORE: Duration = Duration::from_secs(1);
 const DEADLINE: Duration = Duration::from_secs(5);
+
+type Failure = Box<dyn Error + Send + Sync>;
 
 #[derive(Clone, clap::Args)]
 #[command(next_help_heading = "Options of `failover`")]
@@ -61,7 +66,9 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
         for peer in &peers {
             let mut figures = BTreeMap::<_, Vec<f64>>::new();
             for number in 0..settings.runs {
-                let puts = tokio::runtime::Runtime::new()?.block_on(run(peer, fault, options))?;
+                let once = || tokio::runtime::Runtime::new()?.block_on(run(peer, fault, options));
+                let puts = if fault.drops_packets() { network::isolated(once)? } else { once() };
+                let puts = puts.map_err(|error| error.to_string())?;
                 points.extend(timeline(peer.name, &puts).filter(|_| number == 0));
                 for (row, figure) in rows(&puts, fault, 1000.0 * settings.fault_seconds as f64) {
                     figures.entry(row).or_default().push(figure);
@@ -84,13 +91,12 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
 }
 
 /// Returns the puts of each member, those of the faulty one first.
-async fn run(
-    peer: &Peer,
-    fault: Fault,
-    options: &Options,
-) -> Result<Vec<Vec<Put>>, Box<dyn Error>> {
+async fn run(peer: &Peer, fault: Fault, options: &Options) -> Result<Vec<Vec<Put>>, Failure> {
     let (count, settings) = (options.members.max(3), &options.failover);
-    let cluster = Cluster::start(peer, count).running;
+    let cluster = match fault.drops_packets() {
+        true => network::start(&peer.binary, count)?,
+        false => Cluster::start(peer, count).running,
+    };
     cluster.wait_for_version();
     let faulty = (cluster.leader().await + usize::from(!fault.hits_leader())) % count;
     let (start, channel) = (Instant::now(), |step| cluster.channel((faulty + step) % count));
@@ -106,25 +112,28 @@ async fn run(
         tokio::spawn(client(channel(step), step, start, length(step), settings.clone()))
     }));
     tokio::time::sleep(BEFORE).await;
-    fault.inflict(&cluster.members[faulty], settings.sync_ms, || {
+    fault.inflict(&cluster, faulty, settings.sync_ms, || {
         clients.iter().all(|it| it.is_finished())
     })?;
     let mut puts = Vec::new();
     for client in clients {
         puts.push(client.await?);
     }
+    check_puts(peer, channel(1), &puts).await?;
+    puts[0].retain(|_| !fault.stops_member());
+    Ok(puts)
+}
+
+async fn check_puts(peer: &Peer, channel: Channel, puts: &[Vec<Put>]) -> Result<(), Failure> {
+    // The keys of `client` begin with a digit.
     let all = RangeRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
+        key: "0".into(),
+        range_end: ":".into(),
         keys_only: true,
         ..Default::default()
     };
-    let stored = KvClient::new(channel(1))
-        .max_decoding_message_size(usize::MAX)
-        .range(all)
-        .await?
-        .into_inner()
-        .kvs;
+    let kv = KvClient::new(channel).max_decoding_message_size(usize::MAX);
+    let stored = once_healthy(|| async { kv.clone().range(all.clone()).await }).await?.kvs;
     let is_lost = |put: &Put| {
         put.term.is_some()
             && stored.binary_search_by_key(&put.key.as_bytes(), |kv| &kv.key).is_err()
@@ -132,8 +141,7 @@ async fn run(
     if puts.iter().flatten().any(is_lost) || stored.iter().any(|kv| kv.version > 1) {
         return Err(format!("{} has lost a put or applied one twice", peer.name).into());
     }
-    puts[0].retain(|_| !fault.stops_member());
-    Ok(puts)
+    Ok(())
 }
 
 async fn client(
@@ -183,6 +191,9 @@ fn rows(puts: &[Vec<Put>], fault: Fault, end: f64) -> Vec<(String, f64)> {
         rows.extend(figures.map(|(row, figure)| (format!("{name}: {row}"), figure)));
     }
     let first_term = puts[1].iter().filter_map(|put| put.term).min();
+    let last_term = puts[1].iter().filter_map(|put| put.term).max();
+    let terms = last_term.zip(first_term).map_or(f64::NAN, |(last, first)| (last - first) as f64);
+    rows.push(("new terms, worst run".to_owned(), terms));
     let replaced = puts[1].iter().filter(|put| put.term > first_term).map(|put| put.ended);
     rows.push(("a new leader serves after, ms".to_owned(), replaced.fold(f64::INFINITY, f64::min)));
     rows
