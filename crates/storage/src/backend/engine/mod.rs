@@ -103,6 +103,11 @@ pub(crate) trait Backend: Send {
     /// written.
     fn flush(&mut self) -> Result<u64, EngineError>;
 
+    /// How long the last `flush` took to commit, after it had written and synced the data.
+    fn commit_time(&self) -> Option<std::time::Duration> {
+        None
+    }
+
     /// Returns the value of a key.
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 

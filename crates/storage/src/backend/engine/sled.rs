@@ -62,6 +62,7 @@ pub(crate) struct SledBackend {
     db: Option<Db<FANOUT>>,
     path: PathBuf,
     is_broken: bool,
+    commit_time: Option<Duration>,
 }
 
 impl SledBackend {
@@ -83,7 +84,7 @@ impl SledBackend {
             create_log_after_snapshot(&metadata)?;
             config.open::<FANOUT>()
         })?;
-        Ok(Self { db: Some(db), path: path.to_owned(), is_broken: false })
+        Ok(Self { db: Some(db), path: path.to_owned(), is_broken: false, commit_time: None })
     }
 
     fn run<T>(
@@ -225,10 +226,15 @@ impl Backend for SledBackend {
     }
 
     fn flush(&mut self) -> Result<u64, EngineError> {
-        let written = self.run("flush", |db| Ok(db.flush()?.write_batch.heap_bytes_written))?;
+        let stats = self.run("flush", |db| Ok(db.flush()?.write_batch))?;
+        self.commit_time = Some(stats.metadata_write_latency);
         // Only a flush writes to the slabs.
         slabs(&self.path).for_each(|(_, slab)| preallocation::release(&slab.path()));
-        Ok(written)
+        Ok(stats.heap_bytes_written)
+    }
+
+    fn commit_time(&self) -> Option<Duration> {
+        self.commit_time
     }
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
@@ -282,7 +288,8 @@ impl Backend for SledBackend {
     }
 
     fn reader(&self) -> Box<dyn Backend> {
-        Box::new(Self { db: self.db.clone(), path: self.path.clone(), is_broken: self.is_broken })
+        let path = self.path.clone();
+        Box::new(Self { db: self.db.clone(), path, is_broken: self.is_broken, commit_time: None })
     }
 
     fn close(mut self: Box<Self>) {

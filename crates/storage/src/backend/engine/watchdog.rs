@@ -145,6 +145,10 @@ impl Backend for Watched {
         self.record_call("flush", |inner| inner.flush())
     }
 
+    fn commit_time(&self) -> Option<Duration> {
+        self.inner.commit_time()
+    }
+
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.record_call("get", |inner| inner.get(key))
     }

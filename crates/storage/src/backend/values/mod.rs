@@ -154,6 +154,10 @@ impl Backend for Database {
         writable(&mut self.files).flush(self.tree.as_mut())
     }
 
+    fn commit_time(&self) -> Option<std::time::Duration> {
+        self.tree.commit_time()
+    }
+
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.get_with(key, Values::Read)
     }

@@ -69,7 +69,9 @@ impl<D: DurableLog> StateWriter<D> {
             progress.durable_revision.store(revision, Ordering::Release);
             progress.durable_applied.send_replace(applied);
         });
-        self.record(start.elapsed());
+        // etcd's alert expects the two syncs of a commit. No write waits for the syncs before them.
+        let took = self.backend().commit_time().unwrap_or_else(|| start.elapsed());
+        self.record(took);
         Ok(true)
     }
 
