@@ -40,7 +40,7 @@ pub use base::failpoint;
 pub use base::handle::open_value_files_max;
 pub use base::options::Options;
 pub use base::sync_delay::SYNC_DELAY_VARIABLE;
-pub use base::times::{DurationHistogram, StoreTimes};
+pub use base::times::{DurationHistogram, StoreTimes, first_range_of, logged_range};
 pub use base::types::{
     AuthRows, Changes, CompactionTicket, Fatal, FeedEvent, GrantedLease, LeaseRow, LogId, Outcome,
     Position, RecentRevisions, Reply, RevisionEvents, RevisionKey, Row, Sizes, Stats,

@@ -1,10 +1,16 @@
-//! Histograms of durations for the metrics endpoint.
+//! Histograms of durations for the metrics endpoint, and the log lines about slow commands.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use bytes::Bytes;
+use kelson_api::Message;
 use kelson_api::command::Command;
 use kelson_api::command::command::Op;
+use kelson_api::etcdserverpb::TxnRequest;
+use kelson_api::etcdserverpb::request_op::Request;
+
+use super::types::Reply;
 
 /// A histogram of durations. Each of the `N` bucket bounds is twice the one before.
 pub(crate) struct AtomicHistogram<const N: usize> {
@@ -119,6 +125,57 @@ fn kind(command: &Command) -> usize {
     }
 }
 
+fn first_range(op: &Op) -> Option<(&Bytes, &Bytes)> {
+    match op {
+        Op::Put(put) => Some((&put.key, &NO_END)),
+        Op::DeleteRange(deletion) => Some((&deletion.key, &deletion.range_end)),
+        Op::Txn(txn) => first_range_of(txn),
+        _ => None,
+    }
+}
+
+static NO_END: Bytes = Bytes::new();
+
+/// The key and the range end by which logs and reports name a transaction.
+#[must_use]
+pub fn first_range_of(txn: &TxnRequest) -> Option<(&Bytes, &Bytes)> {
+    if let Some(compare) = txn.compare.first() {
+        return Some((&compare.key, &compare.range_end));
+    }
+    match txn.success.first()?.request.as_ref()? {
+        Request::RequestRange(range) => Some((&range.key, &range.range_end)),
+        Request::RequestPut(put) => Some((&put.key, &NO_END)),
+        Request::RequestDeleteRange(deletion) => Some((&deletion.key, &deletion.range_end)),
+        Request::RequestTxn(nested) => first_range_of(nested),
+    }
+}
+
+/// A key range in a line about a slow request, in etcd's form. Long keys are cut.
+#[must_use]
+pub fn logged_range(key: &[u8], range_end: &[u8]) -> String {
+    let quoted = |bytes: &[u8]| {
+        let mut text = String::new();
+        for chunk in bytes[..bytes.len().min(256)].utf8_chunks() {
+            text += &chunk.valid().replace('\\', "\\\\").replace('"', "\\\"");
+            text.extend(chunk.invalid().escape_ascii().map(char::from));
+        }
+        text
+    };
+    match range_end {
+        [] => format!("key:\"{}\"", quoted(key)),
+        _ => format!("key:\"{}\" range_end:\"{}\"", quoted(key), quoted(range_end)),
+    }
+}
+
+fn reply_bytes(reply: &Reply) -> usize {
+    match reply {
+        Reply::Put(response) => response.encoded_len(),
+        Reply::DeleteRange(response) => response.encoded_len(),
+        Reply::Txn(response) => response.encoded_len(),
+        _ => 0,
+    }
+}
+
 /// Durations of applied commands, by kind and result.
 pub(crate) struct ApplyTimes {
     by_kind: Vec<[AtomicHistogram<20>; 2]>,
@@ -135,15 +192,24 @@ impl ApplyTimes {
     }
 
     /// Records a command that began at `start` and has just finished. Returns the time.
-    pub(crate) fn add(&self, command: &Command, is_success: bool, start: Instant) -> Instant {
+    /// `reply` is `None` if it was refused.
+    pub(crate) fn add(&self, command: &Command, reply: Option<&Reply>, start: Instant) -> Instant {
         let now = Instant::now();
         let took = now.saturating_duration_since(start);
         let kind = kind(command);
-        self.by_kind[kind][usize::from(is_success)].add(took);
+        self.by_kind[kind][usize::from(reply.is_some())].add(took);
         if took > self.slow && !self.slow.is_zero() {
             self.slow_count.fetch_add(1, Ordering::Relaxed);
-            let op = KINDS[kind];
-            tracing::warn!(op, ?took, expected = ?self.slow, "apply request took too long");
+            let keys = command.op.as_ref().and_then(first_range);
+            tracing::warn!(
+                op = KINDS[kind],
+                ?took,
+                expected = ?self.slow,
+                "expected-duration" = ?self.slow,
+                request = keys.map(|(key, range_end)| logged_range(key, range_end)),
+                response = format!("size:{}", reply.map_or(0, reply_bytes)),
+                "apply request took too long"
+            );
         }
         now
     }
@@ -206,8 +272,10 @@ impl StateTimes {
     }
 
     /// Records a compaction that began at `start` and has just finished.
-    pub(crate) fn compacted(&self, start: Instant) {
-        self.compaction.add(start.elapsed());
+    pub(crate) fn compacted(&self, revision: i64, start: Instant) {
+        let took = start.elapsed();
+        tracing::info!("compact-revision" = revision, ?took, "finished scheduled compaction");
+        self.compaction.add(took);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         self.last_compaction.store(seconds, Ordering::Relaxed);
@@ -248,19 +316,26 @@ mod tests {
     }
 
     #[test]
+    fn a_logged_range_is_text_of_a_limited_length() {
+        let range = logged_range("größe\"\\".as_bytes(), b"\xff");
+        assert_eq!(range, r#"key:"größe\"\\" range_end:"\xff""#);
+        assert_eq!(logged_range(&[b'k'; 1000], b"").len(), 256 + 6);
+    }
+
+    #[test]
     fn commands_count_by_kind_and_result_and_slow_ones_twice() {
         let times = StateTimes::new(Duration::from_secs(20));
         let put = Command { op: Some(Op::Put(PutRequest::default())), ..Command::default() };
-        times.apply.add(&put, true, Instant::now());
+        times.apply.add(&put, Some(&Reply::Auth), Instant::now());
         let long_ago = Instant::now().checked_sub(Duration::from_secs(30)).expect("uptime");
-        times.apply.add(&put, false, long_ago);
+        times.apply.add(&put, None, long_ago);
         let read = times.read();
         let rows: Vec<_> =
             read.apply.iter().map(|(op, ok, times)| (*op, *ok, times.count)).collect();
         assert_eq!(rows, [("Put", false, 1), ("Put", true, 1)]);
         assert_eq!(read.slow_applies, 1);
         let unlimited = ApplyTimes::new(Duration::ZERO);
-        unlimited.add(&put, true, long_ago);
+        unlimited.add(&put, None, long_ago);
         assert_eq!(unlimited.slow_count.load(Ordering::Relaxed), 0);
     }
 }

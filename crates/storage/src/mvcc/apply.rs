@@ -15,7 +15,7 @@ use kelson_api::nested::select_flat;
 use super::auth::check::{check_command, check_keys};
 use super::auth::commands;
 use super::compact::ticket;
-use super::state::{RequestError, State, count};
+use super::state::{RequestError, State};
 use super::txn::{self, TxnTarget};
 use super::write::CommandWriter;
 use crate::base::failpoint;
@@ -116,7 +116,6 @@ fn put(writer: &mut CommandWriter<'_>, request: &PutRequest) -> Result<Reply, Re
 }
 
 fn transact(writer: &mut CommandWriter<'_>, request: &TxnRequest) -> Result<Reply, RequestError> {
-    count(&writer.state.counters.txns, 1);
     let revision = writer.revision_before();
     let succeeds =
         |level: &_| txn::select_branch(writer.state, level, revision).map(|it| it.succeeded);
@@ -124,6 +123,7 @@ fn transact(writer: &mut CommandWriter<'_>, request: &TxnRequest) -> Result<Repl
     let request = selected.as_ref().unwrap_or(request);
     let branch = txn::select_branch(writer.state, request, revision)?;
     txn::check(writer.state, request, &branch, revision)?;
+    branch.count(writer.state, request, writer.is_awaited);
     txn::run(&mut TxnTarget::Command(writer), request, &branch).map(Reply::Txn)
 }
 

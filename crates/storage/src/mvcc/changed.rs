@@ -1,4 +1,5 @@
-//! The history of some key ranges, found through the index, so that a read costs what it returns.
+//! The history of some key ranges, found through the index or the feed, so that a read costs about what
+//! it returns.
 
 use std::sync::Arc;
 
@@ -17,6 +18,8 @@ use crate::base::types::{Changes, FeedEvent, RevisionEvents, RevisionKey};
 
 /// One read returns about this many events at most.
 const EVENTS_MAX: usize = 1024;
+/// So many revisions are taken from the feed under one lock.
+const FEED_STEP: usize = 256;
 
 pub(super) struct Change {
     pub(super) at: RevisionKey,
@@ -36,8 +39,96 @@ impl Reader {
     /// Whether no key of a range has changed from revision `from` on. False if that is compacted.
     pub fn is_unchanged(&self, key: &Bytes, range_end: &Bytes, from: i64) -> bool {
         let span = KeySpan::new(key, range_end);
-        walk_changes(&self.state, &span, from, |_, _, changed| changed.is_empty())
-            && from >= self.compacted()
+        let is_changed = span.bounds(None).is_some_and(|bounds| {
+            self.state.index.read().range_since(bounds, from).any(|entry| entry.main() >= from)
+        });
+        !is_changed && from >= self.compacted()
+    }
+
+    /// Whether a revision has changed a key of a range. True if its rows may be gone. Blocking.
+    pub fn is_changed_at(&self, key: &Bytes, range_end: &Bytes, revision: i64) -> bool {
+        let span = KeySpan::new(key, range_end);
+        let is_unchanged = walk_changes(&self.state, &span, revision, |index, _, changed| {
+            let mut firsts = changed.iter().filter_map(|it| index.rows_since(it, revision).next());
+            firsts.all(|(at, ..)| at.main > revision)
+        });
+        !is_unchanged || self.state.compaction.check_present(revision).is_err()
+    }
+
+    /// Whether the index has at most so many keys in these ranges, deleted ones included.
+    pub fn has_few_keys(&self, ranges: &[(Bytes, Bytes)], keys_max: usize) -> bool {
+        let mut keys = 0;
+        ranges.iter().all(|(key, range_end)| {
+            let span = KeySpan::new(key, range_end);
+            let index = self.state.index.read();
+            let count = |bounds| index.range(bounds).take(keys_max.saturating_add(1)).count();
+            // The search for a range is not free either.
+            keys += span.bounds(None).map_or(0, count).max(1);
+            keys <= keys_max
+        })
+    }
+
+    /// As [`Reader::changes_of`], from the feed alone. Only revisions with a wanted event are returned,
+    /// and only those events count towards the limits. `None` if the feed does not go back to `from`.
+    ///
+    /// # Errors
+    /// `Compacted`.
+    pub fn recent_changes(
+        &self,
+        from: i64,
+        max_revisions: usize,
+        max_bytes: usize,
+        wanted: &dyn Fn(&FeedEvent) -> bool,
+    ) -> Result<Option<Changes>, Error> {
+        let mut changes =
+            Changes { batches: Vec::new(), next: from, store_revision: self.revision() };
+        let mut bytes = 0;
+        'reading: while changes.next <= changes.store_revision {
+            let step = self.state.feed.slice(changes.next, FEED_STEP, usize::MAX);
+            let Some(step) = step.filter(|step| !step.is_empty()) else { break };
+            for batch in step {
+                changes.next = batch.revision + 1;
+                let events = batch.events.iter().filter(|event| wanted(event));
+                let sizes = events.map(|event| event.kv.key.len() + event.kv.value.len());
+                let Some(size) = sizes.reduce(|sum, size| sum + size) else { continue };
+                bytes += size;
+                changes.batches.push(batch);
+                if bytes >= max_bytes || changes.batches.len() >= max_revisions {
+                    break 'reading;
+                }
+            }
+        }
+        self.state.compaction.check_readable(from)?;
+        Ok((changes.next > from).then_some(changes))
+    }
+
+    /// As [`Reader::pin`], also for a compacted revision. If the removal of its rows has begun, the pin is
+    /// at the first revision that is still whole.
+    pub fn pin_present(&self, revision: i64) -> RevisionPin {
+        RevisionPin::present(Arc::clone(&self.state), revision)
+    }
+
+    /// As [`Reader::bounded_changes`], for revisions that have left the feed and that a pin keeps, so they
+    /// may be compacted.
+    ///
+    /// # Errors
+    /// `Compacted` if their rows may be gone; `Stopped` if this member is failing.
+    pub fn pinned_changes(
+        &self,
+        from: i64,
+        max_revisions: usize,
+        max_bytes: usize,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Changes, Error> {
+        let store_revision = self.revision();
+        let feed = &self.state.feed;
+        let span = i64::try_from(max_revisions.max(1)).unwrap_or(i64::MAX);
+        let until = feed.first().min(from.saturating_add(span));
+        let until = feed.next_overflowed(from).map_or(until, |huge| huge.min(until));
+        let read = self.history(from..until, max_bytes, HUGE_REVISION, wanted);
+        let (batches, next) = read.map_err(client_error)?;
+        self.state.compaction.check_present(from)?;
+        Ok(Changes { batches, next, store_revision })
     }
 
     /// As [`Reader::bounded_changes`], for ranges given as key and range end. Returns `None` if more than
@@ -111,14 +202,10 @@ impl Reader {
     }
 
     /// Finds the rows that keys had before revisions, without reading them. There is none before a
-    /// revision that is compacted now.
+    /// revision whose compaction has begun to remove rows.
     pub fn previous_rows(&self, changes: &[(Bytes, i64)]) -> PreviousRows {
         let first = changes.iter().map(|(_, revision)| revision - 1).min().unwrap_or(i64::MAX);
-        let pin = loop {
-            if let Ok(pin) = self.pin(first.max(self.compacted())) {
-                break pin;
-            }
-        };
+        let pin = self.pin_present(first);
         let row = |(key, revision): &(Bytes, i64)| {
             let index = self.state.loaded_index();
             FoundRow::of(

@@ -35,6 +35,10 @@ impl RevisionPin {
         Ok(Self { state, revision })
     }
 
+    pub(super) fn present(state: Arc<State>, revision: i64) -> Self {
+        Self { revision: state.compaction.pin_present(revision), state }
+    }
+
     /// The revision that stays readable on disk.
     pub fn revision(&self) -> i64 {
         self.revision
@@ -109,7 +113,7 @@ fn compact(state: &State, revision: i64, epoch: u64, pace: CompactionPace) -> bo
             removed_rows.clear();
         }
         if is_last {
-            state.times.compacted(start);
+            state.times.compacted(revision, start);
             return true;
         }
     }

@@ -65,6 +65,18 @@ impl Reader {
         let pin = self.pin(revision - 1).or_else(|_| self.pin(revision))?;
         Ok(Arc::new(PinnedEvents { reader: self.clone(), pin, revision }))
     }
+
+    /// As [`Reader::pin_events`], also for a compacted revision that another pin has kept.
+    ///
+    /// # Errors
+    /// `Compacted` if its rows may be gone.
+    pub fn pin_present_events(&self, revision: i64) -> Result<Arc<PinnedEvents>, Error> {
+        let pin = self.pin_present(revision - 1);
+        if pin.revision() > revision {
+            return Err(Error::Compacted);
+        }
+        Ok(Arc::new(PinnedEvents { reader: self.clone(), pin, revision }))
+    }
 }
 
 impl PinnedEvents {

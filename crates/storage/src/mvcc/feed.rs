@@ -20,6 +20,8 @@ use crate::base::types::{FeedEvent, RecentRevisions, RevisionEvents, RevisionKey
 const REVISIONS_MAX: usize = 10_000;
 /// Most staged changes whose list is used again.
 const STAGED_KEPT: usize = 128;
+/// Most remembered revisions that were too large for the ring. A reader finds an older one by its size.
+const OVERFLOWED_MAX: usize = 1024;
 
 /// The recent revisions of the store.
 pub struct Feed {
@@ -46,6 +48,8 @@ struct Ring {
     staged: Vec<FeedEvent>,
     /// That revision is too large for the ring, so `staged` is empty.
     has_overflowed: bool,
+    /// The last revisions that were too large for the ring, ascending.
+    overflowed: VecDeque<i64>,
 }
 
 impl Ring {
@@ -97,6 +101,7 @@ impl Feed {
             largest_unread: 0,
             staged: Vec::new(),
             has_overflowed: false,
+            overflowed: VecDeque::new(),
         };
         Self {
             ring: RwLock::new(ring),
@@ -125,6 +130,17 @@ impl Feed {
     /// against the ring's limit, so one huge revision cannot push out what it has not seen.
     pub fn keep_after(&self, revision: i64) {
         self.kept_after.store(revision, Ordering::Relaxed);
+    }
+
+    /// Whether the ring has all revisions from this one on.
+    pub fn reaches(&self, revision: i64) -> bool {
+        self.first() <= revision
+    }
+
+    /// The first revision from `from` on that is known to have been too large for the ring.
+    pub fn next_overflowed(&self, from: i64) -> Option<i64> {
+        let overflowed = &self.ring.read().overflowed;
+        overflowed.get(overflowed.partition_point(|revision| *revision < from)).copied()
     }
 
     /// The newest revision that readers can see.
@@ -188,6 +204,10 @@ impl Feed {
         let mut ring = self.ring.write();
         let revision = ring.last + 1;
         if std::mem::take(&mut ring.has_overflowed) {
+            if ring.overflowed.len() == OVERFLOWED_MAX {
+                ring.overflowed.pop_front();
+            }
+            ring.overflowed.push_back(revision);
             ring.batches.clear();
             (ring.bytes, ring.largest_unread) = (0, 0);
             (ring.last, ring.handed_over) = (revision, revision);
@@ -325,6 +345,17 @@ mod tests {
         assert_eq!(feed.first(), 4);
         [5000; 10].into_iter().for_each(write);
         assert!(feed.first() > 12, "{}", feed.first());
+    }
+
+    #[test]
+    fn revisions_that_overflow_are_remembered() {
+        let feed = Feed::new(1, 10_000);
+        change(&feed, b"a", 1);
+        feed.overflow();
+        assert_eq!(feed.publish(), 3);
+        change(&feed, b"a", 1);
+        assert_eq!([2, 3, 4].map(|from| feed.next_overflowed(from)), [Some(3), Some(3), None]);
+        assert_eq!([3, 4].map(|from| feed.reaches(from)), [false, true]);
     }
 
     #[test]

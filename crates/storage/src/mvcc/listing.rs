@@ -72,10 +72,10 @@ impl Reader {
         room: usize,
     ) -> Result<((TxnResponse, Vec<Option<Box<Listing>>>), i64), Error> {
         let state = &self.state;
-        count(&state.counters.txns, 1);
         self.at_newest(0, |revision| {
             let branch = txn::select_branch(state, request, revision)?;
             txn::check(state, request, &branch, revision)?;
+            branch.count(state, request, true);
             let (mut responses, mut listings, mut room) = (Vec::new(), Vec::new(), room);
             for operation in branch.operations(request) {
                 let Some(Request::RequestRange(range)) = &operation.request else { continue };

@@ -132,10 +132,10 @@ impl Reader {
     /// # Errors
     /// As `range`.
     pub fn txn_read_only(&self, request: &TxnRequest) -> Result<(TxnResponse, i64), Error> {
-        count(&self.state.counters.txns, 1);
         self.at_newest(0, |revision| {
             let branch = txn::select_branch(&self.state, request, revision)?;
             txn::check(&self.state, request, &branch, revision)?;
+            branch.count(&self.state, request, true);
             txn::run(&mut TxnTarget::ReadOnly(&self.state, revision), request, &branch)
         })
     }
@@ -226,7 +226,7 @@ impl Reader {
 
     /// Reads the events of these revisions whose keys are wanted, and tells where the next read begins.
     /// The persister has all of them.
-    fn history(
+    pub(super) fn history(
         &self,
         revisions: Range<i64>,
         max_bytes: usize,

@@ -122,6 +122,14 @@ impl CompactionSchedule {
         Ok(())
     }
 
+    /// Pins a revision even if it is compacted, or else the first later one whose rows are all present.
+    pub(super) fn pin_present(&self, revision: i64) -> i64 {
+        let mut work = self.work.lock();
+        let revision = revision.max(self.removed.load(Ordering::Acquire));
+        *work.pins.entry(revision).or_default() += 1;
+        revision
+    }
+
     /// Number of existing pins.
     pub(crate) fn open_pins(&self) -> usize {
         self.work.lock().pins.values().sum()

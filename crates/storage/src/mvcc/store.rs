@@ -121,7 +121,7 @@ impl Store {
                 let changes = delta.meta[known..].iter().filter_map(|it| TableChange::of(it, at));
                 noted.extend(changes.map(|change| (change, digest)));
             }
-            start = self.state.times.apply.add(command, outcome.result.is_ok(), start);
+            start = self.state.times.apply.add(command, outcome.result.as_ref().ok(), start);
             outcomes.push(outcome);
         }
         self.finish(delta, noted)?;
@@ -285,17 +285,19 @@ impl Store {
             std::mem::swap(&mut *index, &mut loaded.index);
             std::mem::swap(&mut *state.leases.write(), &mut loaded.leases);
             std::mem::swap(&mut *state.cluster.write(), &mut loaded.cluster);
-            std::mem::swap(&mut *state.auth.write(), &mut loaded.auth);
-            // The users of these tokens may not exist in the new state.
-            state.tokens.clear();
+            let mut auth = state.auth.write();
+            state.tokens.carry_over(&auth, &loaded.auth);
+            std::mem::swap(&mut *auth, &mut loaded.auth);
+            drop(auth);
             // Before the persister: a reader that misses a row in the new persister must find out
             // that the row is compacted.
             state.compaction.restart(loaded.scheduled, loaded.finished);
             let old = std::mem::replace(&mut *state.persister.write(), Arc::new(persister));
             old.retire(loaded.applied, loaded.revision, loaded.finished);
+            // Whoever sees the new position must know that it has skipped entries.
+            *state.installed.write() = loaded.installed;
             *state.applied.write() = loaded.applied;
             *state.chains.write() = HashChainHistory::new(loaded.chain, loaded.applied.index);
-            *state.installed.write() = loaded.installed;
             // Last, because it wakes watchers, which then read the history.
             state.feed.restart(loaded.revision);
             let _leases = state.leases.write();

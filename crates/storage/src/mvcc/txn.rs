@@ -22,11 +22,34 @@ use super::write::{CommandWriter, Put};
 pub(crate) struct SelectedBranch {
     pub(super) succeeded: bool,
     nested: Vec<SelectedBranch>,
+    /// Number of the compares that were evaluated.
+    compares: u64,
 }
 
 impl SelectedBranch {
     pub(super) fn operations<'a>(&self, txn: &'a TxnRequest) -> &'a [RequestOp] {
         if self.succeeded { &txn.success } else { &txn.failure }
+    }
+
+    /// Counts for the metrics as etcd does: each compare is a range, and a transaction counts only if this
+    /// member runs several operations of it. It runs ranges only if somebody reads the reply.
+    pub(super) fn count(&self, state: &State, txn: &TxnRequest, is_awaited: bool) {
+        if self.count_operations(state, txn, is_awaited) > 1 {
+            count(&state.counters.txns, 1);
+        }
+    }
+
+    fn count_operations(&self, state: &State, txn: &TxnRequest, is_awaited: bool) -> usize {
+        count(&state.counters.ranges, self.compares);
+        let mut nested = self.nested.iter();
+        let operations = self.operations(txn).iter().map(|operation| match &operation.request {
+            Some(Request::RequestRange(_)) => usize::from(is_awaited),
+            Some(Request::RequestTxn(inner)) => {
+                nested.next().map_or(0, |it| it.count_operations(state, inner, is_awaited))
+            }
+            other => usize::from(other.is_some()),
+        });
+        operations.sum()
     }
 }
 
@@ -38,13 +61,15 @@ pub(crate) fn select_branch(
     revision: i64,
 ) -> Result<SelectedBranch, RequestError> {
     let mut succeeded = true;
+    let mut compares = 0;
     for compare in &txn.compare {
+        compares += 1;
         if !compare_succeeds(state, compare, revision)? {
             succeeded = false;
             break;
         }
     }
-    let mut branch = SelectedBranch { succeeded, nested: Vec::new() };
+    let mut branch = SelectedBranch { succeeded, nested: Vec::new(), compares };
     for operation in branch.operations(txn) {
         if let Some(Request::RequestTxn(inner)) = &operation.request {
             branch.nested.push(select_branch(state, inner, revision)?);
@@ -277,6 +302,7 @@ pub(crate) fn delete_range(
     writer: &mut CommandWriter<'_>,
     request: &DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, RequestError> {
+    count(&writer.state.counters.deletes, 1);
     let span = KeySpan::new(&request.key, &request.range_end);
     let (deleted, prev_kvs) = writer.delete_range(span, request.prev_kv && writer.is_awaited)?;
     Ok(DeleteRangeResponse { header: None, deleted, prev_kvs })

@@ -65,6 +65,24 @@ impl Upkeep {
         self.state.tokens.use_token(token, now)
     }
 
+    /// As [`Upkeep::use_token`], for another member. Also returns the revision of users and roles at which
+    /// the token is valid.
+    pub fn vouch_for_token(&self, token: &str, now: u64) -> Option<(String, u64)> {
+        let auth = self.state.auth.read();
+        Some((self.state.tokens.use_token(token, now)?, auth.revision))
+    }
+
+    /// Adds a token that another member has vouched for. Returns false if users or roles have changed
+    /// here since `auth_revision`, which may have ended it.
+    pub fn adopt_token(&self, token: &str, user: &str, auth_revision: u64) -> bool {
+        let auth = self.state.auth.read();
+        let is_current = auth.revision <= auth_revision;
+        if is_current {
+            self.state.tokens.add(token.to_owned(), user.to_owned());
+        }
+        is_current
+    }
+
     /// Forgets tokens that were not used for `ttl` milliseconds.
     pub fn expire_tokens(&self, now: u64, ttl: u64) {
         self.state.tokens.expire(now, ttl);

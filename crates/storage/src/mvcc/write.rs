@@ -162,7 +162,6 @@ impl<'a> CommandWriter<'a> {
         let at = self.next_revision_key();
         let (mut index, place, old) = self.look_up(key, prev_kvs.is_some())?;
         let Some(lease) = old.kv.as_ref().map(|kv| kv.lease) else { return Ok(false) };
-        count(&self.state.counters.deletes, 1);
         let row = row::encode_tombstone(self.scratch, key, at.main);
         let bytes = row::share(&row);
         let kv = deletion(bytes.slice(row.len() - key.len()..), at.main);
@@ -222,6 +221,9 @@ impl<'a> CommandWriter<'a> {
             self.delete(&key, None)?;
             last = Some(key);
         }
+        // etcd deletes these keys one by one, in one transaction.
+        count(&self.state.counters.deletes, self.changes.cast_unsigned());
+        count(&self.state.counters.txns, u64::from(self.changes > 1));
         self.state.leases.write().remove(lease);
         Ok(())
     }

@@ -51,6 +51,7 @@ impl Store {
             Ok((loaded, persister))
         })?;
         tracing::info!(index = incoming.index, from = applied.index, "installed a received state");
+        tracing::info!("incoming-leader-snapshot-index" = incoming.index, "applied snapshot");
         failpoint::hit("raftAfterApplySnap");
         Ok(())
     }

@@ -26,6 +26,8 @@ use super::segment::{
 use super::spare::{Spare, fill};
 use super::{DoneCallback, Entry, LogError, LogOptions, LogShared};
 
+/// A longer sync is logged. Source: etcd.
+const SLOW_SYNC: Duration = Duration::from_secs(1);
 /// Limit for one write, which one record may exceed. With syncs of 300 ms, it allows 50 MiB/s.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 
@@ -271,7 +273,11 @@ impl LogWriter {
         if self.shared.options.fsync {
             let start = Instant::now();
             or_abort("fdatasync", &path, file.sync_data());
-            self.shared.counters.fsyncs.add(start.elapsed());
+            let took = start.elapsed();
+            self.shared.counters.fsyncs.add(took);
+            if took > SLOW_SYNC {
+                tracing::warn!(?took, "expected-duration" = ?SLOW_SYNC, "slow fdatasync");
+            }
         }
         failpoint::hit_in_save("raftAfterSave");
         self.shared.counters.wrote(self.records, bytes);

@@ -18,6 +18,7 @@ mod marks;
 mod recovery_damage;
 mod snapshot_etcd;
 mod state_auth;
+mod state_changes;
 mod state_checksums;
 mod state_concurrent;
 mod state_listing;

@@ -1,10 +1,12 @@
 //! Simple tokens, by their text. They are not part of the state: a member forgets them when it
-//! restarts and when it installs the state of another member. Commands add and remove tokens. The
-//! caller passes the time, because applying commands must not depend on a clock.
+//! restarts, and a snapshot brings none. Commands add and remove tokens. The caller passes the time,
+//! because applying commands must not depend on a clock.
 
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
+
+use super::Auth;
 
 /// Limit of stored tokens. Beyond it the least recently used one is dropped, and its user has to
 /// log in again.
@@ -41,6 +43,15 @@ impl Tokens {
 
     pub(crate) fn clear(&self) {
         self.0.lock().clear();
+    }
+
+    /// Drops the tokens that the commands between two states have removed.
+    pub(crate) fn carry_over(&self, old: &Auth, new: &Auth) {
+        let is_unchanged = |name: &str| match (old.user(name), new.user(name)) {
+            (Ok(old), Ok(new)) => old.password == new.password,
+            _ => false,
+        };
+        self.0.lock().retain(|_, token| new.is_enabled && is_unchanged(&token.user));
     }
 
     /// Returns the user of a token, and restarts the lifetime of the token.
