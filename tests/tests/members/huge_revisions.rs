@@ -119,6 +119,40 @@ fn live_and_late_watchers_get_many_deletions_in_the_order_of_their_transaction()
     });
 }
 
+/// One deletion has too many events for the feed, and one too many bytes for a queue. The compaction is in
+/// force before any watcher has read.
+#[test]
+fn a_compaction_right_after_a_huge_revision_cancels_no_live_watcher() {
+    for (keys, bytes) in [(30_000, 24), (500, 100_000)] {
+        let mut store = Store::with(keys, bytes);
+        run(async {
+            let from = store.revision + 1;
+            let all = store.watch(0, |_| ()).await;
+            let one =
+                store.watch(0, |it| (it.key, it.range_end) = (key(7).into(), "".into())).await;
+            let quiet = store.watch(0, |it| it.key = key(90_000).into()).await;
+            store.txn(&[(50_000, 50_001, Some(900_000))]).await;
+            store.txn(&[(50_001, 50_002, Some(900_000))]).await;
+            store.txn(&[(50_002, 50_003, Some(900_000))]).await;
+            store.txn(&[(0, keys, None)]).await;
+            let revision = store.txn(&[(0, 1, Some(6))]).await;
+            let compaction = pb::CompactionRequest { revision, physical: false };
+            let mut kv = KvClient::new(store.cluster.channel(0));
+            kv.compact(compaction).await.expect("a compaction");
+            store.txn(&[(7, 8, Some(6)), (90_000, 90_001, Some(6))]).await;
+            for (watcher, count) in [(quiet, 1), (one, 2)] {
+                let responses = store.read(watcher).await;
+                assert_eq!(responses.iter().flat_map(|it| &it.events).count(), count);
+            }
+            assert!(judge(&store.read(all).await, &store.written, from).is_ok());
+            // Nothing keeps the rows once they are sent.
+            let compaction = pb::CompactionRequest { revision: store.revision, physical: true };
+            let removed = tokio::time::timeout(PATIENCE, kv.compact(compaction)).await;
+            removed.expect("in time").expect("a compaction");
+        });
+    }
+}
+
 #[test]
 fn previous_values_take_no_memory_and_outlast_a_compaction() {
     let mut store = Store::with(2000, 100_000);

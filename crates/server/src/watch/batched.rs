@@ -28,18 +28,27 @@ struct Remaining {
     batches: std::vec::IntoIter<EventBatch>,
     total_bytes: usize,
     bytes: usize,
-    /// Counts the batch that is being sent.
-    hold: Option<Hold>,
+    /// Counts the longest batch. A response that has begun never waits for memory, because the gateway
+    /// may hold much for it until it ends.
+    _hold: Hold,
 }
 
 impl BatchedReply {
     /// There are no parts if no event is selected.
     pub(super) fn parts(self, revision: BatchedRevision, wanted: EventSelection) -> ReplyParts {
         let measure = async move {
-            let batches = self.hub.readers.run(move || revision(&wanted)).await;
+            let batches = self.hub.readers.batches.run(move || revision(&wanted)).await;
             let batches = batches.map_err(|_| Error::Stopped)??.into_iter();
             let bytes = batches.as_slice().iter().map(|batch| batch.encoded_len).sum();
-            let all = Remaining { reply: self, batches, total_bytes: bytes, bytes, hold: None };
+            let longest = batches.as_slice().iter().map(|batch| batch.encoded_len).max();
+            let needed = memory(0, longest.unwrap_or(0));
+            // A watcher has no deadline, and its client would take a refusal for the end.
+            let _hold = loop {
+                if let Ok(hold) = self.holder.wait_for(Use::Backlog, needed).await {
+                    break hold;
+                }
+            };
+            let all = Remaining { reply: self, batches, total_bytes: bytes, bytes, _hold };
             let parts = stream::try_unfold(all, Remaining::next);
             Ok(parts.map_ok(|parts| stream::iter(parts).map(Ok)).try_flatten())
         };
@@ -50,14 +59,9 @@ impl BatchedReply {
 impl Remaining {
     async fn next(mut self) -> Result<Option<(Vec<ReplyPart>, Self)>, Error> {
         let Some(EventBatch { encoded_len, read }) = self.batches.next() else { return Ok(None) };
-        let BatchedReply { head, fragment_bytes, hub, holder } = &self.reply;
-        self.hold = None;
-        // A watcher has no deadline, and its client would take a refusal for the end.
-        while self.hold.is_none() {
-            self.hold = holder.wait_for(Use::Backlog, memory(0, encoded_len)).await.ok();
-        }
+        let BatchedReply { head, fragment_bytes, hub, .. } = &self.reply;
         let read = move || read().map(|events| (events.len(), encode_events(&events)));
-        let (count, events) = hub.readers.run(read).await.map_err(|_| Error::Stopped)??;
+        let (count, events) = hub.readers.batches.run(read).await.map_err(|_| Error::Stopped)??;
         if events.len() != encoded_len {
             // Only a compaction at this very revision removes some of its rows.
             return Err(Error::Compacted);

@@ -7,10 +7,11 @@ use kelson_api::Error;
 use kelson_api::mvccpb::event::EventType;
 use kelson_storage::{FeedEvent, RevisionEvents};
 
-use super::event::{Unread, event_bytes, memory};
+use super::event::{event_bytes, memory};
 use super::watchers::Interest;
 use super::{HubHandle, IntervalIndex, KeyRange, SharedRevision, Tuning, WatchSource};
 use crate::activity::budget::{Hold, Holder, SMALL, Use};
+use crate::activity::call::WatchGauges;
 
 pub(super) struct Slice {
     pub(super) events: Arc<SharedRevision>,
@@ -29,12 +30,17 @@ pub(super) async fn read_slice<S: WatchSource>(
     source: S,
     hub: HubHandle,
     holder: Arc<Holder>,
+    gauges: Arc<WatchGauges>,
     interests: Arc<[Interest]>,
 ) -> Result<Slice, Error> {
     let mut hold = holder.hold(Use::Backlog);
     loop {
-        let (source, interests) = (source.clone(), Arc::clone(&interests));
-        let read = hub.readers.run(move || attempt(&source, &interests, hub.tuning, hold));
+        let is_recent = source.is_recent(first_wanted(&interests));
+        let readers = if is_recent { &hub.readers.feed } else { &hub.readers.history };
+        let source = source.clone();
+        let interests = Arc::clone(&interests);
+        let gauges = Arc::clone(&gauges);
+        let read = readers.run(move || attempt(&source, &interests, &gauges, hub.tuning, hold));
         match read.await.map_err(|_| Error::Stopped)?? {
             Attempt::Read(slice) => return Ok(slice),
             // A watcher has no deadline, and its client would take a refusal for the end.
@@ -46,9 +52,14 @@ pub(super) async fn read_slice<S: WatchSource>(
     }
 }
 
+fn first_wanted(interests: &[Interest]) -> i64 {
+    interests.iter().map(|interest| interest.next).min().unwrap_or(1)
+}
+
 fn attempt<S: WatchSource>(
     source: &S,
     interests: &[Interest],
+    gauges: &WatchGauges,
     mut tuning: Tuning,
     mut hold: Hold,
 ) -> Result<Attempt, Error> {
@@ -56,7 +67,7 @@ fn attempt<S: WatchSource>(
     if hold.bytes() > 0 || !hold.try_set(huge_bytes) {
         tuning.slice_bytes = tuning.slice_bytes.min(SMALL / 4);
     }
-    let from = interests.iter().map(|interest| interest.next).min().unwrap_or(1);
+    let from = first_wanted(interests);
     let (ranges, index) = merged(interests);
     // `None` if nobody watches the key at this revision.
     let wants_prev_kv = |key: &[u8], revision: i64| {
@@ -74,8 +85,10 @@ fn attempt<S: WatchSource>(
         let is_last = events.revision() >= changes.store_revision;
         Attempt::Read(Slice { events: Arc::new(events), is_last })
     };
+    let unread =
+        |revision| Ok(slice(SharedRevision::unread(revision, source.batched(revision)?, gauges)));
     if changes.next <= from && changes.store_revision >= from.max(2) {
-        return unread(source, from.max(2)).map(slice);
+        return unread(from.max(2));
     }
     let (mut events, mut incomplete, compacted) = (Vec::new(), Vec::new(), source.compacted());
     let wanted = changes.batches.iter().flat_map(|revised| {
@@ -104,7 +117,7 @@ fn attempt<S: WatchSource>(
     incomplete.iter().zip(&previous.sizes).for_each(|(at, size)| sizes[*at] += size);
     let (count, bytes) = fitting(&events, &sizes, &tuning, huge_bytes);
     if let Some(first) = events.first().filter(|_| count == 0) {
-        return unread(source, first.kv.mod_revision).map(slice);
+        return unread(first.kv.mod_revision);
     }
     let revision = events.get(count).map_or(changes.next.max(2), |event| event.kv.mod_revision) - 1;
     events.truncate(count);
@@ -121,14 +134,6 @@ fn attempt<S: WatchSource>(
     let mut shared = SharedRevision::new(Arc::new(RevisionEvents { revision, events }));
     shared.hold = Some(hold);
     Ok(slice(shared))
-}
-
-/// A huge revision, which each watcher reads while it is sent.
-fn unread(source: &impl WatchSource, revision: i64) -> Result<SharedRevision, Error> {
-    let mut shared = SharedRevision::new(Arc::new(RevisionEvents { revision, events: Vec::new() }));
-    shared.unread =
-        Some(Unread { batches: source.batched(revision)?, pinned: Arc::new(revision - 1) });
-    Ok(shared)
 }
 
 /// The distinct ranges, and for each the first wanted revision and whether anybody wants `prev_kv`.

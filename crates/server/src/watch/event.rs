@@ -1,6 +1,8 @@
 //! Events that watchers share. Each watcher selects its own when they are sent, and the first one that
 //! needs an event encodes it for all others. So memory grows with events plus watchers.
 
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -13,6 +15,7 @@ use prost::encoding::message;
 use super::IdMap;
 use super::watchers::Interest;
 use crate::activity::budget::Hold;
+use crate::activity::call::WatchGauges;
 
 /// The number of the events in a `WatchResponse`.
 const EVENTS_FIELD: u32 = 11;
@@ -24,10 +27,11 @@ const UNSORTED_MAX: usize = 16;
 /// A running read of the previous key-value pairs that the feed lacks, by the number of their event.
 pub(super) type Completion = Shared<BoxFuture<'static, Result<Arc<IdMap<KeyValue>>, Error>>>;
 
-/// A huge revision, and the earlier one that it keeps from compaction.
+/// A huge revision for one stream.
 pub(super) struct Unread {
     pub(super) batches: BatchedRevision,
-    pub(super) pinned: Arc<i64>,
+    /// Shows in the stream's gauges that it delays compactions.
+    _pinned: Arc<i64>,
 }
 
 /// Finds the batches in which a watcher gets one huge revision. May block.
@@ -40,6 +44,7 @@ pub struct SharedRevision {
     /// Each event, and then each whole run.
     encoded: Box<[Encoded]>,
     by_key: OnceLock<Box<[u32]>>,
+    was_searched: AtomicBool,
     bytes: usize,
     /// Must be awaited before a frame with `prev_kv` is made.
     pub(super) completion: Option<Completion>,
@@ -61,11 +66,23 @@ impl SharedRevision {
             revised,
             encoded,
             by_key: OnceLock::new(),
+            was_searched: AtomicBool::new(false),
             bytes,
             completion: None,
             hold: None,
             unread: None,
         }
+    }
+
+    /// A huge revision, which each watcher of one stream reads while it is sent.
+    pub(super) fn unread(revision: i64, batches: BatchedRevision, gauges: &WatchGauges) -> Self {
+        // A stream may have several in its queue. The gauge shows the oldest until the last is sent.
+        let mut shown = gauges.pinned.lock();
+        let older = shown.upgrade().filter(|pinned| **pinned < revision);
+        let pinned = older.unwrap_or_else(|| Arc::new(revision - 1));
+        *shown = Arc::downgrade(&pinned);
+        let unread = Some(Unread { batches, _pinned: pinned });
+        Self { unread, ..Self::new(Arc::new(RevisionEvents { revision, events: Vec::new() })) }
     }
 
     /// No event is later, and its watchers lack none up to here.
@@ -78,6 +95,11 @@ impl SharedRevision {
         self.bytes
     }
 
+    /// Number of the events.
+    pub(super) fn len(&self) -> usize {
+        self.revised.events.len()
+    }
+
     /// Field 11 of a `WatchResponse` with event number `event_index` of the revision. It includes
     /// the previous key-value pair if `prev_kv` is set and the pair is known.
     pub fn frame(&self, event_index: u32, prev_kv: bool) -> Bytes {
@@ -88,27 +110,7 @@ impl SharedRevision {
     /// The encoded events of a watcher from revision `from` on, and their number.
     pub(super) fn frames(&self, interest: &Interest, from: i64) -> (Vec<Bytes>, usize) {
         let count = self.revised.events.len();
-        let is_wanted = |index: &u32| {
-            let event = self.event(*index);
-            event.kv.mod_revision >= from && interest.filter.passes(event.kind)
-        };
-        let key = |index: &u32| &self.event(*index).kv.key[..];
-        if count <= UNSORTED_MAX {
-            let wanted =
-                (0..count as u32).filter(|it| is_wanted(it) && interest.range.contains(key(it)));
-            let frames = Vec::from_iter(wanted.map(|index| self.frame(index, interest.prev_kv)));
-            let events = frames.len();
-            return (frames, events);
-        }
-        let sorted = self.by_key.get_or_init(|| {
-            let mut sorted = Box::from_iter(0..count as u32);
-            sorted.sort_unstable_by_key(key);
-            sorted
-        });
-        let above = &sorted[sorted.partition_point(|it| key(it) < interest.range.start())..];
-        let inside = &above[..above.partition_point(|it| interest.range.contains(key(it)))];
-        let mut wanted = Vec::from_iter(inside.iter().copied().filter(is_wanted));
-        wanted.sort_unstable();
+        let wanted = self.select(interest, from);
         let mut frames = Vec::new();
         for run in wanted.chunk_by(|a, b| *a as usize / RUN == *b as usize / RUN) {
             match run.len() {
@@ -119,6 +121,30 @@ impl SharedRevision {
             }
         }
         (frames, wanted.len())
+    }
+
+    /// The numbers of a watcher's events from revision `from` on, ascending.
+    pub(super) fn select(&self, interest: &Interest, from: i64) -> Vec<u32> {
+        let all = 0..self.revised.events.len() as u32;
+        let is_wanted = |index: &u32| {
+            let event = self.event(*index);
+            event.kv.mod_revision >= from && interest.filter.passes(event.kind)
+        };
+        let key = |index: &u32| &self.event(*index).kv.key[..];
+        // Sorting pays only when a second watcher comes.
+        if all.len() <= UNSORTED_MAX || !self.was_searched.swap(true, Relaxed) {
+            return all.filter(|it| is_wanted(it) && interest.range.contains(key(it))).collect();
+        }
+        let sorted = self.by_key.get_or_init(|| {
+            let mut sorted = Box::from_iter(all);
+            sorted.sort_unstable_by_key(key);
+            sorted
+        });
+        let above = &sorted[sorted.partition_point(|it| key(it) < interest.range.start())..];
+        let inside = &above[..above.partition_point(|it| interest.range.contains(key(it)))];
+        let mut wanted = Vec::from_iter(inside.iter().copied().filter(is_wanted));
+        wanted.sort_unstable();
+        wanted
     }
 
     fn event(&self, index: u32) -> &FeedEvent {
@@ -150,8 +176,11 @@ pub(super) fn encode_events(events: &[Event]) -> Bytes {
 
 /// Bytes in the keys and values of an event.
 pub(super) fn event_bytes(event: &FeedEvent) -> usize {
-    let size = |kv: &KeyValue| kv.key.len() + kv.value.len();
-    size(&event.kv) + event.prev_kv.as_ref().map_or(0, size)
+    pair_bytes(&event.kv) + event.prev_kv.as_ref().map_or(0, pair_bytes)
+}
+
+pub(super) fn pair_bytes(kv: &KeyValue) -> usize {
+    kv.key.len() + kv.value.len()
 }
 
 /// Rough memory of so many shared events with so many bytes, their encoded form included.

@@ -1,27 +1,29 @@
 //! The hub: one task that follows the feed and routes each revision to the streams that want it. It
 //! owns the live watchers and the revision up to which all of them were served. It never waits for a
-//! stream: a watcher leaves at the first event for which its queue has no room.
+//! stream: a watcher leaves at the first event for which its queue has no room. A huge revision takes
+//! no room, because its watchers read it from the store while they send it.
 //!
 //! A stream learns everything from the hub through one queue, in the order in which it happened. So a
 //! progress response cannot overtake an event.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use futures::FutureExt;
-use kelson_api::Error;
-use kelson_storage::{RecentRevisions, RevisionEvents};
+use kelson_storage::{Changes, RecentRevisions, RevisionEvents, RevisionPin};
 use tokio::sync::mpsc;
 
 use super::event::memory;
 use super::listeners::Listeners;
 use super::router::{Router, Routes};
-use super::subscription::{Delivery, HubHandle, HubRequest, Load, ProgressOrigin, Queue};
+use super::sharing::{Counted, Sharing};
+use super::subscription::{Delivery, HubHandle, HubRequest, Load, ProgressOrigin, Queue, Readers};
 use super::watchers::Interest;
-use super::{IdMap, SharedRevision, StreamId, Tuning, WatchSource, WatchStats, WatcherKey};
+use super::{
+    BatchedRevision, IdMap, SharedRevision, StreamId, Tuning, WatchSource, WatchStats, WatcherKey,
+};
 use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::{Budget, Holder, PIECE, Use};
-use crate::activity::job::Job;
+use crate::activity::budget::{Budget, Holder, PIECE};
 use crate::activity::read_notices::ReadNotices;
 
 /// Requests that the hub handles before it looks at the feed again.
@@ -39,6 +41,8 @@ pub struct Hub<S> {
     inbox: mpsc::UnboundedReceiver<(StreamId, HubRequest)>,
     /// Every revision up to this one has been routed.
     position: i64,
+    /// Keeps compactions from removing what is not routed yet.
+    pin: Option<RevisionPin>,
     router: Router,
     listeners: Listeners,
     streams: IdMap<Subscriber>,
@@ -59,21 +63,22 @@ impl<S: WatchSource> Hub<S> {
     /// polled.
     pub fn new(source: S, tuning: Tuning) -> (Hub<S>, HubHandle) {
         let (sender, inbox) = mpsc::unbounded_channel();
-        let (stats, readers) =
-            (Arc::<WatchStats>::default(), || BlockingPool::with(tuning.slice_reads_max));
+        let stats = Arc::<WatchStats>::default();
+        let pool = || BlockingPool::with(tuning.slice_reads_max);
         let handle = HubHandle {
             inbox: sender,
             next_stream: Arc::default(),
             stats: stats.clone(),
             tuning,
-            readers: readers(),
+            readers: Arc::new(Readers { feed: pool(), history: pool(), batches: pool() }),
         };
         let position = *source.feed().borrow();
         source.keep_after(position);
         let hub = Hub {
+            pin: source.pin(position),
             source,
             holder: Arc::default(),
-            readers: readers(),
+            readers: pool(),
             inbox,
             position,
             router: Router::default(),
@@ -192,9 +197,8 @@ impl<S: WatchSource> Hub<S> {
         if (0..self.tuning.join_gap).contains(&(position - next)) {
             for revised in self.recent(next - 1).iter().take_while(|it| it.revision <= position) {
                 let mut routes = gap.routes(revised);
-                routes
-                    .watchers
-                    .retain(|(_, key, _)| self.streams[&stream].watchers.contains_key(key));
+                let watchers = &self.streams[&stream].watchers;
+                routes.watchers.retain(|route| watchers.contains_key(&route.watcher_key));
                 self.deliver(revised, &routes);
                 next += 1;
             }
@@ -218,7 +222,8 @@ impl<S: WatchSource> Hub<S> {
 
     /// Routes all revisions that exist now.
     async fn advance(&mut self) {
-        let (newest, mut deliveries) = (self.source.revision(), 0);
+        let newest = self.source.revision();
+        let mut deliveries = 0;
         while self.position < newest && !self.router.is_empty() {
             let recent = self.recent(self.position);
             let read = match recent.last() {
@@ -226,6 +231,7 @@ impl<S: WatchSource> Hub<S> {
                 None => self.read_history().await,
             };
             let Some((last, batches)) = read else {
+                // A snapshot has replaced the history, or the store fails.
                 for stream in Vec::from_iter(self.streams.keys().copied()) {
                     self.drop_behind(stream, self.watchers_of(stream), self.position + 1);
                 }
@@ -244,78 +250,93 @@ impl<S: WatchSource> Hub<S> {
         }
         self.position = self.position.max(newest);
         self.source.keep_after(self.position);
+        if self.pin.as_ref().is_some_and(|pin| pin.revision() < self.position) {
+            self.pin = self.source.pin(self.position);
+        }
     }
 
     /// After a snapshot or a huge revision, the feed lacks the next one. One read then serves all
-    /// watchers. Returns its last revision and its events, or `None` if it fails or would be huge.
+    /// watchers. Returns its last revision and the events that are still to be routed; `None` if it fails.
     async fn read_history(&mut self) -> Option<(i64, Vec<Arc<RevisionEvents>>)> {
-        let (source, router) = (self.source.clone(), std::mem::take(&mut self.router));
-        let (from, tuning) = (self.position + 1, self.tuning);
+        let source = self.source.clone();
+        let router = std::mem::take(&mut self.router);
+        let from = self.position + 1;
+        let tuning = self.tuning;
         let read =
-            move || (source.bounded_changes(from, &tuning, &|key| router.is_watched(key)), router);
+            move || (source.pinned_changes(from, &tuning, &|key| router.is_watched(key)), router);
         let changes;
         (changes, self.router) = self.readers.run(read).await.ok()?;
-        changes
-            .ok()
-            .filter(|changes| changes.next > from)
-            .map(|changes| (changes.next - 1, changes.batches))
+        let Changes { batches, next, .. } = changes.ok()?;
+        if next > from {
+            return Some((next - 1, batches));
+        }
+        self.route_unread(from).await?;
+        Some((from, Vec::new()))
+    }
+
+    /// Passes a huge revision to the watchers whose ranges it has changed, without reading its events.
+    async fn route_unread(&self, revision: i64) -> Option<()> {
+        let batches = self.source.pinned_batches(revision).ok()?;
+        let interests = self.streams.values().flat_map(|it| it.watchers.values());
+        let mut ranges = BTreeSet::from_iter(interests.map(|it| it.range.clone()));
+        let source = self.source.clone();
+        let find = move || {
+            ranges.retain(|range| source.is_changed_at(range, revision));
+            ranges
+        };
+        let changed = self.readers.run(find).await.ok()?;
+        // Each takes the time of a long write, so they cannot fill the memory of a queue that is full.
+        for Subscriber { queue, watchers, .. } in self.streams.values() {
+            let own = watchers.values().filter(|it| it.next <= revision);
+            let own = own.filter(|it| changed.contains(&it.range));
+            let mut watcher_keys = Vec::from_iter(own.map(|it| it.watcher_key));
+            watcher_keys.sort_unstable();
+            if !watcher_keys.is_empty() {
+                push_unread(queue, revision, &batches, watcher_keys);
+            }
+        }
+        Some(())
     }
 
     fn deliver(&mut self, revised: &Arc<RevisionEvents>, routes: &Routes) {
         if routes.watchers.is_empty() {
             return;
         }
-        let (shared, bytes, has_room) = self.share(revised, routes);
-        for group in routes.watchers.chunk_by(|left, right| left.0 == right.0) {
-            let (stream, watcher_keys) = (group[0].0, group.iter().map(|it| it.1).collect());
-            let Some(Subscriber { queue, .. }) = self.streams.get(&stream) else { continue };
-            let load = Load { events: group.iter().map(|it| it.2).sum(), bytes };
-            let (len, queued) = (queue.fill.len.load(Relaxed), queue.fill.bytes.load(Relaxed));
-            let fits = len < self.tuning.queue_len
-                && (queued == 0 || queued + load.bytes <= self.tuning.queue_bytes);
+        let Tuning { queue_len, queue_bytes, slice_bytes, .. } = self.tuning;
+        let mut sharing = Sharing::new(&self.source, &self.holder, &self.readers, revised, routes);
+        let mut overflowed = Vec::new();
+        for group in routes.watchers.chunk_by(|left, right| left.stream == right.stream) {
+            let stream = group[0].stream;
+            let Some(Subscriber { queue, watchers, .. }) = self.streams.get(&stream) else {
+                continue;
+            };
+            let watcher_keys = group.iter().map(|route| route.watcher_key).collect();
+            if queue.fill.len.load(Relaxed) >= queue_len {
+                overflowed.push((stream, watcher_keys));
+                continue;
+            }
+            let Counted { events, bytes, has_room } = sharing.events_for(group, watchers);
+            let load = Load { events: group.iter().map(|route| route.events).sum(), bytes };
+            let queued = queue.fill.bytes.load(Relaxed);
+            // A small event still fits behind a large one.
+            let fits = queued == 0
+                || queued + bytes <= queue_bytes
+                || bytes * queue_len <= queue_bytes / 2;
             // Without room, a stream that is not prompt keeps a position instead of events.
             if fits && (has_room || queued + bytes <= PIECE) {
-                queue.push(Delivery::Events(Arc::clone(&shared), watcher_keys, load));
+                queue.push(Delivery::Events(events, watcher_keys, load));
+            } else if memory(events.len(), bytes) > memory(0, 2 * slice_bytes)
+                && let Ok(batches) = self.source.pinned_batches(revised.revision)
+            {
+                push_unread(queue, revised.revision, &batches, watcher_keys);
             } else {
-                self.stats.count_overflow();
-                self.drop_behind(stream, watcher_keys, revised.revision);
+                overflowed.push((stream, watcher_keys));
             }
         }
-    }
-
-    /// Counts the memory of a revision, and begins to read the previous pairs that it lacks, before a
-    /// compaction takes them. Also returns its bytes, and whether the budget has room for them.
-    fn share(
-        &self,
-        revised: &Arc<RevisionEvents>,
-        routes: &Routes,
-    ) -> (Arc<SharedRevision>, usize, bool) {
-        let mut shared = SharedRevision::new(Arc::clone(revised));
-        let changes = routes
-            .incomplete
-            .iter()
-            .map(|at| (revised.events[*at].kv.key.clone(), revised.revision));
-        let previous = (changes.len() > 0).then(|| self.source.previous(changes.collect()));
-        let bytes = shared.bytes() + previous.iter().flat_map(|it| &it.sizes).sum::<usize>();
-        let mut hold = self.holder.hold_for(Use::Response, true);
-        let memory = memory(revised.events.len(), bytes);
-        hold.set(memory + size_of_val(&routes.watchers[..]));
-        // The budget admits one response of any size, but history can send a revision in batches.
-        let has_room = hold.is_within_limits() && memory <= self.holder.budget.bytes / 2;
-        shared.hold = Some(hold);
-        if let Some(previous) = previous.filter(|_| has_room || bytes <= PIECE) {
-            let (readers, indexes) = (self.readers.clone(), routes.incomplete.clone());
-            let read = move || {
-                let pairs = (previous.read)(indexes.len())?.into_iter().zip(indexes);
-                Ok(Arc::new(
-                    pairs.filter_map(|(pair, index)| Some((index as u64, pair?))).collect(),
-                ))
-            };
-            let job =
-                Job::spawn(async move { readers.run(read).await.unwrap_or(Err(Error::Stopped)) });
-            shared.completion = Some(async { job.await? }.boxed().shared());
+        for (stream, watcher_keys) in overflowed {
+            self.stats.count_overflow();
+            self.drop_behind(stream, watcher_keys, revised.revision);
         }
-        (Arc::new(shared), bytes, has_room)
     }
 
     fn watchers_of(&self, stream: StreamId) -> Vec<WatcherKey> {
@@ -338,4 +359,14 @@ impl<S: WatchSource> Hub<S> {
             self.listeners.remove((stream, watcher_key));
         }
     }
+}
+
+fn push_unread(
+    queue: &Queue,
+    revision: i64,
+    batches: &BatchedRevision,
+    watcher_keys: Vec<WatcherKey>,
+) {
+    let unread = SharedRevision::unread(revision, Arc::clone(batches), &queue.gauges);
+    queue.push(Delivery::Events(Arc::new(unread), watcher_keys, Load { events: 0, bytes: 0 }));
 }

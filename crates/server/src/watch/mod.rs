@@ -18,6 +18,7 @@ mod interval_index;
 mod listeners;
 mod response;
 mod router;
+mod sharing;
 mod source;
 mod stats;
 mod stream;
@@ -42,7 +43,7 @@ pub struct Tuning {
     /// Most deliveries in the queue of one stream; the watchers of one more leave the hub.
     pub queue_len: usize,
     /// Most bytes of events in the queue of one stream; the watchers of more leave the hub. All
-    /// streams that wait for a revision share its bytes in memory.
+    /// streams that wait for a revision share its bytes in memory. Small deliveries may add half of it.
     pub queue_bytes: usize,
     /// How far behind the hub a watcher may be and still join it. The watcher gets the revisions in
     /// between from the feed. Unit: revisions.
@@ -53,7 +54,7 @@ pub struct Tuning {
     pub slice_bytes: usize,
     /// Most events that one read of history selects, for all watchers together.
     pub slice_events: usize,
-    /// Most reads of history at a time, for all streams together; other reads wait.
+    /// Most reads of one kind at a time, for all streams together; other reads wait.
     pub slice_reads_max: usize,
 }
 

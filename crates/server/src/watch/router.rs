@@ -4,8 +4,12 @@
 use kelson_api::mvccpb::event::EventType;
 use kelson_storage::RevisionEvents;
 
+use super::event::{memory, pair_bytes};
 use super::watchers::{EventFilter, Interest};
 use super::{IntervalIndex, StreamId, WatcherKey};
+
+/// A previous value that is only on disk may be as long as a request. Unit: bytes.
+const UNREAD_WEIGHT: usize = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry {
@@ -30,10 +34,29 @@ pub(super) struct Router(IntervalIndex<Entry>);
 
 #[derive(Default)]
 pub(super) struct Routes {
-    /// In the order of streams and watchers, each with the number of its events.
-    pub(super) watchers: Vec<(StreamId, WatcherKey, usize)>,
+    /// In the order of streams and watchers.
+    pub(super) watchers: Vec<Route>,
     /// The events that lack a previous key-value pair that somebody wants.
     pub(super) incomplete: Vec<usize>,
+    /// The weight of all events.
+    pub(super) weight: usize,
+}
+
+/// What one watcher gets of a revision.
+pub(super) struct Route {
+    pub(super) stream: StreamId,
+    pub(super) watcher_key: WatcherKey,
+    pub(super) events: usize,
+    /// The memory of these events, as far as it can be guessed without reading any. Unit: bytes.
+    pub(super) weight: usize,
+}
+
+/// The events of one kind in one range.
+#[derive(Clone, Copy, Default)]
+struct Sum {
+    events: usize,
+    weight: usize,
+    previous_weight: usize,
 }
 
 impl Router {
@@ -59,29 +82,39 @@ impl Router {
         let mut routes = Routes::default();
         let mut ranges = std::collections::BTreeMap::new();
         for (index, event) in revised.events.iter().enumerate() {
+            let weight = memory(1, pair_bytes(&event.kv));
+            let known = event.prev_kv.as_ref().map_or(0, |kv| memory(0, pair_bytes(kv)));
+            let previous_weight = if event.lacks_prev_kv() { UNREAD_WEIGHT } else { known };
             let mut wants_prev_kv = false;
             self.0.visit_ranges(&event.kv.key, |entries| {
-                let new = || (entries, entries.iter().any(|it| it.prev_kv), [0_usize; 2]);
-                let (_, prev_kv, counts) = ranges.entry(entries.as_ptr()).or_insert_with(new);
-                counts[event.kind as usize] += 1;
+                let new = || (entries, entries.iter().any(|it| it.prev_kv), [Sum::default(); 2]);
+                let (_, prev_kv, sums) = ranges.entry(entries.as_ptr()).or_insert_with(new);
+                let sum = &mut sums[event.kind as usize];
+                sum.events += 1;
+                sum.weight += weight;
+                sum.previous_weight += previous_weight;
                 wants_prev_kv |= *prev_kv;
             });
+            routes.weight += weight + if wants_prev_kv { previous_weight } else { known };
             if wants_prev_kv && event.lacks_prev_kv() {
                 routes.incomplete.push(index);
             }
         }
-        for (entries, _, counts) in ranges.into_values() {
+        for (entries, _, sums) in ranges.into_values() {
             for entry in entries.iter().filter(|entry| entry.next <= revised.revision) {
-                let kinds = [EventType::Put, EventType::Delete]
-                    .into_iter()
-                    .filter(|it| entry.filter.passes(*it));
-                let events: usize = kinds.map(|kind| counts[kind as usize]).sum();
-                if events > 0 {
-                    routes.watchers.push((entry.stream, entry.watcher_key, events));
+                let Entry { stream, watcher_key, filter, prev_kv, .. } = *entry;
+                let mut route = Route { stream, watcher_key, events: 0, weight: 0 };
+                let kinds = [EventType::Put, EventType::Delete].into_iter();
+                for sum in kinds.filter(|it| filter.passes(*it)).map(|it| sums[it as usize]) {
+                    route.events += sum.events;
+                    route.weight += sum.weight + if prev_kv { sum.previous_weight } else { 0 };
+                }
+                if route.events > 0 {
+                    routes.watchers.push(route);
                 }
             }
         }
-        routes.watchers.sort_unstable_by_key(|(stream, watcher_key, _)| (*stream, *watcher_key));
+        routes.watchers.sort_unstable_by_key(|route| (route.stream, route.watcher_key));
         routes
     }
 }

@@ -9,7 +9,7 @@ use kelson_api::etcdserverpb::ResponseHeader;
 use kelson_api::mvccpb::event::EventType;
 use kelson_api::mvccpb::{Event, KeyValue};
 use kelson_raft::Node;
-use kelson_storage::{Changes, EventBatch, FeedEvent, Reader, RecentRevisions};
+use kelson_storage::{Changes, EventBatch, FeedEvent, Reader, RecentRevisions, RevisionPin};
 use tokio::sync::watch;
 
 use super::event::{BatchedRevision, encode_events};
@@ -46,6 +46,42 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
 
     /// Asks the feed to keep the revisions after this one, which the hub has yet to route.
     fn keep_after(&self, _revision: i64) {}
+
+    /// Whether the feed has all revisions from `from` on. Does not block.
+    fn is_recent(&self, _from: i64) -> bool {
+        false
+    }
+
+    /// Keeps the revisions after this one for the methods `pinned_*`, whatever is compacted.
+    fn pin(&self, _revision: i64) -> Option<RevisionPin> {
+        None
+    }
+
+    /// As [`Self::bounded_changes`], for revisions that the feed lacks and [`Self::pin`] keeps.
+    ///
+    /// # Errors
+    /// As [`Self::changes`].
+    fn pinned_changes(
+        &self,
+        from: i64,
+        tuning: &Tuning,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Changes, Error> {
+        self.bounded_changes(from, tuning, wanted)
+    }
+
+    /// As [`Self::batched`], for a revision that [`Self::pin`] keeps. The hub's own task calls it.
+    ///
+    /// # Errors
+    /// As [`Self::changes`].
+    fn pinned_batches(&self, revision: i64) -> Result<BatchedRevision, Error> {
+        self.batched(revision)
+    }
+
+    /// False only if the revision has changed no key of the range. May block.
+    fn is_changed_at(&self, _range: &KeyRange, _revision: i64) -> bool {
+        true
+    }
 
     /// History from revision `from` on, whole revisions up to about the given size. May block.
     ///
@@ -182,6 +218,33 @@ impl WatchSource for MemberSource {
         self.reader.feed().keep_after(revision);
     }
 
+    fn is_recent(&self, from: i64) -> bool {
+        self.reader.feed().reaches(from)
+    }
+
+    fn pin(&self, revision: i64) -> Option<RevisionPin> {
+        Some(self.reader.pin_present(revision))
+    }
+
+    fn pinned_changes(
+        &self,
+        from: i64,
+        tuning: &Tuning,
+        wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Changes, Error> {
+        self.reader.pinned_changes(from, tuning.slice_revisions, tuning.slice_bytes, wanted)
+    }
+
+    fn pinned_batches(&self, revision: i64) -> Result<BatchedRevision, Error> {
+        let events = self.reader.pin_present_events(revision)?;
+        Ok(Arc::new(move |wanted| events.batches(wanted)))
+    }
+
+    fn is_changed_at(&self, range: &KeyRange, revision: i64) -> bool {
+        let (key, range_end) = range.fields();
+        self.reader.is_changed_at(&key, &range_end, revision)
+    }
+
     fn changes(&self, from: i64, max_revisions: usize, max_bytes: usize) -> Result<Changes, Error> {
         self.reader.changes(from, max_revisions, max_bytes)
     }
@@ -202,7 +265,16 @@ impl WatchSource for MemberSource {
         tuning: &Tuning,
         wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Changes, Error> {
-        self.reader.bounded_changes(from, tuning.slice_revisions, tuning.slice_bytes, wanted)
+        let huge = self.reader.feed().next_overflowed(from).unwrap_or(i64::MAX);
+        if huge == from {
+            return Ok(Changes {
+                batches: Vec::new(),
+                next: from,
+                store_revision: self.revision(),
+            });
+        }
+        let revisions = tuning.slice_revisions.min(usize::try_from(huge - from).unwrap_or(1));
+        self.reader.bounded_changes(from, revisions, tuning.slice_bytes, wanted)
     }
 
     fn batched(&self, revision: i64) -> Result<BatchedRevision, Error> {
@@ -223,6 +295,18 @@ impl WatchSource for MemberSource {
         wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Changes, Error> {
         let ranges = Vec::from_iter(ranges.iter().map(KeyRange::fields));
+        let is_wanted = |event: &FeedEvent| {
+            (wants_puts || event.kind == EventType::Delete) && wanted(&event.kv.key)
+        };
+        // The feed costs the revisions that were missed, and the index the keys of the ranges.
+        let missed = usize::try_from(self.revision() - from).unwrap_or(0);
+        if self.is_recent(from) && !self.reader.has_few_keys(&ranges, missed / 2) {
+            let Tuning { slice_revisions, slice_bytes, .. } = *tuning;
+            let recent = self.reader.recent_changes(from, slice_revisions, slice_bytes, &is_wanted);
+            if let Some(changes) = recent? {
+                return Ok(changes);
+            }
+        }
         let indexed = |keys_max| {
             self.reader.changes_in(&ranges, wants_puts, from, (keys_max, tuning.slice_bytes))
         };
@@ -230,10 +314,9 @@ impl WatchSource for MemberSource {
             return Ok(changes);
         }
         let scanned = self.bounded_changes(from, tuning, wanted)?;
-        let mut events = scanned.batches.iter().flat_map(|it| &it.events);
-        let has_any =
-            events.any(|it| (wants_puts || it.kind == EventType::Delete) && wanted(&it.kv.key));
-        Ok(if has_any { scanned } else { indexed(usize::MAX)?.unwrap_or(scanned) })
+        let is_huge = scanned.next <= from;
+        let has_any = scanned.batches.iter().flat_map(|it| &it.events).any(is_wanted);
+        Ok(if is_huge || has_any { scanned } else { indexed(usize::MAX)?.unwrap_or(scanned) })
     }
 
     fn is_unchanged(&self, range: &KeyRange, from: i64) -> bool {

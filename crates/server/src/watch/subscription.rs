@@ -11,6 +11,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use super::watchers::Interest;
 use super::{SharedRevision, StreamId, Tuning, WatchStats, WatcherKey};
 use crate::activity::blocking::BlockingPool;
+use crate::activity::call::WatchGauges;
 
 /// With so many unanswered requests to the hub, a stream reads none from its client.
 const UNANSWERED_MAX: usize = 256;
@@ -32,7 +33,7 @@ pub(super) enum Delivery {
 #[derive(Clone, Copy)]
 pub(super) struct Load {
     pub(super) events: usize,
-    /// The whole revision, because the queue keeps all of it in memory.
+    /// All events that the delivery keeps in memory, also those of other streams.
     pub(super) bytes: usize,
 }
 
@@ -65,8 +66,14 @@ pub struct HubHandle {
     pub(super) next_stream: Arc<AtomicU64>,
     pub(super) stats: Arc<WatchStats>,
     pub(super) tuning: Tuning,
-    /// Runs the reads of history.
-    pub(super) readers: BlockingPool,
+    pub(super) readers: Arc<Readers>,
+}
+
+/// The threads for each kind of read, so that none waits for a slower kind.
+pub(super) struct Readers {
+    pub(super) feed: BlockingPool,
+    pub(super) history: BlockingPool,
+    pub(super) batches: BlockingPool,
 }
 
 impl HubHandle {
@@ -75,12 +82,12 @@ impl HubHandle {
         &self.stats
     }
 
-    pub(super) fn subscribe(self) -> Subscription {
+    pub(super) fn subscribe(self, gauges: Arc<WatchGauges>) -> Subscription {
         let (sender, deliveries) = unbounded_channel();
         let fill =
             Fill { len: Arc::default(), bytes: Arc::default(), stats: Arc::clone(&self.stats) };
-        let (stream, queue) =
-            (self.next_stream.fetch_add(1, Relaxed), Queue { sender, fill: fill.clone() });
+        let stream = self.next_stream.fetch_add(1, Relaxed);
+        let queue = Queue { sender, fill: fill.clone(), gauges };
         let mut subscription = Subscription { stream, deliveries, fill, unanswered: 0, hub: self };
         subscription.send(HubRequest::Open(queue));
         subscription
@@ -109,6 +116,7 @@ impl Fill {
 pub(super) struct Queue {
     sender: UnboundedSender<Delivery>,
     pub(super) fill: Fill,
+    pub(super) gauges: Arc<WatchGauges>,
 }
 
 impl Queue {

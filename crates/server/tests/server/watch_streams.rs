@@ -613,15 +613,46 @@ async fn a_watcher_whose_history_was_read_survives_a_compaction_while_its_stream
 #[tokio::test]
 async fn a_parked_stream_is_charged_for_the_whole_revisions_that_it_keeps() {
     let world = World::new(100, Tuning { queue_bytes: 100_000, ..Tuning::default() });
-    let (mut client, large) = (world.client(), "v".repeat(60_000));
-    created(&mut client, create("small", "")).await;
+    let mut client = world.client();
+    created(&mut client, create("watched", "")).await;
     client.until_progress(1).await;
-    for _ in 0..5 {
-        world.model.apply(&[("small", Some("v")), ("unwatched", Some(&large))]);
+    let value = "v".repeat(15_000);
+    for _ in 0..3 {
+        world.model.apply(&[("watched", Some(&value.repeat(2))), ("unwatched", Some(&value))]);
+        world.model.apply(&[("watched", None), ("unwatched", None)]);
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(world.hub.stats().streams_overflowed(), 1);
-    assert_eq!(client.until_progress(6).await.iter().flat_map(brief).count(), 5);
+    assert_eq!(client.until_progress(7).await.iter().flat_map(brief).count(), 6);
+}
+
+/// The large values are those of a neighbor, or previous ones that the watcher does not want.
+#[tokio::test]
+async fn a_watcher_that_is_a_few_small_events_behind_survives_a_compaction() {
+    let world = World::new(1000, Tuning { queue_bytes: 100_000, ..Tuning::default() });
+    let large = "v".repeat(60_000);
+    let requests = [
+        WatchCreateRequest { prev_kv: true, ..create("small", "") },
+        WatchCreateRequest { filters: vec![0], ..create("large", "") },
+    ];
+    let mut clients = Vec::new();
+    for request in requests {
+        let mut client = world.client();
+        created(&mut client, request.clone()).await;
+        client.until_progress(1).await;
+        clients.push((client, request));
+    }
+    for _ in 0..20 {
+        world.model.apply(&[("small", Some("v")), ("large", Some(&large))]);
+        world.model.apply(&[("large", None), ("small", Some("w"))]);
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    world.model.compact(41);
+    for (mut client, request) in clients {
+        let events = client.until_progress(41).await.into_iter().flat_map(|it| it.events);
+        assert!(events.eq(world.model.expected(&request, 2)));
+    }
+    assert_eq!(world.hub.stats().streams_overflowed(), 0);
 }
 
 #[tokio::test]

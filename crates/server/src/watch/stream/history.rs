@@ -69,17 +69,16 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         let interests =
             members.iter().filter_map(|key| Some(self.watchers.get(*key)?.interest.clone()));
         let (interests, source): (Arc<[Interest]>, _) = (interests.collect(), self.source.clone());
-        let read = read_slice(source.clone(), hub, Arc::clone(&self.holder), interests.clone());
+        let holder = Arc::clone(&self.holder);
+        let gauges = Arc::clone(&self.gauges);
+        let read = read_slice(source.clone(), hub, holder, gauges, interests.clone());
         let (send, canceled) = (self.subscription.sender(), Arc::<Mutex<BTreeSet<_>>>::default());
-        let (left, gauges) = (Arc::clone(&canceled), Arc::clone(&self.gauges));
+        let left = Arc::clone(&canceled);
         let read = async move {
             let Slice { events, is_last } = match read.await {
                 Ok(slice) => slice,
                 Err(error) => return error,
             };
-            if let Some(unread) = &events.unread {
-                *gauges.pinned.lock() = Arc::downgrade(&unread.pinned);
-            }
             let mut joining = interests.to_vec();
             joining.retain_mut(|it| may_join(&source, it, events.revision() + 1, is_last));
             {

@@ -104,7 +104,8 @@ where
         end_signal: EndSignal,
     ) -> Self {
         hub.stats.move_streams(1);
-        let (subscription, gauges) = (hub.subscribe(), Arc::<WatchGauges>::default());
+        let gauges = Arc::<WatchGauges>::default();
+        let subscription = hub.subscribe(Arc::clone(&gauges));
         *gauges.queued_bytes.lock() = Arc::clone(&subscription.fill.bytes);
         WatchStream {
             source,

@@ -40,11 +40,15 @@ impl<S: WatchSource, R> WatchStream<S, R> {
             }
             _ => None,
         };
+        let forbidden = match forbidden.map(denial).transpose() {
+            Ok(forbidden) => forbidden,
+            Err(error) => return self.end(Err(error.into())),
+        };
         let revision = self.source.revision();
         let header = Some(self.source.header(revision));
         let created = WatchResponse { header, created: true, ..Default::default() };
         let watcher_key = match forbidden {
-            Some(error) => Err(denial(error)),
+            Some(reason) => Err(reason),
             None => self.add_watcher(request, revision).map_err(|error| error.to_string()),
         };
         let watcher_key = match watcher_key {
@@ -129,15 +133,17 @@ impl<S: WatchSource, R> WatchStream<S, R> {
 }
 
 /// Why a watcher was not permitted: the text of a gRPC status, as Go writes it.
-fn denial(error: Error) -> String {
+///
+/// # Errors
+/// The status that ends the stream if this member could not find out. Clients give a refused watcher up
+/// for good, but open a stream again after any Unavailable except `no leader`.
+fn denial(error: Error) -> Result<String, Error> {
     let shown = match error {
         Error::InvalidAuthToken | Error::AuthOldRevision | Error::UserEmpty => error,
-        // These come from the read barrier before the lookup of a token. After this answer, etcd's
-        // client creates the watch again; a denied permission would end the watch.
-        Error::Timeout | Error::TooManyRequests | Error::Stopped => Error::InvalidAuthToken,
-        _ => Error::PermissionDenied,
+        Error::PermissionDenied | Error::UserNotFound => Error::PermissionDenied,
+        _ => return Err(Error::Timeout),
     };
-    format!("rpc error: code = {:?} desc = {}", shown.code(), shown.text())
+    Ok(format!("rpc error: code = {:?} desc = {}", shown.code(), shown.text()))
 }
 
 #[cfg(test)]
@@ -145,12 +151,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_denied_permission_ends_a_watch_for_good() {
+    fn only_a_decision_about_the_user_refuses_a_watcher() {
         let invalid = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
-        assert_eq!(denial(Error::InvalidAuthToken), invalid);
-        assert_eq!(denial(Error::Timeout), invalid, "nobody could look up the token");
+        assert_eq!(denial(Error::InvalidAuthToken).as_deref(), Ok(invalid));
         let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
-        assert_eq!(denial(Error::PermissionDenied), denied);
-        assert_eq!(denial(Error::UserNotFound), denied);
+        assert_eq!(denial(Error::PermissionDenied).as_deref(), Ok(denied));
+        assert_eq!(denial(Error::UserNotFound).as_deref(), Ok(denied));
+        for unknown in [Error::NoLeader, Error::Timeout, Error::TooManyRequests, Error::Stopped] {
+            let error = denial(unknown).expect_err("nobody could look up the token");
+            assert!(error.code() == kelson_api::Code::Unavailable && error != Error::NoLeader);
+        }
     }
 }
