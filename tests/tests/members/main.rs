@@ -32,6 +32,7 @@ mod many_calls;
 mod memory;
 mod moments;
 mod one_way;
+mod plain_http;
 mod power_loss;
 mod promises;
 mod read_progress;

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use kelson_api::DEBUG_LOG;
@@ -35,7 +35,7 @@ use self::values::{JsonError, JsonSplitter};
 use crate::activity::budget::{Hold, Holder, SMALL, Use};
 use crate::activity::client::Remote;
 use crate::net::grpc_layer::GrpcService;
-use crate::net::listen::HttpResponse;
+use crate::net::listen::{HalfClose, HttpResponse};
 
 /// Path prefix of all methods.
 const ROOT: &str = "/v3/";
@@ -102,9 +102,13 @@ impl Gateway {
             return error_response(&Status::unimplemented("Method Not Allowed"));
         }
         let (parts, body) = request.into_parts();
+        if let Some(half_close) = parts.extensions.get::<HalfClose>().filter(|_| route.waits) {
+            half_close.take_for_disconnect();
+        }
+        let has_chunks = route.gives_stream && parts.version == Version::HTTP_11;
         let (chunks, mut disconnected) = body_chunks(body);
         let response = tokio::select! {
-            response = self.begin(route, &parts.headers, chunks) => response,
+            response = self.begin(route, &parts.headers, chunks, has_chunks) => response,
             () = &mut disconnected => Err(Status::cancelled("context canceled")),
         };
         match response {
@@ -112,13 +116,13 @@ impl Gateway {
             Ok(CallResponse::Empty) => Response::new(tonic::body::Body::empty()),
             Ok(CallResponse::Single(text)) => {
                 let len = text.json.len();
-                let frames = frames(one_line(text));
+                let frames = frames(one_line(text), false);
                 let mut response = json_response(StatusCode::OK, StreamBody::new(frames));
                 response.headers_mut().insert(header::CONTENT_LENGTH, len.into());
                 response
             }
             Ok(CallResponse::Stream(lines)) => {
-                let frames = frames(lines.take_until(disconnected).boxed());
+                let frames = frames(lines.take_until(disconnected).boxed(), has_chunks);
                 json_response(StatusCode::OK, StreamBody::new(frames))
             }
         }
@@ -130,6 +134,7 @@ impl Gateway {
         route: &'static Route,
         headers: &HeaderMap,
         chunks: BodyChunks,
+        has_chunks: bool,
     ) -> Result<CallResponse, Status> {
         let metadata = call::metadata(headers)?;
         let service = self.service().await?;
@@ -143,7 +148,7 @@ impl Gateway {
             let message = reader.message().await?.unwrap_or_default();
             call::call(&service, path, metadata, &self.remote, stream::iter([message])).await
         };
-        let mut replies = Replies::new(route, response, Arc::clone(service.activity()));
+        let mut replies = Replies::new(route, response, Arc::clone(service.activity()), has_chunks);
         let Some(first) = replies.next().await? else { return Ok(CallResponse::Empty) };
         if !route.gives_stream && first.is_last {
             // The status follows the message, so the call has not ended yet.
@@ -182,7 +187,7 @@ impl Gateway {
 
     /// The whole response as lines, whether the method returns a stream or not.
     fn lines(self, route: &'static Route, headers: HeaderMap, chunks: BodyChunks) -> Texts {
-        let response = async move { self.begin(route, &headers, chunks).await };
+        let response = async move { self.begin(route, &headers, chunks, false).await };
         stream::once(response)
             .flat_map(|response| match response {
                 Err(status) => one_line(Text::whole(json::of_status(&status))),
@@ -292,16 +297,16 @@ fn body_chunks(body: tonic::body::Body) -> (BodyChunks, BoxFuture<'static, ()>) 
     (chunks.boxed(), disconnected.boxed())
 }
 
-/// Short frames let the connection notice that a slow client still reads.
-fn frames(texts: Texts) -> impl Stream<Item = Result<Frame<Bytes>, Status>> {
-    let pieces = texts.map_ok(|text| {
-        let bytes = Bytes::from(text.json);
-        let starts = (0..bytes.len()).step_by(SMALL);
-        stream::iter(
-            starts.map(move |at| Ok(Frame::data(bytes.slice(at..bytes.len().min(at + SMALL))))),
-        )
+/// Short frames let HTTP/2 notice that a slow client still reads. With `has_chunks`, the client would
+/// see the cuts.
+fn frames(texts: Texts, has_chunks: bool) -> impl Stream<Item = Result<Frame<Bytes>, Status>> {
+    let len_max = if has_chunks { usize::MAX } else { SMALL };
+    let frames = texts.map_ok(move |text| {
+        let mut rest = Bytes::from_owner(text);
+        let next = move || (!rest.is_empty()).then(|| rest.split_to(rest.len().min(len_max)));
+        stream::iter(std::iter::from_fn(next).map(|bytes| Ok(Frame::data(bytes))))
     });
-    pieces.try_flatten()
+    frames.try_flatten()
 }
 
 fn json_response<B>(code: StatusCode, body: B) -> HttpResponse

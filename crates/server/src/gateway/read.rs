@@ -260,8 +260,12 @@ fn kind_name(kind: &Kind) -> &'static str {
     }
 }
 
-/// Decodes base64 in either alphabet, with or without padding.
+/// Decodes base64 in either alphabet, with or without padding and line breaks.
 fn bytes_of(text: &str) -> Option<Bytes> {
+    const BREAKS: [char; 2] = ['\r', '\n'];
+    if text.contains(BREAKS) {
+        return bytes_of(&text.replace(BREAKS, ""));
+    }
     let is_url = text.contains(['-', '_']);
     let padding = match text.len() % 4 {
         0 => DecodePaddingMode::RequireCanonical,

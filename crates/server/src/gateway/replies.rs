@@ -1,4 +1,5 @@
-//! The response of a call as JSON, in parts that are made as the client reads.
+//! The response of a call as JSON, in parts that are made as the client reads. Where each part is a chunk
+//! of HTTP/1.1, a line of a stream is one part, as in etcd: clients parse each chunk by itself.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -17,11 +18,14 @@ use super::json;
 use super::routes::Route;
 use super::transcode::{Text, Transcoder};
 use crate::activity::Activity;
-use crate::activity::budget::{Hold, Use};
+use crate::activity::budget::{Hold, SMALL, Use};
 use crate::activity::call::{Blockage, Call};
 use crate::activity::job::Job;
 use crate::activity::stalls::Stalls;
 use crate::net::listen::HttpResponse;
+
+/// A longer line comes in several chunks. Unit: bytes.
+const CHUNK_MAX: usize = 32 << 20;
 
 /// An error means that the response breaks off inside a value.
 pub(super) type Texts = BoxStream<'static, Result<Text, Status>>;
@@ -31,6 +35,7 @@ pub(super) struct Replies {
     body: tonic::body::Body,
     transcoder: Transcoder,
     has_lines: bool,
+    has_chunks: bool,
     is_inside_value: bool,
     /// The final status of the call, once it is known.
     status: Option<Status>,
@@ -40,13 +45,19 @@ pub(super) struct Replies {
 }
 
 impl Replies {
-    pub(super) fn new(route: &Route, response: HttpResponse, activity: Arc<Activity>) -> Self {
+    pub(super) fn new(
+        route: &Route,
+        response: HttpResponse,
+        activity: Arc<Activity>,
+        has_chunks: bool,
+    ) -> Self {
         let (parts, body) = response.into_parts();
         let call: Arc<Call> = parts.extensions.get().cloned().unwrap_or_default();
         Self {
             body,
             transcoder: Transcoder::new(route.output.clone()),
             has_lines: route.gives_stream,
+            has_chunks,
             is_inside_value: false,
             status: Status::from_header_map(&parts.headers),
             hold: call.holder.hold(Use::Response),
@@ -57,6 +68,39 @@ impl Replies {
 
     /// The next part; `None` when the call has ended successfully.
     pub(super) async fn next(&mut self) -> Result<Option<Text>, Status> {
+        let begins_chunk = self.has_chunks && !self.is_inside_value;
+        match self.next_part().await? {
+            Some(first) if begins_chunk && first.json.len() >= SMALL => {
+                // Nothing of the line has been sent, so an error can take its place.
+                self.join(first).await.map(Some).inspect_err(|_| self.is_inside_value = false)
+            }
+            other => Ok(other),
+        }
+    }
+
+    /// Adds the other parts of a line to its first one, unless it is too long for a chunk.
+    async fn join(&mut self, mut line: Text) -> Result<Text, Status> {
+        let left = self.transcoder.left();
+        if left > CHUNK_MAX {
+            return Ok(line);
+        }
+        // Base64 adds a third, and names add more to short events.
+        let expected = CHUNK_MAX.min(line.json.len() + left + left / 2);
+        let mut hold = self.call.holder.wait_for(Use::Response, expected).await?;
+        line.json.reserve_exact(expected.saturating_sub(line.json.len()));
+        while !line.is_last && line.json.len() < CHUNK_MAX {
+            let part = self.next_part().await?;
+            let part = part.ok_or_else(|| Status::internal("the call ended inside a message"))?;
+            line.json += &part.json;
+            line.is_last = part.is_last;
+            hold.set(expected.max(line.json.len()));
+        }
+        self.hold.set(self.transcoder.bytes.len());
+        line.hold = Some(hold);
+        Ok(line)
+    }
+
+    async fn next_part(&mut self) -> Result<Option<Text>, Status> {
         let mut busy = Duration::ZERO;
         loop {
             let start = Instant::now();
@@ -64,7 +108,7 @@ impl Replies {
             busy += start.elapsed();
             self.hold
                 .set(self.transcoder.bytes.len() + text.as_ref().map_or(0, |text| text.json.len()));
-            if let Some(Text { json, is_last }) = text {
+            if let Some(Text { json, is_last, .. }) = text {
                 let is_first = !std::mem::replace(&mut self.is_inside_value, !is_last);
                 if !is_last {
                     self.activity.pace.give_way(busy).await;
@@ -74,7 +118,7 @@ impl Replies {
                 } else {
                     json
                 };
-                return Ok(Some(Text { json, is_last }));
+                return Ok(Some(Text { json, is_last, hold: None }));
             }
             match &self.status {
                 Some(status) if status.code() == Code::Ok => return Ok(None),

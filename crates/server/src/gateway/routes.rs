@@ -73,6 +73,8 @@ pub(crate) struct Route {
     pub(crate) takes_stream: bool,
     /// The response has one line per message.
     pub(crate) gives_stream: bool,
+    /// A call may wait for long, and must end when its client has gone.
+    pub(crate) waits: bool,
 }
 
 static ROUTES: LazyLock<HashMap<&str, Route>> = LazyLock::new(|| {
@@ -87,6 +89,8 @@ static ROUTES: LazyLock<HashMap<&str, Route>> = LazyLock::new(|| {
             output: method.output(),
             takes_stream: method.is_client_streaming(),
             gives_stream: method.is_server_streaming(),
+            waits: method.is_server_streaming()
+                || matches!(method.name(), "Lock" | "Campaign" | "Authenticate"),
         };
         (*path, route)
     };

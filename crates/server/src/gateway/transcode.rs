@@ -7,18 +7,26 @@ use prost_reflect::{FieldDescriptor, MessageDescriptor};
 use tonic::Status;
 
 use super::json;
-use crate::activity::budget::{PIECE, SMALL};
+use crate::activity::budget::{Hold, PIECE, SMALL};
 use crate::net::direct::MESSAGE_HEADER;
 
 /// A part of a JSON value or line.
 pub(super) struct Text {
     pub(super) json: String,
     pub(super) is_last: bool,
+    /// Counts a long text until it is sent.
+    pub(super) hold: Option<Hold>,
 }
 
 impl Text {
     pub(super) fn whole(json: String) -> Self {
-        Self { json, is_last: true }
+        Self { json, is_last: true, hold: None }
+    }
+}
+
+impl AsRef<[u8]> for Text {
+    fn as_ref(&self) -> &[u8] {
+        self.json.as_bytes()
     }
 }
 
@@ -86,7 +94,13 @@ impl Transcoder {
         // An idle stream keeps no long buffer.
         self.bytes =
             if self.open.is_empty() { BytesMut::from(&self.bytes[..]) } else { self.bytes.split() };
-        Ok(Some(Text { json: std::mem::take(&mut self.json), is_last: self.open.is_empty() }))
+        let json = std::mem::take(&mut self.json);
+        Ok(Some(Text { json, is_last: self.open.is_empty(), hold: None }))
+    }
+
+    /// The bytes of the current message that are not converted yet.
+    pub(super) fn left(&self) -> usize {
+        self.open.iter().map(|object| object.left).sum()
     }
 
     fn begin(&mut self, message: MessageDescriptor, left: usize) {

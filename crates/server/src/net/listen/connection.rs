@@ -21,6 +21,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::body::Body;
 
+use super::half_close::HalfClose;
 use super::http2::{Client, FAREWELL_TIMEOUT, GrpcSource, Http2Server};
 use super::noted::NotedWriter;
 use super::rules::ConnectionRules;
@@ -193,11 +194,16 @@ where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let (handler, closing) = (self.handler.clone(), Arc::clone(&client.remote.closing));
+        let half_close = HalfClose::default();
+        let stream = half_close.stream(stream);
         let service = service_fn(move |request: Request<Incoming>| {
-            let mut request = request.map(Body::new);
+            half_close.begin_request();
+            let mut request = request.map(|body| Body::new(half_close.request(body)));
             client.describe(request.extensions_mut());
+            request.extensions_mut().insert(half_close.clone());
             let answer = handler(request);
-            async move { Ok::<_, Infallible>(answer.await) }
+            let half_close = half_close.clone();
+            async move { Ok::<_, Infallible>(answer.await.map(|body| half_close.response(body))) }
         });
         let mut builder = http1::Builder::new();
         // hyper counts the time between two requests as time for the headers of the next one.

@@ -4,6 +4,7 @@
 
 mod bind;
 mod connection;
+mod half_close;
 mod http2;
 mod noted;
 mod rules;
@@ -23,6 +24,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::connection::Connection;
+pub(crate) use self::half_close::HalfClose;
 pub use self::http2::GrpcSource;
 pub use self::rules::ConnectionRules;
 use self::stream::AcceptedStream;
