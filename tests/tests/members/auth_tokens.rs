@@ -6,14 +6,19 @@ use std::time::{Duration, Instant};
 
 use kelson_api::authpb::{Permission, permission::Type};
 use kelson_api::etcdserverpb as pb;
+use kelson_api::peer::ReportRequest;
+use kelson_api::peer::insight_client::InsightClient;
 use kelson_testkit::cluster::{CALM, Cluster};
 use kelson_testkit::member::Member;
+use kelson_testkit::{eventually, http};
 use kelson_tests::programs::kelson_binary;
 use kelson_tests::runtime;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
+
+use crate::promises::transfer::{LITTLE_LOG, purged, received};
 
 const COST: &str = "--bcrypt-cost=4";
 
@@ -146,6 +151,100 @@ fn a_token_lasts_as_long_as_it_is_used() {
         assert_eq!(refused.code(), Code::Unauthenticated);
         tokio::time::sleep(Duration::from_secs(11)).await;
         put(&channel, &used, "a").await.expect_err("its time is over");
+    });
+}
+
+#[test]
+fn a_snapshot_ends_only_the_tokens_that_its_entries_have_ended() {
+    let flags = [COST, CALM, LITTLE_LOG[0], LITTLE_LOG[1]].map(str::to_owned);
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &flags);
+    runtime().block_on(async {
+        let leader = cluster.leader().await;
+        let (away, other) = ((leader + 1) % 3, (leader + 2) % 3);
+        let (first, behind) = (cluster.channel(leader), cluster.channel(away));
+        make_users(&first).await;
+        let root = log_in(&first, "root", "secret").await.expect("a token");
+        let ended = log_in(&first, "ann", "secret").await.expect("a token");
+        read_here(&behind, &ended, "a").await.expect("her key");
+        cluster.pause(away);
+        let mut kv = KvClient::new(first.clone());
+        let mut write = async |bytes| {
+            let value = vec![1; bytes].into();
+            let request = pb::PutRequest { key: "b".into(), value, ..Default::default() };
+            kv.put(with(&root, request)).await.expect("a put");
+        };
+        // More than the buffers on the way to the paused member hold.
+        for _ in 0..120 {
+            write(250_000).await;
+        }
+        let (name, password) = ("ann".to_owned(), "new".to_owned());
+        let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+        let mut auth = AuthClient::new(first.clone());
+        auth.user_change_password(with(&root, change)).await.expect("a new password");
+        let skipped = log_in(&first, "ann", "new").await.expect("a token");
+        let index: u64 = skipped.split_once('.').expect("an index").1.parse().expect("a number");
+        while [leader, other].iter().any(|member| purged(&cluster, *member) <= index) {
+            for _ in 0..60 {
+                write(1).await;
+            }
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+        cluster.resume(away);
+        eventually("a snapshot", || received(&cluster, away) > 0);
+        put(&behind, &skipped, "a").await.expect("a token of the skipped entries");
+        for token in [ended, format!("unknown.{index}")] {
+            let refused = read_here(&behind, &token, "a").await.expect_err("no valid token");
+            assert_eq!(refused.code(), Code::Unauthenticated);
+        }
+        cluster.kill(leader);
+        cluster.kill(other);
+        read_here(&behind, &root, "a").await.expect("a token from before the snapshot");
+        let unknown = read_here(&behind, &format!("unknown.{index}"), "a").await;
+        assert_eq!(unknown.expect_err("nobody can tell").code(), Code::Unavailable);
+    });
+}
+
+#[test]
+fn a_watch_whose_token_cannot_be_looked_up_may_be_repeated() {
+    let flags = [COST, "--heartbeat-interval=50", "--election-timeout=500"].map(str::to_owned);
+    let mut cluster = Cluster::start(&kelson_binary(), 2, "http", &flags);
+    runtime().block_on(async {
+        make_users(&cluster.channel(0)).await;
+        let token = log_in(&cluster.channel(0), "root", "secret").await.expect("a token");
+        cluster.kill(1);
+        let requests = tokio_stream::iter([kelson_tests::watch::all_from(0)]);
+        let mut client = pb::watch_client::WatchClient::new(cluster.channel(0));
+        // As if the other member had issued it after more entries.
+        let watch = client.watch(with(&format!("{token}000"), requests)).await;
+        let ended = watch.expect("a stream").into_inner().message().await.expect_err("no refusal");
+        assert_eq!(ended.code(), Code::Unavailable);
+        assert!(!ended.message().contains("no leader"), "Go's client would give up");
+    });
+}
+
+#[test]
+fn a_report_names_members_only_after_a_login() {
+    let flags = [COST.to_owned(), CALM.to_owned()];
+    let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &flags);
+    runtime().block_on(async {
+        let leader = cluster.leader().await;
+        let channel = cluster.channel(leader);
+        make_users(&channel).await;
+        let token = log_in(&channel, "ann", "secret").await.expect("a token");
+        cluster.kill((leader + 1) % 3);
+        let report = async |request| {
+            let reply = InsightClient::new(channel.clone()).report(request).await;
+            String::from_utf8(reply.expect("a report").into_inner().json.into()).expect("JSON")
+        };
+        let of_user = report(with(&token, ReportRequest::default())).await;
+        let page = http::get(cluster.client_port(leader), "/status/report.json");
+        let of_nobody = report(Request::new(ReportRequest::default())).await;
+        let name = format!("\"{}\"", cluster.members[leader].name);
+        for private in [&name, "127.0.0.1", "starts with Kelson"] {
+            assert!(of_user.contains(private) && !of_nobody.contains(private), "{private}");
+            assert!(!page.as_ref().expect("an answer").body.contains(private), "{private}");
+        }
+        assert!(of_nobody.contains("does not answer"), "it still tells what is wrong");
     });
 }
 

@@ -7,11 +7,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kelson_api::Error;
 use kelson_api::command::{AuthInfo, Login};
+use kelson_api::peer::tokens_server::TokensServer;
 use kelson_config::{Config, InvalidValue};
 use kelson_raft::Node;
 use kelson_storage::{Reader, Upkeep};
 
 use crate::auth::jwt::Jwt;
+use crate::auth::peer_tokens::{self, TokenService};
 
 /// How often expired tokens are removed. Source: etcd.
 const EXPIRE_EVERY: Duration = Duration::from_secs(1);
@@ -112,6 +114,12 @@ impl Authenticator {
         }
     }
 
+    /// The service with which other members look up tokens.
+    pub(crate) fn peer_service(self: &Arc<Self>) -> TokensServer<TokenService> {
+        let this = Arc::clone(self);
+        peer_tokens::server(&self.node, &self.reader, Arc::new(move || this.now()))
+    }
+
     /// Milliseconds since this value was created; never goes back.
     fn now(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
@@ -122,7 +130,14 @@ impl Authenticator {
         let user = match &self.token_provider {
             TokenProvider::Disabled => None,
             TokenProvider::Simple => self.recognize_simple(token).await?,
-            TokenProvider::Jwt(jwt) => return jwt.verify(token, now_unix()),
+            TokenProvider::Jwt(jwt) => {
+                let auth_info = jwt.verify(token, now_unix())?;
+                // A member that is behind may not know the user or its rights yet.
+                if auth_info.auth_revision > self.reader.auth_revision() {
+                    self.node.read_barrier().await?;
+                }
+                return Ok(auth_info);
+            }
         };
         let user = user.ok_or(Error::InvalidAuthToken)?;
         Ok(AuthInfo { user, auth_revision: self.reader.auth_revision() })
@@ -136,14 +151,19 @@ impl Authenticator {
         let Some(index) = index_in(token) else { return Ok(None) };
         // Read this before the lookup, which would otherwise miss a login applied in between.
         let applied = self.reader.applied().index;
-        let user = Upkeep::of(&self.reader).use_token(token, self.now());
-        if user.is_some() || index <= applied {
-            return Ok(user);
-        }
+        let look_up = || Upkeep::of(&self.reader).use_token(token, self.now());
+        let mut user = look_up();
         // Another member may have issued the token a moment ago. After a read barrier this member
         // has applied every login that was answered before, whatever index the token claims.
-        self.node.read_barrier().await?;
-        Ok(Upkeep::of(&self.reader).use_token(token, self.now()))
+        if user.is_none() && index > applied {
+            self.node.read_barrier().await?;
+            user = look_up();
+        }
+        if user.is_none() && index <= self.reader.installed().index {
+            Box::pin(peer_tokens::fetch(&self.node, &self.reader, token)).await?;
+            user = look_up();
+        }
+        Ok(user)
     }
 
     /// Makes a token for a user whose password was correct at auth revision `revision`.

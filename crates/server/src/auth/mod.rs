@@ -3,3 +3,4 @@
 
 pub(crate) mod authenticator;
 pub(crate) mod jwt;
+mod peer_tokens;

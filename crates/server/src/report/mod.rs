@@ -193,13 +193,23 @@ impl Reporter {
                 state.events.retain(|event| event.code != USERS);
             }
         }
+        let has_login = match viewer {
+            Viewer::Root => true,
+            Viewer::User(user) => !user.user.is_empty(),
+            Viewer::Stranger => false,
+        };
+        let mut served_by = shortened(self.config.name.as_bytes());
+        if !has_login && reader.is_auth_enabled() {
+            members.iter_mut().for_each(Member::anonymize);
+            served_by = format!("{:x}", self.app.node.status().member_id);
+        }
         let earlier = self.history.usages.lock().back().cloned();
         let earlier = earlier.as_ref().map(|(usage, time)| (&**usage, time.elapsed()));
         let alarms = reader.alarms().into_iter();
         let mut report = Report {
             time: timestamp(SystemTime::now()),
             cluster_id: format!("{:x}", self.app.node.status().cluster_id),
-            served_by: shortened(self.config.name.as_bytes()),
+            served_by,
             is_restricted,
             findings: Vec::new(),
             members,

@@ -301,6 +301,23 @@ impl Member {
         self.error.strip_prefix(OTHER_INCARNATION)?.parse().ok()
     }
 
+    /// Leaves ids and figures, as in `/metrics`. Names and addresses need a login, as in MemberList, and
+    /// events and errors may quote them.
+    pub(super) fn anonymize(&mut self) {
+        const HIDDEN: &str = "log in to see the reason";
+        self.name.clone_from(&self.id);
+        self.client_urls.clear();
+        self.peer_urls.clear();
+        let is_fixed = self.error == OLDER_VERSION || self.disputed_revision().is_some();
+        if !self.error.is_empty() && !is_fixed {
+            HIDDEN.clone_into(&mut self.error);
+        }
+        if let Some(state) = &mut self.state {
+            state.events.clear();
+            state.refused_by.values_mut().for_each(|reason| HIDDEN.clone_into(reason));
+        }
+    }
+
     /// Whether it has not answered the member that has made the report.
     #[must_use]
     pub fn is_silent(&self) -> bool {

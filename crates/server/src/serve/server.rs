@@ -305,6 +305,7 @@ impl Server {
         let side = services::member_query::server(&app, background.lessor(), Arc::clone(&reporter));
         let routes = routes.add_service(side).add_service(peer_reads::server(&app));
         let routes = routes.add_service(background.lessor().times_server());
+        let routes = routes.add_service(app.authenticator.peer_service());
         self.peer_grpc.send_replace(Some(PeerGrpcService::new(
             routes,
             app.reader.clone(),

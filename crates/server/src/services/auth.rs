@@ -59,21 +59,20 @@ impl AuthService {
         Ok(self.app.header(self.app.reader.revision()))
     }
 
-    /// Checks a password. Returns the auth revision at which it was correct.
-    async fn check_password(&self, name: &str, password: &Bytes) -> Result<u64, Status> {
+    /// Checks a password. Returns the hash that it fits.
+    async fn check_password(&self, name: &str, password: &Bytes) -> Result<Bytes, Status> {
         if !self.app.reader.is_auth_enabled() {
             return Err(Error::AuthNotEnabled.into());
         }
-        let revision = self.app.reader.auth_revision();
         let user = self.app.reader.user(name).map_err(|_| Error::AuthFailed)?;
         if user.options.is_some_and(|options| options.no_password) {
             return Err(Error::NoPasswordUser.into());
         }
-        if !self.hasher.check(password.clone(), user.password).await? {
+        if !self.hasher.check(password.clone(), user.password.clone()).await? {
             tracing::warn!(user = name, "invalid authentication was requested");
             return Err(Error::AuthFailed.into());
         }
-        Ok(revision)
+        Ok(user.password)
     }
 }
 
@@ -157,11 +156,10 @@ impl Auth for AuthService {
         let password = significant(&password);
         self.app.node.read_barrier().await?;
         let token = loop {
-            let revision = self.check_password(&name, &password).await?;
-            let token = self.log_in(&name, revision).await?;
-            // If the revision has changed, the password may have changed during the check: try
-            // again.
-            if revision == self.app.reader.auth_revision() {
+            let hash = self.check_password(&name, &password).await?;
+            let token = self.log_in(&name, self.app.reader.auth_revision()).await?;
+            // The password may have changed meanwhile. Other changes must not repeat the slow check.
+            if self.app.reader.user(&name).is_ok_and(|user| user.password == hash) {
                 break token;
             }
         };

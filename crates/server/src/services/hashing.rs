@@ -1,20 +1,24 @@
 //! Hashes passwords and checks them. Both are slow by design, and every client may ask for a check.
 //! So the work runs on separate threads and on half of the CPUs at most, to keep the member
-//! reachable for the others, and the number of waiting requests is limited.
+//! reachable for the others, and the number of waiting requests is limited. The newest request is served
+//! first: in a storm of logins, the client of the oldest one would give up before its check has ended.
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use kelson_api::Error;
-use tokio::sync::Semaphore;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tonic::Status;
-
-use crate::activity::blocking::BlockingPool;
 
 /// Most bytes of a password that bcrypt takes into account.
 const PASSWORD_MAX: usize = 72;
 
-/// Most passwords that wait or are being computed; another one fails with `too many requests`. All
+/// Most passwords that wait; another one fails with `too many requests`. All
 /// clients may log in at once, as after a restart, and each may wait as long as it likes.
 const WAITING_MAX: usize = 10_000;
 
@@ -22,8 +26,36 @@ const WAITING_MAX: usize = 10_000;
 pub(super) struct PasswordHasher {
     /// Logarithm of the number of rounds.
     cost: u32,
-    blocking: BlockingPool,
-    waiting: Semaphore,
+    waiting_max: usize,
+    queue: Arc<Mutex<Queue>>,
+}
+
+struct Queue {
+    /// By the number of their arrival.
+    waiting: BTreeMap<u64, Box<dyn FnOnce() + Send>>,
+    arrivals: u64,
+    /// So many more threads may start.
+    idle_threads: usize,
+}
+
+/// Takes a request out of the queue when its client has gone.
+struct Queued<'a>(&'a Mutex<Queue>, u64);
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        self.0.lock().waiting.remove(&self.1);
+    }
+}
+
+/// Works until nothing waits.
+fn drain(queue: &Mutex<Queue>) {
+    loop {
+        let mut queue = queue.lock();
+        let Some((_, work)) = queue.waiting.pop_last() else { return queue.idle_threads += 1 };
+        drop(queue);
+        // Its caller finds its channel closed.
+        let _panicked = catch_unwind(AssertUnwindSafe(work));
+    }
 }
 
 impl PasswordHasher {
@@ -32,8 +64,9 @@ impl PasswordHasher {
         Self::with(cost, (processors / 2).max(1), WAITING_MAX)
     }
 
-    fn with(cost: u32, at_once: usize, waiting: usize) -> Self {
-        Self { cost, blocking: BlockingPool::with(at_once), waiting: Semaphore::new(waiting) }
+    fn with(cost: u32, at_once: usize, waiting_max: usize) -> Self {
+        let queue = Queue { waiting: BTreeMap::new(), arrivals: 0, idle_threads: at_once };
+        Self { cost, waiting_max, queue: Arc::new(Mutex::new(queue)) }
     }
 
     /// Hashes a password, in the encoding that a request uses.
@@ -71,8 +104,25 @@ impl PasswordHasher {
         F: FnOnce() -> T + Send + 'static,
         T: Send + 'static,
     {
-        let _permit = self.waiting.try_acquire().map_err(|_| Error::TooManyRequests)?;
-        self.blocking.run(work).await
+        let (sender, result) = oneshot::channel();
+        let _queued = self.enqueue(Box::new(move || drop(sender.send(work()))))?;
+        result.await.map_err(|_| Status::internal("the hashing of a password ended unexpectedly"))
+    }
+
+    fn enqueue(&self, work: Box<dyn FnOnce() + Send>) -> Result<Queued<'_>, Error> {
+        let mut queue = self.queue.lock();
+        if queue.waiting.len() >= self.waiting_max {
+            return Err(Error::TooManyRequests);
+        }
+        queue.arrivals += 1;
+        let number = queue.arrivals;
+        queue.waiting.insert(number, work);
+        if queue.idle_threads > 0 {
+            queue.idle_threads -= 1;
+            let queue = Arc::clone(&self.queue);
+            tokio::task::spawn_blocking(move || drain(&queue));
+        }
+        Ok(Queued(&self.queue, number))
     }
 }
 
@@ -85,8 +135,6 @@ pub(super) fn significant(password: &str) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
 
     #[tokio::test]
@@ -109,25 +157,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_so_many_wait() {
-        let hasher = Arc::new(PasswordHasher::with(4, 1, 2));
+    async fn only_so_many_wait_and_the_newest_that_is_still_wanted_goes_first() {
+        let hasher = PasswordHasher::with(4, 1, 3);
         let (open, gate) = std::sync::mpsc::channel::<()>();
-        let slow = Arc::clone(&hasher);
-        let first = tokio::spawn(async move { slow.run(move || gate.recv().is_ok()).await });
-        while hasher.waiting.available_permits() > 1 {
+        let mut first = Box::pin(hasher.run(move || gate.recv().is_ok()));
+        assert!(futures::poll!(&mut first).is_pending());
+        while !hasher.queue.lock().waiting.is_empty() {
             tokio::task::yield_now().await;
         }
-        let queued = Arc::clone(&hasher);
-        let second = tokio::spawn(async move { queued.run(|| true).await });
-        while hasher.waiting.available_permits() > 0 {
-            tokio::task::yield_now().await;
+        let order = Arc::new(Mutex::new(Vec::new()));
+        let mut queued = Vec::new();
+        for number in 0..3 {
+            let order = Arc::clone(&order);
+            let mut call = Box::pin(hasher.run(move || order.lock().push(number)));
+            assert!(futures::poll!(&mut call).is_pending(), "one at a time");
+            queued.push(call);
         }
-        let third = hasher.run(|| true).await.expect_err("no place is left");
-        assert_eq!(third.message(), Error::TooManyRequests.text());
-        assert!(!second.is_finished(), "one at a time");
+        let refused = hasher.run(|| true).await.expect_err("no place is left");
+        assert_eq!(refused.message(), Error::TooManyRequests.text());
+        drop(queued.remove(1));
         open.send(()).expect("the first one waits for it");
-        assert!(first.await.expect("no panic").expect("done"));
-        assert!(second.await.expect("no panic").expect("done"));
+        assert!(first.await.expect("done"));
+        futures::future::try_join_all(queued).await.expect("done");
+        assert_eq!(*order.lock(), [2, 0]);
         assert!(hasher.run(|| true).await.expect("there is room again"));
     }
 }

@@ -60,7 +60,7 @@ impl Insight for InsightService {
         if for_support {
             caller.require_admin().await?;
         }
-        // Without a user, the report has what /metrics shows to anybody. A login would need a leader.
+        // Without a user, the report has no more than /metrics shows to anybody. A login would need a leader.
         let viewer = reporter.viewer(caller.auth_info().await?);
         Ok(reply(&reporter.report(viewer, for_support).await?))
     }

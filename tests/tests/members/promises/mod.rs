@@ -5,7 +5,7 @@
 mod joining;
 mod lock;
 mod requests;
-mod transfer;
+pub(crate) mod transfer;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -1,0 +1,80 @@
+//! Simple tokens come from the log. A member that has skipped entries by installing a snapshot asks the
+//! other members for the tokens of those entries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use kelson_api::Error;
+use kelson_api::peer::tokens_client::TokensClient;
+use kelson_api::peer::tokens_server::{Tokens, TokensServer};
+use kelson_api::peer::{TokenReply, TokenRequest};
+use kelson_raft::Node;
+use kelson_storage::{Reader, Upkeep};
+use tonic::{Code, Request, Response, Status};
+
+/// Longest wait for a member.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The clock of tokens. Unit: milliseconds.
+type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
+
+/// Answers the other members.
+pub(crate) struct TokenService {
+    node: Node,
+    upkeep: Upkeep,
+    now: Clock,
+}
+
+pub(super) fn server(node: &Node, reader: &Reader, now: Clock) -> TokensServer<TokenService> {
+    TokensServer::new(TokenService { node: node.clone(), upkeep: Upkeep::of(reader), now })
+}
+
+#[tonic::async_trait]
+impl Tokens for TokenService {
+    async fn look_up(
+        &self,
+        request: Request<TokenRequest>,
+    ) -> Result<Response<TokenReply>, Status> {
+        self.node.check_peer(request.metadata())?;
+        let known = self.upkeep.vouch_for_token(&request.get_ref().token, (self.now)());
+        let reply = |(user, auth_revision)| TokenReply { user: Some(user), auth_revision };
+        Ok(Response::new(known.map(reply).unwrap_or_default()))
+    }
+}
+
+/// Adds a token to those of this member if another one knows it.
+///
+/// # Errors
+/// `Timeout` if there are members to ask, and none can tell. One that is down for good must not keep
+/// clients from learning that their tokens have expired, so a single "no" is an answer.
+pub(super) async fn fetch(node: &Node, reader: &Reader, token: &str) -> Result<(), Error> {
+    let own = node.status().member_id;
+    let members = reader.members().into_iter().map(|member| member.id);
+    let others = members.filter(|id| *id != own && !node.runs_etcd(*id));
+    let mut replies = FuturesUnordered::from_iter(others.map(|id| ask(node, id, token)));
+    let mut is_answered = replies.is_empty();
+    while let Some(reply) = replies.next().await {
+        let Some(TokenReply { user, auth_revision }) = reply else { continue };
+        match user {
+            Some(user) if Upkeep::of(reader).adopt_token(token, &user, auth_revision) => {
+                return Ok(());
+            }
+            Some(_) => {}
+            None => is_answered = true,
+        }
+    }
+    if is_answered { Ok(()) } else { Err(Error::Timeout) }
+}
+
+/// `None` if the member does not answer.
+async fn ask(node: &Node, member: u64, token: &str) -> Option<TokenReply> {
+    let mut client = TokensClient::new(node.peer_channel(member));
+    let request = TokenRequest { token: token.to_owned() };
+    match tokio::time::timeout(TIMEOUT, client.look_up(request)).await.ok()? {
+        Ok(reply) => Some(reply.into_inner()),
+        // An older version.
+        Err(status) => (status.code() == Code::Unimplemented).then(TokenReply::default),
+    }
+}
