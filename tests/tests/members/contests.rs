@@ -2,6 +2,9 @@
 //! arrived, give up, or lose their lease or their member. There is never more than one winner. The
 //! answers of a single member to each call are recorded in tests/scripts/contest.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
 use election::election_client::ElectionClient;
@@ -14,6 +17,7 @@ use lock::lock_client::LockClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use tokio::task::JoinHandle;
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 /// How long a call must stay unanswered to count as waiting.
@@ -283,5 +287,141 @@ fn nobody_leads_without_a_lease() {
         assert_eq!((status.code(), status.message()), (Code::Unknown, "election: not leader"));
         let request = election::ResignRequest { leader: Some(first.expect("leads")) };
         ElectionClient::new(cluster.channel(0)).resign(request).await.expect("resigned");
+    });
+}
+
+/// The calls of one lease may arrive in any order, and the one that is given up is withdrawn late.
+#[test]
+fn a_call_that_is_given_up_takes_no_key_from_another_call_of_its_lease() {
+    run(async {
+        let cluster = three();
+        for given_up in 0..2 {
+            let held = ended(lock(&cluster, 0, grant(&cluster, 60).await)).await.expect("held");
+            let lease = grant(&cluster, 60).await;
+            let mut calls = Vec::new();
+            for member in 1..3 {
+                calls.push(lock(&cluster, member, lease));
+                waits(&mut calls[member - 1]).await;
+            }
+            calls.remove(given_up).abort();
+            waits(&mut calls[0]).await;
+            unlock(&cluster, 0, &held).await;
+            let key = ended(calls.remove(0)).await.expect("the lock");
+            assert_eq!(contenders(&cluster, 0).await, [key.as_str()]);
+            unlock(&cluster, 0, &key).await;
+        }
+    });
+}
+
+/// What the clients of a randomized contest share.
+#[derive(Default)]
+struct Arena {
+    holders: AtomicUsize,
+    wins: AtomicUsize,
+    timeouts: AtomicUsize,
+    is_over: AtomicBool,
+}
+
+/// Repeats a call at random members until one answers.
+async fn at_any<T, F>(members: &[Channel], call: impl Fn(Channel) -> F) -> T
+where
+    F: Future<Output = Result<tonic::Response<T>, Status>>,
+{
+    loop {
+        match call(members[fastrand::usize(..members.len())].clone()).await {
+            Ok(response) => return response.into_inner(),
+            Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+        }
+    }
+}
+
+/// Contends with short timeouts, by Lock or by Campaign. They share one name, so either excludes the other.
+async fn contend(members: Vec<Channel>, lease: i64, mut random: fastrand::Rng, arena: Arc<Arena>) {
+    let key = bytes::Bytes::from(format!("n/{lease:x}"));
+    while !arena.is_over.load(SeqCst) {
+        let member = members[random.usize(..members.len())].clone();
+        let is_lock = random.bool();
+        let call = async {
+            let name = "n".into();
+            if is_lock {
+                LockClient::new(member).lock(lock::LockRequest { name, lease }).await.map(drop)
+            } else {
+                let request = election::CampaignRequest { name, lease, value: "value".into() };
+                ElectionClient::new(member).campaign(request).await.map(drop)
+            }
+        };
+        match tokio::time::timeout(Duration::from_millis(random.u64(5..120)), call).await {
+            Ok(Ok(())) => {}
+            Ok(Err(status)) => {
+                let refusals = ["mutex: session is expired", "election: not leader"];
+                assert!(!refusals.contains(&status.message()), "its lease is alive: {status}");
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                continue;
+            }
+            Err(_) => {
+                arena.timeouts.fetch_add(1, SeqCst);
+                continue;
+            }
+        }
+        assert_eq!(arena.holders.fetch_add(1, SeqCst), 0, "two hold the lock");
+        tokio::time::sleep(Duration::from_millis(random.u64(..40))).await;
+        let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
+        let read = |member| {
+            let get = get.clone();
+            async move { KvClient::new(member).range(get).await }
+        };
+        let own = at_any(&members, read).await.kvs.pop().expect("a holder has its key");
+        arena.holders.fetch_sub(1, SeqCst);
+        arena.wins.fetch_add(1, SeqCst);
+        // Unlike Unlock, a Resign that is applied late deletes no later key.
+        let leader =
+            election::LeaderKey { name: "n".into(), key: own.key, rev: own.create_revision, lease };
+        let resign = |member| {
+            let request = election::ResignRequest { leader: Some(leader.clone()) };
+            async move { ElectionClient::new(member).resign(request).await }
+        };
+        at_any(&members, resign).await;
+    }
+    let revoke = pb::LeaseRevokeRequest { id: lease };
+    let _has_left = LeaseClient::new(members[0].clone()).lease_revoke(revoke).await;
+}
+
+/// `KELSON_SEED` repeats the draws of another run.
+#[test]
+fn retries_and_lost_leaders_never_make_two_holders() {
+    let given = std::env::var("KELSON_SEED").ok().and_then(|seed| seed.parse().ok());
+    let seed = given.unwrap_or_else(|| fastrand::u64(..));
+    println!("seed {seed}");
+    let mut random = fastrand::Rng::with_seed(seed);
+    run(async {
+        let mut cluster = Cluster::start(&kelson_binary(), 3, "http", &[]);
+        let members = Vec::from_iter((0..3).map(|member| cluster.channel(member)));
+        let arena = Arc::new(Arena::default());
+        let mut clients = Vec::new();
+        for _ in 0..6 {
+            let lease = grant(&cluster, 3600).await;
+            let client = contend(members.clone(), lease, random.fork(), Arc::clone(&arena));
+            clients.push(tokio::spawn(client));
+        }
+        for round in 0..4 {
+            if round > 0 {
+                let leader = cluster.leader().await;
+                cluster.kill(leader);
+                tokio::time::sleep(Duration::from_millis(random.u64(..500))).await;
+                cluster.spawn(leader);
+            }
+            let goals =
+                [&arena.wins, &arena.timeouts].map(|count| (count, count.load(SeqCst) + 80));
+            let deadline = tokio::time::Instant::now() + 4 * PATIENCE;
+            while goals.iter().any(|(count, goal)| count.load(SeqCst) < *goal) {
+                assert!(!clients.iter().any(JoinHandle::is_finished), "a client has failed");
+                assert!(tokio::time::Instant::now() < deadline, "the contest is stuck");
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        }
+        arena.is_over.store(true, SeqCst);
+        for client in clients {
+            ended(client).await;
+        }
     });
 }

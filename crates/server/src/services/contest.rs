@@ -1,10 +1,9 @@
 //! The common part of locks and elections. Contenders are keys under one prefix, each attached to a
 //! lease, and the oldest key wins. Everything goes through the other services in this process, with
 //! the client's metadata, so that they check and limit it as if the client had sent it. Nothing is
-//! stored between calls.
+//! stored between calls. `contender` has the way of one call.
 
 use bytes::Bytes;
-use kelson_api::DEBUG_LOG;
 use kelson_api::Error;
 use kelson_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kelson_api::etcdserverpb::kv_client::KvClient;
@@ -13,14 +12,13 @@ use kelson_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kelson_api::etcdserverpb::request_op::Request as Operation;
 use kelson_api::etcdserverpb::response_op::Response as OperationResponse;
 use kelson_api::etcdserverpb::watch_client::WatchClient;
-use kelson_api::etcdserverpb::watch_create_request::FilterType;
 use kelson_api::etcdserverpb::watch_request::RequestUnion;
 use kelson_api::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, RangeRequest,
     RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
     WatchRequest, WatchResponse,
 };
-use kelson_api::mvccpb::{KeyValue, event::EventType};
+use kelson_api::mvccpb::KeyValue;
 use kelson_api::prefix_end;
 use tonic::metadata::{KeyRef, MetadataMap};
 use tonic::service::Routes;
@@ -28,10 +26,6 @@ use tonic::{Extensions, Request, Status, Streaming};
 
 /// TTL of the lease for a contender that brings none. Unit: seconds. Source: etcd.
 const SESSION_TTL: i64 = 60;
-
-/// Longest time to remove a contender whose client is gone. If that fails, it is removed when its
-/// lease ends.
-const WITHDRAWAL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(7);
 
 /// Clients for the other services in this process.
 #[derive(Clone)]
@@ -141,6 +135,11 @@ impl InternalClient {
         Ok(ContenderLease { id: answer.into_inner().id, is_granted: true })
     }
 
+    pub(super) async fn revoke(&self, id: i64) -> Result<(), Status> {
+        let mut lease = self.services.lease.clone();
+        lease.lease_revoke(self.request(LeaseRevokeRequest { id })).await.map(drop)
+    }
+
     /// Opens a stream that watches these key ranges.
     pub(super) async fn watch(
         &self,
@@ -187,7 +186,7 @@ pub(super) async fn next(
 pub(super) struct ContenderLease {
     pub(super) id: i64,
     /// Granted for this call, so only this contender uses it.
-    is_granted: bool,
+    pub(super) is_granted: bool,
 }
 
 /// The prefix of all contenders for this name.
@@ -196,12 +195,12 @@ pub(super) fn prefix(name: &[u8]) -> Bytes {
 }
 
 /// The key of a contender: the prefix, then the lease id in hexadecimal as Go prints it.
-fn key(prefix: &Bytes, lease: i64) -> Bytes {
+pub(super) fn key(prefix: &Bytes, lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     [prefix.as_ref(), format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into()
 }
 
-fn oldest(prefix: &Bytes) -> RangeRequest {
+pub(super) fn oldest(prefix: &Bytes) -> RangeRequest {
     RangeRequest {
         key: prefix.clone(),
         range_end: prefix_end(prefix),
@@ -229,218 +228,11 @@ pub(super) fn op(operation: Operation) -> RequestOp {
 }
 
 /// The first key-value pair that an operation of a transaction has read.
-fn first_of(answer: &TxnResponse, operation: usize) -> Option<&KeyValue> {
+pub(super) fn first_of(answer: &TxnResponse, operation: usize) -> Option<&KeyValue> {
     match &answer.responses.get(operation)?.response {
         Some(OperationResponse::ResponseRange(range)) => range.kvs.first(),
         _ => None,
     }
-}
-
-/// Why a waiting contender can never win.
-#[derive(Debug)]
-pub(super) enum WaitError {
-    /// Its key is gone: the lease ended, or a client deleted the key.
-    Expired,
-    /// Waiting failed.
-    Failed(Status),
-}
-
-impl From<Status> for WaitError {
-    fn from(status: Status) -> Self {
-        WaitError::Failed(status)
-    }
-}
-
-/// A contender for a lock or an election. Dropping it deletes its key, unless
-/// [`Contender::keep_key`] was called, so that the contenders after it need not wait for its lease
-/// to end.
-pub(super) struct Contender {
-    client: InternalClient,
-    prefix: Bytes,
-    lease: ContenderLease,
-    pub(super) key: Bytes,
-    /// Create revision of the key.
-    pub(super) revision: i64,
-    /// Header of the response that showed its place.
-    pub(super) header: Option<ResponseHeader>,
-    /// The value that the key had before this call, if it existed.
-    pub(super) found_value: Option<Bytes>,
-    is_first: bool,
-    withdrawal: Withdrawal,
-}
-
-impl Contender {
-    /// Enters with this value. If the lease has already entered, it keeps its place and its value.
-    pub(super) async fn enter(
-        client: InternalClient,
-        name: &[u8],
-        lease: ContenderLease,
-        value: Bytes,
-    ) -> Result<Contender, Status> {
-        let prefix = prefix(name);
-        let key = key(&prefix, lease.id);
-        let mut withdrawal = Withdrawal::new(&client, lease);
-        let put = PutRequest { key: key.clone(), value, lease: lease.id, ..Default::default() };
-        let get = RangeRequest { key: key.clone(), ..Default::default() };
-        let request = TxnRequest {
-            compare: vec![created_at(&key, 0)],
-            success: vec![
-                op(Operation::RequestPut(put)),
-                op(Operation::RequestRange(oldest(&prefix))),
-            ],
-            failure: vec![
-                op(Operation::RequestRange(get)),
-                op(Operation::RequestRange(oldest(&prefix))),
-            ],
-        };
-        let answer = client.txn(request).await?;
-        let found = if answer.succeeded { None } else { first_of(&answer, 0) };
-        let revision = match found {
-            Some(kv) => kv.create_revision,
-            None => answer.header.as_ref().map_or(0, |header| header.revision),
-        };
-        withdrawal.set_entry(&key, revision);
-        Ok(Contender {
-            found_value: found.map(|kv| kv.value.clone()),
-            is_first: first_of(&answer, 1).is_none_or(|kv| kv.create_revision == revision),
-            header: answer.header,
-            client,
-            prefix,
-            lease,
-            key,
-            revision,
-            withdrawal,
-        })
-    }
-
-    /// Id of its lease.
-    pub(super) fn lease_id(&self) -> i64 {
-        self.lease.id
-    }
-
-    /// Whether its key was the oldest when it entered.
-    pub(super) fn is_first(&self) -> bool {
-        self.is_first
-    }
-
-    /// Waits until its key is the oldest. Returns the header of the response that showed it.
-    ///
-    /// # Cancel safety
-    /// Dropping the future leaves the contender in its place.
-    pub(super) async fn wait_until_first(&self) -> Result<Option<ResponseHeader>, WaitError> {
-        loop {
-            let answer = self.client.txn(self.neighbors()).await?;
-            if first_of(&answer, 1).is_none_or(|kv| kv.create_revision != self.revision) {
-                return Err(WaitError::Expired);
-            }
-            let Some(ahead) = first_of(&answer, 0) else { return Ok(answer.header) };
-            let revision = answer.header.as_ref().map_or(0, |header| header.revision);
-            self.wait_until_deleted(ahead.key.clone(), revision + 1).await?;
-        }
-    }
-
-    /// Reads the key directly before its own, and its own.
-    fn neighbors(&self) -> TxnRequest {
-        let ahead = RangeRequest {
-            sort_order: SortOrder::Descend as i32,
-            max_create_revision: self.revision - 1,
-            keys_only: true,
-            ..oldest(&self.prefix)
-        };
-        let own = RangeRequest { key: self.key.clone(), keys_only: true, ..Default::default() };
-        TxnRequest {
-            success: vec![op(Operation::RequestRange(ahead)), op(Operation::RequestRange(own))],
-            ..Default::default()
-        }
-    }
-
-    /// Returns when the key `ahead` or its own may have been deleted since the revision `from`.
-    async fn wait_until_deleted(&self, ahead: Bytes, from: i64) -> Result<(), Status> {
-        let create = |key: Bytes| WatchCreateRequest {
-            key,
-            start_revision: from,
-            filters: vec![FilterType::Noput as i32],
-            ..Default::default()
-        };
-        let creates = vec![create(ahead), create(self.key.clone())];
-        let mut responses = self.client.watch(creates).await?;
-        while let Some(response) = next(&mut responses).await? {
-            let mut events = response.events.iter();
-            if events.any(|event| event.r#type == EventType::Delete as i32) {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Keeps its key when it is dropped.
-    pub(super) fn keep_key(&mut self) {
-        self.withdrawal.is_disarmed = true;
-    }
-}
-
-/// Removes the key or the lease of a contender that is dropped before it has won.
-struct Withdrawal {
-    client: InternalClient,
-    lease: ContenderLease,
-    entry: Option<(Bytes, i64)>,
-    is_disarmed: bool,
-}
-
-impl Withdrawal {
-    fn new(client: &InternalClient, lease: ContenderLease) -> Self {
-        Self { client: client.clone(), lease, entry: None, is_disarmed: false }
-    }
-
-    fn set_entry(&mut self, key: &Bytes, revision: i64) {
-        self.entry = Some((key.clone(), revision));
-    }
-}
-
-impl Drop for Withdrawal {
-    fn drop(&mut self) {
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        if self.is_disarmed {
-            return;
-        }
-        let client = self.client.clone();
-        let lease = self.lease;
-        let entry = self.entry.take();
-        // Each call starts at most one such task, and the task is short.
-        runtime.spawn(async move {
-            let withdrawn =
-                tokio::time::timeout(WITHDRAWAL_TIMEOUT, withdraw(client, lease, entry));
-            match withdrawn.await {
-                Ok(Ok(())) => {}
-                Ok(Err(status)) => tracing::info!(
-                    target: DEBUG_LOG,
-                    %status,
-                    "cannot take a contender out"
-                ),
-                Err(_) => tracing::info!(target: DEBUG_LOG, "taking a contender out took too long"),
-            }
-        });
-    }
-}
-
-async fn withdraw(
-    client: InternalClient,
-    lease: ContenderLease,
-    entry: Option<(Bytes, i64)>,
-) -> Result<(), Status> {
-    if lease.is_granted {
-        // This also deletes the key.
-        let mut leases = client.services.lease.clone();
-        leases.lease_revoke(client.request(LeaseRevokeRequest { id: lease.id })).await?;
-        return Ok(());
-    }
-    // Without a response it is unknown whether this call created the key or an earlier one did.
-    let Some((key, revision)) = entry else { return Ok(()) };
-    let compare = vec![created_at(&key, revision)];
-    let delete = DeleteRangeRequest { key, ..Default::default() };
-    let success = vec![op(Operation::RequestDeleteRange(delete))];
-    client.txn(TxnRequest { compare, success, failure: Vec::new() }).await?;
-    Ok(())
 }
 
 #[cfg(test)]

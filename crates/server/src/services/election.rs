@@ -19,9 +19,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
-use super::contest::{
-    self, Contender, InternalClient, InternalServices, WaitError, created_at, op,
-};
+use super::contender::contend;
+use super::contest::{self, InternalClient, InternalServices, created_at, op};
 use crate::app::App;
 
 /// Most responses that may wait for one observer; then the service waits for the client.
@@ -79,21 +78,10 @@ impl Election for ElectionService {
         let client = self.client_for(&request)?;
         let CampaignRequest { name, lease, value } = request.into_inner();
         let lease = client.lease(lease).await?;
-        let entered = Contender::enter(client.clone(), &name, lease, value.clone());
-        let mut contender = entered.await?;
-        let (key, rev, lease) = (contender.key.clone(), contender.revision, contender.lease_id());
-        let leader = LeaderKey { name, key, rev, lease };
-        if contender.found_value.as_ref().is_some_and(|found| *found != value) {
-            proclaim(&client, leader.clone(), value).await?;
-        }
         // If the key is gone, another client may lead too. Unlike etcd, this service reports that.
-        contender.wait_until_first().await.map_err(|error| match error {
-            WaitError::Expired => not_leader(),
-            WaitError::Failed(status) => status,
-        })?;
-        contender.keep_key();
-        let header = contender.header;
-        Ok(Response::new(CampaignResponse { header, leader: Some(leader) }))
+        let winner = contend(client, &name, lease, Some(value)).await?.ok_or_else(not_leader)?;
+        let leader = LeaderKey { name, key: winner.key, rev: winner.revision, lease: lease.id };
+        Ok(Response::new(CampaignResponse { header: winner.entered, leader: Some(leader) }))
     }
 
     async fn proclaim(
@@ -210,8 +198,13 @@ async fn observe_one(
     let key = kv.key.clone();
     send_if_new(observer, header, kv, last_sent).await?;
     let create = WatchCreateRequest { key, start_revision: from, ..Default::default() };
-    let mut responses = client.watch(vec![create]).await?;
-    while let Some(response) = contest::next(&mut responses).await? {
+    let mut watch = Some(client.watch(vec![create]).await?);
+    while let Some(responses) = &mut watch {
+        let Some(response) = contest::next(responses).await? else { return Ok(0) };
+        // A watch that nobody reads could keep a huge revision from being compacted.
+        if response.events.len() > observer.capacity() {
+            watch = None;
+        }
         for event in response.events {
             let Some(kv) = event.kv else { continue };
             if event.r#type == EventType::Delete as i32 {
@@ -220,7 +213,7 @@ async fn observe_one(
             send_if_new(observer, response.header, kv, last_sent).await?;
         }
     }
-    Ok(0)
+    Ok(last_sent.revision.max(from - 1))
 }
 
 /// The first key that is put under the prefix from a revision on, with a header for its revision.

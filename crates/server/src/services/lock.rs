@@ -1,13 +1,13 @@
 //! The Lock service: a mutex that belongs to the oldest key under a name. `contest` has the rules,
 //! and the service itself keeps no locks.
 
-use bytes::Bytes;
 use kelson_api::v3lockpb::lock_server::Lock;
 use kelson_api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
-use super::contest::{Contender, InternalServices, WaitError};
+use super::contender::contend;
+use super::contest::InternalServices;
 use crate::app::App;
 
 /// Serves locks.
@@ -31,16 +31,9 @@ impl Lock for LockService {
         let client = self.services.client_for(&request);
         let LockRequest { name, lease } = request.into_inner();
         let lease = client.lease(lease).await?;
-        let mut contender = Contender::enter(client, &name, lease, Bytes::new()).await?;
-        if !contender.is_first() {
-            contender.header = contender.wait_until_first().await.map_err(|error| match error {
-                WaitError::Expired => Status::unknown("mutex: session is expired"),
-                WaitError::Failed(status) => status,
-            })?;
-        }
-        contender.keep_key();
-        let (header, key) = (contender.header, contender.key.clone());
-        Ok(Response::new(LockResponse { header, key }))
+        let winner = contend(client, &name, lease, None).await?;
+        let winner = winner.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
+        Ok(Response::new(LockResponse { header: winner.won, key: winner.key }))
     }
 
     async fn unlock(

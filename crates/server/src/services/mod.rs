@@ -13,6 +13,7 @@ pub(crate) mod backup;
 pub(crate) mod caller;
 mod cluster;
 mod commands;
+mod contender;
 mod contest;
 mod direct;
 mod downgrade;

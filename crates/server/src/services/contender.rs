@@ -1,0 +1,266 @@
+//! One call of Lock or Campaign: it enters a key, waits until that is the oldest, and withdraws it if the
+//! client gives up.
+//!
+//! A client that tries again has the same lease and so the same key, perhaps through another member,
+//! while its earlier call is still being withdrawn. Two rules keep that from deleting the key of a winner:
+//!
+//! - A call withdraws the key only as long as the last write of it is the call's own, and only if the key
+//!   was not the oldest at that write.
+//! - A call wins only after a write of the key that nobody will withdraw: its own, or one that found the
+//!   key the oldest.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kelson_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use kelson_api::etcdserverpb::range_request::SortOrder;
+use kelson_api::etcdserverpb::request_op::Request as Operation;
+use kelson_api::etcdserverpb::watch_create_request::FilterType;
+use kelson_api::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader, TxnRequest, TxnResponse,
+    WatchCreateRequest,
+};
+use kelson_api::mvccpb::KeyValue;
+use kelson_api::mvccpb::event::EventType;
+use kelson_api::{DEBUG_LOG, Error};
+use tonic::Status;
+
+use super::contest::{self, ContenderLease, InternalClient, created_at, first_of, oldest, op};
+
+/// Longest time to remove a contender whose client is gone. If that fails, it is removed when its
+/// lease ends.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// A contender whose key is the oldest.
+pub(super) struct Winner {
+    pub(super) key: Bytes,
+    /// Create revision of the key.
+    pub(super) revision: i64,
+    /// Header of the response with which it entered.
+    pub(super) entered: Option<ResponseHeader>,
+    /// Header of the response that showed its key as the oldest.
+    pub(super) won: Option<ResponseHeader>,
+}
+
+/// Waits until the key of the lease is the oldest under the name. If the lease has already entered, it keeps
+/// its place, and without `value` also its value. `None` if the key is gone: the lease has ended, or a
+/// client has deleted it.
+///
+/// # Cancel safety
+/// Dropping the future withdraws the key, so that those behind it need not wait for its lease to end.
+pub(super) async fn contend(
+    client: InternalClient,
+    name: &[u8],
+    lease: ContenderLease,
+    value: Option<Bytes>,
+) -> Result<Option<Winner>, Status> {
+    let prefix = contest::prefix(name);
+    let key = contest::key(&prefix, lease.id);
+    let mut contender = Contender { client, prefix, key, lease, written: None, has_won: false };
+    loop {
+        match contender.attempt(&value).await? {
+            Attempt::Won(winner) => {
+                contender.has_won = true;
+                return Ok(Some(winner));
+            }
+            Attempt::Expired => return Ok(None),
+            Attempt::Withdrawn => {}
+        }
+    }
+}
+
+enum Attempt {
+    Won(Winner),
+    Expired,
+    /// Another call with this lease has withdrawn the key.
+    Withdrawn,
+}
+
+struct Contender {
+    client: InternalClient,
+    prefix: Bytes,
+    key: Bytes,
+    lease: ContenderLease,
+    /// The revision of the write that this call may withdraw.
+    written: Option<i64>,
+    has_won: bool,
+}
+
+fn revision_of(answer: &TxnResponse) -> i64 {
+    answer.header.as_ref().map_or(0, |header| header.revision)
+}
+
+impl Contender {
+    async fn attempt(&mut self, value: &Option<Bytes>) -> Result<Attempt, Status> {
+        let mut answer = self.write(0, Some(value.clone().unwrap_or_default())).await?;
+        let entered = answer.header;
+        let found = first_of(&answer, 0).cloned();
+        let revision = found.as_ref().map_or(revision_of(&answer), |kv| kv.create_revision);
+        let key = self.key.clone();
+        let win = |won| Ok(Attempt::Won(Winner { key, revision, entered, won }));
+        let is_oldest = |answer: &TxnResponse| {
+            first_of(answer, 1).is_some_and(|kv| kv.create_revision == revision)
+        };
+        if let Some(found) = found {
+            let has_value = value.as_ref().is_none_or(|value| *value == found.value);
+            if has_value && is_oldest(&answer) && self.was_oldest_at(found.mod_revision).await {
+                return win(entered);
+            }
+            answer = self.write(revision, value.clone()).await?;
+            if !answer.succeeded {
+                return Ok(Attempt::Withdrawn);
+            }
+        }
+        if is_oldest(&answer) {
+            return win(answer.header);
+        }
+        let written = revision_of(&answer);
+        self.written = Some(written);
+        if let Some((own, header)) = self.wait_until_oldest(revision).await? {
+            if own.mod_revision == written {
+                return win(header);
+            }
+            let claim = self.write(revision, None).await?;
+            if claim.succeeded {
+                return win(claim.header);
+            }
+        }
+        Ok(if self.is_withdrawn(written).await? { Attempt::Withdrawn } else { Attempt::Expired })
+    }
+
+    /// Writes the key if it has this create revision, and otherwise reads it. Then reads the oldest key.
+    async fn write(&self, revision: i64, value: Option<Bytes>) -> Result<TxnResponse, Status> {
+        let put = PutRequest {
+            key: self.key.clone(),
+            ignore_value: value.is_none(),
+            value: value.unwrap_or_default(),
+            lease: self.lease.id,
+            ..Default::default()
+        };
+        let get = RangeRequest { key: self.key.clone(), ..Default::default() };
+        let oldest = op(Operation::RequestRange(oldest(&self.prefix)));
+        let request = TxnRequest {
+            compare: vec![created_at(&self.key, revision)],
+            success: vec![op(Operation::RequestPut(put)), oldest.clone()],
+            failure: vec![op(Operation::RequestRange(get)), oldest],
+        };
+        self.client.txn(request).await
+    }
+
+    /// False if that cannot be read, as after a compaction.
+    async fn was_oldest_at(&self, revision: i64) -> bool {
+        let read = self.client.oldest(&self.prefix, revision).await;
+        matches!(read, Ok((_, Some(oldest))) if oldest.key == self.key)
+    }
+
+    /// Returns the key with this create revision once it is the oldest, and the header of the response that
+    /// showed it. `None` if it is gone.
+    async fn wait_until_oldest(
+        &self,
+        revision: i64,
+    ) -> Result<Option<(KeyValue, Option<ResponseHeader>)>, Status> {
+        let ahead = RangeRequest {
+            sort_order: SortOrder::Descend as i32,
+            max_create_revision: revision - 1,
+            keys_only: true,
+            ..oldest(&self.prefix)
+        };
+        let own = RangeRequest { key: self.key.clone(), keys_only: true, ..Default::default() };
+        let neighbors = TxnRequest {
+            success: vec![op(Operation::RequestRange(ahead)), op(Operation::RequestRange(own))],
+            ..Default::default()
+        };
+        loop {
+            let answer = self.client.txn(neighbors.clone()).await?;
+            let Some(own) = first_of(&answer, 1).filter(|kv| kv.create_revision == revision) else {
+                return Ok(None);
+            };
+            let Some(ahead) = first_of(&answer, 0) else {
+                return Ok(Some((own.clone(), answer.header)));
+            };
+            self.wait_until_deleted(ahead.key.clone(), revision_of(&answer) + 1).await?;
+        }
+    }
+
+    /// Returns when the key `ahead` or its own may have been deleted since the revision `from`.
+    async fn wait_until_deleted(&self, ahead: Bytes, from: i64) -> Result<(), Status> {
+        let create = |key: Bytes| WatchCreateRequest {
+            key,
+            start_revision: from,
+            filters: vec![FilterType::Noput as i32],
+            ..Default::default()
+        };
+        let creates = vec![create(ahead), create(self.key.clone())];
+        let mut responses = self.client.watch(creates).await?;
+        while contest::next(&mut responses).await?.is_some_and(|it| it.events.is_empty()) {}
+        Ok(())
+    }
+
+    /// Whether the key, which is gone, was written by another call after `written` and deleted while it
+    /// still waited. An earlier call of the client does that if it arrives late.
+    async fn is_withdrawn(&self, written: i64) -> Result<bool, Status> {
+        let key = self.key.clone();
+        let create = WatchCreateRequest { key, start_revision: written + 1, ..Default::default() };
+        let mut responses = self.client.watch(vec![create]).await?;
+        let mut is_rewritten = false;
+        while let Some(response) = contest::next(&mut responses).await? {
+            for event in response.events {
+                if event.r#type() == EventType::Put {
+                    is_rewritten = true;
+                    continue;
+                }
+                if !is_rewritten {
+                    return Ok(false);
+                }
+                let deleted = event.kv.map_or(0, |kv| kv.mod_revision);
+                return match self.client.oldest(&self.prefix, deleted - 1).await {
+                    Ok((_, oldest)) => Ok(oldest.is_some_and(|kv| kv.key != self.key)),
+                    Err(status) if status.message() == Error::Compacted.text() => Ok(false),
+                    Err(status) => Err(status),
+                };
+            }
+        }
+        Ok(false)
+    }
+}
+
+impl Drop for Contender {
+    fn drop(&mut self) {
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        if self.has_won {
+            return;
+        }
+        let withdrawal = withdraw(self.client.clone(), self.lease, self.key.clone(), self.written);
+        // Each call starts at most one such task, and the task is short.
+        runtime.spawn(async move {
+            match tokio::time::timeout(WITHDRAWAL_TIMEOUT, withdrawal).await {
+                Ok(Ok(())) => {}
+                Ok(Err(status)) => {
+                    tracing::info!(target: DEBUG_LOG, %status, "cannot take a contender out")
+                }
+                Err(_) => tracing::info!(target: DEBUG_LOG, "taking a contender out took too long"),
+            }
+        });
+    }
+}
+
+async fn withdraw(
+    client: InternalClient,
+    lease: ContenderLease,
+    key: Bytes,
+    written: Option<i64>,
+) -> Result<(), Status> {
+    if lease.is_granted {
+        // This also deletes the key.
+        return client.revoke(lease.id).await;
+    }
+    let Some(written) = written else { return Ok(()) };
+    let compare = vec![Compare {
+        target: CompareTarget::Mod as i32,
+        target_union: Some(TargetUnion::ModRevision(written)),
+        ..created_at(&key, 0)
+    }];
+    let delete = DeleteRangeRequest { key, ..Default::default() };
+    let success = vec![op(Operation::RequestDeleteRange(delete))];
+    client.txn(TxnRequest { compare, success, failure: Vec::new() }).await.map(drop)
+}
