@@ -30,6 +30,19 @@ pub(crate) fn shown_up_to(bytes: &[u8], most: usize) -> String {
     if bytes.len() <= most { shown(bytes) } else { shown(&bytes[..most]) + "…" }
 }
 
+/// Writes control characters as JSON does, so a line of JSON keeps its meaning.
+pub(crate) fn escape_as_json(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len() + 1);
+    for letter in text.chars() {
+        if is_hidden(letter) {
+            escaped += &format!("\\u{:04x}", u32::from(letter));
+        } else {
+            escaped.push(letter);
+        }
+    }
+    escaped
+}
+
 /// Control characters, and those that have no width or change the direction of writing.
 fn is_hidden(letter: char) -> bool {
     letter.is_control()

@@ -3,6 +3,7 @@
 mod bucket;
 mod export;
 mod manual;
+mod meanings;
 mod mirror;
 mod mixed;
 mod replace;

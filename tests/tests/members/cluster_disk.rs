@@ -459,3 +459,34 @@ fn a_follower_that_stops_while_the_disks_hang_catches_up() {
         }
     });
 }
+
+/// etcd's alert etcdHighCommitDurations expects the two syncs of a commit, and a checkpoint has many more.
+#[test]
+fn a_slow_disk_shows_in_metrics_and_logs_as_in_etcd() {
+    let held = Held::start(&[kelson_testkit::cluster::CALM.to_owned()]);
+    let mean = |name: &str, before: &std::collections::BTreeMap<String, f64>| {
+        let now = kelson_tests::metrics::metrics_at(held.cluster.client_port(0));
+        let [sum, count] = ["sum", "count"].map(|part| {
+            let series = format!("etcd_disk_{name}_duration_seconds_{part}");
+            now[&series] - before[&series]
+        });
+        (count >= 3.0).then(|| sum / count)
+    };
+    let before = kelson_tests::metrics::metrics_at(held.cluster.client_port(0));
+    held.pages.iter().for_each(|page| page.set(Order::DelaySyncs, 50_000).expect("an order"));
+    let put = |number: usize| {
+        let key = format!("key/{number}").into();
+        let value = std::iter::repeat_with(|| fastrand::u8(..)).take(100 << (number % 8));
+        let request = pb::PutRequest { key, value: value.collect(), ..Default::default() };
+        run(async { KvClient::new(held.cluster.channel(0)).put(request).await }).expect("a put");
+    };
+    let commit = (0..).find_map(|number| {
+        put(number);
+        mean("backend_commit", &before)
+    });
+    let syncs = commit.zip(mean("wal_fsync", &before)).map(|(commit, sync)| commit / sync);
+    assert!(syncs.is_some_and(|syncs| (1.0..3.0).contains(&syncs)), "{syncs:?} syncs");
+    held.pages[0].set(Order::DelaySyncs, 1_000_000).expect("an order");
+    put(0);
+    eventually("a warning", || held.cluster.members[0].log().contains("slow fdatasync"));
+}

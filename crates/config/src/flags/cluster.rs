@@ -157,7 +157,7 @@ pub(super) fn cluster_flags() -> Vec<Flag> {
         flag!(
             "warning-apply-duration",
             warning_apply_duration,
-            Later("applying an entry is not timed by itself yet"),
+            Full,
             "Log applies that take longer."
         ),
         flag!(

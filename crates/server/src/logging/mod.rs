@@ -29,6 +29,8 @@ use tracing_subscriber::util::SubscriberInitExt;
 use rotation::{RotatingFile, Rules, append_to};
 use writer::LineWriter;
 
+use crate::text::escape_as_json;
+
 /// Libraries that log too much. Only warnings and errors are kept, also at the level `debug`.
 const QUIET_TARGETS: [&str; 9] =
     ["openraft", "h2", "hyper", "hyper_util", "rustls", "tonic", "tower", "reqwest", "tungstenite"];
@@ -293,15 +295,15 @@ fn json_line(metadata: &Metadata<'_>, time: &str, fields: EventFields) -> String
         line.push(':');
         line.push_str(&value.to_string());
     }
-    line.push_str("}\n");
-    line
+    escape_as_json(&line) + "}\n"
 }
 
 fn console_line(metadata: &Metadata<'_>, time: &str, fields: EventFields) -> String {
-    let mut line = format!("{time}\t{}\t{}\t{}", level(metadata), caller(metadata), fields.message);
+    let message = escape_as_json(&fields.message);
+    let mut line = format!("{time}\t{}\t{}\t{message}", level(metadata), caller(metadata));
     if !fields.others.is_empty() {
         line.push('\t');
-        line.push_str(&Value::Object(fields.others).to_string());
+        line.push_str(&escape_as_json(&Value::Object(fields.others).to_string()));
     }
     line.push('\n');
     line
@@ -327,6 +329,24 @@ mod tests {
         let time = |seconds, micros: u32| UNIX_EPOCH + Duration::new(seconds, micros * 1_000);
         assert_eq!(timestamp(time(1, 42)), "1970-01-01T00:00:01.000042Z");
         assert_eq!(timestamp(time(1_709_164_800, 0)), "2024-02-29T00:00:00.000000Z");
+    }
+
+    #[test]
+    fn no_text_reaches_a_terminal_with_control_characters() {
+        let name = "größe\u{1b}[2J\n\u{7f}\u{9b}\u{202e}";
+        for is_json in [true, false] {
+            let file = tempfile::NamedTempFile::new().expect("a file");
+            let output = open(&file.path().display().to_string(), None).expect("a file");
+            let layer = ZapLayer::new(vec![output], is_json).expect("a thread");
+            let subscriber = tracing_subscriber::registry().with(layer);
+            tracing::subscriber::with_default(subscriber, || tracing::error!(name, "of {name}"));
+            let text = fs::read_to_string(file.path()).expect("a log");
+            let line = text.strip_suffix('\n').expect("a line");
+            assert!(!line.contains(['\u{1b}', '\n', '\u{7f}', '\u{9b}', '\u{202e}']), "{line:?}");
+            let fields = &line[line.find('{').expect("fields")..];
+            let fields: Value = serde_json::from_str(fields).expect("a JSON object");
+            assert!(fields["name"] == name && line.contains("of größe"), "{line}");
+        }
     }
 
     #[test]

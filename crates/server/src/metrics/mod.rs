@@ -8,6 +8,7 @@ pub mod grpc;
 pub mod peers;
 
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use kelson_api::order::OrderBy;
@@ -43,6 +44,9 @@ pub struct Metrics {
     /// `etcd_server_range_duration_seconds{success}`: range reads, without the wait for consensus.
     pub server_range_duration: OutcomeDurations,
 
+    /// The part of `etcd_server_slow_apply_total` that is no command.
+    pub(crate) slow_reads: AtomicU64,
+
     /// `etcd_network_server_stream_failures_total{Type,API}`.
     network_server_stream_failures: IntCounterVec,
     /// `etcd_network_client_grpc_received_bytes_total`: request bytes of all gRPC calls.
@@ -59,7 +63,7 @@ pub struct Metrics {
     pub disk_backend_defrag_duration: Histogram,
     /// `etcd_disk_backend_snapshot_duration_seconds`: Maintenance.Snapshot, first byte to last.
     pub disk_backend_snapshot_duration: Histogram,
-    /// `etcd_disk_backend_commit_duration_seconds`: checkpoints of the store.
+    /// `etcd_disk_backend_commit_duration_seconds`: the last step of each checkpoint, which commits it.
     pub disk_backend_commit_duration: Histogram,
     /// `etcd_disk_defrag_inflight`.
     pub disk_defrag_inflight: IntGauge,
@@ -92,6 +96,7 @@ impl Metrics {
         Self {
             grpc: grpc::GrpcMetrics::new(&registry, extensive),
             peers: peers::PeerMetrics::new(&registry),
+            slow_reads: AtomicU64::new(0),
             backups: OnceLock::new(),
             backup_changes: OnceLock::new(),
             server_health_success: factory

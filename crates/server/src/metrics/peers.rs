@@ -141,7 +141,7 @@ impl PeerMetrics {
             ),
             known: gauges(
                 "etcd_network_known_peers",
-                "The other members that are known.",
+                "The members that are known, this one included.",
                 &["Local", "Remote"],
             ),
             heartbeat_failures: register(

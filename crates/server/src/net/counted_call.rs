@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kelson_config::show_duration;
+use kelson_storage::logged_range;
 use prometheus::IntCounter;
 use tonic::{Code, Status};
 
@@ -12,6 +13,7 @@ use crate::activity::call::Call;
 use crate::activity::window::Sum;
 use crate::metrics::Metrics;
 use crate::metrics::grpc::{CODES, MethodMetrics};
+use crate::net::direct::MESSAGE_HEADER;
 use crate::net::shutdown::{RequestGuard, Shutdown};
 
 /// Where calls are counted.
@@ -105,6 +107,11 @@ impl CountedCall {
         if let Some(tracer) = &self.counters.activity.tracer {
             tracer.finish(&self.call, &method.path, code, took);
         }
+        // Only a line that is written makes this text.
+        let content = || {
+            let notes = self.call.notes();
+            (!notes.key.is_empty()).then(|| logged_range(&notes.key, &notes.range_end))
+        };
         macro_rules! log {
             ($level:ident, $target:expr) => {
                 tracing::$level!(
@@ -113,6 +120,10 @@ impl CountedCall {
                     code = CODES[code],
                     client = %self.call.client.name,
                     "time spent" = show_duration(took),
+                    remote = self.call.address.map(tracing::field::display),
+                    "response type" = method.path,
+                    "response size" = self.sent_bytes.saturating_sub(MESSAGE_HEADER as u64),
+                    "request content" = content(),
                     "request stats"
                 )
             };

@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, Bytes};
-use http::{HeaderMap, Request, Response};
+use bytes::Bytes;
+use http::{Request, Response};
 use hyper::body::{Body, Frame, SizeHint};
 use kelson_storage::Reader;
 use prometheus::IntCounter;
@@ -15,6 +15,7 @@ use tonic::service::Routes;
 use tower::ServiceExt;
 
 use crate::metrics::Metrics;
+use crate::metrics::peers::PeerMetrics;
 
 /// Header with the id of the calling member, in lower-case hexadecimal (crates/raft/src/peers/mod.rs).
 const SENDER: &str = "kelson-from";
@@ -43,37 +44,49 @@ impl PeerGrpcService {
         request: Request<tonic::body::Body>,
     ) -> Response<tonic::body::Body> {
         let routes = self.routes.clone();
-        let Some(member) = self.sender(request.headers()) else {
-            let answer = routes.oneshot(request.map(tonic::body::Body::new)).await;
-            return answer.unwrap_or_else(|never| match never {});
-        };
-        let peers = &self.metrics.peers;
-        let bytes = peers.received_bytes.with_label_values(&[&member]);
-        let failures = Some(peers.received_failures.with_label_values(&[&member]));
-        let request =
-            request.map(|body| tonic::body::Body::new(CountedBody { body, bytes, failures }));
-        let answer = routes.oneshot(request).await;
-        let bytes = peers.sent_bytes.with_label_values(&[&member]);
-        let response = answer.unwrap_or_else(|never| match never {});
-        let failures = None;
-        response.map(|body| tonic::body::Body::new(CountedBody { body, bytes, failures }))
+        let text = request.headers().get(SENDER).and_then(|value| value.to_str().ok());
+        let sender = text.and_then(|text| u64::from_str_radix(text, 16).ok());
+        let request = request.map(|body| {
+            self.counted(body, sender, |peers, member| {
+                let failures = peers.received_failures.with_label_values(&[member]);
+                (peers.received_bytes.with_label_values(&[member]), Some(failures))
+            })
+        });
+        let response = routes.oneshot(request).await.unwrap_or_else(|never| match never {});
+        response.map(|body| {
+            self.counted(body, sender, |peers, member| {
+                (peers.sent_bytes.with_label_values(&[member]), None)
+            })
+        })
     }
 
-    /// Returns the id of the caller if it is a member. Other ids are ignored, so that callers
-    /// cannot create metric labels.
-    fn sender(&self, headers: &HeaderMap) -> Option<String> {
-        let text = headers.get(SENDER)?.to_str().ok()?;
-        let id = u64::from_str_radix(text, 16).ok()?;
-        let known = self.reader.members().iter().any(|member| member.id == id);
-        known.then(|| format!("{id:x}"))
+    /// Ids that are no members are ignored, so that callers cannot create metric labels. The leader's
+    /// stream may begin before the entry that names the leader is applied, so each frame asks again.
+    fn counted(
+        &self,
+        body: tonic::body::Body,
+        sender: Option<u64>,
+        counters: fn(&PeerMetrics, &str) -> Counters,
+    ) -> tonic::body::Body {
+        let Some(id) = sender else { return body };
+        let reader = self.reader.clone();
+        let metrics = Arc::clone(&self.metrics);
+        let find = move || {
+            let is_known = reader.members().iter().any(|member| member.id == id);
+            is_known.then(|| counters(&metrics.peers, &format!("{id:x}")))
+        };
+        tonic::body::Body::new(CountedBody { body, counters: None, find: Box::new(find) })
     }
 }
+
+/// Of bytes, and of bodies that could not be read to their end.
+type Counters = (IntCounter, Option<IntCounter>);
 
 /// A body that counts its bytes, and that it could not be read to its end.
 struct CountedBody<B> {
     body: B,
-    bytes: IntCounter,
-    failures: Option<IntCounter>,
+    counters: Option<Counters>,
+    find: Box<dyn Fn() -> Option<Counters> + Send>,
 }
 
 impl<B> Body for CountedBody<B>
@@ -89,13 +102,15 @@ where
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        if let Some(Ok(frame)) = &frame
-            && let Some(data) = frame.data_ref()
-        {
-            self.bytes.inc_by(data.remaining() as u64);
+        if self.counters.is_none() {
+            self.counters = (self.find)();
         }
-        if let (Some(Err(_)), Some(failures)) = (&frame, &self.failures) {
-            failures.inc();
+        match (&frame, &self.counters) {
+            (Some(Ok(frame)), Some((bytes, _))) => {
+                bytes.inc_by(frame.data_ref().map_or(0, Bytes::len) as u64);
+            }
+            (Some(Err(_)), Some((_, Some(failures)))) => failures.inc(),
+            _ => {}
         }
         Poll::Ready(frame.map(|frame| frame.map_err(|error| Status::from_error(error.into()))))
     }
@@ -121,8 +136,9 @@ mod tests {
         let (bytes, failures) = (counter("bytes"), counter("failures"));
         let frames = [Ok(Frame::data(Bytes::from_static(b"half"))), Err("reset")];
         let body = StreamBody::new(futures::stream::iter(frames));
-        let (all, broken) = (bytes.clone(), Some(failures.clone()));
-        let mut body = CountedBody { body, bytes: all, failures: broken };
+        let counters = Some((bytes.clone(), Some(failures.clone())));
+        let mut body =
+            CountedBody { body, counters: None, find: Box::new(move || counters.clone()) };
         assert!(body.frame().await.is_some_and(|frame| frame.is_ok()));
         assert_eq!((bytes.get(), failures.get()), (4, 0));
         assert!(body.frame().await.is_some_and(|frame| frame.is_err()));

@@ -6,6 +6,7 @@ pub(crate) mod peers;
 mod usage;
 
 use std::fs;
+use std::sync::atomic::Ordering::Relaxed;
 
 use kelson_config::FeatureGates;
 use kelson_storage::{DurationHistogram, StoreTimes};
@@ -263,14 +264,21 @@ fn store(families: &mut MetricFamilies, app: &App) {
         "The number of readers that hold an old revision.",
         reader.open_pins() as f64,
     );
-    let applied = reader.times();
+    let mut applied = reader.times();
+    applied.slow_applies += app.metrics.slow_reads.load(Relaxed);
     times(families, &applied);
     leases(families, &applied);
     let counters = [
         ("etcd_mvcc_put_total", "Total number of puts seen by this member.", stats.puts),
         ("etcd_mvcc_delete_total", "Total number of deletes seen by this member.", stats.deletes),
         ("etcd_mvcc_range_total", "Total number of ranges seen by this member.", stats.ranges),
-        ("etcd_mvcc_txn_total", "Total number of txns seen by this member.", stats.txns),
+        ("etcd_mvcc_txn_total", "Total number of txns with several operations.", stats.txns),
+        // Zabbix's template for etcd reads it without a fallback.
+        (
+            "etcd_debugging_store_expires_total",
+            "Expired keys of the v2 store: 0, as in etcd 3.7.",
+            0,
+        ),
         (
             "kelson_disk_reads_total",
             "Total number of reads of old revisions, and of values that are not in memory.",

@@ -9,6 +9,7 @@ pub(crate) fn refresh(peers: &PeerMetrics, app: &App) {
     peers.active.reset();
     peers.known.reset();
     let own = format!("{:x}", app.node.status().member_id);
+    peers.known.with_label_values(&[&own, &own]).set(1);
     for (member, is_active) in connections(app) {
         let labels = [own.as_str(), &format!("{member:x}")];
         peers.active.with_label_values(&labels).set(i64::from(is_active));

@@ -9,12 +9,12 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::kv_server::Kv;
-use kelson_api::etcdserverpb::request_op::Request as Operation;
 use kelson_api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
 use kelson_api::{Error, Message};
+use kelson_storage::{first_range_of, logged_range};
 use tonic::{Request, Response, Status};
 
 use super::admission::{Admission, CallInfo};
@@ -60,14 +60,29 @@ impl KvService {
         passed.map(drop)
     }
 
-    /// Counts the time that a range has spent in the store.
-    fn count_range(&self, call: &Call, is_success: bool) {
-        let took = call.notes().apply;
-        self.app.metrics.server_range_duration.record(is_success, took);
+    /// Counts and logs a read that has spent too much time in the store.
+    fn note_slow_read(&self, call: &Call, op: &str, response: Option<&impl Message>) {
+        let notes = call.notes();
+        let took = notes.apply;
         let expected = self.app.limits.warning_apply_duration;
-        if took > expected && !expected.is_zero() {
-            tracing::warn!(op = "Range", ?took, ?expected, "apply request took too long");
+        if took <= expected || expected.is_zero() {
+            return;
         }
+        let listed: usize = notes.listed.iter().flatten().map(|listed| listed.len).sum();
+        let size = listed + response.map_or(0, Message::encoded_len);
+        let request = logged_range(&notes.key, &notes.range_end);
+        drop(notes);
+        self.app.metrics.slow_reads.fetch_add(1, Relaxed);
+        tracing::warn!(
+            op,
+            ?took,
+            ?expected,
+            "expected-duration" = ?expected,
+            prefix = "read-only range ",
+            request,
+            response = format!("size:{size}"),
+            "apply request took too long"
+        );
     }
 }
 
@@ -87,7 +102,8 @@ impl KvService {
         let (key, is_list) = (request.key.clone(), !request.range_end.is_empty());
         let is_further_page = is_further_page(&request);
         let answer = reads::run(&self.app.reader, workers, &caller.call, request).await;
-        self.count_range(&caller.call, answer.is_ok());
+        self.app.metrics.server_range_duration.record(answer.is_ok(), caller.call.notes().apply);
+        self.note_slow_read(&caller.call, "Range", answer.as_ref().ok().map(|it| &it.0));
         let (mut response, revision) = answer?;
         permit.recheck()?;
         // A client that finds its one key wants that key. Other members need not hear of all those reads.
@@ -136,8 +152,8 @@ impl KvService {
         request: TxnRequest,
     ) -> Result<TxnResponse, Status> {
         let caller = self.admission.admit_call(info, false)?;
-        if let Some(key) = first_key(&request) {
-            caller.call.note_range(key, &Bytes::new());
+        if let Some((key, range_end)) = first_range_of(&request) {
+            caller.call.note_range(key, range_end);
         }
         let is_read_only = validate::is_read_only(&request);
         if is_read_only {
@@ -159,6 +175,7 @@ impl KvService {
                 request,
             )
             .await?;
+            self.note_slow_read(&caller.call, "Txn", Some(&answer.0));
             permit.recheck()?;
             self.app.activity.read_notices.note(&caller.call, None, answer.1);
             answer
@@ -173,19 +190,6 @@ impl KvService {
         running.succeed();
         response.header = self.app.header(revision);
         Ok(response)
-    }
-}
-
-/// The key under which a transaction is counted.
-fn first_key(request: &TxnRequest) -> Option<&Bytes> {
-    if let Some(compare) = request.compare.first() {
-        return Some(&compare.key);
-    }
-    match request.success.first()?.request.as_ref()? {
-        Operation::RequestRange(range) => Some(&range.key),
-        Operation::RequestPut(put) => Some(&put.key),
-        Operation::RequestDeleteRange(deletion) => Some(&deletion.key),
-        Operation::RequestTxn(nested) => first_key(nested),
     }
 }
 

@@ -115,10 +115,24 @@ impl Maintenance for MaintenanceService {
         let metrics = Arc::clone(&self.app.metrics);
         // The work updates the metrics itself, because it goes on if the client leaves.
         let work = move || {
+            let start = std::time::Instant::now();
+            let before = reader.sizes().total;
+            tracing::info!("starting defragment");
+            tracing::info!("current-db-size-bytes" = before, "defragmenting");
             metrics.disk_defrag_inflight.set(1);
             let duration = &metrics.disk_backend_defrag_duration;
             let result = duration.observe_closure_duration(|| Upkeep::of(&reader).defragment());
             metrics.disk_defrag_inflight.set(0);
+            if result.is_ok() {
+                let size = reader.sizes().total;
+                tracing::info!(
+                    "current-db-size-bytes" = size,
+                    "current-db-size-bytes-diff" = size - before,
+                    took = ?start.elapsed(),
+                    "finished defragmenting directory"
+                );
+                tracing::info!("finished defragment");
+            }
             result
         };
         self.blocking.run(work).await?.map_err(|error| {

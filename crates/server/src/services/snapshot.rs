@@ -38,6 +38,7 @@ pub(super) async fn start(
     let timer = caller.app.metrics.disk_backend_snapshot_duration.start_timer();
     let (reader, revision) = (caller.app.reader.clone(), caller.app.reader.revision());
     let file = blocking.run(move || reader.snapshot()).await?.map_err(failure)?;
+    tracing::info!("total-bytes" = file.total_bytes, "sending database snapshot to client");
     let mut notes = caller.call.notes();
     (notes.response, notes.pinned) = (Some(hold), Some(revision));
     let pieces = Pieces::new(file.chunks, file.total_bytes, version);
@@ -46,10 +47,17 @@ pub(super) async fn start(
         leader_watch.lost().await;
     });
     let mut messages = pieces.messages(blocking.clone());
+    let start = std::time::Instant::now();
     // tonic ends the stream at its first error.
     Ok(Box::pin(stream::poll_fn(move |context| match lost.as_mut().poll(context).is_ready() {
         true => Some(Err(Error::NoLeader.into())).into(),
-        false => messages.poll_next_unpin(context),
+        false => messages.poll_next_unpin(context).map(|message| {
+            if message.is_none() {
+                let took = start.elapsed();
+                tracing::info!(?took, "successfully sent database snapshot to client");
+            }
+            message
+        }),
     })))
 }
 
