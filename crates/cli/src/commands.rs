@@ -94,6 +94,12 @@ pub(crate) fn hint(arguments: &[String]) -> Option<String> {
             "Error: the command comes first, as in 'kelson {name} --endpoints HOST:PORT'"
         ));
     }
+    if matches!(&first[..], "grpc-proxy" | "gateway") {
+        return Some(format!(
+            "Error: Kelson has no {first}. Run 'etcd {first}' with etcd's own binary: it works with \
+             Kelson's members"
+        ));
+    }
     Some(match ctl::args::nearest_command(&tree, first) {
         near if near.is_empty() => {
             format!("Error: unknown command {first:?}; 'kelson --help' lists all")

@@ -160,6 +160,15 @@ fn a_mistake_is_named_with_its_remedy() {
 }
 
 #[test]
+fn the_proxies_of_etcd_are_left_to_its_binary() {
+    for name in ["grpc-proxy", "gateway"] {
+        let found = answer(process::command().args([name, "start", "--endpoints=127.0.0.1:1"]));
+        let remedy = format!("'etcd {name}' with etcd's own binary");
+        assert!(found.code != Some(0) && found.stderr.contains(&remedy), "{}", found.stderr);
+    }
+}
+
+#[test]
 fn a_snapshot_is_saved_and_summed_up() {
     let server = process::start(&[]);
     let endpoint = format!("127.0.0.1:{}", server.client_port);
