@@ -38,7 +38,8 @@ func main() {
 		run  func(context.Context, *clientv3.Client) error
 	}{
 		{"keys", keys}, {"streamed list", streamedList}, {"transactions", transactions}, {"watches", watches},
-		{"progress", progress}, {"fragments", fragments}, {"leases", leases}, {"locks", locks},
+		{"progress", progress}, {"fragments", fragments}, {"large watches", largeWatches},
+		{"leases", leases}, {"locks", locks},
 		{"election", election}, {"compaction", compaction}, {"refusals", refusals},
 		{"sessions", sessions}, {"try locks", tryLocks}, {"terms", terms}, {"memory", memory},
 		{"leased reads", leasedReads}, {"mirror", mirrored}, {"namespaces", namespaces},

@@ -77,6 +77,37 @@ async function watches(client) {
   await watcher.cancel();
 }
 
+// A live and a resuming watcher get a value of 1 MiB, 3,000 changes and a deletion of 5,000 keys.
+async function largeWatches(client) {
+  const keys = prefix + "large/";
+  const from = BigInt((await client.put(prefix + "start").value("")).header.revision) + 1n;
+  const watch = () => {
+    const watcher = client.watch().prefix(keys).startRevision(from.toString()).watcher();
+    const seen = { events: 0, bytes: 0, deletions: 0 };
+    return new Promise((resolve, reject) => {
+      watcher.on("error", reject);
+      watcher.on("data", ({ events }) => {
+        for (const event of events) {
+          seen.events += 1;
+          seen.bytes += event.kv.value.length;
+          seen.deletions += Number(event.type === "Delete");
+        }
+        if (seen.deletions > 0) watcher.cancel().then(() => resolve(seen), reject);
+      });
+    });
+  };
+  const live = watch();
+  await client.put(keys + "0").value("v".repeat(1 << 20));
+  for (let n = 0; n < 3000; n++) {
+    const puts = [n, 3000 + (n % 2000)].map((key) => client.put(keys + key).value("v"));
+    await client.if(keys, "Version", "==", 0).then(...puts).commit();
+  }
+  await client.delete().prefix(keys);
+  const want = { events: 11_001, bytes: (1 << 20) + 6000, deletions: 5000 };
+  assert.deepEqual(await live, want, "the live watcher");
+  assert.deepEqual(await watch(), want, "the resuming watcher");
+}
+
 async function leases(client) {
   const lease = client.lease(60);
   await lease.put(prefix + "l").value("x");
@@ -184,6 +215,7 @@ async function main() {
   await keys(client);
   await transactions(client);
   await watches(client);
+  await largeWatches(client);
   await leases(client);
   await errors(client);
   const other = connect();

@@ -25,6 +25,7 @@ def main():
     keys(client)
     transactions(client)
     watches(client)
+    large_watches(client)
     leases(client)
     cluster(client)
     errors(client)
@@ -86,6 +87,31 @@ def watches(client):
     expect([e.mod_revision - start for e in seen], [0, 1, 2], "revisions of events")
     expect([e.prev_value for e in seen], [b"", b"0", b"1"], "values before")
     client.cancel_watch(watch)
+
+
+def large_watches(client):
+    """A live and a resuming watcher get a value of 1 MiB, 3,000 changes and a deletion of 5,000 keys."""
+    keys = PREFIX + "large/"
+    start = client.put(PREFIX + "start", "").header.revision + 1
+
+    def watch():
+        responses = queue.Queue()
+        return responses, client.add_watch_prefix_callback(keys, responses.put, start_revision=start)
+
+    live = watch()
+    client.put(keys + "0", "v" * (1 << 20))
+    for n in range(3000):
+        puts = [client.transactions.put(f"{keys}{key}", "v") for key in (n, 3000 + n % 2000)]
+        client.transaction(compare=[], success=puts, failure=[])
+    client.delete_prefix(keys)
+    for responses, watch_id in live, watch():
+        seen = []
+        while len(seen) < 11_001:
+            seen += responses.get(timeout=60).events
+        deletions = sum(type(event).__name__ == "DeleteEvent" for event in seen)
+        expect((len(seen), sum(len(event.value) for event in seen), deletions),
+               (11_001, (1 << 20) + 6000, 5000), "events, bytes and deletions")
+        client.cancel_watch(watch_id)
 
 
 def leases(client):

@@ -38,6 +38,7 @@ async def main():
         await keys(client)
         await transactions(client)
         await watches(client, other)
+        await large_watches(client, other)
         await leases(client)
         await locks(client, other)
         await cluster(client)
@@ -123,6 +124,29 @@ async def watches(client, other):
         expect(error.compacted_revision, last, "compacted revision")
     else:
         raise SystemExit("a watch below the compaction ended without a word")
+
+
+async def large_watches(client, other):
+    """A live and a resuming watcher get a value of 1 MiB, 3,000 changes and a deletion of 5,000 keys."""
+    keys = PREFIX + b"large/"
+    start = (await client.put(PREFIX + b"start", b"")).header.revision + 1
+    live = await other.watch_prefix(keys, start_revision=start)
+    await client.put(keys + b"0", b"v" * (1 << 20))
+    for n in range(3000):
+        puts = [client.transactions.put(b"%s%d" % (keys, key), b"v") for key in (n, 3000 + n % 2000)]
+        await client.transaction(compare=[], success=puts, failure=[])
+    await client.delete_prefix(keys)
+    for watch in live, await other.watch_prefix(keys, start_revision=start):
+        seen = []
+        async with asyncio.timeout(60):
+            async for event in watch:
+                seen.append(event)
+                if len(seen) == 11_001:
+                    break
+        deletions = sum(event.kind == "DELETE" for event in seen)
+        expect((sum(len(event.kv.value) for event in seen), deletions),
+               ((1 << 20) + 6000, 5000), "bytes and deletions")
+        await watch.cancel()
 
 
 async def leases(client):

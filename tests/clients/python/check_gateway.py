@@ -35,6 +35,7 @@ def main():
     leases(client)
     locks(client, other)
     watches(client, other)
+    large_watches(client, other)
     errors(client)
     if os.environ.get("AUTH"):
         users(client)
@@ -165,6 +166,34 @@ def watches(client, other):
     event = other.watch_once(key, timeout=20, start_revision=start)
     expect(event["kv"]["value"], b"x", "the one event")
     timer.join()
+
+
+def large_watches(client, other):
+    """A live and a resuming watcher get a value of 1 MiB, 3,000 changes and a deletion of 5,000 keys."""
+    keys = PREFIX + "large/"
+    client.put(PREFIX + "start", "")
+    [(_, meta)] = client.get(PREFIX + "start", metadata=True)
+
+    def watch():
+        events, cancel = other.watch_prefix(keys, start_revision=int(meta["mod_revision"]) + 1)
+        heard = queue.Queue()
+        threading.Thread(target=lambda: [heard.put(event) for event in events], daemon=True).start()
+        return heard, cancel
+
+    def put(key):
+        return {"request_put": {"key": base64.b64encode(f"{keys}{key}".encode()).decode(), "value": "dg=="}}
+
+    live = watch()
+    client.put(keys + "0", "v" * (1 << 20))
+    for n in range(3000):
+        client.transaction({"success": [put(n), put(3000 + n % 2000)]})
+    client.delete_prefix(keys)
+    for heard, cancel in live, watch():
+        seen = [heard.get(timeout=60) for _ in range(11_001)]
+        deletions = sum(event.get("type") == "DELETE" for event in seen)
+        expect((sum(len(event["kv"].get("value", "")) for event in seen), deletions),
+               ((1 << 20) + 6000, 5000), "bytes and deletions")
+        cancel()
 
 
 def errors(client):

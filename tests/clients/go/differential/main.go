@@ -1,6 +1,6 @@
-// Runs seeded mixes of watches, lists, streams, large revisions, compactions and restarts on etcd and on
-// Kelson, directly and through grpc-proxy, beside clients that pause. Each client that does not pause
-// must get the same from both.
+// Runs seeded mixes of watches, lists, streams, huge deletions, compactions, restarts and snapshots on etcd
+// and on Kelson, beside clients that pause. Some seeds have users, and the others grpc-proxy. Each client
+// that does not pause must get the same from both.
 package main
 
 import (

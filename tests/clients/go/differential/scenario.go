@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"hash/crc32"
@@ -8,6 +9,7 @@ import (
 	"math/rand/v2"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -18,7 +20,8 @@ import (
 
 const (
 	steps    = 40
-	patience = 90 * time.Second
+	patience = 4 * time.Minute
+	hugeKeys = 17_000
 	// The key in each prefix by which its watchers show that they have caught up.
 	marker = "marker"
 )
@@ -28,13 +31,14 @@ var prefixes = []string{"w/a/", "w/b/", "w/c/"}
 // scenario draws only from its seed, so both servers get the same requests.
 type scenario struct {
 	site
-	ctx                 context.Context
-	random              *rand.Rand
-	direct, proxied     *clientv3.Client
-	revision, compacted int64
-	watchers            []*watcher
-	allowances          []*atomic.Int64
-	transcript          []string
+	ctx    context.Context
+	random *rand.Rand
+	// The second one goes through the proxy, or is the reader. The writer is the first, unless its member is paused.
+	direct, second, writer *clientv3.Client
+	revision, compacted    int64
+	watchers               []*watcher
+	allowances             []*atomic.Int64
+	transcript             []string
 }
 
 // digest has a line for each of a sequence of messages.
@@ -70,20 +74,29 @@ func play(seed uint64, program, etcd string) (transcript []string, err error) {
 		cancel()
 		s.close()
 	}()
-	s.open(etcd)
-	s.direct, s.proxied = s.dial(s.address), s.dial(s.proxyAddress)
+	// Four seeds in a row have each combination.
+	s.open(ctx, etcd, 1+int(seed&2), seed%2 == 0)
+	s.direct, s.second = s.dial(s.members[0].address, "root"), s.dial(s.secondAddress(), "reader")
+	s.writer = s.direct
 	s.settle()
 	s.fill()
 	actions := []func(){
 		s.write, s.write, s.write, s.write, s.fill, s.deletePrefix, s.churn, s.watch, s.watch, s.watch, s.watch,
 		s.list, s.list, s.list, s.stream, s.pause, s.pause, s.wake, func() { pick(s, s.compact, s.restart)() },
+		func() { pick(s, s.deleteHuge, s.snapshot)() },
 	}
 	for ; step < steps; step++ {
 		pick(s, actions...)()
+		if step == steps/2 {
+			s.deleteHuge()
+			s.snapshot()
+		}
 	}
 	s.settle()
 	return s.transcript, nil
 }
+
+func (s *scenario) secondAddress() string { return cmp.Or(s.proxyAddress, s.members[0].address) }
 
 func pick[T any](s *scenario, choices ...T) T { return choices[s.random.IntN(len(choices))] }
 
@@ -95,7 +108,7 @@ func (s *scenario) pastRevision() int64 {
 }
 
 func (s *scenario) commit(ops ...clientv3.Op) {
-	s.revision = must(s.direct.Txn(s.ctx).Then(ops...).Commit()).Header.Revision
+	s.revision = must(s.writer.Txn(s.ctx).Then(ops...).Commit()).Header.Revision
 }
 
 func (s *scenario) value(size int) string {
@@ -125,6 +138,54 @@ func (s *scenario) deletePrefix() {
 	s.commit(clientv3.OpDelete(pick(s, prefixes...)+"0", clientv3.WithPrefix()))
 }
 
+func (s *scenario) deleteHuge() {
+	prefix := pick(s, prefixes...) + "huge/"
+	var ops []clientv3.Op
+	for n := range hugeKeys {
+		if ops = append(ops, clientv3.OpPut(fmt.Sprint(prefix, n), "v")); len(ops) == 125 {
+			s.commit(ops...)
+			ops = nil
+		}
+	}
+	s.commit(clientv3.OpDelete(prefix, clientv3.WithPrefix()))
+	s.write()
+}
+
+// snapshot lets the member of the clients miss so much that it has to install a snapshot.
+func (s *scenario) snapshot() {
+	if len(s.members) == 1 {
+		return
+	}
+	s.writer = s.dial(s.members[1].address, "root")
+	// These entries make no revision, so the servers may need different numbers of them.
+	fill := func(count, size int) {
+		never := clientv3.Compare(clientv3.Version("none"), ">", 0)
+		for range count {
+			must(s.writer.Txn(s.ctx).If(never).Then(clientv3.OpPut("none", strings.Repeat("v", size))).Commit())
+		}
+	}
+	missed := func() { pick(s, s.write, s.fill, s.deletePrefix, s.deleteHuge)() }
+	for before, wait := s.snapshots(), time.Second; s.snapshots() == before; wait *= 2 {
+		check(s.members[0].process.Process.Signal(syscall.SIGSTOP))
+		// More than the buffers on the way to the member hold.
+		fill(80, 250_000)
+		missed()
+		missed = func() {}
+		for range 2 {
+			fill(100, 1)
+			time.Sleep(wait)
+		}
+		check(s.members[0].process.Process.Signal(syscall.SIGCONT))
+		for _, err := s.direct.Get(s.ctx, marker); err != nil; _, err = s.direct.Get(s.ctx, marker) {
+			check(s.ctx.Err())
+		}
+		// The member counts the snapshot after it has begun to serve it.
+		time.Sleep(wait / 2)
+	}
+	s.writer = s.direct
+	s.watch()
+}
+
 // churn makes revisions that only pausing clients watch. They are all alike, so their order does not matter.
 func (s *scenario) churn() {
 	done := make(chan error, pick(s, 100, 1100))
@@ -141,7 +202,7 @@ func (s *scenario) churn() {
 }
 
 func (s *scenario) watch() {
-	client, key := pick(s, s.direct, s.proxied), pick(s, "w/", "w/a/", "w/a/", "w/b/", "w/c/"+marker)
+	client, key := pick(s, s.direct, s.second), pick(s, "w/", "w/a/", "w/a/", "w/b/", "w/c/"+marker)
 	from, byHeader := pick(s, s.revision+1, s.pastRevision(), s.compacted+1), pick(s, true, false)
 	var options []clientv3.OpOption
 	if !strings.HasSuffix(key, marker) {
@@ -152,7 +213,7 @@ func (s *scenario) watch() {
 			options = append(options, option)
 		}
 	}
-	name := fmt.Sprintf("watch of %s from %d, proxy %t, by header %t", key, from, client == s.proxied, byHeader)
+	name := fmt.Sprintf("watch of %s from %d, second client %t, by header %t", key, from, client == s.second, byHeader)
 	w := &watcher{name, make(chan reached, (steps+2)*len(prefixes))}
 	s.watchers = append(s.watchers, w)
 	go func() {
@@ -161,7 +222,7 @@ func (s *scenario) watch() {
 			ctx, cancel := context.WithCancel(s.ctx)
 			for response := range client.Watch(ctx, key, append(options, clientv3.WithRev(from))...) {
 				// The proxy refuses a new watch while its server restarts.
-				if err := response.Err(); err != nil && client == s.proxied && strings.Contains(err.Error(), "Unavailable") {
+				if err := response.Err(); err != nil && client == s.second && !s.hasUsers && strings.Contains(err.Error(), "Unavailable") {
 					break
 				} else if err != nil {
 					w.markers <- reached{err: response.Err()}
@@ -215,7 +276,7 @@ var anySize = grpc.MaxCallRecvMsgSize(1 << 30)
 func (s *scenario) list() {
 	request := s.rangeRequest()
 	request.MinModRevision = pick(s, 0, 0, s.pastRevision())
-	response := must(clientv3.RetryKVClient(pick(s, s.direct, s.proxied)).Range(s.ctx, request, anySize, grpc.WaitForReady(true)))
+	response := must(clientv3.RetryKVClient(pick(s, s.direct, s.second)).Range(s.ctx, request, anySize, grpc.WaitForReady(true)))
 	var keys digest
 	for _, kv := range response.Kvs {
 		keys.add(string(kv.Key), kv)
@@ -246,8 +307,8 @@ func (s *scenario) pause() {
 	allowance := new(atomic.Int64)
 	allowance.Store(1000 + s.random.Int64N(pick[int64](s, 1000, 100_000, 1_000_000)))
 	s.allowances = append(s.allowances, allowance)
-	address := pick(s, s.address, s.address, s.proxyAddress)
-	client := s.dial(address, pausing(s.ctx, allowance), grpc.WithInitialWindowSize(1<<16))
+	address := pick(s, s.members[0].address, s.members[0].address, s.secondAddress())
+	client := s.dial(address, "root", pausing(s.ctx, allowance), grpc.WithInitialWindowSize(1<<16))
 	kv, request, from := pb.NewKVClient(client.ActiveConnection()), s.rangeRequest(), s.pastRevision()
 	go client.Watch(s.ctx, "", clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithRev(from))
 	go kv.Range(s.ctx, request, anySize)
@@ -270,8 +331,8 @@ func (s *scenario) compact() {
 }
 
 func (s *scenario) restart() {
-	kill(s.server)
-	s.start()
-	must(s.direct.Get(s.ctx, marker))
-	must(s.proxied.Get(s.ctx, marker))
+	kill(s.members[0].process)
+	s.start(0)
+	must(s.direct.Get(s.ctx, prefixes[0]))
+	must(s.second.Get(s.ctx, prefixes[0]))
 }

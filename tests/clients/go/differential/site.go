@@ -3,11 +3,15 @@ package main
 import (
 	"context"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"net"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
+	"strings"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -18,12 +22,21 @@ import (
 	"google.golang.org/grpc/backoff"
 )
 
-// site is a server with a proxy in front of it. Its methods panic if they fail.
+// site is a cluster, and a proxy or users. Clients talk to its first member, which does not lead the
+// others. Its methods panic if they fail.
 type site struct {
-	program, dir                string
-	address, peer, proxyAddress string
-	server, proxy               *exec.Cmd
-	clients                     []*clientv3.Client
+	program, dir string
+	flags        []string
+	members      []*member
+	proxyAddress string
+	proxy        *exec.Cmd
+	hasUsers     bool
+	clients      []*clientv3.Client
+}
+
+type member struct {
+	address, peer string
+	process       *exec.Cmd
 }
 
 func must[T any](value T, err error) T {
@@ -44,19 +57,71 @@ func freeAddress() string {
 	return listener.Addr().String()
 }
 
-func (s *site) open(etcd string) {
+func (s *site) open(ctx context.Context, etcd string, size int, withUsers bool) {
 	s.dir = must(os.MkdirTemp("", "differential"))
-	s.address, s.peer, s.proxyAddress = freeAddress(), freeAddress(), freeAddress()
-	s.start()
-	s.proxy = spawn(s.proxyAddress, etcd, "grpc-proxy", "start", "--endpoints="+s.address, "--listen-addr="+s.proxyAddress,
+	var peers []string
+	for i := range size {
+		s.members = append(s.members, &member{address: freeAddress(), peer: freeAddress()})
+		peers = append(peers, fmt.Sprintf("m%d=http://%s", i, s.members[i].peer))
+	}
+	s.flags = []string{"--initial-cluster=" + strings.Join(peers, ","), "--bcrypt-cost=4", "--heartbeat-interval=20", "--election-timeout=200"}
+	if size > 1 {
+		s.flags = append(s.flags, "--heartbeat-interval=100", "--election-timeout=4000", "--snapshot-count=50", "--snapshot-catchup-entries=50")
+	}
+	if s.program != etcd {
+		// A deletion of hugeKeys then does not fit into Kelson's memory for events.
+		s.flags = append(s.flags, "--memory-limit=128MiB")
+	}
+	for i := range size {
+		s.start(i)
+	}
+	first := s.dial(s.members[0].address, "")
+	for _, err := first.Get(ctx, marker); err != nil; _, err = first.Get(ctx, marker) {
+		check(ctx.Err())
+	}
+	if status := must(first.Status(ctx, s.members[0].address)); size > 1 && status.Leader == status.Header.MemberId {
+		second := must(first.Status(ctx, s.members[1].address))
+		must(first.MoveLeader(ctx, second.Header.MemberId))
+	}
+	if withUsers {
+		s.addUsers(ctx, first)
+		return
+	}
+	s.proxyAddress = freeAddress()
+	s.proxy = spawn(s.proxyAddress, etcd, "grpc-proxy", "start", "--endpoints="+s.members[0].address, "--listen-addr="+s.proxyAddress,
 		"--advertise-client-url="+s.proxyAddress, "--data-dir="+filepath.Join(s.dir, "proxy"))
 }
 
-func (s *site) start() {
-	url, peer := "http://"+s.address, "http://"+s.peer
-	s.server = spawn(s.address, s.program, "--data-dir="+filepath.Join(s.dir, "data"), "--listen-client-urls="+url,
-		"--advertise-client-urls="+url, "--listen-peer-urls="+peer, "--initial-advertise-peer-urls="+peer,
-		"--initial-cluster=default="+peer, "--heartbeat-interval=20", "--election-timeout=200")
+// addUsers adds root, and a reader of the watched keys. Each has its name as its password.
+func (s *site) addUsers(ctx context.Context, client *clientv3.Client) {
+	for _, name := range []string{"root", "reader"} {
+		must(client.UserAdd(ctx, name, name))
+		must(client.RoleAdd(ctx, name))
+		must(client.UserGrantRole(ctx, name, name))
+	}
+	must(client.RoleGrantPermission(ctx, "reader", "w/", "w0", clientv3.PermissionType(clientv3.PermRead)))
+	must(client.AuthEnable(ctx))
+	s.hasUsers = true
+}
+
+func (s *site) start(i int) {
+	m := s.members[i]
+	name, url, peer := fmt.Sprint("m", i), "http://"+m.address, "http://"+m.peer
+	flags := []string{"--name=" + name, "--data-dir=" + filepath.Join(s.dir, name), "--listen-client-urls=" + url,
+		"--advertise-client-urls=" + url, "--listen-peer-urls=" + peer, "--initial-advertise-peer-urls=" + peer}
+	m.process = spawn(m.address, s.program, append(flags, s.flags...)...)
+}
+
+// snapshots tells how many the first member has received.
+func (s *site) snapshots() (count int) {
+	response := must(http.Get("http://" + s.members[0].address + "/metrics"))
+	defer response.Body.Close()
+	for line := range strings.Lines(string(must(io.ReadAll(response.Body)))) {
+		if strings.HasPrefix(line, "etcd_network_snapshot_receive_success") {
+			count += must(strconv.Atoi(strings.Fields(line)[1]))
+		}
+	}
+	return count
 }
 
 func spawn(address, program string, args ...string) *exec.Cmd {
@@ -85,14 +150,21 @@ func (s *site) close() {
 		client.Close()
 	}
 	kill(s.proxy)
-	kill(s.server)
+	for _, m := range s.members {
+		kill(m.process)
+	}
 	os.RemoveAll(s.dir)
 }
 
-func (s *site) dial(address string, options ...grpc.DialOption) *clientv3.Client {
+// dial logs in as the user if there are users.
+func (s *site) dial(address, user string, options ...grpc.DialOption) *clientv3.Client {
 	retry := backoff.Config{BaseDelay: 20 * time.Millisecond, Multiplier: 1, MaxDelay: time.Second}
 	options = append(options, grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: patience}))
-	client := must(clientv3.New(clientv3.Config{Endpoints: []string{address}, Logger: zap.NewNop(), DialOptions: options}))
+	config := clientv3.Config{Endpoints: []string{address}, Logger: zap.NewNop(), DialOptions: options}
+	if s.hasUsers {
+		config.Username, config.Password = user, user
+	}
+	client := must(clientv3.New(config))
 	s.clients = append(s.clients, client)
 	return client
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use etcd_client::{
     Certificate, Client, Compare, CompareOp, ConnectOptions, DeleteOptions, EventType, GetOptions,
     LockOptions, Permission, ProclaimOptions, PutOptions, ResignOptions, SortOrder, SortTarget,
-    TlsOptions, Txn, TxnOp, WatchOptions,
+    TlsOptions, Txn, TxnOp, WatchOptions, WatchStream,
 };
 
 const PREFIX: &str = "client-rust/";
@@ -34,6 +34,7 @@ async fn check(endpoint: String) -> Outcome {
     keys(&mut client).await?;
     transactions(&mut client).await?;
     watches(&mut client).await?;
+    large_watches(&mut client).await?;
     leases(&mut client).await?;
     errors(&mut client).await?;
     let mut other = connect(&endpoint, ConnectOptions::new()).await?;
@@ -121,6 +122,40 @@ async fn watches(client: &mut Client) -> Outcome {
         }
     }
     Err("the stream ended without confirming the cancellation".into())
+}
+
+/// A live and a resuming watcher get a value of 1 MiB, 3,000 changes and a deletion of 5,000 keys.
+async fn large_watches(client: &mut Client) -> Outcome {
+    let from = revision(client.put(key("start"), "", None).await?.header()) + 1;
+    let options = WatchOptions::new().with_prefix().with_start_revision(from);
+    let live = client.watch(key("large/"), Some(options.clone())).await?;
+    // It reads at once, because the window of its connection is also that of the writes.
+    let live = tokio::spawn(count_until_deletion(live));
+    client.put(key("large/0"), "v".repeat(1 << 20), None).await?;
+    for n in 0..3000 {
+        let puts = [n, 3000 + n % 2000].map(|n| TxnOp::put(key(&format!("large/{n}")), "v", None));
+        client.txn(Txn::new().and_then(puts)).await?;
+    }
+    client.delete(key("large/"), Some(DeleteOptions::new().with_prefix())).await?;
+    let want = [11_001, (1 << 20) + 6000, 5000];
+    assert_eq!(live.await??, want, "the live watcher");
+    let resumed = client.watch(key("large/"), Some(options)).await?;
+    assert_eq!(count_until_deletion(resumed).await?, want, "the resuming watcher");
+    Ok(())
+}
+
+/// The events, the bytes of their values, and the deletions.
+async fn count_until_deletion(mut stream: WatchStream) -> Result<[usize; 3], etcd_client::Error> {
+    let mut seen = [0; 3];
+    while seen[2] == 0 {
+        let Some(response) = stream.message().await? else { break };
+        for event in response.events() {
+            seen[0] += 1;
+            seen[1] += event.kv().map_or(0, |kv| kv.value().len());
+            seen[2] += usize::from(event.event_type() == EventType::Delete);
+        }
+    }
+    Ok(seen)
 }
 
 async fn leases(client: &mut Client) -> Outcome {

@@ -48,6 +48,7 @@ public final class Check {
             keys(client);
             transactions(client);
             watches(client, other);
+            largeWatches(client, other);
             leases(client);
             refusals(client);
             locks(client, other);
@@ -150,6 +151,41 @@ public final class Check {
             Throwable failure = next(failures);
             contains("watch below the compaction", failure, "compacted");
         }
+    }
+
+    /** A live and a resuming watcher get a value of 1 MiB, 3,000 changes and a deletion of 5,000 keys. */
+    private static void largeWatches(Client client, Client other) throws Exception {
+        var kv = client.getKVClient();
+        String keys = PREFIX + "large/";
+        long from = done(kv.put(bytes(PREFIX + "start"), bytes(""))).getHeader().getRevision() + 1;
+        var option = WatchOption.builder().isPrefix(true).withRevision(from).build();
+        BlockingQueue<WatchEvent> live = new LinkedBlockingQueue<>();
+        try (var watch = other.getWatchClient().watch(bytes(keys), option,
+                response -> live.addAll(response.getEvents()))) {
+            done(kv.put(bytes(keys + 0), bytes("v".repeat(1 << 20))));
+            for (int n = 0; n < 3000; n++) {
+                done(kv.txn().Then(Op.put(bytes(keys + n), bytes("v"), PutOption.DEFAULT),
+                        Op.put(bytes(keys + (3000 + n % 2000)), bytes("v"), PutOption.DEFAULT)).commit());
+            }
+            done(kv.delete(bytes(keys), everything()));
+            hasLargeEvents("live", live);
+        }
+        BlockingQueue<WatchEvent> resumed = new LinkedBlockingQueue<>();
+        try (var watch = other.getWatchClient().watch(bytes(keys), option,
+                response -> resumed.addAll(response.getEvents()))) {
+            hasLargeEvents("resumed", resumed);
+        }
+    }
+
+    private static void hasLargeEvents(String what, BlockingQueue<WatchEvent> events) throws Exception {
+        int bytes = 0;
+        int deletions = 0;
+        for (int i = 0; i < 11_001; i++) {
+            WatchEvent event = next(events);
+            bytes += event.getKeyValue().getValue().size();
+            deletions += event.getEventType() == WatchEvent.EventType.DELETE ? 1 : 0;
+        }
+        same(what + " bytes and deletions", List.of(bytes, deletions), List.of((1 << 20) + 6000, 5000));
     }
 
     private static void leases(Client client) throws Exception {
