@@ -80,8 +80,8 @@ func (f *figures) addSamples(t *testing.T, name string, s *samples) {
 	*f = append(*f, [2]any{name + ", median, ms", millis(50)}, [2]any{name + ", p99, ms", millis(99)})
 }
 
-// measureCalls has one client that creates and updates config maps, one that watches them, and three that
-// read secrets, which nobody changes.
+// measureCalls has one client that creates and updates config maps, one that watches them, and three each
+// that read secrets and a service account, which nobody changes.
 func (f *figures) measureCalls(t *testing.T, w *world, where string) {
 	const namespace = "feel"
 	core := w.clients.CoreV1()
@@ -91,8 +91,12 @@ func (f *figures) measureCalls(t *testing.T, w *world, where string) {
 	secret := &corev1.Secret{ObjectMeta: metav1.ObjectMeta{Name: "quiet"}}
 	_, err = secrets.Create(background(), secret, metav1.CreateOptions{})
 	must(t, err, "create a secret")
+	accounts := core.ServiceAccounts(namespace)
+	account := &corev1.ServiceAccount{ObjectMeta: metav1.ObjectMeta{Name: "quiet"}}
+	_, err = accounts.Create(background(), account, metav1.CreateOptions{})
+	must(t, err, "create a service account")
 
-	var list, get, create, update, event samples
+	var list, get, consistentGet, create, update, event samples
 	watcher, err := maps.Watch(background(), metav1.ListOptions{})
 	must(t, err, "watch")
 	var watching sync.WaitGroup
@@ -136,17 +140,27 @@ func (f *figures) measureCalls(t *testing.T, w *world, where string) {
 			return err
 		})
 	})
+	// The get above follows a list, which has brought the apiserver's cache up to date. This one waits for it.
+	stopGetters := repeat(3, 0, func(context.Context) {
+		time.Sleep(rand.N(200 * time.Millisecond))
+		consistentGet.time(t, func() error {
+			_, err := accounts.Get(background(), account.Name, metav1.GetOptions{})
+			return err
+		})
+	})
 	time.Sleep(feelTime)
+	stopGetters()
 	stopReaders()
 	stopWriter()
 	watcher.Stop()
 	watching.Wait()
 	f.addSamples(t, where+": consistent list", &list)
 	f.addSamples(t, where+": get", &get)
+	f.addSamples(t, where+": consistent get", &consistentGet)
 	f.addSamples(t, where+": create", &create)
 	f.addSamples(t, where+": update", &update)
 	f.addSamples(t, where+": from an update to its event", &event)
-	micros := 1e6 / float64(len(list.times)+len(get.times)+len(create.times)+len(update.times))
+	micros := 1e6 / float64(len(list.times)+len(get.times)+len(consistentGet.times)+len(create.times)+len(update.times))
 	name := where + ": processor time per call, us, "
 	*f = append(*f,
 		[2]any{name + "apiserver", (cpuSeconds(t, w.apiserver) - apiserverBefore) * micros},

@@ -108,8 +108,8 @@ enum Command {
         /// The Go tests to run
         #[arg(long, value_name = "PATTERN", default_value = kube::EVERYDAY)]
         run: String,
-        /// The coming release of Kubernetes
-        #[arg(long)]
+        /// The newest release of Kubernetes, which is the default
+        #[arg(long, hide = true)]
         next: bool,
     },
     /// Mixed clusters with each recent release of etcd
@@ -183,9 +183,7 @@ fn run(command: Command) -> Result<(), String> {
         Command::Interop { server, only } => {
             interop::test(&server.path()?, &only, interop::Extent::All)
         }
-        Command::Kube { server, run, next } => {
-            kube::test(&server.path()?, &run, if next { kube::NEXT } else { kube::CURRENT })
-        }
+        Command::Kube { server, run, next: _ } => kube::test(&server.path()?, &run),
         Command::Releases(it) => releases::run(&it.server.path()?, &it.versions),
         Command::Pasts(it) => {
             programs::run_command(&mut pasts::command(&it.server.path()?, &it.versions)?)

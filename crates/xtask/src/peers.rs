@@ -24,6 +24,8 @@ pub(crate) struct Program {
     pub(crate) package: &'static str,
     pub(crate) versioned_by: &'static str,
     pub(crate) build_args: Vec<String>,
+    /// The release of Go. Without one, Go fetches a newer release of itself if the module needs it.
+    pub(crate) toolchain: Option<&'static str>,
 }
 
 /// All releases of etcdctl to test, oldest first. The last one has the version of the other
@@ -134,7 +136,8 @@ fn ensure_these(
     for &(name, go_module_dir, package, versioned_by) in programs {
         // Omit debug information, which makes linking a third faster.
         let build_args = vec!["-ldflags".to_string(), "-s -w".to_string()];
-        let program = Program { name, go_module_dir, package, versioned_by, build_args };
+        let program =
+            Program { name, go_module_dir, package, versioned_by, build_args, toolchain: None };
         build(&program, &bin)?;
     }
     Ok(bin)
@@ -151,7 +154,7 @@ pub(crate) fn build(program: &Program, bin: &Path) -> Result<PathBuf, String> {
     let stamp = format!(
         "{}@{version} {} {}\n",
         program.package,
-        go_release.trim(),
+        program.toolchain.unwrap_or(go_release.trim()),
         program.build_args.join(" ")
     );
     let output = bin.join(program.name);
@@ -167,8 +170,7 @@ pub(crate) fn build(program: &Program, bin: &Path) -> Result<PathBuf, String> {
         .arg(&output)
         .arg(program.package)
         .current_dir(&module_dir)
-        // Go fetches a newer release of itself if the module needs one.
-        .env("GOTOOLCHAIN", "auto")
+        .env("GOTOOLCHAIN", program.toolchain.unwrap_or("auto"))
         .status()
         .map_err(|e| format!("start go build: {e}"))?;
     if !status.success() {

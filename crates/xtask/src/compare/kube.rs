@@ -10,17 +10,18 @@ use crate::programs::run_command;
 /// Selects this measurement on the command line.
 pub(super) const NAME: &str = "kube";
 
-const TARGETS: [(&str, Target); 2] = [
+const TARGETS: [(&str, Target); 4] = [
     ("one member: consistent list, median, ms", AtMost(0.1)),
     ("three members: consistent list, median, ms", AtMost(0.1)),
+    ("one member: consistent get, median, ms", AtMost(0.1)),
+    ("three members: consistent get, median, ms", AtMost(0.1)),
 ];
 
 pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
     let (peers, file) = (options.chosen_peers(), tempfile::NamedTempFile::new()?);
     let mut columns: Vec<Vec<(String, f64)>> = Vec::new();
     for peer in &peers {
-        let mut test =
-            kube::command(&std::path::absolute(&peer.binary)?, "^TestFeel$", kube::CURRENT)?;
+        let mut test = kube::command(&std::path::absolute(&peer.binary)?, "^TestFeel$")?;
         run_command(test.env("KELSON_FIGURES", file.path()).stdout(std::io::stderr()))?;
         columns.push(serde_json::from_slice(&std::fs::read(file.path())?)?);
     }

@@ -22,9 +22,9 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         ("go", &lints::go),
         ("faults", &|| smoke_run(&programs::build_all()?)),
         ("swap", &|| peers::ensure_newest().and_then(|_| tests("swap"))),
-        ("kube", &|| kube::test(&programs::build_all()?, "^TestKube$", kube::CURRENT)),
+        ("kube", &|| kube::test(&programs::build_all()?, "^TestKube$")),
         ("clients", &|| interop::test(&programs::build_all()?, "", Extent::Once)),
-        ("differential", &|| interop::differential(&programs::build_all()?, 1, 3)),
+        ("differential", &|| interop::differential(&programs::build_all()?, 1, 4)),
     ];
     let mut chosen = steps::chosen(&all, args)?;
     if args.is_empty() {

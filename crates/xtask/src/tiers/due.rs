@@ -19,7 +19,7 @@ pub(super) const TABLE: [(&str, &[&str]); 24] = [
     ("crates/storage/src/wal/", &["crates", "upgrade"]),
     ("crates/storage/src/etcd/", &["etcd", "pasts", "fuzzers"]),
     ("crates/server/", &["members", "kube"]),
-    ("crates/server/src/watch/", &["soak"]),
+    ("crates/server/src/watch/", &["soak", "kube-integration"]),
     ("crates/server/src/lease/", &["soak"]),
     ("crates/server/src/report/", &["doctor", "status-page"]),
     ("crates/backup/", &["crates", "members", "kube-undelete"]),

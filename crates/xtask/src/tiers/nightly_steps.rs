@@ -28,12 +28,14 @@ pub(super) const STEPS: [NightlyStep; 24] = [
     ("faults", 2, harness),
     ("doctor", 2, doctor),
     ("clients", 3, clients),
-    ("kube", 4, |budget| apiserver(budget, kube::EVERYDAY, kube::CURRENT)),
-    ("kube-next", 2, |budget| {
-        apiserver(budget, budget.size("^TestKube$", kube::EVERYDAY), kube::NEXT)
+    ("kube", 4, |budget| apiserver(budget, kube::EVERYDAY)),
+    ("kube-integration", 2, |budget| {
+        let server = budget.build(shipped)?;
+        budget.build(|| kube::integration(&server, true))?;
+        kube::integration(&server, false)
     }),
-    ("kube-swap", 3, |budget| apiserver(budget, "TestSwapUnderAPIServer", kube::CURRENT)),
-    ("kube-failover", 2, |budget| apiserver(budget, "TestFailover", kube::CURRENT)),
+    ("kube-swap", 3, |budget| apiserver(budget, "TestSwapUnderAPIServer")),
+    ("kube-failover", 2, |budget| apiserver(budget, "TestFailover")),
     ("kube-undelete", 6, |budget| {
         let server = budget.build(shipped)?;
         budget.build(|| kube::with_controllers(&server, "^$"))?;
@@ -169,16 +171,16 @@ fn clients(budget: &Budget) -> Result<(), String> {
     interop::test(&budget.build(shipped)?, "", Extent::All)
 }
 
-fn apiserver(budget: &Budget, pattern: &str, release: kube::Release) -> Result<(), String> {
+fn apiserver(budget: &Budget, pattern: &str) -> Result<(), String> {
     let server = budget.build(shipped)?;
-    budget.build(|| kube::test(&server, "^$", release))?;
-    kube::test(&server, pattern, release)
+    budget.build(|| kube::test(&server, "^$"))?;
+    kube::test(&server, pattern)
 }
 
 fn status_page(budget: &Budget) -> Result<(), String> {
     let server = budget.build(|| build_fast(&[]))?;
-    budget.build(|| kube::test(&server, "^$", kube::CURRENT))?;
-    kube::test(&server, "TestStatusPage", kube::CURRENT)
+    budget.build(|| kube::test(&server, "^$"))?;
+    kube::test(&server, "TestStatusPage")
 }
 
 fn histories(budget: &Budget) -> Result<(), String> {

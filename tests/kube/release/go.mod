@@ -1,4 +1,4 @@
-module kelson.example/tests/kube/next
+module kelson.example/tests/kube/release
 
 go 1.27.0
 
