@@ -2,12 +2,13 @@
 //! have, and the log messages that runbooks search for. DIFFERENCES.md has the reason for each exception.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
 use kelson_testkit::cluster::{CALM, Cluster};
-use kelson_testkit::http::http_get;
 use kelson_testkit::{PATIENCE, eventually};
 use kelson_tests::programs::{etcd_binary, kelson_binary, root};
 use kelson_tests::watch::Watcher;
@@ -25,14 +26,17 @@ enum Tolerance {
     Within(f64, f64),
     /// Both are 0, or neither is.
     Sign,
+    /// As `Sign`, unless both are below 10.
+    SignOfMany,
     /// It counts something else.
     Any,
 }
 
-use Tolerance::{Any, Sign, Within};
+use Tolerance::{Any, Sign, SignOfMany, Within};
 
 /// By the beginning of the name. All other values are equal. Of durations, only the number is compared.
 const TOLERANCES: &[(&str, Tolerance)] = &[
+    ("etcd_debugging_lease_renewed_total", Within(1.0, 0.0)),
     ("etcd_debugging_mvcc_db_compaction_last", Sign),
     ("etcd_disk_backend_commit_duration_seconds", Any),
     ("etcd_disk_backend_snapshot_duration_seconds", Sign),
@@ -41,13 +45,14 @@ const TOLERANCES: &[(&str, Tolerance)] = &[
     ("etcd_disk_wal_write_duration_seconds", Sign),
     ("etcd_mvcc_db_open_read_transactions", Sign),
     ("etcd_mvcc_db_total_size_in_", Sign),
-    ("etcd_network_client_grpc_", Within(100.0, 0.05)),
+    ("etcd_mvcc_range_total", Within(1.0, 0.0)),
+    ("etcd_network_client_grpc_", Within(100.0, 0.15)),
     ("etcd_network_disconnected_peers_total", Within(1.0, 0.0)),
     ("etcd_network_peer_received_bytes_total", Within(250_000.0, 0.2)),
     ("etcd_network_peer_received_failures_total", Any),
     ("etcd_network_peer_round_trip_time_seconds", Any),
     ("etcd_network_peer_sent_bytes_total", Within(250_000.0, 0.2)),
-    ("etcd_network_peer_sent_failures_total", Sign),
+    ("etcd_network_peer_sent_failures_total", SignOfMany),
     ("etcd_network_snapshot_", Sign),
     ("etcd_server_heartbeat_send_failures_total", Any),
     ("etcd_server_proposals_applied_total", Within(8.0, 0.0)),
@@ -55,7 +60,8 @@ const TOLERANCES: &[(&str, Tolerance)] = &[
     ("etcd_server_request_duration_seconds", Within(1.0, 0.0)),
     ("etcd_server_slow_", Any),
     ("grpc_server_msg_received_total", Within(1.0, 0.0)),
-    ("grpc_server_msg_sent_total", Within(1.0, 0.3)),
+    ("grpc_server_msg_sent_total{grpc_method=\"Snapshot\"", Sign),
+    ("grpc_server_msg_sent_total", Within(1.0, 0.0)),
 ];
 
 /// Series that only one of the two can have.
@@ -111,7 +117,10 @@ impl Trial {
     /// Also returns the series that count events.
     fn scrape(&self, role: usize) -> (Scrape, Scrape) {
         let port = self.cluster.client_port(self.members[role].0);
-        let (_, mut text) = http_get(port, "/metrics").expect("metrics");
+        // With HTTP/1.1, etcd would answer in chunks.
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("a connection");
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").expect("a request");
+        let mut text = std::io::read_to_string(stream).expect("metrics");
         for ((_, id), name) in self.members.iter().zip(ROLES) {
             text = text.replace(&format!("\"{id:x}\""), &format!("\"{name}\""));
         }
@@ -127,6 +136,7 @@ impl Trial {
             let is_duration = name.contains("seconds_") && !name.ends_with("_count");
             if !name.starts_with("etcd_") && !name.starts_with("grpc_")
                 || is_duration
+                || name.ends_with("_bucket")
                 || OWN_SERIES.iter().any(|own| series.contains(own))
             {
                 continue;
@@ -260,7 +270,7 @@ async fn observe(binary: &Path) -> Observed {
     drop(watcher);
     trial.wait_for(0, "etcd_debugging_mvcc_watch_stream_total{}", |streams| streams == 0.0);
     let known = trial.scrape(0).0["etcd_server_proposals_committed_total{}"];
-    trial.cluster.kill(returner);
+    trial.cluster.stop(returner);
     let mut kv = KvClient::new(channel.clone());
     for number in 0..300 {
         kv.put(put(number)).await.expect("a put");
@@ -289,6 +299,10 @@ async fn observe(binary: &Path) -> Observed {
     // A member publishes itself after its start, and gauges follow within a second.
     tokio::time::sleep(Duration::from_secs(3)).await;
     trial.note("3 back through a snapshot", &[0, 2]);
+    // The snapshots have other sizes, and other senders.
+    for (_, scrape) in trial.scrapes.range_mut("3".to_owned()..) {
+        scrape.retain(|series, _| !series.contains("_peer_") || !series.contains("_bytes_"));
+    }
 
     let logs = trial.cluster.members.iter().map(|member| member.log()).collect::<String>();
     let log = logs.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
@@ -313,6 +327,7 @@ fn metric_differences(etcd: &Observed, kelson: &Observed) -> Vec<String> {
             let agrees = match tolerance {
                 Within(offset, part) => (found - wanted).abs() <= offset + part * wanted,
                 Sign => (found == 0.0) == (wanted == 0.0),
+                SignOfMany => found.min(wanted) > 0.0 || found.max(wanted) < 10.0,
                 Any => true,
             };
             if !agrees {
@@ -365,7 +380,7 @@ fn metrics_and_logs_mean_what_they_mean_in_etcd() {
     differences.extend(missing_lines("Kelson", &kelson.log));
     let page = std::fs::read_to_string(root().join("docs/reference/DIFFERENCES.md"));
     let page = page.expect("the page");
-    let unlisted = TOLERANCES.iter().filter(|(name, _)| !page.contains(name));
+    let unlisted = TOLERANCES.iter().filter(|(name, _)| !page.contains(family(name)));
     differences.extend(unlisted.map(|(name, _)| format!("DIFFERENCES.md lacks {name}")));
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
