@@ -40,7 +40,7 @@ impl Reader {
     pub fn is_unchanged(&self, key: &Bytes, range_end: &Bytes, from: i64) -> bool {
         let span = KeySpan::new(key, range_end);
         let is_changed = span.bounds(None).is_some_and(|bounds| {
-            self.state.index.read().range_since(bounds, from).any(|entry| entry.main() >= from)
+            self.state.loaded_index().range_since(bounds, from).any(|entry| entry.main() >= from)
         });
         !is_changed && from >= self.compacted()
     }
@@ -60,7 +60,7 @@ impl Reader {
         let mut keys = 0;
         ranges.iter().all(|(key, range_end)| {
             let span = KeySpan::new(key, range_end);
-            let index = self.state.index.read();
+            let index = self.state.loaded_index();
             let count = |bounds| index.range(bounds).take(keys_max.saturating_add(1)).count();
             // The search for a range is not free either.
             keys += span.bounds(None).map_or(0, count).max(1);
