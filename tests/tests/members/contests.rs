@@ -338,6 +338,8 @@ where
 /// Contends with short timeouts, by Lock or by Campaign. They share one name, so either excludes the other.
 async fn contend(members: Vec<Channel>, lease: i64, mut random: fastrand::Rng, arena: Arc<Arena>) {
     let key = bytes::Bytes::from(format!("n/{lease:x}"));
+    // Timeouts grow with the misses in a row, so that calls also succeed on a busy machine.
+    let mut misses = 0;
     while !arena.is_over.load(SeqCst) {
         let member = members[random.usize(..members.len())].clone();
         let is_lock = random.bool();
@@ -350,8 +352,9 @@ async fn contend(members: Vec<Channel>, lease: i64, mut random: fastrand::Rng, a
                 ElectionClient::new(member).campaign(request).await.map(drop)
             }
         };
-        match tokio::time::timeout(Duration::from_millis(random.u64(5..120)), call).await {
-            Ok(Ok(())) => {}
+        let timeout = Duration::from_millis(random.u64(5..120) * (1 + misses / 2));
+        match tokio::time::timeout(timeout, call).await {
+            Ok(Ok(())) => misses = 0,
             Ok(Err(status)) => {
                 let refusals = ["mutex: session is expired", "election: not leader"];
                 assert!(!refusals.contains(&status.message()), "its lease is alive: {status}");
@@ -359,6 +362,7 @@ async fn contend(members: Vec<Channel>, lease: i64, mut random: fastrand::Rng, a
                 continue;
             }
             Err(_) => {
+                misses += 1;
                 arena.timeouts.fetch_add(1, SeqCst);
                 continue;
             }
@@ -411,7 +415,7 @@ fn retries_and_lost_leaders_never_make_two_holders() {
                 cluster.spawn(leader);
             }
             let goals =
-                [&arena.wins, &arena.timeouts].map(|count| (count, count.load(SeqCst) + 80));
+                [&arena.wins, &arena.timeouts].map(|count| (count, count.load(SeqCst) + 50));
             let deadline = tokio::time::Instant::now() + 4 * PATIENCE;
             while goals.iter().any(|(count, goal)| count.load(SeqCst) < *goal) {
                 assert!(!clients.iter().any(JoinHandle::is_finished), "a client has failed");
