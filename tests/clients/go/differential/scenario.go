@@ -19,8 +19,9 @@ import (
 )
 
 const (
-	steps    = 40
-	patience = 4 * time.Minute
+	steps = 40
+	// etcd can take minutes for the events of a huge deletion.
+	patience = 8 * time.Minute
 	hugeKeys = 17_000
 	// The key in each prefix by which its watchers show that they have caught up.
 	marker = "marker"
