@@ -259,7 +259,11 @@ async fn observe(binary: &Path) -> Observed {
     }
     trial.baselines = [trial.scrape(0).1, trial.scrape(1).1, Scrape::new()];
 
-    let mut watcher = Watcher::open(&channel, 0).await;
+    // Without previous pairs, each of which etcd counts as a range.
+    let all =
+        pb::WatchCreateRequest { key: "k/".into(), range_end: "k0".into(), ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(all));
+    let mut watcher = Watcher::open_with(&channel, pb::WatchRequest { request_union }).await;
     watcher.next(PATIENCE).await.expect("a watcher");
     serve(&channel).await;
     let revision = trial.scrape(0).0["etcd_debugging_mvcc_current_revision{}"];

@@ -75,7 +75,7 @@ impl Reader {
         self.at_newest(0, |revision| {
             let branch = txn::select_branch(state, request, revision)?;
             txn::check(state, request, &branch, revision)?;
-            branch.count(state, request, true);
+            branch.count_read(state, request);
             let (mut responses, mut listings, mut room) = (Vec::new(), Vec::new(), room);
             for operation in branch.operations(request) {
                 let Some(Request::RequestRange(range)) = &operation.request else { continue };

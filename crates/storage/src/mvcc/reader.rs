@@ -135,7 +135,7 @@ impl Reader {
         self.at_newest(0, |revision| {
             let branch = txn::select_branch(&self.state, request, revision)?;
             txn::check(&self.state, request, &branch, revision)?;
-            branch.count(&self.state, request, true);
+            branch.count_read(&self.state, request);
             txn::run(&mut TxnTarget::ReadOnly(&self.state, revision), request, &branch)
         })
     }

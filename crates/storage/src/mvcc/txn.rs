@@ -39,6 +39,13 @@ impl SelectedBranch {
         }
     }
 
+    /// The same for one that only reads, whose compares etcd counts among its operations.
+    pub(super) fn count_read(&self, state: &State, txn: &TxnRequest) {
+        if self.count_operations(state, txn, true) as u64 + self.compares > 1 {
+            count(&state.counters.txns, 1);
+        }
+    }
+
     fn count_operations(&self, state: &State, txn: &TxnRequest, is_awaited: bool) -> usize {
         count(&state.counters.ranges, self.compares);
         let mut nested = self.nested.iter();
