@@ -163,7 +163,8 @@ impl BackupCycle<'_> {
         }
         let number = last.map_or(0, |(.., notes)| notes.number + 1);
         let now = now().map_err(BackupError::State)?;
-        let (record, notes) = save(self.folder, (reader, cluster), (history, number, now), after)?;
+        let (record, notes) =
+            save(self.folder, (reader, cluster), (history, number, now), self.keep, after)?;
         self.verify(&record, &notes, after)
     }
 

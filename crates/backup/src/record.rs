@@ -67,6 +67,9 @@ pub struct Notes {
     pub keys: Vec<String>,
     /// Size of the encrypted file. Unit: bytes.
     pub encrypted_size: Option<u64>,
+    /// The retention of its cluster. Earlier versions do not note it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep: Option<crate::retention::Keep>,
 }
 
 /// Time and revision in the name of a backup's file, without its ending. `None`: the file is foreign.

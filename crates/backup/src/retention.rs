@@ -11,7 +11,7 @@ const DAY: u64 = 24 * HOUR;
 const SINCE_MONDAY: u64 = 3 * DAY;
 
 /// Which backups stay.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Keep {
     /// The newest verified ones stay, however old they are. One always does.
     pub count: usize,
@@ -25,6 +25,20 @@ pub struct Keep {
     pub daily: usize,
     /// The same for weeks, which begin on Monday.
     pub weekly: usize,
+}
+
+impl Keep {
+    /// Keeps all that either of the two keeps.
+    pub(super) fn or(self, other: Self) -> Self {
+        Self {
+            count: self.count.max(other.count),
+            time: self.time.max(other.time),
+            step: self.step.min(other.step),
+            hourly: self.hourly.max(other.hourly),
+            daily: self.daily.max(other.daily),
+            weekly: self.weekly.max(other.weekly),
+        }
+    }
 }
 
 /// What becomes of a backup.

@@ -10,6 +10,7 @@ use super::encryption::Keys;
 use super::error::BackupError;
 use super::record::{Cluster, Notes, Record};
 use super::repository::Repository;
+use super::retention::Keep;
 use super::streams::{AfterBytes, Hashed};
 use super::timeline::Timeline;
 use super::utc::UtcTime;
@@ -23,6 +24,7 @@ pub(super) fn save(
     repository: &Repository,
     (reader, cluster): (&Reader, &Cluster),
     (history, number, now): (&Timeline, u64, UtcTime),
+    keep: Keep,
     after: AfterBytes<'_>,
 ) -> Result<(Record, Notes), BackupError> {
     let (snapshot, hash, at) =
@@ -68,6 +70,7 @@ pub(super) fn save(
         members: cluster.members.clone(),
         keys: repository.backend().keys().map(Keys::prints).unwrap_or_default(),
         encrypted_size,
+        keep: Some(keep),
     };
     // The record comes first: whatever a crash leaves then names its cluster.
     repository.claim(&record, Some(&notes))?;

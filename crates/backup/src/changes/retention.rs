@@ -37,10 +37,26 @@ impl<'a> Expiry<'a> {
             let silence = if catalog.last_file(&listed.id).is_some() { SILENCE } else { keep.step };
             has_base && unread(catalog).next().is_none() && now.since(timeline.began) > silence
         };
-        let ended: Vec<&ListedTimeline> = catalog.predecessors(own).take_while(has_ended).collect();
-        let ids = std::iter::once(own).chain(ended.iter().map(|listed| listed.id.as_str()));
-        let row = ids.flat_map(|id| newest_first(catalog.backups_of(id))).collect();
-        Self { catalog, own, ended, fates: fates(row, keep, now) }
+        // A restored member or a rehearsal may lack the flags for retention, so each timeline keeps its own.
+        let noted = |listed: &ListedTimeline| {
+            newest_first(catalog.backups_of(&listed.id))
+                .into_iter()
+                .find_map(|it| it.notes.as_ref()?.keep)
+        };
+        let ended = catalog.predecessors(own).take_while(has_ended);
+        let ended: Vec<(&ListedTimeline, Keep)> =
+            ended.filter_map(|listed| Some((listed, keep.or(noted(listed)?)))).collect();
+        let timelines = std::iter::once((own, keep))
+            .chain(ended.iter().map(|(listed, keep)| (listed.id.as_str(), *keep)));
+        let row: Vec<&Backup> =
+            timelines.clone().flat_map(|(id, _)| newest_first(catalog.backups_of(id))).collect();
+        let fates = timelines.flat_map(|(id, keep)| {
+            fates(row.clone(), keep, now)
+                .into_iter()
+                .filter(move |(backup, _)| backup.history == id)
+        });
+        let fates = fates.collect();
+        Self { catalog, own, ended: ended.into_iter().map(|(listed, _)| listed).collect(), fates }
     }
 
     /// The oldest timeline goes first, so that what is left has no hole.

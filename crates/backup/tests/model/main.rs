@@ -53,7 +53,7 @@ fn an_ended_timeline_expires_with_the_span() {
     let mut world = World::new(1);
     world.keep =
         Keep { count: 1, time: Duration::from_secs(200), step: Duration::MAX, ..Keep::default() };
-    world.write_and_save(false);
+    world.write_and_save(true);
     world.restore(false);
     let timelines_after = |world: &mut World, seconds| {
         world.wait(seconds, false);
@@ -65,6 +65,23 @@ fn an_ended_timeline_expires_with_the_span() {
         catalog.histories.len()
     };
     assert_eq!([1, 150, 100].map(|seconds| timelines_after(&mut world, seconds)), [2, 2, 1]);
+}
+
+/// A restored member may have been started without the flags for retention.
+#[test]
+fn an_ended_timeline_keeps_its_own_retention() {
+    let mut world = World::new(1);
+    let brief = Keep { count: 1, step: Duration::MAX, ..Keep::default() };
+    world.keep = Keep { time: Duration::from_secs(1000), ..brief };
+    world.write_and_save(true);
+    world.restore(false);
+    world.keep = brief;
+    let timelines = [1, 200, 200, 1000].map(|seconds| {
+        world.wait(seconds, false);
+        world.write_and_save(true);
+        world.catalog().1.histories.len()
+    });
+    assert_eq!(timelines, [2, 2, 2, 1]);
 }
 
 /// The cluster saves only once a minute while it is idle, and a rehearsal may keep fewer backups.
