@@ -286,6 +286,6 @@ fn origin(command: Command) -> Command {
             Arg::new("cluster")
                 .long("cluster")
                 .value_name("ID")
-                .help("only backups of this cluster, and of those that were restored in its place"),
+                .help("only backups of this cluster; a restore also takes those of its successors"),
         )
 }

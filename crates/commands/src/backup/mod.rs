@@ -151,7 +151,10 @@ fn prune(repository: &Repository, matches: &ArgMatches) -> Result<String, String
         weekly: count("keep-weekly"),
     };
     let catalog = Catalog::read(repository).map_err(|error| error.to_string())?;
-    let histories = origin(matches).histories(&catalog)?;
+    let origin = origin(matches);
+    let mut histories = origin.histories(&catalog)?;
+    // A restore follows a cluster to its successors; a removal must not.
+    histories.retain(|listed| origin.cluster.as_ref().is_none_or(|id| *id == listed.cluster_id));
     if histories.is_empty() {
         return Err("there is no such backup: `kelson backup list` shows all".to_owned());
     }

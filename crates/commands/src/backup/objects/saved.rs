@@ -148,11 +148,22 @@ impl Snapshot {
         self.find(self.objects[id].parts()?.definition_key()?.as_bytes())
     }
 
+    /// kube-apiserver deletes Endpoints with the Service of their name, although they name no owner.
+    fn service_of(&self, id: Id) -> Option<Id> {
+        let (prefix, name) =
+            str::from_utf8(&self.objects[id].key).ok()?.split_once("/services/endpoints/")?;
+        self.find(format!("{prefix}/services/specs/{name}").as_bytes())
+    }
+
     /// These objects, and all that Kubernetes deletes with them.
     pub(super) fn with_dependents(&self, roots: impl IntoIterator<Item = Id>) -> BTreeSet<Id> {
         let mut dependents: HashMap<Id, Vec<Id>> = HashMap::new();
         for (id, owners) in self.owners.iter().enumerate() {
-            let containers = self.namespace_of(id).into_iter().chain(self.definition_of(id));
+            let containers = self
+                .namespace_of(id)
+                .into_iter()
+                .chain(self.definition_of(id))
+                .chain(self.service_of(id));
             for above in containers.chain(owners.iter().copied()) {
                 dependents.entry(above).or_default().push(id);
             }
