@@ -8,6 +8,10 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::events::Event;
 
+/// What a member answers the others while it has no state.
+pub(crate) const REPAIRING: &str =
+    "the member is fetching another member's state in place of its own";
+
 /// The state of a cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -309,11 +313,19 @@ impl Member {
         self.client_urls.clear();
         self.peer_urls.clear();
         let is_fixed = self.error == OLDER_VERSION || self.disputed_revision().is_some();
-        if !self.error.is_empty() && !is_fixed {
+        if self.error.contains(REPAIRING) {
+            REPAIRING.clone_into(&mut self.error);
+        } else if !self.error.is_empty() && !is_fixed {
             HIDDEN.clone_into(&mut self.error);
         }
         if let Some(state) = &mut self.state {
             state.events.clear();
+            for path in &mut state.damaged_states {
+                *path = path.rsplit('/').next().unwrap_or_default().to_owned();
+            }
+            if let Some(reason) = state.backups.as_mut().and_then(|it| it.unshared.as_mut()) {
+                HIDDEN.clone_into(reason);
+            }
             state.refused_by.values_mut().for_each(|reason| HIDDEN.clone_into(reason));
         }
     }

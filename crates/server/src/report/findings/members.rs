@@ -6,7 +6,7 @@ use kelson_api::order::OrderBy;
 
 use super::Findings;
 use crate::events::{CRASH, ELECTION, START};
-use crate::report::model::{Member, Report, State};
+use crate::report::model::{Member, REPAIRING, Report, State};
 use crate::report::tables::duration;
 use crate::report::timeline;
 
@@ -18,9 +18,6 @@ const CLOCK_MS: u64 = 1000;
 /// So many elections or crashes within this time are a finding.
 const REPEATED: usize = 3;
 const LATELY_MS: i64 = 10 * 60_000;
-/// What a member answers the others while it has no state.
-pub(crate) const REPAIRING: &str =
-    "the member is fetching another member's state in place of its own";
 
 fn has_leader(report: &Report) -> bool {
     report.states().any(|(_, state)| state.has_leader)
@@ -168,6 +165,12 @@ impl Findings {
         if member.disputed_revision().is_some() {
             return self.split(report);
         }
+        // The report may be the member's own, because it reaches the others.
+        let is_called = |(_, state): &(&str, &State)| state.only_calling.contains(id);
+        let called: Vec<_> = report.states().filter(is_called).map(|(other, _)| other).collect();
+        if !called.is_empty() && !member.error.contains(REPAIRING) {
+            return self.blocked(name, &called.join(", "));
+        }
         if member.is_silent() {
             return self.silence(report, member);
         }
@@ -230,12 +233,23 @@ impl Findings {
         );
     }
 
+    fn blocked(&mut self, name: &str, called: &str) {
+        let title = format!("Connections to {name} are blocked");
+        let evidence = format!("{name} reaches {called}, but {called} cannot connect to {name}.");
+        let fix = format!(
+            "Let the other members connect to the peer URL of {name}: check its firewall and its \
+             certificate. Unlike etcd, Kelson needs connections in both directions."
+        );
+        self.add("cut-off", true, title, evidence, &fix);
+    }
+
     /// Nobody can tell from one link which of its ends is at fault, so the finding names both.
     fn link(&mut self, one: &Member, other: &Member) {
         let misses = |from: &Member, to: &Member| {
             let (state, _) = from.state.as_ref().zip(to.state.as_ref())?;
-            let is_missed =
-                !state.round_trips_ms.contains_key(&to.id) && state.refused_by.is_empty();
+            let is_missed = !state.round_trips_ms.contains_key(&to.id)
+                && state.refused_by.is_empty()
+                && !state.only_calling.contains(&to.id);
             is_missed.then(|| format!("{} gets no answer from {}.", from.name, to.name))
         };
         let seen: Vec<_> = [misses(one, other), misses(other, one)].into_iter().flatten().collect();
@@ -263,19 +277,6 @@ impl Findings {
                 evidence,
                 fix,
             );
-        }
-        let is_called = |(_, state): &(&str, &State)| state.only_calling.contains(id);
-        let called: Vec<_> = report.states().filter(is_called).map(|(other, _)| other).collect();
-        if !called.is_empty() {
-            let called = called.join(", ");
-            let title = format!("Connections to {name} are blocked");
-            let evidence =
-                format!("{name} reaches {called}, but {called} cannot connect to {name}.");
-            let fix = format!(
-                "Let the other members connect to the peer URL of {name}: check its firewall and its \
-                 certificate. Unlike etcd, Kelson needs connections in both directions."
-            );
-            return self.add("cut-off", true, title, evidence, &fix);
         }
         let mut others = String::new();
         for (other, state) in report.states().filter(|(other, _)| other != asked) {

@@ -12,7 +12,6 @@ use kelson_api::order::OrderBy;
 use super::keys;
 use super::model::{Finding, Member, OLDER_VERSION, Report, State};
 use super::tables::{duration, size};
-pub(crate) use members::REPAIRING;
 
 const SLOW_SYNC_MS: f64 = 50.0;
 /// Stops within five seconds from which they explain slow syncs: in half of the usual periods of 100 ms.
