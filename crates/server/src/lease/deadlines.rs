@@ -274,7 +274,7 @@ impl Deadlines {
         self.order.insert((ends, id));
     }
 
-    fn remove(&mut self, id: i64) {
+    pub(super) fn remove(&mut self, id: i64) {
         if let Some(old) = self.leases.remove(&id) {
             self.order.remove(&(old.check_at, id));
         }

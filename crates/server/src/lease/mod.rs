@@ -36,13 +36,6 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 /// thousand per second.
 const SCAN_MAX: usize = 100;
 
-/// Scans limit how often they compare all leases with the deadlines: the pause before the next
-/// comparison is this many times the duration of the last one.
-const RECONCILE_PART: u32 = 20;
-
-/// Longest such pause. It bounds how late a lease from another member gets its deadline.
-const RECONCILE_PAUSE_MAX: Duration = Duration::from_millis(500);
-
 /// Most proposals to end leases at a time; the others of the same scan wait.
 const PROPOSALS_MAX: usize = 16;
 
@@ -258,17 +251,13 @@ impl Lessor {
     pub(super) async fn run(self: Arc<Self>) {
         let mut tick = tokio::time::interval(SCAN_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut changes = self.app.reader.lease_changes();
         let mut proposals = JoinSet::new();
         let mut last_checkpoint = Instant::now();
-        let mut next_reconcile = Instant::now();
         let mut known_promotion = None;
-        // The first scan must compare all leases, even if none changes after this point.
-        changes.mark_changed();
         loop {
             tick.tick().await;
             while proposals.try_join_next().is_some() {}
-            let (term, mut due) = self.scan(&mut changes, &mut next_reconcile);
+            let (term, mut due) = self.scan();
             let promotion = self.tenure.lock().promotion;
             if let Some(promotion) = promotion.filter(|_| promotion != known_promotion) {
                 proposals.spawn(Arc::clone(&self).inherit(promotion));
@@ -300,27 +289,27 @@ impl Lessor {
 
     /// Updates the deadlines. Returns the term that this member leads, and the leases to end now,
     /// as pairs of id and grant.
-    fn scan(
-        &self,
-        changes: &mut watch::Receiver<u64>,
-        next_reconcile: &mut Instant,
-    ) -> (Term, Vec<(i64, u64)>) {
-        // A change of leases is announced before its entry counts as applied.
-        let applied = self.app.reader.applied();
-        let mut is_reconciled = changes.has_changed().is_ok_and(|has_changed| !has_changed);
+    fn scan(&self) -> (Term, Vec<(i64, u64)>) {
+        // A change of leases is noted before its entry counts as applied.
+        let reader = &self.app.reader;
+        let applied = reader.applied();
         let Some(mut deadlines) = self.leading() else {
             return (Term::default(), Vec::new());
         };
         let now = Instant::now();
-        if now >= *next_reconcile && changes.has_changed().unwrap_or(false) {
-            changes.borrow_and_update();
-            deadlines.reconcile(&self.app.reader.granted_leases(), now);
-            is_reconciled = true;
-            let pause = (RECONCILE_PART * now.elapsed()).min(RECONCILE_PAUSE_MAX);
-            *next_reconcile = Instant::now() + pause;
+        match reader.take_changed_leases() {
+            Some(changed) => {
+                for id in changed {
+                    match reader.granted_lease(id) {
+                        Some(lease) => deadlines.reconcile_one(&lease, now),
+                        None => deadlines.remove(id),
+                    }
+                }
+            }
+            None => deadlines.reconcile(&reader.granted_leases(), now),
         }
         let term = deadlines.term.unwrap_or_default();
-        if is_reconciled && applied.term == term.0 {
+        if applied.term == term.0 {
             self.tenure.lock().position = applied;
         }
         (term, deadlines.due(now, SCAN_MAX, self.app.limits.request_timeout))

@@ -19,6 +19,9 @@ const KEY_SET_BYTES: i64 = 192;
 /// Memory of an attached key beside its bytes.
 const KEY_BYTES: i64 = 48;
 
+/// Most ids of changed leases that are kept for the leader.
+const CHANGED_MAX: usize = 65_536;
+
 /// All leases of the store.
 #[derive(Default)]
 pub(crate) struct Leases {
@@ -27,6 +30,8 @@ pub(crate) struct Leases {
     pub(super) digest: u64,
     /// Unit: bytes.
     pub(super) memory: i64,
+    /// The ids that were granted or removed since [`Leases::take_changed`]; `None` if they are not all known.
+    changed: Option<Vec<i64>>,
 }
 
 struct Lease {
@@ -102,9 +107,23 @@ impl Leases {
         Some(Bytes::copy_from_slice(next))
     }
 
+    pub(crate) fn take_changed(&mut self) -> Option<Vec<i64>> {
+        self.changed.replace(Vec::new())
+    }
+
+    fn note_change(&mut self, id: i64) {
+        match &mut self.changed {
+            Some(changed) if changed.len() < CHANGED_MAX => changed.push(id),
+            changed => *changed = None,
+        }
+    }
+
     /// Adds a lease, or replaces the TTLs of an existing one.
     pub(crate) fn put(&mut self, row: LeaseRow) {
         let known = self.get(row.id);
+        if known.is_none() {
+            self.note_change(row.id);
+        }
         self.memory += if known.is_none() { LEASE_BYTES + KEY_SET_BYTES } else { 0 };
         let replaced = known.map_or(0, digest);
         self.digest = self.digest.wrapping_sub(replaced).wrapping_add(digest(row));
@@ -114,6 +133,7 @@ impl Leases {
 
     pub(crate) fn remove(&mut self, id: i64) {
         let Some(lease) = self.by_id.remove(&id) else { return };
+        self.note_change(id);
         self.digest = self.digest.wrapping_sub(digest(lease.row));
         self.memory -= LEASE_BYTES + KEY_SET_BYTES;
         self.memory -= lease.keys.iter().map(|key| key_memory(key)).sum::<i64>();
@@ -137,6 +157,20 @@ impl Leases {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn changes_are_told_once_or_as_unknown() {
+        let mut leases = Leases::default();
+        let row = |id| LeaseRow { id, ttl: 5, remaining_ttl: 0 };
+        leases.put(row(1));
+        assert_eq!(leases.take_changed(), None, "a loaded state has no list");
+        leases.put(row(2));
+        leases.remove(1);
+        assert_eq!(leases.take_changed(), Some(vec![2, 1]));
+        assert_eq!(leases.take_changed(), Some(Vec::new()));
+        (3..).take(CHANGED_MAX + 1).for_each(|id| leases.put(row(id)));
+        assert_eq!(leases.take_changed(), None);
+    }
 
     #[test]
     fn keys_follow_their_lease() {

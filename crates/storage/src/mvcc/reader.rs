@@ -338,6 +338,12 @@ impl Reader {
         self.state.loaded_leases().all_granted()
     }
 
+    /// The ids of the leases that were granted or have ended since the last call, by any reader; `None` if any
+    /// lease may have.
+    pub fn take_changed_leases(&self) -> Option<Vec<i64>> {
+        self.state.leases.write().take_changed()
+    }
+
     /// The keys attached to a lease, in key order.
     pub fn lease_keys(&self, id: i64) -> Vec<Bytes> {
         self.state.loaded_leases().keys(id)
