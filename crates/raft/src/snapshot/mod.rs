@@ -2,6 +2,7 @@
 //! copies nothing. A transfer reads the store as of one log index and sends it in chunks, so
 //! neither side holds it in memory. The storage crate defines the contents of the chunks.
 
+mod catch_up;
 pub(crate) mod donor;
 pub(crate) mod incoming;
 mod outgoing;
@@ -27,6 +28,7 @@ use crate::peers::link::{Direction, Link};
 use crate::snapshot::incoming::IncomingSnapshots;
 use receive::Reception;
 
+pub(crate) use catch_up::catch_up;
 #[cfg(test)]
 pub(crate) use outgoing::header;
 pub(crate) use receive::{install, receive};

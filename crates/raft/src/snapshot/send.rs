@@ -34,13 +34,7 @@ pub(crate) async fn send(
         wire::decode_vote(reply.vote.as_ref())?
     } else {
         // No follower is asked for a member that does not answer.
-        let described = describe(link).await?;
-        // openraft repeats a failed transfer without asking, but the member may have fetched a state itself.
-        // `from` is committed, so this answer commits nothing, and the next append reveals a later vote.
-        if described.durable_index >= from.max(1) {
-            counted.is_done = true;
-            return Ok(*vote);
-        }
+        describe(link).await?;
         let (index, begun) = (transfers.reader.applied().index, Instant::now());
         tracing::info!(index, "sending database snapshot");
         let theirs = match donor::ask(&transfers.reader, peers, link.id, vote, from).await {

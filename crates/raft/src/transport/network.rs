@@ -95,6 +95,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 /// openraft's client for one member.
+#[derive(Clone)]
 pub(crate) struct MemberClient {
     network: Network,
     link: Arc<Link>,
@@ -440,9 +441,18 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let network = &self.network;
+        let network = self.network.clone();
+        let link = self.link.clone();
+        let mut entries = MemberClient { purpose: Purpose::Entries, ..self.clone() };
         let from = snapshot.meta.last_log_id.map_or(0, |last| last.index + 1);
-        let sending = snapshot::send(&network.transfers, &network.peers, &self.link, &vote, from);
+        let sending = async {
+            match snapshot::catch_up(&mut entries, &network.transfers, &link, vote, from).await {
+                Some(()) => Ok(vote),
+                None => {
+                    snapshot::send(&network.transfers, &network.peers, &link, &vote, from).await
+                }
+            }
+        };
         let (sending, cancel) = (pin!(sending), pin!(cancel));
         match futures::future::select(sending, cancel).await {
             futures::future::Either::Left((Ok(receiver_vote), _)) => {
