@@ -69,7 +69,8 @@ fn without_room_each_command_fails_and_the_member_starts() {
         cluster.wait_ready(0);
         let log = std::fs::read_to_string(cluster.log_path(0)).expect("a log");
         let lines = Vec::from_iter(log.lines().filter(|line| line.contains("defragment")));
-        assert_eq!(log.matches("defragmentation failed").count(), 2, "{lines:#?}");
+        let is_asked = |line: &&&str| line.contains("failed") && !line.contains("background/");
+        assert_eq!(lines.iter().filter(is_asked).count(), 2, "{lines:#?}");
     });
 }
 
