@@ -9,12 +9,12 @@
 use std::ops::Bound;
 
 use super::blocks::{Blocks, Position};
+use super::costs::{KEY_BYTES, KeyCosts};
 pub(crate) use super::entry::IndexEntry;
 use super::entry::{self, NO_HISTORY};
 use super::slots::Slots;
 use super::span::{Bounds, KeySpan};
 use super::usage::Usage;
-use crate::backend::disk_space::row_bytes;
 use crate::base::row;
 use crate::base::types::{RevisionKey, Row};
 
@@ -22,11 +22,6 @@ use crate::base::types::{RevisionKey, Row};
 const OLD_REVISION_BYTES: i64 = 24;
 /// Memory of such a list itself.
 const HISTORY_BYTES: i64 = 24;
-/// Memory of a key beside its bytes and its value: the entry, the numbers in its row, and an address.
-const KEY_BYTES: i64 = 120;
-/// What its deletion takes beside two copies of the key: a row, a superseded revision, and a pair in sled
-/// until the next checkpoint. The allocator cannot reuse the former row for that, which has another size.
-const DELETION_BYTES: i64 = 152;
 /// Number of entries that are looked at to find out how old the values are.
 const SAMPLES: usize = 4096;
 
@@ -87,31 +82,6 @@ pub(crate) type Place = Result<Position, Position>;
 
 /// Rows that a compaction removes: revision key, and whether the row is a deletion.
 pub(crate) type RemovedRows = Vec<(RevisionKey, bool)>;
-
-/// What the keys need, whichever values are in memory. Unit: bytes.
-#[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
-pub(crate) struct KeyCosts {
-    /// Memory of keys and revisions.
-    pub(crate) memory: i64,
-    /// What the deletion of all keys would add to that, and to the files.
-    pub(crate) deletion_memory: i64,
-    pub(crate) deletion_disk: i64,
-}
-
-impl KeyCosts {
-    /// Counts `keys` more existing keys of this length, or fewer if that is negative.
-    fn add_live(&mut self, key: &[u8], keys: i64) {
-        self.deletion_memory += keys * (DELETION_BYTES + 2 * key.len() as i64);
-        // A deletion's row has a tag and a length before the key.
-        self.deletion_disk += keys * row_bytes(key.len() + 4).cast_signed();
-    }
-}
-
-/// The most that a put adds to the memory that cannot leave: see `Reader::keys_fill`. Unit: bytes.
-#[must_use]
-pub fn put_memory(key: &[u8]) -> i64 {
-    KEY_BYTES + DELETION_BYTES + 3 * key.len() as i64
-}
 
 /// All keys that have a retained revision.
 #[derive(Default)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 
 use super::cache::RowCache;
-use super::index::KeyCosts;
+use super::costs::KeyCosts;
 
 /// The part of the limit that the cache gets in addition.
 const CACHE_PART: i64 = 16;

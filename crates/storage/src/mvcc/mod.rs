@@ -7,6 +7,7 @@ mod blocks;
 pub(crate) mod cache;
 pub(crate) mod changed;
 pub(crate) mod compact;
+pub(crate) mod costs;
 mod entry;
 pub(crate) mod event_batches;
 pub(crate) mod feed;
