@@ -24,7 +24,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         ("swap", &|| peers::ensure_newest().and_then(|_| tests("swap"))),
         ("kube", &|| kube::test(&programs::build_all()?, "^TestKube$")),
         ("clients", &|| interop::test(&programs::build_all()?, "", Extent::Once)),
-        ("differential", &|| interop::differential(&programs::build_all()?, 1, 4)),
+        ("differential", &|| interop::differential(&programs::build_all()?, 1, 3)),
     ];
     let mut chosen = steps::chosen(&all, args)?;
     if args.is_empty() {

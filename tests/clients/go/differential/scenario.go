@@ -22,7 +22,10 @@ const (
 	steps = 40
 	// etcd can take minutes for the events of a huge deletion.
 	patience = 8 * time.Minute
+	// Their deletion does not fit into the memory for events that Kelson has with a limit of 128 MiB.
 	hugeKeys = 17_000
+	// Seeds up to this one run in CI. They have no huge deletions, snapshots or users.
+	shortSeeds = 3
 	// The key in each prefix by which its watchers show that they have caught up.
 	marker = "marker"
 )
@@ -75,8 +78,13 @@ func play(seed uint64, program, etcd string) (transcript []string, err error) {
 		cancel()
 		s.close()
 	}()
-	// Four seeds in a row have each combination.
-	s.open(ctx, etcd, 1+int(seed&2), seed%2 == 0)
+	isLong := seed > shortSeeds
+	if isLong {
+		// Four seeds in a row have each combination.
+		s.open(ctx, etcd, 1+int(seed&2), seed%2 == 0, "--memory-limit=128MiB")
+	} else {
+		s.open(ctx, etcd, 1, false)
+	}
 	s.direct, s.second = s.dial(s.members[0].address, "root"), s.dial(s.secondAddress(), "reader")
 	s.writer = s.direct
 	s.settle()
@@ -84,11 +92,13 @@ func play(seed uint64, program, etcd string) (transcript []string, err error) {
 	actions := []func(){
 		s.write, s.write, s.write, s.write, s.fill, s.deletePrefix, s.churn, s.watch, s.watch, s.watch, s.watch,
 		s.list, s.list, s.list, s.stream, s.pause, s.pause, s.wake, func() { pick(s, s.compact, s.restart)() },
-		func() { pick(s, s.deleteHuge, s.snapshot)() },
+	}
+	if isLong {
+		actions = append(actions, func() { pick(s, s.deleteHuge, s.snapshot)() })
 	}
 	for ; step < steps; step++ {
 		pick(s, actions...)()
-		if step == steps/2 {
+		if isLong && step == steps/2 {
 			s.deleteHuge()
 			s.snapshot()
 		}

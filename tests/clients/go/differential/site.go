@@ -57,7 +57,7 @@ func freeAddress() string {
 	return listener.Addr().String()
 }
 
-func (s *site) open(ctx context.Context, etcd string, size int, withUsers bool) {
+func (s *site) open(ctx context.Context, etcd string, size int, withUsers bool, kelsonFlags ...string) {
 	s.dir = must(os.MkdirTemp("", "differential"))
 	var peers []string
 	for i := range size {
@@ -69,8 +69,7 @@ func (s *site) open(ctx context.Context, etcd string, size int, withUsers bool) 
 		s.flags = append(s.flags, "--heartbeat-interval=100", "--election-timeout=4000", "--snapshot-count=50", "--snapshot-catchup-entries=50")
 	}
 	if s.program != etcd {
-		// A deletion of hugeKeys then does not fit into Kelson's memory for events.
-		s.flags = append(s.flags, "--memory-limit=128MiB")
+		s.flags = append(s.flags, kelsonFlags...)
 	}
 	for i := range size {
 		s.start(i)
