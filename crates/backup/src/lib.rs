@@ -8,6 +8,7 @@
 //! - `kubernetes`: what a restore has to know of its objects.
 //! - `streams`: readers and writers that hash, or spare the page cache.
 //! - `timeline`: what tells the backups of two clusters apart, or of one before and after a restore.
+//! - `keep`: the settings of retention.
 //! - `record`: what is known about a backup.
 //! - `deadline`: ends the wait for a folder that hangs.
 //! - `files`: a folder as a backend.
@@ -38,6 +39,7 @@ mod encryption;
 mod error;
 mod files;
 mod former_paths;
+mod keep;
 pub mod kubernetes;
 mod record;
 mod repository;

@@ -69,7 +69,7 @@ pub struct Notes {
     pub encrypted_size: Option<u64>,
     /// The retention of its cluster. Earlier versions do not note it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub keep: Option<crate::retention::Keep>,
+    pub keep: Option<crate::keep::Keep>,
 }
 
 /// Time and revision in the name of a backup's file, without its ending. `None`: the file is foreign.

@@ -8,9 +8,9 @@ use sha2::{Digest, Sha256};
 
 use super::encryption::Keys;
 use super::error::BackupError;
+use super::keep::Keep;
 use super::record::{Cluster, Notes, Record};
 use super::repository::Repository;
-use super::retention::Keep;
 use super::streams::{AfterBytes, Hashed};
 use super::timeline::Timeline;
 use super::utc::UtcTime;
