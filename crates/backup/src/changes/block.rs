@@ -306,7 +306,8 @@ impl<R: Read> Blocks<R> {
         let size = |bytes: &[u8]| {
             bytes.iter().rev().fold(0, |size: u64, byte| (size << 8) | u64::from(*byte))
         };
-        let (content_len, compressed_len) = (size(&sizes[..8]), size(&sizes[8..]));
+        let content_len = size(&sizes[..8]);
+        let compressed_len = size(&sizes[8..]);
         if content_len.max(compressed_len) > BYTES_MAX {
             return Err(damaged("a block in it is too large"));
         }

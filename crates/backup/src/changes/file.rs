@@ -176,7 +176,8 @@ pub(super) mod tests {
     fn a_file_is_found_after_the_leader_has_continued_it() {
         for seconds in [None, Some(1)] {
             let dir = tempfile::tempdir().expect("a directory");
-            let (backend, time) = (Backend::Folder(dir.path().to_owned()), UtcTime::now());
+            let backend = Backend::Folder(dir.path().to_owned());
+            let time = UtcTime::now();
             let file = |revisions, line| ChangeFile { seconds, ..file(time, revisions, line) };
             let write = |file: ChangeFile| {
                 let content = block(file.from.revision, file.to.revision, "k").compress();

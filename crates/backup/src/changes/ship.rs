@@ -65,7 +65,8 @@ impl Shipper {
     /// # Errors
     /// The repository or the store cannot be read.
     pub fn begin(repository: &Repository, member: &Member<'_>) -> Result<Self, BackupError> {
-        let (backend, reader) = (repository.backend().clone(), member.reader.clone());
+        let backend = repository.backend().clone();
+        let reader = member.reader.clone();
         let catalog = Catalog::read(repository)?;
         let history = member.history(repository, &catalog)?.id;
         let start = match fit(&backend, &catalog, &history, &reader, member.lineage)? {
