@@ -97,6 +97,12 @@ impl Backup {
         )
     }
 
+    /// The warning for a backup with a problem that an older one replaces.
+    pub(super) fn damage(&self) -> Option<String> {
+        let problem = self.found.problem.as_ref()?;
+        Some(format!("{} cannot be used: {problem}", self.found.path.display()))
+    }
+
     /// Whether it is encrypted, and no secret key is at hand.
     #[must_use]
     pub fn lacks_secret(&self) -> bool {

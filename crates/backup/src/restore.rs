@@ -12,7 +12,7 @@ use super::changes::{Catalog, RecoveryPoint, RecoveryPointError, RecoveryPoints}
 use super::choose::RestoreTarget;
 use super::error::BackupError;
 use super::kubernetes::{ObjectKey, Value};
-use super::repository::Repository;
+use super::repository::{Backup, Repository};
 use super::utc::UtcTime;
 use super::verification::decompress;
 
@@ -78,16 +78,13 @@ impl<'a> RestorePlan<'a> {
                 let backup = target.last_backup(catalog).map_err(RecoveryPointError::Unknown)?;
                 match (&backup.found.record, &backup.found.problem) {
                     (Some(record), None) => RecoveryPoint::of_backup(backup, record),
-                    (_, problem) => {
+                    _ => {
                         let points = match backup.history.as_str() {
                             "" => meant()?,
                             id => of_timeline(id),
                         };
                         let unusable = |_| RecoveryPointError::Unknown(backup.unusable());
-                        let path = backup.found.path.display();
-                        bypassed.extend(
-                            problem.iter().map(|it| format!("{path} cannot be used: {it}")),
-                        );
+                        bypassed.extend(backup.damage());
                         points.at_position(backup.position(), true).map_err(unusable)?
                     }
                 }
@@ -101,6 +98,14 @@ impl<'a> RestorePlan<'a> {
                 point
             }
         };
+        if until != Until::Backup {
+            let is_between = |backup: &&Backup| {
+                (backup.history.is_empty() || backup.history == point.history)
+                    && backup.found.time >= point.base.time
+                    && backup.found.revision <= point.revision
+            };
+            bypassed.extend(catalog.backups.iter().filter(is_between).filter_map(Backup::damage));
+        }
         let points = of_timeline(&point.history);
         let time = match until {
             Until::Backup if bypassed.is_empty() => point.base.time,

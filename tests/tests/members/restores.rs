@@ -79,6 +79,22 @@ async fn a_flag_that_ignores_saved_changes_names_the_other() {
 }
 
 #[tokio::test]
+async fn a_restore_warns_of_a_lost_backup_that_it_does_without() {
+    let folder = dir();
+    let target = dir();
+    let mut server = Member::start(&kelson_binary(), &hourly(folder.path()));
+    has_backup(&server, 1);
+    ["put key old", "backup now", "put key new"].iter().for_each(|line| drop(ctl(&server, line)));
+    saved(folder.path(), 3).await;
+    server.stop();
+    fs::remove_file(has_file(folder.path(), "-revision-2.db.zst")).expect("loses it");
+    let to = format!("--data-dir={}", target.path().display());
+    let said = backup("restore", folder.path(), &["--latest", &to]);
+    assert!(said.code == Some(0) && said.err.contains("revision 3. Leaves out 0"), "{said:?}");
+    assert!(said.err.contains("taking an older backup"), "{said:?}");
+}
+
+#[tokio::test]
 async fn list_and_verify_tell_windows_and_gaps_as_json() {
     let folder = dir();
     let keys = dir();
@@ -136,7 +152,11 @@ async fn commands_follow_a_restored_cluster_to_its_new_id() {
         let verified = json(&backup("verify", folder, &[&["-w=json"], choice.as_slice()].concat()));
         assert_eq!(verified["until_revision"], 1_000_000_004, "{verified}");
     }
-    backup("prune", folder, &["--keep=1", "--dry-run"]).ok();
+    for (choice, timelines) in [(None, 2), (Some(cluster.as_str()), 1)] {
+        let flags = [&["--keep=1", "--dry-run"], choice.as_slice()].concat();
+        let said = backup("prune", folder, &flags).ok();
+        assert_eq!(said.matches("files of changes of history").count(), timelines, "{said}");
+    }
     let said =
         backup("restore-keys", folder, &["--before-delete=key", "--endpoints", &new.endpoint()]);
     assert!(

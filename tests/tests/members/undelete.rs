@@ -165,11 +165,25 @@ fn an_object_comes_back_with_its_dependents_also_while_it_is_terminating() {
     assert_eq!((store.get(web[0]), store.get("configmaps/shop/c")), (deployment, String::new()));
 
     store.delete(&web);
-    let mut anew = object("Deployment", "web", None);
-    anew["metadata"]["uid"] = "another".into();
-    store.put(web[0], &anew);
+    let mut recreated = object("Deployment", "web", None);
+    recreated["metadata"]["uid"] = "another".into();
+    store.put(web[0], &recreated);
     let said = store.restore(&["--before-delete=/registry/deployments/shop/web"]).ok();
     assert!(said.contains("restored 0 of 3 keys") && store.get(web[1]).is_empty(), "{said}");
+}
+
+#[test]
+fn a_service_comes_back_with_its_endpoints() {
+    let store = Store::start(&[]);
+    store.deploy();
+    let keys = ["services/specs/shop/db", "services/endpoints/shop/db"];
+    store.put(keys[0], object("Service", "db", None));
+    store.put(keys[1], object("Endpoints", "of-db", None));
+    let endpoints = store.get(keys[1]);
+    keys.iter().for_each(|key| store.delete(&[key]));
+    let said = store.restore(&["--before-delete=/registry/services/specs/shop/db"]).ok();
+    assert!(said.contains("restored 2 of 2 keys"), "{said}");
+    assert_eq!(store.get(keys[1]), endpoints);
 }
 
 #[test]

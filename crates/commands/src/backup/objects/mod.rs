@@ -264,7 +264,7 @@ fn end_deletions(writer: &Writer<'_, '_>, namespaces: &[Id]) -> Result<bool, Str
         while let Some(Some(present)) = present(writer.live, writer.snapshot, &[id])?.pop() {
             let saved = &writer.snapshot.objects[id];
             if !present.value.is_terminating() && !has_stayed(Some(&present), saved) {
-                return Err(format!("{} was just created anew", saved.key.escape_ascii()));
+                return Err(format!("{} was just recreated", saved.key.escape_ascii()));
             }
             has_ended |= writer.live.delete(&saved.key, present.modified)?;
         }

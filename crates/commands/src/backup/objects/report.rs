@@ -39,14 +39,12 @@ pub(super) fn print(
                 count("exist and stay as they are; --overwrite replaces them");
             }
             Fate::Exists => count("exist and stay as they are"),
-            Fate::Replaced => count("were created anew, with another UID, and stay as they are"),
+            Fate::Replaced => count("were recreated, with another UID, and stay as they are"),
             Fate::Obsolete if roots.contains(id) => problems.push(format!(
-                "{key}: it was terminating at the recovery point, or its owner was created anew"
+                "{key}: it was terminating at the recovery point, or its owner was recreated"
             )),
             Fate::Obsolete => {
-                count(
-                    "stay deleted, because they were terminating or their owners were created anew",
-                );
+                count("stay deleted, because they were terminating or their owners were recreated");
             }
             Fate::Expired if roots.contains(id) => {
                 problems.push(format!("{key}: its lease has ended"))
@@ -80,7 +78,7 @@ pub(super) fn print(
     ))
 }
 
-/// A volume that is gone stays so: its object would name a disk that no longer exists.
+/// A deleted volume is not restored, because its object would name a missing disk.
 fn warn_of_volumes(writer: &Writer<'_, '_>, chosen: &BTreeSet<Id>) -> Result<(), String> {
     let Writer { live, snapshot, .. } = writer;
     let of_resource = |resource| {

@@ -216,7 +216,7 @@ impl Writer<'_, '_> {
         let taken = addresses.find_map(|address| {
             let other = self.addresses.get(address).filter(|other| **other != saved.key)?;
             Some(format!(
-                "{} has its {address} now: create it anew without that",
+                "{} has its {address} now: recreate it without that",
                 other.escape_ascii()
             ))
         });
