@@ -275,6 +275,7 @@ async fn the_sample_folders_restore_to_a_moment() {
     for (name, hash) in [
         ("backups-f9b9dbb", 599_926_665_u32),
         ("backups-with-histories", 3_537_154_332),
+        ("backups-3f8217c6", 3_485_962_845),
         ("backups-be5ab7da", 2_038_588_476),
     ] {
         let (folder, target) = (dir(), dir());
