@@ -35,6 +35,7 @@ pub use backend::persist::on_damage;
 pub use backend::pin::with_real_paths;
 pub use backend::recover::is_reading_abandoned;
 pub use backend::rewrite::DefragmentError;
+pub use backend::rollback::log_dir;
 pub use base::error::OpenError;
 pub use base::failpoint;
 pub use base::handle::open_value_files_max;

@@ -13,6 +13,7 @@ use std::time::Duration;
 use rustix::fs::{FlockOperation, flock};
 
 use super::pin::{names_file, pin};
+use super::rollback::{KELSON_LOG_DIR, RECORD_FILE, has_etcd_written, log_dir};
 use crate::base::error::OpenError;
 pub use crate::base::foreign::is_foreign;
 use crate::base::timeout::Timeout;
@@ -23,8 +24,11 @@ const MAGIC: &str = "kelson member";
 const FORMAT: u32 = 1;
 
 /// The contents of `snap/db`.
-const PLACEHOLDER: &[u8] =
+pub(crate) const PLACEHOLDER: &[u8] =
     b"This is no database and no backup: the member runs Kelson. Use `etcdctl snapshot save`.\n";
+
+/// A file in the directory of etcd's log. etcd takes it for a sign of a log, and fails if it finds no other.
+pub(crate) const NOTE_FILE: &str = "taken-over-by-kelson.wal";
 
 /// How long to wait for another process to release the lock. A forked child also holds the lock
 /// until it runs its own program.
@@ -78,6 +82,7 @@ impl DataDir {
             }
             Err(error) => return Err(OpenError::unread("read", &path, error)),
         };
+        move_log_into_place(&member_dir)?;
         // A process may have ended after it renamed the identity file but before it synced the
         // directory.
         sync_dir(&member_dir)?;
@@ -136,7 +141,7 @@ impl DataDir {
 
     /// Directory of the Raft log.
     pub fn wal_dir(&self) -> PathBuf {
-        self.member_dir.join("wal")
+        log_dir(&self.member_dir)
     }
 
     /// The directory that has all files of the member.
@@ -262,11 +267,32 @@ pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), OpenError> {
     sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 
+/// After a rollback window, gives the log its usual name. It stays where it is if `wal` is a mount point,
+/// or has other files.
+fn move_log_into_place(member_dir: &Path) -> Result<(), OpenError> {
+    let beside = member_dir.join(KELSON_LOG_DIR);
+    let usual = member_dir.join("wal");
+    if is_there(&beside)?
+        && !is_there(&member_dir.join(RECORD_FILE))?
+        && !has_etcd_snap(member_dir)?
+    {
+        let _may_be_missing = fs::remove_file(usual.join(NOTE_FILE));
+        let _both_names_work = fs::rename(beside, usual);
+    }
+    Ok(())
+}
+
+/// Whether Kelson has a member here that lacks nothing which etcd has done.
+pub(crate) fn has_current_member(member_dir: &Path) -> Result<bool, OpenError> {
+    Ok(is_there(&identity_path(member_dir))?
+        && !(has_etcd_snap(member_dir)? && has_etcd_written(member_dir)?))
+}
+
 /// Refuses a data directory of etcd. etcd keeps a bbolt file in `snap`, and the names of its log
 /// files consist of two numbers.
 fn refuse_etcd(member_dir: &Path) -> Result<(), OpenError> {
     // An etcd that was started by mistake may have left a `snap` directory.
-    let is_ours = is_there(&identity_path(member_dir))?;
+    let is_ours = has_current_member(member_dir)?;
     if !is_ours && (has_etcd_snap(member_dir)? || has_etcd_log(&member_dir.join("wal"))?) {
         return Err(OpenError::ForeignData { path: member_dir.to_owned() });
     }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use kelson_api::Error;
 use kelson_api::authpb::{Role, User};
 use kelson_api::etcdserverpb::{
-    AlarmMember, AlarmResponse, DeleteRangeResponse, LeaseGrantResponse, Member, PutResponse,
-    TxnResponse,
+    AlarmMember, AlarmResponse, DeleteRangeResponse, LeaseCheckpoint, LeaseGrantResponse, Member,
+    PutResponse, TxnResponse,
 };
 use kelson_api::mvccpb::KeyValue;
 use kelson_api::mvccpb::event::EventType;
@@ -353,6 +353,13 @@ pub(crate) const ETCD_MARK: u64 = 0;
 
 /// Nor has any this one. Its row has the revision at which the cluster was restored.
 pub(crate) const RESTORE_MARK: u64 = 1 << 63;
+
+/// Nor this one. Its row has the index of the last entry that has ended the rollback windows.
+pub(crate) const WINDOW_END_MARK: u64 = RESTORE_MARK + 1;
+
+/// That entry is a checkpoint of this lease, which cannot exist. So etcd and earlier versions pass it on
+/// unchanged, and ignore it.
+pub(crate) const WINDOW_END: LeaseCheckpoint = LeaseCheckpoint { id: 0, remaining_ttl: -1 };
 
 /// The row which says that an etcd may share the membership of this entry: it comes from etcd's files, a
 /// restore or a change in etcd's form.

@@ -14,20 +14,20 @@ use kelson_api::Message;
 
 use super::notes::Note;
 use super::record::{CRC, ENTRY, METADATA, SNAPSHOT, STATE, file_of};
-use super::record::{HardState, Metadata, RaftEntry, RaftSnapshot, SnapFile, SnapshotMark};
+use super::record::{HardState, Metadata, RaftEntry, RaftSnapshot, SnapshotMark};
 use super::snapshot::SnapshotFile;
-use super::target::gather_kept;
+use super::target::{EXPORTED_FILE, gather_kept};
+use super::window::close_window;
 use crate::backend::dir::{Identity, has_etcd_log, is_there, make_dir, replace_file};
 use crate::backend::dir::{storage_uuid_in, sync_dir};
 use crate::backend::exchange::exchange;
+use crate::backend::rollback::KELSON_LOG_DIR;
 use crate::base::error::OpenError;
 
 /// Folder in `member` in which etcd's files are built.
 const PART_DIR: &str = "export.part";
 /// File in that folder with the name of the folder to which Kelson's files go.
 const MOVING_FILE: &str = "moving";
-/// Empty file in `member` that lets one takeover use the uuid in the exported log.
-pub(super) const EXPORTED_FILE: &str = "exported";
 const ASIDE_DIR: &str = "member.kelson";
 
 /// What a member has promised.
@@ -68,7 +68,8 @@ pub fn prepare_hand_back(data_dir: &Path, member: HandedBack) -> Result<(), Open
     if is_there(&part)? {
         remove()?;
     }
-    if let Err(error) = write_member(&part, member, &storage_uuid) {
+    let written = write_member(&part, member, &storage_uuid);
+    if let Err(error) = written.and_then(|()| close_window(&member_dir)) {
         // On a full disk, the member needs the space.
         remove().ok();
         return Err(error);
@@ -95,12 +96,9 @@ pub(super) fn write_member(
     [part, &snap, &wal].into_iter().try_for_each(make_dir)?;
     write_file(&snap.join("db"), database.chunks)?;
     let whole = |bytes: Vec<u8>| std::iter::once(Ok(bytes.into()));
-    let data = snapshot.encode_to_vec();
-    let at = snapshot.metadata;
-    let file = SnapFile { crc: crc32c::crc32c(&data), data }.encode_to_vec();
-    write_file(&snap.join(format!("{:016x}-{:016x}.snap", at.term, at.index)), whole(file))?;
+    let (name, file) = snapshot.file();
+    write_file(&snap.join(name), whole(file))?;
     let Identity { cluster_id, member_id } = identity;
-    let mark = SnapshotMark { index: at.index, term: at.term, conf_state: Some(at.conf_state) };
     let head = [
         (CRC, Vec::new()),
         (
@@ -108,10 +106,10 @@ pub(super) fn write_member(
             Metadata { member_id, cluster_id, storage_uuid: storage_uuid.to_vec() }.encode_to_vec(),
         ),
         (SNAPSHOT, SnapshotMark::default().encode_to_vec()),
-        (SNAPSHOT, mark.encode_to_vec()),
+        snapshot.mark(),
     ];
     let entries = entries.into_iter().map(|entry| (ENTRY, entry.encode_to_vec()));
-    let state = (STATE, HardState { term, vote, commit: at.index }.encode_to_vec());
+    let state = (STATE, HardState { term, vote, commit: snapshot.metadata.index }.encode_to_vec());
     let log = file_of(head.into_iter().chain(entries).chain([state]));
     write_file(&wal.join("0000000000000000-0000000000000000.wal"), whole(log))?;
     [&snap, &wal].into_iter().try_for_each(|dir| sync_dir(dir))
@@ -155,7 +153,7 @@ pub fn finish_hand_back(data_dir: &Path) -> Result<Option<PathBuf>, OpenError> {
         false => Ok(()),
     };
     if is_there(&part.join("snap"))? {
-        ["snap", Note::Compared.file(), Note::Quota.file(), "state", "identity"]
+        ["snap", Note::Compared.file(), Note::Quota.file(), "state", KELSON_LOG_DIR, "identity"]
             .into_iter()
             .try_for_each(set_aside)?;
         rename(part.join("snap"), member.join("snap"))?;

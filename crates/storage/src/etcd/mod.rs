@@ -1,5 +1,5 @@
 //! Reads and writes the files of etcd: its database (`member/snap/db`, and snapshot files, which
-//! have the same format) and its write-ahead log. Existing files are never changed. The files are
+//! have the same format) and its write-ahead log. Only `window` changes existing ones. The files are
 //! not trusted: invalid content leads to an error that names the file and the position, and memory
 //! use is bounded by the actual size of the file.
 //!
@@ -13,6 +13,7 @@
 //! - `import` creates a state of this store from a database, in the directory that `target`
 //!   prepares. `takeover` does this beside the files of an etcd, and later replaces them.
 //!   `outside_log` keeps etcd from a log that is not in the data directory.
+//! - `window` keeps etcd's files current after a takeover, so that etcd can start on them again.
 //! - `export` creates a data directory for a new cluster of etcd. `hand_back` gives a member of a
 //!   running cluster to etcd, with the state as `raft_snapshot` describes it.
 //! - `notes` keeps what a member has to remember about these moves, and `quota` says whether etcd
@@ -41,6 +42,7 @@ mod takeover;
 mod target;
 mod v2_store;
 mod wal;
+mod window;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -66,6 +68,7 @@ pub use target::{ImportTarget, is_etcd_dir};
 pub use v2_store::V2Cluster;
 pub(crate) use v2_store::fuzz as fuzz_snap;
 pub use wal::{EtcdEntry, EtcdLog, read_wal};
+pub use window::{LogChange, RollbackWindow, WindowEnd, close_window, finish_received_snapshot};
 
 /// Why a file of etcd cannot be used. Nothing was changed.
 #[derive(Debug, thiserror::Error)]

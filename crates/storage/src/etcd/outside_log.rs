@@ -11,10 +11,9 @@ use std::path::{Path, PathBuf};
 use super::target::unused;
 use super::wal::owner;
 use crate::backend::dir::{Identity, has_etcd_log, is_there, make_dir, names};
-use crate::backend::dir::{replace_file, sync_dir};
+use crate::backend::dir::{NOTE_FILE, replace_file, sync_dir};
 use crate::base::error::OpenError;
 
-const NOTE_FILE: &str = "taken-over-by-kelson.wal";
 const NOTE: &str = "This member runs Kelson, whose log is in the data directory.\n\
                     This file keeps etcd from starting here until it has a log again.\n";
 /// Folder in the directory to which etcd's log moves.
@@ -55,7 +54,7 @@ impl OutsideLog {
     /// The directory cannot be read or written.
     pub fn close(&self, identity: Identity) -> Result<(), OpenError> {
         if !self.is_in_use()? {
-            return self.write_note();
+            return write_note(&self.dir);
         }
         if owner(&self.dir).is_ok_and(|owner| owner == Some(identity)) {
             self.move_to(&self.next_aside()?)?;
@@ -88,25 +87,25 @@ impl OutsideLog {
         sync_dir(&from)
     }
 
-    fn write_note(&self) -> Result<(), OpenError> {
-        let note = self.dir.join(NOTE_FILE);
-        if is_there(&note)? {
-            return Ok(());
-        }
-        make_dir(&self.dir)?;
-        replace_file(&note, NOTE.as_bytes())
-    }
-
     pub(super) fn next_aside(&self) -> Result<PathBuf, OpenError> {
         unused(&self.dir, ASIDE_DIR)
     }
 
     /// Moves the oldest file first, so that etcd finds either all that it needs or no beginning.
     pub(super) fn move_to(&self, aside: &Path) -> Result<(), OpenError> {
-        self.write_note()?;
+        write_note(&self.dir)?;
         make_dir(aside)?;
         log_files(&self.dir)?.iter().try_for_each(|name| move_file(name, &self.dir, aside))
     }
+}
+
+pub(super) fn write_note(dir: &Path) -> Result<(), OpenError> {
+    let note = dir.join(NOTE_FILE);
+    if is_there(&note)? {
+        return Ok(());
+    }
+    make_dir(dir)?;
+    replace_file(&note, NOTE.as_bytes())
 }
 
 /// Undoes [`OutsideLog::move_to`], wherever it has stopped.

@@ -25,14 +25,20 @@ pub(super) struct EtcdRecord {
 impl EtcdRecord {
     /// Appends the record in the format of a log file.
     pub(super) fn frame_into(&self, file: &mut Vec<u8>) {
-        let bytes = self.encode_to_vec();
-        let padding = (8 - bytes.len() % 8) % 8;
-        let mut frame = bytes.len() as u64;
+        self.frame_after(&[], file);
+    }
+
+    /// The same, with these encoded fields before its own.
+    pub(super) fn frame_after(&self, fields: &[u8], file: &mut Vec<u8>) {
+        let len = fields.len() + self.encoded_len();
+        let padding = (8 - len % 8) % 8;
+        let mut frame = len as u64;
         if padding != 0 {
             frame |= (0x80 | padding as u64) << 56;
         }
         file.extend_from_slice(&frame.to_le_bytes());
-        file.extend_from_slice(&bytes);
+        file.extend_from_slice(fields);
+        self.encode(file).expect("a vector has room");
         file.resize(file.len() + padding, 0);
     }
 }
@@ -54,7 +60,7 @@ pub struct RaftEntry {
     pub data: Vec<u8>,
 }
 
-#[derive(Clone, PartialEq, kelson_api::Message)]
+#[derive(Clone, Copy, PartialEq, kelson_api::Message)]
 pub(super) struct HardState {
     #[prost(uint64, tag = "1")]
     pub(super) term: u64,
@@ -120,6 +126,22 @@ pub struct RaftSnapshot {
     /// Its position.
     #[prost(message, required, tag = "2")]
     pub metadata: SnapshotMetadata,
+}
+
+impl RaftSnapshot {
+    /// The name and the content of its file.
+    pub(super) fn file(&self) -> (String, Vec<u8>) {
+        let SnapshotMetadata { term, index, .. } = self.metadata;
+        let data = self.encode_to_vec();
+        let file = SnapFile { crc: crc32c::crc32c(&data), data };
+        (format!("{term:016x}-{index:016x}.snap"), file.encode_to_vec())
+    }
+
+    /// Its record in the log.
+    pub(super) fn mark(&self) -> (i64, Vec<u8>) {
+        let SnapshotMetadata { conf_state, index, term } = self.metadata.clone();
+        (SNAPSHOT, SnapshotMark { index, term, conf_state: Some(conf_state) }.encode_to_vec())
+    }
 }
 
 /// A snapshot file of etcd.

@@ -1,6 +1,7 @@
 //! The data directory of an etcd that Kelson takes over. The new member is built beside etcd's
 //! files, which stay where they are, so that etcd can still be started on them. Only when the
-//! member is about to vote or to take entries, `put_in_place` moves etcd's files aside.
+//! member is about to vote or to take entries, `put_in_place` moves etcd's files aside. With
+//! `open_window`, they stay.
 //!
 //! If `member` is a mount point or a link, everything happens inside it, because its owner wants the
 //! data on that disk.
@@ -11,11 +12,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::hand_back::{EXPORTED_FILE, finish_hand_back};
+use super::hand_back::finish_hand_back;
 use super::outside_log::{OutsideLog, log_files, move_back};
-use super::target::{ImportTarget, OLD_MEMBER_DIR, PART_DIR, is_etcd_dir, kept, unused};
+use super::target::{
+    EXPORTED_FILE, ImportTarget, OLD_MEMBER_DIR, PART_DIR, is_etcd_dir, kept, unused,
+};
+use super::window::{discard_superseded, open_window};
 use crate::backend::dir::{DataDir, has_etcd_log, is_there, names, replace_file, sync_dir};
 use crate::backend::exchange::{exchange, is_fixed};
+use crate::backend::rollback::WindowRecord;
 use crate::base::error::OpenError;
 
 /// First line of each list of etcd's files. It changes when Kelson makes another member of the same
@@ -77,6 +82,7 @@ impl Takeover {
     /// # Errors
     /// The directory cannot be made, or a process uses it.
     pub fn begin(&self, wal_dir: &Path) -> Result<ImportTarget, OpenError> {
+        discard_superseded(&self.data_dir.join("member"))?;
         let part = self.part_dir();
         let path = part.join(BEGUN_FILE);
         // Another version may make other rows of the same files.
@@ -228,6 +234,33 @@ impl Takeover {
     /// The directory cannot be read.
     pub fn is_latest_export(&self) -> Result<bool, OpenError> {
         is_there(&self.data_dir.join("member").join(EXPORTED_FILE))
+    }
+
+    /// Puts the new member beside etcd's files, and opens its rollback window. `last_index` is the end of the
+    /// log in `wal_dir`, and `now_ms` the time since 1970. The caller holds the lock of etcd's database.
+    ///
+    /// # Errors
+    /// A file cannot be written. The member is still etcd's, and the next start begins again.
+    pub fn open_window(
+        &self,
+        wal_dir: &Path,
+        last_index: u64,
+        now_ms: u64,
+    ) -> Result<(), OpenError> {
+        let member = self.data_dir.join("member");
+        let part = self.part_dir();
+        for path in [SOURCE_FILE, BEGUN_FILE].map(|name| part.join(name)) {
+            fs::remove_file(&path).map_err(|error| OpenError::io("remove", &path, error))?;
+        }
+        sync_dir(&part)?;
+        let log_dir = if wal_dir == member.join("wal") { Path::new("wal") } else { wal_dir };
+        let record = WindowRecord {
+            opened_at: last_index,
+            etcd_seen_ms: now_ms,
+            log_dir: log_dir.to_owned(),
+        };
+        open_window(&member, &part.join("member"), &record)?;
+        remove_part(&part)
     }
 
     /// Moves etcd's files aside and the new member to its final place. Nothing may be open in either

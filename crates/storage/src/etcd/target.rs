@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 
 use crate::backend::dir::{
-    DataDir, has_etcd_log, has_etcd_snap, is_there, make_dir, names, sync_dir,
+    DataDir, has_current_member, has_etcd_log, has_etcd_snap, is_there, make_dir, names, sync_dir,
 };
 use crate::base::error::OpenError;
 
@@ -17,6 +17,8 @@ use crate::base::error::OpenError;
 pub(super) const PART_DIR: &str = "import.part";
 /// Name of etcd's member directory after a takeover.
 pub(super) const OLD_MEMBER_DIR: &str = "member.etcd";
+/// Empty file in `member` that lets one takeover use the uuid in the exported log.
+pub(super) const EXPORTED_FILE: &str = "exported";
 /// How the names begin under which Kelson keeps former members beside `member`. Scripts that were
 /// written for etcd delete only `member`.
 const FORMER_MEMBERS: [&str; 3] = [OLD_MEMBER_DIR, "before-heal-", "before-rejoin-"];
@@ -155,7 +157,7 @@ fn remove_part(part_dir: &Path) -> Result<(), OpenError> {
 /// will report the error.
 pub fn is_etcd_dir(data_dir: &Path) -> bool {
     let member = data_dir.join("member");
-    matches!(is_there(&member.join("identity")), Ok(false))
+    matches!(has_current_member(&member), Ok(false))
         && (matches!(has_etcd_snap(&member), Ok(true))
             || matches!(has_etcd_log(&member.join("wal")), Ok(true)))
 }

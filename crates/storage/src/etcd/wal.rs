@@ -16,6 +16,7 @@ use super::record::{CRC, ENTRY, METADATA, SNAPSHOT, STATE};
 use super::record::{EtcdRecord, HardState, Metadata, RaftEntry, SnapshotMark, file_of};
 use super::requests::{EtcdPayload, RequestTranslator, entries_of};
 use crate::backend::dir::Identity;
+use crate::backend::rollback::parse_log_name;
 use crate::base::types::LogId;
 
 /// Length of the frame header, which contains the length of the record.
@@ -107,6 +108,46 @@ pub(super) fn owner(dir: &Path) -> Result<Option<Identity>, EtcdFileError> {
     Ok(Some(Identity { cluster_id: reader.log.cluster_id, member_id: reader.log.member_id }))
 }
 
+/// What a writer has to know of the last file of a log.
+#[derive(Default)]
+pub(super) struct LogEnd {
+    pub(super) path: PathBuf,
+    pub(super) sequence: u64,
+    /// The end of its last whole record.
+    pub(super) offset: u64,
+    pub(super) crc: u32,
+    /// etcd demands the same bytes in each file.
+    pub(super) metadata: Vec<u8>,
+    /// Zeros if this file has none.
+    pub(super) state: HardState,
+    /// The index of its last snapshot; 0 = it has none.
+    pub(super) snapshot: u64,
+}
+
+/// Reads the last file of the log in a directory.
+pub(super) fn end(dir: &Path) -> Result<LogEnd, EtcdFileError> {
+    let (sequence, path) = files(dir)?.pop_last().expect("a log has a file");
+    let file = File::open(&path).map_err(|error| EtcdFileError::io("open", &path, error))?;
+    let len = file.metadata().map_err(|error| EtcdFileError::io("read", &path, error))?.len();
+    let mut input = BufReader::with_capacity(1 << 18, file);
+    let mut reader = EtcdLogReader::default();
+    let mut end = LogEnd { path: path.clone(), sequence, ..LogEnd::default() };
+    while let Some(framed) = reader.record(&path, &mut input, &mut end.offset, len, true)? {
+        match framed.record.kind {
+            ENTRY => continue,
+            METADATA => end.metadata.clone_from(&framed.record.data),
+            _ => {}
+        }
+        reader.take(&path, framed)?;
+    }
+    if !reader.has_metadata {
+        return Err(EtcdFileError::damaged(&path, 0, "the file does not say whose it is"));
+    }
+    let EtcdLog { term, vote, commit, snapshots, .. } = reader.log;
+    let snapshot = snapshots.last().map_or(0, |at| at.index);
+    Ok(LogEnd { crc: reader.crc, state: HardState { term, vote, commit }, snapshot, ..end })
+}
+
 /// Log files by number. Fails if a number is missing.
 fn files(dir: &Path) -> Result<BTreeMap<u64, PathBuf>, EtcdFileError> {
     let entries = fs::read_dir(dir).map_err(|error| EtcdFileError::io("read", dir, error))?;
@@ -114,12 +155,7 @@ fn files(dir: &Path) -> Result<BTreeMap<u64, PathBuf>, EtcdFileError> {
     for entry in entries {
         let entry = entry.map_err(|error| EtcdFileError::io("read", dir, error))?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let stem = name.strip_suffix(".wal").and_then(|stem| stem.split_once('-'));
-        let number = stem.and_then(|(number, index)| {
-            u64::from_str_radix(index, 16).ok()?;
-            u64::from_str_radix(number, 16).ok()
-        });
-        if let Some(number) = number {
+        if let Some((number, _)) = parse_log_name(&name) {
             files.insert(number, entry.path());
         }
     }
@@ -277,12 +313,12 @@ impl EtcdLogReader {
         Ok(())
     }
 
-    /// A snapshot later than the last entry replaces all entries.
+    /// A snapshot with a higher index or term than the last entry replaces all entries.
     fn snapshot(&mut self, at: LogId) {
         if at.index == self.position && at.index > 0 {
             self.log.at_position = Some(at);
         }
-        if at.index > self.log.last.index {
+        if at.index > self.log.last.index || at.term > self.log.last.term {
             self.log.last = at;
             self.truncate_entries(0);
             self.log.applied_to_cluster.clear();

@@ -19,7 +19,9 @@ use super::state::{RequestError, State};
 use super::txn::{self, TxnTarget};
 use super::write::CommandWriter;
 use crate::base::failpoint;
-use crate::base::types::{Delta, Fatal, LeaseRow, MetaChange, Outcome, Reply};
+use crate::base::types::{
+    Delta, Fatal, LeaseRow, MetaChange, Outcome, Reply, WINDOW_END, WINDOW_END_MARK,
+};
 
 /// Longest TTL of a lease. Unit: seconds.
 pub(crate) const TTL_MAX: i64 = 9_000_000_000;
@@ -180,6 +182,11 @@ fn revoke(writer: &mut CommandWriter<'_>, id: i64) -> Result<Reply, RequestError
 
 /// Records remaining TTLs. Leases that no longer exist are ignored.
 fn checkpoint(writer: &mut CommandWriter<'_>, request: &LeaseCheckpointRequest) -> Reply {
+    if request.checkpoints == [WINDOW_END] {
+        let index = bytes::Bytes::copy_from_slice(&writer.delta.id.index.to_be_bytes());
+        writer.state.cluster.write().uuids.insert(WINDOW_END_MARK, index.clone());
+        writer.delta.meta.push(MetaChange::MemberUuid(WINDOW_END_MARK, index));
+    }
     let mut leases = writer.state.leases.write();
     for point in &request.checkpoints {
         if let Some(mut row) = leases.get(point.id) {

@@ -9,6 +9,7 @@
 //! Modules:
 //! - `memory` holds the newest entries and the file positions of all others.
 //! - `writer` owns the active segment, and `spare` prepares the next one.
+//! - `copy` syncs a second log beside this one.
 //! - `recovery` reads all segments when the log is opened.
 //! - `record` and `segment` encode and decode the format of docs/internals/STORAGE_FORMAT.md.
 //! - `dump` prints the records for people and tools.
@@ -20,6 +21,7 @@
 //! - Indexes begin at 1 and have no gap above the purge mark. Terms never decrease.
 //! - The file name of a segment becomes durable only after its header, the vote and the purge mark.
 
+mod copy;
 mod disk;
 mod dump;
 mod durable;
@@ -37,13 +39,14 @@ mod writer;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+pub use copy::LogCopy;
 pub use disk::{Disk, LogFile, RealDisk};
 pub use dump::{DumpedRecord, dump};
 pub use durable::{DurableIndex, DurableIndexPublisher};
@@ -54,6 +57,7 @@ pub use verify::{LogSummary, verify};
 
 use crate::base::times::DurationHistogram;
 use crate::base::types::LogId;
+use copy::CopySyncer;
 use memory::Memory;
 use record::{RECORD_HEADER, record_bytes};
 use spare::Spares;
@@ -308,6 +312,7 @@ struct LogShared {
     publisher: DurableIndexPublisher,
     spares: Spares,
     counters: LogCounters,
+    copy: OnceLock<CopySyncer>,
 }
 
 /// Handle of an open log. Clones share the log, and dropping the last one shuts it down.
@@ -360,6 +365,7 @@ impl Log {
             publisher,
             spares,
             counters: LogCounters::default(),
+            copy: OnceLock::new(),
         });
         let (sender, receiver) = channel();
         let vote = recovered.vote.clone();
@@ -374,6 +380,23 @@ impl Log {
         let vote = recovered.vote;
         let committed_hint = recovered.committed;
         Ok(OpenedLog { log, vote, purged, last, committed_hint })
+    }
+
+    /// Makes each later operation wait for this copy, too. Call it at most once.
+    ///
+    /// # Errors
+    /// Its thread cannot be started.
+    pub fn keep_copy(&self, copy: Arc<dyn LogCopy>) -> Result<(), LogError> {
+        let shared = &self.0.shared;
+        let syncer = CopySyncer::start(copy);
+        let failed = |error| LogError::io("start a thread for", &shared.options.dir, error);
+        assert!(shared.copy.set(syncer.map_err(failed)?).is_ok(), "a log has one copy");
+        Ok(())
+    }
+
+    /// Whether operations wait for a copy.
+    pub fn has_copy(&self) -> bool {
+        self.0.shared.copy.get().is_some_and(|syncer| syncer.copy.is_kept())
     }
 
     /// Appends entries. They are readable when this returns. `done` is called after their

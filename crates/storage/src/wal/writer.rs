@@ -267,6 +267,8 @@ impl LogWriter {
         let file = self.active.file.as_ref();
         let path = segment_path(&self.shared.options.dir, self.active.header.sequence);
         failpoint::hit_in_save("raftBeforeSave");
+        let copy = self.shared.copy.get().filter(|syncer| syncer.copy.is_kept());
+        copy.inspect(|copy| copy.begin());
         let start = Instant::now();
         or_abort("write", &path, write_all(file, &self.buffer, self.active.position));
         self.shared.counters.writes.add(start.elapsed());
@@ -279,6 +281,7 @@ impl LogWriter {
                 tracing::warn!(?took, "expected-duration" = ?SLOW_SYNC, "slow fdatasync");
             }
         }
+        copy.inspect(|copy| copy.wait());
         failpoint::hit_in_save("raftAfterSave");
         self.shared.counters.wrote(self.records, bytes);
         self.active.position += bytes as u64;

@@ -1,0 +1,133 @@
+//! Tells whose files count in a directory that has both etcd's and Kelson's, as it does in a rollback window.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use crate::base::error::OpenError;
+
+/// The file in `member` with the [`WindowRecord`].
+pub(crate) const RECORD_FILE: &str = "rollback-window";
+/// Kelson's log while `wal` is etcd's, which would delete other files there.
+pub(crate) const KELSON_LOG_DIR: &str = "wal.kelson";
+/// Each record that Kelson writes to etcd's log begins with this field, which etcd ignores.
+pub(crate) const KELSON_FIELD: [u8; 3] = [0xc0, 0x3e, 0x01];
+
+const ADVICE: &str = "repair this; or, only if etcd has not run here since Kelson has, delete the file \
+                      `member/rollback-window`, which gives up the rollback";
+
+/// What a member keeps about its rollback window.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct WindowRecord {
+    /// The last entry of etcd's log at the takeover.
+    pub(crate) opened_at: u64,
+    /// When this member last knew of a running etcd. Unit: milliseconds since 1970.
+    pub(crate) etcd_seen_ms: u64,
+    /// The directory of etcd's log, relative to `member` unless it comes from `--wal-dir`.
+    pub(crate) log_dir: PathBuf,
+}
+
+impl WindowRecord {
+    pub(crate) fn read(member_dir: &Path) -> Result<Option<Self>, OpenError> {
+        let path = member_dir.join(RECORD_FILE);
+        let bytes = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            read => read.map_err(|error| OpenError::unread("read", &path, error))?,
+        };
+        let reason = "it is no record of a rollback window".to_owned();
+        Self::decode(&bytes).map(Some).ok_or(OpenError::Damaged { path, reason, advice: ADVICE })
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut lines = bytes.splitn(3, |byte| *byte == b'\n');
+        let mut field = |name: &str| lines.next()?.strip_prefix(name.as_bytes());
+        let number = |text: &[u8]| str::from_utf8(text).ok()?.parse().ok();
+        Some(Self {
+            opened_at: number(field("opened-at ")?)?,
+            etcd_seen_ms: number(field("etcd-seen-ms ")?)?,
+            log_dir: OsStr::from_bytes(field("log ")?.strip_suffix(b"\n")?).into(),
+        })
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let Self { opened_at, etcd_seen_ms, log_dir } = self;
+        let numbers = format!("opened-at {opened_at}\netcd-seen-ms {etcd_seen_ms}\nlog ");
+        [numbers.as_bytes(), log_dir.as_os_str().as_bytes(), b"\n"].concat()
+    }
+}
+
+/// The directory of Kelson's log in the directory `member`.
+#[must_use]
+pub fn log_dir(member_dir: &Path) -> PathBuf {
+    let beside = member_dir.join(KELSON_LOG_DIR);
+    // If the system cannot tell, reading the log reports that.
+    if beside.try_exists().unwrap_or(true) { beside } else { member_dir.join("wal") }
+}
+
+/// The sequence number and the index in the name of a file of etcd's log.
+pub(crate) fn parse_log_name(name: &str) -> Option<(u64, u64)> {
+    let (sequence, index) = name.strip_suffix(".wal")?.split_once('-')?;
+    Some((u64::from_str_radix(sequence, 16).ok()?, u64::from_str_radix(index, 16).ok()?))
+}
+
+/// Whether etcd has promised anything that Kelson's files lack. Kelson begins a new file of etcd's log at each
+/// start, so any record of etcd in the last file is newer.
+pub(crate) fn has_etcd_written(member_dir: &Path) -> Result<bool, OpenError> {
+    let Some(record) = WindowRecord::read(member_dir)? else { return Ok(false) };
+    let dir = member_dir.join(record.log_dir);
+    let scan = || {
+        let names = fs::read_dir(&dir)?.map(|entry| Ok(entry?.file_name()));
+        let names = names.collect::<io::Result<Vec<_>>>()?;
+        let logs = names.iter().filter(|name| name.to_str().and_then(parse_log_name).is_some());
+        let last = logs.max().ok_or_else(|| io::Error::other("it holds no log file"))?;
+        has_record_of_etcd(File::open(dir.join(last))?)
+    };
+    match scan() {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            Err(OpenError::unread("read", &dir, error))
+        }
+        scanned => scanned.map_err(|error| OpenError::Damaged {
+            path: dir.clone(),
+            reason: format!("etcd's log cannot tell whether etcd has run: {error}"),
+            advice: ADVICE,
+        }),
+    }
+}
+
+fn has_record_of_etcd(file: File) -> io::Result<bool> {
+    let mut input = BufReader::with_capacity(1 << 18, file);
+    loop {
+        let mut head = [0; 9];
+        match input.read_exact(&mut head) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
+            read => read?,
+        }
+        let [frame @ .., first] = head;
+        let frame = u64::from_le_bytes(frame);
+        // Zeros were never written, by either program.
+        if frame == 0 || first == 0 {
+            return Ok(false);
+        }
+        if first != KELSON_FIELD[0] {
+            return Ok(true);
+        }
+        let len = (frame & 0x00ff_ffff_ffff_ffff).next_multiple_of(8);
+        input.seek_relative(len.max(1).cast_signed() - 1)?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_has_these_bytes_and_no_part_of_them_is_one() {
+        let bytes = b"opened-at 17\netcd-seen-ms 1799000000000\nlog /mnt/etcd log\n";
+        let record = WindowRecord::decode(bytes).expect("decodes");
+        assert_eq!((record.opened_at, record.log_dir.to_str()), (17, Some("/mnt/etcd log")));
+        assert_eq!(record.encode(), bytes);
+        assert!((0..bytes.len()).all(|len| WindowRecord::decode(&bytes[..len]).is_none()));
+    }
+}
