@@ -6,6 +6,7 @@
 //! - `core`: what everything else uses: openraft's types, their encoding, settings, errors.
 //! - `admission`: the rule that keeps out members that lost data, and former incarnations.
 //! - `peers`: the other members: their URLs, their identities and the connections to them.
+//! - `rollback`: keeps etcd's files current during the rollback window.
 //! - `storage`: openraft's log and state machine, the callers that wait for them, the status.
 //! - `snapshot`: sends and receives the whole state, and purges the log that it replaces.
 //! - `requests`: passes writes and linearizable reads to the leader.
@@ -34,6 +35,7 @@ mod node;
 mod offline;
 mod peers;
 mod requests;
+mod rollback;
 mod snapshot;
 mod storage;
 mod transport;
@@ -70,6 +72,7 @@ pub use peers::admit::disputed_revision;
 pub use peers::link::PeerCounters;
 pub use peers::route::Route;
 pub use peers::{Credentials, PeerChannel};
+pub use rollback::RollbackSettings;
 pub use snapshot::pace::Pace;
 pub use storage::last_request::last_request;
 pub use storage::status::{NodeCounters, Status};

@@ -10,7 +10,7 @@ use kelson_api::command::{Batch, Command, MembersChange};
 use kelson_api::etcdserverpb::Member;
 use kelson_api::order::IntoMap;
 use kelson_api::peer::change_members_request::Change;
-use kelson_storage::etcd::{ConfChange, ConfChangeKind, EtcdPayload, RaftEntry};
+use kelson_storage::etcd::{ConfChange, ConfChangeKind, EtcdPayload, RaftEntry, SnapshotMetadata};
 
 use crate::core::types::{Commands, Entry, Membership, Payload, Peer, storage_log_id};
 
@@ -41,6 +41,13 @@ pub(crate) fn for_etcd(entry: &Entry) -> Option<RaftEntry> {
 pub(crate) fn with_original(batch: &[u8], original: Option<RaftEntry>) -> Commands {
     let entry = original.map(|entry| RaftEntry { term: 0, index: 0, ..entry });
     Commands([batch, &Original { entry }.encode_to_vec()].concat().into())
+}
+
+/// Whether etcd would count the voters that openraft counts.
+pub(crate) fn fits(metadata: &SnapshotMetadata, membership: &Membership) -> bool {
+    let mut voters = metadata.conf_state.voters.clone();
+    voters.sort_unstable();
+    matches!(&membership.get_joint_config()[..], [ours] if ours.iter().eq(&voters))
 }
 
 /// A change of members in etcd's form.

@@ -134,7 +134,7 @@ impl Campaign {
             follows && self.has_lease() && streams.open == 0 && !streams.is_proxied
         };
         // etcd's voters keep their lease.
-        if !is_suspect() || self.peers.programs().is_mixed() {
+        if !is_suspect() || self.peers.has_etcd() {
             return false;
         }
         let dialed =

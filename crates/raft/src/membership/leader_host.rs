@@ -103,7 +103,7 @@ impl LeaderHost {
         let Campaign { progress, signals, peers, election_timeout, .. } = &self.campaign;
         let heard = progress.heard_within(*election_timeout)?;
         let is_proxied = signals.streams.lock().get(&heard.leader).is_none_or(|it| it.is_proxied);
-        (!is_proxied && !peers.programs().is_mixed()).then_some(heard)
+        (!is_proxied && !peers.has_etcd()).then_some(heard)
     }
 
     fn is_outdated(&self, host: &Host) -> bool {

@@ -23,6 +23,7 @@ use kelson_api::command::command::Op;
 use kelson_api::order::IntoMap;
 use kelson_api::peer::donor_server::DonorServer;
 use kelson_api::peer::repair_server::RepairServer;
+use kelson_storage::etcd::RollbackWindow;
 use kelson_storage::log::Log;
 use kelson_storage::{DataDir, Identity, Outcome, Reader};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -54,6 +55,7 @@ use crate::requests::forward::Forwarder;
 use crate::requests::proposer::{Proposer, Urgency};
 use crate::requests::read_index::LeadershipCheck;
 use crate::requests::reads::ReadBarriers;
+use crate::rollback::RollbackSettings;
 use crate::snapshot::Transfers;
 use crate::snapshot::donor::DonorService;
 use crate::snapshot::purge::Retention;
@@ -105,6 +107,8 @@ struct Inner {
     storage_uuid: [u8; 16],
     /// Only while the data still belong to etcd.
     waiting: Option<Waiting>,
+    /// The rollback window that the member had at its start, and the task that keeps it.
+    rollback: Option<(Arc<RollbackWindow>, JoinHandle<()>)>,
     /// Holds the lock on the data directory. The `consensus_watch` task holds another reference.
     data_dir: Mutex<Option<Arc<DataDir>>>,
 }
@@ -119,20 +123,29 @@ impl Node {
     ///
     /// The member runs until [`Node::shutdown`]. Dropping all handles does not stop it.
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
-        Self::start_boxed(config, DataDir::open)
+        Self::start_boxed(config, DataDir::open, RollbackSettings::default())
     }
 
     /// The same with [`DataDir::open_pinned`], for a process that runs one member.
     pub fn start_pinned(
         config: NodeConfig,
     ) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
-        Self::start_boxed(config, DataDir::open_pinned)
+        Self::start_with_rollback(config, RollbackSettings::default())
+    }
+
+    /// The same with settings for a rollback window. The other two keep none.
+    pub fn start_with_rollback(
+        config: NodeConfig,
+        rollback: RollbackSettings,
+    ) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
+        Self::start_boxed(config, DataDir::open_pinned, rollback)
     }
 
     #[inline(never)]
     fn start_boxed(
         config: NodeConfig,
         open_dir: start::OpenDir,
+        rollback: RollbackSettings,
     ) -> BoxFuture<'static, Result<(Node, Reader), StartError>> {
         // The body of an `async fn` would be compiled in each caller's crate, and openraft with it.
         Box::pin(async move {
@@ -140,7 +153,7 @@ impl Node {
                 config.simulated.is_none().then(|| kelson_storage::volume_bytes(&config.data_dir));
             let retention = Retention::keeping(config.snapshot_catchup_entries);
             let retention = retention.on_volume(volume.unwrap_or(u64::MAX));
-            Self::start_with(config, retention, open_dir).await
+            Self::start_with(config, retention, open_dir, rollback).await
         })
     }
 
@@ -453,6 +466,11 @@ impl Node {
         &self.inner.log
     }
 
+    /// The rollback window, if the member had one at its start.
+    pub fn rollback_window(&self) -> Option<&Arc<RollbackWindow>> {
+        self.inner.rollback.as_ref().map(|(window, _)| window)
+    }
+
     /// Whether any member may run etcd, see [`Node::may_run_etcd`].
     pub fn is_mixed(&self) -> bool {
         self.inner.peers.programs().is_mixed()
@@ -502,6 +520,10 @@ impl Node {
             tracing::warn!(%error, "consensus did not stop cleanly");
         }
         close(&inner.store, &inner.log).await;
+        if let Some((window, keeping)) = &inner.rollback {
+            keeping.abort();
+            window.release();
+        }
         let consensus_watch = inner.consensus_watch.lock().take();
         if let Some(Err(error)) = futures::future::OptionFuture::from(consensus_watch).await {
             tracing::warn!(%error, "the task that watches consensus failed");

@@ -38,6 +38,7 @@ use crate::requests::forward::Forwarder;
 use crate::requests::proposer::{Proposer, ProposerLimits, first_request_id};
 use crate::requests::read_index::LeadershipCheck;
 use crate::requests::reads::ReadBarriers;
+use crate::rollback::Rollback;
 use crate::snapshot::Transfers;
 use crate::snapshot::purge::{self, Retention};
 use crate::storage::log_store::LogStore;
@@ -56,9 +57,11 @@ pub(super) async fn start(
     retention: Retention,
     first_start: Option<FirstStart>,
     waiting: Option<Waiting>,
+    rollback: Option<Arc<Rollback>>,
 ) -> Result<Inner, StartError> {
     let base = Base::new(files, config, first_start);
-    let consensus = base.start_consensus(openraft_config, waiting.as_ref()).await?;
+    let consensus =
+        base.start_consensus(openraft_config, waiting.as_ref(), rollback.clone()).await?;
     let requests = base.start_requests(&consensus);
     let (membership_changer, leadership_transfer) = base.start_changes(&consensus, &requests);
     let etcd_peers = base.start_etcd_peers(&consensus, &requests, &membership_changer);
@@ -102,6 +105,7 @@ pub(super) async fn start(
         member_id: base.identity.member_id,
         storage_uuid: base.data_dir.storage_uuid(),
         waiting,
+        rollback: rollback.map(|it| (Arc::clone(&it.window), tokio::spawn(it.keep().boxed()))),
         data_dir: Mutex::new(Some(base.data_dir)),
     })
 }
@@ -196,11 +200,14 @@ impl<'a> Base<'a> {
         &self,
         openraft_config: openraft::Config,
         waiting: Option<&Waiting>,
+        rollback: Option<Arc<Rollback>>,
     ) -> Result<Consensus, StartError> {
         let Self { config, log, progress, .. } = self;
         let hook = config.simulated.as_ref().map(|simulated| simulated.completion_hook.clone());
         let hold = waiting.map(|waiting| Arc::clone(&waiting.hold));
-        let log_store = LogStore::new(log.clone(), Some(self.vote), progress.clone(), hook, hold);
+        let mut log_store =
+            LogStore::new(log.clone(), Some(self.vote), progress.clone(), hook, hold);
+        log_store.rollback = rollback;
         let (network, state_machine) = (self.network(), self.state_machine(&log_store));
         let vote_requests = Arc::clone(&network.vote_requests);
         let (own, settings) = (self.identity.member_id, Arc::new(openraft_config));

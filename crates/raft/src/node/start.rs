@@ -17,6 +17,7 @@ use crate::membership::sole_voter;
 use crate::offline::open::{OpenedFiles, OwnLog, join_files, open_log, open_state, run_blocking};
 use crate::offline::takeover::{self, PendingTakeover};
 use crate::requests::read_index;
+use crate::rollback::{Rollback, RollbackSettings};
 use crate::snapshot::purge::Retention;
 
 pub(super) type OpenDir = fn(&Path) -> Result<DataDir, OpenError>;
@@ -26,17 +27,28 @@ impl Node {
         mut config: NodeConfig,
         retention: Retention,
         open_dir: OpenDir,
+        rollback: RollbackSettings,
     ) -> Result<(Node, Reader), StartError> {
         let openraft_config = config.openraft_config()?;
-        let takeover = take_over_etcd(&config).await?;
+        let takeover = take_over_etcd(&config, rollback.is_enabled).await?;
         if let Some(takeover) = &takeover {
             config.data_dir = takeover.data_dir();
         }
         let (files, first_start) = open(&config, open_dir, takeover.is_none()).await?;
+        let (files, rollback) =
+            resume_rollback(files, &config, rollback, takeover.is_none()).await?;
         let reader = files.reader.clone();
         let waiting = takeover.map(|takeover| Waiting::new(takeover, &config));
-        let inner =
-            parts::start(files, &config, openraft_config, retention, first_start, waiting).await?;
+        let inner = parts::start(
+            files,
+            &config,
+            openraft_config,
+            retention,
+            first_start,
+            waiting,
+            rollback,
+        )
+        .await?;
         let node = Node { inner: Arc::new(inner) };
         let resumed = tokio::select! {
             biased;
@@ -54,7 +66,10 @@ impl Node {
 
 /// Takes over the data directory if it belongs to etcd. Returns the takeover if it has to wait for the
 /// other members.
-async fn take_over_etcd(config: &NodeConfig) -> Result<Option<PendingTakeover>, StartError> {
+async fn take_over_etcd(
+    config: &NodeConfig,
+    wants_window: bool,
+) -> Result<Option<PendingTakeover>, StartError> {
     let (is_simulated, own) = (config.simulated.is_some(), config.clone());
     let found = run_blocking(is_simulated, move || Ok(takeover::find(&own)?)).await?;
     let Some(files) = found else { return Ok(None) };
@@ -62,7 +77,33 @@ async fn take_over_etcd(config: &NodeConfig) -> Result<Option<PendingTakeover>, 
         files.view.confirm(&config.connect).await.map_err(TakeoverError::Refused)?;
     }
     let own = config.clone();
-    run_blocking(is_simulated, move || Ok(takeover::take_over(files, &own)?)).await
+    run_blocking(is_simulated, move || Ok(takeover::take_over(files, &own, wants_window)?)).await
+}
+
+/// Goes on with the rollback window. Without one, keeps etcd from starting in the member's place.
+async fn resume_rollback(
+    files: OpenedFiles,
+    config: &NodeConfig,
+    settings: RollbackSettings,
+    is_in_place: bool,
+) -> Result<(OpenedFiles, Option<Arc<Rollback>>), StartError> {
+    if !is_in_place {
+        return Ok((files, None));
+    }
+    let config = config.clone();
+    run_blocking(config.simulated.is_some(), move || {
+        let OpenedFiles { data_dir, log, reader, vote, .. } = &files;
+        let rollback =
+            Rollback::resume(data_dir, log, reader, vote, settings, !config.unsafe_no_fsync)?;
+        if rollback.is_none() {
+            if let Err(error) = data_dir.write_placeholder() {
+                tracing::warn!(%error, "installers may take this member's volume for an empty one");
+            }
+            takeover::keep_etcd_out(&config, files.identity);
+        }
+        Ok((files, rollback))
+    })
+    .await
 }
 
 /// Opens the files. An empty directory first gets its identity, from the flags or the other members.
@@ -86,16 +127,7 @@ async fn open(
     let may_repair = is_in_place && !config.force_new_cluster;
     let state = open_or_repair_state(config, &mut log, may_repair).await.map_err(for_member)?;
     let own = config.clone();
-    let files = run_blocking(is_simulated, move || {
-        let files = join_files(&own, log, state)?;
-        if is_in_place {
-            if let Err(error) = files.data_dir.write_placeholder() {
-                tracing::warn!(%error, "installers may take this member's volume for an empty one");
-            }
-            takeover::keep_etcd_out(&own, files.identity);
-        }
-        Ok(files)
-    });
+    let files = run_blocking(is_simulated, move || join_files(&own, log, state));
     let files = files.await.map_err(for_member)?;
     if let Err(error) = check_recovery(&files) {
         close(&Arc::new(Some(files.store).into()), &files.log).await;

@@ -22,7 +22,7 @@ pub struct CheckReport {
 }
 
 /// The names that Kelson uses in a member's directory.
-const KNOWN_NAMES: [&str; 12] = [
+const KNOWN_NAMES: [&str; 14] = [
     "lock",
     "identity",
     "wal",
@@ -35,6 +35,8 @@ const KNOWN_NAMES: [&str; 12] = [
     "snap",
     "began-empty",
     "recovering",
+    "rollback-window",
+    "wal.kelson",
 ];
 
 /// Advice for a member whose files contradict each other.
@@ -91,7 +93,7 @@ pub(crate) fn examine_member(data_dir: &Path) -> Result<Findings, OpenError> {
         report.problems.push(StartError::fenced(own, fence).to_string());
     }
     report_unknown_files(&member_dir, &mut report);
-    let wal_dir = member_dir.join("wal");
+    let wal_dir = kelson_storage::log_dir(&member_dir);
     let options = match &dir {
         Some(dir) => LogOptions::new(&wal_dir, dir.storage_uuid()),
         // A damaged identity must not hide damage of the log.

@@ -63,7 +63,7 @@ pub fn decode_log(
     on_record: &mut dyn FnMut(DecodedRecord),
 ) -> Result<(), DumpError> {
     let mut first_error = None;
-    dump(&data_dir.join("member").join("wal"), &mut |dumped| {
+    dump(&kelson_storage::log_dir(&data_dir.join("member")), &mut |dumped| {
         if first_error.is_none() {
             match decode_record(dumped) {
                 Ok(record) => on_record(record),

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use kelson_api::etcdserverpb::Member;
 use kelson_storage::etcd::{
     Database, EtcdFileError, EtcdVersion, HandedBack, NewClusterSpec, Note, QuotaNeed, QuotaRule,
-    RaftEntry, SnapshotMetadata, Takeover, finish_hand_back, prepare_hand_back,
+    RaftEntry, Takeover, finish_hand_back, prepare_hand_back,
 };
 use kelson_storage::log::Log;
 use kelson_storage::offline::StoppedMember;
@@ -19,8 +19,8 @@ use kelson_storage::{Addresses, DataDir, Identity, OpenError, Reader};
 use crate::core::codec;
 use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
-use crate::core::etcd_entry::for_etcd;
-use crate::core::types::{Membership, Payload};
+use crate::core::etcd_entry::{fits, for_etcd};
+use crate::core::types::Payload;
 use crate::offline::open::{OpenedFiles, open_files};
 use crate::peers::moved::{counting, unwritten};
 
@@ -221,20 +221,21 @@ pub fn migrated_release(data_dir: &Path) -> Result<Option<String>, ExportError> 
 /// # Errors
 /// As there, or the answer cannot be written.
 pub fn keep_migrated_release(data_dir: &Path) -> Result<Option<String>, ExportError> {
-    let path = data_dir.join(RELEASE_FILE);
     let release = migrated_release(data_dir)?;
-    if let Some(release) = &release
-        && fs::read_to_string(&path).ok().as_ref() != Some(release)
-    {
-        let file =
-            fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
-        let written = file
-            .and_then(|mut file| file.write_all(release.as_bytes()).and_then(|()| file.sync_all()));
-        written.map_err(|error| {
-            ExportError::Refused(format!("cannot write {}: {error}", path.display()))
-        })?;
-    }
+    release.iter().try_for_each(|release| keep_release(data_dir, release))?;
     Ok(release)
+}
+
+pub(super) fn keep_release(data_dir: &Path, release: &str) -> Result<(), ExportError> {
+    let path = data_dir.join(RELEASE_FILE);
+    if fs::read_to_string(&path).is_ok_and(|kept| kept == release) {
+        return Ok(());
+    }
+    let file = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
+    let written =
+        file.and_then(|mut file| file.write_all(release.as_bytes()).and_then(|()| file.sync_all()));
+    written
+        .map_err(|error| ExportError::Refused(format!("cannot write {}: {error}", path.display())))
 }
 
 /// Everything that etcd has to know.
@@ -299,11 +300,4 @@ fn entries_after(log: &Log, index: u64) -> Result<Vec<RaftEntry>, ExportError> {
             entries.push(for_etcd(&entry).filter(|_| changes <= 1).ok_or_else(refused)?);
         }
     }
-}
-
-/// Whether etcd would count the voters that openraft counts.
-pub(crate) fn fits(metadata: &SnapshotMetadata, membership: &Membership) -> bool {
-    let mut voters = metadata.conf_state.voters.clone();
-    voters.sort_unstable();
-    matches!(&membership.get_joint_config()[..], [ours] if ours.iter().eq(&voters))
 }

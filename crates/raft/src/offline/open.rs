@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use kelson_storage::etcd::close_window;
 use kelson_storage::log::{Log, LogOptions};
 use kelson_storage::{Addresses, DataDir, Identity, LogId, Reader, Store};
 
@@ -74,6 +75,9 @@ pub(crate) fn open_log(
     };
     if let Some(fence) = data_dir.fence(identity.member_id)?.filter(|_| !config.force_new_cluster) {
         return Err(StartError::fenced(identity.member_id, fence));
+    }
+    if config.force_new_cluster {
+        close_window(data_dir.member_dir())?;
     }
     let volume_bytes = match config.simulated {
         Some(_) => u64::MAX,

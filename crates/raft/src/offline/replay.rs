@@ -21,9 +21,10 @@ pub fn replay_into(data_dir: &Path, copy: &Path) -> Result<(), ExportError> {
     };
     let (source, member) = (DataDir::open_existing(data_dir)?, copy.join("member"));
     fs::create_dir_all(&member).map_err(failed)?;
-    for name in ["identity", "wal", "state"] {
+    for name in ["identity", "state"] {
         copy_tree(&source.member_dir().join(name), &member.join(name)).map_err(failed)?;
     }
+    copy_tree(&source.wal_dir(), &member.join("wal")).map_err(failed)?;
     let opened = Log::open(LogOptions::new(member.join("wal"), source.storage_uuid()))
         .map_err(StartError::from)?;
     let options =

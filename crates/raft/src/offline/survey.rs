@@ -74,7 +74,7 @@ pub fn survey(data_dir: &Path) -> Result<Survey, OpenError> {
     if log.is_some() {
         let applied = state.as_ref().map_or(0, |state| state.applied.index);
         // A damaged log is reported by the check above.
-        let _damage = dump(&data_dir.join("member").join("wal"), &mut |record| {
+        let _damage = dump(&kelson_storage::log_dir(&data_dir.join("member")), &mut |record| {
             contents.add(record, applied);
         });
     }

@@ -7,16 +7,16 @@
 //! be taken over one after the other. As after a restart, they then agree on which entries are
 //! committed.
 //!
-//! Until the member has to write a vote or an entry, etcd's files stay in place:
-//! an operator who goes back to etcd gets the old member, with everything that etcd acknowledged.
+//! With a rollback window, etcd's files stay in place. Without one, they stay until the member has to
+//! write a vote or an entry, so that an operator who goes back to etcd gets the old member.
 //! Before the first vote or entry, the node ends, and its next start moves etcd's files aside.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use kelson_storage::etcd::{
     ConfChangeKind, Database, DatabaseMetadata, EtcdEntry, EtcdLog, EtcdPayload, ImportPlan,
-    Imported, OutsideLog, Takeover, import, read_wal,
+    Imported, OutsideLog, Release, Takeover, finish_received_snapshot, import, read_wal,
 };
 use kelson_storage::{DataDir, Identity, LogId, OpenError, log};
 use parking_lot::Mutex;
@@ -28,6 +28,7 @@ use crate::core::error::TakeoverError;
 use crate::core::etcd_entry::MembersAt;
 use crate::core::types::{Entry, Vote, raft_log_id};
 use crate::membership::confirm::View;
+use crate::offline::export::keep_release;
 use crate::offline::roster::{self, Roster};
 use crate::offline::seed;
 
@@ -97,6 +98,7 @@ pub(crate) fn keep_etcd_out(config: &NodeConfig, identity: Identity) {
 pub(crate) fn take_over(
     mut files: EtcdFiles,
     config: &NodeConfig,
+    wants_window: bool,
 ) -> Result<Option<PendingTakeover>, TakeoverError> {
     let report = &config.start_report;
     let begun = Instant::now();
@@ -126,6 +128,13 @@ pub(crate) fn take_over(
             took = ?begun.elapsed(),
             "took over the data of etcd"
         ),
+    }
+    let release = files.plan.cluster_version.as_deref().and_then(Release::of);
+    if let Some(release) = release.filter(|release| release.is_peer())
+        && wants_window
+        && !config.force_new_cluster
+    {
+        return files.open_window(config, release).map(|()| None);
     }
     let EtcdFiles { takeover, database, view, .. } = files;
     if !config.force_new_cluster && !takeover.is_allowed()? && view.members.len() > 1 {
@@ -192,6 +201,7 @@ pub(crate) struct EtcdFiles {
     storage_uuid: Option<[u8; 16]>,
     /// The last entry that etcd knew to be committed.
     commit: LogId,
+    last_index: u64,
     /// The log after the database.
     entries: Vec<log::Entry>,
     pub(crate) view: View,
@@ -206,6 +216,7 @@ impl EtcdFiles {
         database.check_release()?;
         let outside = wal_dir.and_then(|wal_dir| OutsideLog::at(data_dir, wal_dir));
         let wal_dir = takeover.log_dir(outside.as_ref())?;
+        let database = finish_received_snapshot(database, &wal_dir)?;
         let metadata = database.metadata()?;
         let log = read_wal(&wal_dir, metadata.applied.index)?;
         let applied = applied_log_id(database.path(), &metadata, &log)?;
@@ -239,9 +250,28 @@ impl EtcdFiles {
             vote,
             storage_uuid,
             commit,
+            last_index: log.last.index,
             entries,
             view,
         }))
+    }
+
+    /// Puts the complete member beside these files.
+    fn open_window(self, config: &NodeConfig, release: Release) -> Result<(), TakeoverError> {
+        keep_release(&config.data_dir, &release.to_string())
+            .map_err(|error| TakeoverError::Refused(error.to_string()))?;
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        self.takeover.open_window(&self.wal_dir, self.last_index, now.as_millis() as u64)?;
+        tracing::info!(
+            event = "swap",
+            "member-id" = format!("{:x}", self.view.identity.member_id),
+            detail = format!(
+                "{} migrated the data of etcd, and etcd {release} can start on them again",
+                config.name
+            ),
+            "opened the rollback window"
+        );
+        Ok(())
     }
 
     /// Makes the new member beside etcd's files, or goes on with one that is not complete. Returns

@@ -278,6 +278,11 @@ impl Peers {
         self.inner.links.lock().get(&id).filter(|link| link.is_etcd()).cloned()
     }
 
+    /// Whether an etcd is connected in the place of any member.
+    pub(crate) fn has_etcd(&self) -> bool {
+        self.inner.links.lock().values().any(|link| link.is_etcd())
+    }
+
     /// The connections to a member. They are opened by the first call.
     pub(crate) fn link(&self, id: u64) -> Arc<Link> {
         let mut links = self.inner.links.lock();

@@ -187,6 +187,8 @@ async fn receive_and_install(
     install(raft, transfers, vote, received, (membership_log_id, membership)).await
 }
 
+const DURABLE_POLL: Duration = Duration::from_millis(5);
+
 /// Has openraft install a state from the leader with `vote`. Returns the vote of this member.
 pub(crate) async fn install(
     raft: &Raft,
@@ -210,8 +212,14 @@ pub(crate) async fn install(
     // openraft skips a snapshot if the log has reached its index in the meantime. That part of the
     // log may not be on disk yet, but the leader counts everything acknowledged here as durable.
     let (log, state) = (transfers.log.durable(), transfers.reader.durable_applied());
-    let kept =
-        tokio::time::timeout(FINISH_TIMEOUT, wait_until_durable(&log, &state, applied.index)).await;
+    let durable = async {
+        wait_until_durable(&log, &state, applied.index).await;
+        // An earlier transfer of this state may still be on its way into etcd's files.
+        while transfers.log.has_copy() && log.index() < applied.index {
+            tokio::time::sleep(DURABLE_POLL).await;
+        }
+    };
+    let kept = tokio::time::timeout(FINISH_TIMEOUT, durable).await;
     kept.map_err(|_| Status::deadline_exceeded("the log does not become durable"))?;
     Ok(response.vote)
 }
@@ -219,7 +227,7 @@ pub(crate) async fn install(
 /// Waits until the log or the state is durable up to `index`.
 async fn wait_until_durable(log: &DurableIndex, state: &watch::Receiver<LogId>, index: u64) {
     while log.index() < index && state.borrow().index < index {
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        tokio::time::sleep(DURABLE_POLL).await;
     }
 }
 

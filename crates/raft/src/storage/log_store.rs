@@ -24,6 +24,7 @@ use crate::core::progress::Progress;
 use crate::core::types::{
     Commands, Entry, Membership, Payload, RaftLogId, TypeConfig, Vote, raft_log_id, storage_log_id,
 };
+use crate::rollback::Rollback;
 
 /// Maximum bytes of entries read for one message to a peer or one step of applying.
 pub(crate) const READ_CHUNK_BYTES: usize = 1024 * 1024;
@@ -130,6 +131,7 @@ pub(crate) struct LogStore {
     /// In a simulation, decides when the disk completes an operation.
     completion_hook: Option<CompletionHook>,
     hold: Option<Arc<WriteHold>>,
+    pub(crate) rollback: Option<Arc<Rollback>>,
 }
 
 impl LogStore {
@@ -141,7 +143,7 @@ impl LogStore {
         hold: Option<Arc<WriteHold>>,
     ) -> LogStore {
         let vote = Arc::new(Mutex::new(vote));
-        LogStore { log, vote, progress, completion_hook, hold }
+        LogStore { log, vote, progress, completion_hook, hold, rollback: None }
     }
 
     /// Passes a completion callback through the simulation hook, if there is one.
@@ -169,6 +171,7 @@ impl LogStore {
     /// Records on disk that an entry is committed, so that each later start applies it before it
     /// hears another member.
     pub(crate) async fn save_commit(&self, id: LogId) -> io::Result<()> {
+        self.rollback.iter().for_each(|rollback| rollback.commit(id.index));
         self.run_durably(|done| self.log.save_committed(id, done)).await?;
         self.progress.set_saved_commit(id.index);
         Ok(())
@@ -292,6 +295,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if let Some(hold) = &self.hold {
             return Err(hold.refuse().await);
         }
+        self.rollback.iter().for_each(|rollback| rollback.vote(vote));
         let is_promised = self.vote.lock().is_some_and(|saved| saved.leader_id == vote.leader_id);
         *self.vote.lock() = Some(*vote);
         // If this is a vote for another member, local reads must end before the vote can be sent.
@@ -326,6 +330,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if let Some(hold) = &self.hold {
             return Err(hold.refuse().await);
         }
+        self.rollback.iter().for_each(|rollback| rollback.commit(self.progress.committed()));
         let mut encoded = Vec::new();
         let mut last = None;
         let mut bytes = 0;
@@ -337,6 +342,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 }
                 self.progress.set_membership(index, membership);
             }
+            self.rollback.iter().for_each(|rollback| rollback.append(&entry));
             let entry: log::Entry = codec::encode_entry(&entry);
             bytes += entry.payload.len() as u64;
             last = Some(entry.id.index);
@@ -359,6 +365,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<RaftLogId>) -> io::Result<()> {
         let index = last_log_id.map_or(0, |id| storage_log_id(&id).index);
+        self.rollback.iter().for_each(|rollback| rollback.truncate_after(index));
         self.progress.forget_membership(index);
         self.run_durably(|done| self.log.truncate_after(index, done)).await?;
         self.progress.set_last_index(index);

@@ -323,6 +323,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             io::Result::Ok(())
         });
         installing.await.unwrap_or_else(|e| abort("install a snapshot", &e))?;
+        if let Some(rollback) = self.log_store.rollback.clone() {
+            let renewing = blocking(self.is_simulated, move || rollback.renew_after_snapshot());
+            renewing.await.unwrap_or_else(|e| abort("install a snapshot for etcd", &e));
+        }
         self.progress.forget_membership(0);
         self.progress.set_applied(applied);
         self.note_removal();

@@ -113,7 +113,8 @@ async fn start_first_member(
         advertise_peer_urls: vec![url],
         ..steady(dir.join("a"))
     };
-    let started = Node::start_with(config.clone(), retention, DataDir::open).await;
+    let started =
+        Node::start_with(config.clone(), retention, DataDir::open, Default::default()).await;
     let (node, reader) = started.expect("first start");
     serve(&node, listener);
     (node, reader, config)
@@ -444,9 +445,10 @@ async fn a_transfer_that_waited_is_followed_by_the_log() {
 async fn a_purged_log_restarts() {
     let dir = tempfile::tempdir().expect("make a directory");
     let config = steady(dir.path().join("data"));
-    let (node, _) = Node::start_with(config.clone(), SHORT_RETENTION, DataDir::open)
-        .await
-        .expect("first start");
+    let (node, _) =
+        Node::start_with(config.clone(), SHORT_RETENTION, DataDir::open, Default::default())
+            .await
+            .expect("first start");
     write_until_purged(&node).await;
     let kept = node.log().last_id().index - node.log().purged().index;
     assert!(kept >= 20, "{kept} entries are kept for slow members");

@@ -1,0 +1,218 @@
+//! Keeps the rollback window of this member: passes the changes of the log on in etcd's form, renews etcd's
+//! database, and ends the window when the cluster has decided that or when it would cost availability.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kelson_storage::etcd::{LogChange, RollbackWindow, WindowEnd};
+use kelson_storage::log::Log;
+use kelson_storage::{DataDir, Reader};
+use parking_lot::Mutex;
+
+use crate::core::codec;
+use crate::core::error::StartError;
+use crate::core::etcd_entry::{fits, for_etcd};
+use crate::core::names::member_name;
+use crate::core::types::{Entry, Payload, Vote, storage_log_id};
+
+/// Time between two checks of the disk and of the cluster's decision.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// After a renewal, the next one waits so many times its duration.
+const REST_FACTOR: u32 = 2;
+/// Bytes of entries that are read at a time.
+const READ_BYTES: usize = 4 << 20;
+
+/// What a member's settings say about its rollback window.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct RollbackSettings {
+    /// Whether a takeover opens a window, and an open one stays.
+    pub is_enabled: bool,
+    /// The `--quota-backend-bytes` that etcd would get; 0 = none.
+    pub quota_flag: i64,
+}
+
+impl RollbackSettings {
+    /// See the fields.
+    #[must_use]
+    pub fn new(is_enabled: bool, quota_flag: i64) -> Self {
+        Self { is_enabled, quota_flag }
+    }
+}
+
+pub(crate) struct Rollback {
+    pub(crate) window: Arc<RollbackWindow>,
+    reader: Reader,
+    member_id: u64,
+    quota_flag: i64,
+    /// The last change of members in the log since this start; 0 = none.
+    last_change: Mutex<u64>,
+    /// Held during a renewal.
+    renewal: Mutex<()>,
+}
+
+impl Rollback {
+    /// If the member has a window, brings etcd's files up to date and makes the log wait for them. Blocks.
+    pub(crate) fn resume(
+        data_dir: &DataDir,
+        log: &Log,
+        reader: &Reader,
+        vote: &Vote,
+        settings: RollbackSettings,
+        fsync: bool,
+    ) -> Result<Option<Arc<Self>>, StartError> {
+        let Some(window) = RollbackWindow::find(data_dir, fsync)? else { return Ok(None) };
+        let rollback = Self {
+            window: Arc::new(window),
+            reader: reader.clone(),
+            member_id: data_dir.identity().map_or(0, |identity| identity.member_id),
+            quota_flag: settings.quota_flag,
+            last_change: Mutex::new(0),
+            renewal: Mutex::default(),
+        };
+        let window = &rollback.window;
+        if !settings.is_enabled {
+            window.end(WindowEnd::TurnedOff);
+        }
+        window.check_room(reader, 0);
+        // The process has ended between a received snapshot and its copy for etcd.
+        if reader.installed().index > window.committed() {
+            window.resume(0, vec![vote_change(vote)]);
+            rollback.renew_after_snapshot();
+        }
+        let agreed = window.committed().max(log.purged().index);
+        let mut changes = vec![vote_change(vote)];
+        let mut next = agreed + 1;
+        while window.is_open() && next <= log.last_id().index {
+            for entry in log.read(next, log.last_id().index + 1, READ_BYTES)? {
+                rollback.convert(&codec::decode_entry(entry)?, &mut changes);
+                next += 1;
+            }
+        }
+        changes.push(LogChange::Commit(reader.applied().index));
+        window.resume(agreed, changes);
+        log.keep_copy(window.clone())?;
+        Ok(Some(Arc::new(rollback)))
+    }
+
+    /// Call this and the next three before the log gets the operation.
+    pub(crate) fn append(&self, entry: &Entry) {
+        if self.window.is_open() {
+            let mut changes = Vec::new();
+            self.convert(entry, &mut changes);
+            self.window.record(changes);
+        }
+    }
+
+    pub(crate) fn vote(&self, vote: &Vote) {
+        self.window.record([vote_change(vote)]);
+    }
+
+    pub(crate) fn commit(&self, index: u64) {
+        self.window.record([LogChange::Commit(index)]);
+    }
+
+    pub(crate) fn truncate_after(&self, index: u64) {
+        let mut last_change = self.last_change.lock();
+        if *last_change > index {
+            *last_change = 0;
+        }
+        self.window.record([LogChange::TruncateAfter(index)]);
+    }
+
+    fn convert(&self, entry: &Entry, changes: &mut Vec<LogChange>) {
+        let index = storage_log_id(&entry.log_id).index;
+        let Some(converted) = for_etcd(entry) else {
+            return changes.push(LogChange::Unreadable(index));
+        };
+        // etcd relies on knowing that all but the last change of members are committed.
+        if matches!(entry.payload, Payload::Membership(..)) {
+            changes.push(LogChange::Commit(std::mem::replace(&mut self.last_change.lock(), index)));
+        }
+        changes.push(LogChange::Entry(converted));
+    }
+
+    /// Gives etcd the state that this member has received, or gives the window up. Blocks.
+    pub(crate) fn renew_after_snapshot(&self) {
+        if let Err(reason) = self.renew() {
+            self.window.end(WindowEnd::GivenUp(reason));
+        }
+    }
+
+    fn renew(&self) -> Result<(), String> {
+        let _renewal = self.renewal.lock();
+        if !self.window.is_open() {
+            return Ok(());
+        }
+        self.window.renew(&self.reader, self.quota_flag, || {
+            let (snapshot, membership, database) =
+                self.reader.raft_snapshot().map_err(|error| error.to_string())?;
+            let membership = codec::decode_membership(membership);
+            match fits(&snapshot.metadata, &membership.map_err(|error| error.to_string())?) {
+                true => Ok((snapshot, database)),
+                false => Err("etcd cannot take part in this change of members".to_owned()),
+            }
+        })
+    }
+
+    /// Runs until the window has ended and etcd's files are removed.
+    pub(crate) async fn keep(self: Arc<Self>) {
+        let mut renewing: Option<tokio::task::JoinHandle<Instant>> = None;
+        let mut rest_until = Instant::now();
+        while self.window.is_open() {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let this = Arc::clone(&self);
+            drop(tokio::task::spawn_blocking(move || this.check()).await);
+            if let Some(renewal) = renewing.take_if(|renewal| renewal.is_finished()) {
+                rest_until = renewal.await.unwrap_or(rest_until);
+            }
+            let is_due = self.window.is_renewal_due(self.reader.applied().index, self.quota_flag);
+            if is_due && renewing.is_none() && Instant::now() >= rest_until {
+                let this = Arc::clone(&self);
+                renewing = Some(tokio::task::spawn_blocking(move || this.renew_in_background()));
+            }
+        }
+        drop(tokio::task::spawn_blocking(move || self.finish()).await);
+    }
+
+    fn check(&self) {
+        if self.reader.rollback_windows_ended_at() > self.window.opened_at() {
+            self.window.end(WindowEnd::Decided);
+        }
+        self.window.check_room(&self.reader, 0);
+    }
+
+    /// Returns when the next renewal may begin.
+    fn renew_in_background(&self) -> Instant {
+        let begun = Instant::now();
+        match self.renew() {
+            Ok(()) if self.window.is_open() => {
+                tracing::info!(took = ?begun.elapsed(), "renewed etcd's database for a rollback");
+            }
+            Ok(()) => {}
+            // A received snapshot may have replaced the state. The log has everything meanwhile.
+            Err(error) => tracing::warn!(error, "cannot renew etcd's database now"),
+        }
+        Instant::now() + begun.elapsed() * REST_FACTOR
+    }
+
+    fn finish(&self) {
+        let name = member_name(&self.reader, self.member_id);
+        let way_back = "a rollback needs `kelson export --in-place`";
+        if let Some(WindowEnd::GivenUp(reason)) = self.window.ended() {
+            let detail = format!("{name} gives up its rollback window, so {way_back}: {reason}");
+            tracing::warn!(event = "rollback-given-up", detail, "gave up the rollback window");
+        } else {
+            let detail = format!("The rollback window of {name} has ended, so {way_back}");
+            tracing::info!(event = "rollback-ended", detail, "ended the rollback window");
+        }
+        let _renewal = self.renewal.lock();
+        if let Err(error) = self.window.free_files() {
+            tracing::warn!(%error, "files of etcd are left until the next start");
+        }
+    }
+}
+
+fn vote_change(vote: &Vote) -> LogChange {
+    LogChange::Vote(vote.leader_id.term, vote.leader_id.voted_for)
+}
