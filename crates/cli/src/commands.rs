@@ -4,7 +4,9 @@
 use std::process::ExitCode;
 
 use clap::Command;
-use kelson_commands::{backup, ctl, hand_back, insight, log, mirror, preflight, recover, tools};
+use kelson_commands::{
+    backup, ctl, finalize, hand_back, insight, log, mirror, preflight, recover, tools,
+};
 
 use crate::bench;
 
@@ -15,7 +17,7 @@ pub(crate) const COMMIT: Option<&str> = option_env!("KELSON_GIT_SHA");
 type Runner = fn(&[String]) -> ExitCode;
 
 /// The commands that parse their own command line, and are in no tree with others.
-const SINGLE: [(&str, &str, Runner); 9] = [
+const SINGLE: [(&str, &str, Runner); 10] = [
     ("lab", "Starts a cluster on this machine, to try out.", |words| kelson_lab::run(&words[1..])),
     ("bench", "Measures how fast a cluster is.", |words| bench::run(&words[1..])),
     ("backup", "Lists, verifies and restores the backups of a cluster.", |words| {
@@ -28,6 +30,7 @@ const SINGLE: [(&str, &str, Runner); 9] = [
         recover::run_readdress(&words[1..])
     }),
     ("preflight", "Says whether a running etcd can be migrated.", preflight::run),
+    ("finalize", "Ends the rollback window after a migration.", finalize::run),
     ("hand-back", "Begins the rollback of a member to etcd.", hand_back::run),
     ("mirror", "Lets one cluster follow another.", |words| mirror::run(&words[1..])),
     ("log", "Shows the Raft log of a member.", |words| log::run(&words[1..])),

@@ -86,6 +86,12 @@ impl Call for kelson_api::peer::HandBackRequest {
     const IS_REPEATABLE: bool = true;
 }
 
+impl Call for kelson_api::peer::FinalizeRequest {
+    type Response = kelson_api::peer::FinalizeReply;
+    const PATH: &'static str = "/kelson.peer.RollbackWindow/Finalize";
+    const IS_REPEATABLE: bool = true;
+}
+
 impl Call for kelson_api::peer::BackupRequest {
     type Response = kelson_api::peer::BackupReply;
     const PATH: &'static str = "/kelson.peer.Backup/Now";

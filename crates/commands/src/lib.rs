@@ -11,6 +11,7 @@
 //! - `recover`: `kelson recover` and `readdress`, for a cluster that lost its quorum or its addresses.
 //! - `insight`: `kelson top`, `doctor`, `diagnose`, `inspect` and `history`.
 //! - `preflight`: `kelson preflight`, which says whether a running etcd can be swapped.
+//! - `finalize`: `kelson finalize`, which ends the rollback window.
 //! - `hand_back`: `kelson hand-back`, which begins the rollback to etcd.
 //! - `log`: `kelson log`, which shows the raft log of a member.
 //! - `mirror`: `kelson mirror`, which copies a running cluster to another one.
@@ -20,6 +21,7 @@ pub mod output;
 
 pub mod backup;
 pub mod ctl;
+pub mod finalize;
 pub mod hand_back;
 pub mod insight;
 pub mod log;

@@ -94,3 +94,9 @@ groups:
         annotations:
           summary: The changes of {{ $labels.job }} were saved {{ $value | humanizeDuration }} ago for the last time.
           description: Later moments cannot be restored. The log of the leader says why it cannot save them.
+      - alert: etcdRollbackWindowGivenUp
+        expr: kelson_rollback_given_up{job=~".*etcd.*"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: etcd's binary no longer starts on the files of {{ $labels.instance }}.
+          description: Run kelson doctor for the reason, and for the steps of a rollback.

@@ -110,3 +110,16 @@ tests:
             exp_annotations:
               summary: The changes of etcd were saved 20m 0s ago for the last time.
               description: Later moments cannot be restored. The log of the leader says why it cannot save them.
+  - name: A member gives its rollback window up.
+    interval: 1m
+    input_series:
+      - { series: 'kelson_rollback_given_up{job="etcd", instance="m1"}', values: 0x10 1x10 }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: etcdRollbackWindowGivenUp, exp_alerts: [] }
+      - eval_time: 15m
+        alertname: etcdRollbackWindowGivenUp
+        exp_alerts:
+          - exp_labels: { severity: warning, job: etcd, instance: m1 }
+            exp_annotations:
+              summary: etcd's binary no longer starts on the files of m1.
+              description: Run kelson doctor for the reason, and for the steps of a rollback.

@@ -46,7 +46,7 @@ fn read(path: &Path) -> Result<Usage, Box<dyn Error>> {
     if !path.is_dir() {
         return count(&Database::open(path)?);
     }
-    if !path.join("member/identity").try_exists()? {
+    if !path.join("member/identity").try_exists()? || kelson_storage::etcd::is_etcd_dir(path) {
         return count(&Database::open(&path.join("member/snap/db"))?);
     }
     refuse_root_for_others(path, "member/identity")?;

@@ -91,6 +91,8 @@ struct Mirror {
     replayed: u64,
     last_report: (Instant, u64),
     last_comparison: Instant,
+    /// The revision at which both clusters were last found equal.
+    equal_revision: i64,
 }
 
 /// An open watch on the source.
@@ -137,6 +139,7 @@ async fn connect_and_follow(
         replayed: 0,
         last_report: (now, 0),
         last_comparison: now,
+        equal_revision: target_revision,
     };
     tokio::select! {
         ended = mirror.run(&renewer, &mut stop_signals) => ended,
@@ -218,6 +221,7 @@ impl Mirror {
         }
         self.last_comparison = Instant::now();
         if (there.hash, there.compact_revision) == (here.hash, here.compact_revision) {
+            self.equal_revision = revision;
             eprintln!(
                 "revision {revision} is the same in both: hash {}, compacted up to {}",
                 here.hash, here.compact_revision
@@ -358,11 +362,12 @@ impl Mirror {
         }
         let rate = (self.replayed - count) as f64 / when.elapsed().as_secs_f64();
         eprintln!(
-            "revision {} of {}, {} behind, {rate:.0} revisions/s, {} leases",
+            "revision {} of {}, {} behind, {rate:.0} revisions/s, {} leases, equal at revision {}",
             self.target_revision,
             self.source_revision,
             (self.source_revision - self.target_revision).max(0),
-            self.leases.len()
+            self.leases.len(),
+            self.equal_revision
         );
         self.last_report = (Instant::now(), self.replayed);
     }

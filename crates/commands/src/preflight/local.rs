@@ -24,7 +24,7 @@ pub(super) fn files(config: &Config, answers: &mut Answers) -> Result<PathBuf, S
     let mut no = |text: String, fix: &str| answers.no("files", text, fix);
     let (dir, shown) = (Path::new(&config.data_dir), &config.data_dir);
     let member = dir.join("member");
-    if member.join("identity").exists() {
+    if member.join("identity").exists() && !is_etcd_dir(dir) {
         return Err(no(
             format!("{shown} belongs to Kelson already"),
             "Go on with the next member.",

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use kelson_config::Config;
+use kelson_config::{Config, show_duration};
 use kelson_server::text::human;
-use kelson_storage::etcd::QuotaRule;
+use kelson_storage::etcd::{QuotaRule, RollbackWindow};
 use kelson_storage::{DiskSpace, volume_bytes};
 
 use super::answers::Answers;
@@ -31,7 +31,8 @@ pub(super) fn check(
         answers.no("disk", "the metrics do not have the size of etcd's database", fix);
         return;
     };
-    disk(place, bytes, answers);
+    let has_window = !config.rollback_window.is_zero() && cluster.release.is_peer();
+    disk(place, bytes, has_window, answers);
     let number = |name: &str| metrics.get(&format!("etcd_debugging_mvcc_{name}")).unwrap_or(0);
     // Most revisions have one row.
     let rows = number("keys_total")
@@ -48,10 +49,10 @@ pub(super) fn check(
     } else {
         answers.yes("time", text);
     }
-    way_back(config, cluster, bytes, answers);
+    way_back(config, cluster, bytes, has_window, answers);
 }
 
-fn disk(place: &Path, bytes: u64, answers: &mut Answers) {
+fn disk(place: &Path, bytes: u64, has_window: bool, answers: &mut Answers) {
     let shown = place.display();
     let Some(DiskSpace { free_bytes, wanted_bytes, .. }) = DiskSpace::of(place) else {
         let fix = "Move the data directory to a local file system.";
@@ -75,7 +76,18 @@ fn disk(place: &Path, bytes: u64, answers: &mut Answers) {
         return;
     }
     answers.yes("disk", text);
-    if free_bytes < needed + bytes {
+    if has_window {
+        // Each renewal writes a new database beside the old one, while the log grows.
+        let more = bytes + bytes / 2 + RollbackWindow::free_bytes_min(wanted_bytes) - wanted_bytes;
+        let text = format!("the rollback window needs up to {} in all", human(needed + more));
+        match (needed + more).checked_sub(free_bytes).filter(|lack| *lack > 0) {
+            None => answers.yes("way back", text),
+            Some(lack) => answers.note(
+                "way back",
+                format!("{text}. Free {}, or this member may give its window up", human(lack)),
+            ),
+        }
+    } else if free_bytes < needed + bytes {
         answers.note(
             "way back",
             "the export needs room for one more copy: delete member.etcd before it",
@@ -83,8 +95,16 @@ fn disk(place: &Path, bytes: u64, answers: &mut Answers) {
     }
 }
 
-fn way_back(config: &Config, cluster: &Cluster, bytes: u64, answers: &Answers) {
-    let (release, dir) = (cluster.release, &config.data_dir);
+fn way_back(config: &Config, cluster: &Cluster, bytes: u64, has_window: bool, answers: &Answers) {
+    let release = cluster.release;
+    let dir = &config.data_dir;
+    if has_window {
+        let length = show_duration(config.rollback_window);
+        answers.yes(
+            "way back",
+            format!("put etcd {release} back, until {length} after the last member is migrated. After that:"),
+        );
+    }
     answers.yes(
         "way back",
         format!("kelson export --in-place --etcd-version {release} --data-dir {dir}"),

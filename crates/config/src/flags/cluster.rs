@@ -1,7 +1,10 @@
 //! The flags for the formation of the cluster, automatic compaction and checks of its health.
 
+use std::time::Duration;
+
 use super::{Effect, Flag, kind_of};
 use crate::value::FlagValue;
+use crate::value::parse_long_duration;
 
 pub(super) fn cluster_flags() -> Vec<Flag> {
     use Effect::{Full, Later, None as Never};
@@ -105,6 +108,21 @@ pub(super) fn cluster_flags() -> Vec<Flag> {
             Full,
             "This member leads only while no other one can."
         ),
+        Flag {
+            parse: |config, text| {
+                config.rollback_window = match text {
+                    "0" | "off" => Duration::ZERO,
+                    time => parse_long_duration(time)?,
+                };
+                Ok(())
+            },
+            ..flag!(
+                "rollback-window",
+                rollback_window,
+                Full,
+                "How long after the last migration etcd can start on this member's files again, or off."
+            )
+        },
         flag!(
             "pre-vote",
             pre_vote,

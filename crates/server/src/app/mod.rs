@@ -7,6 +7,7 @@ mod disks;
 mod header;
 pub(crate) mod leader_quality;
 mod probes;
+pub(crate) mod programs;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -65,6 +66,18 @@ pub struct AlarmCauses {
 }
 
 impl App {
+    /// Whether the log says that a member runs Kelson or, within a rollback window, its last answer does.
+    pub(crate) fn runs_kelson(&self, member: u64) -> bool {
+        let is_in_window = match member == self.node.status().member_id {
+            true => self.node.rollback_window().is_some(),
+            false => {
+                self.probes.programs.had_window(member)
+                    && self.probes.programs.of(member) == Some(programs::Program::Kelson)
+            }
+        };
+        is_in_window || !self.node.may_run_etcd(member)
+    }
+
     /// The paths of the damaged states that this member has set aside.
     pub(crate) fn damaged_states(&self) -> Vec<String> {
         let Some(dir) = self.node.data_dir() else { return Vec::new() };

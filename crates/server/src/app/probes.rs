@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 
 use super::backup_health::{BackupAbility, BackupHealth};
 use super::leader_quality::LeaderQuality;
+use super::programs::Programs;
 
 /// How long a member that has never answered does not count as down: after a start, the first
 /// connection may need several attempts.
@@ -32,6 +33,7 @@ pub struct Probes {
     pub(crate) has_published: AtomicBool,
     pub(crate) leader_quality: Mutex<LeaderQuality>,
     pub(crate) own_backups: Arc<BackupHealth>,
+    pub(crate) programs: Programs,
 }
 
 #[derive(Clone, Debug, Default)]

@@ -7,6 +7,7 @@ use kelson_api::etcdserverpb::{AlarmMember, Member};
 use kelson_raft::member_name;
 use kelson_storage::Reader;
 
+use crate::app::App;
 use crate::events::{tell, tell_trouble};
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -28,7 +29,8 @@ impl View {
 
 /// Tells what changes from this call on, until the future is dropped. Call it once the member has caught
 /// up, or a new one would tell the whole past of its cluster.
-pub(crate) fn run(reader: Reader) -> impl Future<Output = std::convert::Infallible> {
+pub(crate) fn run(app: App) -> impl Future<Output = std::convert::Infallible> {
+    let reader = app.reader.clone();
     let mut old = View::of(&reader);
     async move {
         let mut applied = None;
@@ -38,7 +40,7 @@ pub(crate) fn run(reader: Reader) -> impl Future<Output = std::convert::Infallib
             if applied.replace(now) != Some(now) {
                 let new = View::of(&reader);
                 tell_removals(&old, &new);
-                new.members.iter().for_each(|row| tell_member(&reader, &old, &new, row));
+                new.members.iter().for_each(|row| tell_member(&app, &old, &new, row));
                 tell_alarms(&reader, &old, &new);
                 old = new;
             }
@@ -55,9 +57,9 @@ fn tell_removals(old: &View, new: &View) {
     }
 }
 
-fn tell_member(reader: &Reader, old: &View, new: &View, row: &Member) {
+fn tell_member(app: &App, old: &View, new: &View, row: &Member) {
     let (id, urls) = (row.id, || row.peer_ur_ls.join(","));
-    let name = || member_name(reader, id);
+    let name = || member_name(&app.reader, id);
     let Some(before) = old.members.iter().find(|before| before.id == id) else {
         let kind = if row.is_learner { "a learner" } else { "a voter" };
         let detail = format!("Member {id:x} is added as {kind}, at {}", urls());
@@ -72,7 +74,13 @@ fn tell_member(reader: &Reader, old: &View, new: &View, row: &Member) {
     }
     // A member that has never started counts as an etcd that may come.
     let runs_etcd = new.etcds.contains(&id);
-    if !before.client_ur_ls.is_empty() && old.etcds.contains(&id) != runs_etcd {
+    // Such a member has run Kelson for the whole window.
+    let ends_window = !runs_etcd
+        && match id == app.node.status().member_id {
+            true => app.node.rollback_window().is_some(),
+            false => app.probes.programs.had_window(id),
+        };
+    if !before.client_ur_ls.is_empty() && old.etcds.contains(&id) != runs_etcd && !ends_window {
         let (code, change) = match runs_etcd {
             true => ("hand-back", "is handed back to etcd"),
             false => ("swap", "runs Kelson in place of etcd"),

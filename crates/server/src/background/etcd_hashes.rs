@@ -89,7 +89,7 @@ impl Results {
     /// with the lowest id asks it, and only while it does not lead.
     fn rounds(&self, app: &App, members: &[u64]) -> [Vec<u64>; 3] {
         let (node, status) = (&app.node, app.node.status());
-        let is_running_kelson = |id: u64| !node.may_run_etcd(id) && node.active_since(id).is_some();
+        let is_running_kelson = |id: u64| app.runs_kelson(id) && node.active_since(id).is_some();
         let is_asker = !members.iter().any(|id| *id < status.member_id && is_running_kelson(*id));
         let mut rounds: [Vec<u64>; 3] = Default::default();
         for id in members {

@@ -14,6 +14,7 @@ pub mod leadership;
 pub mod majority;
 pub(crate) mod peer_reads;
 pub mod probe;
+pub(crate) mod rollback;
 mod space;
 pub mod version;
 

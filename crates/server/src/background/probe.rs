@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 
 use kelson_api::command::MemberPublish;
 use kelson_api::command::command::Op;
-use kelson_api::peer::VersionRequest;
 use kelson_api::peer::side_client::SideClient;
+use kelson_api::peer::{VersionReply, VersionRequest};
 use kelson_raft::{Node, member_name};
 use tokio::task::{Id, JoinSet};
 use tonic::Code;
 
 use crate::app::leader_quality::SLOW_LEADER;
+use crate::app::programs::Program;
 use crate::app::{App, BackupAbility};
 use crate::events::{tell, tell_trouble};
 use crate::text::shortened;
@@ -113,6 +114,7 @@ async fn ask(app: App, member: u64) -> u64 {
             quality.lock().record_avoidance(member, answer.metadata());
             app.probes.record_backup_ability(member, BackupAbility::read(answer.metadata()));
             app.probes.own_backups.hear(answer.metadata());
+            note_program(&app, member, &answer);
             let answer = answer.into_inner();
             if app.probes.version(member).is_some() && app.probes.active_since(member).is_none() {
                 let detail = format!("{} answers again", member_name(&app.reader, member));
@@ -155,6 +157,18 @@ async fn ask(app: App, member: u64) -> u64 {
         }
     }
     member
+}
+
+/// Within a rollback window, only the answers tell when a member changes its program.
+fn note_program(app: &App, member: u64, answer: &tonic::Response<VersionReply>) {
+    let (program, code, change) = match answer.get_ref().kelson_version.is_empty() {
+        true => (Program::Etcd, "hand-back", "runs etcd again"),
+        false => (Program::Kelson, "swap", "runs Kelson in place of etcd"),
+    };
+    if app.probes.programs.hear(member, program, answer.metadata()) {
+        let detail = format!("{} {change}", member_name(&app.reader, member));
+        tell(code, Some(member), "a member changes its program", &detail);
+    }
 }
 
 /// Repeats that this member runs Kelson, and says it for those that cannot because they are down. A member

@@ -33,7 +33,7 @@ fn candidates(app: &App) -> BTreeMap<u64, BackupAbility> {
         true => Some(app.probes.own_backups.ability()),
         false => app.probes.backup_ability(id),
     };
-    let kelsons = app.reader.voters().into_iter().filter(|id| !app.node.may_run_etcd(*id));
+    let kelsons = app.reader.voters().into_iter().filter(|id| app.runs_kelson(*id));
     kelsons.filter_map(|id| Some((id, ability(id)?))).into_map()
 }
 

@@ -264,8 +264,9 @@ impl Reporter {
             Ok(Ok(state)) => {
                 // A clock that agrees with this one shows a time between question and answer.
                 member.clock_offset_ms = state.unix_ms - state.unix_ms.max(asked).min(unix_ms());
+                member.awaits_etcd =
+                    !state.has_rollback_window() && app.reader.etcd_members().contains(&row.id);
                 member.state = Some(state);
-                member.awaits_etcd = app.reader.etcd_members().contains(&row.id);
             }
             Ok(Err(status))
                 if status.code() == Code::Unimplemented && !app.node.runs_etcd(row.id) =>

@@ -87,6 +87,8 @@ pub struct State {
     pub version: String,
     /// The release of etcd that it was migrated from, such as `3.6`.
     pub migrated_release: Option<String>,
+    /// Its rollback window, if it had one at its start.
+    pub rollback: Option<Rollback>,
     pub unix_ms: i64,
     pub is_leader: bool,
     pub has_leader: bool,
@@ -141,6 +143,27 @@ pub struct State {
     pub events: Vec<Event>,
     /// For support: texts by file name.
     pub files: BTreeMap<String, String>,
+}
+
+impl State {
+    pub(crate) fn has_rollback_window(&self) -> bool {
+        self.rollback.as_ref().is_some_and(|rollback| rollback.is_possible)
+    }
+}
+
+/// Whether etcd can start on the directory of a member.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Rollback {
+    pub is_possible: bool,
+    /// `None` while it waits for members, and after the end.
+    pub until_unix_ms: Option<i64>,
+    /// Names of the members that run etcd, or have not answered.
+    pub waits_for: Vec<String>,
+    /// How long it lasts after the last of them.
+    pub window_seconds: u64,
+    /// Why the member has given its window up; empty if it has not.
+    pub given_up: String,
 }
 
 /// One second of a member.
@@ -320,6 +343,12 @@ impl Member {
         }
         if let Some(state) = &mut self.state {
             state.events.clear();
+            if let Some(rollback) = &mut state.rollback {
+                rollback.waits_for.clear();
+                if !rollback.given_up.is_empty() {
+                    HIDDEN.clone_into(&mut rollback.given_up);
+                }
+            }
             for path in &mut state.damaged_states {
                 *path = path.rsplit('/').next().unwrap_or_default().to_owned();
             }

@@ -5,13 +5,16 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use kelson_api::order::{IntoMap, OrderBy};
 use kelson_config::{Config, FLAGS};
+use kelson_raft::member_name;
+use kelson_storage::etcd::WindowEnd;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
 use super::history::{History, memory_bytes};
 use super::load::{load, ms};
-use super::model::{Backups, Certificate, Sample, State};
+use super::model::{Backups, Certificate, Rollback, Sample, State};
 use crate::app::App;
+use crate::app::programs::WindowDeadline;
 use crate::events::unix_ms;
 use crate::version::KELSON_VERSION;
 use crate::{logging, scrape};
@@ -28,6 +31,7 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
     let (certificates, unreadable_certificates) = certificates(config, now / 1000);
     State {
         version: KELSON_VERSION.to_owned(),
+        rollback: rollback(app, config),
         unix_ms: now,
         is_leader: status.is_leader,
         has_leader: status.leader.is_some(),
@@ -77,6 +81,26 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
         term: status.term,
         ..State::default()
     }
+}
+
+fn rollback(app: &App, config: &Config) -> Option<Rollback> {
+    let window = app.node.rollback_window()?;
+    let mut rollback = Rollback {
+        is_possible: window.is_open(),
+        window_seconds: config.rollback_window.as_secs(),
+        ..Rollback::default()
+    };
+    match app.probes.programs.deadline(&app.node, &app.reader) {
+        Some(WindowDeadline::At(end)) => rollback.until_unix_ms = Some(end),
+        Some(WindowDeadline::WaitsFor(ids)) => {
+            rollback.waits_for = ids.iter().map(|id| member_name(&app.reader, *id)).collect();
+        }
+        None => {}
+    }
+    if let Some(WindowEnd::GivenUp(reason)) = window.ended() {
+        rollback.given_up.clone_from(reason);
+    }
+    Some(rollback)
 }
 
 /// The median of the last five seconds that had syncs, so that a single slow one is no finding.

@@ -3,6 +3,7 @@
 //! `/proc`.
 
 pub(crate) mod peers;
+mod rollback;
 mod usage;
 
 use std::fs;
@@ -135,6 +136,7 @@ fn consensus(families: &mut MetricFamilies, app: &App) {
         "Whether this member leads only while no other can.",
         f64::from(u8::from(app.node.avoids_leadership())),
     );
+    rollback::add(families, app);
     let counters = [
         (
             "kelson_proposals_retried_total",

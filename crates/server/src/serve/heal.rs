@@ -12,7 +12,7 @@ use kelson_api::Message;
 use kelson_api::peer::peer_client::PeerClient;
 use kelson_api::peer::side_client::SideClient;
 use kelson_api::peer::{DescribeRequest, ReplaceRequest};
-use kelson_raft::{Node, NodeConfig, StartError, channel_to, replace_member};
+use kelson_raft::{Node, NodeConfig, RollbackSettings, StartError, channel_to, replace_member};
 use kelson_storage::{DataDir, Identity, Reader, check_movable, offline};
 
 use super::notify;
@@ -33,8 +33,9 @@ type Failure = Box<dyn Error + Send + Sync>;
 pub(super) async fn start(
     config: NodeConfig,
     may_heal: bool,
+    rollback: RollbackSettings,
 ) -> Result<(Node, Reader), StartError> {
-    let mut started = Node::start_pinned(config.clone()).await;
+    let mut started = Node::start_with_rollback(config.clone(), rollback).await;
     if !may_heal {
         return started;
     }
@@ -44,7 +45,7 @@ pub(super) async fn start(
         if damage.is_data_loss() || is_outside && request_file.exists() {
             tracing::warn!(%damage, "asking the other members to replace this one");
             match heal(&config, damage.member()).await {
-                Ok(()) => started = Node::start_pinned(config).await,
+                Ok(()) => started = Node::start_with_rollback(config, rollback).await,
                 Err(error) => tracing::error!(%error, "this member cannot heal itself"),
             }
         }

@@ -11,6 +11,7 @@ use http::Request;
 use kelson_api::command::{MemberPublish, command::Op};
 use kelson_config::{Config, TlsSettings, Url};
 use kelson_net::tls::ServerTls;
+use kelson_raft::RollbackSettings;
 use kelson_storage::etcd::Note;
 use kelson_storage::{DefragmentError, Reader, Upkeep};
 use tokio::sync::watch;
@@ -265,7 +266,10 @@ impl Server {
         let mut activity = Activity::new(config);
         activity.audit = Audit::open(config)
             .map_err(|error| ServeError::Audit(config.audit_log.clone(), error))?;
-        let started = heal::start(node_config(config, dialer).await?, config.auto_heal).await;
+        let rollback =
+            RollbackSettings::new(!config.rollback_window.is_zero(), config.quota_flag());
+        let started =
+            heal::start(node_config(config, dialer).await?, config.auto_heal, rollback).await;
         let (node, reader) =
             started.inspect_err(|error| log_replacement_commands(config, error))?;
         let own_dir = node.data_dir().filter(|_| !node.waits_for_majority());
@@ -286,6 +290,7 @@ impl Server {
             activity: Arc::new(activity),
             alarm_causes: Arc::default(),
         };
+        app.probes.programs.window_length.get_or_init(|| config.rollback_window);
         let background = background::start(&app, &background::CorruptionChecks::new(config));
         let mut tasks = JoinSet::new();
         if let Some(events) = &events {
@@ -362,13 +367,15 @@ impl Server {
         }
         // The tokens read from the log may have expired long ago.
         Upkeep::of(&app.reader).forget_tokens();
+        let window = app.node.rollback_window().filter(|window| window.is_open());
         // As in etcd, publish first: the first response to a client can then name this member.
         publish(app, config).await;
         // Not sooner: the member's own log may lack an alarm that it has proposed.
         app.alarm_causes.earlier_start.store(quota::is_raised(app), Ordering::Release);
-        let changes = changes::run(app.reader.clone());
+        let changes = changes::run(app.clone());
         let (routes, direct) = services::for_clients(app, member.background.lessor());
         let routes = routes.add_service(services::migration::server(app));
+        let routes = routes.add_service(services::finalize::server(app));
         let routes = routes.add_service(services::backup::server(app, member.backups.clone()));
         let services = (routes.add_service(services::insight::server(&member.reporter)), direct);
         let slow = app.limits.warning_unary_request_duration;
@@ -388,7 +395,15 @@ impl Server {
         }
         log_status_page(config);
         notify::log_failure(notify::notify("READY=1"));
+        let after_window = async {
+            if let Some(window) = window {
+                background::rollback::until_ended(app, window).await;
+                publish(app, config).await;
+            }
+            std::future::pending().await
+        };
         tokio::select! {
+            never = after_window => never,
             difference = etcd_hashes::until_different(app, results), if compares => difference.into(),
             never = changes => match never {},
         }
@@ -468,7 +483,11 @@ async fn note_quota(app: &App, config: &Config) {
 async fn publish(app: &App, config: &Config) {
     let id = app.node.status().member_id;
     let client_urls = texts(&config.advertise_client_urls);
-    let storage_uuid = Bytes::copy_from_slice(&app.node.storage_uuid());
+    // Without it, all members of all versions expect an etcd here, and write the log for one.
+    let storage_uuid = match app.node.rollback_window().is_some_and(|window| window.is_open()) {
+        true => Bytes::new(),
+        false => Bytes::copy_from_slice(&app.node.storage_uuid()),
+    };
     loop {
         let message = MemberPublish {
             id,

@@ -22,6 +22,7 @@ use super::cluster::ClusterService;
 use crate::activity::blocking::BlockingPool;
 use crate::app::App;
 use crate::app::leader_quality::{SLOW_LEADER, write_avoidance};
+use crate::app::programs::Programs;
 use crate::background::key_hashes::AS_ETCD;
 use crate::lease::Lessor;
 use crate::report::Reporter;
@@ -150,6 +151,7 @@ impl Side for MemberQueryService {
         }
         write_avoidance(&self.app.node, response.metadata_mut());
         self.app.probes.own_backups.tell(response.metadata_mut());
+        Programs::tell(&self.app.node, response.metadata_mut());
         if !self.app.probes.has_published.load(Ordering::Relaxed) {
             response.metadata_mut().insert(STARTING, MetadataValue::from(1));
         }

@@ -18,6 +18,7 @@ mod contest;
 mod direct;
 mod downgrade;
 mod election;
+pub(crate) mod finalize;
 mod health;
 pub(crate) mod insight;
 mod kv;

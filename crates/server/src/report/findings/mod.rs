@@ -2,6 +2,7 @@
 
 mod clients;
 mod members;
+mod migration;
 #[cfg(test)]
 mod tests;
 
@@ -19,7 +20,7 @@ const MANY_STOPS: u64 = 25;
 const DAY: i64 = 86_400;
 
 /// What these name does the cluster no harm, unless it is urgent.
-const REMARKS: [&str; 14] = [
+const REMARKS: [&str; 16] = [
     "audit",
     "backup-gap",
     "certificate",
@@ -30,6 +31,8 @@ const REMARKS: [&str; 14] = [
     "list-loop",
     "membership",
     "mixed",
+    "rollback",
+    "rollback-given-up",
     "stalled-watcher",
     "starts",
     "versions",
@@ -46,6 +49,7 @@ pub(super) fn find(report: &Report) -> Vec<Finding> {
     found.elections(report);
     found.cluster(report);
     found.mixed(report, has_same_keys);
+    found.rollback(report);
     found.flood(report);
     for member in &report.members {
         found.contact(report, member);
@@ -128,52 +132,6 @@ impl Findings {
                 &fix,
             );
         }
-    }
-
-    fn mixed(&mut self, report: &Report, has_same_keys: bool) {
-        const ROLLBACK: &str = "run `kelson export --in-place --etcd-version VERSION --data-dir DIR`, \
-                                and start etcd of that version";
-        let program = |member: &Member| match &member.state {
-            _ if !member.etcd_version.is_empty() => format!("etcd {}", member.etcd_version),
-            Some(_) if member.awaits_etcd => "Kelson, etcd is expected".to_owned(),
-            Some(_) => "Kelson".to_owned(),
-            None => "no answer".to_owned(),
-        };
-        let mut members = report.members.iter();
-        let Some(next) =
-            members.find(|member| member.awaits_etcd || !member.etcd_version.is_empty())
-        else {
-            return;
-        };
-        let each =
-            report.members.iter().map(|member| format!("{}: {}", member.name, program(member)));
-        let fix = if !has_same_keys {
-            "Migrate or roll back no member until all have the same keys.".to_owned()
-        } else if report.members.iter().any(Member::is_silent) {
-            "Migrate or roll back no member until all answer.".to_owned()
-        } else if !next.awaits_etcd
-            && report.states().all(|(_, state)| state.compared_revision == Some(0))
-        {
-            "Wait before you migrate the next member: the members have not compared their keys yet. They do so within \
-             seconds or, with much data, minutes. After a compaction, they need one more write."
-                .to_owned()
-        } else if next.etcd_version.is_empty() {
-            format!(
-                "To roll back {}, stop it, {ROLLBACK}. To cancel the rollback, restart it with Kelson.",
-                next.name
-            )
-        } else {
-            format!(
-                "To go on with the migration, stop {} and start Kelson on its directory. To roll back, stop \
-                 a Kelson member, {ROLLBACK}. Take one member at a time, and only while all are healthy.",
-                next.name
-            )
-        };
-        let title = match report.members.iter().all(|member| member.etcd_version.is_empty()) {
-            true => "Migration in progress: the cluster expects an etcd member",
-            false => "Migration in progress: members run etcd and Kelson",
-        };
-        self.add("mixed", false, title.to_owned(), each.collect::<Vec<_>>().join("; ") + ".", &fix);
     }
 
     fn storage(&mut self, name: &str, state: &State) {

@@ -1,0 +1,93 @@
+//! Which program each member has last answered with, and when the rollback window of this one ends.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use kelson_raft::Node;
+use kelson_storage::Reader;
+use parking_lot::Mutex;
+use tonic::metadata::MetadataMap;
+
+use crate::events::unix_ms;
+
+/// In the reply with the version, from a member whose window is open: how many milliseconds ago it last knew
+/// of a running etcd. It is no time of day, because clocks differ.
+const ETCD_SEEN_AGO: &str = "kelson-etcd-seen-ago";
+
+/// What runs on a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Program {
+    Etcd,
+    Kelson,
+}
+
+/// When an open rollback window ends.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum WindowDeadline {
+    /// Unit: milliseconds since 1970.
+    At(i64),
+    /// Not while these members run etcd, or have not answered since this one started.
+    WaitsFor(Vec<u64>),
+}
+
+#[derive(Default)]
+pub(crate) struct Programs {
+    /// `--rollback-window`.
+    pub(crate) window_length: OnceLock<Duration>,
+    known: Mutex<Known>,
+}
+
+#[derive(Default)]
+struct Known {
+    programs: BTreeMap<u64, Program>,
+    /// The members that have told of an open window.
+    had_window: BTreeSet<u64>,
+    /// The last answer of an etcd, or the last such time that a member has told. Unit: milliseconds since 1970.
+    etcd_seen_ms: i64,
+}
+
+impl Programs {
+    /// Records an answer. Returns whether the member has changed its program in a way that the log does not tell.
+    pub(crate) fn hear(&self, member: u64, program: Program, metadata: &MetadataMap) -> bool {
+        let told = metadata.get(ETCD_SEEN_AGO).and_then(|it| it.to_str().ok()?.parse::<i64>().ok());
+        let seen_ago_ms = if program == Program::Etcd { Some(0) } else { told };
+        let mut known = self.known.lock();
+        if let Some(ago) = seen_ago_ms {
+            known.etcd_seen_ms = known.etcd_seen_ms.max(unix_ms() - ago.max(0));
+        }
+        known.had_window.extend(told.map(|_| member));
+        let before = known.programs.insert(member, program);
+        before.is_some_and(|before| before != program) && known.had_window.contains(&member)
+    }
+
+    /// Only the time in the member's files: one that it has heard would grow on each way around.
+    pub(crate) fn tell(node: &Node, metadata: &mut MetadataMap) {
+        if let Some(window) = node.rollback_window().filter(|window| window.is_open()) {
+            let ago = (unix_ms() - window.etcd_seen_ms().cast_signed()).max(0);
+            metadata.insert(ETCD_SEEN_AGO, ago.into());
+        }
+    }
+
+    pub(crate) fn of(&self, member: u64) -> Option<Program> {
+        self.known.lock().programs.get(&member).copied()
+    }
+
+    pub(crate) fn had_window(&self, member: u64) -> bool {
+        self.known.lock().had_window.contains(&member)
+    }
+
+    /// `None` unless this member's window is open.
+    pub(crate) fn deadline(&self, node: &Node, reader: &Reader) -> Option<WindowDeadline> {
+        let window = node.rollback_window().filter(|window| window.is_open())?;
+        let mut awaited = reader.etcd_members();
+        awaited.retain(|id| *id != node.status().member_id && reader.has_served(*id));
+        awaited.retain(|id| self.of(*id) != Some(Program::Kelson));
+        if !awaited.is_empty() {
+            return Some(WindowDeadline::WaitsFor(awaited));
+        }
+        let seen_ms = self.known.lock().etcd_seen_ms.max(window.etcd_seen_ms().cast_signed());
+        let length_ms = i64::try_from(self.window_length.get()?.as_millis()).unwrap_or(i64::MAX);
+        Some(WindowDeadline::At(seen_ms.saturating_add(length_ms)))
+    }
+}

@@ -1,0 +1,32 @@
+//! The metrics of the rollback window.
+
+use kelson_storage::etcd::WindowEnd;
+
+use super::MetricFamilies;
+use crate::app::App;
+use crate::app::programs::WindowDeadline;
+
+pub(super) fn add(families: &mut MetricFamilies, app: &App) {
+    let end = match app.probes.programs.deadline(&app.node, &app.reader) {
+        Some(WindowDeadline::At(end_ms)) => (end_ms / 1000) as f64,
+        Some(WindowDeadline::WaitsFor(_)) | None => 0.0,
+    };
+    let window = app.node.rollback_window();
+    let is_given_up =
+        matches!(window.and_then(|window| window.ended()), Some(WindowEnd::GivenUp(_)));
+    families.gauge(
+        "kelson_rollback_possible",
+        "1 while etcd can start on this member's directory.",
+        f64::from(u8::from(window.is_some_and(|window| window.is_open()))),
+    );
+    families.gauge(
+        "kelson_rollback_end_timestamp_seconds",
+        "When the rollback window ends; 0 while a member may run etcd, and without a window.",
+        end,
+    );
+    families.gauge(
+        "kelson_rollback_given_up",
+        "1 if this member has given up its rollback window since its start.",
+        f64::from(u8::from(is_given_up)),
+    );
+}
