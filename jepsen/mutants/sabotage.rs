@@ -100,6 +100,8 @@ const VARIANTS: &[(&str, u8, &str)] = &[
     ("wake-up-lost", 36, "a connection that has stopped reading does not begin again"),
     ("memory-unbounded", 37, "the account of memory always has room"),
     ("listing-unpinned", 38, "a compaction removes the rows of a list that is being sent"),
+    ("rollback-log-behind", 39, "an entry is acknowledged before etcd's log has it"),
+    ("rollback-files-left", 39, "etcd's files stay as they are when the window ends"),
 ];
 
 static CHOSEN: OnceLock<Result<Option<&'static str>, String>> = OnceLock::new();

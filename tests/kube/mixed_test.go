@@ -59,9 +59,6 @@ func TestSwapUnderAPIServer(t *testing.T) {
 
 	for range rounds {
 		s.swapAll(s.storeBinary)
-		output(t, s.storeBinary, "hand-back", s.members[0].name, "--endpoints", s.members[0].url(),
-			"--command-timeout=1m", "--cacert", s.pki.caFile, "--cert", s.pki.storeClient.certFile,
-			"--key", s.pki.storeClient.keyFile)
 		s.swapAll(s.etcdBin)
 	}
 	cancel()
@@ -99,15 +96,13 @@ func (s *swapper) write(ctx context.Context) func() map[string]string {
 	}
 }
 
-// swapAll gives all members another program. It begins with the first, which `hand-back` names.
+// swapAll gives all members another program, within their rollback windows.
 func (s *swapper) swapAll(program string) {
 	unlucky := s.random.Intn(len(s.members))
 	for index, m := range s.members {
 		stopped := time.Now()
 		m.process.terminate(s.t)
-		if m.program = program; program == s.etcdBin {
-			output(s.t, s.storeBinary, "export", "--in-place", "--data-dir", s.dataDir(m))
-		}
+		m.program = program
 		started := time.Now()
 		must(s.t, s.startMember(m), "start "+m.name)
 		if index == unlucky {

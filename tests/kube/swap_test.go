@@ -1,7 +1,8 @@
 package kube
 
-// Three members of etcd that kubeadm set up become Kelson and go back, with the steps of docs/INSTALL.md,
-// under a real kubelet and under writes. KELSON_SWAP_ROUNDS sets the number of rounds (default: 1).
+// Three members of etcd that kubeadm set up become Kelson, go back and forth again by their image alone, and
+// go back by an export after the rollback window. A real kubelet runs them, under writes and a kube-apiserver.
+// KELSON_SWAP_ROUNDS sets the number of rounds (default: 1).
 
 import (
 	"context"
@@ -18,6 +19,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"k8s.io/client-go/kubernetes"
 )
 
 // controlPlane is a member of etcd as kubeadm sets it up on a control plane node. The three of them share
@@ -57,16 +59,27 @@ func TestSwapUnderKubelet(t *testing.T) {
 	n := startNode(t)
 	members := startEtcd(t)
 	l := startLoad(t, members)
+	w := startAPIServerOn(t, members)
+	lists := watchCacheLists(t, w)
 	for round := range number(t, "KELSON_SWAP_ROUNDS", 1) {
-		for _, m := range members {
-			m.round = round
-			m.setImage(t, m.manifest, kelsonImage)
-			n.waitHealthy(t, members, m, true)
-			t.Logf("%s runs Kelson: %s", m.name, l.check(t, m))
+		for _, image := range []string{kelsonImage, etcdImage, kelsonImage} {
+			for _, m := range members {
+				m.round = round
+				m.setImage(t, m.manifest, image)
+				n.waitHealthy(t, members, m, image == kelsonImage)
+				t.Logf("%s runs %s: %s", m.name, image, l.check(t, m))
+			}
 		}
-		members[0].kelson(t, "hand-back", members[0].name, "--endpoints", "https://"+members[0].address+":2379",
-			"--cacert", members[0].pki+"/etcd/ca.crt", "--cert", members[0].pki+"/etcd/healthcheck-client.crt",
-			"--key", members[0].pki+"/etcd/healthcheck-client.key")
+		w.waitAPIServer(t)
+		if now := watchCacheLists(t, w); now != lists {
+			t.Fatalf("the watch caches of the apiserver have listed %d times more", now-lists)
+		}
+		first := members[0]
+		connection := []string{"--endpoints", "https://" + first.address + ":2379",
+			"--cacert", first.pki + "/etcd/ca.crt", "--cert", first.pki + "/etcd/healthcheck-client.crt",
+			"--key", first.pki + "/etcd/healthcheck-client.key"}
+		first.kelson(t, append([]string{"finalize"}, connection...)...)
+		first.kelson(t, append([]string{"hand-back", first.name}, connection...)...)
 		for _, m := range members {
 			aside := n.stop(t, m)
 			m.kelson(t, "export", "--in-place", "--data-dir", m.dataDir)
@@ -80,6 +93,51 @@ func TestSwapUnderKubelet(t *testing.T) {
 	for _, m := range members {
 		n.stop(t, m)
 	}
+}
+
+// startAPIServerOn starts a kube-apiserver that knows all members.
+func startAPIServerOn(t *testing.T, members []*controlPlane) *world {
+	t.Helper()
+	var urls []string
+	for _, m := range members {
+		urls = append(urls, "https://"+m.address+":2379")
+	}
+	dir := t.TempDir()
+	pki := members[0].pki + "/etcd/"
+	w := &world{
+		pki: newPKI(t, dir), dir: dir, apiPort: freePorts(t, 1)[0], onlyStore: strings.Join(urls, ","),
+		apiserverBin: binary(t, "KUBE_APISERVER_BIN", ""),
+		apiserverFlags: []string{
+			"--etcd-compaction-interval=5m", "--etcd-cafile=" + pki + "ca.crt",
+			"--etcd-certfile=" + pki + "healthcheck-client.crt", "--etcd-keyfile=" + pki + "healthcheck-client.key",
+		},
+	}
+	w.startAPIServer(t)
+	t.Cleanup(w.apiserver.kill)
+	w.config = w.configFor(w.apiPort)
+	var err error
+	w.clients, err = kubernetes.NewForConfig(w.config)
+	must(t, err, "make the typed client")
+	w.waitAPIServer(t)
+	return w
+}
+
+// watchCacheLists says how often the watch caches of the apiserver have been filled by a list.
+func watchCacheLists(t *testing.T, w *world) (lists int) {
+	t.Helper()
+	text, err := w.clients.RESTClient().Get().AbsPath("/metrics").DoRaw(background())
+	must(t, err, "read the metrics of the apiserver")
+	for line := range strings.Lines(string(text)) {
+		if strings.HasPrefix(line, "apiserver_watch_cache_initializations_total{") {
+			count, err := strconv.Atoi(strings.Fields(line)[1])
+			must(t, err, "read "+line)
+			lists += count
+		}
+	}
+	if lists == 0 {
+		t.Fatal("the apiserver tells of no watch cache")
+	}
+	return lists
 }
 
 // number reads a setting of a test from the environment.
@@ -167,9 +225,16 @@ func (m *controlPlane) waitServes(t *testing.T) {
 
 func (m *controlPlane) setImage(t *testing.T, path, image string) {
 	t.Helper()
-	// The label makes it another pod in each round. The kubelet takes a pod that comes back again and again
-	// for one that crashes, and lets it wait for minutes.
-	output(t, "sed", "-i", fmt.Sprintf("s#image: .*#image: %s#; s#tier: .*#tier: round-%d#", image, m.round), path)
+	output(t, "sed", "-i", "s#image: .*#image: "+image+"#"+m.label(), path)
+}
+
+// label makes it another pod in each further round. The kubelet takes a pod that comes back again and again
+// for one that crashes, and lets it wait for minutes.
+func (m *controlPlane) label() string {
+	if m.round == 0 {
+		return ""
+	}
+	return fmt.Sprintf("; s#tier: .*#tier: round-%d#", m.round)
 }
 
 // waitHealthy waits as `kubeadm upgrade` does: for the changed pod, and then for all members.

@@ -125,7 +125,8 @@ fn copy() -> (PathBuf, PathBuf) {
 /// Builds the integration tests, and those of the crates that have the variants. Returns
 /// their executables by name.
 fn executables(root: &Path) -> Result<BTreeMap<String, PathBuf>, String> {
-    let mut found = built(Command::new("cargo").current_dir(root), &["--test=members"], "")?;
+    let mut found =
+        built(Command::new("cargo").current_dir(root), &["--test=members", "--test=etcd"], "")?;
     let ((source, target), mut cargo) = (copy(), Command::new("cargo"));
     cargo.current_dir(source).env("CARGO_TARGET_DIR", target);
     found.extend(built(&mut cargo, &["--lib", "--test=storage", "--test=model"], "copy/")?);
@@ -244,6 +245,11 @@ impl Runner {
                 command.args([format!("{file}::{name}"), "--exact".into()]);
                 command
             }
+            Test::Etcd(name) => {
+                let mut command = Command::new(program("test/etcd".into())?);
+                command.args(["--exact", name]);
+                command
+            }
             Test::Storage(file, name) => {
                 let (file, name) = match *file {
                     "" => ("copy/own/kelson_storage", (*name).to_owned()),
@@ -284,6 +290,7 @@ fn name(test: &Test) -> String {
     match test {
         Test::Script(script) => format!("golden {script}"),
         Test::Cargo(file, name) => format!("{file} {name}"),
+        Test::Etcd(name) => format!("etcd {name}"),
         Test::Storage(file, name) => format!("storage {file} {name}"),
         Test::Server(name) => format!("server {name}"),
         Test::Model(seeds) => format!("backup model {seeds}"),

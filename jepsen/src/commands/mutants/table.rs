@@ -9,6 +9,8 @@ pub(crate) enum Test {
     Script(&'static str),
     /// A test in tests/tests/members: module and name.
     Cargo(&'static str, &'static str),
+    /// A test in tests/tests/etcd, by its whole name.
+    Etcd(&'static str),
     /// A test of the storage crate with the variants: module and name. An empty module
     /// means the crate's unit tests.
     Storage(&'static str, &'static str),
@@ -41,10 +43,11 @@ const WATCHERS: Test =
 const TRANSFER: Test = Test::Cargo("promises", "watches_and_leases_go_through_a_state_transfer");
 const FENCED: Test = Test::Cargo("promises", "a_former_holder_of_a_lock_is_fenced_off");
 const DELAY: Test = Test::Jepsen(&["smoke", "--only", "delay-50-ms", "--seconds", "8"]);
+const TURNS: Test = Test::Etcd("mixed::window_random::etcd_3_7_and_kelson_take_turns");
 const SEEDS: &str = "1..41";
 
 /// All variants, in the order of the claims.
-pub(crate) const MUTANTS: [Mutant; 83] = [
+pub(crate) const MUTANTS: [Mutant; 85] = [
     of("local-reads", ALONE),
     of(
         "late-readers",
@@ -209,4 +212,6 @@ pub(crate) const MUTANTS: [Mutant; 83] = [
         "listing-unpinned",
         Test::Storage("state_listing", "a_listing_equals_its_range_beside_writes_and_compactions"),
     ),
+    of("rollback-log-behind", TURNS),
+    of("rollback-files-left", TURNS),
 ];

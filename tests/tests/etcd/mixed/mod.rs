@@ -12,6 +12,8 @@ mod preflight;
 mod programs;
 mod swap;
 mod tools;
+mod window;
+mod window_random;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -71,16 +73,19 @@ impl Mixed {
         let scheme = if flags.contains(&"--peer-auto-tls") { "https" } else { "http" };
         let flags: Vec<String> = flags.iter().chain([&CHEAP]).map(|&flag| flag.into()).collect();
         let mixed = Mixed::of(Cluster::start(&etcd(release), size, scheme, &flags), release, size);
-        // etcd begins with 3.0, and refuses some requests until it has raised the version.
-        let wanted = format!("\"etcdcluster\":\"{release}.");
-        for member in 0..size {
-            let port = mixed.cluster.client_port(member);
-            retry(|| match kelson_testkit::http::http_get(port, "/version") {
+        (0..size).for_each(|member| mixed.wait_for_release(member));
+        mixed
+    }
+
+    /// etcd begins with 3.0, and refuses some requests until it has raised the version.
+    fn wait_for_release(&self, member: usize) {
+        let wanted = format!("\"etcdcluster\":\"{}.", self.release);
+        retry(|| {
+            match kelson_testkit::http::http_get(self.cluster.client_port(member), "/version") {
                 Some((_, text)) if text.contains(&wanted) => Ok(()),
                 other => Err(format!("{other:?}")),
-            });
-        }
-        mixed
+            }
+        });
     }
 
     fn of(cluster: Cluster, release: &'static str, size: usize) -> Mixed {
