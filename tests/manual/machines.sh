@@ -37,7 +37,7 @@ set -e
 mkdir -p bin mnt/backups admin
 cp "$KELSON" bin/kelson && cp "$SERVER" bin/etcd
 mount --bind bin /usr/local/bin && mount --bind mnt /mnt
-ip link add lan up type bridge && ip address add 10.0.0.254/24 dev lan
+ip link set lo up && ip link add lan up type bridge && ip address add 10.0.0.254/24 dev lan
 for n in 1 2 3; do
   mkdir -p m$n/{etc/default,lib/etcd} && cp -al bin m$n && cp -a /etc/ssl m$n/etc
   echo etcd:x:990:990::/:/bin/false >m$n/etc/passwd && chown 990:990 m$n/lib/etcd mnt/backups

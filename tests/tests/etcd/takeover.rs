@@ -33,6 +33,13 @@ pub(crate) fn fill(endpoint: &str) {
     ctl(&["put", "last", "acknowledged"]);
 }
 
+/// A takeover then keeps etcd's files as they are, in `member.etcd`.
+pub(crate) fn turn_window_off(cluster: &mut Cluster) {
+    for member in &mut cluster.members {
+        member.env.push(("ETCD_ROLLBACK_WINDOW", "off".into()));
+    }
+}
+
 pub(crate) fn revision(endpoint: &str) -> i64 {
     let fields = etcdctl(endpoint, &["get", "last", "-w", "fields"]);
     let line = fields.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
@@ -79,6 +86,9 @@ fn a_member_of_etcd_3_4_goes_on_as_ours() {
 
 fn goes_on_as_ours(etcd: &Path, version: &str) {
     let mut cluster = Cluster::start(etcd, 1, "http", &[]);
+    if version != "3.4" {
+        turn_window_off(&mut cluster);
+    }
     // etcd writes to its database every 100 ms, so some of this is only in its log.
     fill(&cluster.endpoint(0));
     let members = member_ids(&cluster.endpoint(0));
@@ -435,6 +445,7 @@ fn a_take_over_that_was_cut_off_is_finished_or_begun_anew() {
     fill(&cluster.endpoint(0));
     cluster.stop(0);
     let dir = cluster.data_dir(0);
+    turn_window_off(&mut cluster);
     // Interrupted before the directories were renamed: the partial import is discarded.
     let part = dir.join("import.part/member");
     std::fs::create_dir_all(part.join("state")).expect("make a part");

@@ -31,6 +31,7 @@ fn the_doctor_names_the_members_that_run_etcd() {
         });
     }
     mixed.swap_in(2);
+    mixed.kelson(0, &["finalize"]).ok();
     retry(|| match mixed.kelson(0, &["doctor"]).out {
         said if said.contains("etcd") => Err(said),
         _ => Ok(()),

@@ -333,6 +333,7 @@ fn a_killed_etcd_and_a_member_that_needs_its_snapshot_are_a_majority() {
 #[test]
 fn the_member_that_is_swapped_last_learns_that_no_etcd_is_left() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
+    crate::takeover::turn_window_off(&mut mixed.cluster);
     mixed.swap_in(0);
     mixed.swap_in(1);
     mixed.cluster.kill(0);

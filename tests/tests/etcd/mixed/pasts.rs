@@ -197,6 +197,7 @@ fn etcd_that_is_put_back_with_wal_dir_does_no_harm() {
     const LOG: &str = "0000000000000000-0000000000000000.wal";
     let mut stage = Stage::found(&Etcd::at(&etcd_binary()), 1, true);
     let (dir, wal_dir) = (stage.cluster.data_dir(0), stage.wal_dir(0));
+    crate::takeover::turn_window_off(&mut stage.cluster);
     stage.cluster.stop(0);
     start_kelson(&mut stage, 0);
     stage.write_and_judge();
@@ -238,6 +239,7 @@ fn etcd_that_is_put_back_with_wal_dir_does_no_harm() {
 #[test]
 fn a_swapped_member_is_deleted_and_restored() {
     let mut stage = Stage::found(&Etcd::at(&etcd_binary()), 1, false);
+    crate::takeover::turn_window_off(&mut stage.cluster);
     let (dir, url) = (stage.cluster.data_dir(0), stage.cluster.peer_url(0));
     let (endpoint, file) =
         (stage.cluster.endpoint(0), dir.with_extension("db").display().to_string());

@@ -79,15 +79,14 @@ fn a_rollback_goes_to_the_release_that_was_migrated() {
     };
     let migrate = |mixed: &mut Mixed| {
         mixed.swap_in(0);
+        mixed.kelson(0, &["finalize"]).ok();
         retry(|| match kelson_testkit::http::http_get(mixed.cluster.client_port(0), "/version") {
             Some((_, text)) if text.contains("\"etcdcluster\":\"3.7.") => Ok(()),
             other => Err(format!("{other:?}")),
         });
     };
     migrate(&mut mixed);
-    // etcd's files may be deleted.
     mixed.cluster.stop(0);
-    std::fs::remove_dir_all(dir.join("member.etcd")).expect("removes");
     let copy = export(&["--to", &mixed.cluster.dir().join("copy").display().to_string()]);
     assert!(copy.err.contains(&format!("is for etcd {release}")), "{copy:?}");
     mixed.start_kelson(0);
@@ -127,6 +126,7 @@ fn one_of_two_goes_back_although_the_other_is_killed_at_once() {
 fn an_exported_member_returns_after_the_way_back_was_given_up() {
     for has_etcd_run in [false, true] {
         let mut mixed = Mixed::of(Cluster::start(&kelson_binary(), 3, "http", &[]), "3.7", 3);
+        crate::takeover::turn_window_off(&mut mixed.cluster);
         mixed.kelson(2, &["hand-back", "m0"]).ok();
         mixed.swap_out(0);
         mixed.lead(2);

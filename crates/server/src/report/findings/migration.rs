@@ -1,9 +1,8 @@
 //! Where a migration from etcd stands, and whether it can be rolled back.
 
-use std::time::{Duration, UNIX_EPOCH};
+use kelson_backup::UtcTime;
 
 use super::Findings;
-use crate::logging::timestamp;
 use crate::report::model::{Member, Report};
 use crate::report::tables::duration;
 
@@ -72,8 +71,10 @@ impl Findings {
         // The first member whose time is over ends all windows.
         let first = open.iter().min_by_key(|(_, window)| window.until_unix_ms.unwrap_or(i64::MAX));
         let Some((_, first)) = first else { return };
-        let until = match first.until_unix_ms {
-            Some(end) => timestamp(UNIX_EPOCH + Duration::from_secs(end.unsigned_abs() / 1000)),
+        let end =
+            first.until_unix_ms.and_then(|end| UtcTime::from_seconds(end.unsigned_abs() / 1000));
+        let until = match end {
+            Some(end) => end.to_string(),
             None => format!(
                 "{} after all members answer as Kelson",
                 duration(first.window_seconds as f64 * 1e3)

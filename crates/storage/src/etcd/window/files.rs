@@ -9,7 +9,7 @@ use std::path::Path;
 use bytes::Bytes;
 use rustix::fs::{Advice, fadvise};
 
-use super::log::{EtcdLogWriter, segments};
+use super::log::{EtcdLogWriter, list, segments};
 use crate::backend::dir::{PLACEHOLDER, has_etcd_snap, is_there, make_dir, names};
 use crate::backend::dir::{replace_file, sync_dir};
 use crate::backend::rollback::{KELSON_LOG_DIR, RECORD_FILE, WindowRecord, parse_log_name};
@@ -229,19 +229,6 @@ pub(super) fn remove_before(
 
 fn is_snapshot(name: &str) -> bool {
     [".snap", ".snap.db", ".snap.broken"].iter().any(|ending| name.ends_with(ending))
-}
-
-/// The names in a directory, in order.
-pub(super) fn list(dir: &Path) -> Result<Vec<String>, EtcdFileError> {
-    let listed =
-        names(dir).map_err(|error| EtcdFileError::io("list", dir, io::Error::other(error)));
-    let mut names = listed?;
-    names.sort_unstable();
-    Ok(names)
-}
-
-pub(super) fn len(path: &Path) -> Result<u64, EtcdFileError> {
-    Ok(fs::metadata(path).map_err(|error| EtcdFileError::io("read", path, error))?.len())
 }
 
 fn create(path: &Path) -> io::Result<File> {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use kelson_api::Message;
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, fcntl_lock};
 
+use crate::backend::dir::names;
 use crate::backend::rollback::{KELSON_FIELD, parse_log_name};
 use crate::etcd::EtcdFileError;
 use crate::etcd::record::{CRC, ENTRY, EtcdRecord, HardState, METADATA, STATE};
@@ -69,7 +70,7 @@ impl EtcdLogWriter {
         let mut bytes = self.end.offset;
         for (path, first) in segments(&self.dir)? {
             if first > index && path != self.end.path {
-                bytes += super::files::len(&path)?;
+                bytes += len(&path)?;
             }
         }
         Ok(bytes)
@@ -225,6 +226,19 @@ impl EtcdLogWriter {
 
 /// The files of a log, oldest first, each with the index in its name.
 pub(super) fn segments(dir: &Path) -> Result<Vec<(PathBuf, u64)>, EtcdFileError> {
-    let names = super::files::list(dir)?;
+    let names = list(dir)?;
     Ok(names.iter().filter_map(|name| Some((dir.join(name), parse_log_name(name)?.1))).collect())
+}
+
+/// The names in a directory, in order.
+pub(super) fn list(dir: &Path) -> Result<Vec<String>, EtcdFileError> {
+    let listed =
+        names(dir).map_err(|error| EtcdFileError::io("list", dir, io::Error::other(error)));
+    let mut names = listed?;
+    names.sort_unstable();
+    Ok(names)
+}
+
+pub(super) fn len(path: &Path) -> Result<u64, EtcdFileError> {
+    Ok(fs::metadata(path).map_err(|error| EtcdFileError::io("read", path, error))?.len())
 }

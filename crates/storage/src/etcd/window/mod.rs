@@ -143,7 +143,7 @@ impl RollbackWindow {
         let log = EtcdLogWriter::open(&log_dir, wal::end(&log_dir)?, index, fsync)?;
         files::prepare_placeholder(&self.member_dir)?;
         self.database_index.store(index, Relaxed);
-        self.database_bytes.store(files::len(database.path())?, Relaxed);
+        self.database_bytes.store(log::len(database.path())?, Relaxed);
         self.log_bytes.store(log.bytes_after(index)?, Relaxed);
         Ok(EtcdFiles { database, log })
     }
