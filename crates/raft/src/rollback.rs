@@ -10,6 +10,7 @@ use kelson_storage::{DataDir, Reader};
 use parking_lot::Mutex;
 
 use crate::core::codec;
+use crate::core::config::NodeConfig;
 use crate::core::error::StartError;
 use crate::core::etcd_entry::{fits, for_etcd};
 use crate::core::names::member_name;
@@ -52,29 +53,43 @@ pub(crate) struct Rollback {
 }
 
 impl Rollback {
-    /// If the member has a window, brings etcd's files up to date and makes the log wait for them. Blocks.
-    pub(crate) fn resume(
+    /// The member's window, if it has one. One that ends at once frees its files, because opening the state
+    /// may need their room. Blocks.
+    pub(crate) fn find(
         data_dir: &DataDir,
+        config: &NodeConfig,
+        settings: RollbackSettings,
+    ) -> Result<Option<RollbackWindow>, StartError> {
+        let outside = config.outside_log();
+        let found = RollbackWindow::find(data_dir, outside.as_ref(), !config.unsafe_no_fsync)?;
+        let Some(window) = found else { return Ok(None) };
+        if !settings.is_enabled || config.force_new_cluster {
+            window.end(WindowEnd::TurnedOff);
+        }
+        if !window.is_open() {
+            let _repeated_when_the_member_runs = window.free_files();
+        }
+        Ok(Some(window))
+    }
+
+    /// Brings etcd's files up to date, and makes the log wait for them. Blocks.
+    pub(crate) fn resume(
+        window: RollbackWindow,
+        member_id: u64,
         log: &Log,
         reader: &Reader,
         vote: &Vote,
         settings: RollbackSettings,
-        fsync: bool,
-    ) -> Result<Option<Arc<Self>>, StartError> {
-        let Some(window) = RollbackWindow::find(data_dir, fsync)? else { return Ok(None) };
+    ) -> Result<Arc<Self>, StartError> {
         let rollback = Self {
             window: Arc::new(window),
             reader: reader.clone(),
-            member_id: data_dir.identity().map_or(0, |identity| identity.member_id),
+            member_id,
             quota_flag: settings.quota_flag,
             last_change: Mutex::new(0),
             renewal: Mutex::default(),
         };
         let window = &rollback.window;
-        if !settings.is_enabled {
-            window.end(WindowEnd::TurnedOff);
-        }
-        window.check_room(reader, 0);
         // The process has ended between a received snapshot and its copy for etcd.
         if reader.installed().index > window.committed() {
             window.resume(0, vec![vote_change(vote)]);
@@ -92,7 +107,7 @@ impl Rollback {
         changes.push(LogChange::Commit(reader.applied().index));
         window.resume(agreed, changes);
         log.keep_copy(window.clone())?;
-        Ok(Some(Arc::new(rollback)))
+        Ok(Arc::new(rollback))
     }
 
     /// Call this and the next three before the log gets the operation.
@@ -166,7 +181,7 @@ impl Rollback {
             if let Some(renewal) = renewing.take_if(|renewal| renewal.is_finished()) {
                 rest_until = renewal.await.unwrap_or(rest_until);
             }
-            let is_due = self.window.is_renewal_due(self.reader.applied().index, self.quota_flag);
+            let is_due = self.window.is_renewal_due(&self.reader, self.quota_flag);
             if is_due && renewing.is_none() && Instant::now() >= rest_until {
                 let this = Arc::clone(&self);
                 renewing = Some(tokio::task::spawn_blocking(move || this.renew_in_background()));
@@ -179,7 +194,7 @@ impl Rollback {
         if self.reader.rollback_windows_ended_at() > self.window.opened_at() {
             self.window.end(WindowEnd::Decided);
         }
-        self.window.check_room(&self.reader, 0);
+        self.window.check_room(self.reader.disk_space(), 0);
     }
 
     /// Returns when the next renewal may begin.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kelson_storage::Identity;
+use kelson_storage::etcd::OutsideLog;
 use kelson_storage::log::{Disk, DoneCallback, Log};
 use openraft::{Config, SnapshotPolicy};
 
@@ -114,6 +115,11 @@ impl NodeConfig {
     /// How long a request waits for consensus. Source: etcd's request timeout.
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election_timeout
+    }
+
+    /// The directory of `--wal-dir`, unless that is the usual one.
+    pub(crate) fn outside_log(&self) -> Option<OutsideLog> {
+        OutsideLog::at(&self.data_dir, self.etcd_wal_dir.as_deref()?)
     }
 
     /// How much of the log may wait for the disk. Unit: bytes.

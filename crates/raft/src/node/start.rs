@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use kelson_storage::etcd::RollbackWindow;
 use kelson_storage::{DataDir, Fence, OpenError, Reader, Store};
 use openraft::ServerState;
 
@@ -34,9 +35,13 @@ impl Node {
         if let Some(takeover) = &takeover {
             config.data_dir = takeover.data_dir();
         }
-        let (files, first_start) = open(&config, open_dir, takeover.is_none()).await?;
-        let (files, rollback) =
-            resume_rollback(files, &config, rollback, takeover.is_none()).await?;
+        let is_in_place = takeover.is_none();
+        let (data_dir, window) = open_data_dir(&config, open_dir, rollback).await?;
+        let (files, first_start) = open(&config, data_dir, is_in_place).await?;
+        let (files, rollback) = match is_in_place {
+            true => resume_rollback(files, &config, window, rollback).await?,
+            false => (files, None),
+        };
         let reader = files.reader.clone();
         let waiting = takeover.map(|takeover| Waiting::new(takeover, &config));
         let inner = parts::start(
@@ -80,27 +85,40 @@ async fn take_over_etcd(
     run_blocking(is_simulated, move || Ok(takeover::take_over(files, &own, wants_window)?)).await
 }
 
+/// Locks the directory, and etcd's files if it has a rollback window.
+async fn open_data_dir(
+    config: &NodeConfig,
+    open_dir: OpenDir,
+    settings: RollbackSettings,
+) -> Result<(DataDir, Option<RollbackWindow>), StartError> {
+    let config = config.clone();
+    run_blocking(config.simulated.is_some(), move || {
+        let data_dir = open_dir(&config.data_dir)?;
+        let window = Rollback::find(&data_dir, &config, settings)?;
+        Ok((data_dir, window))
+    })
+    .await
+}
+
 /// Goes on with the rollback window. Without one, keeps etcd from starting in the member's place.
 async fn resume_rollback(
     files: OpenedFiles,
     config: &NodeConfig,
+    window: Option<RollbackWindow>,
     settings: RollbackSettings,
-    is_in_place: bool,
 ) -> Result<(OpenedFiles, Option<Arc<Rollback>>), StartError> {
-    if !is_in_place {
-        return Ok((files, None));
-    }
     let config = config.clone();
     run_blocking(config.simulated.is_some(), move || {
-        let OpenedFiles { data_dir, log, reader, vote, .. } = &files;
-        let rollback =
-            Rollback::resume(data_dir, log, reader, vote, settings, !config.unsafe_no_fsync)?;
-        if rollback.is_none() {
+        let OpenedFiles { data_dir, log, reader, vote, identity, .. } = &files;
+        if window.as_ref().is_none_or(|window| !window.is_open()) {
             if let Err(error) = data_dir.write_placeholder() {
                 tracing::warn!(%error, "installers may take this member's volume for an empty one");
             }
-            takeover::keep_etcd_out(&config, files.identity);
+            takeover::keep_etcd_out(&config, *identity);
         }
+        let resume =
+            |window| Rollback::resume(window, identity.member_id, log, reader, vote, settings);
+        let rollback = window.map(resume).transpose()?;
         Ok((files, rollback))
     })
     .await
@@ -109,11 +127,10 @@ async fn resume_rollback(
 /// Opens the files. An empty directory first gets its identity, from the flags or the other members.
 async fn open(
     config: &NodeConfig,
-    open_dir: OpenDir,
+    data_dir: DataDir,
     is_in_place: bool,
 ) -> Result<(OpenedFiles, Option<FirstStart>), StartError> {
-    let (is_simulated, path) = (config.simulated.is_some(), config.data_dir.clone());
-    let data_dir = run_blocking(is_simulated, move || Ok(open_dir(&path)?)).await?;
+    let is_simulated = config.simulated.is_some();
     let stored_member_id = data_dir.identity().map(|identity| identity.member_id);
     let first_start = match stored_member_id {
         Some(_) => None,

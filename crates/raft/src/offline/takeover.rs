@@ -16,7 +16,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use kelson_storage::etcd::{
     ConfChangeKind, Database, DatabaseMetadata, EtcdEntry, EtcdLog, EtcdPayload, ImportPlan,
-    Imported, OutsideLog, Release, Takeover, finish_received_snapshot, import, read_wal,
+    Imported, OutsideLog, Release, Takeover, finish_received_snapshot, follow_moved_log, import,
+    read_wal,
 };
 use kelson_storage::{DataDir, Identity, LogId, OpenError, log};
 use parking_lot::Mutex;
@@ -62,10 +63,11 @@ impl PendingTakeover {
 /// See [`TakeoverError`].
 pub(crate) fn find(config: &NodeConfig) -> Result<Option<EtcdFiles>, TakeoverError> {
     let wal_dir = config.etcd_wal_dir.as_deref();
+    follow_moved_log(&config.data_dir, config.outside_log().as_ref())?;
     let files = EtcdFiles::open(&config.data_dir, wal_dir)?;
     if files.is_none()
         && !config.initial_state_existing
-        && let Some(remains) = Takeover::remains(&config.data_dir, outside_log(config).as_ref())?
+        && let Some(remains) = Takeover::remains(&config.data_dir, config.outside_log().as_ref())?
     {
         return Err(TakeoverError::Refused(format!(
             "{} has no member, but {} shows that it had one: restore a snapshot there, or join the \
@@ -78,14 +80,10 @@ pub(crate) fn find(config: &NodeConfig) -> Result<Option<EtcdFiles>, TakeoverErr
     Ok(files)
 }
 
-fn outside_log(config: &NodeConfig) -> Option<OutsideLog> {
-    OutsideLog::at(&config.data_dir, config.etcd_wal_dir.as_deref()?)
-}
-
 /// Keeps an etcd with the same `--wal-dir` from starting in the place of a member of Kelson, however
 /// that member was made. Kelson does not need the directory, so a failure is only logged.
 pub(crate) fn keep_etcd_out(config: &NodeConfig, identity: Identity) {
-    if let Some(Err(error)) = outside_log(config).map(|outside| outside.close(identity)) {
+    if let Some(Err(error)) = config.outside_log().map(|outside| outside.close(identity)) {
         tracing::warn!(%error, "nothing in --wal-dir keeps an etcd from starting by mistake");
     }
 }
@@ -130,17 +128,19 @@ pub(crate) fn take_over(
         ),
     }
     let release = files.plan.cluster_version.as_deref().and_then(Release::of);
-    if let Some(release) = release.filter(|release| release.is_peer())
-        && wants_window
-        && !config.force_new_cluster
-    {
-        return files.open_window(config, release).map(|()| None);
+    if wants_window && !config.force_new_cluster {
+        match release.filter(|release| release.is_peer()) {
+            Some(release) => return files.open_window(config, release).map(|()| None),
+            None => tracing::warn!(
+                "no rollback window: these files name no cluster version from 3.5 on"
+            ),
+        }
     }
     let EtcdFiles { takeover, database, view, .. } = files;
     if !config.force_new_cluster && !takeover.is_allowed()? && view.members.len() > 1 {
         return Ok(Some(PendingTakeover { takeover, _database: Mutex::new(database) }));
     }
-    if let Some(outside) = outside_log(config) {
+    if let Some(outside) = config.outside_log() {
         takeover.close_log(&outside)?;
     }
     drop(database);

@@ -15,6 +15,10 @@ pub(crate) const KELSON_LOG_DIR: &str = "wal.kelson";
 /// Each record that Kelson writes to etcd's log begins with this field, which etcd ignores.
 pub(crate) const KELSON_FIELD: [u8; 3] = [0xc0, 0x3e, 0x01];
 
+const FRAME_BYTES: usize = 8;
+/// A frame, and enough of its record to tell who has written it.
+const HEAD_BYTES: usize = FRAME_BYTES + KELSON_FIELD.len();
+
 const ADVICE: &str = "repair this; or, only if etcd has not run here since Kelson has, delete the file \
                       `member/rollback-window`, which gives up the rollback";
 
@@ -25,6 +29,8 @@ pub(crate) struct WindowRecord {
     pub(crate) opened_at: u64,
     /// When this member last knew of a running etcd. Unit: milliseconds since 1970.
     pub(crate) etcd_seen_ms: u64,
+    /// The inode of `member`. A copy of the directory has another, and does not own a log outside.
+    pub(crate) inode: u64,
     /// The directory of etcd's log, relative to `member` unless it comes from `--wal-dir`.
     pub(crate) log_dir: PathBuf,
 }
@@ -41,19 +47,21 @@ impl WindowRecord {
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut lines = bytes.splitn(3, |byte| *byte == b'\n');
+        let mut lines = bytes.splitn(4, |byte| *byte == b'\n');
         let mut field = |name: &str| lines.next()?.strip_prefix(name.as_bytes());
         let number = |text: &[u8]| str::from_utf8(text).ok()?.parse().ok();
         Some(Self {
             opened_at: number(field("opened-at ")?)?,
             etcd_seen_ms: number(field("etcd-seen-ms ")?)?,
+            inode: number(field("inode ")?)?,
             log_dir: OsStr::from_bytes(field("log ")?.strip_suffix(b"\n")?).into(),
         })
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let Self { opened_at, etcd_seen_ms, log_dir } = self;
-        let numbers = format!("opened-at {opened_at}\netcd-seen-ms {etcd_seen_ms}\nlog ");
+        let Self { opened_at, etcd_seen_ms, inode, log_dir } = self;
+        let numbers =
+            format!("opened-at {opened_at}\netcd-seen-ms {etcd_seen_ms}\ninode {inode}\nlog ");
         [numbers.as_bytes(), log_dir.as_os_str().as_bytes(), b"\n"].concat()
     }
 }
@@ -75,6 +83,42 @@ pub(crate) fn parse_log_name(name: &str) -> Option<(u64, u64)> {
 /// Whether etcd has promised anything that Kelson's files lack. Kelson begins a new file of etcd's log at each
 /// start, so any record of etcd in the last file is newer.
 pub(crate) fn has_etcd_written(member_dir: &Path) -> Result<bool, OpenError> {
+    search_last_file(member_dir, |file| {
+        let mut input = BufReader::with_capacity(1 << 18, file);
+        let mut head = [0; HEAD_BYTES];
+        loop {
+            match input.read_exact(&mut head) {
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
+                read => read?,
+            }
+            match record_len(&head) {
+                Some(len) if head[FRAME_BYTES..] == KELSON_FIELD => {
+                    input.seek_relative(len.cast_signed() - KELSON_FIELD.len() as i64)?;
+                }
+                _ => return Ok(is_etcds(&head)),
+            }
+        }
+    })
+}
+
+/// For a damaged log, whose records cannot be followed: fails if anything in its last file looks like a
+/// record of etcd.
+pub(crate) fn check_etcd_has_not_written(member_dir: &Path) -> Result<(), OpenError> {
+    let search = |mut file: File| {
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes)?;
+        match bytes.windows(HEAD_BYTES).step_by(FRAME_BYTES).any(is_etcds) {
+            true => Err(io::Error::other("its last file is damaged")),
+            false => Ok(false),
+        }
+    };
+    search_last_file(member_dir, search).map(drop)
+}
+
+fn search_last_file(
+    member_dir: &Path,
+    search: impl FnOnce(File) -> io::Result<bool>,
+) -> Result<bool, OpenError> {
     let Some(record) = WindowRecord::read(member_dir)? else { return Ok(false) };
     let dir = member_dir.join(record.log_dir);
     let scan = || {
@@ -82,7 +126,7 @@ pub(crate) fn has_etcd_written(member_dir: &Path) -> Result<bool, OpenError> {
         let names = names.collect::<io::Result<Vec<_>>>()?;
         let logs = names.iter().filter(|name| name.to_str().and_then(parse_log_name).is_some());
         let last = logs.max().ok_or_else(|| io::Error::other("it holds no log file"))?;
-        has_record_of_etcd(File::open(dir.join(last))?)
+        search(File::open(dir.join(last))?)
     };
     match scan() {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -96,26 +140,18 @@ pub(crate) fn has_etcd_written(member_dir: &Path) -> Result<bool, OpenError> {
     }
 }
 
-fn has_record_of_etcd(file: File) -> io::Result<bool> {
-    let mut input = BufReader::with_capacity(1 << 18, file);
-    loop {
-        let mut head = [0; 9];
-        match input.read_exact(&mut head) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
-            read => read?,
-        }
-        let [frame @ .., first] = head;
-        let frame = u64::from_le_bytes(frame);
-        // Zeros were never written, by either program.
-        if frame == 0 || first == 0 {
-            return Ok(false);
-        }
-        if first != KELSON_FIELD[0] {
-            return Ok(true);
-        }
-        let len = (frame & 0x00ff_ffff_ffff_ffff).next_multiple_of(8);
-        input.seek_relative(len.max(1).cast_signed() - 1)?;
-    }
+/// The length after a frame, with the padding; `None` if these bytes are no frame.
+fn record_len(head: &[u8]) -> Option<u64> {
+    let frame = u64::from_le_bytes(*head.first_chunk()?);
+    let len = frame & u64::from(u32::MAX);
+    let padding = len.next_multiple_of(8) - len;
+    let top = if padding == 0 { 0 } else { 0x80 | padding };
+    (len > 0 && frame == top << 56 | len).then_some(len + padding)
+}
+
+/// etcd's records begin with their type and the tag of their checksum.
+fn is_etcds(head: &[u8]) -> bool {
+    record_len(head).is_some() && matches!(head[FRAME_BYTES..], [0x08, 1..=5, 0x10])
 }
 
 #[cfg(test)]
@@ -124,7 +160,7 @@ mod tests {
 
     #[test]
     fn a_record_has_these_bytes_and_no_part_of_them_is_one() {
-        let bytes = b"opened-at 17\netcd-seen-ms 1799000000000\nlog /mnt/etcd log\n";
+        let bytes = b"opened-at 17\netcd-seen-ms 1799000000000\ninode 12\nlog /mnt/etcd log\n";
         let record = WindowRecord::decode(bytes).expect("decodes");
         assert_eq!((record.opened_at, record.log_dir.to_str()), (17, Some("/mnt/etcd log")));
         assert_eq!(record.encode(), bytes);

@@ -68,7 +68,9 @@ pub use target::{ImportTarget, is_etcd_dir};
 pub use v2_store::V2Cluster;
 pub(crate) use v2_store::fuzz as fuzz_snap;
 pub use wal::{EtcdEntry, EtcdLog, read_wal};
-pub use window::{LogChange, RollbackWindow, WindowEnd, close_window, finish_received_snapshot};
+pub use window::{
+    LogChange, RollbackWindow, WindowEnd, close_window, finish_received_snapshot, follow_moved_log,
+};
 
 /// Why a file of etcd cannot be used. Nothing was changed.
 #[derive(Debug, thiserror::Error)]

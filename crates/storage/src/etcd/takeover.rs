@@ -17,7 +17,7 @@ use super::outside_log::{OutsideLog, log_files, move_back};
 use super::target::{
     EXPORTED_FILE, ImportTarget, OLD_MEMBER_DIR, PART_DIR, is_etcd_dir, kept, unused,
 };
-use super::window::{discard_superseded, open_window};
+use super::window::{discard_superseded, inode, open_window};
 use crate::backend::dir::{DataDir, has_etcd_log, is_there, names, replace_file, sync_dir};
 use crate::backend::exchange::{exchange, is_fixed};
 use crate::backend::rollback::WindowRecord;
@@ -257,6 +257,7 @@ impl Takeover {
         let record = WindowRecord {
             opened_at: last_index,
             etcd_seen_ms: now_ms,
+            inode: inode(&member)?,
             log_dir: log_dir.to_owned(),
         };
         open_window(&member, &part.join("member"), &record)?;

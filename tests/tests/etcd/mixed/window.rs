@@ -1,7 +1,8 @@
 //! The rollback window: etcd starts again on a directory that Kelson has taken over.
 
 use std::fs;
-use std::path::PathBuf;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 
 use kelson_testkit::cluster::{Cluster, Place};
 use kelson_testkit::eventually;
@@ -188,20 +189,32 @@ fn data_that_outgrow_etcds_quota_end_the_window_and_not_the_writes() {
 
 #[test]
 fn a_disk_that_fills_up_ends_the_window_and_not_the_writes() {
-    let image = Image::new(Kind::Ext4, 600);
-    let place = Place { data_dir: Some(image.mount_point().join("data")), ..Place::default() };
-    let mut mixed = Mixed::of(Cluster::start_at(&etcd("3.7"), vec![place], &[]), "3.7", 1);
-    mixed.wait_for_release(0);
-    mixed.swap_in(0);
-    assert!(mixed.has_window(0));
-    let stat = rustix::fs::statvfs(image.mount_point()).expect("is mounted");
-    let filler = fs::File::create(image.mount_point().join("filler")).expect("creates");
-    let bytes = stat.f_bavail * stat.f_frsize - (100 << 20);
-    rustix::fs::fallocate(filler, rustix::fs::FallocateFlags::empty(), 0, bytes).expect("fills");
-    mixed.wait_window_ended(0);
-    assert!(mixed.doctor(0).contains("MiB free"));
-    mixed.try_ctl(0, &["put", "still", "served"]).ok();
-    mixed.assert_etcd_fails(0);
+    for (is_running, left_bytes) in [(true, 100 << 20), (false, 0)] {
+        let image = Image::new(Kind::Ext4, 600);
+        let place = Place { data_dir: Some(image.mount_point().join("data")), ..Place::default() };
+        let mut mixed = Mixed::of(Cluster::start_at(&etcd("3.7"), vec![place], &[]), "3.7", 1);
+        mixed.wait_for_release(0);
+        mixed.swap_in(0);
+        assert!(mixed.has_window(0));
+        if !is_running {
+            mixed.cluster.stop(0);
+        }
+        let filler = fs::File::create(image.mount_point().join("filler")).expect("creates");
+        let free = rustix::fs::statvfs(image.mount_point()).expect("is mounted");
+        let bytes =
+            if is_running { free.f_bavail } else { free.f_bfree } * free.f_frsize - left_bytes;
+        let _may_take_all =
+            rustix::fs::fallocate(filler, rustix::fs::FallocateFlags::empty(), 0, bytes);
+        if !is_running {
+            mixed.start_kelson(0);
+        }
+        mixed.wait_window_ended(0);
+        assert!(mixed.doctor(0).contains("has given up its rollback window"));
+        if is_running {
+            mixed.try_ctl(0, &["put", "still", "served"]).ok();
+        }
+        mixed.assert_etcd_fails(0);
+    }
 }
 
 #[test]
@@ -247,4 +260,53 @@ fn a_member_does_not_guess_whether_etcd_has_run() {
     fs::rename(log.with_extension("away"), &log).expect("renames");
     mixed.start_kelson(0);
     mixed.roll_back(0);
+}
+
+#[test]
+fn the_window_follows_a_moved_log_and_a_copy_leaves_that_log_alone() {
+    let outside = tempfile::tempdir().expect("a directory");
+    let [old, new, copy] = ["old", "new", "copy"].map(|name| outside.path().join(name));
+    let mut mixed = Mixed::start("3.7", 1, &[&format!("--wal-dir={}", old.display())]);
+    mixed.swap_in(0);
+    mixed.cluster.stop(0);
+    run(Path::new("cp"), [Path::new("-a"), &old, &new]).ok();
+    mixed.cluster.members[0].flags.push(format!("--wal-dir={}", new.display()));
+    mixed.cluster.spawn(0);
+    let refused = mixed.cluster.try_ready(0).expect_err("it cannot know which log counts");
+    assert!(refused.contains("move the older of the two logs away"), "{refused}");
+    fs::remove_dir_all(old).expect("removes");
+    mixed.start_kelson(0);
+    mixed.ctl(0, &["put", "after", "the move"]);
+    mixed.cluster.stop(0);
+    run(Path::new("cp"), [Path::new("-a"), &mixed.cluster.data_dir(0), &copy]).ok();
+    run(&kelson_binary(), ["export", "--in-place", &format!("--data-dir={}", copy.display())]).ok();
+    mixed.put_etcd_back(0);
+    mixed.wait_healthy(0);
+    assert_eq!(mixed.ctl(0, &["get", "after"]), "after\nthe move\n");
+}
+
+#[test]
+fn a_damaged_log_of_etcd_ends_the_window_unless_it_may_hide_writes_of_etcd() {
+    for has_etcd_run in [false, true] {
+        let mut mixed = Mixed::start("3.7", 1, &[]);
+        mixed.swap_in(0);
+        mixed.ctl(0, &["put", "by", "Kelson"]);
+        if has_etcd_run {
+            mixed.roll_back(0);
+        }
+        mixed.cluster.stop(0);
+        let log = mixed.cluster.data_dir(0).join("member/wal");
+        let last = names(log.clone()).into_iter().rfind(|name| name.ends_with(".wal"));
+        let file = fs::File::options().write(true).open(log.join(last.expect("a log")));
+        file.and_then(|file| file.write_all_at(&[0x55; 16], 0)).expect("damages");
+        mixed.cluster.become_of(&kelson_binary());
+        mixed.cluster.spawn(0);
+        match mixed.cluster.try_ready(0) {
+            Err(log) => assert!(has_etcd_run && log.contains("whether etcd has run"), "{log}"),
+            Ok(()) => {
+                assert!(!has_etcd_run && !mixed.has_window(0));
+                assert_eq!(mixed.ctl(0, &["get", "by"]), "by\nKelson\n");
+            }
+        }
+    }
 }

@@ -3,19 +3,19 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use rustix::fs::{Advice, fadvise};
 
-use super::log::{EtcdLogWriter, list, segments};
-use crate::backend::dir::{PLACEHOLDER, has_etcd_snap, is_there, make_dir, names};
+use super::log::{EtcdLogWriter, list, lock, segments};
+use crate::backend::dir::{PLACEHOLDER, has_etcd_log, has_etcd_snap, is_there, make_dir, names};
 use crate::backend::dir::{replace_file, sync_dir};
 use crate::backend::rollback::{KELSON_LOG_DIR, RECORD_FILE, WindowRecord, parse_log_name};
 use crate::base::error::OpenError;
 use crate::etcd::database::Database;
-use crate::etcd::outside_log::write_note;
+use crate::etcd::outside_log::{OutsideLog, write_note};
 use crate::etcd::record::RaftSnapshot;
 use crate::etcd::{EtcdFileError, wal};
 
@@ -101,17 +101,70 @@ pub fn close_window(member_dir: &Path) -> Result<(), OpenError> {
             remove(&snap.join(name))?;
         }
     }
-    let log_dir = member_dir.join(record.map_or("wal".into(), |record| record.log_dir));
-    for name in names(&log_dir)? {
-        if parse_log_name(&name).is_some() || name.ends_with(".tmp") || name.ends_with(".broken") {
-            remove(&log_dir.join(name))?;
+    let inode = inode(member_dir)?;
+    let own = record.filter(|record| record.inode == inode);
+    let log_dir = member_dir.join(own.map_or("wal".into(), |record| record.log_dir));
+    let last = segments(&log_dir).unwrap_or_default().pop();
+    if !matches!(last.map(|(path, _)| lock(&path)), Some(Err(EtcdFileError::InUse { .. }))) {
+        for name in names(&log_dir)? {
+            if parse_log_name(&name).is_some()
+                || name.ends_with(".tmp")
+                || name.ends_with(".broken")
+            {
+                remove(&log_dir.join(name))?;
+            }
         }
+        write_note(&log_dir)?;
     }
-    write_note(&log_dir)?;
     for name in [crate::etcd::target::EXPORTED_FILE, RECORD_FILE] {
         remove(&member_dir.join(name))?;
     }
     sync_dir(member_dir)
+}
+
+pub(in crate::etcd) fn inode(dir: &Path) -> Result<u64, OpenError> {
+    Ok(fs::metadata(dir).map_err(|error| OpenError::unread("read", dir, error))?.ino())
+}
+
+/// Where an etcd with these flags looks for its log, as a record names it.
+pub(super) fn named_log_dir(outside: Option<&OutsideLog>) -> PathBuf {
+    outside.map_or(Path::new("wal"), OutsideLog::dir).to_owned()
+}
+
+pub(super) fn is_same_dir(member_dir: &Path, one: &Path, other: &Path) -> bool {
+    let real = |dir| member_dir.join(dir).canonicalize().ok();
+    one == other || real(one).is_some_and(|one| Some(one) == real(other))
+}
+
+/// Lets an open window follow etcd's log, or the member, to another directory. Call this at a start, before
+/// anything asks whether etcd has run. Blocking.
+///
+/// # Errors
+/// The former directory and the one in the flags both have a log, or one cannot be read.
+pub fn follow_moved_log(data_dir: &Path, outside: Option<&OutsideLog>) -> Result<(), OpenError> {
+    let member_dir = data_dir.join("member");
+    let Some(record) = WindowRecord::read(&member_dir)? else { return Ok(()) };
+    let named = named_log_dir(outside);
+    if !has_etcd_log(&member_dir.join(&named))? {
+        return Ok(());
+    }
+    let is_same = is_same_dir(&member_dir, &record.log_dir, &named);
+    if !is_same && has_etcd_log(&member_dir.join(&record.log_dir))? {
+        return Err(OpenError::Damaged {
+            path: member_dir.join(record.log_dir),
+            reason: format!("{} has a log of etcd as well", member_dir.join(named).display()),
+            advice: "move the older of the two logs away, and let --wal-dir name the other",
+        });
+    }
+    let inode = inode(&member_dir)?;
+    // If a process holds the lock, the next step of the start reports that.
+    if (!is_same || inode != record.inode)
+        && let Ok(_locked) = Database::open_locked(&member_dir.join("snap/db"))
+    {
+        let moved = WindowRecord { inode, log_dir: named, ..record };
+        replace_file(&member_dir.join(RECORD_FILE), &moved.encode())?;
+    }
+    Ok(())
 }
 
 pub(super) fn prepare_placeholder(member_dir: &Path) -> Result<(), EtcdFileError> {
@@ -128,7 +181,14 @@ pub(super) fn place_placeholder(member_dir: &Path) -> Result<(), OpenError> {
         return sync_dir(&snap);
     }
     make_dir(&snap)?;
-    replace_file(&snap.join("db"), PLACEHOLDER)
+    replace_file(&snap.join("db"), PLACEHOLDER).or_else(|error| {
+        // On a full disk, the database has to make the room.
+        let overwrite = |file: File| {
+            file.set_len(PLACEHOLDER.len() as u64)?;
+            file.write_all_at(PLACEHOLDER, 0).and_then(|()| file.sync_all())
+        };
+        OpenOptions::new().write(true).open(snap.join("db")).and_then(overwrite).map_err(|_| error)
+    })
 }
 
 /// Writes the files of a snapshot as etcd does when it receives one, and locks its database. Returns `None`

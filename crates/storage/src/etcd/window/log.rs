@@ -55,8 +55,7 @@ impl EtcdLogWriter {
         committed: u64,
         fsync: bool,
     ) -> Result<Self, EtcdFileError> {
-        let file = OpenOptions::new().write(true).open(&end.path);
-        let file = file.map_err(|error| EtcdFileError::io("open", &end.path, error))?;
+        let file = lock(&end.path)?;
         end.state.commit = end.state.commit.max(committed);
         Ok(Self { dir: dir.to_owned(), file, last: end.state.commit, end, fsync })
     }
@@ -221,6 +220,16 @@ impl EtcdLogWriter {
         self.end.sequence = sequence;
         self.end.offset = bytes.len() as u64;
         Ok(())
+    }
+}
+
+/// Opens a file of a log with the lock that etcd takes.
+pub(super) fn lock(path: &Path) -> Result<File, EtcdFileError> {
+    let file = OpenOptions::new().write(true).open(path);
+    let file = file.map_err(|error| EtcdFileError::io("open", path, error))?;
+    match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(file),
+        Err(_) => Err(EtcdFileError::InUse { path: path.to_owned() }),
     }
 }
 

@@ -13,24 +13,27 @@ mod log;
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::LeaseCheckpointRequest;
 use parking_lot::Mutex;
 
-pub use self::files::{close_window, finish_received_snapshot};
-pub(super) use self::files::{discard_superseded, open_window};
+pub use self::files::{close_window, finish_received_snapshot, follow_moved_log};
+pub(super) use self::files::{discard_superseded, inode, open_window};
 pub use self::log::LogChange;
 use self::log::{EtcdLogWriter, SEGMENT_BYTES};
 use super::database::Database;
+use super::outside_log::OutsideLog;
 use super::quota::{QuotaNeed, QuotaRule};
 use super::record::RaftSnapshot;
 use super::snapshot::SnapshotFile;
 use super::{EtcdFileError, wal};
 use crate::backend::dir::{DataDir, has_etcd_snap, replace_file};
 use crate::backend::disk_space::DiskSpace;
-use crate::backend::rollback::{RECORD_FILE, WindowRecord, has_etcd_written};
+use crate::backend::rollback::{
+    RECORD_FILE, WindowRecord, check_etcd_has_not_written, has_etcd_written,
+};
 use crate::base::error::OpenError;
 use crate::base::types::{WINDOW_END, WINDOW_END_MARK};
 use crate::mvcc::reader::Reader;
@@ -78,6 +81,8 @@ pub struct RollbackWindow {
     database_bytes: AtomicU64,
     /// The size of the log after the database.
     log_bytes: AtomicU64,
+    /// The least size of the rows since the database was written. A deletion adds far more to it than to the log.
+    row_bytes: AtomicI64,
 }
 
 impl Reader {
@@ -100,7 +105,11 @@ impl RollbackWindow {
     ///
     /// # Errors
     /// etcd runs or has just run, or it cannot be kept from starting.
-    pub fn find(data_dir: &DataDir, fsync: bool) -> Result<Option<Self>, OpenError> {
+    pub fn find(
+        data_dir: &DataDir,
+        outside: Option<&OutsideLog>,
+        fsync: bool,
+    ) -> Result<Option<Self>, OpenError> {
         let member_dir = data_dir.member_dir();
         let record = WindowRecord::read(member_dir)?;
         let Some(record) = record.filter(|_| has_etcd_snap(member_dir).unwrap_or(true)) else {
@@ -118,6 +127,10 @@ impl RollbackWindow {
         if has_etcd_written(member_dir)? {
             return Err(OpenError::ForeignData { path: member_dir.to_owned() });
         }
+        let named = files::named_log_dir(outside);
+        let misplaced = (!files::is_same_dir(member_dir, &record.log_dir, &named)).then(|| {
+            format!("etcd's log is in {}, which --wal-dir does not name", record.log_dir.display())
+        });
         let window = Self {
             member_dir: member_dir.to_owned(),
             record: Mutex::new(record),
@@ -128,11 +141,20 @@ impl RollbackWindow {
             database_index: AtomicU64::new(0),
             database_bytes: AtomicU64::new(0),
             log_bytes: AtomicU64::new(0),
+            row_bytes: AtomicI64::new(i64::MAX),
         };
+        if let Some(reason) = misplaced {
+            window.bar_etcd(WindowEnd::GivenUp(reason));
+            return Ok(Some(window));
+        }
         match database.and_then(|database| window.open_files(database, fsync)) {
             Ok(files) => *window.files.lock() = Some(files),
-            Err(error) => window.bar_etcd(WindowEnd::GivenUp(error.to_string())),
+            Err(error) => {
+                check_etcd_has_not_written(member_dir)?;
+                window.bar_etcd(WindowEnd::GivenUp(error.to_string()));
+            }
         }
+        window.check_room(DiskSpace::of(member_dir), 0);
         Ok(Some(window))
     }
 
@@ -203,13 +225,15 @@ impl RollbackWindow {
     }
 
     /// Whether the database should be renewed. `quota_flag` is etcd's `--quota-backend-bytes`.
-    pub fn is_renewal_due(&self, applied: u64, quota_flag: i64) -> bool {
-        let entries = applied.saturating_sub(self.database_index.load(Relaxed));
+    pub fn is_renewal_due(&self, reader: &Reader, quota_flag: i64) -> bool {
+        let rows = reader.sizes().in_use;
+        let new_rows = (rows - self.row_bytes.fetch_min(rows, Relaxed).min(rows)).unsigned_abs();
+        let entries = reader.applied().index.saturating_sub(self.database_index.load(Relaxed));
         let database = self.database_bytes.load(Relaxed);
         let log = self.log_bytes.load(Relaxed);
         let limit = LOG_BYTES_MIN.max(database / DATABASE_PER_LOG_BYTE);
         // etcd's pages may stay half empty.
-        let may_outgrow = over_quota(quota_flag, database + 2 * log).is_some();
+        let may_outgrow = over_quota(quota_flag, database + 2 * log.max(new_rows)).is_some();
         entries > 0 && (may_outgrow || log.max(entries * ENTRY_BYTES_MIN) > limit)
     }
 
@@ -221,8 +245,8 @@ impl RollbackWindow {
     }
 
     /// Gives the window up unless the disk has room for so many more bytes.
-    pub fn check_room(&self, reader: &Reader, bytes: u64) {
-        let Some(DiskSpace { free_bytes, wanted_bytes, .. }) = reader.disk_space() else { return };
+    pub fn check_room(&self, disk: Option<DiskSpace>, bytes: u64) {
+        let Some(DiskSpace { free_bytes, wanted_bytes, .. }) = disk else { return };
         let needed = Self::free_bytes_min(wanted_bytes) + bytes;
         if free_bytes < needed {
             let [free, needed] = [free_bytes, needed].map(|bytes| bytes >> 20);
@@ -244,6 +268,7 @@ impl RollbackWindow {
         read: impl FnOnce() -> Result<(RaftSnapshot, SnapshotFile), String>,
     ) -> Result<(), String> {
         let log_bytes = self.log_bytes.load(Relaxed);
+        let row_bytes = reader.sizes().in_use;
         let (snapshot, SnapshotFile { total_bytes, chunks, .. }) = read()?;
         let index = snapshot.metadata.index;
         if index <= self.database_index.load(Relaxed) {
@@ -252,12 +277,12 @@ impl RollbackWindow {
         if let Some(need) = over_quota(quota_flag, total_bytes + total_bytes / QUOTA_MARGIN_PART) {
             self.end(WindowEnd::GivenUp(need.to_string()));
         }
-        self.check_room(reader, total_bytes);
+        self.check_room(reader.disk_space(), total_bytes);
         let mut unread = Ok(());
         let chunks =
             chunks.map_while(|chunk| chunk.map_err(|it| unread = Err(it.to_string())).ok());
         let goes_on = || {
-            self.check_room(reader, 0);
+            self.check_room(reader.disk_space(), 0);
             self.is_open() && self.files.lock().is_some()
         };
         let written =
@@ -279,6 +304,7 @@ impl RollbackWindow {
             self.database_index.store(index, Relaxed);
             self.database_bytes.store(total_bytes, Relaxed);
             self.log_bytes.fetch_sub(log_bytes, Relaxed);
+            self.row_bytes.store(row_bytes, Relaxed);
             let log_dir = self.member_dir.join(&self.record.lock().log_dir);
             if let Err(error) = files::remove_before(&self.member_dir, &log_dir, &snapshot) {
                 self.end(WindowEnd::GivenUp(error.to_string()));
