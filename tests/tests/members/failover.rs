@@ -139,6 +139,23 @@ fn a_vanished_host_is_told_from_a_frozen_process() {
 }
 
 #[test]
+fn an_outage_of_the_whole_network_is_not_taken_for_a_vanished_leader() {
+    let cluster = Cluster::start(&kelson_binary(), 3, "http", &[CALM.to_owned()]);
+    let leader = run(cluster.leader());
+    let follower = (leader + 1) % 3;
+    run(Ledger::default().write_once(&cluster.endpoint(follower)));
+    cluster.wait_for_version();
+    std::thread::sleep(Duration::from_millis(1500));
+    for member in [(leader + 2) % 3, leader] {
+        cluster.pause(member);
+        let address = SocketAddr::from(([127, 0, 0, 1], cluster.members[member].peer_port));
+        while TcpStream::connect_timeout(&address, Duration::from_millis(500)).is_ok() {}
+    }
+    std::thread::sleep(Duration::from_secs(4));
+    assert!(!cluster.members[follower].log().contains("The host of leader"));
+}
+
+#[test]
 fn doctor_names_the_direction_in_which_connections_are_blocked() {
     run(async {
         let (mut cluster, doors) = behind_proxies(&[]).await;

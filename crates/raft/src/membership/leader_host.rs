@@ -2,7 +2,8 @@
 //! A kernel accepts them even for a process that is starved or frozen, so a busy leader is not taken for a
 //! lost one. They bypass the connector, whose name lookups and TLS handshakes may be slow.
 //!
-//! Silence counts only at an address that has answered in this term, and for a multiple of its round trip.
+//! Silence counts only at an address that has answered in this term, for a multiple of its round trip, and
+//! after the host of another voter has answered: otherwise the whole network may have a short outage.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -11,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
+use openraft::async_runtime::watch::WatchReceiver;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -75,11 +77,15 @@ impl LeaderHost {
             // A leader sends its next heartbeat when the last one is answered.
             sleep((silence + host.round_trip).saturating_sub(heard.at.elapsed())).await;
             let is_silent = || self.last_message() == Some(heard);
-            if !is_silent() && !self.is_outdated(host) {
+            let is_suspect = is_silent() && self.reaches_other_voter(heard.leader).await;
+            if !is_suspect && !self.is_outdated(host) {
+                if is_silent() {
+                    sleep(silence).await;
+                }
                 continue;
             }
             let report = || {
-                if is_silent() {
+                if is_suspect && is_silent() {
                     *signals.vanished_after.lock() = Some(heard);
                     progress.vanished_term.store(heard.term, SeqCst);
                     signals.leader_suspected.notify_one();
@@ -115,8 +121,21 @@ impl LeaderHost {
     /// The first address of the leader that accepts a connection.
     async fn find(&self, Heard { leader, term, .. }: Heard) -> Option<Host> {
         let limit = self.campaign.election_timeout;
-        let mut addresses = Vec::from_iter(self.is_simulated.then_some(Address::Member(leader)));
-        for url in self.campaign.peers.urls_of(leader).iter().filter(|_| !self.is_simulated) {
+        for address in self.addresses_of(leader).await {
+            if let Ok(Ok(round_trip)) = timeout(limit, self.dial(address)).await {
+                return Some(Host { term, address, round_trip, measured: Instant::now() });
+            }
+        }
+        None
+    }
+
+    async fn addresses_of(&self, member: u64) -> Vec<Address> {
+        if self.is_simulated {
+            return vec![Address::Member(member)];
+        }
+        let limit = self.campaign.election_timeout;
+        let mut addresses = Vec::new();
+        for url in self.campaign.peers.urls_of(member) {
             let name = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
             if let Some(name) = name
                 && let Ok(Ok(found)) = timeout(limit, lookup_host(name.trim_end_matches('/'))).await
@@ -124,12 +143,34 @@ impl LeaderHost {
                 addresses.extend(found.map(Address::Socket));
             }
         }
-        for address in addresses {
-            if let Ok(Ok(round_trip)) = timeout(limit, self.dial(address)).await {
-                return Some(Host { term, address, round_trip, measured: Instant::now() });
+        addresses
+    }
+
+    /// Whether a voter other than this one and the leader accepts a connection.
+    async fn reaches_other_voter(&self, leader: u64) -> bool {
+        let election_timeout = self.campaign.election_timeout;
+        let metrics = self.campaign.raft.server_metrics().borrow_watched().clone();
+        let voters = metrics.membership_config.voter_ids();
+        let others = Vec::from_iter(voters.filter(|id| ![leader, metrics.id].contains(id)));
+        let accepts = async |member: u64, delay: Duration| {
+            sleep(delay).await;
+            let addresses = self.addresses_of(member).await;
+            let mut dials =
+                FuturesUnordered::from_iter(addresses.into_iter().map(|it| self.dial(it)));
+            while let Some(result) = dials.next().await {
+                if result.is_ok() {
+                    return;
+                }
+            }
+            std::future::pending().await
+        };
+        let mut attempts = FuturesUnordered::new();
+        for member in others {
+            for dial in 0..DIALS {
+                attempts.push(accepts(member, election_timeout / DIAL_PAUSE_PART * dial));
             }
         }
-        None
+        matches!(timeout(election_timeout / 2, attempts.next()).await, Ok(Some(())))
     }
 
     /// Calls `report` if the host does not answer in time. Returns whether it has answered at all: a late
