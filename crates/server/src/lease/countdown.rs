@@ -29,17 +29,17 @@ pub(super) enum Round {
 }
 
 impl Deadlines {
-    /// Call it after [`Deadlines::promote`]. `since_restart` is the time since the election before, as far
-    /// as this member has seen one. Returns whether a countdown runs.
+    /// Call it after [`Deadlines::promote`]. `since_restart` is the time for which the leases have run
+    /// since the election before. Returns whether a countdown runs.
     pub(super) fn begin_countdowns(
         &mut self,
         leases: &[GrantedLease],
-        since_restart: Option<Duration>,
+        since_restart: Duration,
     ) -> bool {
         let mut has_begun = false;
         for GrantedLease { row, .. } in leases {
             let is_resumed = row.remaining_ttl > 0;
-            let is_repeated = since_restart.is_some_and(|time| whole_seconds(time) < row.ttl);
+            let is_repeated = whole_seconds(since_restart) < row.ttl;
             if (is_resumed || is_repeated)
                 && self.may_expire(row.id)
                 && let Some(deadline) = self.leases.get_mut(&row.id)
@@ -111,7 +111,7 @@ mod tests {
     fn elected(lease: GrantedLease, now: Instant, since_restart: u32) -> Deadlines {
         let mut deadlines = Deadlines::default();
         deadlines.promote(Term(2), &[lease], now, GRACE);
-        deadlines.begin_countdowns(&[lease], Some(since_restart * SECOND));
+        deadlines.begin_countdowns(&[lease], since_restart * SECOND);
         deadlines
     }
 

@@ -388,7 +388,10 @@ impl Lessor {
         let leases = self.app.reader.granted_leases();
         let at = Instant::now();
         deadlines.promote(term, &leases, at, self.grace());
-        let since_restart = tenure.last_restart.replace((term.0, at)).map(|(_, last)| at - last);
+        // Leases run neither during the grace nor while a leader is replaced. A member that has just started
+        // cannot tell how long the leader before has lasted.
+        let last_restart = tenure.last_restart.replace((term.0, at)).map_or(at, |(_, last)| last);
+        let since_restart = (at - last_restart).saturating_sub(4 * self.grace());
         let has_countdowns =
             !self.app.node.is_mixed() && deadlines.begin_countdowns(&leases, since_restart);
         let before = tenure.legacy.take_if(|legacy| legacy.position.term == term.0);

@@ -8,7 +8,7 @@ use kelson_api::etcdserverpb::Member;
 use kelson_api::order::IntoMap;
 
 use crate::backend::keys::{Tables, encode_lease, revision_bytes};
-use crate::base::types::RevisionKey;
+use crate::base::types::{LeaseRow, RevisionKey};
 use crate::etcd::names::{OF_USER_OR_ROLE, in_fields, unescape};
 
 /// Name of the bucket with the rows.
@@ -31,9 +31,10 @@ pub(crate) fn is_left_out_of_hash(bucket: &str, key: &[u8]) -> bool {
 
 impl Buckets {
     pub(crate) fn new(tables: &Tables) -> Self {
+        // A remaining time holds only for the next leader. Whoever starts on the file gives a lease its TTL.
         let leases = tables.leases.iter().map(|lease| {
             let id = lease.id.to_be_bytes().to_vec();
-            (id, encode_lease(lease))
+            (id, encode_lease(&LeaseRow { remaining_ttl: 0, ..*lease }))
         });
         let alarms = tables.alarms.iter().map(|alarm| (alarm.encode_to_vec(), Vec::new()));
         let members = tables.members.iter().map(|member| (hex(member.id), member_json(member)));
@@ -185,7 +186,7 @@ mod tests {
     fn tables_become_the_ten_buckets() {
         let tables = Tables {
             applied: LogId { term: 2, index: 9 },
-            leases: vec![LeaseRow { id: 77, ttl: 300, remaining_ttl: 0 }],
+            leases: vec![LeaseRow { id: 77, ttl: 300, remaining_ttl: 12 }],
             cluster_version: Some("3.7.1".to_owned()),
             scheduled_compaction: Some(5),
             ..Tables::default()
