@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use super::event::memory;
 use super::listeners::Listeners;
-use super::router::{Router, Routes};
+use super::router::{Route, Router, Routes};
 use super::sharing::{Counted, Sharing};
 use super::subscription::{Delivery, HubHandle, HubRequest, Load, ProgressOrigin, Queue, Readers};
 use super::watchers::Interest;
@@ -304,34 +304,43 @@ impl<S: WatchSource> Hub<S> {
         }
         let Tuning { queue_len, queue_bytes, slice_bytes, .. } = self.tuning;
         let mut sharing = Sharing::new(&self.source, &self.holder, &self.readers, revised, routes);
+        // A small event still fits behind a large one.
+        let is_small = |bytes: usize| bytes * queue_len <= queue_bytes / 2;
         let mut overflowed = Vec::new();
         for group in routes.watchers.chunk_by(|left, right| left.stream == right.stream) {
             let stream = group[0].stream;
             let Some(Subscriber { queue, watchers, .. }) = self.streams.get(&stream) else {
                 continue;
             };
-            let watcher_keys = group.iter().map(|route| route.watcher_key).collect();
+            let keys_of = |routes: &[Route]| routes.iter().map(|route| route.watcher_key).collect();
             if queue.fill.len.load(Relaxed) >= queue_len {
-                overflowed.push((stream, watcher_keys));
+                overflowed.push((stream, keys_of(group)));
                 continue;
             }
-            let Counted { events, bytes, has_room } = sharing.events_for(group, watchers);
-            let load = Load { events: group.iter().map(|route| route.events).sum(), bytes };
-            let queued = queue.fill.bytes.load(Relaxed);
-            // A small event still fits behind a large one.
-            let fits = queued == 0
-                || queued + bytes <= queue_bytes
-                || bytes * queue_len <= queue_bytes / 2;
-            // Without room, a stream that is not prompt keeps a position instead of events.
-            if fits && (has_room || queued + bytes <= PIECE) {
-                queue.push(Delivery::Events(events, watcher_keys, load));
-            } else if memory(events.len(), bytes) > memory(0, 2 * slice_bytes)
-                && let Ok(batches) = self.source.pinned_batches(revised.revision)
-            {
-                push_unread(queue, revised.revision, &batches, watcher_keys);
-            } else {
-                overflowed.push((stream, watcher_keys));
+            let mut enqueue = |routes: &[Route]| {
+                let Counted { events, bytes, has_room } = sharing.events_for(routes, watchers);
+                let load = Load { events: routes.iter().map(|route| route.events).sum(), bytes };
+                let queued = queue.fill.bytes.load(Relaxed);
+                let fits = queued == 0 || queued + bytes <= queue_bytes || is_small(bytes);
+                // Without room, a stream that is not prompt keeps a position instead of events.
+                if fits && (has_room || queued + bytes <= PIECE) {
+                    queue.push(Delivery::Events(events, keys_of(routes), load));
+                } else if memory(events.len(), bytes) > memory(0, 2 * slice_bytes)
+                    && let Ok(batches) = self.source.pinned_batches(revised.revision)
+                {
+                    push_unread(queue, revised.revision, &batches, keys_of(routes));
+                } else {
+                    return false;
+                }
+                true
+            };
+            if enqueue(group) {
+                continue;
             }
+            let (light, heavy): (Vec<Route>, Vec<Route>) =
+                group.iter().partition(|route| is_small(route.weight));
+            let keeps_light = !light.is_empty() && !heavy.is_empty() && enqueue(&light);
+            overflowed.push((stream, keys_of(if keeps_light { &heavy } else { group })));
         }
         for (stream, watcher_keys) in overflowed {
             self.stats.count_overflow();

@@ -43,6 +43,7 @@ pub(super) struct Routes {
 }
 
 /// What one watcher gets of a revision.
+#[derive(Clone, Copy)]
 pub(super) struct Route {
     pub(super) stream: StreamId,
     pub(super) watcher_key: WatcherKey,

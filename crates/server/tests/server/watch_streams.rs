@@ -626,6 +626,24 @@ async fn a_parked_stream_is_charged_for_the_whole_revisions_that_it_keeps() {
     assert_eq!(client.until_progress(7).await.iter().flat_map(brief).count(), 6);
 }
 
+#[tokio::test]
+async fn a_watcher_of_small_events_stays_live_when_its_neighbor_on_the_stream_falls_behind() {
+    let world = World::new(2, Tuning { queue_len: 50, queue_bytes: 100_000, ..Tuning::default() });
+    let mut client = world.client();
+    created(&mut client, create("large", "")).await;
+    created(&mut client, create("small", "")).await;
+    client.until_progress(1).await;
+    let large = "v".repeat(60_000);
+    for _ in 0..10 {
+        world.model.apply(&[("large", Some(&large)), ("small", Some("v"))]);
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    world.model.compact(world.model.put("other", ""));
+    let responses = client.until_progress(12).await;
+    let of_small = responses.iter().filter(|it| it.watch_id == 1);
+    assert_eq!(of_small.flat_map(brief).count(), 10);
+}
+
 /// The large values are those of a neighbor, or previous ones that the watcher does not want.
 #[tokio::test]
 async fn a_watcher_that_is_a_few_small_events_behind_survives_a_compaction() {
