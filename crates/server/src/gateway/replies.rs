@@ -3,7 +3,7 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -26,6 +26,8 @@ use crate::net::listen::HttpResponse;
 
 /// A longer line comes in several chunks. Unit: bytes.
 const CHUNK_MAX: usize = 32 << 20;
+/// Less than a tick of the stalls.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An error means that the response breaks off inside a value.
 pub(super) type Texts = BoxStream<'static, Result<Text, Status>>;
@@ -42,6 +44,8 @@ pub(super) struct Replies {
     call: Arc<Call>,
     activity: Arc<Activity>,
     hold: Hold,
+    /// The memory of the last large chunk, until the client has taken it.
+    last_chunk: Weak<Hold>,
 }
 
 impl Replies {
@@ -61,6 +65,7 @@ impl Replies {
             is_inside_value: false,
             status: Status::from_header_map(&parts.headers),
             hold: call.holder.hold(Use::Response),
+            last_chunk: Weak::new(),
             call,
             activity,
         }
@@ -86,7 +91,7 @@ impl Replies {
         }
         // Base64 adds a third, and names add more to short events.
         let expected = CHUNK_MAX.min(line.json.len() + left + left / 2);
-        let mut hold = self.call.holder.wait_for(Use::Response, expected).await?;
+        let mut hold = wait_for_memory(&self.call, expected, &self.last_chunk).await?;
         line.json.reserve_exact(expected.saturating_sub(line.json.len()));
         while !line.is_last && line.json.len() < CHUNK_MAX {
             let part = self.next_part().await?;
@@ -96,7 +101,7 @@ impl Replies {
             hold.set(expected.max(line.json.len()));
         }
         self.hold.set(self.transcoder.bytes.len());
-        line.hold = Some(hold);
+        self.last_chunk = Arc::downgrade(line.hold.insert(Arc::new(hold)));
         Ok(line)
     }
 
@@ -161,6 +166,22 @@ impl Replies {
         let end =
             stream::once(async move { pump.await? }).filter_map(async |end| end.err().map(Err));
         ReceiverStream::new(parts).map(Ok).chain(end).boxed()
+    }
+}
+
+/// A client that has taken its last chunk is not silent meanwhile: it waits for this member.
+async fn wait_for_memory(
+    call: &Call,
+    bytes: usize,
+    last_chunk: &Weak<Hold>,
+) -> Result<Hold, Status> {
+    let mut room = pin!(call.holder.wait_for(Use::Response, bytes));
+    loop {
+        match tokio::time::timeout(PROGRESS_INTERVAL, &mut room).await {
+            Ok(hold) => return hold,
+            Err(_) if last_chunk.strong_count() == 0 => call.holder.note_progress(),
+            Err(_) => {}
+        }
     }
 }
 

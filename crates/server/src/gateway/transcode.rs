@@ -15,7 +15,7 @@ pub(super) struct Text {
     pub(super) json: String,
     pub(super) is_last: bool,
     /// Counts a long text until it is sent.
-    pub(super) hold: Option<Hold>,
+    pub(super) hold: Option<std::sync::Arc<Hold>>,
 }
 
 impl Text {
