@@ -1,7 +1,8 @@
 //! Hashes passwords and checks them. Both are slow by design, and every client may ask for a check.
 //! So the work runs on separate threads and on half of the CPUs at most, to keep the member
-//! reachable for the others, and the number of waiting requests is limited. The newest request is served
-//! first: in a storm of logins, the client of the oldest one would give up before its check has ended.
+//! reachable for the others, and the number of waiting requests is limited. The newest and the oldest request
+//! take turns: in a storm of logins, the client of the oldest one may give up before its check has ended, but
+//! a patient one must not wait for ever.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -49,9 +50,10 @@ impl Drop for Queued<'_> {
 
 /// Works until nothing waits.
 fn drain(queue: &Mutex<Queue>) {
-    loop {
+    for takes_oldest in [true, false].into_iter().cycle() {
         let mut queue = queue.lock();
-        let Some((_, work)) = queue.waiting.pop_last() else { return queue.idle_threads += 1 };
+        let next = if takes_oldest { queue.waiting.pop_first() } else { queue.waiting.pop_last() };
+        let Some((_, work)) = next else { return queue.idle_threads += 1 };
         drop(queue);
         // Its caller finds its channel closed.
         let _panicked = catch_unwind(AssertUnwindSafe(work));
@@ -157,8 +159,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_so_many_wait_and_the_newest_that_is_still_wanted_goes_first() {
-        let hasher = PasswordHasher::with(4, 1, 3);
+    async fn only_so_many_wait_and_the_newest_and_the_oldest_take_turns() {
+        let hasher = PasswordHasher::with(4, 1, 5);
         let (open, gate) = std::sync::mpsc::channel::<()>();
         let mut first = Box::pin(hasher.run(move || gate.recv().is_ok()));
         assert!(futures::poll!(&mut first).is_pending());
@@ -167,7 +169,7 @@ mod tests {
         }
         let order = Arc::new(Mutex::new(Vec::new()));
         let mut queued = Vec::new();
-        for number in 0..3 {
+        for number in 0..5 {
             let order = Arc::clone(&order);
             let mut call = Box::pin(hasher.run(move || order.lock().push(number)));
             assert!(futures::poll!(&mut call).is_pending(), "one at a time");
@@ -179,7 +181,7 @@ mod tests {
         open.send(()).expect("the first one waits for it");
         assert!(first.await.expect("done"));
         futures::future::try_join_all(queued).await.expect("done");
-        assert_eq!(*order.lock(), [2, 0]);
+        assert_eq!(*order.lock(), [4, 0, 3, 2]);
         assert!(hasher.run(|| true).await.expect("there is room again"));
     }
 }
