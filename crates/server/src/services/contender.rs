@@ -12,6 +12,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
 use kelson_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use kelson_api::etcdserverpb::range_request::SortOrder;
 use kelson_api::etcdserverpb::request_op::Request as Operation;
@@ -56,7 +58,7 @@ pub(super) async fn contend(
 ) -> Result<Option<Winner>, Status> {
     let prefix = contest::prefix(name);
     let key = contest::key(&prefix, lease.id);
-    let mut contender = Contender { client, prefix, key, lease, written: None, has_won: false };
+    let mut contender = Contender { client, prefix, key, lease, last_write: None, has_won: false };
     loop {
         match contender.attempt(&value).await? {
             Attempt::Won(winner) => {
@@ -81,10 +83,12 @@ struct Contender {
     prefix: Bytes,
     key: Bytes,
     lease: ContenderLease,
-    /// The revision of the write that this call may withdraw.
-    written: Option<i64>,
+    last_write: Option<Write>,
     has_won: bool,
 }
+
+/// A write of the key. A withdrawal needs its answer, also if the call is canceled before that comes.
+type Write = Shared<BoxFuture<'static, Result<TxnResponse, Status>>>;
 
 fn revision_of(answer: &TxnResponse) -> i64 {
     answer.header.as_ref().map_or(0, |header| header.revision)
@@ -115,7 +119,6 @@ impl Contender {
             return win(answer.header);
         }
         let written = revision_of(&answer);
-        self.written = Some(written);
         if let Some((own, header)) = self.wait_until_oldest(revision).await? {
             if own.mod_revision == written {
                 return win(header);
@@ -129,7 +132,7 @@ impl Contender {
     }
 
     /// Writes the key if it has this create revision, and otherwise reads it. Then reads the oldest key.
-    async fn write(&self, revision: i64, value: Option<Bytes>) -> Result<TxnResponse, Status> {
+    async fn write(&mut self, revision: i64, value: Option<Bytes>) -> Result<TxnResponse, Status> {
         let put = PutRequest {
             key: self.key.clone(),
             ignore_value: value.is_none(),
@@ -144,7 +147,9 @@ impl Contender {
             success: vec![op(Operation::RequestPut(put)), oldest.clone()],
             failure: vec![op(Operation::RequestRange(get)), oldest],
         };
-        self.client.txn(request).await
+        let client = self.client.clone();
+        let write = async move { client.txn(request).await }.boxed().shared();
+        self.last_write.insert(write).clone().await
     }
 
     /// False if that cannot be read, as after a compaction.
@@ -230,7 +235,8 @@ impl Drop for Contender {
         if self.has_won {
             return;
         }
-        let withdrawal = withdraw(self.client.clone(), self.lease, self.key.clone(), self.written);
+        let withdrawal =
+            withdraw(self.client.clone(), self.lease, self.key.clone(), self.last_write.take());
         // Each call starts at most one such task, and the task is short.
         runtime.spawn(async move {
             match tokio::time::timeout(WITHDRAWAL_TIMEOUT, withdrawal).await {
@@ -248,16 +254,20 @@ async fn withdraw(
     client: InternalClient,
     lease: ContenderLease,
     key: Bytes,
-    written: Option<i64>,
+    last_write: Option<Write>,
 ) -> Result<(), Status> {
     if lease.is_granted {
         // This also deletes the key.
         return client.revoke(lease.id).await;
     }
-    let Some(written) = written else { return Ok(()) };
+    let Some(last_write) = last_write else { return Ok(()) };
+    let answer = last_write.await?;
+    if !answer.succeeded || first_of(&answer, 1).is_some_and(|oldest| oldest.key == key) {
+        return Ok(());
+    }
     let compare = vec![Compare {
         target: CompareTarget::Mod as i32,
-        target_union: Some(TargetUnion::ModRevision(written)),
+        target_union: Some(TargetUnion::ModRevision(revision_of(&answer))),
         ..created_at(&key, 0)
     }];
     let delete = DeleteRangeRequest { key, ..Default::default() };
