@@ -83,10 +83,20 @@ pub(crate) fn list() -> String {
 }
 
 /// For a command line that a member refuses: the command that it may mean, if there is one.
-pub(crate) fn hint(arguments: &[String]) -> Option<String> {
+/// Under etcd's name, only etcd's own commands get one.
+pub(crate) fn hint(arguments: &[String], is_kelson: bool) -> Option<String> {
+    let first = arguments.first()?;
+    if matches!(&first[..], "grpc-proxy" | "gateway") {
+        return Some(format!(
+            "Error: Kelson has no {first}. Run 'etcd {first}' with etcd's own binary: it works with \
+             Kelson's members"
+        ));
+    }
+    if !is_kelson {
+        return None;
+    }
     let tree =
         Command::new("kelson").subcommands(groups().into_iter().flat_map(|(_, commands)| commands));
-    let first = arguments.first()?;
     if first.starts_with('-') {
         let flag = first.trim_start_matches('-').split('=').next();
         let is_for_clients = ctl::args::global_flags().iter().any(|known| known.get_long() == flag)
@@ -95,12 +105,6 @@ pub(crate) fn hint(arguments: &[String]) -> Option<String> {
             arguments.iter().find(|word| is_for_clients && tree.find_subcommand(word).is_some())?;
         return Some(format!(
             "Error: the command comes first, as in 'kelson {name} --endpoints HOST:PORT'"
-        ));
-    }
-    if matches!(&first[..], "grpc-proxy" | "gateway") {
-        return Some(format!(
-            "Error: Kelson has no {first}. Run 'etcd {first}' with etcd's own binary: it works with \
-             Kelson's members"
         ));
     }
     Some(match ctl::args::nearest_command(&tree, first) {

@@ -62,7 +62,7 @@ fn main() -> ExitCode {
             None => run(*loaded),
         },
         Err(failure) => {
-            match commands::hint(&arguments).filter(|_| is_kelson) {
+            match commands::hint(&arguments, is_kelson) {
                 Some(hint) => eprintln!("{hint}"),
                 None => refuse(&failure),
             }

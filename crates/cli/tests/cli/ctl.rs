@@ -161,8 +161,10 @@ fn a_mistake_is_named_with_its_remedy() {
 
 #[test]
 fn the_proxies_of_etcd_are_left_to_its_binary() {
-    for name in ["grpc-proxy", "gateway"] {
-        let found = answer(process::command().args([name, "start", "--endpoints=127.0.0.1:1"]));
+    for (program, name) in [("kelson", "grpc-proxy"), ("etcd", "grpc-proxy"), ("etcd", "gateway")] {
+        let mut command = process::command();
+        std::os::unix::process::CommandExt::arg0(&mut command, program);
+        let found = answer(command.args([name, "start", "--endpoints=127.0.0.1:1"]));
         let remedy = format!("'etcd {name}' with etcd's own binary");
         assert!(found.code != Some(0) && found.stderr.contains(&remedy), "{}", found.stderr);
     }

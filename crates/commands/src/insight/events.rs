@@ -29,6 +29,12 @@ pub(super) async fn events(matches: &ArgMatches) -> Result<(), Failure> {
 
 async fn of_cluster(settings: &Settings) -> Result<Vec<events::Event>, Failure> {
     let views = opinions::ask(settings, false).await?.views;
+    if views.iter().all(opinions::is_anonymous) {
+        return Err(Failure::error(
+            "the events need a login: use --user root. A login needs a leader; without one, run \
+             `kelson events --data-dir DIR` on the machine of a member",
+        ));
+    }
     let is_restricted = views.iter().any(|view| view.is_restricted);
     let mut members: Vec<_> = views.into_iter().flat_map(|view| view.members).collect();
     // A member that is cut off has its events only in its own view.

@@ -206,7 +206,21 @@ impl Opinions {
                 && tried.len() == member.client_urls.len();
             member.client_error = tried.first().map(|it| it.error.clone()).unwrap_or_default();
         }
+        // Such a view has no URLs, so only the number of closed endpoints can be compared.
+        let closed = BTreeSet::from_iter(self.silent.iter().map(|it| &it.address)).len();
+        let are_all_closed = self.silent.iter().all(|silence| silence.kind == Kind::Closed);
+        for view in self.views.iter_mut().filter(|view| is_anonymous(view)) {
+            let silent = Vec::from_iter(view.members.iter_mut().filter(|it| it.is_silent()));
+            if are_all_closed && closed >= silent.len() {
+                silent.into_iter().for_each(|member| member.is_unreachable = true);
+            }
+        }
     }
+}
+
+/// Whether the report was made for a client without a login, which sees no names, addresses or events.
+pub(super) fn is_anonymous(view: &Report) -> bool {
+    view.is_restricted && view.members.iter().all(|member| member.name == member.id)
 }
 
 /// The client URLs of the members that the first view lacks, unless a view has all.
@@ -256,5 +270,25 @@ mod tests {
             learned(&[Kind::Etcd { has_leader: true, cluster_id: None }]),
             (false, true, true)
         );
+    }
+
+    #[test]
+    fn without_a_login_each_silent_member_needs_a_closed_endpoint() {
+        let are_unreachable = |kinds: &[Kind]| {
+            let members = vec![Member::default(), Member::default()];
+            let views = vec![Report { members, is_restricted: true, ..Report::default() }];
+            let silence = |(&kind, port)| Silence {
+                address: format!("h:{port}"),
+                error: String::new(),
+                kind,
+            };
+            let silent = kinds.iter().zip(0..).map(silence).collect();
+            let mut opinions = Opinions { views, silent, strangers: Vec::new() };
+            opinions.complete_views();
+            opinions.views[0].members.iter().all(|member| member.is_unreachable)
+        };
+        assert!(are_unreachable(&[Kind::Closed, Kind::Closed]));
+        assert!(!are_unreachable(&[Kind::Closed]));
+        assert!(!are_unreachable(&[Kind::Closed, Kind::Unknown]));
     }
 }

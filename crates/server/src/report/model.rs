@@ -331,7 +331,7 @@ impl Member {
     /// Leaves ids and figures, as in `/metrics`. Names and addresses need a login, as in MemberList, and
     /// events and errors may quote them.
     pub(super) fn anonymize(&mut self) {
-        const HIDDEN: &str = "log in to see the reason";
+        const HIDDEN: &str = "log in to see the reason, or read the member's log";
         self.name.clone_from(&self.id);
         self.client_urls.clear();
         self.peer_urls.clear();
