@@ -23,6 +23,7 @@ mod scale;
 mod table;
 mod target;
 mod tls_client;
+mod window;
 mod work;
 
 use std::fs::File;
@@ -43,7 +44,7 @@ const KEYS: u64 = 100_000;
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The works. `load` and `size` draw plots in target/compare, and `scale`, `overload`, `clients`,
-    /// `kube`, `everyday`, `pods`, `resume`, `failover`, `fault-mixes` and `replay` print tables of
+    /// `kube`, `everyday`, `pods`, `resume`, `failover`, `fault-mixes`, `rollback-window` and `replay` print tables of
     /// their own
     #[arg(value_parser = PossibleValuesParser::new(names_all()))]
     names: Vec<String>,
@@ -59,10 +60,10 @@ pub(crate) struct Args {
     /// The first of them
     #[arg(long, default_value_t = 1)]
     first_seed: u64,
-    /// Size of the Kubernetes cluster for `everyday` and `replay`
+    /// Size of the Kubernetes cluster for `everyday`, `rollback-window` and `replay`
     #[arg(long, default_value_t = 5000)]
     nodes: u64,
-    /// Number of members that take the `replay`; `failover` has at least three
+    /// Number of members for `rollback-window` and `replay`; `failover` has at least three
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
     members: u8,
     /// Gives `kube`, `everyday`, `pods` and the `replay` to only one of the two
@@ -153,6 +154,9 @@ pub(crate) fn run(args: Args) -> Result<(), String> {
     }
     if options.names.iter().any(|name| name == everyday::NAME) {
         everyday::measure(&options).map_err(|error| error.to_string())?;
+    }
+    if options.names.iter().any(|name| name == window::NAME) {
+        window::measure(&options).map_err(|error| error.to_string())?;
     }
     if options.names.iter().any(|name| name == pods::NAME) {
         pods::measure(&options).map_err(|error| error.to_string())?;
@@ -280,7 +284,7 @@ fn names_all() -> impl Iterator<Item = &'static str> {
         .iter()
         .map(|work| work.name)
         .chain([million::NAME, scale::NAME, overload::NAME, clients::NAME, replay::NAME])
-        .chain([kube::NAME, everyday::NAME, pods::NAME, resume::NAME, failover::NAME])
+        .chain([kube::NAME, everyday::NAME, window::NAME, pods::NAME, resume::NAME, failover::NAME])
         .chain([failover::mixes::NAME])
         .chain(plots::NAMES)
 }

@@ -334,8 +334,9 @@ fn a_killed_etcd_and_a_member_that_needs_its_snapshot_are_a_majority() {
 fn the_member_that_is_swapped_last_learns_that_no_etcd_is_left() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
     crate::takeover::turn_window_off(&mut mixed.cluster);
-    mixed.swap_in(0);
+    // In this order, member 1 has heard of member 0's swap when that one is killed.
     mixed.swap_in(1);
+    mixed.swap_in(0);
     mixed.cluster.kill(0);
     mixed.ctl(2, &["put", "a", "b"]);
     mixed.swap_in(2);
