@@ -96,9 +96,15 @@ fn damage(fault: Fault, data: &Path, rng: &mut Rng) -> io::Result<Option<String>
     Ok(Some(what))
 }
 
+/// The log that the member starts on. Within a rollback window, `wal` is a copy for etcd, which Kelson repairs.
+fn log_files(data: &Path) -> io::Result<Vec<PathBuf>> {
+    let beside_etcd = data.join("member/wal.kelson");
+    files(&if beside_etcd.exists() { beside_etcd } else { data.join("member/wal") })
+}
+
 /// The newest log file that is large enough, and the part of it in which damage must be noticed.
 fn log(data: &Path) -> io::Result<Option<(PathBuf, Vec<u8>)>> {
-    for path in files(&data.join("member/wal"))?.into_iter().rev() {
+    for path in log_files(data)?.into_iter().rev() {
         if path.extension().is_none_or(|extension| extension != "wal") {
             continue;
         }
@@ -174,7 +180,7 @@ fn flip_state(data: &Path, rng: &mut Rng) -> io::Result<Option<String>> {
 
 /// Deletes one non-empty file of the log or the state.
 fn remove(data: &Path, rng: &mut Rng) -> io::Result<Option<String>> {
-    let logs = files(&data.join("member/wal"))?;
+    let logs = log_files(data)?;
     let mut all: Vec<PathBuf> =
         logs.into_iter().filter(|path| path.extension().is_some_and(|end| end == "wal")).collect();
     all.extend(state_files(data)?);
