@@ -90,8 +90,11 @@ impl Rollback {
             renewal: Mutex::default(),
         };
         let window = &rollback.window;
-        // The process has ended between a received snapshot and its copy for etcd.
-        if reader.installed().index > window.committed() {
+        // The process has ended between a received snapshot and its copy for etcd, or that copy has lost
+        // entries which Kelson's log no longer has.
+        if reader.installed().index > window.committed()
+            || log.purged().index > window.last_at_start()
+        {
             window.resume(0, vec![vote_change(vote)]);
             rollback.renew_after_snapshot();
         }

@@ -122,6 +122,8 @@ pub(super) struct LogEnd {
     pub(super) state: HardState,
     /// The index of its last snapshot; 0 = it has none.
     pub(super) snapshot: u64,
+    /// The index of the last entry when the log was opened.
+    pub(super) last_entry: u64,
 }
 
 /// Reads the last file of the log in a directory.
@@ -132,9 +134,13 @@ pub(super) fn end(dir: &Path) -> Result<LogEnd, EtcdFileError> {
     let mut input = BufReader::with_capacity(1 << 18, file);
     let mut reader = EtcdLogReader::default();
     let mut end = LogEnd { path: path.clone(), sequence, ..LogEnd::default() };
+    let mut last_entry = None;
     while let Some(framed) = reader.record(&path, &mut input, &mut end.offset, len, true)? {
         match framed.record.kind {
-            ENTRY => continue,
+            ENTRY => {
+                last_entry = Some(framed.record.data);
+                continue;
+            }
             METADATA => end.metadata.clone_from(&framed.record.data),
             _ => {}
         }
@@ -143,6 +149,14 @@ pub(super) fn end(dir: &Path) -> Result<LogEnd, EtcdFileError> {
     if !reader.has_metadata {
         return Err(EtcdFileError::damaged(&path, 0, "the file does not say whose it is"));
     }
+    let first = path.file_name().and_then(|name| parse_log_name(name.to_str()?));
+    end.last_entry = match last_entry.map(|data| RaftEntry::decode(data.as_slice())) {
+        Some(Ok(entry)) => entry.index,
+        Some(Err(_)) => {
+            return Err(EtcdFileError::damaged(&path, end.offset, "an entry does not decode"));
+        }
+        None => first.map_or(0, |(_, index)| index.saturating_sub(1)),
+    };
     let EtcdLog { term, vote, commit, snapshots, .. } = reader.log;
     let snapshot = snapshots.last().map_or(0, |at| at.index);
     Ok(LogEnd { crc: reader.crc, state: HardState { term, vote, commit }, snapshot, ..end })

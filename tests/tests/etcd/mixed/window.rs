@@ -310,3 +310,24 @@ fn a_damaged_log_of_etcd_ends_the_window_unless_it_may_hide_writes_of_etcd() {
         }
     }
 }
+
+#[test]
+fn a_log_of_etcd_that_has_lost_its_end_is_repaired() {
+    let mut mixed = Mixed::start("3.7", 1, &["--snapshot-catchup-entries=1"]);
+    mixed.swap_in(0);
+    let log = mixed.cluster.data_dir(0).join("member/wal");
+    let last = names(log.clone()).into_iter().rfind(|name| name.ends_with(".wal"));
+    let last = log.join(last.expect("a log"));
+    let before = fs::read(&last).expect("reads");
+    for number in 0..30 {
+        mixed.ctl(0, &["put", &format!("key{number}"), "v"]);
+        // Kelson purges its own log after a checkpoint, which it makes each second.
+        std::thread::sleep(std::time::Duration::from_millis(100));
+    }
+    mixed.cluster.stop(0);
+    fs::write(&last, before).expect("writes");
+    mixed.start_kelson(0);
+    assert!(mixed.has_window(0));
+    mixed.roll_back(0);
+    assert_eq!(mixed.json(0, &["get", "key", "--prefix"])["count"], 30);
+}

@@ -64,6 +64,10 @@ impl EtcdLogWriter {
         self.end.state.commit
     }
 
+    pub(super) fn last_at_start(&self) -> u64 {
+        self.end.last_entry.max(self.committed())
+    }
+
     /// About the size of the entries after an index.
     pub(super) fn bytes_after(&self, index: u64) -> Result<u64, EtcdFileError> {
         let mut bytes = self.end.offset;

@@ -175,6 +175,11 @@ impl RollbackWindow {
         self.files.lock().as_ref().map_or(0, |files| files.log.committed())
     }
 
+    /// The last entry that etcd's files had when this member started.
+    pub fn last_at_start(&self) -> u64 {
+        self.files.lock().as_ref().map_or(0, |files| files.log.last_at_start())
+    }
+
     /// Makes etcd's log agree with Kelson's, whose end may differ after a crash. `agreed` is a committed entry
     /// that both have, and `changes` bring the vote and all after it. Blocking.
     pub fn resume(&self, agreed: u64, changes: Vec<LogChange>) {
