@@ -35,7 +35,7 @@ impl RevisionBump<'_> {
         let backups = catalog.backups.iter().map(|backup| backup.found.revision);
         let listed =
             backups.chain(catalog.histories.iter().map(|listed| listed.end.revision)).max();
-        let anew = above(catalog.files.iter().map(|file| file.to.revision).chain(listed).max());
+        let fresh = above(catalog.files.iter().map(|file| file.to.revision).chain(listed).max());
         let begun = self.begun(catalog);
         let joins = begun.filter(|(listed, parent)| {
             (&parent.id, parent.revision, parent.entry) == (id, *revision, *entry)
@@ -51,20 +51,20 @@ impl RevisionBump<'_> {
         match (self.given, begun) {
             (Some(given), _) if Some(given) == joins => Ok((given, true)),
             (Some(given), _) if given <= distance(seen) => Err(format!(
-                "clients may have seen revision {}, so --bump-revision={given} would repeat some: take {anew}",
+                "clients may have seen revision {}, so --bump-revision={given} would repeat some: take {fresh}",
                 seen.unwrap_or_default()
             )),
             (Some(given), _) => Ok((given, false)),
             (None, Some((listed, _))) => joins.filter(|raise| *raise > 0).map(|raise| (raise, true)).ok_or(format!(
                 "not all members have started since the last restore of this cluster ({listed}): to add one, run \
-                 the command that was printed for it; to restore all anew, add --bump-revision={anew}"
+                 the command that was printed for it; to restore all again, add --bump-revision={fresh}"
             )),
-            (None, None) if self.names.len() > 1 && anew != above(listed) => Err(format!(
+            (None, None) if self.names.len() > 1 && fresh != above(listed) => Err(format!(
                 "a cluster has just begun to write to this place: if this member belongs to it, add \
-                 --bump-revision={}; to restore all members anew, add --bump-revision={anew}",
+                 --bump-revision={}; to restore all members again, add --bump-revision={fresh}",
                 above(listed)
             )),
-            (None, None) => Ok((anew, false)),
+            (None, None) => Ok((fresh, false)),
         }
     }
 
