@@ -213,7 +213,7 @@ pub(in crate::compare) fn compare(options: &Options) -> Result<(), Box<dyn Error
 }
 
 async fn run(peer: &Peer, mix: &Mix, settings: &Settings) -> Result<Outcome, Failure> {
-    let cluster = network::start(&peer.binary, MEMBERS)?;
+    let mut cluster = network::start(&peer.binary, MEMBERS)?;
     cluster.wait_for_version();
     let leader = cluster.leader().await;
     let stays = |member: &usize| mix.lost.is_none_or(|(lost, ..)| lost != *member);
@@ -245,6 +245,12 @@ async fn run(peer: &Peer, mix: &Mix, settings: &Settings) -> Result<Outcome, Fai
     let mut failed = puts.iter().flatten().filter(|put| put.term.is_none()).count();
     if let Some(bursting) = bursting {
         failed += bursting.await?;
+    }
+    for member in (0..MEMBERS).filter(stays).map(|it| (leader + it) % MEMBERS) {
+        if let Some(status) = cluster.ended(member) {
+            let log = cluster.log_tail(member);
+            return Err(format!("a member of {} has ended, {status}:\n{log}", peer.name).into());
+        }
     }
     let ended = abandoned_end.await?;
     let mut early_leases = usize::from(abandoned.is_early(ended));
