@@ -7,7 +7,6 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use rustix::fs::{Advice, fadvise};
 
 use super::log::{EtcdLogWriter, list, lock, segments};
 use crate::backend::dir::{PLACEHOLDER, has_etcd_log, has_etcd_snap, is_there, make_dir, names};
@@ -213,7 +212,6 @@ pub(super) fn write_snapshot(
             if unsynced >= SYNC_BYTES {
                 unsynced = 0;
                 file.sync_data()?;
-                let _is_only_a_hint = fadvise(&file, 0, None, Advice::DontNeed);
                 if !goes_on() {
                     return Ok(false);
                 }

@@ -42,7 +42,7 @@ use crate::wal::LogCopy;
 /// etcd applies the log after its database at each start. A renewal is due when that log exceeds both a
 /// fixed size and a share of the database, so renewals cost a constant amount for each write.
 const LOG_BYTES_MIN: u64 = 32 << 20;
-const DATABASE_PER_LOG_BYTE: u64 = 4;
+const DATABASE_PER_LOG_BYTE: u64 = 12;
 /// An entry counts at least this much, because applying a small one is not much faster. Unit: bytes.
 const ENTRY_BYTES_MIN: u64 = 2 << 10;
 /// The data outgrow etcd's quota when less than their size divided by this is left of it.
