@@ -142,6 +142,10 @@ pub(super) fn is_same_dir(member_dir: &Path, one: &Path, other: &Path) -> bool {
 /// The former directory and the one in the flags both have a log, or one cannot be read.
 pub fn follow_moved_log(data_dir: &Path, outside: Option<&OutsideLog>) -> Result<(), OpenError> {
     let member_dir = data_dir.join("member");
+    // The next step of the start says what is wrong with the path.
+    if !member_dir.is_dir() {
+        return Ok(());
+    }
     let Some(record) = WindowRecord::read(&member_dir)? else { return Ok(()) };
     let named = named_log_dir(outside);
     if !has_etcd_log(&member_dir.join(&named))? {
