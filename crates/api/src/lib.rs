@@ -7,10 +7,12 @@
 //! - `unary`: the code that all unary methods share.
 //! - `generated`: the messages and stubs that `cargo xtask codegen` makes of proto/.
 //! - `error`: etcd's errors, with their codes and texts.
+//! - `cause`: the causes of events.
 //! - `nested`: decodes transactions with a limit on their depth.
-//! - `order`: sorts that compile quickly.
+//! - `order`: other names for the standard library's sorts.
 //! - `range`: the end of the range that a prefix stands for.
 
+mod cause;
 mod error;
 pub mod nested;
 pub mod order;
@@ -18,6 +20,7 @@ mod range;
 #[cfg(feature = "rpc")]
 pub mod unary;
 
+pub use cause::EventCause;
 pub use error::{Code, Error};
 pub use range::prefix_end;
 
@@ -47,8 +50,7 @@ pub const ETCD_DESCRIPTORS: &[u8] = include_bytes!("generated/etcd_descriptors.b
 /// an expiry would add a revision that the source lacks.
 pub const MIRROR_LEASE: i64 = i64::from_be_bytes(*b"kelsonmi");
 
-/// The target of log lines for `--log-level=debug`. They are written with `info!`, because a release build
-/// drops all `debug!` lines: those of the libraries are never shown, and take long to compile.
+/// A target whose `info!` lines count as debug lines, kept for programs that use it. Write `debug!` instead.
 pub const DEBUG_LOG: &str = "debug";
 
 pub use prost::Message;

@@ -80,8 +80,8 @@ pub fn entry_with(txn: Bytes, auth_info: AuthInfo) -> Option<Bytes> {
 /// All levels in one list. Each begins with a transaction that has only its compares. Its two branches follow,
 /// and each ends with an empty operation, which no client can send.
 fn flat(bytes: Bytes) -> Option<TxnRequest> {
-    let (mut success, mut left) =
-        (Vec::new(), vec![Some(ShallowOp { txn: Some(bytes) }.encode_to_vec().into())]);
+    let mut success = Vec::new();
+    let mut left = vec![Some(ShallowOp { txn: Some(bytes) }.encode_to_vec().into())];
     while let Some(next) = left.pop() {
         let Some(bytes): Option<Bytes> = next else {
             success.push(RequestOp::default());
@@ -115,7 +115,8 @@ pub fn select_flat<E>(
         return Ok(None);
     }
     // Whether the branches that have not ended are selected, the next one to end last.
-    let (mut selected, mut success) = (vec![true], Vec::new());
+    let mut selected = vec![true];
+    let mut success = Vec::new();
     for operation in &txn.success {
         let is_selected = selected.last() == Some(&true);
         match &operation.request {

@@ -1,52 +1,32 @@
-//! These sorts keep the build short, and are for code outside the request path. The standard library
-//! compiles its stable sort once for each closure, and for each iterator that is collected into a `BTreeMap`.
+//! Other names for the standard library's stable sorts and for `collect`, kept for programs that use them.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-/// Stable sorts that share one copy of the algorithm.
+/// Stable sorts.
 pub trait OrderBy<T> {
-    /// As `sort_by`.
+    /// The same as `sort_by`.
     fn order_by(&mut self, compare: impl Fn(&T, &T) -> Ordering);
 
-    /// As `sort_by_cached_key`.
+    /// The same as `sort_by_cached_key`.
     fn order_by_key<K: Ord>(&mut self, key: impl FnMut(&T) -> K);
 }
 
 impl<T> OrderBy<T> for [T] {
     fn order_by(&mut self, compare: impl Fn(&T, &T) -> Ordering) {
-        let swaps = swaps(self.len(), &|one, other| compare(&self[one], &self[other]));
-        swaps.into_iter().enumerate().for_each(|(to, from)| self.swap(to, from));
+        self.sort_by(compare);
     }
 
     fn order_by_key<K: Ord>(&mut self, key: impl FnMut(&T) -> K) {
-        let keys = Vec::from_iter(self.iter().map(key));
-        let swaps = swaps(self.len(), &|one, other| keys[one].cmp(&keys[other]));
-        swaps.into_iter().enumerate().for_each(|(to, from)| self.swap(to, from));
+        self.sort_by_cached_key(key);
     }
 }
 
-/// For each position in turn, the one to swap it with.
-#[inline(never)]
-fn swaps(len: usize, compare: &dyn Fn(usize, usize) -> Ordering) -> Vec<usize> {
-    let mut from = Vec::from_iter(0..len);
-    from.sort_by(|one, other| compare(*one, *other));
-    for to in 0..len {
-        // An item before `to` was swapped away already.
-        while from[to] < to {
-            from[to] = from[from[to]];
-        }
-    }
-    from
-}
-
-/// Collects pairs by inserting them.
+/// Collects pairs into a map.
 pub trait IntoMap<K: Ord, V>: IntoIterator<Item = (K, V)> + Sized {
-    /// As `collect`: of equal keys, the last value stays.
+    /// The same as `collect`: of equal keys, the last value stays.
     fn into_map(self) -> BTreeMap<K, V> {
-        let mut map = BTreeMap::new();
-        map.extend(self);
-        map
+        self.into_iter().collect()
     }
 }
 
