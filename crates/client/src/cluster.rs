@@ -456,7 +456,13 @@ impl Client {
 
     fn warn_about_refusals(&self) {
         for refusal in self.refusals() {
-            eprintln!("warning: no connection to {refusal}");
+            // The name of the alert is that of rustls.
+            let advice = if refusal.ends_with("CertificateRequired") {
+                "; give --cert and --key"
+            } else {
+                ""
+            };
+            eprintln!("warning: no connection to {refusal}{advice}");
         }
     }
 }

@@ -185,9 +185,11 @@ impl Connector {
     /// The address has no valid host.
     pub fn channel(&self, address: &Address) -> Result<Channel, String> {
         let endpoint = self.endpoint(address)?;
-        let (connector, address) = (self.clone(), address.clone());
+        let connector = self.clone();
+        let address = address.clone();
         Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-            let (connector, address) = (connector.clone(), address.clone());
+            let connector = connector.clone();
+            let address = address.clone();
             async move { connector.open(&address, Protocol::Http2).await.map(TokioIo::new) }
         })))
     }
@@ -202,11 +204,13 @@ impl Connector {
     /// Dropping the future closes the connection.
     pub async fn connect(&self, address: &Address) -> Result<Channel, String> {
         let endpoint = self.endpoint(address)?;
-        let (connector, address) = (self.clone(), address.clone());
+        let connector = self.clone();
+        let address = address.clone();
         let (sender, greeting) = oneshot::channel();
         let sender = Arc::new(Mutex::new(Some(sender)));
         let connecting = endpoint.connect_with_connector(tower::service_fn(move |_: Uri| {
-            let (connector, address) = (connector.clone(), address.clone());
+            let connector = connector.clone();
+            let address = address.clone();
             let sender = Arc::clone(&sender);
             async move {
                 let stream = connector.open(&address, Protocol::Http2).await?;
@@ -328,7 +332,8 @@ pub async fn ask_for_page(
     let request =
         format!("GET {path} HTTP/1.0\r\nHost: {host}\r\nContent-Length: {length}\r\n\r\n{body}");
     stream.write_all(request.as_bytes()).await?;
-    let (mut page, mut stream) = (Vec::new(), stream.take(PAGE_BYTES_MAX));
+    let mut page = Vec::new();
+    let mut stream = stream.take(PAGE_BYTES_MAX);
     while !has_announced_length(&page) && stream.read_buf(&mut page).await? > 0 {}
     String::from_utf8(page).map_err(io::Error::other)
 }

@@ -43,7 +43,8 @@ fn variable(name: &str) -> String {
 
 /// The rules of [`Matcher`] know no ports and exempt no loopback. Source: Go's package `httpproxy`.
 fn is_exempt(endpoint: &str, list: &str) -> bool {
-    let (endpoint, list) = (endpoint.to_ascii_lowercase(), list.to_ascii_lowercase());
+    let endpoint = endpoint.to_ascii_lowercase();
+    let list = list.to_ascii_lowercase();
     let (host, port) = split_port(&endpoint);
     let address = host.parse::<IpAddr>().ok().map(|address| address.to_canonical());
     let names_it = |entry: &str| {

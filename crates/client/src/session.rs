@@ -37,7 +37,8 @@ impl Session {
     pub async fn open(client: &Client, ttl: i64) -> Result<Session, CallError> {
         let granted = client.call(LeaseGrantRequest { ttl, id: 0 }).await?;
         let (sender, expired) = oneshot::channel();
-        let (lease, limit) = (granted.id, Duration::from_secs(granted.ttl.unsigned_abs()));
+        let lease = granted.id;
+        let limit = Duration::from_secs(granted.ttl.unsigned_abs());
         let renewing = client.clone();
         let renewal = tokio::spawn(async move {
             // The lease is lost whether this returns `Ok` or an error.

@@ -74,8 +74,8 @@ pub(super) fn fill_defaults(settings: &mut Settings) {
 /// As in etcd, a member that listens on all addresses and has no URL to advertise advertises the
 /// address of its default route. Others could not reach it at `localhost`.
 fn advertise_default_host(settings: &mut Settings) {
-    let (sets_peers, sets_clients) =
-        (settings.is_set("initial-advertise-peer-urls"), settings.is_set("advertise-client-urls"));
+    let sets_peers = settings.is_set("initial-advertise-peer-urls");
+    let sets_clients = settings.is_set("advertise-client-urls");
     let sets_cluster = settings.is_set("initial-cluster");
     let config = &mut settings.config;
     let advertised = |listen: &[Url]| {
@@ -130,7 +130,8 @@ pub(super) fn check(settings: &Settings) -> Result<(), ConfigError> {
                 None => position_of_flag(&violation.message, name),
             };
             if let Some(position) = position.filter(|position| *position < first) {
-                (origin, first) = (&setter.origin, position);
+                origin = &setter.origin;
+                first = position;
             }
         }
         let field = if origin.is_empty() { "" } else { "setting" };
@@ -142,7 +143,8 @@ pub(super) fn check(settings: &Settings) -> Result<(), ConfigError> {
 fn position_of_flag(message: &str, name: &str) -> Option<usize> {
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '-';
     message.match_indices(&format!("-{name}")).map(|(position, _)| position).find(|position| {
-        let (before, after) = (&message[..*position], &message[position + name.len() + 1..]);
+        let before = &message[..*position];
+        let after = &message[position + name.len() + 1..];
         !after.starts_with(is_part) && !before.ends_with(|c: char| c.is_ascii_alphanumeric())
     })
 }
@@ -181,7 +183,8 @@ fn check_urls(config: &Config) -> Result<(), Violation> {
 }
 
 fn check_times(config: &Config) -> Result<(), String> {
-    let (heartbeat, election) = (config.heartbeat_interval_ms, config.election_timeout_ms);
+    let heartbeat = config.heartbeat_interval_ms;
+    let election = config.election_timeout_ms;
     if heartbeat == 0 {
         return Err("--heartbeat-interval must be >0 (set to 0ms)".to_owned());
     }
@@ -222,7 +225,7 @@ fn check_backups(config: &Config) -> Result<(), String> {
     let bucket = to.strip_prefix("s3://").map(|name| name.trim_end_matches('/'));
     let is_bucket = bucket.is_some_and(|name| name.split('/').all(|part| !part.is_empty()));
     if to.contains("://") && !is_bucket {
-        return Err(format!("--backup-to takes a folder or s3://BUCKET/PREFIX, not {to}"));
+        return Err(format!("--backup-to takes a directory or s3://BUCKET/PREFIX, not {to}"));
     }
     let endpoint = &config.backup_s3_endpoint;
     let is_url = ["http://", "https://"].iter().any(|scheme| endpoint.starts_with(scheme));

@@ -93,7 +93,8 @@ impl Config {
     #[must_use]
     pub fn limits(&self) -> Limits {
         let or = |value: Duration, default| if value.is_zero() { default } else { value };
-        let (heartbeat, election) = (self.heartbeat(), self.election());
+        let heartbeat = self.heartbeat();
+        let election = self.election();
         Limits {
             max_request_bytes: self.max_request_bytes,
             max_txn_ops: self.max_txn_ops,
@@ -144,7 +145,8 @@ fn parse_cluster(text: &str) -> Result<Vec<(String, Vec<Url>)>, InvalidValue> {
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let (name, url) =
             part.split_once('=').ok_or(format!("incorrect format in \"{part}\": want name=url"))?;
-        let (name, url) = (name.trim(), Url::parse(url.trim())?);
+        let name = name.trim();
+        let url = Url::parse(url.trim())?;
         match members.iter_mut().find(|(known, _)| known == name) {
             Some((_, urls)) => urls.push(url),
             None => members.push((name.to_owned(), vec![url])),

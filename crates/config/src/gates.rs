@@ -168,7 +168,8 @@ impl FlagValue for FeatureGates {
             let (name, value) = part
                 .split_once('=')
                 .ok_or(format!("missing bool value for feature gate: {part}"))?;
-            let (name, value) = (name.trim(), value.trim());
+            let name = name.trim();
+            let value = value.trim();
             let enabled = bool::parse(value)
                 .map_err(|_| format!("invalid value of {name}={value}: not a bool"))?;
             gates.set(name, enabled)?;

@@ -90,13 +90,13 @@ impl Cron {
         };
         let is_open =
             |field: &str| field.split(',').any(|part| matches!(part, "*" | "?" | "*/1" | "?/1"));
-        let week = numbers(weekdays, (0, 6), WEEKDAYS)?;
+        let week = numbers(weekdays, 0, 6, WEEKDAYS)?;
         let cron = Self {
             text: text.split_whitespace().collect::<Vec<_>>().join(" "),
-            minutes: numbers(minutes, (0, 59), "")?,
-            hours: numbers(hours, (0, 23), "")?,
-            days: numbers(days, (1, 31), "")?,
-            months: numbers(months, (1, 12), MONTHS)?,
+            minutes: numbers(minutes, 0, 59, "")?,
+            hours: numbers(hours, 0, 23, "")?,
+            days: numbers(days, 1, 31, "")?,
+            months: numbers(months, 1, 12, MONTHS)?,
             weekdays: week | (week >> 7),
             is_either_day: !is_open(days) && !is_open(weekdays),
         };
@@ -132,7 +132,7 @@ fn has(set: u64, number: u64) -> bool {
 }
 
 /// Reads a field such as `*`, `5`, `mon-fri`, `*/15`, `0/6` or `0,30`. The first of `names` is `min`.
-fn numbers(field: &str, (min, max): (u64, u64), names: &str) -> Result<u64, String> {
+fn numbers(field: &str, min: u64, max: u64, names: &str) -> Result<u64, String> {
     // Sunday is also 7.
     let most = max + u64::from(names == WEEKDAYS);
     let wrong = || format!("\"{field}\" is not from {min} to {most}, nor a list of such numbers");
@@ -188,7 +188,8 @@ mod tests {
         let numbers = |text: &str| -> Vec<u8> {
             text.split(['-', ':']).map(|part| part.parse().expect("a number")).collect()
         };
-        let (date, clock) = (numbers(date), numbers(clock));
+        let date = numbers(date);
+        let clock = numbers(clock);
         let month = time::Month::try_from(date[1]).expect("a month");
         let day = time::Date::from_calendar_date(2000 + i32::from(date[0]), month, date[2]);
         let time = day.expect("a day").with_hms(clock[0], clock[1], 0).expect("a time");
@@ -230,8 +231,8 @@ mod tests {
 
     #[test]
     fn a_run_is_due_once_its_time_has_passed() {
-        let (now, hours) =
-            (seconds("26-12-24 12:00"), |hours: u64| Duration::from_secs(hours * 3600));
+        let now = seconds("26-12-24 12:00");
+        let hours = |hours: u64| Duration::from_secs(hours * 3600);
         let daily = Interval::parse("0 2 * * *").expect("a cron line");
         assert_eq!(daily.rest(hours(9), now), hours(14), "it ran at 3:00");
         assert_eq!(daily.rest(hours(11), now), Duration::ZERO, "it ran at 1:00");

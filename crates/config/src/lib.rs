@@ -3,6 +3,7 @@
 //!
 //! Each module uses only those above it in this list:
 //!
+//! - `version`: the versions of etcd and of Kelson that this binary reports.
 //! - `invalid`: the error for a value that cannot be used.
 //! - `nearest`: finds the name that a misspelled one stands for.
 //! - `encoding`: turns the bytes of a file into text.
@@ -41,6 +42,7 @@ mod size;
 mod source;
 mod url;
 mod value;
+pub mod version;
 mod yaml;
 
 pub use config::{Config, TlsSettings};

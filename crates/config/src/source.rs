@@ -13,7 +13,7 @@ use super::settings::{
 use super::value::{FlagValue, ValueKind};
 use super::{Config, check, file};
 
-/// What the command line asks the program to do.
+/// What the command line asks the binary to do.
 #[derive(Debug)]
 pub enum Invocation {
     /// `--help`.
@@ -35,7 +35,7 @@ pub struct LoadedConfig {
 
 /// Loads the settings as etcd does: the command line first, then the environment for what the
 /// command line does not set; or a config file instead of both. `arguments` does not include the
-/// program's name.
+/// binary's name.
 ///
 /// # Errors
 /// [`ConfigError::Usage`] for a command line that does not parse, [`ConfigError::Invalid`] for any

@@ -219,7 +219,8 @@ pub fn show_duration(duration: Duration) -> String {
         };
         return format!("{}{unit}", decimal(nanos, scale));
     }
-    let (hours, minutes) = (nanos / 3_600_000_000_000, nanos / 60_000_000_000 % 60);
+    let hours = nanos / 3_600_000_000_000;
+    let minutes = nanos / 60_000_000_000 % 60;
     let seconds = decimal(nanos % 60_000_000_000, 1_000_000_000);
     match (hours, minutes) {
         (0, 0) => format!("{seconds}s"),
@@ -230,7 +231,8 @@ pub fn show_duration(duration: Duration) -> String {
 
 /// `value / scale` without trailing zeros. `scale` is a power of ten.
 fn decimal(value: u128, scale: u128) -> String {
-    let (whole, part) = (value / scale, value % scale);
+    let whole = value / scale;
+    let part = value % scale;
     if part == 0 {
         return whole.to_string();
     }

@@ -48,7 +48,8 @@ impl Head {
         let mut uri = http::uri::Parts::default();
         uri.path_and_query = Some(path);
         if let (Some(scheme), Some(authority)) = (scheme, authority) {
-            (uri.scheme, uri.authority) = (Some(scheme), Some(authority));
+            uri.scheme = Some(scheme);
+            uri.authority = Some(authority);
         } else if !self.authority.is_empty() {
             headers.insert(HOST, HeaderValue::from_maybe_shared(self.authority.clone())?);
         }
@@ -99,7 +100,7 @@ impl HeadBuilder {
             return None;
         }
         if field.name.first() == Some(&b':') {
-            let place = match &field.name[..] {
+            let slot = match &field.name[..] {
                 b":method" => &mut head.method,
                 b":scheme" => &mut head.scheme,
                 b":authority" => &mut head.authority,
@@ -107,10 +108,10 @@ impl HeadBuilder {
                 _ => return None,
             };
             // These fields come first, each once. `:authority` may be empty.
-            if !place.is_empty() || !head.fields.is_empty() {
+            if !slot.is_empty() || !head.fields.is_empty() {
                 return None;
             }
-            *place = field.value.clone();
+            *slot = field.value.clone();
             return Some(());
         }
         if !is_name(&field.name) {
@@ -174,7 +175,8 @@ mod tests {
     fn build(fields: &[(&'static str, &'static str)]) -> Result<Head, HeadFault> {
         let mut builder = HeadBuilder::new(300);
         for (name, value) in fields {
-            let (name, value) = (name.as_bytes(), value.as_bytes());
+            let name = name.as_bytes();
+            let value = value.as_bytes();
             let field = Field { name: Bytes::from_static(name), value: Bytes::from_static(value) };
             builder.add(&field);
         }

@@ -1,7 +1,7 @@
 //! The server's side of an HTTP/2 connection (RFC 9113), without input and output: it takes the
 //! bytes that a client sent and returns requests, and takes responses and returns the bytes to
 //! write. It is made for many small calls on one connection: a response that fits into the windows
-//! goes directly into the output, and all output of a turn leaves in one write.
+//! goes directly into the output, and all output of a round leaves in one write.
 //!
 //! Modules, lowest first. Each imports only those above it:
 //! - `frame`: the frames and how to write them.

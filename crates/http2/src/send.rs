@@ -9,7 +9,7 @@ use crate::hpack::Field;
 /// Output that may wait for the socket before streams have to keep their data.
 const OUTPUT_MAX: usize = 256 * 1024;
 
-/// Output buffers up to this size are kept for the next turn.
+/// Output buffers up to this size are kept for the next round.
 const OUTPUT_KEPT: usize = 16 * 1024;
 
 /// A stream takes more data only while fewer bytes than this wait in its queue.
@@ -193,7 +193,8 @@ impl<T: Default> Connection<T> {
     pub fn blocked(&mut self) {
         let rest = &self.output[self.written..];
         if self.output.capacity() > OUTPUT_MAX && rest.len() < OUTPUT_MAX / 4 {
-            (self.output, self.written) = (rest.to_vec(), 0);
+            self.output = rest.to_vec();
+            self.written = 0;
         }
     }
 
@@ -299,14 +300,16 @@ impl<T: Default> Connection<T> {
         let block = out.split_off(start + HEADER_LEN);
         out.truncate(start);
         let mut parts = block.chunks(self.payload_max).peekable();
-        let (mut kind, mut flags) = (kind::HEADERS, end_stream);
+        let mut kind = kind::HEADERS;
+        let mut flags = end_stream;
         while let Some(part) = parts.next() {
             if parts.peek().is_none() {
                 flags |= flag::END_HEADERS;
             }
             frame::put_header(out, part.len(), kind, flags, stream);
             out.extend_from_slice(part);
-            (kind, flags) = (kind::CONTINUATION, 0);
+            kind = kind::CONTINUATION;
+            flags = 0;
         }
     }
 

@@ -125,7 +125,7 @@ mod tests {
         let hash = IdHash::default();
         let low = |id: u32| hash.hash_one(id) % 1024;
         let same_bits = (0..1024u32).map(|number| low(number << 16 | 1));
-        let places: std::collections::HashSet<u64> = same_bits.collect();
-        assert!(places.len() > 400, "{}", places.len());
+        let slots: std::collections::HashSet<u64> = same_bits.collect();
+        assert!(slots.len() > 400, "{}", slots.len());
     }
 }

@@ -13,7 +13,8 @@ fn on_seeds(test: impl Fn(&mut fastrand::Rng) -> usize) -> usize {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let only = number("KELSON_FUZZ_SEED");
     let until = Instant::now() + Duration::from_secs(number("KELSON_FUZZ_SECONDS").unwrap_or(4));
-    let (mut seed, mut sum) = (only.unwrap_or(0), 0);
+    let mut seed = only.unwrap_or(0);
+    let mut sum = 0;
     loop {
         let failure = Failure(seed);
         sum += test(&mut fastrand::Rng::with_seed(seed));

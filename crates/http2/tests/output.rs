@@ -17,8 +17,8 @@ fn a_small_rest_keeps_no_large_buffer() {
         keepalive: None,
         frequent_fields: &[],
     };
-    let (mut connection, mut input) =
-        (Connection::<()>::new(limits, Instant::now()), PREFACE.to_vec());
+    let mut connection = Connection::<()>::new(limits, Instant::now());
+    let mut input = PREFACE.to_vec();
     put_settings(&mut input, &[]);
     // GET, http and / from the static table.
     put_header(&mut input, 3, kind::HEADERS, flag::END_HEADERS | flag::END_STREAM, 1);

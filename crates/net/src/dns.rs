@@ -80,7 +80,9 @@ impl Resolver {
     }
 
     fn of(text: &str) -> Self {
-        let (mut servers, mut search, mut ndots) = (Vec::new(), Vec::new(), 1);
+        let mut servers = Vec::new();
+        let mut search = Vec::new();
+        let mut ndots = 1;
         for line in text.lines() {
             let mut words = line.split_ascii_whitespace();
             match words.next() {
@@ -112,8 +114,8 @@ impl Resolver {
         }
         let mut names: Vec<_> =
             self.search.iter().map(|domain| format!("{name}.{domain}")).collect();
-        let place = if name.matches('.').count() >= self.ndots { 0 } else { names.len() };
-        names.insert(place, name.to_owned());
+        let position = if name.matches('.').count() >= self.ndots { 0 } else { names.len() };
+        names.insert(position, name.to_owned());
         names
     }
 
@@ -299,13 +301,16 @@ struct MalformedMessage;
 
 fn decode(message: &[u8], id: u16, asked: &str, kind: u16) -> Result<DnsAnswer, MalformedMessage> {
     let mut cursor = Cursor { message, at: 0 };
-    let (got, flags) = (cursor.u16()?, cursor.u16()?);
-    let (questions, answers) = (cursor.u16()?, cursor.u16()?);
+    let got = cursor.u16()?;
+    let flags = cursor.u16()?;
+    let questions = cursor.u16()?;
+    let answers = cursor.u16()?;
     cursor.skip(4)?;
     if got != id || flags & 0x8000 == 0 || questions != 1 {
         return Err(MalformedMessage);
     }
-    let (name, of_kind) = (cursor.name()?, cursor.u16()?);
+    let name = cursor.name()?;
+    let of_kind = cursor.u16()?;
     cursor.skip(2)?;
     if !name.eq_ignore_ascii_case(asked) || of_kind != kind {
         return Err(MalformedMessage);
@@ -321,7 +326,8 @@ fn decode(message: &[u8], id: u16, asked: &str, kind: u16) -> Result<DnsAnswer, 
     let mut records = Vec::new();
     for _ in 0..answers {
         cursor.name()?;
-        let (of_kind, class) = (cursor.u16()?, cursor.u16()?);
+        let of_kind = cursor.u16()?;
+        let class = cursor.u16()?;
         cursor.skip(4)?;
         let len = usize::from(cursor.u16()?);
         let end = cursor.at.checked_add(len).filter(|end| *end <= message.len());
@@ -360,7 +366,9 @@ impl Cursor<'_> {
         if kind == TYPE_PTR {
             return Ok(DnsRecord::Ptr(self.name()?));
         }
-        let (priority, weight, port) = (self.u16()?, self.u16()?, self.u16()?);
+        let priority = self.u16()?;
+        let weight = self.u16()?;
+        let port = self.u16()?;
         Ok(DnsRecord::Srv(SrvRecord { priority, weight, port, target: self.name()? }))
     }
 

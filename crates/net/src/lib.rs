@@ -1,11 +1,17 @@
-//! Names and certificates, for members and for clients.
+//! Names, certificates and tokens, for members and for clients.
 //!
 //! Each module uses only those above it in this list:
 //!
 //! - `dns`: asks name servers what the C library cannot ask.
 //! - `srv`: finds the members of a new cluster by SRV records.
 //! - `tls`: TLS for both ends of a connection, with etcd's rules for certificates.
+//! - `dial`: opens connections to members.
+//! - `jwt`: signs and verifies the tokens that name their user.
+//! - `token`: the kind of auth tokens that `--auth-token` chooses.
 
+pub mod dial;
 pub mod dns;
+pub mod jwt;
 pub mod srv;
 pub mod tls;
+pub mod token;

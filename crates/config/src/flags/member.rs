@@ -14,7 +14,7 @@ pub(super) fn member_flags() -> Vec<Flag> {
             "wal-dir",
             wal_dir,
             Later(
-                "Kelson's log is always in the data directory; keep the flag to take over that of etcd"
+                "Kelson's log is always in the data directory; keep the flag to convert that of etcd"
             ),
             "Directory of the log."
         ),
@@ -176,7 +176,7 @@ pub(super) fn member_flags() -> Vec<Flag> {
             "backup-to",
             backup_to,
             Full,
-            "Folder or s3://BUCKET/PREFIX for backups, which the leader makes; empty means none."
+            "Repository of the backups, a directory or s3://BUCKET/PREFIX; empty means none."
         ),
         flag!(
             "backup-s3-endpoint",
@@ -295,7 +295,8 @@ mod tests {
     #[test]
     fn backups_are_kept_for_days() {
         let keep_for = FLAGS.iter().find(|flag| flag.name == "backup-keep-for");
-        let (parse, mut config) = (keep_for.expect("a flag").parse, Config::default());
+        let parse = keep_for.expect("a flag").parse;
+        let mut config = Config::default();
         assert!(parse(&mut config, "1mo").is_err() && parse(&mut config, "30d").is_ok());
         assert_eq!(config.backup_keep_for.as_secs(), 30 * 24 * 3600);
     }

@@ -15,7 +15,7 @@ pub struct Decoder {
     size: usize,
     size_max: usize,
     changes: u64,
-    unpacked: Vec<u8>,
+    decoded: Vec<u8>,
 }
 
 impl Default for Decoder {
@@ -25,7 +25,7 @@ impl Default for Decoder {
             size: 0,
             size_max: TABLE_SIZE,
             changes: 0,
-            unpacked: Vec::new(),
+            decoded: Vec::new(),
         }
     }
 }
@@ -87,16 +87,16 @@ impl Decoder {
     }
 
     fn string(&mut self, block: &mut &[u8]) -> Result<Bytes, Malformed> {
-        let is_packed = block.first().ok_or(Malformed)? & 0x80 != 0;
+        let is_huffman = block.first().ok_or(Malformed)? & 0x80 != 0;
         let len = integer(block, 7)?;
         let (bytes, rest) = block.split_at_checked(len).ok_or(Malformed)?;
         *block = rest;
-        if !is_packed {
+        if !is_huffman {
             return Ok(Bytes::copy_from_slice(bytes));
         }
-        self.unpacked.clear();
-        huffman::unpack(bytes, &mut self.unpacked)?;
-        Ok(Bytes::copy_from_slice(&self.unpacked))
+        self.decoded.clear();
+        huffman::decode(bytes, &mut self.decoded)?;
+        Ok(Bytes::copy_from_slice(&self.decoded))
     }
 
     fn resize(&mut self, size: usize) -> Result<(), Malformed> {

@@ -9,8 +9,8 @@ const LEN_MAX: usize = 30;
 static CODE: LazyLock<Code> = LazyLock::new(Code::new);
 
 /// Appends the decoded text to `out`.
-pub(super) fn unpack(bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
-    CODE.unpack(bytes, out)
+pub(super) fn decode(bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
+    CODE.decode(bytes, out)
 }
 
 /// The code is canonical: codes of equal length are consecutive numbers in the order of their
@@ -51,10 +51,11 @@ impl Code {
         made
     }
 
-    fn unpack(&self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
+    fn decode(&self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
         let mut bytes = bytes.iter();
         // The lowest `count` bits of `bits` are not decoded yet.
-        let (mut bits, mut count) = (0u64, 0u32);
+        let mut bits = 0u64;
+        let mut count = 0u32;
         loop {
             while count <= 48 {
                 let Some(byte) = bytes.next() else { break };
@@ -111,20 +112,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_codes_are_unpacked() {
+    fn long_codes_are_decoded() {
         let mut out = Vec::new();
         // `{` is 7ffe in 15 bits, `|` is 7fc in 11 and `~` is 1ffd in 13, then one bit of padding.
-        unpack(&[0xff, 0xfd, 0xff, 0x3f, 0xfb], &mut out).expect("valid");
+        decode(&[0xff, 0xfd, 0xff, 0x3f, 0xfb], &mut out).expect("valid");
         assert_eq!(out, b"{|~");
     }
 
     #[test]
     fn wrong_padding_and_the_end_code_are_malformed() {
         // `0` is 00000 in 5 bits.
-        let unpack = |bytes: &[u8]| unpack(bytes, &mut Vec::new());
-        assert_eq!(unpack(&[0b0000_0111]), Ok(()));
-        assert_eq!(unpack(&[0b0000_0000]), Err(Malformed), "padded with zeros");
-        assert_eq!(unpack(&[0b0000_0111, 0xff]), Err(Malformed), "padded with more than a byte");
-        assert_eq!(unpack(&[0xff, 0xff, 0xff, 0xff]), Err(Malformed), "the end-of-string code");
+        let decode = |bytes: &[u8]| decode(bytes, &mut Vec::new());
+        assert_eq!(decode(&[0b0000_0111]), Ok(()));
+        assert_eq!(decode(&[0b0000_0000]), Err(Malformed), "padded with zeros");
+        assert_eq!(decode(&[0b0000_0111, 0xff]), Err(Malformed), "padded with more than a byte");
+        assert_eq!(decode(&[0xff, 0xff, 0xff, 0xff]), Err(Malformed), "the end-of-string code");
     }
 }

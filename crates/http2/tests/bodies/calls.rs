@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use super::Choices;
 
 /// Longest run. It is far longer than any that goes well.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const FREQUENT: &[(&str, &str)] = &[("x-kind", "frequent")];
 
@@ -49,14 +49,15 @@ struct Plan {
     read_max: usize,
     /// The client cancels after this many bytes of the request.
     send_max: usize,
-    /// Turns that the client waits between two reads.
+    /// Rounds that the client waits between two reads.
     pause: usize,
 }
 
 impl Plan {
     fn new(choices: &mut Choices<'_>, len_max: usize) -> Self {
         let mut limit = || if choices.below(6) == 0 { choices.below(len_max) } else { usize::MAX };
-        let (read_max, send_max) = (limit(), limit());
+        let read_max = limit();
+        let send_max = limit();
         let mut len = || match choices.below(4) {
             0 => 0,
             1 => choices.below(100),
@@ -83,7 +84,7 @@ fn body(len: usize, from: usize, to: usize) -> Bytes {
 pub(crate) fn calls(input: &[u8]) -> usize {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.expect("a runtime");
-    let run = async { tokio::time::timeout(PATIENCE, run(Choices::new(input))).await };
+    let run = async { tokio::time::timeout(TIMEOUT, run(Choices::new(input))).await };
     runtime.block_on(run).expect("the calls end")
 }
 
@@ -268,9 +269,11 @@ async fn serve(socket: DuplexStream, mut random: fastrand::Rng) {
     let now = Instant::now();
     let mut connection = Connection::<Slot>::new(limits, now);
     let (mut reader, mut writer) = tokio::io::split(socket);
-    let (mut received, mut buffer) = (Vec::new(), vec![0; LEN_MAX]);
+    let mut received = Vec::new();
+    let mut buffer = vec![0; LEN_MAX];
     loop {
-        let (read_max, write_max) = (some_len(&mut random), some_len(&mut random));
+        let read_max = some_len(&mut random);
+        let write_max = some_len(&mut random);
         let output = connection.output();
         let output = &output[..output.len().min(write_max)];
         tokio::select! {
@@ -363,7 +366,8 @@ fn answer(connection: &mut Connection<Slot>, stream: u32) {
 fn send_parts(connection: &mut Connection<Slot>, stream: u32) {
     while !connection.must_wait(stream) {
         let Some(slot) = connection.slot(stream) else { return };
-        let (from, len) = (slot.sent, slot.response_len);
+        let from = slot.sent;
+        let len = slot.response_len;
         if from == len {
             let received = slot.received.to_string();
             let trailers = [(&b"x-received"[..], received.as_bytes())];

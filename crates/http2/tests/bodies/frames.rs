@@ -38,9 +38,11 @@ pub(crate) fn frames(input: &[u8]) -> usize {
     sent.extend_from_slice(bytes);
     let now = Instant::now();
     let mut connection = Connection::<()>::new(limits, now);
-    let (mut rest, mut output, mut requests) = (Vec::new(), Output::default(), 0);
-    for piece in sent.chunks(1 << (how / 16)) {
-        rest.extend_from_slice(piece);
+    let mut rest = Vec::new();
+    let mut output = Output::default();
+    let mut requests = 0;
+    for chunk in sent.chunks(1 << (how / 16)) {
+        rest.extend_from_slice(chunk);
         let mut left = &rest[..];
         let result = loop {
             match connection.receive(&mut left, now) {

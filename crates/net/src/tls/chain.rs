@@ -157,7 +157,8 @@ fn is_signed_by(
     let Some(algorithm) = algorithm else { return false };
     let known =
         algorithms.all.iter().filter(|known| known.signature_alg_id().as_ref() == algorithm);
-    let (message, signature) = (certificate.tbs_certificate.as_ref(), &certificate.signature_value);
+    let message = certificate.tbs_certificate.as_ref();
+    let signature = &certificate.signature_value;
     is_signature(known, issuer, message, &signature.data)
 }
 

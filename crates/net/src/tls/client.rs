@@ -135,7 +135,8 @@ impl ServerCertVerifier for PeerVerifier {
         }
         let names = names_of(end_entity).map_err(Error::General)?;
         if !names.fit(&server_name.to_str()) {
-            let (expected, presented) = (server_name.to_owned(), names.into_texts());
+            let expected = server_name.to_owned();
+            let presented = names.into_texts();
             return Err(CertificateError::NotValidForNameContext { expected, presented }.into());
         }
         self.names.check(end_entity)?;

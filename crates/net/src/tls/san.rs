@@ -153,7 +153,8 @@ mod tests {
     #[tokio::test]
     async fn the_address_must_be_in_the_certificate() {
         let address = |text: &str| text.parse::<IpAddr>().expect("an address");
-        let (local, other) = (address("127.0.0.1"), address("192.0.2.7"));
+        let local = address("127.0.0.1");
+        let other = address("192.0.2.7");
         assert_eq!(check_address(&certificate(&[]), other).await, Ok(()));
         let by_address = certificate(&["127.0.0.1", "::1"]);
         assert_eq!(check_address(&by_address, local).await, Ok(()));

@@ -29,7 +29,8 @@ pub fn ensure_self_signed(
     validity_years: u32,
 ) -> Result<(), TlsError> {
     let directory = data_dir.join("fixtures").join(side);
-    let (cert, key) = (directory.join("cert.pem"), directory.join("key.pem"));
+    let cert = directory.join("cert.pem");
+    let key = directory.join("key.pem");
     settings.cert_file = cert.display().to_string();
     settings.key_file = key.display().to_string();
     if cert.exists() && key.exists() {
