@@ -1,12 +1,14 @@
-//! Methods that have moved from `Reader` to `Upkeep`, for programs that call them at their old place.
+//! Items that have moved or have another name now, for programs that use the old one.
 
 use crate::backend::rewrite::DefragmentError;
 use crate::base::error::OpenError;
 use crate::base::types::Fatal;
 use crate::etcd::{Database, ImportPlan, ScratchFile};
+use crate::mvcc::maintenance::StoreMaintenance;
 use crate::mvcc::reader::Reader;
-use crate::mvcc::upkeep::Upkeep;
 use crate::transfer::{ReceivedState, StateReceiver, TransferError};
+
+pub use crate::mvcc::maintenance::StoreMaintenance as Upkeep;
 
 #[doc(hidden)]
 impl Reader {
@@ -15,7 +17,7 @@ impl Reader {
     }
 
     pub fn try_defragment(&self) -> Result<bool, Fatal> {
-        match Upkeep::of(self).defragment() {
+        match StoreMaintenance::of(self).defragment() {
             Ok(is_rewritten) => Ok(is_rewritten),
             Err(DefragmentError::Stopped(fatal)) => Err(fatal),
             // These callers take an error for the end of the store.
@@ -27,11 +29,11 @@ impl Reader {
     }
 
     pub fn receive(&self) -> Result<StateReceiver, TransferError> {
-        Upkeep::of(self).receive()
+        StoreMaintenance::of(self).receive()
     }
 
     pub fn scratch_file(&self) -> Result<ScratchFile, TransferError> {
-        Upkeep::of(self).scratch_file()
+        StoreMaintenance::of(self).scratch_file()
     }
 
     pub fn receive_database(
@@ -40,22 +42,32 @@ impl Reader {
         plan: &ImportPlan,
         own: u64,
     ) -> Result<ReceivedState, TransferError> {
-        Upkeep::of(self).receive_database(database, plan, own)
+        StoreMaintenance::of(self).receive_database(database, plan, own)
     }
 
     pub fn keep_etcd_marker(&self, revision: i64) -> Result<(), OpenError> {
-        Upkeep::of(self).keep_etcd_marker(revision)
+        StoreMaintenance::of(self).keep_etcd_marker(revision)
     }
 
     pub fn use_token(&self, token: &str, now: u64) -> Option<String> {
-        Upkeep::of(self).use_token(token, now)
+        StoreMaintenance::of(self).use_token(token, now)
     }
 
     pub fn expire_tokens(&self, now: u64, ttl: u64) {
-        Upkeep::of(self).expire_tokens(now, ttl);
+        StoreMaintenance::of(self).expire_tokens(now, ttl);
     }
 
     pub fn forget_tokens(&self) {
-        Upkeep::of(self).forget_tokens();
+        StoreMaintenance::of(self).forget_tokens();
+    }
+}
+
+impl StateReceiver {
+    /// The former name of [`Self::finish_with_progress`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn finish_paced(self, read: impl FnMut(u64)) -> Result<ReceivedState, TransferError> {
+        self.finish_with_progress(read)
     }
 }

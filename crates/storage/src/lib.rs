@@ -1,7 +1,7 @@
 //! The store of one member: the raft log, and the state built by applying the log. Raft drives
-//! `Store`, the only writer; any number of `Reader`s serve reads and watches, and `Upkeep` maintains
-//! the files. This crate opens no socket, makes no decision by the clock and does not depend on the consensus
-//! library.
+//! `Store`, the only writer; any number of `Reader`s serve reads and watches, and `StoreMaintenance`
+//! maintains the files. This crate opens no socket, makes no decision by the clock and does not depend
+//! on the consensus library.
 //!
 //! Modules, lowest first. Each imports only those above it:
 //! - `base`: what everything else uses: types, options, errors.
@@ -13,7 +13,7 @@
 //! - `etcd`: reads and writes etcd's files, and computes etcd's hashes of them.
 //! - `repair`: replaces a damaged state by that of another member.
 //! - `offline`: the state of a stopped member, for tools.
-//! - `former_paths`: what has moved, at its old place.
+//! - `former_paths`: what has moved or has another name now, under its old one.
 
 mod backend;
 mod base;
@@ -36,6 +36,7 @@ pub use backend::pin::with_real_paths;
 pub use backend::recover::is_reading_abandoned;
 pub use backend::rewrite::DefragmentError;
 pub use backend::rollback::log_dir;
+pub use base::blocking::blocking;
 pub use base::error::OpenError;
 pub use base::failpoint;
 pub use base::handle::open_value_files_max;
@@ -48,6 +49,7 @@ pub use base::types::{
 };
 pub use etcd::hash::HashKv;
 pub use etcd::snapshot::{SnapshotFile, storage_version};
+pub use former_paths::*;
 pub use mvcc::changed::PreviousRows;
 pub use mvcc::compact::RevisionPin;
 pub use mvcc::costs::put_memory;
@@ -55,10 +57,10 @@ pub use mvcc::event_batches::{EventBatch, EventSelection, PinnedEvents};
 pub use mvcc::feed::Feed;
 pub use mvcc::journal::{LeaseTimes, TableChange, TableOp};
 pub use mvcc::listing::Listing;
+pub use mvcc::maintenance::StoreMaintenance;
 pub use mvcc::reader::Reader;
 pub use mvcc::store::Store;
 pub use mvcc::streamed::{StreamChunk, StreamedRange};
-pub use mvcc::upkeep::Upkeep;
 pub use mvcc::usage::{Figures, Usage, kind_and_group};
 pub use open::{open, open_in};
 pub use transfer::{ReceivedState, StateReceiver, StateSender, TRANSFER_VERSION, TransferError};

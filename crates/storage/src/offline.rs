@@ -41,7 +41,7 @@ pub struct StoppedMember {
 }
 
 impl StoppedMember {
-    /// Raises the revision and marks all earlier ones as compacted, in the place of the log entry `id`.
+    /// Bumps the revision and marks all earlier ones as compacted, in the place of the log entry `id`.
     /// No other member may get that entry from the log.
     ///
     /// # Errors
@@ -119,7 +119,8 @@ pub fn examine(data_dir: &Path) -> Result<Option<StateSummary>, OpenError> {
     let mut loader = Loader::new(KEYS_BYTES);
     let state = recover::examine(&state_dir, RowRun::new, |_, run| loader.add(run))?;
     let Some((path, tables)) = state else { return Ok(None) };
-    let (rows, leases) = (tables.tally.rows, tables.leases.len());
+    let rows = tables.tally.rows;
+    let leases = tables.leases.len();
     let mut members = tables.members.clone();
     members.sort_unstable_by_key(|member| member.id);
     let installed = tables.installed;

@@ -70,7 +70,7 @@ pub(crate) fn open_for(
     let new_loader = || Loader::new(options.index_bytes());
     let values = if user == Use::Member { Values::Skip } else { Values::Read };
     let mut recovered =
-        recover(&state_dir, (options.log_purged, values), new_loader, RowRun::new, Loader::add)?;
+        recover(&state_dir, options.log_purged, values, new_loader, RowRun::new, Loader::add)?;
     if user == Use::Member {
         recovered = recovered.convert(&state_dir)?;
     }
@@ -93,7 +93,7 @@ mod tests {
     use crate::backend::engine::sled::open_waiting_for_lock;
     use crate::base::types::LogId;
 
-    /// Converts a closed state to layout version 1, which has no hash chain.
+    /// Converts a closed state to format version 1, which has no hash chain.
     fn forget_chain(data_dir: &Path) {
         let dir = data_dir.join("member/state/0000000000000001");
         let mut backend: Box<dyn Backend> =

@@ -2,7 +2,7 @@
 //! until the database is closed. So the copy is closed and reopened from time to time, which limits
 //! its memory use. The copy has no effect until the caller makes it the current generation.
 
-use super::engine::{Backend, EngineError, PackedRows, Pair, Values};
+use super::engine::{Backend, CompressedRows, EngineError, Pair, Values};
 use super::keys::{self, Tally};
 use super::values::len_in_tree;
 
@@ -129,13 +129,13 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         Ok(())
     }
 
-    /// Writes rows that another database has packed. They are on disk with the next pairs.
-    pub(crate) fn put_packed(&mut self, rows: PackedRows) -> Result<(), EngineError> {
+    /// Writes rows that another database has compressed. They are on disk with the next pairs.
+    pub(crate) fn put_compressed(&mut self, rows: CompressedRows) -> Result<(), EngineError> {
         if rows.is_empty() {
             return Ok(());
         }
         rows.iter().for_each(|(key, row)| self.count(key, &row.pointer, row.value.bytes.len()));
-        self.backend.as_mut().expect("only reopening takes the handle").write_packed(rows)
+        self.backend.as_mut().expect("only reopening takes the handle").write_compressed(rows)
     }
 
     /// `value` may be a pointer. `unflushed` is what waits in memory for the next flush.
@@ -149,7 +149,7 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
     }
 
     /// Copies the next pairs of another database, and returns whether there were any. The copy has
-    /// today's layout and says so: an earlier Kelson would take its pointers for damage.
+    /// today's format and says so: an earlier Kelson would take its pointers for damage.
     pub(crate) fn put_next(
         &mut self,
         old: &mut dyn Backend,
@@ -165,7 +165,8 @@ impl<F: FnMut() -> Result<Box<dyn Backend>, EngineError>> DatabaseCopy<F> {
         {
             backend.flush()?;
         }
-        (self.unflushed_pairs, self.unflushed_bytes) = (0, 0);
+        self.unflushed_pairs = 0;
+        self.unflushed_bytes = 0;
         Ok(())
     }
 
@@ -263,7 +264,8 @@ mod tests {
     fn a_copy_that_is_not_wanted_ends_at_its_next_step() {
         // The second question comes while the pairs are written, the hundredth while they are read back.
         for (answers, pairs, openings) in [(1, STEP_PAIRS, 1), (100, 3 * STEP_PAIRS, 2)] {
-            let (fresh, asked) = (FaultyBackend::default(), Cell::new(0));
+            let fresh = FaultyBackend::default();
+            let asked = Cell::new(0);
             let is_wanted = || asked.replace(asked.get() + 1) < answers;
             let opened = Cell::new(0);
             let open = || {
@@ -280,8 +282,9 @@ mod tests {
 
     /// A member may stop between its conversion and its first checkpoint.
     #[test]
-    fn the_copy_of_an_earlier_layout_names_the_present_one() {
-        let (mut old, fresh) = (filled(10), FaultyBackend::default());
+    fn the_copy_of_an_earlier_format_names_the_present_one() {
+        let mut old = filled(10);
+        let fresh = FaultyBackend::default();
         old.write(vec![keys::encode_schema(3)]).expect("writes");
         let open = || Ok(Box::new(fresh.clone()) as Box<dyn Backend>);
         let mut copy = DatabaseCopy::begin(open, u64::MAX).expect("opens");

@@ -13,7 +13,7 @@ use std::time::Duration;
 use rustix::fs::{FlockOperation, flock};
 
 use super::pin::{names_file, pin};
-use super::rollback::{KELSON_LOG_DIR, RECORD_FILE, has_etcd_written, log_dir};
+use super::rollback::{KELSON_LOG_DIR, RECORD_FILE, has_etcd_written};
 use crate::base::error::OpenError;
 pub use crate::base::foreign::is_foreign;
 use crate::base::timeout::Timeout;
@@ -53,6 +53,8 @@ pub struct DataDir {
     lock_path: PathBuf,
     /// Holds the lock. The kernel releases it whenever the process ends.
     lock: File,
+    /// Where the log was when the directory was opened.
+    has_log_beside: bool,
     storage_uuid: [u8; 16],
     identity: parking_lot::Mutex<Option<Identity>>,
 }
@@ -83,11 +85,19 @@ impl DataDir {
             Err(error) => return Err(OpenError::unread("read", &path, error)),
         };
         move_log_into_place(&member_dir)?;
+        let has_log_beside = is_there(&member_dir.join(KELSON_LOG_DIR))?;
         // A process may have ended after it renamed the identity file but before it synced the
         // directory.
         sync_dir(&member_dir)?;
         let identity = parking_lot::Mutex::new(identity);
-        Ok(Self { lock_path: member_dir.join("lock"), member_dir, lock, storage_uuid, identity })
+        Ok(Self {
+            lock_path: member_dir.join("lock"),
+            member_dir,
+            lock,
+            has_log_beside,
+            storage_uuid,
+            identity,
+        })
     }
 
     /// As [`Self::open`], but all paths that it gives follow the locked directory if that is moved. It
@@ -141,7 +151,13 @@ impl DataDir {
 
     /// Directory of the Raft log.
     pub fn wal_dir(&self) -> PathBuf {
-        log_dir(&self.member_dir)
+        let beside = self.member_dir.join(KELSON_LOG_DIR);
+        // A guess could name a directory that is missing, and opening the log would create an empty one
+        // there.
+        match beside.try_exists().unwrap_or(self.has_log_beside) {
+            true => beside,
+            false => self.member_dir.join("wal"),
+        }
     }
 
     /// The directory that has all files of the member.

@@ -116,7 +116,8 @@ mod tests {
     /// Up to 1 GiB: a large disk with gigabytes free is not nearly full.
     #[test]
     fn what_stays_free_grows_with_the_disk() {
-        let (mib, gib) = (1 << 20, 1 << 30);
+        let mib = 1 << 20;
+        let gib = 1 << 30;
         assert_eq!(wanted(60 * mib), 20 * mib);
         assert_eq!(wanted(100 * mib), 24 * mib);
         assert_eq!(wanted(2 * gib), 256 * mib);

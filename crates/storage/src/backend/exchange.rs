@@ -66,7 +66,8 @@ pub fn check_movable(data_dir: &Path) -> Result<(), OpenError> {
 /// # Errors
 /// Nothing was moved, or the move may not be durable yet.
 pub fn place_member(from: &Path, to: &Path) -> Result<(), OpenError> {
-    let (new, old) = (from.join("member"), to.join("member"));
+    let new = from.join("member");
+    let old = to.join("member");
     if !is_there(&old)? {
         make_dir(to)?;
         fs::rename(&new, &old).map_err(|error| OpenError::io("rename", &new, error))?;

@@ -86,7 +86,8 @@ pub(super) fn current_generation(state_dir: &StateDir) -> Result<Option<PathBuf>
     let body = text.len().checked_sub(9).and_then(|len| text.get(..len)).filter(is_whole);
     let body = body.ok_or_else(|| StateError::damaged(&path, "its checksum does not match"))?;
     let mut lines = body.lines();
-    let (magic, name) = (lines.next(), lines.next());
+    let magic = lines.next();
+    let name = lines.next();
     if magic.is_some_and(|line| line != MAGIC) {
         return Err(StateError::newer(&path, "it was written by a newer version of Kelson"));
     }

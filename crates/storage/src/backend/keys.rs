@@ -49,7 +49,7 @@ const INSTALLED: &[u8] = b"minstalled";
 const AUTH_ENABLED: &[u8] = b"mauth_enabled";
 const AUTH_REVISION: &[u8] = b"mauth_revision";
 
-/// Version of the layout in this file. A state with a higher version is not opened. Version 1 had
+/// Version of the format that this module defines. A state with a higher version is not opened. Version 1 had
 /// no hash chain, version 2 no users and roles, version 3 no value files.
 pub(crate) const SCHEMA_VERSION: u32 = 4;
 
@@ -196,8 +196,8 @@ pub(super) struct FileRecord {
     pub(super) len: u64,
     /// Length of the entries that rows point to.
     pub(super) used: u64,
-    /// Length of their values, unpacked.
-    pub(super) unpacked: u64,
+    /// Length of their values, uncompressed.
+    pub(super) uncompressed: u64,
 }
 
 /// The key range of all records of value files. It comes after all other pairs.
@@ -209,17 +209,17 @@ pub(super) fn is_file(key: &[u8]) -> bool {
     key.first() == Some(&FILE)
 }
 
-pub(super) fn encode_file(number: u64, FileRecord { len, used, unpacked }: FileRecord) -> Pair {
+pub(super) fn encode_file(number: u64, FileRecord { len, used, uncompressed }: FileRecord) -> Pair {
     let key = id_key(FILE, number);
-    let value = with_checksum(&key, [len, used, unpacked].map(u64::to_be_bytes).as_flattened());
+    let value = with_checksum(&key, [len, used, uncompressed].map(u64::to_be_bytes).as_flattened());
     (key, value)
 }
 
 pub(super) fn decode_file(key: &[u8], value: &[u8]) -> Result<(u64, FileRecord), Malformed> {
     let (len, rest) = verified_payload(key, value)?.split_first_chunk().ok_or(Malformed::Value)?;
-    let [used, unpacked] = decode_two(rest)?;
+    let [used, uncompressed] = decode_two(rest)?;
     let number = id_of(key.strip_prefix(&[FILE]).ok_or(Malformed::Key)?)?;
-    Ok((number, FileRecord { len: u64::from_be_bytes(*len), used, unpacked }))
+    Ok((number, FileRecord { len: u64::from_be_bytes(*len), used, uncompressed }))
 }
 
 /// The puts and removals that one `MetaChange` causes.
@@ -267,7 +267,7 @@ pub(crate) fn encode_meta(change: &MetaChange) -> MetaWrites {
 }
 
 /// The pairs that complete every checkpoint: the applied position, the hash chain at that position,
-/// the layout version, and the tally of all rows.
+/// the format version, and the tally of all rows.
 pub(crate) fn encode_checkpoint(applied: LogId, chain: HashChain, tally: Tally) -> [Pair; 4] {
     let tally_bytes = encode_two(tally.rows, tally.sum);
     [
@@ -278,7 +278,7 @@ pub(crate) fn encode_checkpoint(applied: LogId, chain: HashChain, tally: Tally) 
     ]
 }
 
-/// The pair that names the layout.
+/// The pair that names the format version.
 pub(crate) fn encode_schema(version: u32) -> Pair {
     (SCHEMA.to_vec(), with_checksum(SCHEMA, &version.to_be_bytes()))
 }
@@ -371,11 +371,11 @@ pub(crate) struct Tables {
     pub(crate) finished_compaction: Option<i64>,
     pub(crate) schema: Option<u32>,
     pub(crate) tally: Tally,
-    /// `None` in a state with layout version 1.
+    /// `None` in a state with format version 1.
     pub(crate) chain: Option<HashChain>,
     /// Position at which the state was last received from another member; (0, 0) = never.
     pub(crate) installed: LogId,
-    /// Length of the rows that layout 3 has left in the tree, but that belong in value files.
+    /// Length of the rows that format version 3 has left in the tree, but that belong in value files.
     pub(crate) long_bytes: u64,
 }
 

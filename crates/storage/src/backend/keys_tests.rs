@@ -31,7 +31,8 @@ fn user() -> User {
 }
 
 fn role() -> Role {
-    let (key, range_end) = (Bytes::from_static(b"a"), Bytes::from_static(b"b"));
+    let key = Bytes::from_static(b"a");
+    let range_end = Bytes::from_static(b"b");
     let permission = Permission { perm_type: 1, key, range_end };
     Role { name: Bytes::from_static(b"r"), key_permission: vec![permission] }
 }
@@ -249,7 +250,8 @@ fn every_flipped_bit_and_every_cut_is_refused() {
     for (key, value) in pairs {
         assert!(accepts(&key, &value));
         for bit in 0..(key.len() + value.len()) * 8 {
-            let (mut key, mut value) = (key.clone(), value.clone());
+            let mut key = key.clone();
+            let mut value = value.clone();
             match bit / 8 {
                 at if at < key.len() => key[at] ^= 1 << (bit % 8),
                 at => value[at - key.len()] ^= 1 << (bit % 8),

@@ -10,7 +10,7 @@ use crate::base::error::OpenError;
 /// The directory was made by a start without data.
 const BEGAN_EMPTY: &str = "began-empty";
 
-/// `kelson recover --survivor` has begun, and has not raised the revision yet.
+/// `kelson recover --survivor` has begun, and has not bumped the revision yet.
 const RECOVERING: &str = "recovering";
 /// The disk has no room for the state to catch up, but would have for another member's in its place.
 const WANTS_STATE: &str = "wants-state";

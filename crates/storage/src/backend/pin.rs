@@ -39,7 +39,8 @@ pub(super) fn names_file(path: &Path, file: &File) -> io::Result<bool> {
 #[must_use]
 pub fn with_real_paths(text: &str) -> Cow<'_, str> {
     let Some((head, rest)) = text.split_once(HANDLES) else { return text.into() };
-    let (pinned, mut shown) = (PINNED.lock(), head.to_owned());
+    let pinned = PINNED.lock();
+    let mut shown = head.to_owned();
     for part in rest.split(HANDLES) {
         let tail = part.trim_start_matches(|it: char| it.is_ascii_digit());
         let number = part[..part.len() - tail.len()].parse();
@@ -58,7 +59,8 @@ mod tests {
     #[test]
     fn a_pinned_path_follows_its_directory_and_is_shown_by_its_name() {
         let temp = tempfile::tempdir().expect("a directory");
-        let (dir, moved) = (temp.path().join("member"), temp.path().join("moved"));
+        let dir = temp.path().join("member");
+        let moved = temp.path().join("moved");
         fs::create_dir(&dir).expect("made");
         let file = pin(&dir).expect("pinned").join("file");
         fs::rename(&dir, &moved).and_then(|()| fs::create_dir(&dir)).expect("replaced");

@@ -26,7 +26,7 @@ pub(crate) struct Location {
     pub(crate) file: u64,
     /// Position of its first byte in the file.
     pub(crate) offset: u64,
-    /// Its length in the file. It is packed if this is below `len`.
+    /// Its length in the file. It is compressed if this is below `len`.
     pub(crate) stored_len: u32,
     pub(crate) len: u32,
 }
@@ -117,8 +117,10 @@ impl<'a> Pointer<'a> {
             return None;
         }
         let mut next = || decode_varint(&mut rest).ok();
-        let (file, offset) = (next()?, next()?);
-        let (stored_len, len) = (next()?.try_into().ok()?, next()?.try_into().ok()?);
+        let file = next()?;
+        let offset = next()?;
+        let stored_len = next()?.try_into().ok()?;
+        let len = next()?.try_into().ok()?;
         let field_at = usize::try_from(next()?).ok()?.checked_sub(1);
         let (kept, row_checksum) = rest.split_last_chunk()?;
         let fits = stored_len <= len && field_at.map_or(kept.is_empty(), |at| at <= kept.len());
@@ -135,8 +137,8 @@ impl<'a> Pointer<'a> {
         u32::from_le_bytes(*self.row_checksum)
     }
 
-    /// Whether the file has only the value, and has it packed.
-    pub(crate) fn has_packed_value(&self) -> bool {
+    /// Whether the file has only the value, and has it compressed.
+    pub(crate) fn has_compressed_value(&self) -> bool {
         self.has_fields() && self.location.stored_len < self.location.len
     }
 
@@ -152,7 +154,8 @@ impl<'a> Pointer<'a> {
         let front =
             [key, front, &field_head(len as usize)].into_iter().fold(0, crc32c::crc32c_append);
         let checksums = [front, self.row_checksum()];
-        let (offset, rest_len) = (offset.try_into().ok()?, rest.len().try_into().ok()?);
+        let offset = offset.try_into().ok()?;
+        let rest_len = rest.len().try_into().ok()?;
         Some(Address { file, offset, stored_len, len, checksums, rest_len })
     }
 

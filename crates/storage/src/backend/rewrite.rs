@@ -49,7 +49,7 @@ pub enum DefragmentError {
 /// What is known of the database that a rewrite copies.
 #[derive(Clone, Copy)]
 pub(crate) struct Contents {
-    /// The length of the rows that an older layout has in its tree.
+    /// The length of the rows that an older format has in its tree.
     pub(crate) long_bytes: u64,
     /// The length of all rows; `u64::MAX` if it is not known.
     pub(crate) data_bytes: u64,
@@ -122,7 +122,8 @@ impl Chase {
 fn catch_up(
     old: &mut dyn Original,
     new: &mut dyn Backend,
-    (mut cursor, mut rows): (Cursor, Tally),
+    mut cursor: Cursor,
+    mut rows: Tally,
     has_room: impl Fn(&mut dyn Original) -> bool,
 ) -> Result<bool, EngineError> {
     let mut chase = Chase::of(old);
@@ -203,7 +204,7 @@ pub(crate) fn open_watched(
 }
 
 /// Copies all pairs into a new generation and makes it the current one, if the copy is smaller than
-/// the old files or converts an older layout.
+/// the old files or converts an older format.
 ///
 /// `current` is the directory of the current generation, and `old` is its handle. Returns the
 /// directory and the handle of the new generation, which comes from `open`. After the inner error, the old
@@ -220,7 +221,7 @@ pub(crate) fn rewrite(
         Err(error) => return Ok(Err(DefragmentError::NoDirectory(error.to_string()))),
     };
     let before = used_bytes(current);
-    // Values in a leaf pack beside their neighbors, which may be far better than each on its own.
+    // Values in a leaf compress beside their neighbors, which may be far better than each on its own.
     let expected = data_bytes.min(before.saturating_sub(unused_bytes) + long_bytes);
     if let Err(no_room) = demand_room(&state_dir.path, expected, 0) {
         return Ok(Err(no_room));
@@ -251,7 +252,7 @@ pub(crate) fn rewrite(
     });
     goes_on?;
     let Some((mut new_backend, copied)) = checked? else { return give_up() };
-    if !catch_up(old, new_backend.as_mut(), (cursor, copied.rows), has_room)? {
+    if !catch_up(old, new_backend.as_mut(), cursor, copied.rows, has_room)? {
         new_backend.close();
         return give_up();
     }

@@ -4,8 +4,8 @@
 use std::cell::RefCell;
 use std::sync::{Arc, OnceLock, Weak};
 
+use super::compressed::Dictionary;
 use super::handle::{Handle, Wait};
-use super::packed::Dictionary;
 
 /// A thread keeps a buffer up to this size between reads. Unit: bytes.
 const KEPT_BYTES: usize = 64 << 10;
@@ -63,7 +63,8 @@ impl Address {
         wait: Wait,
         work: impl FnOnce(&SharedFile, &mut Vec<u8>) -> Option<T>,
     ) -> Option<T> {
-        let (file, len) = (self.file.upgrade()?, self.stored_len as usize);
+        let file = self.file.upgrade()?;
+        let len = self.stored_len as usize;
         let read = |stored: &mut Vec<u8>| {
             stored.resize(len, 0);
             let is_read = file.handle.get()?.read_cached(self.offset.into(), stored, wait);

@@ -119,7 +119,7 @@ mod armed {
     /// Marks a failpoint: ends the process or sleeps on this thread, if a test has armed it.
     pub fn hit(name: &'static str) {
         if let Some(time) = delay(name) {
-            std::thread::sleep(time);
+            crate::base::blocking::blocking(|| std::thread::sleep(time));
         }
     }
 

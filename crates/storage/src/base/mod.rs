@@ -3,12 +3,12 @@
 
 pub(crate) mod address;
 pub(crate) mod blocking;
+pub(crate) mod compressed;
 pub(crate) mod error;
 pub mod failpoint;
 pub(crate) mod foreign;
 pub(crate) mod handle;
 pub(crate) mod options;
-pub(crate) mod packed;
 pub(crate) mod preallocation;
 pub(crate) mod row;
 pub(crate) mod sync_delay;

@@ -67,7 +67,8 @@ mod tests {
     fn time_in_which_the_process_stood_still_does_not_count() {
         let begun = Instant::now();
         let mut timer = StepTimer::new(INTERVAL, begun);
-        let (mut now, mut counted) = (begun, Duration::ZERO);
+        let mut now = begun;
+        let mut counted = Duration::ZERO;
         for pause in
             [INTERVAL, INTERVAL, Duration::from_secs(3600), INTERVAL, Duration::from_secs(90)]
         {

@@ -75,7 +75,8 @@ impl WalkChecks {
 
     /// Returns false if the page was visited before.
     fn visit(&mut self, page: u64) -> bool {
-        let (word, bit) = ((page / 64) as usize, 1 << (page % 64));
+        let word = (page / 64) as usize;
+        let bit = 1 << (page % 64);
         let was_visited = self.visited[word] & bit != 0;
         self.visited[word] |= bit;
         !was_visited

@@ -34,7 +34,8 @@ impl SnapshotWriter {
         let mut file = file.map_err(|error| EtcdFileError::io("create", path, error))?;
         let rows = SeekFrom::Start(FIRST_PAGE * PAGE as u64);
         file.seek(rows).map_err(|error| EtcdFileError::io("write", path, error))?;
-        let (path, file) = (path.to_owned(), BufWriter::new(file));
+        let path = path.to_owned();
+        let file = BufWriter::new(file);
         Ok(Self { path, file, pages: RowPages::default(), last: RevisionKey::default() })
     }
 

@@ -272,7 +272,8 @@ impl Database {
                 Ok(())
             })?;
         }
-        (status.hash, status.total_key) = (hash, live.len() as u64);
+        status.hash = hash;
+        status.total_key = live.len() as u64;
         Ok(status)
     }
 

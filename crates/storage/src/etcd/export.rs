@@ -157,10 +157,12 @@ fn write(
     new_cluster: &NewClusterSpec,
     member_dir: &Path,
 ) -> Result<(), OpenError> {
-    let (applied, members) = (new_cluster.applied(), new_cluster.members.clone());
+    let applied = new_cluster.applied();
+    let members = new_cluster.members.clone();
     // Without a cluster version, because etcd 3.4 would refuse that of 3.5.
     let snapshot = describe(&Tables { applied, members, ..Tables::default() });
-    let (identity, term) = (new_cluster.identity, applied.term);
+    let identity = new_cluster.identity;
+    let term = applied.term;
     let vote = identity.member_id;
     let member = HandedBack { identity, term, vote, snapshot, database, entries: Vec::new() };
     write_member(member_dir, member, &[])?;

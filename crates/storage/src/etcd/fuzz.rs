@@ -10,7 +10,6 @@ use std::path::Path;
 use bytes::Bytes;
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
-use kelson_api::order::IntoMap;
 use sha2::Digest as _;
 
 use super::bolt;
@@ -93,7 +92,7 @@ fn import_and_compare(database: &Database, raise: Option<u64>, target: &Path) {
 /// value. Half of them are rows of the key space with ascending revisions, as etcd writes them.
 fn content(mut data: &[u8]) -> BucketContents {
     // A file without this bucket is not a database of etcd.
-    let mut content = [("meta", BTreeMap::new()), ("key", BTreeMap::new())].into_map();
+    let mut content = BTreeMap::from([("meta", BTreeMap::new()), ("key", BTreeMap::new())]);
     let mut at = RevisionKey { main: 2, sub: 0 };
     while let [kind, key_len, value_len, rest @ ..] = data {
         let (key, rest) = rest.split_at(rest.len().min(usize::from(*key_len)));

@@ -24,9 +24,9 @@ use crate::backend::exchange::exchange;
 use crate::backend::rollback::KELSON_LOG_DIR;
 use crate::base::error::OpenError;
 
-/// Folder in `member` in which etcd's files are built.
+/// Directory in `member` in which etcd's files are built.
 const PART_DIR: &str = "export.part";
-/// File in that folder with the name of the folder to which Kelson's files go.
+/// File in that directory with the name of the directory to which Kelson's files go.
 const MOVING_FILE: &str = "moving";
 const ASIDE_DIR: &str = "member.kelson";
 
@@ -85,14 +85,15 @@ pub fn prepare_hand_back(data_dir: &Path, member: HandedBack) -> Result<(), Open
     replace_file(&part.join(MOVING_FILE), name.as_bytes())
 }
 
-/// Writes etcd's folders `snap` and `wal` in `part`. `storage_uuid` is empty for a new member.
+/// Writes etcd's directories `snap` and `wal` in `part`. `storage_uuid` is empty for a new member.
 pub(super) fn write_member(
     part: &Path,
     member: HandedBack,
     storage_uuid: &[u8],
 ) -> Result<(), OpenError> {
     let HandedBack { identity, term, vote, snapshot, database, entries } = member;
-    let (snap, wal) = (part.join("snap"), part.join("wal"));
+    let snap = part.join("snap");
+    let wal = part.join("wal");
     [part, &snap, &wal].into_iter().try_for_each(make_dir)?;
     write_file(&snap.join("db"), database.chunks)?;
     let whole = |bytes: Vec<u8>| std::iter::once(Ok(bytes.into()));
@@ -130,7 +131,7 @@ fn write_file(
 }
 
 /// Puts prepared files of etcd in place, if there are any. Each step is skipped if an earlier attempt
-/// has done it. Returns the folder that has Kelson's files now.
+/// has done it. Returns the directory that has Kelson's files now.
 ///
 /// # Errors
 /// A file cannot be moved. The next call goes on there.
@@ -158,7 +159,8 @@ pub fn finish_hand_back(data_dir: &Path) -> Result<Option<PathBuf>, OpenError> {
             .try_for_each(set_aside)?;
         rename(part.join("snap"), member.join("snap"))?;
     }
-    let (wal, new_wal) = (member.join("wal"), part.join("wal"));
+    let wal = member.join("wal");
+    let new_wal = part.join("wal");
     // etcd refuses a `wal` with Kelson's files. Without any, it would start as a new member.
     if has_etcd_log(&new_wal)? && !(is_there(&wal)? && exchange(&new_wal, &wal)?) {
         set_aside("wal")?;

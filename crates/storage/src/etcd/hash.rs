@@ -129,8 +129,8 @@ impl Reader {
             let persister = self.state.persister();
             // The pin keeps the index entries that are visible at the revision.
             let (view, Some(_pin)) = StateView::pinned_for_etcd(&self.state)? else { continue };
-            let (scheduled, finished) =
-                (view.tables.scheduled_compaction, view.tables.finished_compaction);
+            let scheduled = view.tables.scheduled_compaction;
+            let finished = view.tables.finished_compaction;
             let compacted = scheduled.max(finished).unwrap_or(-1);
             let mut hashing = KeySpaceHash::begin(self, view.revision, compacted);
             let buckets = Buckets::new(&view.tables);

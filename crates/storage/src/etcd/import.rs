@@ -59,7 +59,7 @@ pub enum ImportError {
         /// The directory.
         path: PathBuf,
     },
-    /// The revision cannot be raised by this much.
+    /// The revision cannot be bumped by this much.
     #[error(
         "the revision {revision} cannot be raised by {by}: the result would be too high; choose a \
          smaller --bump-revision"
@@ -255,9 +255,9 @@ pub(super) fn tables(
         return Err(ImportError::Revision { path: source.to_owned(), revision });
     }
     if let Some(by) = plan.raise {
-        let raised = i64::try_from(by).ok().and_then(|by| revision.checked_add(by));
-        let raised = raised.filter(|raised| *raised <= REVISION_MAX);
-        revision = raised.ok_or(ImportError::Raise { revision, by })?;
+        let bumped = i64::try_from(by).ok().and_then(|by| revision.checked_add(by));
+        let bumped = bumped.filter(|bumped| *bumped <= REVISION_MAX);
+        revision = bumped.ok_or(ImportError::Raise { revision, by })?;
         scheduled = Some(revision);
     }
     done.revision = revision;

@@ -9,8 +9,8 @@ use std::{fs, io};
 use crate::backend::dir::replace_file;
 use crate::base::error::OpenError;
 use crate::base::types::Fatal;
+use crate::mvcc::maintenance::StoreMaintenance;
 use crate::mvcc::reader::Reader;
-use crate::mvcc::upkeep::Upkeep;
 
 /// Name of the file in the directory of the state.
 const FILE: &str = "etcd-marker";
@@ -25,7 +25,7 @@ impl Reader {
     }
 }
 
-impl Upkeep {
+impl StoreMaintenance {
     /// Records the revision that came with another member's state. Blocking.
     ///
     /// # Errors

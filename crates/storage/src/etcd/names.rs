@@ -78,7 +78,9 @@ pub(super) fn in_request(request: &[u8]) -> Cow<'_, [u8]> {
 
 /// `None` if no field is replaced, or the message is malformed, which its decoder will report.
 fn rewritten(message: &[u8], replace: impl Fn(u32, &[u8]) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
-    let (mut rest, mut out, mut copied) = (message, Vec::new(), 0);
+    let mut rest = message;
+    let mut out = Vec::new();
+    let mut copied = 0;
     while !rest.is_empty() {
         let start = message.len() - rest.len();
         let (tag, wire_type) = decode_key(&mut rest).ok()?;

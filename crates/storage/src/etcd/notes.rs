@@ -6,8 +6,8 @@ use std::{fs, io};
 
 use crate::backend::dir::replace_file;
 use crate::base::error::OpenError;
+use crate::mvcc::maintenance::StoreMaintenance;
 use crate::mvcc::reader::Reader;
-use crate::mvcc::upkeep::Upkeep;
 
 /// What a number says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl Reader {
     }
 }
 
-impl Upkeep {
+impl StoreMaintenance {
     /// Writes the number, unless its file has it. Blocking.
     ///
     /// # Errors

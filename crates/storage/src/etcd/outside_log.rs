@@ -16,7 +16,7 @@ use crate::base::error::OpenError;
 
 const NOTE: &str = "This member runs Kelson, whose log is in the data directory.\n\
                     This file keeps etcd from starting here until it has a log again.\n";
-/// Folder in the directory to which etcd's log moves.
+/// Subdirectory to which etcd's log moves.
 const ASIDE_DIR: &str = "wal.etcd";
 
 /// A directory for etcd's log that is not `member/wal`.
@@ -70,10 +70,12 @@ impl OutsideLog {
         let from = data_dir.join("member/wal");
         let exported = log_files(&from)?;
         let Some(name) = exported.first() else { return Ok(()) };
-        let (source, target) = (from.join(name), self.dir.join(name));
+        let source = from.join(name);
+        let target = self.dir.join(name);
         let read =
             |path: &Path| fs::read(path).map_err(|error| OpenError::unread("read", path, error));
-        let (bytes, here) = (read(&source)?, log_files(&self.dir)?);
+        let bytes = read(&source)?;
+        let here = log_files(&self.dir)?;
         if exported.len() > 1 || !here.is_empty() && (here != exported || read(&target)? != bytes) {
             let reason = format!(
                 "etcd has written to it or to {}: keep only the newer log",

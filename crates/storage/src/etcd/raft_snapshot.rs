@@ -16,8 +16,8 @@ use super::snapshot::{Buckets, SnapshotFile};
 use crate::backend::disk_space;
 use crate::backend::keys::{self, Tables, Tally};
 use crate::base::types::{Fatal, HashChain};
+use crate::mvcc::maintenance::StoreMaintenance;
 use crate::mvcc::reader::Reader;
-use crate::mvcc::upkeep::Upkeep;
 use crate::mvcc::view::StateView;
 use crate::transfer::{ReceivedState, TransferError};
 
@@ -44,7 +44,7 @@ impl Reader {
     }
 }
 
-impl Upkeep {
+impl StoreMaintenance {
     /// A file without a name on the disk of the state, for the database of an arriving snapshot.
     ///
     /// # Errors
@@ -68,7 +68,9 @@ impl Upkeep {
     ) -> Result<ReceivedState, TransferError> {
         let metadata = database.metadata().map_err(unusable)?;
         let mut receiver = self.receive()?;
-        let (mut tally, mut done, mut marker) = (Tally::default(), Imported::default(), 0);
+        let mut tally = Tally::default();
+        let mut done = Imported::default();
+        let mut marker = 0;
         let mut written = Ok(());
         let read = database.rows(|row| {
             let Some(pair) = pair_of(database, &row)? else {
@@ -87,7 +89,7 @@ impl Upkeep {
         keys::encode_tables(&tables).into_iter().try_for_each(|pair| receiver.put(pair))?;
         super::marker::save(&self.state.storage.state_dir.path, marker).map_err(unusable)?;
         let chain = HashChain::beginning(plan.applied.index);
-        receiver.seal((plan.applied, chain, tally), done.revision, |_| ())
+        receiver.complete(plan.applied, chain, tally, done.revision, |_| ())
     }
 }
 
@@ -138,7 +140,8 @@ impl ConfState {
 
 /// The log position and the members of a state.
 pub(super) fn describe(tables: &Tables) -> RaftSnapshot {
-    let (index, term) = (tables.applied.index, tables.applied.term);
+    let index = tables.applied.index;
+    let term = tables.applied.term;
     let metadata = SnapshotMetadata { conf_state: ConfState::of(&tables.members), index, term };
     RaftSnapshot { data: v2_store(tables), metadata }
 }

@@ -43,7 +43,8 @@ impl Release {
     /// Why Kelson does not take the place of this release, and the fix; `None` if it does.
     #[must_use]
     pub fn refusal(self) -> Option<String> {
-        let (oldest, newest) = (Self::OLDEST, Self::NEWEST);
+        let oldest = Self::OLDEST;
+        let newest = Self::NEWEST;
         let fix = if self > newest {
             format!("use a newer Kelson, or first take the cluster to etcd {newest}")
         } else if self < oldest {

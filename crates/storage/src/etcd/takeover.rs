@@ -309,7 +309,8 @@ impl Takeover {
         }
         // etcd's directory was moved away, unless the operator has deleted it, and the one that is
         // there comes from an earlier takeover.
-        let (source, database) = (part.join(SOURCE_FILE), aside.join("snap/db"));
+        let source = part.join(SOURCE_FILE);
+        let database = aside.join("snap/db");
         if !is_there(&source)? {
             return Ok(true);
         }
@@ -320,7 +321,8 @@ impl Takeover {
 
     /// Completes the exchange of `member` and the new member.
     fn finish_renames(&self) -> Result<PathBuf, OpenError> {
-        let (member, part) = (self.data_dir.join("member"), self.part_dir());
+        let member = self.data_dir.join("member");
+        let part = self.part_dir();
         let aside = if is_etcd_dir(&part) {
             let aside = unused(&self.data_dir, OLD_MEMBER_DIR)?;
             rename(&part.join("member"), &aside)?;
@@ -348,7 +350,8 @@ impl Takeover {
     /// Moves the contents of `member` instead of the directory itself. Each step is skipped if an
     /// earlier attempt has done it. The log comes first: from then on etcd refuses the directory.
     fn move_contents(&self) -> Result<PathBuf, OpenError> {
-        let (member, part) = (self.data_dir.join("member"), self.part_dir());
+        let member = self.data_dir.join("member");
+        let part = self.part_dir();
         let moving = part.join(MOVING_FILE);
         let name = fs::read_to_string(&moving);
         let name = name.map_err(|error| OpenError::unread("read", &moving, error))?;
@@ -357,7 +360,8 @@ impl Takeover {
             fs::create_dir(&aside).map_err(|error| OpenError::io("create", &aside, error))?;
             sync_dir(&member)?;
         }
-        let (wal, new_wal) = (member.join("wal"), part.join("member/wal"));
+        let wal = member.join("wal");
+        let new_wal = part.join("member/wal");
         if has_etcd_log(&wal)? && !exchange(&wal, &new_wal)? {
             rename(&wal, &aside.join("wal"))?;
         }
@@ -401,7 +405,10 @@ fn rename(from: &Path, to: &Path) -> Result<(), OpenError> {
 fn describe(path: &Path) -> Result<String, OpenError> {
     let file = fs::metadata(path).map_err(|error| OpenError::unread("read", path, error))?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let (len, inode, seconds, nanos) = (file.len(), file.ino(), file.mtime(), file.mtime_nsec());
+    let len = file.len();
+    let inode = file.ino();
+    let seconds = file.mtime();
+    let nanos = file.mtime_nsec();
     Ok(format!("{name} {len} {inode} {seconds}.{nanos:09}\n"))
 }
 
@@ -471,7 +478,8 @@ mod tests {
     #[test]
     fn a_member_that_is_a_link_is_taken_over_where_it_lies() {
         let temp = tempfile::tempdir().expect("a directory");
-        let (data_dir, disk) = (temp.path().join("data"), temp.path().join("disk"));
+        let data_dir = temp.path().join("data");
+        let disk = temp.path().join("disk");
         etcd_dir(&disk);
         fs::create_dir(&data_dir).expect("creates");
         std::os::unix::fs::symlink(disk.join("member"), data_dir.join("member")).expect("links");
@@ -491,7 +499,8 @@ mod tests {
             etcd_dir(temp.path());
             let takeover = Takeover { data_dir: temp.path().to_owned(), is_fixed: true };
             build(&takeover);
-            let (member, part) = (temp.path().join("member"), takeover.part_dir());
+            let member = temp.path().join("member");
+            let part = takeover.part_dir();
             fs::write(part.join(MOVING_FILE), OLD_MEMBER_DIR).expect("writes");
             let aside = member.join(OLD_MEMBER_DIR);
             let all: [(PathBuf, PathBuf); 4] = [
@@ -515,7 +524,8 @@ mod tests {
     fn a_log_that_was_being_moved_aside_returns() {
         const LOG: &str = "0000000000000001-0000000000000009.wal";
         let temp = tempfile::tempdir().expect("a directory");
-        let (data_dir, wal_dir) = (temp.path().join("data"), temp.path().join("wal"));
+        let data_dir = temp.path().join("data");
+        let wal_dir = temp.path().join("wal");
         etcd_dir(&data_dir);
         let aside = wal_dir.join("wal.etcd");
         for (path, text) in [
@@ -538,7 +548,8 @@ mod tests {
             etcd_dir(temp.path());
             let takeover = Takeover::find(temp.path()).expect("reads").expect("is etcd's");
             build(&takeover);
-            let (member, aside) = (temp.path().join("member"), temp.path().join(OLD_MEMBER_DIR));
+            let member = temp.path().join("member");
+            let aside = temp.path().join(OLD_MEMBER_DIR);
             if is_exchanged {
                 assert!(exchange(&member, &takeover.part_dir().join("member")).expect("works"));
             } else {

@@ -105,7 +105,8 @@ impl ImportTarget {
         sync_dir(&self.part_dir.join("member"))?;
         sync_dir(&self.part_dir)?;
         let data_dir = self.part_dir.parent().unwrap_or(Path::new("."));
-        let (from, to) = (self.part_dir.join("member"), data_dir.join("member"));
+        let from = self.part_dir.join("member");
+        let to = data_dir.join("member");
         fs::rename(&from, to).map_err(|error| OpenError::io("rename", &from, error))?;
         sync_dir(data_dir)?;
         // Keeps the lock until the directory has its final name.
@@ -179,14 +180,14 @@ pub(super) fn kept(data_dir: &Path) -> Result<Vec<PathBuf>, OpenError> {
     Ok(names.map(|name| data_dir.join(name)).collect())
 }
 
-/// Moves them into a folder within `member` when the member goes back to etcd, whose tools restore
+/// Moves them into a directory within `member` when the member goes back to etcd, whose tools restore
 /// only into an empty directory. The member is whole without that, so a failure is only logged.
-pub(super) fn gather_kept(data_dir: &Path, folder: &Path) {
+pub(super) fn gather_kept(data_dir: &Path, dir: &Path) {
     let gather = || {
         for path in kept(data_dir)? {
-            let to = unused(folder, OLD_MEMBER_DIR)?;
+            let to = unused(dir, OLD_MEMBER_DIR)?;
             fs::rename(&path, to).map_err(|error| OpenError::io("rename", &path, error))?;
-            [folder, data_dir].into_iter().try_for_each(sync_dir)?;
+            [dir, data_dir].into_iter().try_for_each(sync_dir)?;
         }
         Ok::<_, OpenError>(())
     };

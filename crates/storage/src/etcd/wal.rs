@@ -98,7 +98,8 @@ pub(super) fn owner(dir: &Path) -> Result<Option<Identity>, EtcdFileError> {
     let Some((_, path)) = files(dir)?.pop_first() else { return Ok(None) };
     let mut file = File::open(&path).map_err(|error| EtcdFileError::io("open", &path, error))?;
     let end = file.metadata().map_err(|error| EtcdFileError::io("read", &path, error))?.len();
-    let (mut reader, mut offset) = (EtcdLogReader::default(), 0);
+    let mut reader = EtcdLogReader::default();
+    let mut offset = 0;
     while !reader.has_metadata {
         let Some(framed) = reader.record(&path, &mut file, &mut offset, end, true)? else {
             return Ok(None);
@@ -364,7 +365,8 @@ impl EtcdLogReader {
             self.log.at_position = Some(id);
         }
         let untranslated = |source| {
-            let (path, index) = (path.to_owned(), id.index);
+            let path = path.to_owned();
+            let index = id.index;
             EtcdFileError::Entry { path, offset, index, source }
         };
         let Some(preceding) = id.index.checked_sub(self.position + 1) else {

@@ -29,7 +29,8 @@ pub(crate) const TTL_MAX: i64 = 9_000_000_000;
 /// Applies one command and adds its changes to the delta of the entry.
 pub(crate) fn apply(
     state: &State,
-    (command, is_awaited): (&Command, bool),
+    command: &Command,
+    is_awaited: bool,
     delta: &mut Delta,
     scratch: &mut Vec<u8>,
 ) -> Result<Outcome, Fatal> {

@@ -104,7 +104,8 @@ impl Blocks {
         let block = &mut self.blocks[position.block];
         block.newest = block.newest.max(entry.main());
         let old = &mut block.entries[position.at];
-        let (is_live, was_live) = (entry.is_live(), old.is_live());
+        let is_live = entry.is_live();
+        let was_live = old.is_live();
         *old = entry;
         block.live = block.live + u32::from(is_live) - u32::from(was_live);
         self.live = self.live + u64::from(is_live) - u64::from(was_live);
@@ -407,7 +408,7 @@ mod tests {
         assert_eq!(total, blocks.live());
     }
 
-    fn compare(blocks: &Blocks, model: &Model, (low, high): (&[u8], &[u8])) {
+    fn compare(blocks: &Blocks, model: &Model, low: &[u8], high: &[u8]) {
         let starts = [Bound::Unbounded, Bound::Included(low), Bound::Excluded(low)];
         let ends = [Bound::Unbounded, Bound::Included(high), Bound::Excluded(high)];
         for bounds in starts.iter().flat_map(|start| ends.iter().map(move |end| (*start, *end))) {
@@ -434,7 +435,8 @@ mod tests {
     #[test]
     fn random_changes_match_a_plain_map() {
         for (seed, keys) in [(1, 50), (2, 3_000), (3, 12_000)] {
-            let (mut blocks, mut model) = (Blocks::default(), Model::new());
+            let mut blocks = Blocks::default();
+            let mut model = Model::new();
             let mut rng = fastrand::Rng::with_seed(seed);
             let mut random = |below: u32| rng.u32(..below);
             for step in 0..40_000_i64 {
@@ -451,8 +453,9 @@ mod tests {
                 }
                 if step % 1_000 == 0 {
                     check_shape(&blocks);
-                    let (a, b) = (random(keys + 9), random(keys + 9));
-                    compare(&blocks, &model, (&self::key(a.min(b)), &self::key(a.max(b))));
+                    let a = random(keys + 9);
+                    let b = random(keys + 9);
+                    compare(&blocks, &model, &self::key(a.min(b)), &self::key(a.max(b)));
                 }
                 let probe = self::key(random(keys));
                 let found = blocks.get(&probe).map(|entry| (entry.main(), entry.is_live()));

@@ -144,7 +144,9 @@ impl Reader {
         (keys_max, max_bytes): (usize, usize),
     ) -> Result<Option<Changes>, Error> {
         let store_revision = self.revision();
-        let (mut changes, mut last, mut keys) = (Vec::new(), store_revision, 0);
+        let mut changes = Vec::new();
+        let mut last = store_revision;
+        let mut keys = 0;
         let mut kept = EVENTS_MAX;
         let is_complete = ranges.iter().all(|(key, range_end)| {
             walk_changes(&self.state, &KeySpan::new(key, range_end), from, |index, _, changed| {
@@ -247,8 +249,8 @@ impl PreviousRows {
     /// `Compacted` if a snapshot has replaced the state; `Stopped` if this member is failing.
     pub fn read(mut self, count: usize) -> Result<Vec<Option<KeyValue>>, Error> {
         self.rows.truncate(count);
-        let (existed, mut kvs) =
-            (Vec::from_iter(self.rows.iter().map(Option::is_some)), Vec::new());
+        let existed = Vec::from_iter(self.rows.iter().map(Option::is_some));
+        let mut kvs = Vec::new();
         let rows = self.rows.into_iter().flatten();
         resolve_all(&self.reader.state, self.pin.revision(), true, rows, &mut kvs)
             .map_err(client_error)?;

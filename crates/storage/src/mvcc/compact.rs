@@ -56,12 +56,12 @@ pub(crate) fn ticket(state: &State, revision: i64) -> CompactionTicket {
     CompactionTicket { revision, finished: state.persister().finished_compaction() }
 }
 
-/// How often a compaction looks whether a snapshot is loaded.
+/// How often a compaction checks whether a snapshot is loaded.
 const LOADING_PAUSE: Duration = Duration::from_millis(10);
 
 /// How fast a compaction runs. The defaults are etcd's; flags can change them.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CompactionPace {
+pub(crate) struct CompactionThrottle {
     /// Rows per slice.
     pub(crate) batch_limit: usize,
     /// Pause after each slice.
@@ -69,10 +69,10 @@ pub(crate) struct CompactionPace {
 }
 
 /// Runs compactions until told to stop.
-pub(crate) fn run(state: &State, pace: CompactionPace) {
+pub(crate) fn run(state: &State, throttle: CompactionThrottle) {
     while let Some((revision, epoch)) = state.compaction.next() {
         count(&state.counters.compactions, 1);
-        if !compact(state, revision, epoch, pace) {
+        if !compact(state, revision, epoch, throttle) {
             return;
         }
         state.compaction.finish(revision, epoch);
@@ -80,7 +80,7 @@ pub(crate) fn run(state: &State, pace: CompactionPace) {
 }
 
 /// Returns false if the thread has to stop before the end. Ends early if the state was replaced.
-fn compact(state: &State, revision: i64, epoch: u64, pace: CompactionPace) -> bool {
+fn compact(state: &State, revision: i64, epoch: u64, throttle: CompactionThrottle) -> bool {
     let start = Instant::now();
     let mut removed_rows = RemovedRows::new();
     let mut after: Option<Box<[u8]>> = None;
@@ -107,7 +107,7 @@ fn compact(state: &State, revision: i64, epoch: u64, pace: CompactionPace) -> bo
         let is_last = after.is_none();
         if is_last || removed_rows.len() >= SORTED_ROWS {
             removed_rows.sort_unstable();
-            if !remove_in_slices(state, &persister, &removed_rows, (revision, is_last), pace) {
+            if !remove_in_slices(state, &persister, &removed_rows, revision, is_last, throttle) {
                 return false;
             }
             removed_rows.clear();
@@ -125,12 +125,13 @@ fn remove_in_slices(
     state: &State,
     persister: &Persister,
     removed_rows: &[(RevisionKey, bool)],
-    (revision, is_last): (i64, bool),
-    pace: CompactionPace,
+    revision: i64,
+    is_last: bool,
+    throttle: CompactionThrottle,
 ) -> bool {
     let mut rest = removed_rows;
     loop {
-        let (slice, remaining) = rest.split_at(rest.len().min(pace.batch_limit.max(1)));
+        let (slice, remaining) = rest.split_at(rest.len().min(throttle.batch_limit.max(1)));
         rest = remaining;
         let is_last_slice = is_last && rest.is_empty();
         count(&state.counters.compacted_rows, slice.len() as u64);
@@ -138,7 +139,7 @@ fn remove_in_slices(
         if is_last_slice {
             return true;
         }
-        if !state.compaction.pause(pace.sleep) {
+        if !state.compaction.pause(throttle.sleep) {
             return false;
         }
         if rest.is_empty() {

@@ -85,17 +85,20 @@ impl PinnedEvents {
     /// # Errors
     /// `Compacted` if a snapshot has replaced the state.
     pub fn batches(self: &Arc<Self>, wanted: &EventSelection) -> Result<Vec<EventBatch>, Error> {
-        let (mut runs, prev_kv) = (Vec::<Run>::new(), wanted.prev_kv);
+        let mut runs = Vec::<Run>::new();
+        let prev_kv = wanted.prev_kv;
         self.walk(&KeySpan::new(&wanted.range.0, &wanted.range.1), prev_kv, |change, previous| {
             let kind = if change.is_deletion { EventType::Delete } else { EventType::Put };
             if !wanted.kinds.contains(&kind) {
                 return;
             }
             let encoded_len = event_len(&change, previous.as_ref());
-            let (sub, last) = (change.at.sub, change.newest);
+            let sub = change.at.sub;
+            let last = change.newest;
             match runs.last_mut() {
                 Some(run) if run.subs.end == sub && run.encoded_len < BATCH_BYTES => {
-                    (run.last, run.subs.end) = (last, sub + 1);
+                    run.last = last;
+                    run.subs.end = sub + 1;
                     run.encoded_len += encoded_len;
                 }
                 _ => runs.push(Run { first: last.clone(), last, subs: sub..sub + 1, encoded_len }),
@@ -103,7 +106,8 @@ impl PinnedEvents {
         })?;
         runs.sort_unstable_by_key(|run| run.subs.start);
         let batch = |run: Run| {
-            let (pinned, encoded_len) = (Arc::clone(self), run.encoded_len);
+            let pinned = Arc::clone(self);
+            let encoded_len = run.encoded_len;
             EventBatch { encoded_len, read: Box::new(move || pinned.read(&run, prev_kv)) }
         };
         Ok(runs.into_iter().map(batch).collect())
@@ -112,7 +116,9 @@ impl PinnedEvents {
     fn read(&self, run: &Run, prev_kv: bool) -> Result<Vec<Event>, Error> {
         let end = Bytes::from([run.last.key(), &[0]].concat());
         let span = KeySpan::new(&Bytes::copy_from_slice(run.first.key()), &end);
-        let (mut changes, mut existed, mut rows) = (Vec::new(), Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut existed = Vec::new();
+        let mut rows = Vec::new();
         self.walk(&span, prev_kv, |change, previous| {
             if run.subs.contains(&change.at.sub) {
                 changes.push(change);
@@ -140,7 +146,8 @@ impl PinnedEvents {
         prev_kv: bool,
         mut visit: impl FnMut(Change, Option<FoundRow>),
     ) -> Result<(), Error> {
-        let (state, revision) = (&self.reader.state, self.revision);
+        let state = &self.reader.state;
+        let revision = self.revision;
         let prev_kv = prev_kv && self.pin.revision() < revision;
         walk_changes(state, span, revision, |index, _, changed| {
             for &entry in changed {

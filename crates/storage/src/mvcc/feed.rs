@@ -132,6 +132,11 @@ impl Feed {
         self.kept_after.store(revision, Ordering::Relaxed);
     }
 
+    /// False while [`Feed::keep_after`] says `i64::MAX`.
+    pub fn is_followed(&self) -> bool {
+        self.kept_after.load(Ordering::Relaxed) != i64::MAX
+    }
+
     /// Whether the ring has all revisions from this one on.
     pub fn reaches(&self, revision: i64) -> bool {
         self.first() <= revision
@@ -195,7 +200,8 @@ impl Feed {
     /// rows now, and the rows of this revision before it is published.
     pub(crate) fn overflow(&self) {
         let mut ring = self.ring.write();
-        (ring.staged, ring.has_overflowed) = (Vec::new(), true);
+        ring.staged = Vec::new();
+        ring.has_overflowed = true;
     }
 
     /// Publishes the staged changes as the next revision. They are in the ring before readers can
@@ -209,8 +215,10 @@ impl Feed {
             }
             ring.overflowed.push_back(revision);
             ring.batches.clear();
-            (ring.bytes, ring.largest_unread) = (0, 0);
-            (ring.last, ring.handed_over) = (revision, revision);
+            ring.bytes = 0;
+            ring.largest_unread = 0;
+            ring.last = revision;
+            ring.handed_over = revision;
             self.revision.store(revision, Ordering::Release);
             return revision;
         }
@@ -220,7 +228,8 @@ impl Feed {
             ..=STAGED_KEPT => ring.staged.drain(..).collect(),
             _ => std::mem::take(&mut ring.staged),
         };
-        let (bytes, kept_after) = (cost(&events), self.kept_after.load(Ordering::Relaxed));
+        let bytes = cost(&events);
+        let kept_after = self.kept_after.load(Ordering::Relaxed);
         ring.bytes += bytes;
         ring.largest_unread =
             bytes.max(if kept_after < ring.last { ring.largest_unread } else { 0 });
@@ -252,7 +261,8 @@ impl Feed {
         ring.batches.clear();
         ring.staged.clear();
         ring.bytes = 0;
-        (ring.last, ring.handed_over) = (revision, revision);
+        ring.last = revision;
+        ring.handed_over = revision;
         self.revision.store(revision, Ordering::Release);
         drop(ring);
         self.revision_sender.send_replace(revision);

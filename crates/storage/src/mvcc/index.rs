@@ -78,7 +78,7 @@ pub(crate) enum Visible {
 }
 
 /// Position of a key, or as an error the position where it belongs.
-pub(crate) type Place = Result<Position, Position>;
+pub(crate) type Lookup = Result<Position, Position>;
 
 /// Rows that a compaction removes: revision key, and whether the row is a deletion.
 pub(crate) type RemovedRows = Vec<(RevisionKey, bool)>;
@@ -139,31 +139,31 @@ impl Index {
     }
 
     /// Returns the entry of a key, and where `record_at` puts its next revision.
-    pub(crate) fn find(&self, key: &[u8]) -> (Option<&IndexEntry>, Place) {
-        let place = self.entries.find(key);
-        (place.ok().map(|position| self.entries.entry_at(position)), place)
+    pub(crate) fn find(&self, key: &[u8]) -> (Option<&IndexEntry>, Lookup) {
+        let lookup = self.entries.find(key);
+        (lookup.ok().map(|position| self.entries.entry_at(position)), lookup)
     }
 
-    /// Records the newest revision of a key at the place that `find` has returned for it. The index
+    /// Records the newest revision of a key at the position that `find` has returned for it. The index
     /// must not have changed since then. The previous revision becomes history.
-    pub(crate) fn record_at(&mut self, place: Place, key: &[u8], entry: IndexEntry) {
+    pub(crate) fn record_at(&mut self, lookup: Lookup, key: &[u8], entry: IndexEntry) {
         let row_size = entry.size();
-        self.put(place, key, entry, row_size);
+        self.put(lookup, key, entry, row_size);
     }
 
     /// Records the newest revision of a key. `row_size` is that of its row. So the row of a new key
     /// is not read, which would likely be a cache miss.
     pub(crate) fn record(&mut self, key: &[u8], entry: IndexEntry, row_size: u32) {
-        let place = self.entries.find(key);
-        self.put(place, key, entry, row_size);
+        let lookup = self.entries.find(key);
+        self.put(lookup, key, entry, row_size);
     }
 
-    fn put(&mut self, place: Place, key: &[u8], mut entry: IndexEntry, row_size: u32) {
+    fn put(&mut self, lookup: Lookup, key: &[u8], mut entry: IndexEntry, row_size: u32) {
         self.in_use += cost(row_size);
         let unloaded = entry.unloaded_bytes();
         self.memory += entry::memory(row_size) - unloaded;
         self.unloaded += unloaded;
-        let position = match place {
+        let position = match lookup {
             Ok(position) => position,
             Err(position) => {
                 self.usage.record(key, row_size, entry.is_live(), None);
@@ -174,6 +174,8 @@ impl Index {
         };
         let previous = self.entries.entry_at(position);
         let old = OldRevision::of(previous);
+        debug_assert!(previous.key() == key, "the index has not changed since the lookup");
+        debug_assert!(old.main <= entry.main(), "the revisions of a key never fall");
         self.usage.record(key, row_size, entry.is_live(), previous.is_live().then(|| old.size()));
         self.costs.add_live(key, i64::from(entry.is_live()) - i64::from(previous.is_live()));
         self.memory -= previous.memory();
@@ -270,7 +272,7 @@ impl Index {
         }
     }
 
-    /// The revision up to which values have to leave memory to free this many bytes, judged by a
+    /// The revision up to which values have to leave memory to free this many bytes, estimated from a
     /// sample.
     pub(crate) fn revision_to_free(&self, bytes: i64, keeps_addresses: bool) -> i64 {
         let step = (self.entries.len() / SAMPLES).max(1);
@@ -299,7 +301,8 @@ impl Index {
     pub(crate) fn unload_block(
         &mut self,
         number: usize,
-        (until, keeps_addresses): (i64, bool),
+        until: i64,
+        keeps_addresses: bool,
         scratch: &mut Vec<u8>,
     ) -> bool {
         let Some(entries) = self.entries.block_mut(number) else { return false };
@@ -314,13 +317,15 @@ impl Index {
             self.memory -= before - entry.memory();
             self.unloaded += before - entry.memory();
         }
+        self.assert_sums();
         true
     }
 
     /// If a row is the newest of its key, `change` may give its entry another form.
     pub(crate) fn reshape(
         &mut self,
-        (at, key): (RevisionKey, &[u8]),
+        at: RevisionKey,
+        key: &[u8],
         change: impl FnOnce(&IndexEntry) -> Option<IndexEntry>,
     ) {
         let Ok(position) = self.entries.find(key) else { return };
@@ -329,6 +334,12 @@ impl Index {
         self.memory += after.memory() - before.memory();
         self.unloaded += after.unloaded_bytes() - before.unloaded_bytes();
         self.entries.replace(position, after);
+    }
+
+    /// Nothing is subtracted that was not added. The sums only steer the quota and the memory limit, so a
+    /// wrong one does not stop a release build.
+    fn assert_sums(&self) {
+        debug_assert!(self.in_use >= 0 && self.memory >= 0 && self.unloaded >= 0);
     }
 
     fn history(&self, entry: &IndexEntry) -> &[OldRevision] {
@@ -356,7 +367,8 @@ impl Index {
             }
             let old_revisions = &mut self.histories[entry.history];
             if !old_revisions.is_empty() {
-                let (removed_before, len_before) = (removed_rows.len(), old_revisions.len());
+                let removed_before = removed_rows.len();
+                let len_before = old_revisions.len();
                 let freed = drop_old_revisions(old_revisions, entry, compacted, removed_rows);
                 let removed = i64::try_from(removed_rows.len() - removed_before).expect("one key");
                 self.in_use -= freed;
@@ -370,6 +382,7 @@ impl Index {
         for key in deleted_keys {
             self.remove_key(&key, removed_rows);
         }
+        self.assert_sums();
         next
     }
 
@@ -441,8 +454,8 @@ mod tests {
         } else {
             row::encode_tombstone(&mut Vec::new(), key, main)
         };
-        let place = index.find(key).1;
-        index.record_at(place, key, IndexEntry::new(row, 0, !live));
+        let lookup = index.find(key).1;
+        index.record_at(lookup, key, IndexEntry::new(row, 0, !live));
     }
 
     #[test]
@@ -484,7 +497,8 @@ mod tests {
             put(&mut index, &key, main, live);
             if main % 2_000 == 0 {
                 compacted = main - i64::from(random(1500));
-                let (mut removed_rows, mut after) = (RemovedRows::new(), None);
+                let mut removed_rows = RemovedRows::new();
+                let mut after = None;
                 loop {
                     after = index.compact(compacted, after.as_deref(), 100, &mut removed_rows);
                     if after.is_none() {
@@ -496,7 +510,7 @@ mod tests {
             if main % 500 == 0 {
                 let revision = compacted
                     + i64::from(random(u32::try_from(main - compacted + 1).expect("small")));
-                compare(&index, &model, revision, (random(2600), random(2600)));
+                compare(&index, &model, revision, random(2600), random(2600));
             }
         }
         assert!(index.in_use() > 0);
@@ -506,7 +520,8 @@ mod tests {
         index: &Index,
         model: &BTreeMap<Vec<u8>, Vec<(i64, bool)>>,
         revision: i64,
-        (from, to): (u32, u32),
+        from: u32,
+        to: u32,
     ) {
         let live_at = |history: &[(i64, bool)], revision: i64| {
             let last = history.iter().rev().find(|(main, _)| *main <= revision);
@@ -515,7 +530,8 @@ mod tests {
         let newest = i64::MAX;
         let live = model.values().filter(|history| live_at(history, newest).is_some()).count();
         assert_eq!(index.live(), live as u64);
-        let (start, end) = (Bytes::from(key(from)), Bytes::from(key(to)));
+        let start = Bytes::from(key(from));
+        let end = Bytes::from(key(to));
         for end in [end, Bytes::from_static(b"\0"), Bytes::new()] {
             let span = KeySpan::new(&start, &end);
             let within = || model.iter().filter(|(key, _)| span.contains(key));

@@ -1,5 +1,6 @@
 //! The last changes of leases, users and roles, each with its place among the revisions. Keys have their
-//! history in rows. These tables have none, and a backup of any moment needs it. The journal is only in memory.
+//! history in rows. These tables have none, and a backup of any point in time needs it. The journal is
+//! only in memory.
 
 use std::collections::VecDeque;
 
@@ -128,7 +129,8 @@ impl Journal {
         {
             let Some((oldest, digest)) = self.changes.pop_front() else { break };
             self.bytes -= oldest.cost();
-            (self.start, self.start_digest) = (oldest.position(), digest);
+            self.start = oldest.position();
+            self.start_digest = digest;
         }
     }
 

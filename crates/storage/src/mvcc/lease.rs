@@ -64,6 +64,10 @@ impl Lease {
 }
 
 impl Leases {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
     pub(crate) fn contains(&self, id: i64) -> bool {
         self.by_id.contains_key(&id)
     }

@@ -76,7 +76,9 @@ impl Reader {
             let branch = txn::select_branch(state, request, revision)?;
             txn::check(state, request, &branch, revision)?;
             branch.count_read(state, request);
-            let (mut responses, mut listings, mut room) = (Vec::new(), Vec::new(), room);
+            let mut responses = Vec::new();
+            let mut listings = Vec::new();
+            let mut room = room;
             for operation in branch.operations(request) {
                 let Some(Request::RequestRange(range)) = &operation.request else { continue };
                 count(&state.counters.ranges, 1);
@@ -193,7 +195,8 @@ impl Listing {
         if self.found.is_empty() && !self.walk.is_done() {
             self.walk.step_within(&self.state, usize::MAX, CHUNK_BYTES, &mut self.found)?;
         }
-        let (request, needs_values) = (&self.request, !self.request.keys_only);
+        let request = &self.request;
+        let needs_values = !self.request.keys_only;
         let is_known = |row: &FoundRow| match row {
             FoundRow::Newest(entry) => !entry.is_only_on_disk() || !needs_values,
             FoundRow::Older { .. } => !needs_values && row.without_value().is_some(),
@@ -213,7 +216,8 @@ impl Listing {
     /// # Errors
     /// As `advance`; `Stopped` if this member is failing.
     pub fn take_chunk(&mut self) -> Result<Vec<KeyValue>, Error> {
-        let (revision, read) = (self.revision(), self.read.take());
+        let revision = self.revision();
+        let read = self.read.take();
         let unread = self.found.drain(..).take(if read.is_some() { 0 } else { usize::MAX });
         let mut kvs = read.unwrap_or_default();
         range::resolve(&self.state, &self.request, revision, unread, &mut kvs)
@@ -249,13 +253,15 @@ impl Listing {
 
     /// Walks one step, and returns the lengths that its rows have in the response.
     fn lengths(&self, walk: &mut KeyWalk) -> Result<Vec<usize>, RequestError> {
-        let (request, mut found) = (&self.request, Vec::new());
+        let request = &self.request;
+        let mut found = Vec::new();
         if !request.keys_only && !range::has_filters(request) {
             walk.step(&self.state, usize::MAX, &mut found)?;
             return Ok(found.iter().map(FoundRow::size).collect());
         }
         walk.step_within(&self.state, usize::MAX, range::READ_BYTES, &mut found)?;
-        let (sizes, mut kvs) = (Vec::from_iter(found.iter().map(FoundRow::size)), Vec::new());
+        let sizes = Vec::from_iter(found.iter().map(FoundRow::size));
+        let mut kvs = Vec::new();
         resolve_all(&self.state, self.revision(), false, found, &mut kvs)?;
         kvs.iter_mut().for_each(|kv| range::clear_unrequested(request, kv));
         let passing = kvs.iter().zip(sizes).filter(|(kv, _)| range::passes_filters(request, kv));

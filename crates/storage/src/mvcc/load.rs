@@ -12,8 +12,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use kelson_api::order::IntoMap;
-
 use super::auth::Auth;
 use super::entry::IndexEntry;
 use super::index::Index;
@@ -93,7 +91,8 @@ impl RowRun {
         let mut order: Vec<u32> = (0..rows.len() as u32).collect();
         order.sort_by_key(|number| key(*number));
         for number in order {
-            let (row, parsed) = (&rows[number as usize], &parsed[number as usize]);
+            let row = &rows[number as usize];
+            let parsed = &parsed[number as usize];
             let RevisionKey { main, sub } = row.key;
             let entry = match row.whole_len {
                 Some(len) => {
@@ -299,7 +298,7 @@ impl Loader {
         let mut blocks = 0..;
         while blocks
             .next()
-            .is_some_and(|block| self.index.unload_block(block, (until, false), scratch))
+            .is_some_and(|block| self.index.unload_block(block, until, false, scratch))
         {}
         // If the keys alone need more than the limit, the walks must not become ever more frequent.
         let memory = self.index.memory();
@@ -327,9 +326,9 @@ impl Loader {
         }
         let cluster = ClusterState {
             alarms: tables.alarms.iter().map(|alarm| (alarm.alarm, alarm.member_id)).collect(),
-            members: tables.members.into_iter().map(|member| (member.id, member)).into_map(),
+            members: tables.members.into_iter().map(|member| (member.id, member)).collect(),
             removed: tables.removed.into_iter().collect(),
-            uuids: tables.uuids.into_iter().into_map(),
+            uuids: tables.uuids.into_iter().collect(),
             version: tables.cluster_version,
             membership: tables.membership,
         };
@@ -392,7 +391,8 @@ mod tests {
             let mut rng = fastrand::Rng::with_seed(seed);
             // Every other time only keys stay in memory.
             let memory_max = if seed % 2 == 0 { i64::MAX } else { 0 };
-            let (mut loader, mut expected) = (Loader::new(memory_max), Index::default());
+            let mut loader = Loader::new(memory_max);
+            let mut expected = Index::default();
             let mut main = 1;
             for _ in 0..rng.usize(1..60) {
                 let rows = (0..rng.usize(..80)).map(|_| {
@@ -402,8 +402,8 @@ mod tests {
                 let rows: Vec<_> = rows.collect();
                 for (key, main, is_live) in &rows {
                     let entry = IndexEntry::new(row(key, *main, *is_live), 0, !is_live);
-                    let place = expected.find(key).1;
-                    expected.record_at(place, key, entry);
+                    let position = expected.find(key).1;
+                    expected.record_at(position, key, entry);
                 }
                 loader.add(run(&rows)).expect("in order");
                 if rng.u8(..10) == 0 {

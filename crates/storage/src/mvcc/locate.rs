@@ -75,7 +75,7 @@ impl Locator {
         for (row, address) in found.into_iter().filter(|(row, _)| row.key < rows.end) {
             let Some(address) = address else { continue };
 
-            index.reshape((row.key, row::leading_key(&row.kv)), |entry| {
+            index.reshape(row.key, row::leading_key(&row.kv), |entry| {
                 if entry.is_only_on_disk() && !state.memory.keeps_addresses() {
                     state.memory.set_exceeded();
                     return None;

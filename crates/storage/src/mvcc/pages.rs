@@ -120,7 +120,8 @@ impl<T> IndexMut<usize> for Pages<T> {
 /// the processor can fetch ahead along the path that it predicts, which the search of the standard
 /// library does not allow.
 pub(super) fn search<T>(list: &[T], compare: impl Fn(&T) -> Ordering) -> Result<usize, usize> {
-    let (mut low, mut high) = (0, list.len());
+    let mut low = 0;
+    let mut high = list.len();
     while low < high {
         let middle = low.midpoint(high);
         match compare(&list[middle]) {
@@ -139,7 +140,8 @@ mod tests {
     #[test]
     fn pages_behave_as_one_list() {
         let mut random = fastrand::Rng::with_seed(1);
-        let (mut pages, mut model) = (Pages::<u32>::default(), Vec::new());
+        let mut pages = Pages::<u32>::default();
+        let mut model = Vec::new();
         for step in 0..6000 {
             let item = random.u32(..400);
             let found = model.binary_search(&item);

@@ -17,8 +17,8 @@ use crate::base::types::RecentRevisions;
 /// Reading this many keys takes about 100 us. A read that visits more, deleted ones included, runs
 /// on a blocking thread.
 const QUICK_KEYS: usize = 1000;
-/// Unpacking so many bytes takes about as long.
-const QUICK_UNPACKED: u32 = 128 << 10;
+/// Decompressing so many bytes takes about as long.
+const QUICK_UNCOMPRESSED: u32 = 128 << 10;
 
 impl Reader {
     /// Whether a range needs no disk access and visits so few keys that it may run on an async
@@ -30,7 +30,8 @@ impl Reader {
     /// Like `is_quick`, for a read-only transaction: all its compares and ranges together.
     pub fn is_quick_txn(&self, request: &TxnRequest) -> bool {
         let compares = request.compare.iter().map(|compare| {
-            let (key, range_end) = (&compare.key, &compare.range_end);
+            let key = &compare.key;
+            let range_end = &compare.range_end;
             let is_slow = compare.target == CompareTarget::Value as i32
                 && self.has_slow_values(key, range_end, usize::MAX);
             if is_slow { usize::MAX } else { self.keys_passed(key, range_end, usize::MAX) }
@@ -44,7 +45,7 @@ impl Reader {
             && compares.chain(ranges).try_fold(QUICK_KEYS, usize::checked_sub).is_some()
     }
 
-    /// About how many keys a range holds in memory, and their bytes, judged by its first keys.
+    /// About how many keys a range holds in memory, and their bytes, estimated from its first keys.
     pub fn estimate(&self, request: &RangeRequest) -> (u64, u64) {
         if request.count_only {
             return (0, 0);
@@ -91,17 +92,19 @@ impl Reader {
         if is_slow { usize::MAX } else { visited }
     }
 
-    /// Whether the values of the first `keys` keys of a range need the disk, or much unpacking. Looks at
-    /// no more than `QUICK_KEYS`.
+    /// Whether the values of the first `keys` keys of a range need the disk, or much decompression.
+    /// Looks at no more than `QUICK_KEYS`.
     fn has_slow_values(&self, key: &Bytes, range_end: &Bytes, keys: usize) -> bool {
         if !self.state.memory.is_partial() {
             return false;
         }
-        let (span, index) = (KeySpan::new(key, range_end), self.state.index.read());
-        let mut unpacked = 0_u32;
+        let span = KeySpan::new(key, range_end);
+        let index = self.state.index.read();
+        let mut uncompressed = 0_u32;
         let mut is_slow = |entry: &IndexEntry| {
-            unpacked = unpacked.saturating_add(if entry.is_loaded() { 0 } else { entry.size() });
-            unpacked > QUICK_UNPACKED || entry.is_live() && !entry.is_in_memory()
+            uncompressed =
+                uncompressed.saturating_add(if entry.is_loaded() { 0 } else { entry.size() });
+            uncompressed > QUICK_UNCOMPRESSED || entry.is_live() && !entry.is_in_memory()
         };
         if let Some(key) = span.single() {
             return index.get(key).is_some_and(is_slow);

@@ -170,7 +170,7 @@ impl Reader {
         max_bytes: usize,
         wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Changes, Error> {
-        self.changes_below(usize::MAX, from, (max_revisions, max_bytes), wanted)
+        self.changes_below(usize::MAX, from, max_revisions, max_bytes, wanted)
     }
 
     /// As [`Reader::changes_of`], but a read of the disk ends before a huge revision, even if that is the
@@ -185,14 +185,15 @@ impl Reader {
         max_bytes: usize,
         wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Changes, Error> {
-        self.changes_below(HUGE_REVISION, from, (max_revisions, max_bytes), wanted)
+        self.changes_below(HUGE_REVISION, from, max_revisions, max_bytes, wanted)
     }
 
     fn changes_below(
         &self,
         revision_max: usize,
         from: i64,
-        (max_revisions, max_bytes): (usize, usize),
+        max_revisions: usize,
+        max_bytes: usize,
         wanted: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Changes, Error> {
         let store_revision = self.revision();
@@ -237,14 +238,15 @@ impl Reader {
         count(&self.state.counters.disk_reads, 1);
         let mut batches: Vec<RevisionEvents> = Vec::new();
         let mut next_key = RevisionKey { main: revisions.start.max(0), sub: 0 };
-        let (mut bytes, mut revision_bytes) = (0, 0);
+        let mut bytes = 0;
+        let mut revision_bytes = 0;
         let next = 'reading: loop {
             let (rows, _) = persister.scan_with(Scan {
                 from: next_key,
                 rows: SCAN_ROWS,
                 bytes: max_bytes,
                 values: Values::Skip,
-                wants_packed: false,
+                wants_compressed: false,
             })?;
             let Some(last) = rows.last() else { break revisions.end };
             next_key = next_revision_key(last.key);
@@ -321,6 +323,11 @@ impl Reader {
     /// One lease.
     pub fn lease(&self, id: i64) -> Option<LeaseRow> {
         self.state.loaded_leases().get(id)
+    }
+
+    /// Whether there is any lease.
+    pub fn has_leases(&self) -> bool {
+        !self.state.leases.read().is_empty()
     }
 
     /// All leases by ascending id.

@@ -103,7 +103,8 @@ impl CompactionSchedule {
         let mut work = self.work.lock();
         self.compacted.store(scheduled, Ordering::Release);
         self.removed.store(scheduled, Ordering::Release);
-        (work.wanted, work.done) = (scheduled, finished);
+        work.wanted = scheduled;
+        work.done = finished;
         work.earlier.clear();
         work.epoch += 1;
         self.changed.notify_all();
@@ -137,9 +138,9 @@ impl CompactionSchedule {
 
     pub(super) fn unpin(&self, revision: i64) {
         let mut work = self.work.lock();
-        if let Some(holders) = work.pins.get_mut(&revision) {
-            *holders -= 1;
-            if *holders == 0 {
+        if let Some(count) = work.pins.get_mut(&revision) {
+            *count -= 1;
+            if *count == 0 {
                 work.pins.remove(&revision);
                 if work.is_due() {
                     self.changed.notify_all();

@@ -26,12 +26,16 @@ impl Scrubber {
         if state.memory.take_scrub() {
             // With this lock, the persister is that of the state which has asked.
             let _index = state.index.read();
-            let (persister, last_revision) = (Arc::downgrade(&state.persister()), state.current());
+            let persister = Arc::downgrade(&state.persister());
+            let last_revision = state.current();
             *self = Self { persister, next: RevisionKey::default(), last_revision };
         }
         let Some(persister) = self.persister.upgrade() else { return false };
-        let (from, rows, bytes, values) = (self.next, STEP_ROWS, STEP_BYTES, Values::Read);
-        let scan = Scan { from, rows, bytes, values, wants_packed: true };
+        let from = self.next;
+        let rows = STEP_ROWS;
+        let bytes = STEP_BYTES;
+        let values = Values::Read;
+        let scan = Scan { from, rows, bytes, values, wants_compressed: true };
         let (rows, _) = persister.scan_with(scan).unwrap_or_default();
         match rows.last().filter(|last| last.key.main <= self.last_revision) {
             Some(last) => self.next = next_revision_key(last.key),

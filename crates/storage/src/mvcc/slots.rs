@@ -1,4 +1,4 @@
-//! Numbered places for the lists of older revisions. They come in chunks: a single vector would be copied
+//! Numbered slots for the lists of older revisions. They come in chunks: a single vector would be copied
 //! whenever it doubles, which takes 24 MiB at a million keys, just when keys are deleted to make room.
 //! Unlike an item of `Pages`, a slot keeps its number, and is found without a search.
 
@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn slots_keep_their_content_and_come_back_empty() {
-        let (mut slots, count) = (Slots::<u32>::default(), 3 * CHUNK as u32);
+        let mut slots = Slots::<u32>::default();
+        let count = 3 * CHUNK as u32;
         for number in 1..=count {
             assert_eq!(slots.take(), number);
             slots[number] = number;

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::apply::{apply, change_members};
 use super::auth::tokens::Tokens;
-use super::compact::{self, CompactionPace};
+use super::compact::{self, CompactionThrottle};
 use super::feed::Feed;
 use super::index::Index;
 use super::journal::{Noted, TableChange};
@@ -110,9 +110,10 @@ impl Store {
         let mut start = Instant::now();
         let mut noted = Vec::new();
         for command in commands {
-            let (known, before) = (delta.meta.len(), self.state.current());
+            let known = delta.meta.len();
+            let before = self.state.current();
             let outcome =
-                apply(&self.state, (command, is_awaited(command)), &mut delta, &mut self.scratch)?;
+                apply(&self.state, command, is_awaited(command), &mut delta, &mut self.scratch)?;
             if delta.meta.len() > known {
                 // The end of a lease belongs to the revision that deletes its keys.
                 let entry = if outcome.revision > before { 0 } else { id.index };
@@ -420,14 +421,14 @@ pub(crate) fn assemble(
     });
     state.restart_journal();
     state.count_costs();
-    let pace = CompactionPace {
+    let throttle = CompactionThrottle {
         batch_limit: options.compaction_batch_limit,
         sleep: options.compaction_sleep,
     };
     let shared = state.clone();
     let compactor = std::thread::Builder::new()
         .name("compactor".into())
-        .spawn(move || compact::run(&shared, pace))
+        .spawn(move || compact::run(&shared, throttle))
         .map_err(|error| Fatal(format!("cannot start the compaction thread: {error}")))?;
     let unloader = Unloader::default();
     let unloading = if state.storage.persist.synchronous {
@@ -470,7 +471,7 @@ mod tests {
     use crate::mvcc::load::Loader;
     use crate::wal::DurableIndex;
 
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Otherwise a member with a full disk would not stop.
     #[test]
@@ -510,7 +511,7 @@ mod tests {
             let outcomes = store.apply(LogId { term: 1, index }, &[command]).expect("open");
             assert!(outcomes[0].result.is_ok(), "{outcomes:?}");
         }
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while !persister.is_removal_blocked() {
             assert!(Instant::now() < until, "the compaction waits for the writer");
             std::thread::sleep(Duration::from_millis(1));
@@ -520,6 +521,6 @@ mod tests {
             store.shutdown();
             let _ = closed.send(());
         });
-        wait.recv_timeout(PATIENCE).expect("the store closes");
+        wait.recv_timeout(TIMEOUT).expect("the store closes");
     }
 }

@@ -92,7 +92,9 @@ impl StreamedRange {
     /// # Errors
     /// As `next_chunk`.
     pub fn next_bytes(&self, bytes: usize) -> Result<usize, Error> {
-        let (mut walk, mut found, mut total) = (self.walk.clone(), Vec::new(), 0);
+        let mut walk = self.walk.clone();
+        let mut found = Vec::new();
+        let mut total = 0;
         while total < bytes && !walk.is_done() {
             walk.step_within(&self.state, usize::MAX, bytes - total, &mut found)?;
             total += found
@@ -109,7 +111,8 @@ impl StreamedRange {
     /// As `next_chunk`.
     pub fn next_chunk_within(&mut self, keys: usize, bytes: usize) -> Result<StreamChunk, Error> {
         let wanted = keys.max(1).min(self.remaining);
-        let (mut found, mut room) = (Vec::new(), bytes.max(1));
+        let mut found = Vec::new();
+        let mut room = bytes.max(1);
         while found.len() < wanted && room > 0 && !self.walk.is_done() {
             let before = found.len();
             self.walk.step_within(&self.state, wanted - before, room, &mut found)?;

@@ -9,20 +9,22 @@ use super::state::State;
 
 /// Time between two looks at the memory. At full speed, a member writes some megabytes meanwhile.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
+/// The same while no entry is applied.
+const IDLE_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Each time, this part of the limit becomes free, so that not every write costs a walk over all
 /// keys.
 const FREED_PART: i64 = 16;
 
-/// If a walk has not freed enough, the next one comes after this number of looks, unless the memory
+/// If a walk has not freed enough, the next one comes after this number of checks, unless the memory
 /// grows much until then: perhaps a checkpoint has more values by then, but perhaps only keys are left.
-const LOOKS_SKIPPED: u32 = 25;
+const CHECKS_SKIPPED: u32 = 25;
 
 /// Walks over the blocks of the index.
 #[derive(Default)]
 pub(crate) struct Unloader {
     /// The block where the next walk begins.
     next_block: usize,
-    /// Number of looks that do nothing, while the memory is not above `skip_up_to`.
+    /// Number of checks that do nothing, while the memory is not above `skip_up_to`.
     skips: u32,
     skip_up_to: i64,
     scratch: Vec<u8>,
@@ -39,11 +41,17 @@ impl Unloader {
     /// Runs until told to stop.
     pub(crate) fn run(mut self, state: &State) {
         let mut looked = Instant::now();
+        let mut applied = None;
         loop {
             let start = Instant::now();
             let has_more = self.step(state);
+            let before = applied.replace(*state.applied.read());
+            // A member that is near its limit must see the first second of a burst.
+            let is_idle =
+                before == applied && state.index.read().memory() < state.memory.index_max() / 2;
+            let interval = if is_idle { IDLE_CHECK_EVERY } else { CHECK_EVERY };
             // Half of the time is left to the reads of clients.
-            let pause = if has_more { start.elapsed() } else { CHECK_EVERY };
+            let pause = if has_more { start.elapsed() } else { interval };
             if !state.memory.pause(pause) {
                 return;
             }
@@ -89,7 +97,7 @@ impl Unloader {
             // Belongs to this index, because the lock is held.
             let until = state.persister().durable_revision().min(newest);
             let is_block =
-                index.unload_block(self.next_block, (until, keeps_addresses), &mut self.scratch);
+                index.unload_block(self.next_block, until, keeps_addresses, &mut self.scratch);
             self.next_block = if is_block { self.next_block + 1 } else { 0 };
             if index.memory() <= target {
                 return;
@@ -99,7 +107,7 @@ impl Unloader {
         if left <= max {
             return;
         }
-        self.skips = LOOKS_SKIPPED;
+        self.skips = CHECKS_SKIPPED;
         self.skip_up_to = left + state.memory.keys_max / FREED_PART;
     }
 }

@@ -96,8 +96,8 @@ impl Usage {
         if replaced.is_some_and(|size| size >= self.largest_min) {
             self.largest.remove(key);
         }
-        let has_place = size > self.largest_min || self.largest.len() < LARGEST_MAX;
-        if is_put && has_place && key.len() <= LISTED_KEY_MAX {
+        let has_room = size > self.largest_min || self.largest.len() < LARGEST_MAX;
+        if is_put && has_room && key.len() <= LISTED_KEY_MAX {
             self.list(key, size);
         }
     }
@@ -230,7 +230,8 @@ mod tests {
             ["a/", "", "b"],
             ["", "", "plain"],
         ] {
-            let (key, group) = (parts.concat(), parts[..2].concat());
+            let key = parts.concat();
+            let group = parts[..2].concat();
             let expected = (parts[0].as_bytes(), group.as_bytes());
             assert_eq!(kind_and_group(key.as_bytes()), expected);
             assert_eq!(kind_and_group(group.as_bytes()), expected);

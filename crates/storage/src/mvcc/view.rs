@@ -8,7 +8,7 @@ use super::compact::RevisionPin;
 use super::state::State;
 use crate::backend::engine::Values;
 use crate::backend::keys::Tables;
-use crate::backend::persist::{Persister, RemovalHold, Scan, Scanned};
+use crate::backend::persist::{Persister, RemovalGuard, Scan, Scanned};
 use crate::base::types::{Fatal, RevisionKey, Row};
 
 /// Number of rows read in one step.
@@ -35,7 +35,7 @@ pub(crate) struct ViewRows {
     pub(crate) marker: Option<i64>,
     /// Rows on disk that are not part of the view, in order.
     left_out: Arc<Vec<RevisionKey>>,
-    hold: Arc<RemovalHold>,
+    guard: Arc<RemovalGuard>,
 }
 
 impl StateView {
@@ -79,7 +79,7 @@ impl StateView {
                 continue;
             }
             view.rows.left_out = Arc::new(view.rows.superseded(state, compacted)?);
-            view.rows.hold = Arc::new(view.rows.hold.except(view.rows.left_out.clone()));
+            view.rows.guard = Arc::new(view.rows.guard.except(view.rows.left_out.clone()));
             // The index of a state that has replaced this one says nothing about these rows.
             let _index = state.loaded_index();
             if Arc::ptr_eq(&view.rows.persister, &state.persister()) {
@@ -89,10 +89,10 @@ impl StateView {
     }
 
     fn take(persister: Arc<Persister>) -> Result<Self, Fatal> {
-        let hold = persister.hold_removals();
+        let guard = persister.block_removals();
         let (tables, revision) = persister.tables()?;
-        let hold = Arc::new(hold.up_to(revision));
-        let rows = ViewRows { persister, revision, marker: None, left_out: Arc::default(), hold };
+        let guard = Arc::new(guard.up_to(revision));
+        let rows = ViewRows { persister, revision, marker: None, left_out: Arc::default(), guard };
         Ok(Self { tables, revision, rows })
     }
 }
@@ -101,8 +101,8 @@ impl ViewRows {
     /// The rows of a persister up to a revision. The caller has checked that the persister has all
     /// of them.
     pub(crate) fn new(persister: Arc<Persister>, revision: i64) -> Self {
-        let hold = Arc::new(persister.hold_removals().up_to(revision));
-        Self { persister, revision, marker: None, left_out: Arc::default(), hold }
+        let guard = Arc::new(persister.block_removals().up_to(revision));
+        Self { persister, revision, marker: None, left_out: Arc::default(), guard }
     }
 
     /// The rows before a pinned revision that no read at it returns.
@@ -130,15 +130,17 @@ impl ViewRows {
         }
     }
 
-    /// As [`Self::next`] with nothing left out. Rows that come in their packed form lack their values.
+    /// As [`Self::next`] with nothing left out. Rows that come in their compressed form lack their values.
     pub(crate) fn next_with(
         &self,
         from: RevisionKey,
-        wants_packed: bool,
+        wants_compressed: bool,
     ) -> Result<Scanned, Fatal> {
-        let (rows, bytes, values) = (SCAN_ROWS, SCAN_BYTES, Values::Read);
-        let (mut rows, packed) =
-            self.persister.scan_with(Scan { from, rows, bytes, values, wants_packed })?;
+        let rows = SCAN_ROWS;
+        let bytes = SCAN_BYTES;
+        let values = Values::Read;
+        let (mut rows, compressed) =
+            self.persister.scan_with(Scan { from, rows, bytes, values, wants_compressed })?;
         let within = rows.partition_point(|row| row.key.main <= self.revision);
         rows.truncate(within);
         let marker = self.marker.filter(|main| *main <= self.revision);
@@ -146,10 +148,10 @@ impl ViewRows {
             && from <= key
             && rows.last().is_none_or(|last| key < last.key)
         {
-            let place = rows.partition_point(|row| row.key < key);
-            rows.insert(place, Row { key, tombstone: false, kv: bytes::Bytes::new() });
+            let position = rows.partition_point(|row| row.key < key);
+            rows.insert(position, Row { key, tombstone: false, kv: bytes::Bytes::new() });
         }
-        Ok((rows, packed))
+        Ok((rows, compressed))
     }
 
     /// Calls `each` for all rows in order.

@@ -122,7 +122,8 @@ pub(super) fn resolve_all(
     found: impl IntoIterator<Item = FoundRow>,
     kvs: &mut Vec<KeyValue>,
 ) -> Result<(), RequestError> {
-    let (mut missing, mut wanted) = (Vec::new(), Vec::new());
+    let mut missing = Vec::new();
+    let mut wanted = Vec::new();
     for row in found {
         kvs.push(row.in_memory(state, needs_values, Wait::IfUnknown).unwrap_or_else(|at| {
             missing.push(kvs.len());
@@ -142,7 +143,8 @@ pub(super) fn resolve_all(
     for (number, mut kv) in missing.into_iter().zip(rows) {
         if !needs_values {
             // The key is a part of the row, and would keep all of it in memory.
-            (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
+            kv.key = Bytes::copy_from_slice(&kv.key);
+            kv.value = Bytes::new();
         }
         kvs[number] = kv;
     }

@@ -8,7 +8,7 @@ use kelson_api::mvccpb::event::EventType;
 use parking_lot::RwLockWriteGuard;
 
 use super::feed::deletion;
-use super::index::{Index, IndexEntry, Place};
+use super::index::{Index, IndexEntry, Lookup};
 use super::span::KeySpan;
 use super::state::{RequestError, State, count};
 use super::walk::{FoundRow, KeyWalk, read_row};
@@ -20,7 +20,7 @@ use crate::base::types::{Delta, Fatal, FeedEvent, RevisionKey, Row};
 const ROW_COST: usize = 96;
 /// A command takes about so much of the values that it replaces from the page cache, for watchers. These
 /// read the others themselves. Unit: bytes.
-const UNPACKED_MAX: usize = 1 << 20;
+const UNCOMPRESSED_MAX: usize = 1 << 20;
 
 /// An event takes about 400 bytes, so one revision in the feed takes up to a tenth of the memory for keys.
 const KEY_BYTES_PER_EVENT: i64 = 4096;
@@ -67,8 +67,8 @@ pub(crate) struct CommandWriter<'a> {
     revision_before: i64,
     /// Number of changes so far.
     changes: i64,
-    /// See `UNPACKED_MAX`.
-    unpacked: usize,
+    /// See `UNCOMPRESSED_MAX`.
+    uncompressed: usize,
 }
 
 impl<'a> CommandWriter<'a> {
@@ -85,7 +85,7 @@ impl<'a> CommandWriter<'a> {
             is_awaited,
             revision_before: state.current(),
             changes: 0,
-            unpacked: 0,
+            uncompressed: 0,
         }
     }
 
@@ -123,7 +123,7 @@ impl<'a> CommandWriter<'a> {
     ) -> Result<Option<KeyValue>, RequestError> {
         count(&self.state.counters.puts, 1);
         let at = self.next_revision_key();
-        let (mut index, place, old) = self.look_up(key, put.wants_prev || put.value.is_none())?;
+        let (mut index, lookup, old) = self.look_up(key, put.wants_prev || put.value.is_none())?;
         let before = old.kv.as_ref();
         let old_lease = before.map_or(0, |kv| kv.lease);
         let lease = put.lease.unwrap_or(old_lease);
@@ -142,7 +142,7 @@ impl<'a> CommandWriter<'a> {
         let is_changed_again = old.is_changed_again;
         let prev_kv = old.whole();
         let event = FeedEvent { kind: EventType::Put, kv, prev_kv: prev_kv.clone() };
-        index.record_at(place, key, IndexEntry::new(row, at.sub, false));
+        index.record_at(lookup, key, IndexEntry::new(row, at.sub, false));
         self.state.feed.stage(event, is_changed_again);
         drop(index);
         self.add_row(Row { key: at, tombstone: false, kv: bytes })?;
@@ -160,7 +160,7 @@ impl<'a> CommandWriter<'a> {
         prev_kvs: Option<&mut Vec<KeyValue>>,
     ) -> Result<bool, RequestError> {
         let at = self.next_revision_key();
-        let (mut index, place, old) = self.look_up(key, prev_kvs.is_some())?;
+        let (mut index, lookup, old) = self.look_up(key, prev_kvs.is_some())?;
         let Some(lease) = old.kv.as_ref().map(|kv| kv.lease) else { return Ok(false) };
         let row = row::encode_tombstone(self.scratch, key, at.main);
         let bytes = row::share(&row);
@@ -168,7 +168,7 @@ impl<'a> CommandWriter<'a> {
         let is_changed_again = old.is_changed_again;
         let prev_kv = old.whole();
         let event = FeedEvent { kind: EventType::Delete, kv, prev_kv: prev_kv.clone() };
-        index.record_at(place, key, IndexEntry::new(row, at.sub, true));
+        index.record_at(lookup, key, IndexEntry::new(row, at.sub, true));
         self.state.feed.stage(event, is_changed_again);
         drop(index);
         self.add_row(Row { key: at, tombstone: true, kv: bytes })?;
@@ -238,23 +238,24 @@ impl<'a> CommandWriter<'a> {
         &mut self,
         key: &[u8],
         needs_value: bool,
-    ) -> Result<(RwLockWriteGuard<'a, Index>, Place, Previous), RequestError> {
-        let (state, mut whole) = (self.state, None);
+    ) -> Result<(RwLockWriteGuard<'a, Index>, Lookup, Previous), RequestError> {
+        let state = self.state;
+        let mut whole = None;
         loop {
             let index = state.index.write();
-            let (entry, place) = index.find(key);
-            let Some(entry) = entry else { return Ok((index, place, Previous::default())) };
+            let (entry, lookup) = index.find(key);
+            let Some(entry) = entry else { return Ok((index, lookup, Previous::default())) };
             let is_changed_again = entry.main() > self.revision_before;
             if !entry.is_live() {
                 let old = Previous { is_changed_again, ..Previous::default() };
-                return Ok((index, place, old));
+                return Ok((index, lookup, old));
             }
             if whole.is_none()
                 && !entry.is_loaded()
-                && (needs_value || self.unpacked < UNPACKED_MAX)
+                && (needs_value || self.uncompressed < UNCOMPRESSED_MAX)
             {
                 whole = entry.in_memory(Wait::Never);
-                self.unpacked += whole.as_ref().map_or(0, |kv| kv.value.len());
+                self.uncompressed += whole.as_ref().map_or(0, |kv| kv.value.len());
             }
             let lacks_value = !entry.is_loaded() && whole.is_none();
             if !lacks_value || !needs_value {
@@ -262,7 +263,7 @@ impl<'a> CommandWriter<'a> {
                     state.memory.note_lacking(self.revision_before + 1);
                 }
                 let kv = whole.or_else(|| Some(entry.key_value()));
-                return Ok((index, place, Previous { kv, lacks_value, is_changed_again }));
+                return Ok((index, lookup, Previous { kv, lacks_value, is_changed_again }));
             }
             // Only this thread changes keys, so the key stays the same meanwhile.
             let at = entry.at();

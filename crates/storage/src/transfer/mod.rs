@@ -35,12 +35,12 @@ pub enum TransferError {
         /// What is wrong with it.
         reason: String,
     },
-    /// The sender uses a newer layout.
+    /// The sender uses a newer format.
     #[error("the state is sent in layout {found}, which is newer than the {known} of this version")]
     NewerVersion {
-        /// Layout of the sender.
+        /// Format version of the sender.
         found: u32,
-        /// The newest layout that this version can read.
+        /// The newest format that this version can read.
         known: u32,
     },
     /// `finish` was called before the last chunk, or any method after an error.

@@ -12,22 +12,23 @@ use kelson_api::etcdserverpb::Member;
 
 use super::TransferError;
 use super::wire::{
-    Chunk, ChunkContent, DICTIONARIES_MAX, Head, TRANSFER_VERSION, Totals, decode_packed, next_pair,
+    Chunk, ChunkContent, DICTIONARIES_MAX, Head, TRANSFER_VERSION, Totals, decode_compressed,
+    next_pair,
 };
 use crate::backend::copy::DatabaseCopy;
 use crate::backend::disk_space;
-use crate::backend::engine::{Backend, EngineError, PackedRow, PackedRows, Pair};
+use crate::backend::engine::{Backend, CompressedRow, CompressedRows, EngineError, Pair};
 use crate::backend::generation::{self, GenerationClaim, StateDir};
 use crate::backend::keys::{self, Tables, Tally};
 
 use crate::backend::values::Database;
 use crate::backend::{pointer, recover};
+use crate::base::compressed::Dictionary;
 use crate::base::failpoint;
-use crate::base::packed::Dictionary;
 use crate::base::row;
 use crate::base::types::{HashChain, LogId};
 use crate::mvcc::load::RowRun;
-use crate::mvcc::upkeep::Upkeep;
+use crate::mvcc::maintenance::StoreMaintenance;
 
 /// Limits, in pairs and bytes, of what is written and flushed together. Each flush costs several syncs.
 const STEP_PAIRS: usize = 32_768;
@@ -46,7 +47,7 @@ pub(crate) struct GenerationDraft {
     copy: DatabaseCopy<OpenDatabase>,
     /// Pairs for the next write.
     waiting: Vec<Pair>,
-    waiting_packed: PackedRows,
+    waiting_compressed: CompressedRows,
     waiting_bytes: usize,
     /// Says whether the disk has lacked room for it.
     was_refused: Arc<AtomicBool>,
@@ -74,7 +75,7 @@ impl GenerationDraft {
             state_dir: state_dir.clone(),
             dir,
             waiting: Vec::new(),
-            waiting_packed: Vec::new(),
+            waiting_compressed: Vec::new(),
             waiting_bytes: 0,
             was_refused,
             is_kept: false,
@@ -88,15 +89,15 @@ impl GenerationDraft {
         self.added(bytes)
     }
 
-    fn put_packed(&mut self, key: &Bytes, row: PackedRow) -> Result<(), TransferError> {
+    fn put_compressed(&mut self, key: &Bytes, row: CompressedRow) -> Result<(), TransferError> {
         let bytes = key.len() + row.pointer.len() + row.value.bytes.len();
-        self.waiting_packed.push((key.clone(), row));
+        self.waiting_compressed.push((key.clone(), row));
         self.added(bytes)
     }
 
     fn added(&mut self, bytes: usize) -> Result<(), TransferError> {
         self.waiting_bytes += bytes;
-        let pairs = self.waiting.len() + self.waiting_packed.len();
+        let pairs = self.waiting.len() + self.waiting_compressed.len();
         if pairs >= STEP_PAIRS || self.waiting_bytes >= STEP_BYTES {
             self.flush()?;
         }
@@ -106,7 +107,7 @@ impl GenerationDraft {
     fn flush(&mut self) -> Result<(), TransferError> {
         demand_room(&self.state_dir, &self.was_refused)?;
         self.waiting_bytes = 0;
-        self.copy.put_packed(std::mem::take(&mut self.waiting_packed))?;
+        self.copy.put_compressed(std::mem::take(&mut self.waiting_compressed))?;
         Ok(self.copy.put(std::mem::take(&mut self.waiting))?)
     }
 
@@ -172,7 +173,7 @@ pub struct StateReceiver {
     number: u64,
 }
 
-impl Upkeep {
+impl StoreMaintenance {
     /// Prepares to receive a state into files beside the live ones. Only one at a time. Blocking.
     ///
     /// # Errors
@@ -271,13 +272,15 @@ impl StateReceiver {
 
     fn begin(&self, head: Head, transfer_id: u64) -> Result<ReceiveStage, TransferError> {
         if head.schema > TRANSFER_VERSION {
-            let (found, known) = (head.schema, TRANSFER_VERSION);
+            let found = head.schema;
+            let known = TRANSFER_VERSION;
             return Err(TransferError::NewerVersion { found, known });
         }
         if head.revision < 1 {
             return Err(self.bad("its revision is below 1"));
         }
-        let (totals, tally) = (Totals::new(&head), Tally::default());
+        let totals = Totals::new(&head);
+        let tally = Tally::default();
         Ok(ReceiveStage::Tables(TransferProgress {
             head,
             transfer_id,
@@ -318,12 +321,12 @@ impl StateReceiver {
         self.each_pair(pairs, &mut progress, |progress, key, value| {
             progress.totals.rows += 1;
             let decode = || {
-                decode_packed((key, value), &progress.dictionaries)
-                    .ok_or("it has a packed row that cannot be decoded")
+                decode_compressed(key, value, &progress.dictionaries)
+                    .ok_or("it has a compressed row that cannot be decoded")
             };
-            // The sender has checked a packed value, and so has the checksum of its chunk.
-            let packed = pointer::is_pointer(value).then(decode).transpose()?;
-            let stored = packed.as_ref().map_or(value, |row| &row.pointer);
+            // The sender has checked a compressed value, and so has the checksum of its chunk.
+            let compressed = pointer::is_pointer(value).then(decode).transpose()?;
+            let stored = compressed.as_ref().map_or(value, |row| &row.pointer);
             progress.tally.add(key, stored);
             let row =
                 keys::check_scanned(key, stored).map_err(|malformed| malformed.to_string())?;
@@ -332,7 +335,7 @@ impl StateReceiver {
             }
             let is_sound = row::parse(row.kv).is_some() && u32::try_from(row.key.sub).is_ok();
             if is_sound {
-                Ok(packed)
+                Ok(compressed)
             } else {
                 Err("it has a row that is not a key-value record".into())
             }
@@ -340,7 +343,7 @@ impl StateReceiver {
         Ok(progress)
     }
 
-    /// Checks and writes all pairs of a chunk. `check` returns the row that a pair has in packed form.
+    /// Checks and writes all pairs of a chunk. `check` returns the row that a pair has in compressed form.
     fn each_pair(
         &mut self,
         mut rest: Bytes,
@@ -349,14 +352,14 @@ impl StateReceiver {
             &mut TransferProgress,
             &Bytes,
             &Bytes,
-        ) -> Result<Option<PackedRow>, String>,
+        ) -> Result<Option<CompressedRow>, String>,
     ) -> Result<(), TransferError> {
         while let Some((key, value)) = next_pair(&mut rest).map_err(|reason| self.bad(reason))? {
             if key <= progress.last {
                 return Err(self.bad("its pairs are not in order"));
             }
             match check(progress, &key, &value).map_err(|reason| self.bad(reason))? {
-                Some(row) => self.draft.put_packed(&key, row)?,
+                Some(row) => self.draft.put_compressed(&key, row)?,
                 None => self.draft.put((key.to_vec(), value.to_vec()))?,
             }
             progress.last = key;
@@ -373,7 +376,7 @@ impl StateReceiver {
     /// `Incomplete` if the last chunk was not received, `BadChunk` if the chunks are valid but do
     /// not form a state, `Storage` if the files cannot be written or read back.
     pub fn finish(self) -> Result<ReceivedState, TransferError> {
-        self.finish_paced(|_| ())
+        self.finish_with_progress(|_| ())
     }
 
     /// As [`StateReceiver::finish`]. `read` is called with the size of the rows that were read back
@@ -382,11 +385,14 @@ impl StateReceiver {
     ///
     /// # Errors
     /// As [`StateReceiver::finish`].
-    pub fn finish_paced(mut self, read: impl FnMut(u64)) -> Result<ReceivedState, TransferError> {
+    pub fn finish_with_progress(
+        mut self,
+        read: impl FnMut(u64),
+    ) -> Result<ReceivedState, TransferError> {
         let stage = std::mem::replace(&mut self.stage, ReceiveStage::Failed);
         let ReceiveStage::Complete(progress) = stage else { return Err(TransferError::Incomplete) };
         let Head { applied, chain, revision, .. } = progress.head;
-        self.seal((applied, chain, progress.tally), revision, read)
+        self.complete(applied, chain, progress.tally, revision, read)
     }
 
     /// Adds a pair that the caller has checked, instead of a chunk.
@@ -395,9 +401,11 @@ impl StateReceiver {
     }
 
     /// Ends the pairs with a checkpoint, makes them durable and reads them back.
-    pub(crate) fn seal(
+    pub(crate) fn complete(
         mut self,
-        (applied, chain, tally): (LogId, HashChain, Tally),
+        applied: LogId,
+        chain: HashChain,
+        tally: Tally,
         revision: i64,
         mut read: impl FnMut(u64),
     ) -> Result<ReceivedState, TransferError> {

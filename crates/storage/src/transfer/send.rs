@@ -6,18 +6,18 @@ use std::collections::{HashMap, VecDeque};
 use bytes::Bytes;
 
 use super::wire::{
-    Chunk, ChunkContent, DICTIONARIES_MAX, Head, PLAIN_VERSION, Packer, TRANSFER_VERSION, Totals,
-    encode_packed,
+    Chunk, ChunkBuilder, ChunkContent, DICTIONARIES_MAX, Head, PLAIN_VERSION, TRANSFER_VERSION,
+    Totals, encode_compressed,
 };
-use crate::backend::engine::{PackedRow, Pair};
+use crate::backend::engine::{CompressedRow, Pair};
 use crate::backend::keys;
 use crate::backend::pointer::Pointer;
-use crate::base::packed::DictionaryId;
+use crate::base::compressed::DictionaryId;
 use crate::base::types::{Fatal, LogId, RevisionKey};
 use crate::mvcc::reader::Reader;
 use crate::mvcc::view::{StateView, ViewRows, next_revision_key};
 
-/// A chunk ends after rows of this size, however well they pack, so that the receiver waits only
+/// A chunk ends after rows of this size, however well they compress, so that the receiver waits only
 /// briefly. Unit: bytes.
 const READ_BYTES_MAX: usize = 16 << 20;
 
@@ -116,7 +116,7 @@ impl StateSender {
         }
         let content = if self.number == 0 {
             ChunkContent::Head(self.head)
-        } else if let Some(pairs) = self.pack()? {
+        } else if let Some(pairs) = self.next_pairs()? {
             self.totals.add(&pairs);
             ChunkContent::Pairs(pairs)
         } else if let Some(dictionary) = self.new_dictionaries.pop_front() {
@@ -131,14 +131,15 @@ impl StateSender {
         Ok(Some(chunk.encode()))
     }
 
-    /// Packs as many pairs as fit into one chunk. Tables and rows are never in the same chunk.
+    /// Takes as many pairs as fit into one chunk. Tables and rows are never in the same chunk.
     /// `None` at the end, and while dictionaries must be sent first.
-    fn pack(&mut self) -> Result<Option<Bytes>, Fatal> {
-        let (mut packer, mut read) = (Packer::new(), 0);
+    fn next_pairs(&mut self) -> Result<Option<Bytes>, Fatal> {
+        let mut builder = ChunkBuilder::new();
+        let mut read = 0;
         while self.new_dictionaries.is_empty() {
             while let Some(pair) = self.waiting.front() {
-                if !packer.add(pair) {
-                    return Ok(packer.take());
+                if !builder.add(pair) {
+                    return Ok(builder.take());
                 }
                 if self.is_in_tables {
                     self.totals.tables += 1;
@@ -150,40 +151,43 @@ impl StateSender {
             // No tables are left. They get a chunk of their own, before the rows.
             if self.is_in_tables {
                 self.is_in_tables = false;
-                if let Some(tables) = packer.take() {
+                if let Some(tables) = builder.take() {
                     return Ok(Some(tables));
                 }
             }
             let Some(next_row) = self.next_row.filter(|_| read < READ_BYTES_MAX) else { break };
-            let wants_packed = self.head.schema > PLAIN_VERSION;
-            let (rows, mut packed) = self.rows.next_with(next_row, wants_packed)?;
+            let wants_compressed = self.head.schema > PLAIN_VERSION;
+            let (rows, mut compressed) = self.rows.next_with(next_row, wants_compressed)?;
             self.next_row = rows.last().map(|last| next_revision_key(last.key));
             for row in &rows {
-                let packed = packed.remove(&row.key);
-                read += row.kv.len() + packed.as_ref().map_or(0, |it| it.value.len as usize);
+                let compressed = compressed.remove(&row.key);
+                read += row.kv.len() + compressed.as_ref().map_or(0, |it| it.value.len as usize);
                 let key = keys::row_key(row.key, row.tombstone);
-                let pair = match packed {
-                    Some(packed) => self.encode_packed(&key, &packed).map(|value| (key, value))?,
+                let pair = match compressed {
+                    Some(compressed) => {
+                        self.encode_compressed(&key, &compressed).map(|value| (key, value))?
+                    }
                     None => keys::encode_row(row),
                 };
                 self.waiting.push_back(pair);
             }
         }
-        Ok(packer.take())
+        Ok(builder.take())
     }
 
     /// The value of its pair. That is the whole row if it needs one dictionary too many.
-    fn encode_packed(&mut self, key: &[u8], row: &PackedRow) -> Result<Vec<u8>, Fatal> {
-        let (dictionary, count) = (&row.value.dictionary, self.dictionaries.len());
+    fn encode_compressed(&mut self, key: &[u8], row: &CompressedRow) -> Result<Vec<u8>, Fatal> {
+        let dictionary = &row.value.dictionary;
+        let count = self.dictionaries.len();
         if count < DICTIONARIES_MAX && !self.dictionaries.contains_key(&dictionary.id) {
             self.dictionaries.insert(dictionary.id, count as u32);
             self.new_dictionaries.push_back(Bytes::copy_from_slice(&dictionary.bytes));
         }
         if let Some(number) = self.dictionaries.get(&dictionary.id) {
-            return Ok(encode_packed(row, *number));
+            return Ok(encode_compressed(row, *number));
         }
-        let unpack = |out: &mut Vec<u8>| row.value.unpack(out).then_some(()).ok_or(());
-        let whole = Pointer::decode(key, &row.pointer).and_then(|it| it.restore(unpack).ok());
+        let decompress = |out: &mut Vec<u8>| row.value.decompress(out).then_some(()).ok_or(());
+        let whole = Pointer::decode(key, &row.pointer).and_then(|it| it.restore(decompress).ok());
         whole.ok_or_else(|| Fatal(format!("the row at {key:02x?} cannot be decompressed")))
     }
 }

@@ -7,22 +7,22 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 
 use crate::backend::chain::ContentHasher;
-use crate::backend::engine::{PackedRow, Pair};
+use crate::backend::engine::{CompressedRow, Pair};
 use crate::backend::keys::{decode_chain, decode_log_id, encode_chain, encode_log_id};
 use crate::backend::pointer::{self, Pointer};
-use crate::base::packed::{DICTIONARY_MAX, Dictionary, PackedValue};
+use crate::base::compressed::{CompressedValue, DICTIONARY_MAX, Dictionary};
 use crate::base::types::{HashChain, LogId};
 
 /// The newest version of the pairs in a transfer that this store sends and receives.
 pub const TRANSFER_VERSION: u32 = 4;
-/// The last version without packed values, which every member receives.
+/// The last version without compressed values, which every member receives.
 pub(super) const PLAIN_VERSION: u32 = 3;
 /// Most dictionaries in a transfer. The receiver keeps them in memory.
 pub(super) const DICTIONARIES_MAX: usize = 256;
 
 /// First bytes of each chunk.
 const MAGIC: &[u8] = b"KLST";
-/// Version of the layout in this file.
+/// Version of the format that this module defines.
 const VERSION: u8 = 1;
 /// Length of magic, version, kind, two zero bytes, transfer id and number.
 const HEADER_LEN: usize = 24;
@@ -111,9 +111,9 @@ impl Totals {
 }
 
 /// Builds the body of a chunk of pairs.
-pub(super) struct Packer(Vec<u8>);
+pub(super) struct ChunkBuilder(Vec<u8>);
 
-impl Packer {
+impl ChunkBuilder {
     pub(super) fn new() -> Self {
         Self(Vec::with_capacity(CHUNK_MAX))
     }
@@ -156,26 +156,27 @@ pub(super) fn next_pair(rest: &mut Bytes) -> Result<Option<(Bytes, Bytes)>, &'st
     Ok(Some((rest.split_to(key_len), rest.split_to(value_len))))
 }
 
-/// What the pair of a packed row has in place of the row.
-pub(super) fn encode_packed(row: &PackedRow, dictionary: u32) -> Vec<u8> {
+/// What the pair of a compressed row has in place of the row.
+pub(super) fn encode_compressed(row: &CompressedRow, dictionary: u32) -> Vec<u8> {
     let len = u32::try_from(row.value.bytes.len()).expect("it is shorter than the value");
     [&row.pointer, &*row.value.bytes, &len.to_be_bytes(), &dictionary.to_be_bytes()].concat()
 }
 
-/// Checks everything but the packed bytes after their header.
-pub(super) fn decode_packed(
-    (key, pair): (&[u8], &Bytes),
+/// Checks everything but the compressed bytes after their header.
+pub(super) fn decode_compressed(
+    key: &[u8],
+    pair: &Bytes,
     dictionaries: &[Arc<Dictionary>],
-) -> Option<PackedRow> {
+) -> Option<CompressedRow> {
     let (rest, dictionary) = pair.split_last_chunk()?;
     let dictionary = dictionaries.get(u32::from_be_bytes(*dictionary) as usize)?.clone();
     let (rest, stored_len) = rest.split_last_chunk()?;
     let stored_len = u32::from_be_bytes(*stored_len);
     let (pointer, bytes) = rest.split_at(rest.len().checked_sub(stored_len as usize)?);
-    let location = Pointer::decode(key, pointer).filter(Pointer::has_packed_value)?.location;
-    let value = PackedValue { bytes: pair.slice_ref(bytes), len: location.len, dictionary };
+    let location = Pointer::decode(key, pointer).filter(Pointer::has_compressed_value)?.location;
+    let value = CompressedValue { bytes: pair.slice_ref(bytes), len: location.len, dictionary };
     (location.stored_len == stored_len && value.has_its_len())
-        .then(|| PackedRow { pointer: pair.slice_ref(pointer), value })
+        .then(|| CompressedRow { pointer: pair.slice_ref(pointer), value })
 }
 
 impl Chunk {
@@ -275,20 +276,21 @@ pub(crate) fn fuzz(data: &[u8]) {
         assert_eq!(decoded.encode(), chunk);
         if let ChunkContent::Pairs(mut rest) = decoded.content {
             while let Ok(Some((key, value))) = next_pair(&mut rest) {
-                fuzz_packed(&key, &value);
-                // The two parts as a pointer with a correct checksum, and as the packed bytes.
-                let (pointer, len) = (pointer::with_valid_checksum(b"k", &key), value.len() as u32);
-                fuzz_packed(b"k", &[&pointer, &*value, &len.to_be_bytes(), &[0; 4]].concat());
+                fuzz_compressed(&key, &value);
+                // The two parts as a pointer with a correct checksum, and as the compressed bytes.
+                let pointer = pointer::with_valid_checksum(b"k", &key);
+                let len = value.len() as u32;
+                fuzz_compressed(b"k", &[&pointer, &*value, &len.to_be_bytes(), &[0; 4]].concat());
             }
         }
     }
 }
 
-fn fuzz_packed(key: &[u8], value: &[u8]) {
+fn fuzz_compressed(key: &[u8], value: &[u8]) {
     if let Some(row) =
-        decode_packed((key, &Bytes::copy_from_slice(value)), &[Dictionary::new(Vec::new())])
+        decode_compressed(key, &Bytes::copy_from_slice(value), &[Dictionary::new(Vec::new())])
     {
-        assert_eq!(encode_packed(&row, 0), value);
+        assert_eq!(encode_compressed(&row, 0), value);
     }
 }
 
@@ -303,9 +305,9 @@ mod tests {
         let chain = HashChain { hash: 0x0102_0304_0506_0708, since: 1 };
         let applied = LogId { term: 2, index: 3 };
         let head = Head { schema: 2, applied, chain, revision: 4 };
-        let mut packer = Packer::new();
-        assert!(packer.add(&(b"key".to_vec(), b"value".to_vec())));
-        let pairs = packer.take().expect("there is one");
+        let mut builder = ChunkBuilder::new();
+        assert!(builder.add(&(b"key".to_vec(), b"value".to_vec())));
+        let pairs = builder.take().expect("there is one");
         let trailer = Trailer { tables: 5, rows: 6, digest: 7 };
         let wanted = [
             "4b4c5354010100000000000000000009000000000000000000000002000000000000000200000000000000\
@@ -326,22 +328,22 @@ mod tests {
 
     #[test]
     fn chunks_are_limited_in_size() {
-        let mut packer = Packer::new();
+        let mut builder = ChunkBuilder::new();
         let pair = (vec![1; 100], vec![2; 60_000]);
         let mut count = 0;
-        while packer.add(&pair) {
+        while builder.add(&pair) {
             count += 1;
         }
         assert_eq!(count, 17);
-        let mut pairs = packer.take().expect("there are some");
-        assert!(pairs.len() < CHUNK_MAX && packer.take().is_none());
+        let mut pairs = builder.take().expect("there are some");
+        assert!(pairs.len() < CHUNK_MAX && builder.take().is_none());
         while let Some(found) = next_pair(&mut pairs).expect("whole") {
             assert_eq!((found.0.to_vec(), found.1.to_vec()), pair);
             count -= 1;
         }
         assert_eq!(count, 0);
-        assert!(packer.add(&(vec![1], vec![0; 2 * CHUNK_MAX])), "one pair may be larger");
-        assert!(!packer.add(&(vec![2], vec![])), "but stays alone");
+        assert!(builder.add(&(vec![1], vec![0; 2 * CHUNK_MAX])), "one pair may be larger");
+        assert!(!builder.add(&(vec![2], vec![])), "but stays alone");
     }
 
     #[test]
@@ -362,17 +364,17 @@ mod tests {
     }
 
     #[test]
-    fn a_packed_row_with_a_wrong_length_is_refused() {
-        let packed = zstd::bulk::compress(&[7; 1000], 1).expect("zstd packs it");
-        let stored_len = packed.len() as u32;
+    fn a_compressed_row_with_a_wrong_length_is_refused() {
+        let compressed = zstd::bulk::compress(&[7; 1000], 1).expect("zstd packs it");
+        let stored_len = compressed.len() as u32;
         for (len, is_accepted) in [(1000, true), (999, false), (u32::MAX, false)] {
             let mut fields = Vec::new();
             for number in [1, 0, stored_len, len, 1] {
                 prost::encoding::encode_varint(number.into(), &mut fields);
             }
             let pointer = pointer::with_valid_checksum(b"k", &[&fields[..], &[0; 4]].concat());
-            let value = [&pointer[..], &packed, &stored_len.to_be_bytes(), &[0; 4]].concat();
-            let row = decode_packed((b"k", &value.into()), &[Dictionary::new(Vec::new())]);
+            let value = [&pointer[..], &compressed, &stored_len.to_be_bytes(), &[0; 4]].concat();
+            let row = decode_compressed(b"k", &value.into(), &[Dictionary::new(Vec::new())]);
             assert_eq!(row.is_some(), is_accepted, "{len}");
         }
     }

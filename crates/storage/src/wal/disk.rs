@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use rustix::fs::{Advice, fadvise};
 
-/// Largest piece (folio) of a file in the kernel's cache. Unit: bytes.
-const CACHE_PIECE_MAX: u64 = 2 << 20;
+/// Largest folio of a file in the kernel's cache. Unit: bytes.
+const FOLIO_MAX: u64 = 2 << 20;
 
 /// The directory and file operations that the log uses.
 ///
@@ -46,8 +46,8 @@ pub trait LogFile: Send + Sync {
     /// Makes everything written so far durable (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
     /// Asks the kernel to drop the file from its cache, from about `offset` on. The log calls this before
-    /// it appends there. Long reads and writes leave pieces of up to 2 MiB in the cache, and Linux charges
-    /// a process for the whole piece each time that it changes a byte of it.
+    /// it appends there. Long reads and writes leave folios of up to 2 MiB in the cache, and Linux charges
+    /// a process for the whole folio each time that it changes a byte of it.
     fn drop_cache(&self, _offset: u64) {}
 }
 
@@ -159,10 +159,10 @@ impl LogFile for File {
     }
 
     fn drop_cache(&self, offset: u64) {
-        // Linux keeps a piece that begins before the range.
-        let start = offset - offset % CACHE_PIECE_MAX;
+        // Linux keeps a folio that begins before the range.
+        let start = offset - offset % FOLIO_MAX;
         let _is_only_a_hint = fadvise(self, start, None, Advice::DontNeed);
-        // Reading ahead would bring large pieces back. The log reads whole runs of entries anyway.
+        // Reading ahead would bring large folios back. The log reads whole runs of entries anyway.
         let _is_only_a_hint = fadvise(self, 0, None, Advice::Random);
     }
 }

@@ -70,7 +70,8 @@ pub(super) struct FileRun {
 impl Memory {
     pub(super) fn new(
         segments: VecDeque<Segment>,
-        (purged, last): (LogId, LogId),
+        purged: LogId,
+        last: LogId,
         has_vote: bool,
         tail_bytes_max: usize,
     ) -> Memory {
@@ -105,6 +106,7 @@ impl Memory {
             self.tail.push_back(TailEntry { entry: entry.clone(), operation: self.last_operation });
         }
         self.last = last;
+        self.assert_invariants();
         Ok(self.last_operation)
     }
 
@@ -121,6 +123,7 @@ impl Memory {
             }
         }
         self.truncations.push_back((self.last_operation, index));
+        self.assert_invariants();
         Ok((self.last_operation, self.last))
     }
 
@@ -136,6 +139,7 @@ impl Memory {
         if upto.index >= self.last.index {
             self.last = upto;
         }
+        self.assert_invariants();
     }
 
     /// Applies the position changes of the operations that are now in the files, up to and
@@ -158,6 +162,23 @@ impl Memory {
             self.truncations.pop_front();
         }
         self.evict();
+        self.assert_invariants();
+    }
+
+    /// Checks only the ends of the tail, so that it takes constant time.
+    fn assert_invariants(&self) {
+        assert!(self.purged.index <= self.last.index, "the log ends at or after its purge mark");
+        assert!(
+            self.last_written_operation <= self.last_operation,
+            "only what was asked for is written"
+        );
+        let (Some(front), Some(back)) = (self.tail.front(), self.tail.back()) else {
+            return assert_eq!(self.tail_bytes, 0, "an empty tail has no bytes");
+        };
+        let first = front.entry.id.index;
+        assert!(first > self.purged.index, "the tail has no purged entry");
+        assert_eq!(back.entry.id, self.last, "the tail ends with the log");
+        assert_eq!(self.last.index - first + 1, self.tail.len() as u64, "the tail has no gap");
     }
 
     /// The highest index that may be published as durable when the files end at `last`.

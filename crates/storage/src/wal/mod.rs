@@ -7,6 +7,7 @@
 //! that may have been acknowledged.
 //!
 //! Modules:
+//! - `options` has the settings and the lengths of segments, and `error` the refusals.
 //! - `memory` holds the newest entries and the file positions of all others.
 //! - `writer` owns the active segment, and `spare` prepares the next one.
 //! - `copy` syncs a second log beside this one.
@@ -25,8 +26,10 @@ mod copy;
 mod disk;
 mod dump;
 mod durable;
+mod error;
 mod fuzz;
 mod memory;
+mod options;
 mod read;
 mod record;
 mod recovery;
@@ -37,8 +40,6 @@ mod stats;
 mod verify;
 mod writer;
 
-use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
@@ -50,7 +51,9 @@ pub use copy::LogCopy;
 pub use disk::{Disk, LogFile, RealDisk};
 pub use dump::{DumpedRecord, dump};
 pub use durable::{DurableIndex, DurableIndexPublisher};
+pub use error::LogError;
 pub use fuzz::fuzz_segment;
+pub use options::LogOptions;
 pub use sim::{Crash, DiskCall, Faults, SimDisk};
 pub use stats::LogStats;
 pub use verify::{LogSummary, verify};
@@ -59,96 +62,9 @@ use crate::base::times::DurationHistogram;
 use crate::base::types::LogId;
 use copy::CopySyncer;
 use memory::Memory;
-use record::{RECORD_HEADER, record_bytes};
 use spare::Spares;
 use stats::LogCounters;
-use writer::{HEAD_BYTES, LogWriter, Operation, VOTE_BYTES_MAX};
-
-/// Largest segment that can be configured or opened. File positions are stored in 32 bits.
-const SEGMENT_BYTES_MAX: u64 = 1 << 30;
-/// Smallest segment: it holds the first block, the reserve and a few records.
-const SEGMENT_BYTES_MIN: u64 = 16 << 10;
-/// The first segment is short, because the member waits while it is filled with zeros.
-const FIRST_SEGMENT_BYTES: u64 = 4 << 20;
-/// On a small volume, the length of a segment is the size of the volume divided by this. Two or
-/// three segments exist most of the time. On larger volumes, segments have the configured length.
-const VOLUME_PART: u64 = 32;
-/// Lower limit for segments that [`VOLUME_PART`] shortens. Unit: bytes.
-const SMALL_SEGMENT_BYTES: u64 = 4 << 20;
-/// Upper limit of the space at the end of a segment that entries leave free for votes. Unit: bytes.
-const RESERVE_BYTES_MAX: u64 = 64 << 10;
-
-/// Settings for opening a log.
-#[derive(Clone, Debug)]
-pub struct LogOptions {
-    /// Directory of the segments, `<data>/member/wal`. It is created if it is missing.
-    pub dir: PathBuf,
-    /// Length of a segment, a multiple of 4096 from 16 KiB to 1 GiB. Unit: bytes.
-    pub segment_bytes: u64,
-    /// Length that a segment may have if one entry needs it, up to 1 GiB. Below `segment_bytes`, it
-    /// has no effect. Unit: bytes.
-    pub longest_segment_bytes: u64,
-    /// Size of the file system. On a small one, segments are shorter unless an entry needs more.
-    /// Unit: bytes.
-    pub volume_bytes: u64,
-    /// Payload bytes of the newest entries that are kept in memory. Unit: bytes.
-    pub tail_bytes: usize,
-    /// If false, the log never calls fdatasync, and a power cut loses acknowledged entries.
-    pub fsync: bool,
-    /// Identity of the member that owns the log. A log with another identity is refused.
-    pub identity: [u8; 16],
-}
-
-impl LogOptions {
-    /// Production settings: 64 MiB segments, 8 MiB of entries in memory, fdatasync on.
-    pub fn new(dir: impl Into<PathBuf>, identity: [u8; 16]) -> LogOptions {
-        LogOptions {
-            dir: dir.into(),
-            segment_bytes: 64 << 20,
-            longest_segment_bytes: 0,
-            volume_bytes: u64::MAX,
-            tail_bytes: 8 << 20,
-            fsync: true,
-            identity,
-        }
-    }
-
-    /// Largest payload of one entry. Unit: bytes.
-    pub fn payload_bytes_max(&self) -> usize {
-        let reserved = self.reserve_bytes() + (HEAD_BYTES + RECORD_HEADER) as u64;
-        let longest = self.segment_bytes.max(self.longest_segment_bytes.min(SEGMENT_BYTES_MAX));
-        (longest - reserved) as usize - record_bytes(0)
-    }
-
-    fn reserve_bytes(&self) -> u64 {
-        (self.segment_bytes / 8).min(RESERVE_BYTES_MAX)
-    }
-
-    /// Length of a segment that no large entry forces to be longer.
-    fn usual_segment_bytes(&self) -> u64 {
-        let part = (self.volume_bytes / VOLUME_PART).max(SMALL_SEGMENT_BYTES);
-        self.segment_bytes.min(part / 4096 * 4096)
-    }
-
-    /// Length of a segment that begins with a record of this payload length.
-    fn segment_bytes_for(&self, payload: usize) -> u64 {
-        let reserved = self.reserve_bytes() + (HEAD_BYTES + RECORD_HEADER) as u64;
-        let needed = (record_bytes(payload) as u64 + reserved).next_multiple_of(4096);
-        needed.max(self.usual_segment_bytes())
-    }
-
-    fn first_segment_bytes(&self) -> u64 {
-        self.segment_bytes.min(FIRST_SEGMENT_BYTES)
-    }
-
-    fn validate(&self) -> Result<(), LogError> {
-        let range = SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX;
-        if !range.contains(&self.segment_bytes) || !self.segment_bytes.is_multiple_of(4096) {
-            return Err(LogError::SegmentBytes { bytes: self.segment_bytes });
-        }
-        Ok(())
-    }
-}
+use writer::{LogWriter, Operation, VOTE_BYTES_MAX};
 
 /// One Raft entry as the log stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -173,129 +89,6 @@ pub struct OpenedLog {
     pub last: LogId,
     /// ID of an entry that is known to be committed. The real commit index may be much higher.
     pub committed_hint: Option<LogId>,
-}
-
-/// Why the log refused an operation.
-#[derive(Debug, thiserror::Error)]
-pub enum LogError {
-    /// A file operation failed.
-    #[error(
-        "cannot {action} {}: {source}; no entry was deleted: repair this and start the member again; \
-         replace the member only if the disk itself is broken", path.display()
-    )]
-    Io {
-        /// The operation that failed.
-        action: &'static str,
-        /// The file or directory.
-        path: PathBuf,
-        /// The error from the operating system.
-        source: io::Error,
-    },
-    /// Bytes that were durable have changed.
-    #[error(
-        "log segment {} is damaged at byte {offset}: {reason}; acknowledged entries may be lost, \
-         so this member must not go on: {REPLACE}", file.display()
-    )]
-    Corrupt {
-        /// The damaged file.
-        file: PathBuf,
-        /// Position of the damage. Unit: bytes from the start of the file.
-        offset: u64,
-        /// The check that failed.
-        reason: &'static str,
-    },
-    /// A segment is missing, and its entries are needed.
-    #[error(
-        "log segment {} is missing (damage at its byte 0); acknowledged entries may be lost, so \
-         this member must not go on: {REPLACE}", file.display()
-    )]
-    Missing {
-        /// The file that should exist.
-        file: PathBuf,
-    },
-    /// The log has entries but no vote, so the member could vote twice in one term.
-    #[error(
-        "log without a vote in {} (no vote record from byte 0 of its segments): this member could \
-         vote twice in one term, so it must not go on: {REPLACE}", dir.display()
-    )]
-    NoVote {
-        /// The log's directory.
-        dir: PathBuf,
-    },
-    /// The file is not a log segment of Kelson.
-    #[error("{} is not a log segment of this program; it was left untouched", file.display())]
-    Foreign {
-        /// The file.
-        file: PathBuf,
-    },
-    /// A newer version of Kelson wrote the segment.
-    #[error(
-        "log segment {} has format version {version}, newer than this program knows; it was left \
-         untouched: start the newer program", file.display()
-    )]
-    NewerVersion {
-        /// The file.
-        file: PathBuf,
-        /// Its format version.
-        version: u32,
-    },
-    /// The segment belongs to another member.
-    #[error("log segment {} belongs to another member; it was left untouched", file.display())]
-    OtherMember {
-        /// The file.
-        file: PathBuf,
-    },
-    /// The configured segment length is not possible.
-    #[error("a log segment of {bytes} bytes is not possible: 16 KiB to 1 GiB, multiple of 4096")]
-    SegmentBytes {
-        /// The configured length.
-        bytes: u64,
-    },
-    /// The entries were purged, or a truncation would go below the purge mark.
-    #[error("log index {index} lies below the purge mark {}", purged.index)]
-    Purged {
-        /// The requested index.
-        index: u64,
-        /// The purge mark.
-        purged: LogId,
-    },
-    /// The entry does not continue the log.
-    #[error("log entry {entry:?} does not continue the log, which ends with {last:?}")]
-    OutOfOrder {
-        /// The end of the log before the entry.
-        last: LogId,
-        /// The first entry that does not fit.
-        entry: LogId,
-    },
-    /// The payload or vote is too large for a segment.
-    #[error("a log record of {bytes} bytes is over the limit of {bytes_max}")]
-    TooLarge {
-        /// Its length.
-        bytes: usize,
-        /// The limit.
-        bytes_max: usize,
-    },
-    /// An entry was appended before any vote was saved.
-    #[error("no vote was saved before the first entry of the log")]
-    VoteFirst,
-    /// The log was shut down.
-    #[error("the log is closed")]
-    Closed,
-}
-
-/// Advice to the operator of a member with a damaged log.
-const REPLACE: &str = "replace this member (remove the member from the cluster, delete its data \
-     directory, add it again as a new member), or restore the cluster from a backup; if this is a copy of \
-     the directory of a running member, it is no backup: `etcdctl snapshot save` makes one";
-
-impl LogError {
-    fn io(action: &'static str, path: &Path, source: io::Error) -> LogError {
-        LogError::Io { action, path: path.to_owned(), source }
-    }
-
-    fn corrupt(file: &Path, offset: usize, reason: &'static str) -> LogError {
-        LogError::Corrupt { file: file.to_owned(), offset: offset as u64, reason }
-    }
 }
 
 /// Callback of one operation. The writer thread calls it once; if the operation is refused, the
@@ -353,7 +146,7 @@ impl Log {
         let last = recovered.last;
         let has_vote = recovered.vote.is_some();
         let mut memory =
-            Memory::new(recovered.segments, (purged, last), has_vote, options.tail_bytes);
+            Memory::new(recovered.segments, purged, last, has_vote, options.tail_bytes);
         // A crash may have happened after a purge and before its segments were removed.
         spares.retire(memory.retire(purged.index));
         let (durable, publisher) = DurableIndex::manual(last.index);
@@ -370,7 +163,7 @@ impl Log {
         let (sender, receiver) = channel();
         let vote = recovered.vote.clone();
         let writer =
-            LogWriter::new(Arc::clone(&shared), receiver, recovered.active, vote, (purged, last));
+            LogWriter::new(Arc::clone(&shared), receiver, recovered.active, vote, purged, last);
         let spares_owner = Arc::clone(&shared);
         let threads = vec![
             spawn("log-writer", &shared, move || writer.run())?,

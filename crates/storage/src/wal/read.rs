@@ -9,6 +9,7 @@ use super::disk::read_all;
 use super::memory::{EntrySource, FileRun};
 use super::record::{RecordType, decode, record_bytes};
 use super::{Entry, Log, LogError};
+use crate::base::blocking::blocking;
 use crate::base::types::LogId;
 
 impl Log {
@@ -65,7 +66,9 @@ impl Log {
         drop(memory);
         match source {
             EntrySource::Tail(entries) => Ok(entries),
-            EntrySource::File(run) => read_run(&run).map_err(|error| self.purged_or(from, error)),
+            EntrySource::File(run) => {
+                blocking(|| read_run(&run)).map_err(|error| self.purged_or(from, error))
+            }
         }
     }
 

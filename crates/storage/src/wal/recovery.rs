@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::options::SEGMENT_BYTES_MAX;
 use crate::base::foreign::is_foreign;
 use crate::base::types::LogId;
 
@@ -23,9 +24,9 @@ use super::segment::{
     parse_segment_name, segment_path, spare_name,
 };
 use super::writer::{ActiveSegment, create_first};
-use super::{LogError, LogOptions, SEGMENT_BYTES_MAX};
+use super::{LogError, LogOptions};
 
-/// Size of the pieces in which the end of a segment is zeroed. Pieces that are already zero are
+/// Size of the chunks in which the end of a segment is zeroed. Chunks that are already zero are
 /// skipped.
 const WIPE_STEP_BYTES: usize = 64 << 10;
 
@@ -69,7 +70,7 @@ pub(super) fn recover(disk: &dyn Disk, options: &LogOptions) -> Result<Recovered
     (sequences[0]..newest_sequence).try_for_each(|sequence| read(sequence).map(drop))?;
     let (loaded, end) = read(newest_sequence)?;
     replay.check(dir, sequences[0])?;
-    make_durable(disk, options, (&loaded, &end), &replay.segments)?;
+    make_durable(disk, options, &loaded, &end, &replay.segments)?;
     if names.iter().any(|name| name == UNFINISHED_NAME) {
         let path = dir.join(UNFINISHED_NAME);
         disk.remove(&path).map_err(|error| LogError::io("remove", &path, error))?;
@@ -215,7 +216,8 @@ fn find_record(bytes: &[u8], position: usize, seed: ChecksumSeed) -> Option<(usi
 fn make_durable(
     disk: &dyn Disk,
     options: &LogOptions,
-    (loaded, end): (&LoadedSegment, &SegmentEnd),
+    loaded: &LoadedSegment,
+    end: &SegmentEnd,
     segments: &VecDeque<Segment>,
 ) -> Result<(), LogError> {
     let failed = |error| LogError::io("make durable", &loaded.path, error);
@@ -242,10 +244,10 @@ fn wipe(loaded: &LoadedSegment, position: usize) -> Result<bool, LogError> {
     let zeros = vec![0; WIPE_STEP_BYTES];
     let failed = |error| LogError::io("cut the torn tail of", &loaded.path, error);
     let mut wiped = false;
-    for (step, piece) in loaded.bytes[position..].chunks(WIPE_STEP_BYTES).enumerate() {
-        if piece.iter().any(|&byte| byte != 0) {
+    for (step, chunk) in loaded.bytes[position..].chunks(WIPE_STEP_BYTES).enumerate() {
+        if chunk.iter().any(|&byte| byte != 0) {
             let offset = (position + step * WIPE_STEP_BYTES) as u64;
-            write_all(loaded.file.as_ref(), &zeros[..piece.len()], offset).map_err(failed)?;
+            write_all(loaded.file.as_ref(), &zeros[..chunk.len()], offset).map_err(failed)?;
             wiped = true;
         }
     }

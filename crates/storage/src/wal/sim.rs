@@ -1,7 +1,7 @@
 //! An in-memory disk for tests and simulations. It records every call, fails on demand, and can
 //! lose power.
 //!
-//! After a power cut, synced data survives. Unsynced data survives in pieces: each page of a write
+//! After a power cut, synced data survives. Unsynced data survives in chunks: each page of a write
 //! is kept, lost, or cut off within the page. Of the unsynced creations, renames and removals of
 //! files, the first few survive in order, each of them completely. Pages have 4096 bytes.
 
@@ -125,7 +125,8 @@ impl SimDisk {
     /// Copies the current files to a new disk without faults or recorded calls.
     pub fn copy(&self) -> SimDisk {
         let state = self.0.lock();
-        let (files, names) = (state.files.clone(), state.names.clone());
+        let files = state.files.clone();
+        let names = state.names.clone();
         SimDisk(Arc::new(Mutex::new(SimState { files, names, ..SimState::default() })))
     }
 
@@ -209,9 +210,9 @@ impl CrashImage {
     fn power_cut(mut self, crash: Crash) -> SimDisk {
         for (file, pending) in self.durable.iter_mut().zip(&self.pending) {
             for (offset, bytes) in pending {
-                for (at, piece) in pieces(*offset, bytes) {
-                    let kept = self.survival.piece(piece.len());
-                    overwrite(file, at, &piece[..kept]);
+                for (at, chunk) in chunks(*offset, bytes) {
+                    let kept = self.survival.chunk(chunk.len());
+                    overwrite(file, at, &chunk[..kept]);
                 }
             }
         }
@@ -252,30 +253,31 @@ fn apply_name(names: &mut BTreeMap<PathBuf, usize>, call: &DiskCall) {
 }
 
 /// Splits a write at page boundaries.
-fn pieces(offset: u64, mut bytes: &[u8]) -> Vec<(u64, &[u8])> {
+fn chunks(offset: u64, mut bytes: &[u8]) -> Vec<(u64, &[u8])> {
     let mut at = offset;
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     while !bytes.is_empty() {
         let step = ((PAGE - at % PAGE) as usize).min(bytes.len());
-        pieces.push((at, &bytes[..step]));
+        chunks.push((at, &bytes[..step]));
         bytes = &bytes[step..];
         at += step as u64;
     }
-    pieces
+    chunks
 }
 
 fn overwrite(file: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
     if bytes.is_empty() {
         return;
     }
-    let (start, end) = (offset as usize, offset as usize + bytes.len());
+    let start = offset as usize;
+    let end = offset as usize + bytes.len();
     if file.len() < end {
         file.resize(end, 0);
     }
     file[start..end].copy_from_slice(bytes);
 }
 
-/// Decides which unsynced pieces survive. `Random` holds the state of a random number generator
+/// Decides which unsynced chunks survive. `Random` holds the state of a random number generator
 /// (xorshift). The generator does not come from a library, because the seeds of recorded
 /// simulations must give the same crashes in every version.
 #[derive(Default)]
@@ -295,8 +297,8 @@ impl Survival {
         }
     }
 
-    /// How many bytes of a piece survive: none, all, or (one time in eight) a part.
-    fn piece(&mut self, bytes: usize) -> usize {
+    /// How many bytes of a chunk survive: none, all, or (one time in eight) a part.
+    fn chunk(&mut self, bytes: usize) -> usize {
         match self {
             Survival::Never => 0,
             Survival::Always => bytes,

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use super::options::HEAD_BYTES;
 use crate::base::failpoint;
 use crate::base::types::LogId;
 
@@ -33,9 +34,6 @@ const BATCH_BYTES_MAX: usize = 16 << 20;
 
 /// A page of the kernel's cache.
 const PAGE_BYTES: u64 = 4096;
-
-/// The first write to a segment is padded to a whole block of this length.
-pub(super) const HEAD_BYTES: usize = 4096;
 
 /// Largest vote. The header, the vote and the purge mark must fit into the first block of a
 /// segment.
@@ -91,7 +89,8 @@ impl LogWriter {
         receiver: Receiver<Operation>,
         active: ActiveSegment,
         vote: Option<Bytes>,
-        (purged, last): (LogId, LogId),
+        purged: LogId,
+        last: LogId,
     ) -> LogWriter {
         LogWriter {
             shared,

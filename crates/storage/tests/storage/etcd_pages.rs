@@ -25,9 +25,9 @@ fn page(number: u64, kind: u16, count: usize, more: u32, content: &[u8]) -> Vec<
 fn leaf(number: u64, pairs: &[(&[u8], &[u8])], flags: u32, more: u32, stretch: usize) -> Vec<u8> {
     let mut content = Vec::new();
     let mut data = Vec::new();
-    for (place, (key, value)) in pairs.iter().enumerate() {
-        let position = (pairs.len() - place) * 16 + data.len();
-        let len = value.len() + if place == 0 { stretch } else { 0 };
+    for (index, (key, value)) in pairs.iter().enumerate() {
+        let position = (pairs.len() - index) * 16 + data.len();
+        let len = value.len() + if index == 0 { stretch } else { 0 };
         for field in [flags as usize, position, key.len(), len] {
             content.extend(u32::try_from(field).expect("small").to_le_bytes());
         }
@@ -80,7 +80,8 @@ fn read(pages: &[Vec<u8>]) -> Result<u64, String> {
 /// A root page with the bucket `meta`, which identifies a database of etcd, and a bucket `other`
 /// with the given root.
 fn with_bucket(root: u64) -> Vec<u8> {
-    let (meta, other) = (bucket(3), bucket(root));
+    let meta = bucket(3);
+    let other = bucket(root);
     leaf(2, &[(b"meta", &meta), (b"other", &other)], 1, 0, 0)
 }
 
@@ -105,7 +106,8 @@ fn a_pair_within_the_list_of_pairs_is_refused() {
 #[test]
 fn pages_within_other_pages_are_refused() {
     type Pairs = [(&'static [u8], &'static [u8]); 1];
-    let (low, high): (Pairs, Pairs) = ([(b"a", b"1")], [(b"b", b"2")]);
+    let low: Pairs = [(b"a", b"1")];
+    let high: Pairs = [(b"b", b"2")];
     let pages = |more| {
         [
             with_bucket(4),

@@ -27,7 +27,8 @@ fn database() -> Vec<u8> {
     let grant = AuthRoleGrantPermissionRequest { name: "plain".into(), perm };
     state.ok(Op::RoleGrantPermission(grant));
     for (user, role) in [("root", "root"), ("ann", "plain")] {
-        let (user, role) = (user.into(), role.into());
+        let user = user.into();
+        let role = role.into();
         state.ok(Op::UserGrantRole(AuthUserGrantRoleRequest { user, role }));
     }
     state.ok(Op::AuthEnable(AuthEnableRequest {}));
@@ -70,9 +71,9 @@ fn replaced(bytes: &[u8], from: &[u8], to: &[u8]) -> Vec<u8> {
     assert_eq!(from.len(), to.len());
     let found: Vec<usize> =
         (0..bytes.len() - from.len()).filter(|at| bytes[*at..].starts_with(from)).collect();
-    let [place] = found[..] else { panic!("{} places", found.len()) };
+    let [position] = found[..] else { panic!("{} places", found.len()) };
     let mut bytes = bytes.to_vec();
-    bytes[place..place + to.len()].copy_from_slice(to);
+    bytes[position..position + to.len()].copy_from_slice(to);
     bytes
 }
 

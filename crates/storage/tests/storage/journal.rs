@@ -26,8 +26,8 @@ fn changes_of_one_entry_lie_between_its_revisions() {
     state.ok(revoke(8));
     let end = state.reader.position();
     let changes = state.reader.table_changes(start, end).expect("it has all");
-    let places: Vec<_> = changes.iter().map(|change| (change.revision, change.entry)).collect();
-    assert_eq!(places, [(1, 1), (2, 1), (3, 0), (3, 2)]);
+    let positions: Vec<_> = changes.iter().map(|change| (change.revision, change.entry)).collect();
+    assert_eq!(positions, [(1, 1), (2, 1), (3, 0), (3, 2)]);
     let digest = |at| state.reader.tables_digest(at).expect("it has all");
     assert_eq!(digest(start), digest(end), "no lease is left");
     assert_ne!(digest(start), digest(Position::at(3)));
@@ -46,7 +46,8 @@ fn a_full_journal_forgets_its_oldest_changes() {
     for entry in 0..100 {
         state.entry((1..=100).map(|id| grant(entry * 100 + id)).collect());
     }
-    let (start, end) = (state.reader.journal_start(), state.reader.position());
+    let start = state.reader.journal_start();
+    let end = state.reader.position();
     assert_eq!(state.reader.table_changes(first, end), None);
     let changes = state.reader.table_changes(start, end).expect("the rest");
     assert_eq!(changes.len() as u64, (end.entry - start.entry) * 100);

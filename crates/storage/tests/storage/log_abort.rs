@@ -27,14 +27,14 @@ fn a_failed_fdatasync_ends_the_process() {
     if std::env::var_os(CHILD).is_some() {
         fail_a_sync();
     }
-    let program = std::env::current_exe().expect("the test knows its own path");
-    let output = Command::new(program)
+    let binary = std::env::current_exe().expect("the test knows its own path");
+    let output = Command::new(binary)
         .args(["--exact", "log_abort::a_failed_fdatasync_ends_the_process", "--nocapture"])
         .env(CHILD, "1")
         .output()
         .expect("the child runs");
-    let (out, err) =
-        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.signal(), Some(SIGABRT), "{out}{err}");
     assert!(out.contains("acknowledged before"), "{out}");
     assert!(!out.contains("acknowledged after"), "{out}");

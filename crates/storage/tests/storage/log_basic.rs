@@ -86,7 +86,9 @@ fn callbacks_come_in_order_and_after_the_sync() {
     }
     assert!(log.durable().wait_for(500));
     log.shutdown();
-    let (mut notes, mut unsynced, mut syncs) = (Vec::new(), 0, 0);
+    let mut notes = Vec::new();
+    let mut unsynced = 0;
+    let mut syncs = 0;
     let calls = disk.calls();
     // Writes of zeros are ignored, because they only fill spare segments.
     for call in &calls {

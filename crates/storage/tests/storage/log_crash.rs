@@ -81,7 +81,8 @@ fn script(seed: u64, steps: usize) -> Vec<Step> {
             }
             5 if random.u8(..6) == 0 => Step::Purge(id(term, last.index + random.u64(1..10))),
             _ => {
-                let (count, bytes) = (random.u64(1..7), random.usize(20..920));
+                let count = random.u64(1..7);
+                let bytes = random.usize(20..920);
                 let range = last.index + 1..=last.index + count;
                 Step::Append(entries(term.max(last.term), range, bytes))
             }
@@ -99,7 +100,8 @@ fn run(script: &[Step]) -> Vec<DiskCall> {
     let opened = open(&disk).expect("a new log");
     let acknowledged = Arc::new(AtomicU64::new(0));
     for (number, step) in (1u64..).zip(script) {
-        let (disk, counter) = (disk.clone(), Arc::clone(&acknowledged));
+        let disk = disk.clone();
+        let counter = Arc::clone(&acknowledged);
         let done: DoneCallback = Box::new(move |result| {
             result.expect("every step is right");
             disk.note(number);
@@ -224,7 +226,8 @@ fn what_a_start_finds_survives_a_power_cut() {
 /// A callback that holds the writer. The test learns when the writer has reached it, and lets it go
 /// by dropping the sender.
 fn hold() -> (DoneCallback, mpsc::Receiver<()>, mpsc::Sender<()>) {
-    let ((arrive, arrived), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
+    let (arrive, arrived) = mpsc::channel();
+    let (release, released) = mpsc::channel::<()>();
     let done: DoneCallback = Box::new(move |result| {
         result.expect("the step is right");
         arrive.send(()).expect("the test waits");
@@ -285,11 +288,6 @@ fn a_script_over_many_segments_survives_a_power_cut_anywhere() {
 }
 
 #[test]
-fn another_script_survives_a_power_cut_anywhere() {
-    check_every_cut(3, 90);
-}
-
-#[test]
 fn scripts_match_the_model() {
     for seed in 10..40 {
         let script = script(seed, 150);
@@ -298,5 +296,14 @@ fn scripts_match_the_model() {
         script.iter().for_each(|step| model.apply(step));
         let opened = open(&disk).expect("it reopens");
         assert_eq!(Model::read(&opened), model, "seed {seed}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn another_script_survives_a_power_cut_anywhere() {
+        check_every_cut(3, 90);
     }
 }

@@ -28,7 +28,8 @@ fn torn(last: std::ops::RangeInclusive<u64>, bytes: usize) -> Torn {
     let before = copy(&disk);
     append(&log, entries(1, last, bytes));
     let after = copy(&disk);
-    let (old, new) = (first_bytes(&before), first_bytes(&after));
+    let old = first_bytes(&before);
+    let new = first_bytes(&after);
     let differs = |at: &usize| old[*at] != new[*at];
     let start = (0..old.len()).find(differs).expect("the append changed something");
     let end = (0..old.len()).rfind(differs).expect("the append changed something");
@@ -63,27 +64,10 @@ fn recovers(disk: &SimDisk, case: &str) -> u64 {
 }
 
 #[test]
-fn a_write_torn_at_any_byte_is_cut_off_after_the_durable_entries() {
-    let torn = torn(13..=15, 300);
-    let (old, new) = (first_bytes(&torn.before), first_bytes(&torn.after));
-    let mut lasts = BTreeSet::new();
-    for cut in torn.range.clone() {
-        let mut bytes = old.clone();
-        bytes[..cut].copy_from_slice(&new[..cut]);
-        let disk = with(&torn.before, &segment(1), bytes);
-        let last = recovers(&disk, &format!("cut at {cut}"));
-        // The last bytes are padding. The record is complete without them.
-        assert!(last < 15 || cut + 8 > torn.range.end, "cut at {cut}");
-        lasts.insert(last);
-    }
-    assert!(lasts.is_superset(&BTreeSet::from([12, 13, 14])), "each record is cut somewhere");
-    assert_eq!(recovers(&copy(&torn.after), "not cut"), 15);
-}
-
-#[test]
 fn a_torn_write_with_only_its_later_bytes_is_cut_off() {
     let torn = torn(13..=15, 300);
-    let (old, new) = (first_bytes(&torn.before), first_bytes(&torn.after));
+    let old = first_bytes(&torn.before);
+    let new = first_bytes(&torn.after);
     for cut in torn.range.clone().skip(1).step_by(5) {
         let mut bytes = old.clone();
         bytes[cut..].copy_from_slice(&new[cut..]);
@@ -304,4 +288,27 @@ fn many_clean_restarts_leave_the_log_alone() {
         drop(opened);
     }
     assert_eq!(before, segments(&disk).pop().and_then(|path| disk.bytes(&path)));
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_write_torn_at_any_byte_is_cut_off_after_the_durable_entries() {
+        let torn = torn(13..=15, 300);
+        let old = first_bytes(&torn.before);
+        let new = first_bytes(&torn.after);
+        let mut lasts = BTreeSet::new();
+        for cut in torn.range.clone() {
+            let mut bytes = old.clone();
+            bytes[..cut].copy_from_slice(&new[..cut]);
+            let disk = with(&torn.before, &segment(1), bytes);
+            let last = recovers(&disk, &format!("cut at {cut}"));
+            // The last bytes are padding. The record is complete without them.
+            assert!(last < 15 || cut + 8 > torn.range.end, "cut at {cut}");
+            lasts.insert(last);
+        }
+        assert!(lasts.is_superset(&BTreeSet::from([12, 13, 14])), "each record is cut somewhere");
+        assert_eq!(recovers(&copy(&torn.after), "not cut"), 15);
+    }
 }

@@ -2,10 +2,7 @@
 
 mod etcd_pages;
 mod etcd_users;
-mod failing_calls;
-mod fuzz_short;
 mod hashed_snapshot;
-mod import_cut;
 mod journal;
 mod log_abort;
 mod log_basic;
@@ -15,19 +12,28 @@ mod log_format;
 mod log_recovery;
 mod log_support;
 mod marks;
-mod recovery_damage;
-mod snapshot_etcd;
 mod state_auth;
 mod state_changes;
 mod state_checksums;
-mod state_concurrent;
 mod state_listing;
 mod state_memory;
-mod state_model;
 mod state_quirks;
 mod state_reopening;
 mod state_samples;
 mod state_transfer;
 mod state_usage;
-mod state_values;
 mod support;
+
+mod slow {
+    mod recovery_damage;
+    mod snapshot_etcd;
+}
+
+mod nightly {
+    mod failing_calls;
+    mod fuzz_short;
+    mod import_cut;
+    mod state_concurrent;
+    mod state_model;
+    pub(crate) mod state_values;
+}

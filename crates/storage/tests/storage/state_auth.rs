@@ -8,7 +8,7 @@ use kelson_api::command::{AuthInfo, Login};
 use kelson_api::etcdserverpb::compare::TargetUnion;
 use kelson_api::etcdserverpb::request_op::Request;
 use kelson_api::etcdserverpb::*;
-use kelson_storage::{Reply, Upkeep};
+use kelson_storage::{Reply, StoreMaintenance};
 
 use crate::support::{Fixture, bytes, put_op};
 
@@ -162,7 +162,7 @@ fn a_permission_replaces_one_for_the_same_range() {
 }
 
 #[test]
-fn a_command_is_judged_by_the_rights_of_its_place_in_the_log() {
+fn a_command_is_checked_against_the_rights_at_its_position_in_the_log() {
     let mut state = with_users();
     let nobody = AuthInfo::default();
     let refused = |state: &mut Fixture, auth_info: &AuthInfo| {
@@ -313,18 +313,18 @@ fn tokens_end_when_their_user_or_password_changes() {
     let token = login(&mut state, "ann");
     assert_eq!(token, format!("abc.{}", state.reader.applied().index));
     let root = login(&mut state, "root");
-    assert_eq!(Upkeep::of(&state.reader).use_token(&token, 1).as_deref(), Some("ann"));
+    assert_eq!(StoreMaintenance::of(&state.reader).use_token(&token, 1).as_deref(), Some("ann"));
     let password = AuthUserChangePasswordRequest {
         name: "ann".into(),
         hashed_password: HASH.into(),
         ..Default::default()
     };
     state.ok(Op::UserChangePassword(password));
-    assert_eq!(Upkeep::of(&state.reader).use_token(&token, 1), None);
+    assert_eq!(StoreMaintenance::of(&state.reader).use_token(&token, 1), None);
     let token = login(&mut state, "ann");
     state.ok(Op::UserDelete(AuthUserDeleteRequest { name: "ann".into() }));
-    assert_eq!(Upkeep::of(&state.reader).use_token(&token, 1), None);
-    assert_eq!(Upkeep::of(&state.reader).use_token(&root, 1).as_deref(), Some("root"));
+    assert_eq!(StoreMaintenance::of(&state.reader).use_token(&token, 1), None);
+    assert_eq!(StoreMaintenance::of(&state.reader).use_token(&root, 1).as_deref(), Some("root"));
     let gone = Op::Login(Login { user: "ann".into(), token: "abc".into() });
     assert_eq!(state.refused(gone), AuthFailed);
     let options = Some(UserAddOptions { no_password: true });
@@ -333,7 +333,7 @@ fn tokens_end_when_their_user_or_password_changes() {
     let without = Op::Login(Login { user: "cn".into(), token: "abc".into() });
     assert_eq!(state.refused(without), AuthFailed);
     state.ok(Op::AuthDisable(AuthDisableRequest {}));
-    assert_eq!(Upkeep::of(&state.reader).use_token(&root, 1), None);
+    assert_eq!(StoreMaintenance::of(&state.reader).use_token(&root, 1), None);
     let off = Op::Login(Login { user: "root".into(), token: "abc".into() });
     assert_eq!(state.refused(off), AuthNotEnabled);
 }

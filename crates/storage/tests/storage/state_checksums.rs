@@ -7,20 +7,22 @@ use std::path::Path;
 use std::process::Command;
 
 use kelson_storage::log::DurableIndex;
-use kelson_storage::{LogId, Options, Upkeep};
+use kelson_storage::{LogId, Options, StoreMaintenance};
 
-use crate::state_samples::unpack;
-use crate::state_values::value_files;
+use crate::nightly::state_values::value_files;
+use crate::state_samples::extract;
 use crate::support::{Fixture, put_op};
 
 #[test]
 fn values_with_and_without_a_checksum_are_sent_compressed() {
     for name in ["dictionary", "checksums"] {
-        let dir = unpack(name);
+        let dir = extract(name);
         let applied = kelson_storage::offline::examine(dir.path()).unwrap().unwrap().applied;
-        let (fixture, mut other) = (Fixture::at(dir.path(), applied.index), Fixture::new());
+        let fixture = Fixture::at(dir.path(), applied.index);
+        let mut other = Fixture::new();
         let mut sender = fixture.reader.transfer().unwrap();
-        let (mut receiver, mut sent) = (Upkeep::of(&other.reader).receive().unwrap(), 0);
+        let mut receiver = StoreMaintenance::of(&other.reader).receive().unwrap();
+        let mut sent = 0;
         while let Some(chunk) = sender.next_chunk().unwrap() {
             sent += chunk.len() as i64;
             receiver.take(chunk).unwrap();

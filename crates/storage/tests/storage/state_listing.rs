@@ -9,7 +9,8 @@ use kelson_api::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::support::{Fixture, compact_op, delete_op, get, put_op};
 
 fn change(fixture: &mut Fixture, random: &mut Rng) {
-    let (key, bits) = (format!("{:03}", random.u32(..600)), random.u32(..17));
+    let key = format!("{:03}", random.u32(..600));
+    let bits = random.u32(..17);
     match random.u8(..5) {
         0 => fixture.ok(delete_op(&key, "")),
         _ => fixture.ok(put_op(&key, &"v".repeat(random.usize(..1 << bits)))),
@@ -17,8 +18,10 @@ fn change(fixture: &mut Fixture, random: &mut Rng) {
 }
 
 fn request(fixture: &Fixture, random: &mut Rng) -> RangeRequest {
-    let (oldest, newest) = (fixture.reader.compacted().max(1), fixture.reader.revision());
-    let (keys_only, sort_order) = (random.u8(..4) == 0, random.i32(..).rem_euclid(2));
+    let oldest = fixture.reader.compacted().max(1);
+    let newest = fixture.reader.revision();
+    let keys_only = random.u8(..4) == 0;
+    let sort_order = random.i32(..).rem_euclid(2);
     let mut maybe = |from, to| if random.u8(..3) == 0 { random.i64(from..=to) } else { 0 };
     RangeRequest {
         revision: maybe(oldest, newest),
@@ -28,54 +31,6 @@ fn request(fixture: &Fixture, random: &mut Rng) -> RangeRequest {
         keys_only,
         sort_order,
         ..get("0", "6")
-    }
-}
-
-#[test]
-fn a_listing_equals_its_range_beside_writes_and_compactions() {
-    // With the second limit, most values are only on disk.
-    for (seed, keys_bytes) in [(1, i64::MAX), (2, 200 << 10)] {
-        let random = &mut Rng::with_seed(seed);
-        let mut fixture = Fixture::with(|options| {
-            (options.keys_bytes, options.checkpoint_bytes) = (keys_bytes, 1 << 20);
-            options.synchronous = true;
-        });
-        (0..1000).for_each(|_| change(&mut fixture, random));
-        for _ in 0..60 {
-            let request = request(&fixture, random);
-            let whole = fixture.range(request.clone());
-            let ((mut response, listing), _) = fixture.reader.list(&request, 0).unwrap();
-            let Some(mut listing) = listing else {
-                assert_eq!(whole.count, 0, "{request:?}");
-                continue;
-            };
-            while !listing.is_measured() {
-                listing.measure().unwrap();
-            }
-            response.more = listing.is_cut();
-            assert_eq!(
-                response.encoded_len() + listing.encoded_len(),
-                whole.encoded_len(),
-                "{request:?}"
-            );
-            while !listing.is_done() {
-                change(&mut fixture, random);
-                if random.u8(..20) == 0 && fixture.reader.revision() > fixture.reader.compacted() {
-                    fixture.ok(compact_op(fixture.reader.revision()));
-                }
-                let (is_in_memory, reads) = (listing.advance().unwrap(), fixture.disk_reads());
-                let chunk = listing.take_chunk().unwrap();
-                assert!(!is_in_memory || fixture.disk_reads() == reads);
-                assert!(
-                    chunk.iter().map(Message::encoded_len).sum::<usize>()
-                        <= listing.chunk_bytes_max()
-                );
-                response.kvs.extend(chunk);
-            }
-            assert!(response == whole, "seed {seed}: {request:?}");
-        }
-        assert_eq!(fixture.reader.open_pins(), 0);
-        fixture.wait_for_compaction();
     }
 }
 
@@ -115,11 +70,68 @@ fn a_listing_that_advances_twice_over_deleted_keys_loses_none() {
     fixture.entry((0..400).map(|key| put_op(&format!("{key:03}"), "v")).collect());
     fixture.ok(delete_op("000", "300"));
     let ((_, listing), _) = fixture.reader.list(&get("0", "6"), 0).unwrap();
-    let (mut listing, mut keys) = (listing.unwrap(), 0);
+    let mut listing = listing.unwrap();
+    let mut keys = 0;
     assert!(listing.is_measured());
     while !listing.is_done() {
         assert!(listing.advance().unwrap() && listing.advance().unwrap());
         keys += listing.take_chunk().unwrap().len();
     }
     assert_eq!(keys, 100);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_listing_equals_its_range_beside_writes_and_compactions() {
+        // With the second limit, most values are only on disk.
+        for (seed, keys_bytes) in [(1, i64::MAX), (2, 200 << 10)] {
+            let random = &mut Rng::with_seed(seed);
+            let mut fixture = Fixture::with(|options| {
+                options.keys_bytes = keys_bytes;
+                options.checkpoint_bytes = 1 << 20;
+                options.synchronous = true;
+            });
+            (0..1000).for_each(|_| change(&mut fixture, random));
+            for _ in 0..60 {
+                let request = request(&fixture, random);
+                let whole = fixture.range(request.clone());
+                let ((mut response, listing), _) = fixture.reader.list(&request, 0).unwrap();
+                let Some(mut listing) = listing else {
+                    assert_eq!(whole.count, 0, "{request:?}");
+                    continue;
+                };
+                while !listing.is_measured() {
+                    listing.measure().unwrap();
+                }
+                response.more = listing.is_cut();
+                assert_eq!(
+                    response.encoded_len() + listing.encoded_len(),
+                    whole.encoded_len(),
+                    "{request:?}"
+                );
+                while !listing.is_done() {
+                    change(&mut fixture, random);
+                    if random.u8(..20) == 0
+                        && fixture.reader.revision() > fixture.reader.compacted()
+                    {
+                        fixture.ok(compact_op(fixture.reader.revision()));
+                    }
+                    let is_in_memory = listing.advance().unwrap();
+                    let reads = fixture.disk_reads();
+                    let chunk = listing.take_chunk().unwrap();
+                    assert!(!is_in_memory || fixture.disk_reads() == reads);
+                    assert!(
+                        chunk.iter().map(Message::encoded_len).sum::<usize>()
+                            <= listing.chunk_bytes_max()
+                    );
+                    response.kvs.extend(chunk);
+                }
+                assert!(response == whole, "seed {seed}: {request:?}");
+            }
+            assert_eq!(fixture.reader.open_pins(), 0);
+            fixture.wait_for_compaction();
+        }
+    }
 }

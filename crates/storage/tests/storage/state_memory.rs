@@ -92,29 +92,6 @@ fn only_what_needs_an_old_value_reads_the_disk() {
 }
 
 #[test]
-fn keys_keep_their_room_where_values_have_less() {
-    let mut fixture = Fixture::with(|options| {
-        (options.keys_bytes, options.values_bytes) = (2 * LIMIT, LIMIT / 10);
-        (options.checkpoint_bytes, options.synchronous) = (1, true);
-    });
-    for number in 0..KEYS {
-        fixture.ok(put_op(&key(number), &value(number)));
-    }
-    for _ in 0..2 {
-        let memory = fixture.reader.keys_memory();
-        assert!((LIMIT / 10..2 * LIMIT).contains(&memory), "{memory} bytes");
-        assert!(fixture.reader.keys_fill() < 80, "{}", fixture.reader.keys_fill());
-        let found = fixture.range(get("0", "1")).kvs;
-        assert!(found.iter().map(|kv| &kv.value).eq(&Vec::from_iter((0..KEYS).map(value))));
-        fixture.reopen();
-    }
-    for number in KEYS..KEYS * 4 {
-        fixture.ok(put_op(&key(number), ""));
-    }
-    assert!(fixture.reader.keys_fill() >= 100, "{}", fixture.reader.keys_fill());
-}
-
-#[test]
 fn a_huge_deletion_bypasses_the_feed_and_loses_no_event() {
     let mut fixture = Fixture::with(|options| options.keys_bytes = 32 << 20);
     let key = |number: usize| format!("k{number:05}");
@@ -126,7 +103,8 @@ fn a_huge_deletion_bypasses_the_feed_and_loses_no_event() {
     fixture.entry(vec![put_op(&key(7), "new"), delete_op("k", "l"), put_op(&key(8), "again")]);
     assert!(matches!(fixture.reader.feed().recent(before + 1), RecentRevisions::TooOld));
     for _ in 0..2 {
-        let (mut next, mut events) = (before + 1, Vec::new());
+        let mut next = before + 1;
+        let mut events = Vec::new();
         while next <= before + 3 {
             let changes = fixture.reader.changes(next, 10, usize::MAX).unwrap();
             events.extend(changes.batches.iter().flat_map(|it| it.events.clone()));
@@ -147,5 +125,34 @@ fn a_huge_deletion_bypasses_the_feed_and_loses_no_event() {
             |revision| fixture.range(RangeRequest { revision, limit: 1, ..get("k", "l") }).count;
         assert_eq!([1, 2, 3].map(|later| count(before + later)), [20_000, 0, 1]);
         fixture.reopen();
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn keys_keep_their_room_where_values_have_less() {
+        let mut fixture = Fixture::with(|options| {
+            options.keys_bytes = 2 * LIMIT;
+            options.values_bytes = LIMIT / 10;
+            options.checkpoint_bytes = 1;
+            options.synchronous = true;
+        });
+        for number in 0..KEYS {
+            fixture.ok(put_op(&key(number), &value(number)));
+        }
+        for _ in 0..2 {
+            let memory = fixture.reader.keys_memory();
+            assert!((LIMIT / 10..2 * LIMIT).contains(&memory), "{memory} bytes");
+            assert!(fixture.reader.keys_fill() < 80, "{}", fixture.reader.keys_fill());
+            let found = fixture.range(get("0", "1")).kvs;
+            assert!(found.iter().map(|kv| &kv.value).eq(&Vec::from_iter((0..KEYS).map(value))));
+            fixture.reopen();
+        }
+        for number in KEYS..KEYS * 4 {
+            fixture.ok(put_op(&key(number), ""));
+        }
+        assert!(fixture.reader.keys_fill() >= 100, "{}", fixture.reader.keys_fill());
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kelson_api::etcdserverpb::RangeRequest;
-use kelson_storage::Upkeep;
+use kelson_storage::StoreMaintenance;
 
 use crate::support;
 use crate::support::{Fixture, compact_op, delete_op, put_op};
@@ -27,7 +27,8 @@ fn calm() -> Fixture {
 }
 
 fn all_at(fixture: &Fixture, revision: i64) -> Vec<(Bytes, Bytes, i64)> {
-    let (key, range_end) = (support::bytes("\0"), support::bytes("\0"));
+    let key = support::bytes("\0");
+    let range_end = support::bytes("\0");
     let request = RangeRequest { key, range_end, revision, ..Default::default() };
     let kvs = fixture.range(request).kvs;
     kvs.into_iter().map(|kv| (kv.key, kv.value, kv.mod_revision)).collect()
@@ -35,7 +36,8 @@ fn all_at(fixture: &Fixture, revision: i64) -> Vec<(Bytes, Bytes, i64)> {
 
 #[test]
 fn answers_do_not_depend_on_reopening() {
-    let (mut restless, mut calm) = (restless(), calm());
+    let mut restless = restless();
+    let mut calm = calm();
     let mut compacted = 1;
     for round in 0..3000_u32 {
         let key = format!("key{:03}", round.wrapping_mul(7919) % 400);
@@ -75,7 +77,7 @@ fn notes_have_these_files() {
     let (store, reader) = kelson_storage::open(&options, durable).expect("opens");
     assert_eq!(reader.note(Note::Compared).expect("reads"), Some(17));
     assert_eq!(reader.note(Note::Quota).expect("reads"), None);
-    Upkeep::of(&reader).keep_note(Note::Quota, 8 << 30).expect("writes");
+    StoreMaintenance::of(&reader).keep_note(Note::Quota, 8 << 30).expect("writes");
     assert_eq!(std::fs::read_to_string(member.join("quota")).expect("reads"), "8589934592\n");
     store.shutdown();
 }

@@ -8,10 +8,10 @@ use std::process::Command;
 
 use bytes::{Buf, Bytes};
 use kelson_storage::log::DurableIndex;
-use kelson_storage::{LogId, Options, Upkeep};
+use kelson_storage::{LogId, Options, StoreMaintenance};
 use tempfile::TempDir;
 
-use crate::state_values::value_files;
+use crate::nightly::state_values::value_files;
 use crate::support::{self, Fixture};
 
 /// HashKV of each sample at revision 14, as its writer had it.
@@ -21,7 +21,7 @@ fn sample(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/samples").join(name)
 }
 
-pub(crate) fn unpack(name: &str) -> TempDir {
+pub(crate) fn extract(name: &str) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let archive = sample(&format!("state-{name}.tar.gz"));
     assert!(
@@ -40,9 +40,9 @@ fn check(dir: &Path, what: &str) -> Fixture {
 }
 
 #[test]
-fn states_of_each_layout_open_with_the_hash_that_their_writer_had() {
+fn states_of_each_format_open_with_the_hash_that_their_writer_had() {
     for name in ["624292a", "layout-3", "layout-4"] {
-        let dir = unpack(name);
+        let dir = extract(name);
         let mut fixture = check(dir.path(), name);
         fixture.reopen();
         assert_eq!(fixture.reader.hash_kv(14).unwrap().hash, HASH, "{name}");
@@ -50,8 +50,8 @@ fn states_of_each_layout_open_with_the_hash_that_their_writer_had() {
 }
 
 #[test]
-fn values_that_were_packed_with_a_dictionary_come_back() {
-    let dir = unpack("dictionary");
+fn values_that_were_compressed_with_a_dictionary_come_back() {
+    let dir = extract("dictionary");
     let applied = kelson_storage::offline::examine(dir.path()).unwrap().unwrap().applied;
     let fixture = Fixture::at(dir.path(), applied.index);
     assert_eq!(fixture.reader.hash_kv(0).unwrap().hash, 1_097_811_638);
@@ -60,10 +60,10 @@ fn values_that_were_packed_with_a_dictionary_come_back() {
 }
 
 #[test]
-fn a_transfer_with_packed_rows_is_received_with_that_hash() {
+fn a_transfer_with_compressed_rows_is_received_with_that_hash() {
     let mut rest = Bytes::from(fs::read(sample("transfer-4.bin")).unwrap());
     let mut fixture = Fixture::new();
-    let mut receiver = Upkeep::of(&fixture.reader).receive().unwrap();
+    let mut receiver = StoreMaintenance::of(&fixture.reader).receive().unwrap();
     while !rest.is_empty() {
         let len = rest.get_u32() as usize;
         receiver.take(rest.split_to(len)).unwrap();
@@ -72,49 +72,54 @@ fn a_transfer_with_packed_rows_is_received_with_that_hash() {
     assert_eq!(fixture.reader.hash_kv(14).unwrap().hash, HASH);
 }
 
-#[test]
-fn a_conversion_that_is_killed_at_any_sync_or_removal_loses_nothing() {
-    const DIR: &str = "KELSON_TEST_DIR";
-    if let Some(dir) = std::env::var_os(DIR) {
-        // Without its log, a state cannot be rebuilt.
-        let options = Options { log_purged: LogId { term: 1, index: 1 }, ..Options::new(dir) };
-        let (store, _) = kelson_storage::open(&options, DurableIndex::manual(u64::MAX).0).unwrap();
-        return store.shutdown();
-    }
-    let (temp, name) =
-        (tempfile::tempdir().unwrap(), std::thread::current().name().unwrap().to_owned());
-    let shim = support::shim(temp.path());
-    let is_killed = |dir: &Path, call: &str, nth: usize| {
-        let mut member = Command::new(std::env::current_exe().unwrap());
-        // Without `PATH`, sled cannot run the program `sync`.
-        member.args(["--exact", &name, "--nocapture"]).env(DIR, dir).env("PATH", "");
-        member
-            .env("LD_PRELOAD", &shim)
-            .env("FAIL_BELOW", "/member/state")
-            .env("FAIL_ERRNO", "kill");
-        let ended =
-            member.env("FAIL_CALL", call).env("FAIL_NTH", nth.to_string()).output().unwrap();
-        let is_killed = String::from_utf8_lossy(&ended.stderr).contains("shim: failed");
-        assert!(is_killed || ended.status.success(), "{ended:?}");
-        is_killed
-    };
-    let mut cuts = 0;
-    for call in ["sync", "remove"] {
-        for nth in 1.. {
-            let dir = unpack("layout-3");
-            if !is_killed(dir.path(), call, nth) {
-                break;
-            }
-            if nth % 4 == 0 {
-                is_killed(dir.path(), call, nth / 2);
-            }
-            let _open = check(dir.path(), &format!("{call} {nth}"));
-            let names = fs::read_dir(dir.path().join("member/state")).unwrap();
-            let generations = names.filter(|entry| entry.as_ref().unwrap().path().is_dir());
-            assert_eq!(generations.count(), 1, "{call} {nth}");
-            cuts += 1;
+mod nightly {
+    use super::*;
+
+    #[test]
+    fn a_conversion_that_is_killed_at_any_sync_or_removal_loses_nothing() {
+        const DIR: &str = "KELSON_TEST_DIR";
+        if let Some(dir) = std::env::var_os(DIR) {
+            // Without its log, a state cannot be rebuilt.
+            let options = Options { log_purged: LogId { term: 1, index: 1 }, ..Options::new(dir) };
+            let (store, _) =
+                kelson_storage::open(&options, DurableIndex::manual(u64::MAX).0).unwrap();
+            return store.shutdown();
         }
+        let temp = tempfile::tempdir().unwrap();
+        let name = std::thread::current().name().unwrap().to_owned();
+        let shim = support::shim(temp.path());
+        let is_killed = |dir: &Path, call: &str, nth: usize| {
+            let mut member = Command::new(std::env::current_exe().unwrap());
+            // Without `PATH`, sled cannot run the program `sync`.
+            member.args(["--exact", &name, "--nocapture"]).env(DIR, dir).env("PATH", "");
+            member
+                .env("LD_PRELOAD", &shim)
+                .env("FAIL_BELOW", "/member/state")
+                .env("FAIL_ERRNO", "kill");
+            let ended =
+                member.env("FAIL_CALL", call).env("FAIL_NTH", nth.to_string()).output().unwrap();
+            let is_killed = String::from_utf8_lossy(&ended.stderr).contains("shim: failed");
+            assert!(is_killed || ended.status.success(), "{ended:?}");
+            is_killed
+        };
+        let mut cuts = 0;
+        for call in ["sync", "remove"] {
+            for nth in 1.. {
+                let dir = extract("layout-3");
+                if !is_killed(dir.path(), call, nth) {
+                    break;
+                }
+                if nth % 4 == 0 {
+                    is_killed(dir.path(), call, nth / 2);
+                }
+                let _open = check(dir.path(), &format!("{call} {nth}"));
+                let names = fs::read_dir(dir.path().join("member/state")).unwrap();
+                let generations = names.filter(|entry| entry.as_ref().unwrap().path().is_dir());
+                assert_eq!(generations.count(), 1, "{call} {nth}");
+                cuts += 1;
+            }
+        }
+        println!("{cuts} cuts");
+        assert!(cuts > 20, "{cuts} cuts");
     }
-    println!("{cuts} cuts");
-    assert!(cuts > 20, "{cuts} cuts");
 }

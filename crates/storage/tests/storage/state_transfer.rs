@@ -14,7 +14,7 @@ use kelson_api::command::{ClusterVersionSet, MemberPublish, MembersChange};
 use kelson_api::etcdserverpb::alarm_request::AlarmAction;
 use kelson_api::etcdserverpb::{AlarmRequest, LeaseCheckpointRequest, Member, RangeRequest};
 use kelson_api::{Error, etcdserverpb};
-use kelson_storage::{HashKv, LogId, Reader, ReceivedState, TransferError, Upkeep};
+use kelson_storage::{HashKv, LogId, Reader, ReceivedState, StoreMaintenance, TransferError};
 use kelson_testkit::eventually;
 
 use crate::support::{Fixture, compact_op, delete_op, get, grant_op, put, put_op, revoke_op};
@@ -64,7 +64,8 @@ fn users() -> Vec<Op> {
         })
     };
     let grant = |user: &str, role: &str| {
-        let (user, role) = (user.to_owned(), role.to_owned());
+        let user = user.to_owned();
+        let role = role.to_owned();
         Op::UserGrantRole(etcdserverpb::AuthUserGrantRoleRequest { user, role })
     };
     let perm = Some(Permission { perm_type: 2, key: "a".into(), range_end: "b".into() });
@@ -137,7 +138,7 @@ fn chunks(reader: &Reader) -> Vec<Bytes> {
 }
 
 fn receive(reader: &Reader, chunks: &[Bytes]) -> Result<ReceivedState, TransferError> {
-    let mut receiver = Upkeep::of(reader).receive()?;
+    let mut receiver = StoreMaintenance::of(reader).receive()?;
     for chunk in chunks {
         receiver.take(chunk.clone())?;
     }
@@ -154,7 +155,8 @@ fn install(fixture: &mut Fixture, received: ReceivedState) {
 /// All data of a store: the newest revision and the history.
 fn answers(fixture: &Fixture) -> Vec<String> {
     let reader = &fixture.reader;
-    let (newest, compacted) = (reader.revision(), reader.compacted());
+    let newest = reader.revision();
+    let compacted = reader.compacted();
     let oldest = compacted.max(1);
     let hashes: Vec<HashKv> = [oldest, (oldest + newest) / 2, newest]
         .map(|revision| reader.hash_kv(revision).expect("not compacted"))
@@ -195,57 +197,6 @@ fn generations(fixture: &Fixture) -> Vec<String> {
 
 fn state_dir(fixture: &Fixture) -> PathBuf {
     fixture.data_dir().join("member/state")
-}
-
-#[test]
-fn a_state_arrives_as_of_one_entry_while_its_sender_goes_on() {
-    let mut sender = at(1900, true);
-    let sent = AtomicBool::new(false);
-    let (applied, membership, chunks) = std::thread::scope(|scope| {
-        let reader = sender.reader.clone();
-        let done = &sent;
-        let sending = scope.spawn(move || {
-            let mut transfer = reader.transfer().expect("open");
-            let mut chunks = Vec::new();
-            while let Some(chunk) = transfer.next_chunk().expect("open") {
-                chunks.push(chunk);
-                // Gives the sender time for writes, compactions and checkpoints between two chunks.
-                std::thread::sleep(Duration::from_millis(50));
-            }
-            done.store(true, Ordering::Release);
-            assert!(transfer.next_chunk().expect("open").is_none(), "the end stays the end");
-            (transfer.applied(), transfer.membership(), chunks)
-        });
-        while !sent.load(Ordering::Acquire) {
-            let next = sender.index + 1;
-            advance(&mut sender, next, true);
-        }
-        sending.join().expect("no panic")
-    });
-    assert!(sender.index > applied.index, "writes went on");
-    assert!(chunks.len() > 2 && chunks.iter().all(|chunk| chunk.len() <= 1 << 20));
-    let right = at(applied.index, true);
-    let mut target = busy();
-    let received = receive(&target.reader, &chunks).expect("sound");
-    assert_eq!((received.applied(), received.membership()), (applied, membership));
-    assert_eq!(received.revision(), right.reader.revision());
-    install(&mut target, received);
-    assert_same(&target, &right);
-    // Receivers that were created before the installation also see the durable position of the new
-    // state.
-    assert_eq!(target.reader.durable_applied().borrow().index, applied.index);
-    // The new store continues like the sender, with the same hash chain, also after a restart.
-    target.reopen();
-    assert_same(&target, &right);
-    advance(&mut target, sender.index, true);
-    assert_same(&target, &sender);
-    for fixture in [&sender, &target] {
-        fixture.wait_for_compaction();
-    }
-    target.reopen();
-    sender.reopen();
-    assert_same(&target, &sender);
-    assert_eq!(target.reader.sizes().in_use, sender.reader.sizes().in_use);
 }
 
 #[test]
@@ -293,74 +244,6 @@ fn all_at(reader: &Reader, revision: i64) -> Result<Vec<(Bytes, Bytes, i64)>, Er
 }
 
 #[test]
-fn readers_see_the_old_or_the_new_state() {
-    const OLD: u64 = 900;
-    let truth = at(2500, false);
-    for compacts in [false, true] {
-        let sender = at(2500, compacts);
-        let mut target = at(OLD, compacts);
-        let old = target.reader.revision();
-        let newest = sender.reader.revision();
-        let received = receive(&target.reader, &chunks(&sender.reader)).expect("sound");
-        let stop = AtomicBool::new(false);
-        std::thread::scope(|scope| {
-            let (stop, truth) = (&stop, &truth.reader);
-            for step in [1, 7] {
-                let reader = target.reader.clone();
-                scope.spawn(move || {
-                    let mut revision = old;
-                    while !stop.load(Ordering::Acquire) {
-                        revision = if revision > 100 { revision - step } else { old };
-                        match all_at(&reader, revision) {
-                            Ok(found) => assert!(found == all_at(truth, revision).expect("all")),
-                            Err(error) => assert_eq!(error, Error::Compacted),
-                        }
-                        match reader.hash_kv(revision) {
-                            Ok(hash) if hash.compact_revision < 1 => {
-                                assert_eq!(hash, truth.hash_kv(revision).expect("all"));
-                            }
-                            Ok(_) => {}
-                            Err(error) => assert_eq!(error, Error::Compacted),
-                        }
-                    }
-                });
-            }
-            // A watcher must see all changes in order, without repeats or gaps.
-            let reader = target.reader.clone();
-            let watcher = scope.spawn(move || {
-                let mut next = old - 5;
-                while next <= newest {
-                    let changes = match reader.changes(next, 50, 1 << 20) {
-                        Ok(changes) => changes,
-                        Err(error) => {
-                            assert_eq!(error, Error::Compacted);
-                            return None;
-                        }
-                    };
-                    let last = usize::try_from(changes.next - next).expect("it goes forward");
-                    let wanted = truth.changes(next, last, usize::MAX).expect("all");
-                    let wanted = &wanted.batches[..last];
-                    assert!(changes.batches == wanted, "changes from {next}");
-                    next = changes.next;
-                }
-                Some(next)
-            });
-            std::thread::sleep(Duration::from_millis(50));
-            let (moved, leases) = (target.reader.feed().revision(), target.reader.lease_changes());
-            install(&mut target, received);
-            assert!(moved.has_changed().expect("open") && leases.has_changed().expect("open"));
-            assert_eq!(*moved.borrow(), newest);
-            let next = watcher.join().expect("no panic");
-            assert_eq!(next, (!compacts).then_some(newest + 1), "compacts: {compacts}");
-            std::thread::sleep(Duration::from_millis(50));
-            stop.store(true, Ordering::Release);
-        });
-        assert_same(&target, &sender);
-        eventually("the old files go", || generations(&target).len() == 2);
-    }
-}
-
-#[test]
 fn a_state_that_is_older_is_not_installed() {
     let mut target = at(60, false);
     let sender = at(50, false);
@@ -394,9 +277,9 @@ fn changed_and_reordered_chunks_are_refused() {
         for cut in [0, len / 2, len - 1] {
             refuse("cut", with(good[at].slice(..cut)));
         }
-        for place in [5, 20, len / 2, len - 1] {
+        for position in [5, 20, len / 2, len - 1] {
             let mut bytes = good[at].to_vec();
-            bytes[place] ^= 4;
+            bytes[position] ^= 4;
             refuse("flipped", with(Bytes::from(bytes)));
         }
         refuse("of another transfer", with(other[at].clone()));
@@ -425,18 +308,18 @@ fn only_one_state_is_received_at_a_time() {
     let sender = at(900, false);
     let good = chunks(&sender.reader);
     let mut target = at(30, false);
-    let mut receiver = Upkeep::of(&target.reader).receive().expect("free");
-    assert_eq!(Upkeep::of(&target.reader).receive().err(), Some(TransferError::Busy));
-    Upkeep::of(&target.reader).defragment().expect("open");
+    let mut receiver = StoreMaintenance::of(&target.reader).receive().expect("free");
+    assert_eq!(StoreMaintenance::of(&target.reader).receive().err(), Some(TransferError::Busy));
+    StoreMaintenance::of(&target.reader).defragment().expect("open");
     for chunk in &good {
         receiver.take(chunk.clone()).expect("sound");
     }
-    Upkeep::of(&target.reader).defragment().expect("open");
+    StoreMaintenance::of(&target.reader).defragment().expect("open");
     let received = receiver.finish().expect("sound");
-    assert_eq!(Upkeep::of(&target.reader).receive().err(), Some(TransferError::Busy));
+    assert_eq!(StoreMaintenance::of(&target.reader).receive().err(), Some(TransferError::Busy));
     install(&mut target, received);
     assert_same(&target, &sender);
-    drop(Upkeep::of(&target.reader).receive().expect("free again"));
+    drop(StoreMaintenance::of(&target.reader).receive().expect("free again"));
 }
 
 #[test]
@@ -469,54 +352,183 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// The new state also records the log position at which it was installed. A start needs this
-/// position if the member crashed before it emptied its log.
-#[test]
-fn a_crash_leaves_the_old_state_or_the_new_one() {
-    let (old, new) = (at(800, true), at(1600, true));
-    let chunks = chunks(&new.reader);
-    let mut target = Fixture::new();
-    advance(&mut target, 800, true);
-    let images = tempfile::tempdir().expect("a temporary directory");
-    let taken = std::cell::RefCell::new(Vec::new());
-    let crash = |target: &Fixture, is_new: bool| {
-        let reader = &target.reader;
-        target.wait_for_compaction();
-        let durable = reader.durable_applied();
-        eventually("all is on disk", || *durable.borrow() == reader.applied());
-        let image = images.path().join(taken.borrow().len().to_string());
-        copy(target.data_dir(), &image);
-        taken.borrow_mut().push((image, is_new));
-    };
-    let mut receiver = Upkeep::of(&target.reader).receive().expect("free");
-    crash(&target, false);
-    for (number, chunk) in chunks.iter().enumerate() {
-        receiver.take(chunk.clone()).expect("sound");
-        if number % 2 == 1 {
-            crash(&target, false);
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_state_arrives_as_of_one_entry_while_its_sender_goes_on() {
+        let mut sender = at(1900, true);
+        let sent = AtomicBool::new(false);
+        let (applied, membership, chunks) = std::thread::scope(|scope| {
+            let reader = sender.reader.clone();
+            let done = &sent;
+            let sending = scope.spawn(move || {
+                let mut transfer = reader.transfer().expect("open");
+                let mut chunks = Vec::new();
+                while let Some(chunk) = transfer.next_chunk().expect("open") {
+                    chunks.push(chunk);
+                    // Gives the sender time for writes, compactions and checkpoints between two chunks.
+                    std::thread::sleep(Duration::from_millis(50));
+                }
+                done.store(true, Ordering::Release);
+                assert!(transfer.next_chunk().expect("open").is_none(), "the end stays the end");
+                (transfer.applied(), transfer.membership(), chunks)
+            });
+            while !sent.load(Ordering::Acquire) {
+                let next = sender.index + 1;
+                advance(&mut sender, next, true);
+            }
+            sending.join().expect("no panic")
+        });
+        assert!(sender.index > applied.index, "writes went on");
+        assert!(chunks.len() > 2 && chunks.iter().all(|chunk| chunk.len() <= 1 << 20));
+        let right = at(applied.index, true);
+        let mut target = busy();
+        let received = receive(&target.reader, &chunks).expect("sound");
+        assert_eq!((received.applied(), received.membership()), (applied, membership));
+        assert_eq!(received.revision(), right.reader.revision());
+        install(&mut target, received);
+        assert_same(&target, &right);
+        // Receivers that were created before the installation also see the durable position of the new
+        // state.
+        assert_eq!(target.reader.durable_applied().borrow().index, applied.index);
+        // The new store continues like the sender, with the same hash chain, also after a restart.
+        target.reopen();
+        assert_same(&target, &right);
+        advance(&mut target, sender.index, true);
+        assert_same(&target, &sender);
+        for fixture in [&sender, &target] {
+            fixture.wait_for_compaction();
+        }
+        target.reopen();
+        sender.reopen();
+        assert_same(&target, &sender);
+        assert_eq!(target.reader.sizes().in_use, sender.reader.sizes().in_use);
+    }
+
+    #[test]
+    fn readers_see_the_old_or_the_new_state() {
+        const OLD: u64 = 900;
+        let truth = at(2500, false);
+        for compacts in [false, true] {
+            let sender = at(2500, compacts);
+            let mut target = at(OLD, compacts);
+            let old = target.reader.revision();
+            let newest = sender.reader.revision();
+            let received = receive(&target.reader, &chunks(&sender.reader)).expect("sound");
+            let stop = AtomicBool::new(false);
+            std::thread::scope(|scope| {
+                let stop = &stop;
+                let truth = &truth.reader;
+                for step in [1, 7] {
+                    let reader = target.reader.clone();
+                    scope.spawn(move || {
+                        let mut revision = old;
+                        while !stop.load(Ordering::Acquire) {
+                            revision = if revision > 100 { revision - step } else { old };
+                            match all_at(&reader, revision) {
+                                Ok(found) => {
+                                    assert!(found == all_at(truth, revision).expect("all"))
+                                }
+                                Err(error) => assert_eq!(error, Error::Compacted),
+                            }
+                            match reader.hash_kv(revision) {
+                                Ok(hash) if hash.compact_revision < 1 => {
+                                    assert_eq!(hash, truth.hash_kv(revision).expect("all"));
+                                }
+                                Ok(_) => {}
+                                Err(error) => assert_eq!(error, Error::Compacted),
+                            }
+                        }
+                    });
+                }
+                // A watcher must see all changes in order, without repeats or gaps.
+                let reader = target.reader.clone();
+                let watcher = scope.spawn(move || {
+                    let mut next = old - 5;
+                    while next <= newest {
+                        let changes = match reader.changes(next, 50, 1 << 20) {
+                            Ok(changes) => changes,
+                            Err(error) => {
+                                assert_eq!(error, Error::Compacted);
+                                return None;
+                            }
+                        };
+                        let last = usize::try_from(changes.next - next).expect("it goes forward");
+                        let wanted = truth.changes(next, last, usize::MAX).expect("all");
+                        let wanted = &wanted.batches[..last];
+                        assert!(changes.batches == wanted, "changes from {next}");
+                        next = changes.next;
+                    }
+                    Some(next)
+                });
+                std::thread::sleep(Duration::from_millis(50));
+                let moved = target.reader.feed().revision();
+                let leases = target.reader.lease_changes();
+                install(&mut target, received);
+                assert!(moved.has_changed().expect("open") && leases.has_changed().expect("open"));
+                assert_eq!(*moved.borrow(), newest);
+                let next = watcher.join().expect("no panic");
+                assert_eq!(next, (!compacts).then_some(newest + 1), "compacts: {compacts}");
+                std::thread::sleep(Duration::from_millis(50));
+                stop.store(true, Ordering::Release);
+            });
+            assert_same(&target, &sender);
+            eventually("the old files go", || generations(&target).len() == 2);
         }
     }
-    let received = receiver.finish().expect("sound");
-    crash(&target, false);
-    // CURRENT.tmp is written but not yet renamed.
-    crash(&target, false);
-    let (draft, _) = taken.borrow().last().expect("there are some").clone();
-    fs::write(draft.join("member/state/CURRENT.tmp"), b"kelson state 1\n00000").expect("writes");
-    install(&mut target, received);
-    crash(&target, true);
-    eventually("the old files go", || generations(&target).len() == 2);
-    crash(&target, true);
-    for (image, is_new) in taken.into_inner() {
-        let mut revived = Fixture::at(&image, if is_new { 1600 } else { 800 });
-        assert_same(&revived, if is_new { &new } else { &old });
-        let origin = if is_new { revived.reader.applied() } else { LogId::default() };
-        assert_eq!(revived.store.as_ref().expect("open").installed(), origin);
-        let left = generations(&revived);
-        let is_tidy = left.iter().filter(|name| !name.starts_with("CURRENT")).count() == 1;
-        assert!(is_tidy, "{left:?}");
-        // The store can receive another state.
-        let received = receive(&revived.reader, &chunks).expect("sound");
-        install(&mut revived, received);
-        assert_same(&revived, &new);
+
+    /// The new state also records the log position at which it was installed. A start needs this
+    /// position if the member crashed before it emptied its log.
+    #[test]
+    fn a_crash_leaves_the_old_state_or_the_new_one() {
+        let old = at(800, true);
+        let new = at(1600, true);
+        let chunks = chunks(&new.reader);
+        let mut target = Fixture::new();
+        advance(&mut target, 800, true);
+        let images = tempfile::tempdir().expect("a temporary directory");
+        let taken = std::cell::RefCell::new(Vec::new());
+        let crash = |target: &Fixture, is_new: bool| {
+            let reader = &target.reader;
+            target.wait_for_compaction();
+            let durable = reader.durable_applied();
+            eventually("all is on disk", || *durable.borrow() == reader.applied());
+            let image = images.path().join(taken.borrow().len().to_string());
+            copy(target.data_dir(), &image);
+            taken.borrow_mut().push((image, is_new));
+        };
+        let mut receiver = StoreMaintenance::of(&target.reader).receive().expect("free");
+        crash(&target, false);
+        for (number, chunk) in chunks.iter().enumerate() {
+            receiver.take(chunk.clone()).expect("sound");
+            if number % 2 == 1 {
+                crash(&target, false);
+            }
+        }
+        let received = receiver.finish().expect("sound");
+        crash(&target, false);
+        // CURRENT.tmp is written but not yet renamed.
+        crash(&target, false);
+        let (draft, _) = taken.borrow().last().expect("there are some").clone();
+        fs::write(draft.join("member/state/CURRENT.tmp"), b"kelson state 1\n00000")
+            .expect("writes");
+        install(&mut target, received);
+        crash(&target, true);
+        eventually("the old files go", || generations(&target).len() == 2);
+        crash(&target, true);
+        for (image, is_new) in taken.into_inner() {
+            let mut revived = Fixture::at(&image, if is_new { 1600 } else { 800 });
+            assert_same(&revived, if is_new { &new } else { &old });
+            let origin = if is_new { revived.reader.applied() } else { LogId::default() };
+            assert_eq!(revived.store.as_ref().expect("open").installed(), origin);
+            let left = generations(&revived);
+            let is_tidy = left.iter().filter(|name| !name.starts_with("CURRENT")).count() == 1;
+            assert!(is_tidy, "{left:?}");
+            // The store can receive another state.
+            let received = receive(&revived.reader, &chunks).expect("sound");
+            install(&mut revived, received);
+            assert_same(&revived, &new);
+        }
     }
 }

@@ -59,7 +59,8 @@ fn figures_equal_a_full_count() {
         store.entry(ops);
     }
     let revision = store.apply(put(3, 1000)).revision;
-    let (before, count) = (kept(&store.reader), counted(&store.reader));
+    let before = kept(&store.reader);
+    let count = counted(&store.reader);
     let newest = |figures: &Figures| (figures.keys, figures.bytes);
     assert!(before.values().map(newest).eq(count.values().map(newest)));
     assert_eq!(before.values().map(|figures| figures.revisions).sum::<i64>(), revision - 1);

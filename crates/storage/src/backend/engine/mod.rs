@@ -18,7 +18,7 @@ use bytes::Bytes;
 use rustix::io::Errno;
 
 use crate::base::address::{Address, SharedFile};
-use crate::base::packed::PackedValue;
+use crate::base::compressed::CompressedValue;
 
 /// An error of the database. It is final: the caller reports it and ends the process, or, while
 /// opening, may set the directory aside.
@@ -69,13 +69,13 @@ pub(crate) enum Values {
 }
 
 /// A long row as the tree and a file have it.
-pub(crate) struct PackedRow {
+pub(crate) struct CompressedRow {
     pub(crate) pointer: Bytes,
-    pub(crate) value: PackedValue,
+    pub(crate) value: CompressedValue,
 }
 
-/// Packed rows with their keys.
-pub(crate) type PackedRows = Vec<(Bytes, PackedRow)>;
+/// Compressed rows with their keys.
+pub(crate) type CompressedRows = Vec<(Bytes, CompressedRow)>;
 
 /// Pairs as the tree has them, each with the address of its value if that is in a file.
 pub(crate) type Located = Vec<(Bytes, Bytes, Option<Address>)>;
@@ -126,14 +126,14 @@ pub(crate) trait Backend: Send {
         values: Values,
     ) -> Result<Pairs, EngineError>;
 
-    /// As `scan`. Rows with packed values come as pointers, and with those values, which are checked.
-    fn scan_packed(
+    /// As `scan`. Rows with compressed values come as pointers, and with those values, which are checked.
+    fn scan_compressed(
         &mut self,
         range: Range<Vec<u8>>,
         limit: usize,
         limit_bytes: usize,
         values: Values,
-    ) -> Result<(Pairs, PackedRows), EngineError> {
+    ) -> Result<(Pairs, CompressedRows), EngineError> {
         Ok((self.scan(range, limit, limit_bytes, values)?, Vec::new()))
     }
 
@@ -150,8 +150,8 @@ pub(crate) trait Backend: Send {
     /// Keeps the addresses valid that an earlier handle of this database has returned.
     fn inherit_files(&mut self, _files: SharedFiles) {}
 
-    /// As `write`, for what `scan_packed` of another database has returned. Checks no value.
-    fn write_packed(&mut self, _rows: PackedRows) -> Result<(), EngineError> {
+    /// As `write`, for what `scan_compressed` of another database has returned. Checks no value.
+    fn write_compressed(&mut self, _rows: CompressedRows) -> Result<(), EngineError> {
         Err(EngineError { doing: "write", cause: "this database has no value files".to_owned() })
     }
 

@@ -164,7 +164,8 @@ fn create_log_after_snapshot(metadata: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         other => other?,
     };
-    let (mut snapshot, mut log) = (None, None);
+    let mut snapshot = None;
+    let mut log = None;
     for entry in entries {
         let name = entry?.file_name();
         let name = name.to_string_lossy();

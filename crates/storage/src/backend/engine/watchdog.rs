@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{
-    Backend, EngineError, Located, Moved, PackedRows, Pair, Pairs, SharedFiles, Stored, Values,
+    Backend, CompressedRows, EngineError, Located, Moved, Pair, Pairs, SharedFiles, Stored, Values,
 };
 use crate::base::timeout::StepTimer;
 
@@ -163,14 +163,14 @@ impl Backend for Watched {
         self.record_call("scan", |inner| inner.scan(range, limit, limit_bytes, values))
     }
 
-    fn scan_packed(
+    fn scan_compressed(
         &mut self,
         range: Range<Vec<u8>>,
         limit: usize,
         limit_bytes: usize,
         values: Values,
-    ) -> Result<(Pairs, PackedRows), EngineError> {
-        self.record_call("scan", |inner| inner.scan_packed(range, limit, limit_bytes, values))
+    ) -> Result<(Pairs, CompressedRows), EngineError> {
+        self.record_call("scan", |inner| inner.scan_compressed(range, limit, limit_bytes, values))
     }
 
     fn locate(&mut self, range: Range<Vec<u8>>, limit: usize) -> Result<Located, EngineError> {
@@ -185,8 +185,8 @@ impl Backend for Watched {
         self.inner.inherit_files(files);
     }
 
-    fn write_packed(&mut self, rows: PackedRows) -> Result<(), EngineError> {
-        self.record_call("write", |inner| inner.write_packed(rows))
+    fn write_compressed(&mut self, rows: CompressedRows) -> Result<(), EngineError> {
+        self.record_call("write", |inner| inner.write_compressed(rows))
     }
 
     fn scan_all(
@@ -236,7 +236,7 @@ mod tests {
     use crate::backend::engine::faulty::FaultyBackend;
 
     const LIMIT: Duration = Duration::from_millis(500);
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
     fn start() -> (Watchdog, Receiver<&'static str>) {
         let (sender, overdue) = channel();
@@ -253,13 +253,13 @@ mod tests {
         drop(handle.reader());
         let call = watchdog.calls.lock().iter().find_map(Weak::upgrade).expect("the handle lives");
         *call.lock() = Some(("flush", Duration::ZERO));
-        assert_eq!(overdue.recv_timeout(PATIENCE), Ok("flush"));
+        assert_eq!(overdue.recv_timeout(TIMEOUT), Ok("flush"));
     }
 
     #[test]
     fn a_call_without_a_handle_is_reported_too() {
         let (watchdog, overdue) = start();
-        assert_eq!(watchdog.watch("open", || overdue.recv_timeout(PATIENCE)), Ok("open"));
+        assert_eq!(watchdog.watch("open", || overdue.recv_timeout(TIMEOUT)), Ok("open"));
     }
 
     #[test]
@@ -269,7 +269,7 @@ mod tests {
         handle.write(vec![(b"a".to_vec(), b"1".to_vec())]).expect("writes");
         let mut doing = None;
         let scanned = handle.scan_all(Values::Read, &mut |_, _| {
-            doing = overdue.recv_timeout(PATIENCE).ok();
+            doing = overdue.recv_timeout(TIMEOUT).ok();
             true
         });
         scanned.expect("reads");
@@ -298,6 +298,6 @@ mod tests {
         reader.close();
         handle.close();
         drop(watchdog);
-        assert!(overdue.recv_timeout(PATIENCE).is_err(), "the thread ends");
+        assert!(overdue.recv_timeout(TIMEOUT).is_err(), "the thread ends");
     }
 }

@@ -2,9 +2,8 @@
 //! that, because the log already has the entries.
 //!
 //! A writer thread takes deltas from a queue, but only those whose entries are durable in the log.
-//! A checkpoint then makes rows, tables and the applied position durable in one flush. A second
-//! thread reads old rows through its own handle. Rows that are still queued can be read from
-//! memory.
+//! A checkpoint then makes rows, tables and the applied position durable in one flush. Old rows are
+//! read through a second handle, and those that are still queued from memory.
 //!
 //! The first error or panic of the database ends the process. Nothing is retried: after a failed
 //! flush the database may report success for data that it lost.
@@ -46,7 +45,7 @@ use queue::{
     CompactionSlice, GATHER_BYTES, HeldRows, Queue, RewriteRequest, TablesRequest, cost, disk_cost,
     row_cost,
 };
-use reads::ReadQueue;
+use reads::ReadHandle;
 pub(crate) use reads::{Scan, Scanned};
 
 /// Limit for deltas that wait to be written. At the limit `push` blocks, which slows down the apply
@@ -62,7 +61,7 @@ const QUEUE_SLICES: usize = 4;
 /// about 30 MiB.
 const QUEUE_SLICES_HELD: usize = 1000;
 
-/// Most rows in one request to the reader thread, so that others do not wait long for theirs.
+/// Most rows in one use of the read handle, so that others do not wait long for theirs.
 const READ_ROWS: usize = 16;
 
 /// Settings of the persister.
@@ -95,10 +94,10 @@ impl DurableLog for DurableIndex {
     }
 }
 
-/// Handle to the threads. Dropping it calls `shutdown`.
+/// Handle to the writer thread. Dropping it calls `shutdown`.
 pub(crate) struct Persister {
     shared: Arc<PersisterShared>,
-    threads: Mutex<Vec<JoinHandle<()>>>,
+    writer: Mutex<Option<JoinHandle<()>>>,
     /// Directory of the database; `None` for an in-memory database.
     state_dir: Option<StateDir>,
 }
@@ -112,7 +111,7 @@ struct PersisterShared {
     changed: Condvar,
     /// Rows that were pushed but are not yet in the database, in revision order.
     queued_rows: RwLock<VecDeque<Row>>,
-    reads: ReadQueue,
+    reads: ReadHandle,
     moves: Mutex<Moves>,
     /// All rows up to this revision are pushed.
     newest_revision: AtomicI64,
@@ -167,29 +166,10 @@ impl Persister {
         durable: impl DurableLog,
         start: PersisterStart,
     ) -> Result<Self, std::io::Error> {
-        let (reads, requests) = ReadQueue::new();
         let has_files = !backend.shared_files().is_empty();
         let footprint =
             Footprint::of(start.generation_dir.as_deref(), backend.as_ref(), start.tally);
         let volume = config.state_dir.as_ref().map_or(u64::MAX, |dir| volume_bytes(&dir.path));
-        let shared = Arc::new(PersisterShared {
-            queue: Mutex::default(),
-            work: Condvar::new(),
-            changed: Condvar::new(),
-            queued_rows: RwLock::default(),
-            reads,
-            moves: Mutex::default(),
-            newest_revision: AtomicI64::new(start.revision),
-            unflushed_bytes: AtomicU64::new(0),
-            footprint: Mutex::new(footprint),
-            newest_long_revision: AtomicI64::new(if has_files { start.revision } else { 0 }),
-            progress: start.progress.clone(),
-            checkpoints: Mutex::default(),
-            generation_dir: Mutex::new(start.generation_dir.clone()),
-            queue_bytes: QUEUE_BYTES.min(config.written_bytes).min(volume / QUEUE_VOLUME_PART)
-                as usize,
-            synchronous: config.synchronous,
-        });
         // Only tests use an in-memory database, which has no path.
         let state_dir = config.state_dir.clone();
         let path = state_dir.as_ref().map(|state_dir| state_dir.path.clone()).unwrap_or_default();
@@ -202,16 +182,31 @@ impl Persister {
             damaged(&state_path, &Fatal(text));
         })?;
         let backend = watchdog.wrap(backend);
-        let read_handle = backend.reader();
-        let reader = std::thread::Builder::new().name("state-reader".into());
-        let reader = reader.spawn(move || reads::serve(read_handle, &requests, &path))?;
+        let shared = Arc::new(PersisterShared {
+            queue: Mutex::default(),
+            work: Condvar::new(),
+            changed: Condvar::new(),
+            queued_rows: RwLock::default(),
+            reads: ReadHandle::new(backend.reader(), path),
+            moves: Mutex::default(),
+            newest_revision: AtomicI64::new(start.revision),
+            unflushed_bytes: AtomicU64::new(0),
+            footprint: Mutex::new(footprint),
+            newest_long_revision: AtomicI64::new(if has_files { start.revision } else { 0 }),
+            progress: start.progress.clone(),
+            checkpoints: Mutex::default(),
+            generation_dir: Mutex::new(start.generation_dir.clone()),
+            queue_bytes: QUEUE_BYTES.min(config.written_bytes).min(volume / QUEUE_VOLUME_PART)
+                as usize,
+            synchronous: config.synchronous,
+        });
         let writer_shared = shared.clone();
         let writer = std::thread::Builder::new().name("state-writer".into());
         let writer = writer.spawn(move || {
-            writer::StateWriter::new(writer_shared, (backend, watchdog), config, durable, &start)
+            writer::StateWriter::new(writer_shared, backend, watchdog, config, durable, &start)
                 .run();
         })?;
-        Ok(Self { shared, threads: Mutex::new(vec![writer, reader]), state_dir })
+        Ok(Self { shared, writer: Mutex::new(Some(writer)), state_dir })
     }
 
     /// As [`Self::push_up_to`], for a whole entry.
@@ -288,7 +283,7 @@ impl Persister {
     pub(crate) fn remove_rows(&self, rows: Vec<(RevisionKey, bool)>, revision: i64, last: bool) {
         let mut queue = self.shared.queue.lock();
         loop {
-            let slices_max = if queue.holds.is_empty() { QUEUE_SLICES } else { QUEUE_SLICES_HELD };
+            let slices_max = if queue.guards.is_empty() { QUEUE_SLICES } else { QUEUE_SLICES_HELD };
             if queue.is_retired {
                 return;
             }
@@ -327,7 +322,7 @@ impl Persister {
         let mut stored = Vec::with_capacity(missing.len());
         for keys in missing.chunks(if values == Values::Read { READ_ROWS } else { 16 * READ_ROWS })
         {
-            stored.extend(self.shared.reads.get(keys.to_vec(), values)?);
+            stored.extend(self.shared.reads.get(keys, values)?);
         }
         found.iter_mut().filter(|row| row.is_none()).zip(stored).for_each(|(to, row)| *to = row);
         Ok(found)
@@ -345,8 +340,10 @@ impl Persister {
         limit_rows: usize,
         limit_bytes: usize,
     ) -> Result<Vec<Row>, Fatal> {
-        let (rows, bytes, values) = (limit_rows, limit_bytes, Values::Read);
-        Ok(self.scan_with(Scan { from, rows, bytes, values, wants_packed: false })?.0)
+        let rows = limit_rows;
+        let bytes = limit_bytes;
+        let values = Values::Read;
+        Ok(self.scan_with(Scan { from, rows, bytes, values, wants_compressed: false })?.0)
     }
 
     /// As [`Self::scan`]. With `Skip`, any row may lack its value.
@@ -428,14 +425,14 @@ impl Persister {
 
     /// Keeps all rows on disk until the guard is dropped. Waits for a removal that has already
     /// started.
-    pub(crate) fn hold_removals(&self) -> RemovalHold {
-        let hold = RemovalHold::new(&self.shared, i64::MAX, Arc::default());
+    pub(crate) fn block_removals(&self) -> RemovalGuard {
+        let guard = RemovalGuard::new(&self.shared, i64::MAX, Arc::default());
         let mut queue = self.shared.queue.lock();
         while queue.is_removing {
             self.shared.changed.wait(&mut queue);
         }
         drop(queue);
-        hold
+        guard
     }
 
     /// Directory of the current generation; `None` for an in-memory database. It cannot change
@@ -487,15 +484,15 @@ impl Persister {
     }
 
     /// Writes the queued deltas that are durable in the log, makes a last checkpoint and ends the
-    /// threads. A second call does nothing.
+    /// thread. A second call does nothing.
     pub(crate) fn shutdown(&self) {
         let mut queue = self.shared.queue.lock();
         queue.is_stopping = true;
         self.shared.work.notify_all();
         self.shared.changed.notify_all();
         drop(queue);
-        for thread in self.threads.lock().drain(..) {
-            // If one of these threads had panicked, the process would have ended.
+        if let Some(thread) = self.writer.lock().take() {
+            // If it had panicked, the process would have ended.
             let _ = thread.join();
         }
     }
@@ -547,15 +544,15 @@ impl PersisterStart {
 }
 
 /// While this guard exists, no row up to its revision is removed from disk.
-pub(crate) struct RemovalHold {
+pub(crate) struct RemovalGuard {
     shared: Arc<PersisterShared>,
     rows: Arc<HeldRows>,
 }
 
-impl RemovalHold {
+impl RemovalGuard {
     fn new(shared: &Arc<PersisterShared>, revision: i64, except: Arc<Vec<RevisionKey>>) -> Self {
         let rows = Arc::new(HeldRows { revision, except });
-        shared.queue.lock().holds.push(rows.clone());
+        shared.queue.lock().guards.push(rows.clone());
         Self { shared: shared.clone(), rows }
     }
 
@@ -571,10 +568,10 @@ impl RemovalHold {
     }
 }
 
-impl Drop for RemovalHold {
+impl Drop for RemovalGuard {
     fn drop(&mut self) {
         let mut queue = self.shared.queue.lock();
-        queue.holds.retain(|rows| !Arc::ptr_eq(rows, &self.rows));
+        queue.guards.retain(|rows| !Arc::ptr_eq(rows, &self.rows));
         self.shared.work.notify_one();
     }
 }

@@ -39,7 +39,7 @@ pub(super) struct Queue {
     /// Number of deltas pushed and written since the start. A slice waits for the deltas before it.
     pub(super) pushed: u64,
     pub(super) written: u64,
-    pub(super) holds: Vec<Arc<HeldRows>>,
+    pub(super) guards: Vec<Arc<HeldRows>>,
     pub(super) is_removing: bool,
     /// A checkpoint waits for disk space.
     pub(super) lacks_room: bool,
@@ -121,11 +121,11 @@ impl Queue {
         let is_written =
             |slice: &CompactionSlice| slice.after <= self.written && slice.revision <= scheduled;
         let first = self.slices.front().filter(|slice| is_written(slice))?;
-        if self.holds.iter().all(|hold| hold.spares(first)) {
+        if self.guards.iter().all(|guard| guard.spares(first)) {
             self.is_removing = true;
             return self.slices.pop_front();
         }
-        let held = self.holds.iter().map(|hold| hold.revision).max()?;
+        let held = self.guards.iter().map(|guard| guard.revision).max()?;
         let at = self.slices.iter().position(|slice| is_written(slice) && slice.sifted > held)?;
         let slice = &mut self.slices[at];
         // A deletion stays, because without it a start would take a held row for the key's newest.
@@ -146,7 +146,7 @@ impl Queue {
         let until = self.first_pushed.filter(|_| !self.deltas.is_empty())? + GATHER_TIME;
         let is_awaited = self.is_stopping
             || self.bytes >= GATHER_BYTES
-            || !self.slices.is_empty() && self.holds.is_empty()
+            || !self.slices.is_empty() && self.guards.is_empty()
             || !self.tables_requests.is_empty();
         (!is_awaited && Instant::now() < until).then_some(until)
     }
@@ -158,7 +158,9 @@ impl Queue {
         let next_request = self.tables_requests.front();
         let count_max =
             next_request.map_or(u64::MAX, |request| request.after.saturating_sub(self.written));
-        let (mut rows, mut bytes, mut count) = (0, 0, 0);
+        let mut rows = 0;
+        let mut bytes = 0;
+        let mut count = 0;
         for delta in &self.deltas {
             rows += delta.rows.len() + delta.meta.len();
             bytes += cost(delta);
@@ -196,7 +198,8 @@ mod tests {
 
     #[test]
     fn deltas_are_gathered_until_somebody_waits_for_them() {
-        let (rows, meta) = (Vec::new(), Vec::new());
+        let rows = Vec::new();
+        let meta = Vec::new();
         let delta = Delta { rows, meta, bytes: 1, ..Delta::default() };
         // Pushed in the future, so that the test does not depend on its speed.
         let first_pushed = Some(Instant::now() + Duration::from_secs(3600));

@@ -1,22 +1,18 @@
-//! Reads of old rows. Callers send requests through a bounded channel, and one thread answers them
-//! with its own read-only database handle.
+//! Reads of old rows, through a read-only database handle that callers take in turn.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::path::PathBuf;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::queue::row_cost;
 use super::{die, stopped};
-use crate::backend::engine::{Backend, EngineError, PackedRow, Values};
+use crate::backend::engine::{Backend, CompressedRow, EngineError, Values};
 use crate::backend::keys;
 use crate::base::address::Address;
 use crate::base::blocking::blocking;
 use crate::base::types::{Fatal, RevisionKey, Row};
-
-/// Limit for waiting requests. At the limit, callers block.
-const WAITING: usize = 128;
 
 /// Which rows a scan reads, and in which forms.
 #[derive(Clone, Copy)]
@@ -26,104 +22,61 @@ pub(crate) struct Scan {
     pub(crate) rows: usize,
     pub(crate) bytes: usize,
     pub(crate) values: Values,
-    pub(crate) wants_packed: bool,
+    pub(crate) wants_compressed: bool,
 }
 
-/// Rows in revision order, and the packed form of some of them.
-pub(crate) type Scanned = (Vec<Row>, BTreeMap<RevisionKey, PackedRow>);
+/// Rows in revision order, and the compressed form of some of them.
+pub(crate) type Scanned = (Vec<Row>, BTreeMap<RevisionKey, CompressedRow>);
 
 /// Rows in revision order. Those whose values are in files lack them, and may have their addresses.
 pub(crate) type LocatedRows = Vec<(Row, Option<Address>)>;
 
-/// A request to the reader thread.
-pub(super) enum ReadRequest {
-    Get(Vec<RevisionKey>, Values, SyncSender<Vec<Option<Bytes>>>),
-    Scan(Scan, SyncSender<Scanned>),
-    Locate(RevisionKey, usize, SyncSender<LocatedRows>),
-    /// Close the handle and wait for a new one. `None` ends the thread.
-    Pause {
-        closed: SyncSender<()>,
-        next: Receiver<Option<Box<dyn Backend>>>,
-    },
+pub(super) struct ReadHandle {
+    /// `None` after the shutdown.
+    backend: Mutex<Option<Box<dyn Backend>>>,
+    path: PathBuf,
 }
 
-/// Sends requests to the reader thread.
-pub(super) struct ReadQueue {
-    requests: SyncSender<ReadRequest>,
-}
-
-impl ReadQueue {
-    pub(super) fn new() -> (Self, Receiver<ReadRequest>) {
-        let (requests, receiver) = sync_channel(WAITING);
-        (Self { requests }, receiver)
+impl ReadHandle {
+    pub(super) fn new(backend: Box<dyn Backend>, path: PathBuf) -> Self {
+        Self { backend: Mutex::new(Some(backend)), path }
     }
 
     pub(super) fn get(
         &self,
-        keys: Vec<RevisionKey>,
+        keys: &[RevisionKey],
         values: Values,
     ) -> Result<Vec<Option<Bytes>>, Fatal> {
-        self.ask(|answer| ReadRequest::Get(keys, values, answer))
+        self.read(|backend| keys.iter().map(|key| get(backend, *key, values)).collect())
     }
 
-    pub(super) fn scan(&self, scan: Scan) -> Result<Scanned, Fatal> {
-        self.ask(|answer| ReadRequest::Scan(scan, answer))
+    pub(super) fn scan(&self, wanted: Scan) -> Result<Scanned, Fatal> {
+        self.read(|backend| scan(backend, wanted))
     }
 
     pub(super) fn locate(&self, from: RevisionKey, rows: usize) -> Result<LocatedRows, Fatal> {
-        self.ask(|answer| ReadRequest::Locate(from, rows, answer))
+        self.read(|backend| locate(backend, from, rows))
     }
 
-    fn ask<T>(&self, request: impl FnOnce(SyncSender<T>) -> ReadRequest) -> Result<T, Fatal> {
-        let (answer, wait) = sync_channel(1);
+    fn read<T>(
+        &self,
+        read: impl FnOnce(&mut dyn Backend) -> Result<T, EngineError>,
+    ) -> Result<T, Fatal> {
         blocking(|| {
-            self.requests.send(request(answer)).map_err(|_| stopped())?;
-            wait.recv().map_err(|_| stopped())
+            let mut backend = self.backend.lock();
+            let result = read(backend.as_deref_mut().ok_or_else(stopped)?);
+            Ok(result.unwrap_or_else(|error| die(&self.path, &error)))
         })
     }
 
-    /// Makes the reader thread close its handle. Returns the sender for the next handle; `None`
-    /// ends the thread.
-    pub(super) fn pause(&self) -> SyncSender<Option<Box<dyn Backend>>> {
-        let (closed, wait) = sync_channel(1);
-        let (send_handle, next) = sync_channel(1);
-        if self.requests.send(ReadRequest::Pause { closed, next }).is_ok() {
-            // If this fails, the thread has ended. Either way it has no open handle.
-            let _ = wait.recv();
+    /// Closes the handle. Reads wait for the guard, and fail if it leaves no new handle.
+    pub(super) fn close(&self) -> MutexGuard<'_, Option<Box<dyn Backend>>> {
+        let mut backend = self.backend.lock();
+        if let Some(open) = backend.take() {
+            open.close();
         }
-        send_handle
+        backend
     }
-}
-
-/// Body of the reader thread. Ends on request, or when all senders are gone.
-pub(super) fn serve(mut backend: Box<dyn Backend>, requests: &Receiver<ReadRequest>, path: &Path) {
-    while let Ok(request) = requests.recv() {
-        // Sending an answer fails if the caller has given up, which is fine.
-        match request {
-            ReadRequest::Get(keys, values, answer) => {
-                let rows = keys.into_iter().map(|key| get(backend.as_mut(), key, values));
-                let rows: Result<_, _> = rows.collect();
-                let _ = answer.send(rows.unwrap_or_else(|error| die(path, &error)));
-            }
-            ReadRequest::Scan(wanted, answer) => {
-                let rows = scan(backend.as_mut(), wanted);
-                let _ = answer.send(rows.unwrap_or_else(|error| die(path, &error)));
-            }
-            ReadRequest::Locate(from, rows, answer) => {
-                let rows = locate(backend.as_mut(), from, rows);
-                let _ = answer.send(rows.unwrap_or_else(|error| die(path, &error)));
-            }
-            ReadRequest::Pause { closed, next } => {
-                backend.close();
-                let _ = closed.send(());
-                match next.recv() {
-                    Ok(Some(other)) => backend = other,
-                    Ok(None) | Err(_) => return,
-                }
-            }
-        }
-    }
-    backend.close();
 }
 
 fn get(
@@ -141,17 +94,18 @@ fn get(
 }
 
 fn scan(backend: &mut dyn Backend, scan: Scan) -> Result<Scanned, EngineError> {
-    let Scan { from, rows, bytes, values, wants_packed } = scan;
-    let (range, rows) = (keys::rows_from(from), rows.max(1));
-    let (pairs, packed) = if wants_packed {
-        backend.scan_packed(range, rows, bytes, values)?
+    let Scan { from, rows, bytes, values, wants_compressed } = scan;
+    let range = keys::rows_from(from);
+    let rows = rows.max(1);
+    let (pairs, compressed) = if wants_compressed {
+        backend.scan_compressed(range, rows, bytes, values)?
     } else {
         (backend.scan(range, rows, bytes, values)?, Vec::new())
     };
     let rows = pairs.into_iter().map(|(key, value)| decode(&key, value));
-    let packed =
-        packed.into_iter().map(|(key, row)| Ok((decode(&key, row.pointer.clone())?.key, row)));
-    Ok((rows.collect::<Result<_, _>>()?, packed.collect::<Result<_, EngineError>>()?))
+    let compressed =
+        compressed.into_iter().map(|(key, row)| Ok((decode(&key, row.pointer.clone())?.key, row)));
+    Ok((rows.collect::<Result<_, _>>()?, compressed.collect::<Result<_, EngineError>>()?))
 }
 
 fn locate(
@@ -174,16 +128,17 @@ fn decode(key: &[u8], value: Bytes) -> Result<Row, EngineError> {
 /// Merges two ordered lists without duplicates, and stops at the limits. A scan of the disk that has
 /// reached them must reach them here too, or the queued rows would follow after a gap.
 pub(super) fn merge(
-    (stored, packed): Scanned,
+    (stored, compressed): Scanned,
     queued: Vec<Row>,
     limit_rows: usize,
     limit_bytes: usize,
 ) -> Scanned {
     if queued.is_empty() {
-        return (stored, packed);
+        return (stored, compressed);
     }
     let mut merged = Vec::with_capacity(stored.len() + queued.len());
-    let (mut stored, mut queued) = (stored.into_iter().peekable(), queued.into_iter().peekable());
+    let mut stored = stored.into_iter().peekable();
+    let mut queued = queued.into_iter().peekable();
     let mut bytes = 0;
     while merged.len() < limit_rows && (bytes < limit_bytes || merged.is_empty()) {
         let row = match (stored.peek(), queued.peek()) {
@@ -196,8 +151,8 @@ pub(super) fn merge(
             (Some(_), _) => stored.next(),
         };
         let Some(row) = row else { break };
-        bytes += row_cost(&row) + packed.get(&row.key).map_or(0, |it| it.value.len as usize);
+        bytes += row_cost(&row) + compressed.get(&row.key).map_or(0, |it| it.value.len as usize);
         merged.push(row);
     }
-    (merged, packed)
+    (merged, compressed)
 }

@@ -45,8 +45,8 @@ pub(crate) struct RecoveredState<L> {
 }
 
 impl<L> RecoveredState<L> {
-    /// Moves the long rows of layout 3 out of the tree, by a rewrite. If the disk has no room for that,
-    /// the state serves as it is, and the next start tries again.
+    /// Moves the long rows of format version 3 out of the tree, by a rewrite. If the disk has no room
+    /// for that, the state serves as it is, and the next start tries again.
     ///
     /// # Errors
     /// The rewrite has failed. `CURRENT` names one of two whole generations.
@@ -65,7 +65,8 @@ impl<L> RecoveredState<L> {
             Ok(Some((dir, backend))) => {
                 std::mem::replace(&mut self.backend, backend).close();
                 remove_superseded(state_dir, &dir);
-                (self.dir, self.tables.long_bytes) = (dir, 0);
+                self.dir = dir;
+                self.tables.long_bytes = 0;
             }
             unchanged => tracing::warn!(
                 error = unchanged.err().map(tracing::field::display),
@@ -89,7 +90,8 @@ impl<L> RecoveredState<L> {
 /// left in place.
 pub(crate) fn recover<L, P: Send + 'static>(
     state_dir: &StateDir,
-    (log_purged, values): (LogId, Values),
+    log_purged: LogId,
+    values: Values,
     new_loader: impl Fn() -> L,
     prepare: Prepare<P>,
     add: impl Fn(&mut L, P) -> Result<(), Fatal>,
@@ -141,7 +143,7 @@ fn open_current<P: Send + 'static>(
     fs::File::open(&state_dir.path)
         .and_then(|state_dir| state_dir.sync_all())
         .map_err(|error| StateError::unread(&state_dir.path, error))?;
-    read_back(&dir, (state_dir.cache_bytes, values), prepare, take).map(Some)
+    read_back(&dir, state_dir.cache_bytes, values, prepare, take).map(Some)
 }
 
 /// Reads the current generation and closes it again. Returns `None` if there is none. Never sets
@@ -156,7 +158,7 @@ pub(crate) fn examine<P: Send + 'static>(
 ) -> Result<Option<(PathBuf, Tables)>, OpenError> {
     let Some(dir) = current_generation(state_dir)? else { return Ok(None) };
     let (dir, backend, tables) =
-        read_back(&dir, (state_dir.cache_bytes, Values::Read), prepare, take)?;
+        read_back(&dir, state_dir.cache_bytes, Values::Read, prepare, take)?;
     backend.close();
     Ok(Some((dir, tables)))
 }
@@ -175,7 +177,7 @@ pub(crate) fn read_unfinished(
         progress(advance);
         Ok(())
     };
-    match read_back(dir, (cache_bytes, Values::Read), |_| Ok(()), count) {
+    match read_back(dir, cache_bytes, Values::Read, |_| Ok(()), count) {
         Ok((_, backend, tables)) => {
             backend.close();
             Ok(Some(tables.tally))
@@ -213,7 +215,7 @@ fn clear_unfinished(state_dir: &StateDir) -> Result<(), OpenError> {
     let all = generations(state_dir);
     let all = all.map_err(|error| OpenError::unread("list", &state_dir.path, error))?;
     for dir in &all {
-        match read_back(dir, (state_dir.cache_bytes, Values::Read), |_| Ok(()), |_, ()| Ok(())) {
+        match read_back(dir, state_dir.cache_bytes, Values::Read, |_| Ok(()), |_, ()| Ok(())) {
             Ok((_, backend, tables)) => {
                 backend.close();
                 if tables.applied.index > 0 {

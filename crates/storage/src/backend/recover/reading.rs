@@ -103,7 +103,7 @@ pub(crate) fn load<P: Send + 'static>(
     take: impl FnMut(Advance, P) -> Result<(), Fatal>,
 ) -> Result<OpenedGeneration, EngineError> {
     let failed = |error: StateError| EngineError { doing: "read back", cause: error.to_string() };
-    read_with(1, dir, (cache_bytes, Values::Skip), prepare, take).map_err(failed)
+    read_with(1, dir, cache_bytes, Values::Skip, prepare, take).map_err(failed)
 }
 
 /// Reads a whole generation on separate threads. They are abandoned if they do not finish. `take`
@@ -111,18 +111,20 @@ pub(crate) fn load<P: Send + 'static>(
 /// suspect; the caller must check those that were skipped.
 pub(super) fn read_back<P: Send + 'static>(
     dir: &Path,
-    (cache_bytes, values): (u64, Values),
+    cache_bytes: u64,
+    values: Values,
     prepare: Prepare<P>,
     take: impl FnMut(Advance, P) -> Result<(), Fatal>,
 ) -> Result<OpenedGeneration, StateError> {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    read_with(processors.min(PREPARING_MAX), dir, (cache_bytes, values), prepare, take)
+    read_with(processors.min(PREPARING_MAX), dir, cache_bytes, values, prepare, take)
 }
 
 fn read_with<P: Send + 'static>(
     preparing_threads: usize,
     dir: &Path,
-    (cache_bytes, values): (u64, Values),
+    cache_bytes: u64,
+    values: Values,
     prepare: Prepare<P>,
     mut take: impl FnMut(Advance, P) -> Result<(), Fatal>,
 ) -> Result<OpenedGeneration, StateError> {
@@ -134,7 +136,8 @@ fn read_with<P: Send + 'static>(
         thread.map(drop).map_err(|error| StateError::unread(dir, error))
     };
     for _ in 0..preparing_threads {
-        let (chunks, out) = (chunks.clone(), out.clone());
+        let chunks = chunks.clone();
+        let out = out.clone();
         let run = move || prepare_chunks(&chunks, prepare, &out);
         start_thread("state-load", Box::new(run))?;
     }
@@ -146,7 +149,7 @@ fn read_with<P: Send + 'static>(
         let message = match opened {
             Ok(backend) => {
                 let _ = out.send(Message::Started(rustix::thread::gettid()));
-                let read = read_all(&path, Box::new(backend), (cache_bytes, values), &chunks_out);
+                let read = read_all(&path, Box::new(backend), cache_bytes, values, &chunks_out);
                 read.map_or_else(Message::Failed, |(backend, tables, chunks)| {
                     Message::Read(backend, Box::new(tables), chunks)
                 })
@@ -178,7 +181,9 @@ fn take_parts<P>(
     let mut timeout = Timeout::new(SILENCE_MAX, CHECK_EVERY);
     // Parts that came before an earlier one.
     let mut waiting = BTreeMap::new();
-    let (mut taken, mut tally, mut damage) = (0, Tally::default(), None);
+    let mut taken = 0;
+    let mut tally = Tally::default();
+    let mut damage = None;
     let mut read = None;
     loop {
         while let Some(Part { tally: part_tally, made }) = waiting.remove(&taken) {
@@ -229,7 +234,8 @@ fn take_parts<P>(
         return Err(StateError::damaged(dir, reason));
     }
     if tally != tables.tally {
-        let (found, recorded) = (tally.rows, tables.tally.rows);
+        let found = tally.rows;
+        let recorded = tables.tally.rows;
         let reason = format!("its {found} rows are not the {recorded} of the last checkpoint");
         return Err(StateError::damaged(dir, reason));
     }
@@ -285,7 +291,8 @@ fn prepare_rows<P>(
 fn read_all(
     dir: &Path,
     mut tree: Box<dyn Backend>,
-    (cache_bytes, values): (u64, Values),
+    cache_bytes: u64,
+    values: Values,
     out: &SyncSender<Chunk>,
 ) -> Result<(Box<dyn Backend>, Tables, usize), StateError> {
     let failed = |error| StateError::of_engine(dir, &error);
@@ -297,8 +304,11 @@ fn read_all(
     let mut tables = Tables::default();
     let mut rows = Vec::with_capacity(CHUNK_PAIRS);
     // The number of chunks so far, and what was read since the last one.
-    let (mut number, mut pairs, mut bytes) = (0, 0, 0);
-    let (mut damage, mut is_abandoned) = (None, false);
+    let mut number = 0;
+    let mut pairs = 0;
+    let mut bytes = 0;
+    let mut damage = None;
+    let mut is_abandoned = false;
     let mut send = |rows| {
         number += 1;
         out.send(Chunk { number: number - 1, rows }).is_ok()
@@ -313,7 +323,8 @@ fn read_all(
             return false;
         }
         if pairs == CHUNK_PAIRS || bytes >= CHUNK_BYTES {
-            (pairs, bytes) = (0, 0);
+            pairs = 0;
+            bytes = 0;
             let chunk = std::mem::replace(&mut rows, Vec::with_capacity(CHUNK_PAIRS));
             is_abandoned = !send(chunk);
         }
@@ -333,14 +344,14 @@ fn read_all(
     }
 }
 
-/// The layout version of a database; `None` if it has none, or a damaged one.
+/// The format version of a database; `None` if it has none, or a damaged one.
 fn schema_of(backend: &mut dyn Backend) -> Result<Option<u32>, EngineError> {
     let Some(value) = backend.get(keys::SCHEMA)? else { return Ok(None) };
     let mut tables = Tables::default();
     Ok(tables.add_pair(keys::SCHEMA, &value).ok().and(tables.schema))
 }
 
-/// Fails if the layout is newer than this version of Kelson. In a newer layout, an unknown key is no
+/// Fails if the format is newer than this version of Kelson. In a newer format, an unknown key is no
 /// damage.
 fn check_schema(dir: &Path, schema: Option<u32>) -> Result<(), StateError> {
     match schema {
@@ -387,22 +398,6 @@ mod tests {
         backend.close();
     }
 
-    /// The metadata is older than the pages. Where sled expects a page, it finds another valid
-    /// page, and tries again forever.
-    #[test]
-    fn a_database_that_is_read_for_ever_is_refused() {
-        let temp = tempfile::tempdir().expect("a directory");
-        let (dir, old) = (temp.path().join("database"), temp.path().join("metadata"));
-        write(&dir, 1);
-        copy(&dir.join("metadata"), &old);
-        for round in 2..4 {
-            write(&dir, round);
-        }
-        copy(&old, &dir.join("metadata"));
-        let error = load(&dir, CACHE, |_| Ok(()), |_, ()| Ok(())).map(drop).expect_err("refuses");
-        assert!(error.cause.contains("reading it makes no progress"), "{error}");
-    }
-
     /// Messages must arrive even if there are many pairs but no rows. Otherwise reading would run
     /// into the time limits.
     #[test]
@@ -418,7 +413,7 @@ mod tests {
             keys::encode_checkpoint(LogId::default(), HashChain::default(), Tally::default());
         backend.write(closing.to_vec()).expect("writes");
         let (out, messages) = sync_channel(64);
-        let Ok((_, tables, chunks)) = read_all(temp.path(), backend, (CACHE, Values::Read), &out)
+        let Ok((_, tables, chunks)) = read_all(temp.path(), backend, CACHE, Values::Read, &out)
         else {
             panic!("it is whole")
         };
@@ -428,10 +423,10 @@ mod tests {
         assert_eq!(message_count, chunks);
     }
 
-    /// The unknown keys sort before and after the layout version.
+    /// The unknown keys sort before and after the format version.
     #[test]
-    fn a_newer_layout_with_unknown_keys_is_refused_and_not_damaged() {
-        let sealed = |key: &[u8], payload: &[u8]| {
+    fn a_newer_format_with_unknown_keys_is_refused_and_not_damaged() {
+        let with_checksum = |key: &[u8], payload: &[u8]| {
             let sum = crc32c::crc32c_append(crc32c::crc32c(key), payload);
             (key.to_vec(), [payload, sum.to_le_bytes().as_slice()].concat())
         };
@@ -440,9 +435,9 @@ mod tests {
             let temp = tempfile::tempdir().expect("a directory");
             let mut backend = Box::new(open_waiting_for_lock(temp.path(), CACHE).expect("opens"));
             let schema = keys::encode_schema(version);
-            backend.write(vec![sealed(unknown.as_bytes(), b"?"), schema]).expect("writes");
+            backend.write(vec![with_checksum(unknown.as_bytes(), b"?"), schema]).expect("writes");
             let (out, _messages) = sync_channel(1);
-            let Err(error) = read_all(temp.path(), backend, (CACHE, Values::Read), &out) else {
+            let Err(error) = read_all(temp.path(), backend, CACHE, Values::Read, &out) else {
                 panic!("{unknown} is unknown")
             };
             let is_refused = matches!(error, StateError::Newer { .. });
@@ -456,5 +451,27 @@ mod tests {
         // The loop itself uses CPU time.
         while thread_cpu_time(rustix::thread::gettid()).expect("it tells") == time {}
         assert_eq!(thread_cpu_time(Pid::INIT), None, "no thread of this process");
+    }
+
+    mod slow {
+        use super::*;
+
+        /// The metadata is older than the pages. Where sled expects a page, it finds another valid
+        /// page, and tries again forever.
+        #[test]
+        fn a_database_that_is_read_for_ever_is_refused() {
+            let temp = tempfile::tempdir().expect("a directory");
+            let dir = temp.path().join("database");
+            let old = temp.path().join("metadata");
+            write(&dir, 1);
+            copy(&dir.join("metadata"), &old);
+            for round in 2..4 {
+                write(&dir, round);
+            }
+            copy(&old, &dir.join("metadata"));
+            let error =
+                load(&dir, CACHE, |_| Ok(()), |_, ()| Ok(())).map(drop).expect_err("refuses");
+            assert!(error.cause.contains("reading it makes no progress"), "{error}");
+        }
     }
 }

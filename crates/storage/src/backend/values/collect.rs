@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::file::ValueFile;
 use super::files::{Files, failure};
 use super::reader::{ValueReader, pointer_in};
-use crate::backend::engine::{Backend, EngineError, PackedRow, PackedRows, Pair};
+use crate::backend::engine::{Backend, CompressedRow, CompressedRows, EngineError, Pair};
 
 /// Limits for one step, in entries and in bytes of moved rows.
 const STEP_ENTRIES: usize = 8192;
@@ -27,29 +27,32 @@ impl Collector {
     }
 
     /// Takes the next rows out of a sparse file; `None` if there is no such file. The caller writes them
-    /// again before the next flush. Values stay packed if the newest file has their dictionary.
+    /// again before the next flush. Values stay compressed if the newest file has their dictionary.
     pub(super) fn take(
         &mut self,
         files: &mut Files,
         tree: &mut dyn Backend,
         values: &ValueReader,
         is_full: bool,
-    ) -> Result<Option<(Vec<Pair>, PackedRows)>, EngineError> {
+    ) -> Result<Option<(Vec<Pair>, CompressedRows)>, EngineError> {
         let begun = self.next.take().filter(|(number, _)| files.records.contains_key(number));
         let next = begun.or_else(|| Some((files.sparsest(&self.left, is_full)?, 0)));
         let Some((number, mut at)) = next else { return Ok(None) };
         if files.records.last_key_value().is_some_and(|(last, _)| *last == number) {
             files.begin_file()?;
         }
-        let (dir, open) = (values.dir.clone(), files.open.clone());
-        let (failed, open) = (failure("free a file", &dir, number), open.read());
+        let dir = values.dir.clone();
+        let open = files.open.clone();
+        let failed = failure("free a file", &dir, number);
+        let open = open.read();
         let file = &open[&number];
         if at == 0 {
             at = file.first_entry().map_err(&failed)?;
         }
         let dictionary = |file: &ValueFile| file.dictionary().ok().map(|it| it.id);
-        let stay_packed = open.values().next_back().and_then(dictionary) == dictionary(file);
-        let (mut rows, mut bytes) = ((Vec::new(), Vec::new()), 0);
+        let stay_compressed = open.values().next_back().and_then(dictionary) == dictionary(file);
+        let mut rows = (Vec::new(), Vec::new());
+        let mut bytes = 0;
         for _ in 0..STEP_ENTRIES {
             if files.records[&number].used == 0 {
                 return Ok(Some(rows));
@@ -67,9 +70,9 @@ impl Collector {
             };
             files.release(&entry.key, entry.location)?;
             bytes += pointer.row_len();
-            if stay_packed && pointer.has_packed_value() {
-                let value = values.read_packed(&open, &entry.key, &pointer)?;
-                rows.1.push((entry.key.into(), PackedRow { pointer: stored, value }));
+            if stay_compressed && pointer.has_compressed_value() {
+                let value = values.read_compressed(&open, &entry.key, &pointer)?;
+                rows.1.push((entry.key.into(), CompressedRow { pointer: stored, value }));
             } else {
                 let row = values.read(&open, &entry.key, &pointer)?;
                 rows.0.push((entry.key, row));

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use crate::backend::pointer::Location;
 use crate::base::address::SharedFile;
+use crate::base::compressed::{CompressedValue, DICTIONARY_MAX, Dictionary};
 use crate::base::handle::Handle;
-use crate::base::packed::{DICTIONARY_MAX, Dictionary, PackedValue};
 
 const MAGIC: &[u8; 8] = b"KELSONV1";
 /// The magic, and the length and the checksum of the dictionary.
 const HEAD_LEN: usize = 16;
-/// An entry begins with the length of its key, and the stored and the unpacked length of its value.
+/// An entry begins with the length of its key, and the stored and the uncompressed length of its value.
 const ENTRY_HEAD_LEN: usize = 9;
 /// A row's key has at most this length.
 const KEY_MAX: usize = 19;
@@ -55,7 +55,8 @@ pub(super) fn path_of(dir: &Path, number: u64) -> PathBuf {
 impl ValueFile {
     /// A file that the next flush creates.
     pub(super) fn new(dir: &Path, number: u64, dictionary: &[u8]) -> Self {
-        let (len, sum) = (dictionary.len() as u32, crc32c::crc32c(dictionary));
+        let len = dictionary.len() as u32;
+        let sum = crc32c::crc32c(dictionary);
         let tail = [MAGIC.as_slice(), &len.to_le_bytes(), &sum.to_le_bytes(), dictionary].concat();
         let path = path_of(dir, number);
         Self { number, path, shared: Arc::default(), written: 0, tail }
@@ -83,10 +84,11 @@ impl ValueFile {
         self.tail.reserve(lens.map(|len| ENTRY_HEAD_LEN + KEY_MAX + len).sum());
     }
 
-    /// Adds an entry whose value has `len` bytes when it is unpacked.
+    /// Adds an entry whose value has `len` bytes before compression.
     pub(super) fn append(&mut self, key: &[u8], stored: &[u8], len: usize) -> Location {
         let number = |len: usize| u32::try_from(len).expect("no row has 4 GiB");
-        let (stored_len, len) = (number(stored.len()), number(len));
+        let stored_len = number(stored.len());
+        let len = number(len);
         self.tail.push(u8::try_from(key.len()).expect("the key of a row is short"));
         self.tail.extend_from_slice(&stored_len.to_le_bytes());
         self.tail.extend_from_slice(&len.to_le_bytes());
@@ -161,7 +163,8 @@ impl ValueFile {
         if let Some(dictionary) = self.shared.dictionary.get() {
             return Ok(dictionary);
         }
-        let (mut head, mut dictionary) = (Vec::new(), Vec::new());
+        let mut head = Vec::new();
+        let mut dictionary = Vec::new();
         self.read(0, HEAD_LEN, &mut head)?;
         let len = (number_at(&head, 8) as usize).min(DICTIONARY_MAX);
         self.read(HEAD_LEN as u64, len, &mut dictionary)?;
@@ -187,30 +190,31 @@ impl ValueFile {
         let mut head = Vec::new();
         self.read(at, len, &mut head)?;
         let Some(key) = head[ENTRY_HEAD_LEN..].get(..usize::from(head[0])) else { return Ok(None) };
-        let (stored_len, len) = (number_at(&head, 1), number_at(&head, 5));
+        let stored_len = number_at(&head, 1);
+        let len = number_at(&head, 5);
         let offset = at + (ENTRY_HEAD_LEN + key.len()) as u64;
         let location = Location { file: self.number, offset, stored_len, len };
         Ok(Some(Entry { key: key.to_vec(), location }).filter(|entry| entry.end() <= end))
     }
 
-    /// Appends the unpacked value to `out`.
+    /// Appends the decompressed value to `out`.
     pub(super) fn read_value(&self, location: Location, out: &mut Vec<u8>) -> io::Result<()> {
         let Location { offset, stored_len, len, .. } = location;
         if stored_len >= len {
             return self.read(offset, len as usize, out);
         }
-        match self.read_packed(location)?.unpack(out) {
+        match self.read_compressed(location)?.decompress(out) {
             true => Ok(()),
-            false => Err(damaged(&format!("the value at {offset} cannot be unpacked"))),
+            false => Err(damaged(&format!("the value at {offset} cannot be decompressed"))),
         }
     }
 
-    /// A packed value as the file has it. Checks nothing but its dictionary.
-    pub(super) fn read_packed(&self, location: Location) -> io::Result<PackedValue> {
+    /// A compressed value as the file has it. Checks nothing but its dictionary.
+    pub(super) fn read_compressed(&self, location: Location) -> io::Result<CompressedValue> {
         let mut bytes = Vec::with_capacity(location.stored_len.min(1 << 20) as usize);
         self.read(location.offset, location.stored_len as usize, &mut bytes)?;
         let dictionary = self.dictionary()?.clone();
-        Ok(PackedValue { bytes: bytes.into(), len: location.len, dictionary })
+        Ok(CompressedValue { bytes: bytes.into(), len: location.len, dictionary })
     }
 }
 

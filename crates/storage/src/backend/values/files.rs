@@ -13,13 +13,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::RwLock;
 
+use super::compress::{Compressor, next_dictionary};
 use super::file::{ValueFile, damaged, entry_len, path_of};
-use super::pack::{Packer, next_dictionary};
 use crate::backend::dir::{make_dir, sync_dir};
-use crate::backend::engine::{Backend, EngineError, PackedRow, Pair, Values};
+use crate::backend::engine::{Backend, CompressedRow, EngineError, Pair, Values};
 use crate::backend::keys::{self, FileRecord};
 use crate::backend::pointer::{Location, Pointer, SplitRow};
-use crate::base::packed::{DICTIONARY_MAX, Dictionary};
+use crate::base::compressed::{DICTIONARY_MAX, Dictionary};
 use crate::base::preallocation;
 
 /// A file is full at this part of all files, so that their number stays small ...
@@ -48,7 +48,7 @@ pub(super) struct Files {
     /// Files whose records differ from those in the tree.
     changed: BTreeSet<u64>,
     /// For the last file; `None` until it is needed.
-    packer: Option<Packer>,
+    compressor: Option<Compressor>,
     /// No file is full below this length. Unit: bytes.
     full_min: u64,
     /// What an interrupted flush has left is gone.
@@ -62,7 +62,8 @@ impl Files {
         tree: &mut dyn Backend,
         full_min: u64,
     ) -> Result<Self, EngineError> {
-        let (mut records, mut open) = (BTreeMap::new(), BTreeMap::new());
+        let mut records = BTreeMap::new();
+        let mut open = BTreeMap::new();
         for (key, value) in tree.scan(keys::files_range(), usize::MAX, usize::MAX, Values::Read)? {
             let (number, record) = keys::decode_file(&key, &value).map_err(|malformed| {
                 EngineError { doing: "open", cause: format!("{malformed} at key {key:02x?}") }
@@ -71,8 +72,9 @@ impl Files {
             open.insert(number, file.map_err(failure("open", &dir, number))?);
             records.insert(number, record);
         }
-        let (open, changed) = (Arc::new(RwLock::new(open)), BTreeSet::new());
-        Ok(Self { dir, open, records, changed, packer: None, full_min, is_tidy: false })
+        let open = Arc::new(RwLock::new(open));
+        let changed = BTreeSet::new();
+        Ok(Self { dir, open, records, changed, compressor: None, full_min, is_tidy: false })
     }
 
     /// Moves the values of these rows to a file, and leaves pointers in their place.
@@ -81,24 +83,25 @@ impl Files {
             Some((number, record)) if record.len < self.full_len() => *number,
             _ => self.begin_file()?,
         };
-        let packer = match &mut self.packer {
-            Some(packer) => packer,
+        let compressor = match &mut self.compressor {
+            Some(compressor) => compressor,
             none => {
-                let made =
-                    self.open.read()[&number].dictionary().and_then(|it| Packer::new(&it.bytes));
+                let made = self.open.read()[&number]
+                    .dictionary()
+                    .and_then(|it| Compressor::new(&it.bytes));
                 none.insert(made.map_err(failure("write", &self.dir, number))?)
             }
         };
         let split: Vec<_> = rows.iter().map(|(key, value)| (key, SplitRow::of(value))).collect();
-        // Packed first, so that readers wait only for the copying.
-        let packed: Vec<_> =
-            split.iter().map(|(_, row)| packer.pack(row.moved(), row.checksum())).collect();
+        // Compressed first, so that readers wait only for the copying.
+        let compressed: Vec<_> =
+            split.iter().map(|(_, row)| compressor.compress(row.moved(), row.checksum())).collect();
         let record = self.records.get_mut(&number).expect("it is the last one");
         let mut open = self.open.write();
         let file = open.get_mut(&number).expect("each record has its file");
-        file.reserve(packed.iter().map(|it| it.len()));
-        let pointers = split.iter().zip(packed).map(|((key, row), packed)| {
-            let location = file.append(key, &packed, row.moved().len());
+        file.reserve(compressed.iter().map(|it| it.len()));
+        let pointers = split.iter().zip(compressed).map(|((key, row), compressed)| {
+            let location = file.append(key, &compressed, row.moved().len());
             add(record, key, location);
             row.pointer(key, location)
         });
@@ -109,10 +112,11 @@ impl Files {
         Ok(())
     }
 
-    /// Adds packed values to files with their dictionaries. Returns the pairs
+    /// Adds compressed values to files with their dictionaries. Returns the pairs
     /// for the tree.
-    pub(super) fn adopt(&mut self, rows: &[(Bytes, PackedRow)]) -> Vec<Pair> {
-        let (mut pairs, full_len) = (Vec::with_capacity(rows.len()), self.full_len());
+    pub(super) fn adopt(&mut self, rows: &[(Bytes, CompressedRow)]) -> Vec<Pair> {
+        let mut pairs = Vec::with_capacity(rows.len());
+        let full_len = self.full_len();
         for run in rows.chunk_by(|(_, a), (_, b)| a.value.dictionary.id == b.value.dictionary.id) {
             let dictionary = &run[0].1.value.dictionary;
             let fits = |file: &ValueFile| file.dictionary().is_ok_and(|it| it.id == dictionary.id);
@@ -125,7 +129,7 @@ impl Files {
             let mut open = self.open.write();
             let file = open.get_mut(&number).expect("each record has its file");
             file.reserve(run.iter().map(|(_, row)| row.value.bytes.len()));
-            for (key, PackedRow { pointer, value }) in run {
+            for (key, CompressedRow { pointer, value }) in run {
                 let pointer = Pointer::decode(key, pointer).expect("the caller has checked it");
                 let location = file.append(key, &value.bytes, value.len as usize);
                 add(record, key, location);
@@ -163,7 +167,7 @@ impl Files {
         }
         let chosen = match open[&last].dictionary() {
             Ok(same) if self.is_steady() => Ok(same.bytes.clone()),
-            _ => next_dictionary(&open[&last], record.unpacked, &known),
+            _ => next_dictionary(&open[&last], record.uncompressed, &known),
         };
         drop(open);
         let chosen = chosen.map_err(failure("write", &self.dir, last))?;
@@ -177,7 +181,7 @@ impl Files {
         let (Some((number, last)), Some((_, before))) = (newest.next(), newest.next()) else {
             return false;
         };
-        let ratio = |it: &FileRecord| it.used as f64 / it.unpacked as f64;
+        let ratio = |it: &FileRecord| it.used as f64 / it.uncompressed as f64;
         number % TRAINED_EVERY != 0 && (ratio(last) / ratio(before) - 1.0).abs() < RATIO_CHANGE
     }
 
@@ -187,7 +191,7 @@ impl Files {
         self.records.insert(number, FileRecord { len: file.len(), ..FileRecord::default() });
         self.open.write().insert(number, file);
         self.changed.insert(number);
-        self.packer = None;
+        self.compressor = None;
         number
     }
 
@@ -195,7 +199,7 @@ impl Files {
     pub(super) fn release(&mut self, key: &[u8], location: Location) -> Result<(), EngineError> {
         let released = self.records.get_mut(&location.file).and_then(|record| {
             record.used = record.used.checked_sub(entry_len(key, location))?;
-            record.unpacked = record.unpacked.checked_sub(location.len.into())?;
+            record.uncompressed = record.uncompressed.checked_sub(location.len.into())?;
             Some(())
         });
         self.changed.insert(location.file);
@@ -267,7 +271,7 @@ impl Files {
     /// Removes a file that the tree on disk does not name.
     fn remove(&mut self, number: u64) {
         if self.records.last_key_value().is_some_and(|(last, _)| *last == number) {
-            self.packer = None;
+            self.compressor = None;
         }
         self.records.remove(&number);
         let file = self.open.write().remove(&number);
@@ -305,7 +309,7 @@ impl Files {
 /// Counts a pointer in the record of its file.
 pub(super) fn add(record: &mut FileRecord, key: &[u8], location: Location) {
     record.used += entry_len(key, location);
-    record.unpacked += u64::from(location.len);
+    record.uncompressed += u64::from(location.len);
 }
 
 fn failed(doing: &'static str, path: &Path, error: &dyn std::fmt::Display) -> EngineError {

@@ -5,9 +5,9 @@
 //! a pointer for such a row. Callers get the pairs that they wrote.
 
 mod collect;
+mod compress;
 mod file;
 mod files;
-mod pack;
 mod reader;
 
 use std::collections::BTreeMap;
@@ -19,8 +19,8 @@ use bytes::Bytes;
 
 use super::engine::sled::open_waiting_for_lock;
 use super::engine::{
-    Backend, EngineError, Located, Moved, PackedRow, PackedRows, Pair, Pairs, SharedFiles, Stored,
-    Values,
+    Backend, CompressedRow, CompressedRows, EngineError, Located, Moved, Pair, Pairs, SharedFiles,
+    Stored, Values,
 };
 use super::keys::{self, FileRecord};
 use super::pointer::{self, INLINE_MAX, Pointer};
@@ -74,9 +74,9 @@ impl Database {
         })
     }
 
-    /// Length of all values in files, unpacked. Unit: bytes.
+    /// Length of all values in files, uncompressed. Unit: bytes.
     pub(crate) fn value_bytes(&self) -> u64 {
-        self.files.iter().flat_map(|files| files.records.values()).map(|it| it.unpacked).sum()
+        self.files.iter().flat_map(|files| files.records.values()).map(|it| it.uncompressed).sum()
     }
 
     /// Length of the long rows that `scan_all` has found in the tree itself. Unit: bytes.
@@ -89,26 +89,29 @@ impl Database {
         self.values.is_suspect()
     }
 
-    /// A scan. If there is `packed`, rows with packed values stay pointers, and it gets those values.
+    /// A scan. If there is `compressed`, rows with compressed values stay pointers, and it gets those
+    /// values.
     fn scan_rows(
         &mut self,
         range: Range<Vec<u8>>,
-        (limit, limit_bytes): (usize, usize),
+        limit: usize,
+        limit_bytes: usize,
         values: Values,
-        mut packed: Option<&mut PackedRows>,
+        mut compressed: Option<&mut CompressedRows>,
     ) -> Result<Pairs, EngineError> {
         let open = self.values.open.read();
         let range = range.start..range.end.min(keys::files_range().start);
         let mut pairs = self.tree.scan(range, limit, limit_bytes, values)?;
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for (key, value) in &mut pairs {
-            match (self.values.watch(pointer_in(key, value))?, &mut packed) {
-                (Some(pointer), Some(packed)) if pointer.has_packed_value() => {
-                    let stored = self.values.read_packed(&open, key, &pointer);
+            match (self.values.watch(pointer_in(key, value))?, &mut compressed) {
+                (Some(pointer), Some(compressed)) if pointer.has_compressed_value() => {
+                    let stored = self.values.read_compressed(&open, key, &pointer);
                     let row =
-                        PackedRow { pointer: value.clone(), value: self.values.watch(stored)? };
+                        CompressedRow { pointer: value.clone(), value: self.values.watch(stored)? };
                     bytes += pointer.location.len as usize;
-                    packed.push((key.clone(), row));
+                    compressed.push((key.clone(), row));
                 }
                 (Some(pointer), _) if values == Values::Read || !pointer.has_fields() => {
                     *value = self.values.watch(self.values.read(&open, key, &pointer))?.into();
@@ -166,7 +169,7 @@ impl Backend for Database {
         let open = self.values.open.clone();
         let open = open.read();
         let Some(stored) = self.tree.get(key)? else { return Ok(None) };
-        let restored = self.values.restore(&open, (key, &stored), values);
+        let restored = self.values.restore(&open, key, &stored, values);
         Ok(Some(self.values.watch(restored)?.map_or(stored, Bytes::from)))
     }
 
@@ -177,18 +180,18 @@ impl Backend for Database {
         limit_bytes: usize,
         values: Values,
     ) -> Result<Pairs, EngineError> {
-        self.scan_rows(range, (limit, limit_bytes), values, None)
+        self.scan_rows(range, limit, limit_bytes, values, None)
     }
 
-    fn scan_packed(
+    fn scan_compressed(
         &mut self,
         range: Range<Vec<u8>>,
         limit: usize,
         limit_bytes: usize,
         values: Values,
-    ) -> Result<(Pairs, PackedRows), EngineError> {
-        let mut packed = Vec::new();
-        Ok((self.scan_rows(range, (limit, limit_bytes), values, Some(&mut packed))?, packed))
+    ) -> Result<(Pairs, CompressedRows), EngineError> {
+        let mut compressed = Vec::new();
+        Ok((self.scan_rows(range, limit, limit_bytes, values, Some(&mut compressed))?, compressed))
     }
 
     fn locate(&mut self, range: Range<Vec<u8>>, limit: usize) -> Result<Located, EngineError> {
@@ -219,7 +222,7 @@ impl Backend for Database {
         }
     }
 
-    fn write_packed(&mut self, rows: PackedRows) -> Result<(), EngineError> {
+    fn write_compressed(&mut self, rows: CompressedRows) -> Result<(), EngineError> {
         self.tree.write(writable(&mut self.files).adopt(&rows))
     }
 
@@ -243,7 +246,7 @@ impl Backend for Database {
             } else if keys::is_row(&key) && pointer::is_long(&stored) {
                 self.long_bytes += stored.len() as u64;
             }
-            let restored = self.values.restore(&open, (&key, &stored), values)?;
+            let restored = self.values.restore(&open, &key, &stored, values)?;
             Ok(keys::is_file(&key) || each(key, restored.map_or(stored, Stored::from)))
         };
         let mut goes_on = Ok(true);
@@ -272,21 +275,22 @@ impl Backend for Database {
     fn collect(&mut self, is_full: bool) -> Result<Option<Moved>, EngineError> {
         let files = writable(&mut self.files);
         let taken = self.collector.take(files, self.tree.as_mut(), &self.values, is_full);
-        let Some((rows, packed)) = self.values.watch(taken)? else { return Ok(None) };
+        let Some((rows, compressed)) = self.values.watch(taken)? else { return Ok(None) };
         let whole = rows.iter().map(|(key, row)| (key.clone(), row.len()));
         let all =
-            whole.chain(packed.iter().map(|(key, row)| (key.to_vec(), row.value.bytes.len())));
+            whole.chain(compressed.iter().map(|(key, row)| (key.to_vec(), row.value.bytes.len())));
         let (keys, lens): (_, Vec<_>) = all.unzip();
         let bytes = lens.into_iter().sum();
         let moved = Moved { keys, bytes, ends_file: self.collector.is_between_files() };
-        self.write_packed(packed)?;
+        self.write_compressed(compressed)?;
         self.write(rows)?;
         Ok(Some(moved))
     }
 
     fn reader(&self) -> Box<dyn Backend> {
         let values = ValueReader::new(self.values.dir.clone(), self.values.open.clone());
-        let (tree, collector) = (self.tree.reader(), Collector::default());
+        let tree = self.tree.reader();
+        let collector = Collector::default();
         Box::new(Self { tree, values, files: None, collector, long_bytes: 0 })
     }
 

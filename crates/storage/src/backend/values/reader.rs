@@ -8,7 +8,7 @@ use super::files::{OpenFiles, failure};
 use crate::backend::engine::{EngineError, Values};
 use crate::backend::keys;
 use crate::backend::pointer::{self, Pointer};
-use crate::base::packed::PackedValue;
+use crate::base::compressed::CompressedValue;
 
 /// Name of an empty file that asks the next start to check all values.
 const SUSPECT: &str = "suspect";
@@ -59,7 +59,8 @@ impl ValueReader {
     pub(super) fn restore(
         &self,
         open: &BTreeMap<u64, ValueFile>,
-        (key, stored): (&[u8], &[u8]),
+        key: &[u8],
+        stored: &[u8],
         values: Values,
     ) -> Result<Option<Vec<u8>>, EngineError> {
         let pointer = pointer_in(key, stored)?;
@@ -83,14 +84,14 @@ impl ValueReader {
         checked.map_err(failure("read a row", &self.dir, location.file))
     }
 
-    /// The checked bytes of a packed value.
-    pub(super) fn read_packed(
+    /// The checked bytes of a compressed value.
+    pub(super) fn read_compressed(
         &self,
         open: &BTreeMap<u64, ValueFile>,
         key: &[u8],
         pointer: &Pointer<'_>,
-    ) -> Result<PackedValue, EngineError> {
-        let value = file_of(open, pointer).and_then(|file| file.read_packed(pointer.location));
+    ) -> Result<CompressedValue, EngineError> {
+        let value = file_of(open, pointer).and_then(|file| file.read_compressed(pointer.location));
         let value = value.map_err(failure("read a row", &self.dir, pointer.location.file))?;
         if !value.has_checksum(pointer.row_checksum()) {
             self.read(open, key, pointer)?;

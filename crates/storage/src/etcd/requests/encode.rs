@@ -44,7 +44,8 @@ impl Reader {
 }
 
 pub(super) fn encode(command: &Command, op: &Op, auth_info: AuthInfo) -> Result<RaftEntry, Error> {
-    let (request_id, origin) = (command.request_id, command.origin);
+    let request_id = command.request_id;
+    let origin = command.origin;
     let mut note = KelsonNote { request_id, origin, ..KelsonNote::default() };
     let mut request = request_of(op.clone(), &mut note)?;
     let AuthInfo { user, auth_revision } = auth_info;

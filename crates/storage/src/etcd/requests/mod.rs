@@ -282,7 +282,8 @@ impl RequestTranslator {
             }
             EtcdRequest { user_delete: Some(request), .. } => Op::UserDelete(request),
             EtcdRequest { user_change_password: Some(mut change), .. } => {
-                let (password, hashed) = (&mut change.password, &mut change.hashed_password);
+                let password = &mut change.password;
+                let hashed = &mut change.hashed_password;
                 self.hash(salt, &change.name, password, hashed)?;
                 Op::UserChangePassword(change)
             }
@@ -348,7 +349,8 @@ impl Salt {
 
 impl KelsonNote {
     fn command(&self, op: Op, auth_info: Option<AuthInfo>) -> EtcdPayload {
-        let (request_id, origin) = (self.request_id, self.origin);
+        let request_id = self.request_id;
+        let origin = self.origin;
         let command = Command { request_id, origin, auth_info, op: Some(op) };
         EtcdPayload::Commands(Batch { commands: vec![command] }.encode_to_vec().into())
     }
@@ -386,7 +388,8 @@ fn unchecked_request(
         EtcdRequest { version_set: Some(VersionSet { version }), .. } => version_set(version),
         EtcdRequest { attributes_set: Some(set), .. } => {
             let Attributes { name, client_urls } = set.attributes.unwrap_or_default();
-            let (id, storage_uuid) = (set.member_id, note.storage_uuid.clone());
+            let id = set.member_id;
+            let storage_uuid = note.storage_uuid.clone();
             Op::MemberPublish(MemberPublish { id, name, client_urls, storage_uuid })
         }
         EtcdRequest { v2: Some(v2), .. } => return v2_command(v2),

@@ -80,7 +80,8 @@ pub(super) fn wrap(txn: TxnRequest) -> TxnRequest {
     };
     let write = put.or_else(|| find(&txn, delete));
     let op = |request| RequestOp { request: Some(request) };
-    let (success, failure) = (vec![op(Request::RequestTxn(txn))], Vec::from_iter(write.map(op)));
+    let success = vec![op(Request::RequestTxn(txn))];
+    let failure = Vec::from_iter(write.map(op));
     TxnRequest { compare: Vec::new(), success, failure }
 }
 

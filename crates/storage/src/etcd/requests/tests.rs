@@ -10,7 +10,8 @@ fn payload(
     index: u64,
     request: &EtcdRequest,
 ) -> Result<EtcdPayload, TranslateError> {
-    let (kind, data) = (NORMAL, request.encode_to_vec());
+    let kind = NORMAL;
+    let data = request.encode_to_vec();
     translator.translate(7, &RaftEntry { kind, term: 3, index, data })
 }
 
@@ -137,7 +138,9 @@ fn hash_of(command: &Command) -> Vec<u8> {
 }
 
 fn add(name: &str, password: &str, hashed: &str, no_password: bool) -> EtcdRequest {
-    let (name, password, hashed_password) = (name.into(), password.into(), hashed.into());
+    let name = name.into();
+    let password = password.into();
+    let hashed_password = hashed.into();
     let options = Some(UserAddOptions { no_password });
     let add = AuthUserAddRequest { name, password, options, hashed_password };
     EtcdRequest { user_add: Some(add), ..EtcdRequest::default() }
@@ -156,7 +159,8 @@ fn passwords_of_etcd_3_4_get_the_same_hash_on_all_members() {
     assert_eq!(hash(5, &add("ann", "secret", "", false)), secret, "as another member does it");
     assert_ne!(hash(6, &add("ann", "secret", "", false)), secret);
     assert_ne!(hash(5, &add("bob", "secret", "", false)), secret);
-    let (name, password) = ("ann".to_owned(), "secret".to_owned());
+    let name = "ann".to_owned();
+    let password = "secret".to_owned();
     let change = AuthUserChangePasswordRequest { name, password, ..Default::default() };
     let change = EtcdRequest { user_change_password: Some(change), ..EtcdRequest::default() };
     assert_eq!(hash(5, &change), secret);
@@ -182,7 +186,8 @@ fn the_number_of_hashed_passwords_is_limited() {
 #[test]
 fn no_text_in_latin_1_is_refused() {
     let text = || "b~ro".to_owned();
-    let (add, grant) = (AuthUserAddRequest::default(), AuthRoleGrantPermissionRequest::default());
+    let add = AuthUserAddRequest::default();
+    let grant = AuthRoleGrantPermissionRequest::default();
     let request = EtcdRequest {
         header: of(&text(), 1),
         authenticate: Some(Authenticate { name: text(), simple_token: text() }),

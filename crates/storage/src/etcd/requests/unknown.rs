@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn only_what_go_skips_is_stripped() {
-        let (key, groups) = (enclosed(0x0a, b"k"), [[0x7b; 150], [0x7c; 150]].concat());
+        let key = enclosed(0x0a, b"k");
+        let groups = [[0x7b; 150], [0x7c; 150]].concat();
         let overlong = [&[0x78][..], &[0xff; 9], &[0x7f]].concat();
         let in_txn = |levels: usize| {
             let inner = [SUCCESS, INNER_TXN, FAILURE, INNER_TXN].repeat(levels / 2);

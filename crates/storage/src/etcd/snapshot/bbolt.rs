@@ -196,7 +196,7 @@ impl PageBuffer {
     fn tree(&mut self, pairs: &[(&Vec<u8>, &Vec<u8>)], flags: u32) -> u64 {
         let mut level = Vec::new();
         let sizes = pairs.iter().map(|(key, value)| ELEMENT + key.len() + value.len());
-        for range in pack(sizes) {
+        for range in fill_pages(sizes) {
             let pairs = &pairs[range];
             let first = pairs.first().map_or_else(Vec::new, |(key, _)| (*key).clone());
             level.push((first, self.leaf(pairs, flags)));
@@ -215,7 +215,7 @@ impl PageBuffer {
     fn branches(&mut self, mut level: Vec<(Vec<u8>, u64)>) -> u64 {
         while level.len() > 1 {
             let mut parents = Vec::new();
-            for range in pack(level.iter().map(|(key, _)| ELEMENT + key.len())) {
+            for range in fill_pages(level.iter().map(|(key, _)| ELEMENT + key.len())) {
                 let children = &level[range];
                 let page = branch_page(self.next, children);
                 parents.push((children[0].0.clone(), self.put(&page)));
@@ -247,7 +247,7 @@ pub(crate) fn file_of(buckets: &BTreeMap<&'static str, Bucket>) -> Vec<u8> {
 }
 
 /// Distributes elements over pages: as many as fit, but at least two per page.
-fn pack(sizes: impl Iterator<Item = usize>) -> Vec<std::ops::Range<usize>> {
+fn fill_pages(sizes: impl Iterator<Item = usize>) -> Vec<std::ops::Range<usize>> {
     let mut ranges: Vec<std::ops::Range<usize>> = Vec::new();
     let mut used = 0;
     for (index, size) in sizes.enumerate() {

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use kelson_api::Message;
 use kelson_api::etcdserverpb::Member;
-use kelson_api::order::IntoMap;
 
 use crate::backend::keys::{Tables, encode_lease, revision_bytes};
 use crate::base::types::{LeaseRow, RevisionKey};
@@ -45,21 +44,18 @@ impl Buckets {
         let users = users.map(|user| named(&user.name, &user.encode_to_vec()));
         let roles = tables.auth.roles.iter();
         let roles = roles.map(|role| named(&role.name, &role.encode_to_vec()));
-        Self(
-            [
-                ("alarm", alarms.into_map()),
-                ("auth", auth(tables)),
-                ("authRoles", roles.into_map()),
-                ("authUsers", users.into_map()),
-                ("cluster", version.into_map()),
-                (KEY_BUCKET, Bucket::new()),
-                ("lease", leases.into_map()),
-                ("members", members.into_map()),
-                ("members_removed", removed.into_map()),
-                ("meta", meta(tables)),
-            ]
-            .into_map(),
-        )
+        Self(BTreeMap::from([
+            ("alarm", alarms.collect()),
+            ("auth", auth(tables)),
+            ("authRoles", roles.collect()),
+            ("authUsers", users.collect()),
+            ("cluster", version.collect()),
+            (KEY_BUCKET, Bucket::new()),
+            ("lease", leases.collect()),
+            ("members", members.collect()),
+            ("members_removed", removed.collect()),
+            ("meta", meta(tables)),
+        ]))
     }
 }
 
@@ -70,7 +66,7 @@ fn named(name: &[u8], user_or_role: &[u8]) -> (Vec<u8>, Vec<u8>) {
 /// If users and roles were never changed, the bucket contains only revision 1, as in etcd.
 fn auth(tables: &Tables) -> Bucket {
     let revision = tables.auth.revision().to_be_bytes().to_vec();
-    let mut auth = [(b"authRevision".to_vec(), revision)].into_map();
+    let mut auth = BTreeMap::from([(b"authRevision".to_vec(), revision)]);
     if let Some(enabled) = tables.auth.enabled {
         auth.insert(b"authEnabled".to_vec(), vec![u8::from(enabled)]);
     }
@@ -78,7 +74,7 @@ fn auth(tables: &Tables) -> Bucket {
 }
 
 fn meta(tables: &Tables) -> Bucket {
-    let mut meta = [
+    let mut meta = Bucket::from([
         (b"consistent_index".to_vec(), tables.applied.index.to_be_bytes().to_vec()),
         (b"term".to_vec(), tables.applied.term.to_be_bytes().to_vec()),
         (b"confState".to_vec(), conf_state(&tables.members)),
@@ -86,8 +82,7 @@ fn meta(tables: &Tables) -> Bucket {
             b"storageVersion".to_vec(),
             storage_version(tables.cluster_version.as_deref()).into_bytes(),
         ),
-    ]
-    .into_map();
+    ]);
     let compactions = [
         (b"scheduledCompactRev".as_slice(), tables.scheduled_compaction),
         (b"finishedCompactRev", tables.finished_compaction),
@@ -122,7 +117,8 @@ fn conf_state(members: &[Member]) -> Vec<u8> {
         let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
         ids.join(",")
     };
-    let (voters, learners) = (ids(false), ids(true));
+    let voters = ids(false);
+    let learners = ids(true);
     let learners =
         if learners.is_empty() { learners } else { format!("\"learners\":[{learners}],") };
     format!("{{\"voters\":[{voters}],{learners}\"auto_leave\":false}}").into_bytes()

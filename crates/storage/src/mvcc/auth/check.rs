@@ -311,13 +311,15 @@ mod tests {
         let permission = Permission { perm_type, key: "w".into(), range_end: "x".into() };
         let role = Role { name: "w".into(), key_permission: vec![permission] };
         let user = User { name: "ann".into(), roles: vec!["w".to_owned()], ..Default::default() };
-        let (users, roles) = (vec![user], vec![role]);
+        let users = vec![user];
+        let roles = vec![role];
         Auth::new(AuthRows { enabled: Some(true), revision: Some(1), users, roles })
     }
 
     #[test]
     fn the_keys_of_a_lease_are_checked_once() {
-        let (auth, mut leases) = (users(), Leases::default());
+        let auth = users();
+        let mut leases = Leases::default();
         for (id, key) in [(1, b"w"), (2, b"a")] {
             leases.put(LeaseRow { id, ttl: 5, remaining_ttl: 0 });
             leases.reattach(key, 0, id);

@@ -18,7 +18,6 @@ use kelson_api::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
     AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
 };
-use kelson_api::order::IntoMap;
 use kelson_api::{Error, Message};
 
 use crate::base::types::{AuthRows, Delta, MetaChange};
@@ -59,8 +58,8 @@ impl Auth {
         let mut auth = Self {
             is_enabled: rows.enabled.unwrap_or(false),
             revision,
-            users: rows.users.into_iter().map(|user| (text(&user.name), user)).into_map(),
-            roles: rows.roles.into_iter().map(|role| (text(&role.name), role)).into_map(),
+            users: rows.users.into_iter().map(|user| (text(&user.name), user)).collect(),
+            roles: rows.roles.into_iter().map(|role| (text(&role.name), role)).collect(),
             rights: BTreeMap::new(),
         };
         let names: Vec<String> = auth.users.keys().cloned().collect();
@@ -114,9 +113,9 @@ impl Auth {
     fn put_role(&mut self, delta: &mut Delta, role: Role) {
         let name = text(&role.name);
         self.roles.insert(name.clone(), role.clone());
-        let holders = self.users.iter().filter(|(_, user)| user.roles.contains(&name));
-        let holders: Vec<String> = holders.map(|(name, _)| name.clone()).collect();
-        holders.iter().for_each(|holder| self.refresh(holder));
+        let users = self.users.iter().filter(|(_, user)| user.roles.contains(&name));
+        let users: Vec<String> = users.map(|(name, _)| name.clone()).collect();
+        users.iter().for_each(|user| self.refresh(user));
         self.commit(delta, [MetaChange::RolePut(role)]);
     }
 

@@ -80,7 +80,8 @@ fn merge(mut ranges: Vec<PermittedRange>) -> Vec<PermittedRange> {
 impl Rights {
     /// Combines permissions.
     pub(crate) fn of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Self {
-        let (mut read, mut write) = (Vec::new(), Vec::new());
+        let mut read = Vec::new();
+        let mut write = Vec::new();
         for permission in permissions {
             let range = PermittedRange::of(permission);
             // Stores written by other versions may contain empty ranges, which can no longer be

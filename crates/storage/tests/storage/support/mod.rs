@@ -5,7 +5,7 @@ pub(crate) mod model;
 pub(crate) mod warnings;
 
 use std::path::{Path, PathBuf};
-use std::process::Command as Program;
+use std::process::Command as Process;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -86,7 +86,8 @@ impl Fixture {
                 Err(error) => panic!("what was written cannot be read: {error}"),
             }
         };
-        (self.store, self.reader) = (Some(store), reader);
+        self.store = Some(store);
+        self.reader = reader;
         assert_eq!(self.reader.applied().index, self.index);
     }
 
@@ -160,7 +161,7 @@ impl Fixture {
 pub(crate) fn shim(dir: &Path) -> PathBuf {
     let library = dir.join("shim.so");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/storage/support/shim.c");
-    let built = Program::new("cc")
+    let built = Process::new("cc")
         .args(["-shared", "-fPIC", "-O1", "-o"])
         .args([&library, &source])
         .arg("-ldl")

@@ -124,7 +124,8 @@ impl Model {
                 other => panic!("the model does not know {other:?}"),
             };
             self.compacted = compacted.unwrap_or(self.compacted);
-            let (keys, events) = (draft.keys, draft.events);
+            let keys = draft.keys;
+            let events = draft.events;
             self.leases.extend(granted);
             if let Some(id) = revoked {
                 self.leases.remove(&id);

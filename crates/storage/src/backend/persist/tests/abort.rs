@@ -60,8 +60,8 @@ fn a_damaged_row_ends_the_process_when_it_is_read() {
 /// After a read error in its metadata, sled opens an older state. The member must not take that for
 /// the newest one.
 #[test]
-fn a_state_that_went_back_when_it_was_opened_anew_ends_the_process() {
-    dies("a_state_that_went_back_when_it_was_opened_anew_ends_the_process", || {
+fn a_state_that_went_back_when_it_was_reopened_ends_the_process() {
+    dies("a_state_that_went_back_when_it_was_reopened_ends_the_process", || {
         let temp = tempfile::tempdir().expect("a directory");
         let state_dir = state_dir(temp.path());
         let (log, _publisher) = durable(u64::MAX);

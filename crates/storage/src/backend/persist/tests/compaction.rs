@@ -18,7 +18,7 @@ fn compaction_slices_remove_exactly_their_rows() {
     let removed_rows = rows_of(20);
     let finished = persister.finished_compaction();
     assert_eq!(*finished.borrow(), -1);
-    let hold = persister.hold_removals();
+    let guard = persister.block_removals();
     let (first, second) = removed_rows.split_at(removed_rows.len() / 2);
     persister.remove_rows(first.to_vec(), 21, false);
     persister.remove_rows(second.to_vec(), 21, true);
@@ -28,7 +28,7 @@ fn compaction_slices_remove_exactly_their_rows() {
     assert_eq!(revision, 33, "the tables include what was pushed, though nothing is removed yet");
     let held = persister.scan(RevisionKey::default(), 1, 1).expect("open");
     assert_eq!(held[0].key.main, 2, "held rows stay");
-    drop(hold);
+    drop(guard);
     eventually("the compaction ends", || *finished.borrow() == 21);
     persister.shutdown();
     for (call, image) in backend.calls() {

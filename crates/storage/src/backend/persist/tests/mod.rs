@@ -16,7 +16,7 @@ use crate::backend::keys;
 use crate::base::types::{LeaseRow, MetaChange};
 use crate::wal::{DurableIndex, DurableIndexPublisher};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn config(checkpoint_bytes: u64) -> PersistConfig {
     let checkpoint_interval = Duration::from_secs(3600);
@@ -96,8 +96,9 @@ fn replay(entries: u64) -> Content {
 
 /// Returns the applied index and the other pairs of an image. Checks the tally as well.
 fn open_image(image: &DurableImage) -> (u64, Content) {
-    let (mut content, mut tables, mut tally) =
-        (image.as_ref().clone(), Tables::default(), Tally::default());
+    let mut content = image.as_ref().clone();
+    let mut tables = Tables::default();
+    let mut tally = Tally::default();
     for (key, value) in image.iter() {
         if keys::is_row(key) {
             keys::decode_row(key, value.clone()).expect("a whole row");
@@ -211,7 +212,8 @@ fn queued_rows_can_be_read_in_order() {
         persister.push(delta(index)).expect("open");
     }
     let read = |limit_rows: usize, limit_bytes: usize| {
-        let (mut found, mut from) = (Vec::new(), RevisionKey::default());
+        let mut found = Vec::new();
+        let mut from = RevisionKey::default();
         loop {
             let rows = persister.scan(from, limit_rows, limit_bytes).expect("open");
             let Some(last) = rows.last() else { return found };
@@ -282,7 +284,7 @@ fn requests_fail_after_shutdown() {
     assert!(persister.defragment(u64::MAX).is_err());
     assert!(persister.scan(RevisionKey::default(), 1, 1).is_err());
     persister.remove_rows(Vec::new(), 1, true);
-    drop(persister.hold_removals());
+    drop(persister.block_removals());
 }
 
 #[test]
@@ -290,7 +292,8 @@ fn a_retired_persister_writes_nothing_but_can_be_read() {
     let backend = FaultyBackend::default();
     let (log, publisher) = durable(0);
     let persister = start(&backend, config(1), log);
-    let (applied, finished) = (persister.durable_watch(), persister.finished_compaction());
+    let applied = persister.durable_watch();
+    let finished = persister.finished_compaction();
     // These two entries remove nothing. A writer that starts late takes both before it is retired.
     (1..=2).for_each(|index| persister.push(delta(index)).expect("open"));
     let successor = LogId { term: 2, index: 50 };
@@ -335,7 +338,7 @@ fn a_retired_persister_rewrites_nothing() {
     let config = PersistConfig { state_dir: Some(state_dir), ..config(1) };
     let at = beginning(old);
     let shared = persister.shared.clone();
-    let mut writer = writer::StateWriter::new(shared, (backend, watchdog), config, log, &at);
+    let mut writer = writer::StateWriter::new(shared, backend, watchdog, config, log, &at);
     assert!(matches!(writer.rewrite(u64::MAX), Ok(Ok(false))));
     assert!(received.join("file").exists(), "the state in force is there");
 }
@@ -353,7 +356,8 @@ fn a_replaced_state_that_is_current_again_is_not_removed() {
     let (log, _publisher) = durable(u64::MAX);
     let replaced = || {
         let config = PersistConfig { state_dir: Some(state_dir.clone()), ..config(1) };
-        let (backend, at) = (Box::new(FaultyBackend::default()), beginning(old.clone()));
+        let backend = Box::new(FaultyBackend::default());
+        let at = beginning(old.clone());
         let persister = Persister::start(backend, config, log.clone(), at).expect("threads start");
         persister.retire(LogId { term: 2, index: 50 }, 50, -1);
         persister
@@ -391,10 +395,10 @@ fn a_full_disk_does_not_delay_a_snapshot() {
     let (answer, wait) = sync_channel(1);
     let requester = persister.clone();
     std::thread::spawn(move || {
-        drop(requester.hold_removals());
+        drop(requester.block_removals());
         let _ = answer.send(requester.tables());
     });
-    let tables = wait.recv_timeout(PATIENCE).expect("an answer in time");
+    let tables = wait.recv_timeout(TIMEOUT).expect("an answer in time");
     let (tables, revision) = tables.expect("open");
     assert_eq!((tables.applied.index, tables.chain, revision), (11, Some(chain(11)), 12));
     assert_eq!((tables.scheduled_compaction, tables.finished_compaction), (Some(3), Some(3)));

@@ -64,7 +64,8 @@ impl<D: DurableLog> StateWriter<D> {
         self.dirty_bytes = 0;
         self.dirty_since = None;
         self.checkpoint_pairs = checkpoint_pairs;
-        let (applied, revision) = (self.applied, self.revision);
+        let applied = self.applied;
+        let revision = self.revision;
         self.announce(|progress| {
             progress.durable_revision.store(revision, Ordering::Release);
             progress.durable_applied.send_replace(applied);

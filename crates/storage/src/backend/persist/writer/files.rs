@@ -6,9 +6,8 @@
 //! checkpoint, once enough has been written.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-use kelson_api::DEBUG_LOG;
 
 use super::{EngineError, StateWriter};
 use crate::backend::engine::Backend;
@@ -75,7 +74,8 @@ impl<D: DurableLog> StateWriter<D> {
             return Ok(());
         }
         let start = Instant::now();
-        let send_handle = self.shared.reads.pause();
+        let shared = Arc::clone(&self.shared);
+        let mut read_handle = shared.reads.close();
         let files = self.backend().shared_files();
         if let Some(old) = self.backend.take() {
             old.close();
@@ -87,16 +87,17 @@ impl<D: DurableLog> StateWriter<D> {
             let is_older = reopened.get(key)?.as_deref() != Some(value);
             if is_older {
                 let cause = format!("{} is older than its last checkpoint", dir.display());
-                return Err(EngineError { doing: "open the state anew", cause });
+                return Err(EngineError { doing: "open the state again", cause });
             }
         }
-        // Sending fails only if the reader thread has ended, which happens when the process ends.
-        let _ = send_handle.send(Some(reopened.reader()));
+        *read_handle = Some(reopened.reader());
+        drop(read_handle);
         self.backend = Some(reopened);
         self.free_memory_from = 0;
         self.measure();
-        let (held_bytes, took) = (self.unevicted_bytes, start.elapsed());
-        tracing::info!(target: DEBUG_LOG, held_bytes, ?took, "reopened the state");
+        let held_bytes = self.unevicted_bytes;
+        let took = start.elapsed();
+        tracing::debug!(held_bytes, ?took, "reopened the state");
         self.unevicted_bytes = 0;
         Ok(())
     }
@@ -137,13 +138,13 @@ impl<D: DurableLog> StateWriter<D> {
         let rewritten = rewrite(&state_dir, &current, &mut serving, rows, open)?;
         self.shared.footprint.lock().copy_bytes = 0;
         let Ok(Some((dir, new_backend))) = rewritten else { return Ok(rewritten.map(|_| false)) };
-        let send_handle = self.shared.reads.pause();
+        let shared = Arc::clone(&self.shared);
+        let mut read_handle = shared.reads.close();
         if let Some(old) = self.backend.replace(new_backend) {
             old.close();
         }
-        let reader = self.backend().reader();
-        // Sending fails only if the reader thread has ended, which happens when the process ends.
-        let _ = send_handle.send(Some(reader));
+        *read_handle = Some(self.backend().reader());
+        drop(read_handle);
         *self.shared.moves.lock() = Moves::All;
         generation::remove_superseded(&state_dir, &dir);
         *self.shared.generation_dir.lock() = Some(dir);
@@ -185,7 +186,8 @@ impl<D: DurableLog> Original for Serving<'_, D> {
     }
 
     fn keep_up(&mut self) -> Result<bool, EngineError> {
-        let (writer, start) = (&mut *self.writer, Instant::now());
+        let writer = &mut *self.writer;
+        let start = Instant::now();
         let shared = writer.shared.clone();
         let mut queue = shared.queue.lock();
         if queue.is_stopping || start < self.next_write || writer.config.synchronous {

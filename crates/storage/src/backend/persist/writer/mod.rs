@@ -93,7 +93,8 @@ enum Task {
 impl<D: DurableLog> StateWriter<D> {
     pub(super) fn new(
         shared: Arc<PersisterShared>,
-        (backend, watchdog): (Box<dyn Backend>, Watchdog),
+        backend: Box<dyn Backend>,
+        watchdog: Watchdog,
         config: PersistConfig,
         durable: D,
         start: &PersisterStart,
@@ -291,7 +292,8 @@ impl<D: DurableLog> StateWriter<D> {
             failpoint::hit("afterStartDBTxn");
         }
         if let Some(last) = deltas.last().filter(|last| !last.is_part) {
-            (self.applied, self.chain) = (last.id, last.chain);
+            self.applied = last.id;
+            self.chain = last.chain;
         }
         self.revision = newest_revision(&deltas).unwrap_or(self.revision);
         let bytes: usize = deltas.iter().map(cost).sum();
@@ -374,7 +376,8 @@ impl<D: DurableLog> StateWriter<D> {
         // The database still has the position and the chain of the last checkpoint.
         let (applied, chain) =
             queued.last().map_or((self.applied, self.chain), |last| (last.id, last.chain));
-        (tables.applied, tables.chain) = (applied, Some(chain));
+        tables.applied = applied;
+        tables.chain = Some(chain);
         Ok((tables, newest_revision(queued).unwrap_or(self.revision)))
     }
 
@@ -387,7 +390,9 @@ impl<D: DurableLog> StateWriter<D> {
         if !slice.last {
             failpoint::hit("compactBeforeCommitBatch");
         }
-        let (mut removed_bytes, mut loaded_bytes, mut counted_until) = (0, 0, Bytes::new());
+        let mut removed_bytes = 0;
+        let mut loaded_bytes = 0;
+        let mut counted_until = Bytes::new();
         // Earlier compactions may have left few rows in each leaf.
         let leaves = self.shared.footprint.lock().leaves;
         let row_cost = ROW_COST + (LOADED_LEAF_BYTES * leaves / self.tally.rows.max(1)) as usize;
@@ -416,7 +421,7 @@ impl<D: DurableLog> StateWriter<D> {
         let mut queue = self.shared.queue.lock();
         queue.is_removing = false;
         // Earlier, it would move rows that the next slices remove. While rows are held, no slice is the last.
-        if slice.last || !queue.holds.is_empty() {
+        if slice.last || !queue.guards.is_empty() {
             self.collect_at = Some(Instant::now());
         }
         drop(queue);
@@ -474,8 +479,8 @@ impl<D: DurableLog> StateWriter<D> {
     fn finish(&mut self) -> Result<(), EngineError> {
         let is_dirty = self.dirty_since.is_some() && !self.shared.queue.lock().is_retired;
         let is_durable = !self.is_within_entry && (!is_dirty || self.checkpoint()?);
-        // The reader closes its handle first, because the writer's handle must be closed last.
-        let _ = self.shared.reads.pause().send(None);
+        // The writer's handle must be closed last.
+        drop(self.shared.reads.close());
         let backend = self.backend.take().expect("only a rewrite or a reopening takes the handle");
         if is_durable {
             backend.close();

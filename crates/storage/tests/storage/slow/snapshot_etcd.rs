@@ -1,7 +1,7 @@
-//! Compares snapshot files and hashes with etcd's own programs. `etcdutl` checks and restores a
+//! Compares snapshot files and hashes with etcd's own binaries. `etcdutl` checks and restores a
 //! snapshot of Kelson, etcd serves it, and both compute the same HashKV for the same history.
 //!
-//! `cargo xtask peers` provides the programs. Without them the tests fail.
+//! `cargo xtask peers` provides the binaries. Without them the tests fail.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail loudly")]
 
@@ -24,7 +24,7 @@ use sha2::{Digest, Sha256};
 
 use crate::support::{Fixture, bytes, compact_op, delete_op, get, put_op};
 
-/// Directory of etcd's programs.
+/// Directory of etcd's binaries.
 fn peers() -> PathBuf {
     let bin = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers/bin");
     let has_all = ["etcd", "etcdctl", "etcdutl"].iter().all(|name| bin.join(name).exists());
@@ -156,7 +156,8 @@ fn etcdutl_accepts_and_restores_a_snapshot_and_etcd_serves_it() {
 /// A slow reader keeps old rows on disk, while a compaction removes later ones of the same keys.
 #[test]
 fn etcd_counts_the_same_versions_after_a_compaction_beside_a_slow_reader() {
-    let (bin, temp) = (peers(), tempfile::tempdir().unwrap());
+    let bin = peers();
+    let temp = tempfile::tempdir().unwrap();
     let mut state = Fixture::with(|options| options.synchronous = true);
     let keys = ["again", "changed", "deleted", "new", "quiet"];
     for key in ["again", "changed", "deleted", "quiet"] {
@@ -202,7 +203,8 @@ fn etcd_knows_the_users_of_a_snapshot() {
     let bin = peers();
     let mut state = rich_state();
     for name in ["root", "ann"] {
-        let (name, hashed_password) = (name.to_owned(), HASH.to_owned());
+        let name = name.to_owned();
+        let hashed_password = HASH.to_owned();
         state.ok(Op::UserAdd(AuthUserAddRequest { name, hashed_password, ..Default::default() }));
     }
     state.ok(Op::RoleAdd(AuthRoleAddRequest { name: "plain".to_owned() }));
@@ -210,7 +212,8 @@ fn etcd_knows_the_users_of_a_snapshot() {
     let allow = AuthRoleGrantPermissionRequest { name: "plain".to_owned(), perm };
     state.ok(Op::RoleGrantPermission(allow));
     for (user, role) in [("root", "root"), ("ann", "plain")] {
-        let (user, role) = (user.to_owned(), role.to_owned());
+        let user = user.to_owned();
+        let role = role.to_owned();
         state.ok(Op::UserGrantRole(AuthUserGrantRoleRequest { user, role }));
     }
     state.ok(Op::AuthEnable(AuthEnableRequest {}));
@@ -321,7 +324,8 @@ fn a_snapshot_is_the_same_while_writes_and_compactions_go_on() {
 
 #[test]
 fn equal_states_have_equal_hashes_and_a_restart_keeps_them() {
-    let (mut one, two) = (rich_state(), rich_state());
+    let mut one = rich_state();
+    let two = rich_state();
     let hashes = |state: &Fixture| (state.reader.hash_kv(0).unwrap(), state.reader.hash().unwrap());
     let before = hashes(&one);
     assert_eq!(before, hashes(&two));

@@ -11,7 +11,7 @@ use kelson_api::command::Command;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::{CompactionRequest, LeaseGrantRequest};
 use kelson_storage::log::DurableIndex;
-use kelson_storage::{DataDir, HashKv, LogId, OpenError, Options, Reader, Store, Upkeep};
+use kelson_storage::{DataDir, HashKv, LogId, OpenError, Options, Reader, Store, StoreMaintenance};
 
 use crate::support::{delete_op, put_op};
 
@@ -126,7 +126,9 @@ fn every_damage_to_every_file_is_survived_or_refused() {
     let whole = temp.path().join("whole");
     let right = make(&whole);
     let state = whole.join("member/state");
-    let (mut intact, mut rebuilt, mut refused) = (0, 0, 0);
+    let mut intact = 0;
+    let mut rebuilt = 0;
+    let mut refused = 0;
     for file in files(&state) {
         let length = usize::try_from(fs::metadata(&file).unwrap().len()).unwrap();
         let name = file.strip_prefix(&whole).unwrap().to_owned();
@@ -251,7 +253,7 @@ fn a_state_that_somebody_else_put_there_is_not_removed() {
     let body = text[..text.len() - 9].replace("0000000000000001", "0000000000000002");
     fs::write(state.join("CURRENT"), format!("{body}{:08x}\n", crc32c::crc32c(body.as_bytes())))
         .unwrap();
-    let refusal = Upkeep::of(&reader).defragment().unwrap_err().to_string();
+    let refusal = StoreMaintenance::of(&reader).defragment().unwrap_err().to_string();
     assert!(refusal.contains("has replaced the state"), "{refusal}");
     // Callers of the former method learn of a refusal only from the log.
     let (outcome, log) = crate::support::warnings::of(|| reader.try_defragment());
@@ -303,7 +305,7 @@ fn defragmentation_keeps_everything_and_gives_space_back() {
         for i in 0..3000 {
             apply(&mut store, put_op(&format!("key{}", i % 300), &noise()));
         }
-        Upkeep::of(&reader).defragment().unwrap();
+        StoreMaintenance::of(&reader).defragment().unwrap();
         let full = reader.sizes().total;
         let revision = reader.revision();
         apply(&mut store, Op::Compaction(CompactionRequest { revision, physical: true }));
@@ -312,7 +314,7 @@ fn defragmentation_keeps_everything_and_gives_space_back() {
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
         let before = answers(&reader);
-        Upkeep::of(&reader).defragment().unwrap();
+        StoreMaintenance::of(&reader).defragment().unwrap();
         let after = reader.sizes().total;
         assert!(after * 2 < full, "{full} bytes before, {after} after");
         assert_eq!(answers(&reader), before);

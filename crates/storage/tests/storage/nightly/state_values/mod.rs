@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod page_cache;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,9 +19,8 @@ use kelson_api::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use kelson_storage::log::DurableIndex;
-use kelson_storage::{LogId, Options, Upkeep};
+use kelson_storage::{LogId, Options, StoreMaintenance};
 use kelson_testkit::eventually;
-use rustix::fs::{Advice, fadvise, statfs};
 
 use crate::support::{Fixture, bytes, compact_op, delete, delete_op, get, grant_op, revoke_op};
 
@@ -87,7 +88,8 @@ fn values_of_all_sizes_come_back_whatever_happens_to_their_files() {
         let random = &mut Rng::with_seed(seed);
         let mut fixture = Fixture::with(|options| {
             small(options);
-            (options.keys_bytes, options.recent_bytes) = (256 << 10, 64 << 10);
+            options.keys_bytes = 256 << 10;
+            options.recent_bytes = 64 << 10;
         });
         let mut model = BTreeMap::new();
         for step in 0..400 {
@@ -106,7 +108,9 @@ fn values_of_all_sizes_come_back_whatever_happens_to_their_files() {
                 0..4 => _ = fixture.ok(compact_op(fixture.reader.revision())),
                 4..8 => _ = (fixture.ok(delete_op(&name, "")), model.remove(name.as_bytes())),
                 8 => fixture.reopen(),
-                9 if step % 2 == 0 => _ = Upkeep::of(&fixture.reader).defragment().unwrap(),
+                9 if step % 2 == 0 => {
+                    _ = StoreMaintenance::of(&fixture.reader).defragment().unwrap()
+                }
                 10..14 => {
                     let found = fixture.range(get("k", "l")).kvs.into_iter();
                     let found: BTreeMap<_, _> = found.map(|kv| (kv.key, kv.value)).collect();
@@ -123,15 +127,17 @@ fn values_of_all_sizes_come_back_whatever_happens_to_their_files() {
 
 #[test]
 fn what_values_have_in_common_is_learned_and_random_ones_cost_their_length() {
-    let (mut packed, mut plain) = (Fixture::new(), Fixture::new());
+    let mut compressed = Fixture::new();
+    let mut plain = Fixture::new();
     let random = &mut Rng::with_seed(1);
     for number in 0..3000 {
-        set(&mut packed, &key(number), text(random, 4096));
+        set(&mut compressed, &key(number), text(random, 4096));
     }
     fill(&mut plain, random, 0..3000);
     let all = 3000 * 4096;
-    let (packed, plain) = (stored(&mut packed), stored(&mut plain));
-    assert!(packed < all / 2, "without a dictionary, three quarters stay: {packed}");
+    let compressed = stored(&mut compressed);
+    let plain = stored(&mut plain);
+    assert!(compressed < all / 2, "without a dictionary, three quarters stay: {compressed}");
     assert!((all..all + all / 100).contains(&plain), "{plain}");
 }
 
@@ -142,7 +148,8 @@ fn updates_of_random_keys_do_not_double_the_files() {
         options.sled_cache_bytes = 16 * SMALL_CACHE;
         options.synchronous = true;
     });
-    let (random, chosen) = (&mut Rng::with_seed(1), &mut Rng::with_seed(2));
+    let random = &mut Rng::with_seed(1);
+    let chosen = &mut Rng::with_seed(2);
     fill(&mut fixture, random, 0..KEYS);
     for round in 0..8 {
         fill(&mut fixture, random, (0..KEYS / 10).map(|_| chosen.usize(..KEYS)));
@@ -153,7 +160,7 @@ fn updates_of_random_keys_do_not_double_the_files() {
 }
 
 #[test]
-fn copies_of_a_value_that_does_not_pack_alone_are_learned() {
+fn copies_of_a_value_that_does_not_compress_alone_are_learned() {
     let mut fixture = Fixture::with(|options| options.synchronous = true);
     let value = noise(&mut Rng::with_seed(1), 7000);
     for number in 0..2000 {
@@ -165,13 +172,15 @@ fn copies_of_a_value_that_does_not_pack_alone_are_learned() {
 
 #[test]
 fn compactions_free_files_without_a_defragmentation() {
-    let (mut fixture, random) = (Fixture::with(stepwise), &mut Rng::with_seed(1));
+    let mut fixture = Fixture::with(stepwise);
+    let random = &mut Rng::with_seed(1);
     // Each file has values that stay among those that go.
     for round in 0..400 {
         fill(&mut fixture, random, [100 + round]);
         fill(&mut fixture, random, 0..7);
     }
-    let (before, values) = (stored(&mut fixture), fixture.range(get("k", "l")).kvs);
+    let before = stored(&mut fixture);
+    let values = fixture.range(get("k", "l")).kvs;
     compact(&mut fixture);
     let after = stored(&mut fixture);
     assert!(after < before / 4, "{before} bytes before, {after} after");
@@ -202,25 +211,29 @@ fn files_hardly_grow_while_a_compaction_frees_them() {
 
 #[test]
 fn a_small_compaction_writes_no_values_and_a_defragmentation_frees_it() {
-    let (mut fixture, random) = (Fixture::with(stepwise), &mut Rng::with_seed(1));
+    let mut fixture = Fixture::with(stepwise);
+    let random = &mut Rng::with_seed(1);
     fill(&mut fixture, random, (0..1000).chain((0..1000).step_by(10)));
     let before = (stored(&mut fixture), value_files(fixture.data_dir()));
     compact(&mut fixture);
     assert_eq!((stored(&mut fixture), value_files(fixture.data_dir())), before);
-    assert!(Upkeep::of(&fixture.reader).defragment().unwrap());
+    assert!(StoreMaintenance::of(&fixture.reader).defragment().unwrap());
     assert!(stored(&mut fixture) <= before.0 - 100 * 4096);
 }
 
 #[test]
 fn writes_become_durable_during_a_defragmentation_and_reach_the_copy() {
-    let (mut fixture, random) = (Fixture::with(small), &mut Rng::with_seed(1));
+    let mut fixture = Fixture::with(small);
+    let random = &mut Rng::with_seed(1);
     (0..700).for_each(|at| _ = set(&mut fixture, &key(at % 699), noise(random, 100 << 10)));
     (0..20_000).for_each(|_| _ = set(&mut fixture, "short", noise(random, 400)));
     fixture.ok(grant_op(1));
     compact(&mut fixture);
-    let (upkeep, durable) = (Upkeep::of(&fixture.reader), fixture.reader.durable_applied());
-    let defragmentation = std::thread::spawn(move || upkeep.defragment());
-    let (mut checkpoints, mut lease) = (BTreeSet::new(), 1);
+    let maintenance = StoreMaintenance::of(&fixture.reader);
+    let durable = fixture.reader.durable_applied();
+    let defragmentation = std::thread::spawn(move || maintenance.defragment());
+    let mut checkpoints = BTreeSet::new();
+    let mut lease = 1;
     while !defragmentation.is_finished() {
         set(&mut fixture, &key(lease as usize), noise(random, 30_000));
         fixture.entry(vec![revoke_op(lease), grant_op(lease + 1)]);
@@ -239,17 +252,19 @@ fn writes_become_durable_during_a_defragmentation_and_reach_the_copy() {
 
 #[test]
 fn a_stop_gives_up_a_defragmentation_and_leaves_no_copy() {
-    let (mut fixture, random) = (Fixture::with(small), &mut Rng::with_seed(1));
+    let mut fixture = Fixture::with(small);
+    let random = &mut Rng::with_seed(1);
     (0..100).for_each(|at| _ = set(&mut fixture, &key(at % 99), noise(random, 1 << 20)));
     compact(&mut fixture);
-    let (values, state) =
-        (fixture.range(get("k", "l")).kvs, fixture.data_dir().join("member/state"));
+    let values = fixture.range(get("k", "l")).kvs;
+    let state = fixture.data_dir().join("member/state");
     let generations = || -> BTreeSet<PathBuf> {
         let paths = fs::read_dir(&state).unwrap().map(|it| it.unwrap().path());
         paths.filter(|path| path.is_dir()).collect()
     };
-    let (before, upkeep) = (generations(), Upkeep::of(&fixture.reader));
-    let defragmentation = std::thread::spawn(move || upkeep.defragment());
+    let before = generations();
+    let maintenance = StoreMaintenance::of(&fixture.reader);
+    let defragmentation = std::thread::spawn(move || maintenance.defragment());
     while generations() == before && !defragmentation.is_finished() {
         std::thread::yield_now();
     }
@@ -262,10 +277,11 @@ fn a_stop_gives_up_a_defragmentation_and_leaves_no_copy() {
 
 #[test]
 fn a_transfer_keeps_its_own_rows_and_no_later_ones() {
-    let (mut fixture, random) = (Fixture::with(stepwise), &mut Rng::with_seed(1));
+    let mut fixture = Fixture::with(stepwise);
+    let random = &mut Rng::with_seed(1);
     fill(&mut fixture, random, 0..50);
-    let (hash, mut sender) =
-        (fixture.reader.hash_kv(0).unwrap(), fixture.reader.transfer().unwrap());
+    let hash = fixture.reader.hash_kv(0).unwrap();
+    let mut sender = fixture.reader.transfer().unwrap();
     fixture.ok(delete_op(&key(49), ""));
     for _ in 0..30 {
         fill(&mut fixture, random, 0..49);
@@ -274,7 +290,7 @@ fn a_transfer_keeps_its_own_rows_and_no_later_ones() {
     let size = fixture.reader.sizes().total;
     assert!(size < 10 * 50 * 4096, "{size} bytes after 30 rounds");
     let mut other = Fixture::new();
-    let mut receiver = Upkeep::of(&other.reader).receive().unwrap();
+    let mut receiver = StoreMaintenance::of(&other.reader).receive().unwrap();
     while let Some(chunk) = sender.next_chunk().unwrap() {
         receiver.take(chunk).unwrap();
     }
@@ -293,7 +309,7 @@ fn forgetful() -> Fixture {
     })
 }
 
-/// 4 MiB of values that pack, and a tenth as many random and short ones.
+/// 4 MiB of values that compress, and a tenth as many random and short ones.
 fn mixed_values() -> impl Iterator<Item = Bytes> {
     let mut random = Rng::with_seed(1);
     (0..1200).map(move |number| match number % 12 {
@@ -315,93 +331,7 @@ fn chunks(fixture: &Fixture, version: u32) -> Vec<Bytes> {
 }
 
 #[test]
-fn long_values_leave_the_heap_and_are_read_from_the_page_cache() {
-    let mut fixture = mixed();
-    let all = fixture.range(get("k", "l")).kvs;
-    assert!(all.iter().map(|kv| kv.value.clone()).eq(mixed_values()));
-    for _ in 0..2 {
-        let (memory, unpacked) = (fixture.reader.keys_memory(), fixture.reader.sizes().in_use);
-        assert!(memory < unpacked / 10, "{memory} of {unpacked} bytes");
-        assert!(fixture.range(get("k", "l")).kvs == all);
-        assert!(fixture.reader.is_quick(&get(&key(500), "")));
-        let before = RangeRequest { revision: fixture.reader.revision() - 1, ..get(&key(500), "") };
-        assert!(fixture.reader.is_quick(&before));
-        assert!(!fixture.reader.is_quick(&get(&key(400), &key(600))), "that unpacks too much");
-        assert_eq!(fixture.disk_reads(), 0);
-        fixture.reopen();
-        // In a simulation, an entry does the work of the background.
-        set(&mut fixture, "other", Bytes::new());
-    }
-}
-
-#[test]
-fn values_that_have_no_room_beside_the_feed_still_get_addresses() {
-    let mut fixture = Fixture::with(|options| {
-        stepwise(options);
-        (options.recent_bytes, options.values_bytes) = (512 << 10, 512 << 10);
-    });
-    fill(&mut fixture, &mut Rng::with_seed(1), 0..600);
-    assert!((0..400).all(|at| fixture.reader.is_quick(&get(&key(at), ""))));
-}
-
-#[test]
-fn a_small_store_keeps_its_values_on_the_heap_unless_memory_is_short() {
-    for (keys_bytes, is_packed) in [(i64::MAX, false), (6 << 20, true)] {
-        let mut fixture = Fixture::with(|options| {
-            stepwise(options);
-            options.sled_cache_bytes = 8 * SMALL_CACHE;
-            (options.recent_bytes, options.keys_bytes) = (64 << 10, keys_bytes);
-        });
-        mixed_values().enumerate().for_each(|(at, value)| _ = set(&mut fixture, &key(at), value));
-        assert_eq!(fixture.reader.has_all_values(), !is_packed);
-        assert_eq!(fixture.reader.keys_memory() < 3 << 20, is_packed);
-    }
-}
-
-#[test]
-fn values_that_move_to_other_files_are_read_from_the_page_cache_again() {
-    let mut fixture = mixed();
-    let kept = |fixture: &Fixture| {
-        Vec::from_iter((0..1200).step_by(5).map(|at| fixture.range(get(&key(at), "")).kvs))
-    };
-    let before = kept(&fixture);
-    let files = value_files(fixture.data_dir());
-    for is_defragmented in [false, true] {
-        let step = if is_defragmented { 7 } else { 1 };
-        let replaced = (0..1200).filter(|number| number % 5 > 0).step_by(step);
-        fill(&mut fixture, &mut Rng::with_seed(2), replaced);
-        compact(&mut fixture);
-        assert!(!is_defragmented || Upkeep::of(&fixture.reader).defragment().unwrap());
-        assert!(files.iter().filter(|file| !file.exists()).count() > files.len() / 2);
-        assert!(kept(&fixture) == before, "with addresses in files that are gone");
-        // A checkpoint writes the last moved values.
-        fill(&mut fixture, &mut Rng::with_seed(2), [1; 64]);
-        let reads = fixture.disk_reads();
-        assert!(kept(&fixture) == before);
-        assert_eq!(fixture.disk_reads(), reads, "defragmented: {is_defragmented}");
-    }
-}
-
-#[test]
-fn a_value_that_the_page_cache_lacks_is_read_off_the_async_threads() {
-    let fixture = mixed();
-    let evict = || {
-        for path in value_files(fixture.data_dir()) {
-            fadvise(fs::File::open(path).unwrap(), 0, None, Advice::DontNeed).unwrap();
-        }
-    };
-    evict();
-    // tmpfs has no disk.
-    let has_disk = statfs(fixture.data_dir()).unwrap().f_type != 0x0102_1994;
-    assert_eq!(fixture.reader.is_quick(&get(&key(500), "")), !has_disk);
-    evict();
-    let all = fixture.range(get("k", "l")).kvs;
-    assert!(all.iter().map(|kv| kv.value.clone()).eq(mixed_values()));
-    assert_eq!(fixture.disk_reads() > 0, has_disk);
-}
-
-#[test]
-fn a_command_unpacks_few_of_the_values_that_it_replaces_and_watchers_get_all() {
+fn a_command_decompresses_few_of_the_values_that_it_replaces_and_watchers_get_all() {
     let mut fixture = mixed();
     let all = fixture.range(get("k", "l")).kvs;
     let revision =
@@ -422,7 +352,9 @@ fn a_command_unpacks_few_of_the_values_that_it_replaces_and_watchers_get_all() {
 fn a_command_that_nobody_waits_for_reads_no_values() {
     let only_keys = |options: &mut Options| {
         stepwise(options);
-        (options.keys_bytes, options.recent_bytes, options.checkpoint_bytes) = (1, 1, 1);
+        options.keys_bytes = 1;
+        options.recent_bytes = 1;
+        options.checkpoint_bytes = 1;
     };
     let put = PutRequest { key: bytes(key(0)), prev_kv: true, ..PutRequest::default() };
     let success = [
@@ -444,20 +376,26 @@ fn a_command_that_nobody_waits_for_reads_no_values() {
 }
 
 #[test]
-fn a_member_gets_values_packed_unless_it_is_too_old_for_that() {
+fn a_member_gets_values_compressed_unless_it_is_too_old_for_that() {
     let fixture = mixed();
-    let (hash, unpacked) = (fixture.reader.hash_kv(0).unwrap(), fixture.reader.sizes().in_use);
-    for (version, is_packed) in [(0, false), (3, false), (4, true), (5, true)] {
-        let (chunks, mut other) = (chunks(&fixture, version), forgetful());
+    let hash = fixture.reader.hash_kv(0).unwrap();
+    let uncompressed = fixture.reader.sizes().in_use;
+    for (version, is_compressed) in [(0, false), (3, false), (4, true), (5, true)] {
+        let chunks = chunks(&fixture, version);
+        let mut other = forgetful();
         let sent = chunks.iter().map(Bytes::len).sum::<usize>() as i64;
-        assert_eq!(sent < unpacked / 2, is_packed, "version {version}: {sent} of {unpacked}");
-        assert_eq!(chunks[0][24..28], [0, 0, 0, if is_packed { 4 } else { 3 }]);
-        let mut receiver = Upkeep::of(&other.reader).receive().unwrap();
+        assert_eq!(
+            sent < uncompressed / 2,
+            is_compressed,
+            "version {version}: {sent} of {uncompressed}"
+        );
+        assert_eq!(chunks[0][24..28], [0, 0, 0, if is_compressed { 4 } else { 3 }]);
+        let mut receiver = StoreMaintenance::of(&other.reader).receive().unwrap();
         chunks.into_iter().for_each(|chunk| receiver.take(chunk).unwrap());
         other.store.as_mut().unwrap().install(receiver.finish().unwrap()).unwrap();
         other.index = fixture.index;
         assert_eq!(other.reader.hash_kv(0).unwrap(), hash, "version {version}");
-        assert!(other.reader.keys_memory() < unpacked / 2, "version {version}");
+        assert!(other.reader.keys_memory() < uncompressed / 2, "version {version}");
         // The files take further values, and lose the received ones.
         fill(&mut other, &mut Rng::with_seed(2), (0..1200).filter(|number| number % 5 > 0));
         compact(&mut other);
@@ -469,10 +407,9 @@ fn a_member_gets_values_packed_unless_it_is_too_old_for_that() {
 
 #[test]
 fn files_share_a_dictionary_until_the_values_change() {
-    let (mut fixture, random) = (
-        Fixture::with(|options| (options.sled_cache_bytes, options.synchronous) = (1 << 20, true)),
-        &mut Rng::with_seed(1),
-    );
+    let mut fixture =
+        Fixture::with(|options| (options.sled_cache_bytes, options.synchronous) = (1 << 20, true));
+    let random = &mut Rng::with_seed(1);
     let mut dictionaries = |common: u64| {
         let common = noise(&mut Rng::with_seed(common), 3072);
         for number in 0..4000 {
@@ -487,7 +424,8 @@ fn files_share_a_dictionary_until_the_values_change() {
         let sums = files.iter().map(|path| fs::read(path).unwrap()[8..16].to_vec());
         (sums.collect::<BTreeSet<_>>().len(), files.len())
     };
-    let (first, second) = (dictionaries(1), dictionaries(2));
+    let first = dictionaries(1);
+    let second = dictionaries(2);
     assert!(first.0 <= 3 && first.1 >= 6, "{first:?}");
     assert!((first.0 + 1..=first.0 + 2).contains(&second.0), "{first:?}, then {second:?}");
 }
@@ -522,7 +460,7 @@ fn damage_that_a_start_has_skipped_ends_the_process_and_the_next_start_finds_it(
     if let Some(dir) = std::env::var_os(DIR) {
         let _store = open(Path::new(&dir)).unwrap();
         println!("it serves");
-        return std::thread::sleep(kelson_testkit::PATIENCE);
+        return std::thread::sleep(kelson_testkit::TIMEOUT);
     }
     let mut fixture = Fixture::with(small);
     fill(&mut fixture, &mut Rng::with_seed(1), 0..600);
@@ -546,7 +484,9 @@ fn damage_that_a_start_has_skipped_ends_the_process_and_the_next_start_finds_it(
 fn a_read_takes_only_the_values_that_it_returns() {
     let mut fixture = Fixture::with(|options| {
         stepwise(options);
-        (options.keys_bytes, options.recent_bytes, options.checkpoint_bytes) = (1, 1, 1);
+        options.keys_bytes = 1;
+        options.recent_bytes = 1;
+        options.checkpoint_bytes = 1;
     });
     fill(&mut fixture, &mut Rng::with_seed(1), (0..100).chain(0..100));
     let before = fixture.disk_reads();

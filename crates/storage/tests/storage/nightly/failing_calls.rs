@@ -16,7 +16,9 @@ use kelson_api::command::Command as Asked;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::CompactionRequest;
 use kelson_storage::log::{Entry, Log, LogOptions, OpenedLog};
-use kelson_storage::{DataDir, DefragmentError, Identity, LogId, Options, Reader, Store, Upkeep};
+use kelson_storage::{
+    DataDir, DefragmentError, Identity, LogId, Options, Reader, Store, StoreMaintenance,
+};
 
 use crate::support::{put_op, shim};
 
@@ -69,7 +71,8 @@ fn start(data_dir: &Path) -> Result<Member, String> {
         apply(&mut store, index, entry(index));
     }
     let state = format!("{:?} and {} keys", reader.hash_kv(0).unwrap(), reader.key_count());
-    let (identity, storage_uuid) = (dir.identity(), dir.storage_uuid());
+    let identity = dir.identity();
+    let storage_uuid = dir.storage_uuid();
     let found = Found { identity, storage_uuid, vote, last, state };
     Ok(Member { found, store, reader, log, _dir: dir })
 }
@@ -143,7 +146,7 @@ const NO_FAULT: Fault = Fault { call: "open", below: "/", nth: 0, goes_on: false
 fn run(part: &str, data_dir: &Path, shim: &Path, fault: Fault) -> Output {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
-        .args(["--exact", &format!("failing_calls::{part}"), "--nocapture"])
+        .args(["--exact", &format!("nightly::failing_calls::{part}"), "--nocapture"])
         .env(DIR, data_dir)
         // Without `PATH`, sled cannot run the program `sync`, which would wait for all disks of the
         // machine.
@@ -191,7 +194,9 @@ fn a_start_with_a_failing_call_changes_nothing() {
     }
     let temp = tempfile::tempdir().unwrap();
     let shim = shim(temp.path());
-    let (mut refused, mut started, mut ended) = (0, 0, 0);
+    let mut refused = 0;
+    let mut started = 0;
+    let mut ended = 0;
     // The first member could rebuild its state from its log, but must not do so. The second one
     // could not.
     let members = [0, ENTRIES / 2].map(|purged| {
@@ -269,7 +274,7 @@ fn a_rewrite_with_a_failing_call_keeps_the_live_state() {
             while !ticket.is_finished() {
                 std::thread::sleep(std::time::Duration::from_millis(1));
             }
-            let outcome = Upkeep::of(&member.reader).defragment();
+            let outcome = StoreMaintenance::of(&member.reader).defragment();
             assert!(matches!(outcome, Ok(_) | Err(DefragmentError::NoDirectory(_))), "{outcome:?}");
         }
         println!("{}", if current() == first { "kept" } else { "rewritten" });

@@ -109,7 +109,7 @@ fn contents(data_dir: &Path) -> String {
 /// on a file of the new member. Returns whether it was.
 fn is_killed(name: &str, data_dir: &Path, shim: &Path, call: &str, nth: usize) -> bool {
     let output: Output = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", &format!("import_cut::{name}"), "--nocapture"])
+        .args(["--exact", &format!("nightly::import_cut::{name}"), "--nocapture"])
         .env(DIR, data_dir)
         // Without `PATH`, sled cannot run the program `sync`.
         .env("PATH", "")

@@ -1,5 +1,5 @@
-//! A value as zstd has packed it, with its dictionary. It has this form in the files and on its
-//! way to another member, so it is packed only once.
+//! A value as zstd has compressed it, with its dictionary. It has this form in the files and on its
+//! way to another member, so it is compressed only once.
 
 use std::cell::RefCell;
 use std::io::Cursor;
@@ -68,14 +68,14 @@ pub(crate) fn append_checksum(compressed: &mut Vec<u8>, row_checksum: u32) {
     compressed.extend(crc32c::crc32c_append(row_checksum, compressed).to_le_bytes());
 }
 
-pub(crate) struct PackedValue {
+pub(crate) struct CompressedValue {
     pub(crate) bytes: Bytes,
-    /// Its length when it is unpacked.
+    /// Its length before compression.
     pub(crate) len: u32,
     pub(crate) dictionary: Arc<Dictionary>,
 }
 
-impl PackedValue {
+impl CompressedValue {
     /// False if it is damaged, or if it was written without a checksum. Only decompression tells which.
     pub(crate) fn has_checksum(&self, row_checksum: u32) -> bool {
         self.bytes.split_last_chunk().is_some_and(|(checked, sum)| {
@@ -85,11 +85,11 @@ impl PackedValue {
     }
 
     /// As [`Dictionary::decompress`].
-    pub(crate) fn unpack(&self, out: &mut Vec<u8>) -> bool {
+    pub(crate) fn decompress(&self, out: &mut Vec<u8>) -> bool {
         self.dictionary.decompress(&self.bytes, self.len, out)
     }
 
-    /// Whether the packed bytes name `len` too. Unpacking takes that much memory before it can tell.
+    /// Whether the compressed bytes name `len` too. Decompression takes that much memory before it can tell.
     pub(crate) fn has_its_len(&self) -> bool {
         get_frame_content_size(&self.bytes).is_ok_and(|len| len == Some(self.len.into()))
     }

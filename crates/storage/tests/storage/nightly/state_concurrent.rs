@@ -126,7 +126,7 @@ const GROUPS: u32 = 60;
 
 /// Puts the same value under all keys of a group, in one revision.
 fn rewrite(group: u32, value: &str) -> Op {
-    let keys = (0..GROUP).map(|place| format!("g/{group:03}/{place}"));
+    let keys = (0..GROUP).map(|position| format!("g/{group:03}/{position}"));
     let puts = keys.map(|key| RequestOp { request: Some(Request::RequestPut(put(&key, value))) });
     Op::Txn(TxnRequest { success: puts.collect(), ..TxnRequest::default() })
 }

@@ -15,7 +15,7 @@ use kelson_api::etcdserverpb::{
     AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
     LeaseRevokeRequest, PutRequest,
 };
-use kelson_storage::Upkeep;
+use kelson_storage::StoreMaintenance;
 use kelson_storage::etcd::RaftSnapshot;
 use kelson_storage::log::{SimDisk, fuzz_segment};
 
@@ -135,7 +135,9 @@ fn rows_come_back_from_pointers_and_no_value_file_causes_a_panic() {
             let count = random.usize(..most);
             Bytes::from(noise(random, count))
         };
-        let (key, value, stored) = (part(600), part(900), part(60));
+        let key = part(600);
+        let value = part(900);
+        let stored = part(60);
         let row = kelson_api::mvccpb::KeyValue { key, value, lease: 7, ..Default::default() };
         let lengths = [stored.len() as u32, random.u32(..90)].map(u32::to_le_bytes).concat();
         let file = [[0; 16].as_slice(), &[1], &lengths, b"k", &stored].concat();
@@ -148,8 +150,8 @@ fn rows_come_back_from_pointers_and_no_value_file_causes_a_panic() {
 
 #[test]
 fn no_damage_to_a_value_file_with_a_dictionary_causes_a_panic() {
-    let dir = crate::state_samples::unpack("dictionary");
-    let files = crate::state_values::value_files(dir.path());
+    let dir = crate::state_samples::extract("dictionary");
+    let files = crate::nightly::state_values::value_files(dir.path());
     let good = std::fs::read(files.last().expect("the sample has one")).expect("readable");
     run(|random| {
         let mut bytes = good.clone();
@@ -159,10 +161,11 @@ fn no_damage_to_a_value_file_with_a_dictionary_causes_a_panic() {
 }
 
 #[test]
-fn no_packed_row_makes_the_receiver_panic() {
+fn no_compressed_row_makes_the_receiver_panic() {
     run(|random| {
         // Without damage, the row is accepted: the pointer and the header of zstd's frame name one length.
-        let (len, count) = (random.u8(16..128), random.usize(..6));
+        let len = random.u8(16..128);
+        let count = random.usize(..6);
         let mut stored =
             [b"\x28\xb5\x2f\xfd\x20".as_slice(), &[len], &noise(random, count)].concat();
         let mut pointer = vec![1, 16, stored.len() as u8, len, 1, 0, 0, 0, 0];
@@ -211,7 +214,8 @@ fn no_bytes_make_the_reader_of_etcds_database_panic() {
         state.ok(support::put_op(&format!("key{}", number % 40), &"v".repeat(number * 3)));
     }
     for number in 0..20 {
-        let (name, role) = (format!("user{number}"), format!("role{number}"));
+        let name = format!("user{number}");
+        let role = format!("role{number}");
         let add = AuthUserAddRequest { name: name.clone(), ..Default::default() };
         state.ok(Op::UserAdd(add));
         state.ok(Op::RoleAdd(AuthRoleAddRequest { name: role.clone() }));
@@ -247,8 +251,8 @@ fn no_bytes_make_the_reader_of_etcds_log_panic() {
         let mut bytes = noise(random, count);
         // Small numbers give existing types and short records, so that the input reaches the
         // decoders.
-        for place in (0..bytes.len()).step_by(2 + random.usize(..9)) {
-            bytes[place] = random.usize(..32) as u8;
+        for position in (0..bytes.len()).step_by(2 + random.usize(..9)) {
+            bytes[position] = random.usize(..32) as u8;
         }
         kelson_storage::fuzz_wal(&bytes, dir.path());
     });
@@ -316,7 +320,8 @@ fn a_mutated_transfer_is_refused_or_is_the_one_that_was_sent() {
     let good: Vec<Bytes> = std::iter::from_fn(|| transfer.next_chunk().expect("open")).collect();
     let right = sender.reader.hash_kv(0).expect("readable");
     let mut target = support::Fixture::new();
-    let (mut refused, mut taken) = (0, 0);
+    let mut refused = 0;
+    let mut taken = 0;
     run(|random| {
         let mut chunks: Vec<_> = good.iter().map(|chunk| chunk.to_vec()).collect();
         for _ in 0..=random.usize(..2) {
@@ -337,7 +342,7 @@ fn a_mutated_transfer_is_refused_or_is_the_one_that_was_sent() {
                 reseal(&mut chunks[at]);
             }
         }
-        let mut receiver = Upkeep::of(&target.reader).receive().expect("free");
+        let mut receiver = StoreMaintenance::of(&target.reader).receive().expect("free");
         let all = chunks.into_iter().try_for_each(|chunk| receiver.take(Bytes::from(chunk)));
         let Ok(received) = all.and_then(|()| receiver.finish()) else {
             refused += 1;

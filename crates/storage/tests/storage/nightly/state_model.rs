@@ -40,7 +40,8 @@ fn value() -> impl Strategy<Value = bytes::Bytes> {
 fn put() -> impl Strategy<Value = PutRequest> {
     (key(), value(), lease(), any::<bool>(), 0..8_u8).prop_map(
         |(key, value, lease, prev_kv, keep)| {
-            let (ignore_value, ignore_lease) = (keep == 1, keep == 2);
+            let ignore_value = keep == 1;
+            let ignore_lease = keep == 2;
             PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease }
         },
     )
@@ -181,7 +182,8 @@ fn check_entry(fixture: &mut Fixture, model: &mut Model, ops: Vec<Op>) {
 }
 
 fn check_range(fixture: &Fixture, model: &Model, request: &RangeRequest) {
-    let (is_quick, disk_reads) = (fixture.reader.is_quick(request), fixture.disk_reads());
+    let is_quick = fixture.reader.is_quick(request);
+    let disk_reads = fixture.disk_reads();
     let found = fixture.reader.range(request).map(|(response, revision)| {
         assert_eq!(revision, model.revision());
         response
@@ -237,7 +239,7 @@ fn check_all(fixture: &Fixture, model: &Model) {
     check_history(fixture, model);
 }
 
-/// Reads the history in small pieces, from every revision on.
+/// Reads the history in small chunks, from every revision on.
 fn check_history(fixture: &Fixture, model: &Model) {
     for from in 0..=model.revision() {
         if from < model.compacted {

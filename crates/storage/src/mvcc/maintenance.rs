@@ -13,12 +13,12 @@ const SPARSE_PART: i64 = 16;
 /// Maintains the store of a member. Cheap to clone. For tokens, `now` is in milliseconds, by any clock
 /// of the caller that never goes back.
 #[derive(Clone)]
-pub struct Upkeep {
+pub struct StoreMaintenance {
     pub(crate) state: Arc<State>,
 }
 
-impl Upkeep {
-    /// The upkeep of the store that `reader` reads.
+impl StoreMaintenance {
+    /// The maintenance of the store that `reader` reads.
     pub fn of(reader: &Reader) -> Self {
         Self { state: Arc::clone(&reader.state) }
     }
@@ -65,7 +65,7 @@ impl Upkeep {
         self.state.tokens.use_token(token, now)
     }
 
-    /// As [`Upkeep::use_token`], for another member. Also returns the revision of users and roles at which
+    /// As [`StoreMaintenance::use_token`], for another member. Also returns the revision of users and roles at which
     /// the token is valid.
     pub fn vouch_for_token(&self, token: &str, now: u64) -> Option<(String, u64)> {
         let auth = self.state.auth.read();

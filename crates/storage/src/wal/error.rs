@@ -1,0 +1,129 @@
+//! Why the log refuses to open, or refuses an operation.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::base::types::LogId;
+
+/// Why the log refused an operation.
+#[derive(Debug, thiserror::Error)]
+pub enum LogError {
+    /// A file operation failed.
+    #[error(
+        "cannot {action} {}: {source}; no entry was deleted: repair this and start the member again; \
+         replace the member only if the disk itself is broken", path.display()
+    )]
+    Io {
+        /// The operation that failed.
+        action: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The error from the operating system.
+        source: io::Error,
+    },
+    /// Bytes that were durable have changed.
+    #[error(
+        "log segment {} is damaged at byte {offset}: {reason}; acknowledged entries may be lost, \
+         so this member must not go on: {REPLACE}", file.display()
+    )]
+    Corrupt {
+        /// The damaged file.
+        file: PathBuf,
+        /// Position of the damage. Unit: bytes from the start of the file.
+        offset: u64,
+        /// The check that failed.
+        reason: &'static str,
+    },
+    /// A segment is missing, and its entries are needed.
+    #[error(
+        "log segment {} is missing (damage at its byte 0); acknowledged entries may be lost, so \
+         this member must not go on: {REPLACE}", file.display()
+    )]
+    Missing {
+        /// The file that should exist.
+        file: PathBuf,
+    },
+    /// The log has entries but no vote, so the member could vote twice in one term.
+    #[error(
+        "log without a vote in {} (no vote record from byte 0 of its segments): this member could \
+         vote twice in one term, so it must not go on: {REPLACE}", dir.display()
+    )]
+    NoVote {
+        /// The log's directory.
+        dir: PathBuf,
+    },
+    /// The file is not a log segment of Kelson.
+    #[error("{} is not a log segment of this program; it was left untouched", file.display())]
+    Foreign {
+        /// The file.
+        file: PathBuf,
+    },
+    /// A newer version of Kelson wrote the segment.
+    #[error(
+        "log segment {} has format version {version}, newer than this program knows; it was left \
+         untouched: start the newer program", file.display()
+    )]
+    NewerVersion {
+        /// The file.
+        file: PathBuf,
+        /// Its format version.
+        version: u32,
+    },
+    /// The segment belongs to another member.
+    #[error("log segment {} belongs to another member; it was left untouched", file.display())]
+    OtherMember {
+        /// The file.
+        file: PathBuf,
+    },
+    /// The configured segment length is not possible.
+    #[error("a log segment of {bytes} bytes is not possible: 16 KiB to 1 GiB, multiple of 4096")]
+    SegmentBytes {
+        /// The configured length.
+        bytes: u64,
+    },
+    /// The entries were purged, or a truncation would go below the purge mark.
+    #[error("log index {index} lies below the purge mark {}", purged.index)]
+    Purged {
+        /// The requested index.
+        index: u64,
+        /// The purge mark.
+        purged: LogId,
+    },
+    /// The entry does not continue the log.
+    #[error("log entry {entry:?} does not continue the log, which ends with {last:?}")]
+    OutOfOrder {
+        /// The end of the log before the entry.
+        last: LogId,
+        /// The first entry that does not fit.
+        entry: LogId,
+    },
+    /// The payload or vote is too large for a segment.
+    #[error("a log record of {bytes} bytes is over the limit of {bytes_max}")]
+    TooLarge {
+        /// Its length.
+        bytes: usize,
+        /// The limit.
+        bytes_max: usize,
+    },
+    /// An entry was appended before any vote was saved.
+    #[error("no vote was saved before the first entry of the log")]
+    VoteFirst,
+    /// The log was shut down.
+    #[error("the log is closed")]
+    Closed,
+}
+
+/// Advice to the operator of a member with a damaged log.
+const REPLACE: &str = "replace this member (remove the member from the cluster, delete its data \
+     directory, add it again as a new member), or restore the cluster from a backup; if this is a copy of \
+     the directory of a running member, it is no backup: `etcdctl snapshot save` makes one";
+
+impl LogError {
+    pub(super) fn io(action: &'static str, path: &Path, source: io::Error) -> LogError {
+        LogError::Io { action, path: path.to_owned(), source }
+    }
+
+    pub(super) fn corrupt(file: &Path, offset: usize, reason: &'static str) -> LogError {
+        LogError::Corrupt { file: file.to_owned(), offset: offset as u64, reason }
+    }
+}
