@@ -216,12 +216,12 @@ impl Rollback {
 
     fn finish(&self) {
         let name = member_name(&self.reader, self.member_id);
-        let way_back = "a rollback needs `kelson export --in-place`";
+        let advice = "a rollback needs `kelson export --in-place`";
         if let Some(WindowEnd::GivenUp(reason)) = self.window.ended() {
-            let detail = format!("{name} gives up its rollback window, so {way_back}: {reason}");
+            let detail = format!("{name} gives up its rollback window, so {advice}: {reason}");
             tracing::warn!(event = "rollback-given-up", detail, "gave up the rollback window");
         } else {
-            let detail = format!("The rollback window of {name} has ended, so {way_back}");
+            let detail = format!("The rollback window of {name} has ended, so {advice}");
             tracing::info!(event = "rollback-ended", detail, "ended the rollback window");
         }
         let _renewal = self.renewal.lock();

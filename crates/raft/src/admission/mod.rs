@@ -97,10 +97,10 @@ impl Admission {
         self.fence
     }
 
-    pub(crate) fn judge(&mut self, own: &Own, evidence: Evidence) -> Verdict {
+    pub(crate) fn check(&mut self, own: &Own, evidence: Evidence) -> Verdict {
         let verdict = match (self.fence, evidence) {
             (Some(fence), _) => Verdict::Fenced(fence),
-            (_, Evidence::Request(sender)) => self.judge_request(own, sender),
+            (_, Evidence::Request(sender)) => self.check_request(own, sender),
             // The former incarnation may have removed an id that the restore has brought back.
             (_, Evidence::Removal(Record::Nothing)) if is_restored(own.incarnation) => {
                 Verdict::Refuse
@@ -119,10 +119,10 @@ impl Admission {
         verdict
     }
 
-    fn judge_request(&mut self, own: &Own, sender: Sender) -> Verdict {
+    fn check_request(&mut self, own: &Own, sender: Sender) -> Verdict {
         use Record::{Nothing, OtherDirectory, SameDirectory, Served};
         // A stranger may have joined a founder's cluster later, with the state of an etcd.
-        let began_anew =
+        let began_empty =
             is_restored(own.incarnation) || own.incarnation.is_some() && !sender.is_stranger;
         match (sender.record, sender.claim) {
             // The word of a member that may have lost its data counts for nothing.
@@ -145,7 +145,7 @@ impl Admission {
                 self.add_witness(own, sender.id)
             }
             // One side remembers an etcd in the place of a restored or emptied member that has never met it.
-            (Nothing, Some(Served)) if began_anew && sender.has_served => Verdict::Refuse,
+            (Nothing, Some(Served)) if began_empty && sender.has_served => Verdict::Refuse,
             (Served, Some(Nothing)) if sender.incarnation.is_some() && own.has_served => {
                 Verdict::Refuse
             }
@@ -189,7 +189,7 @@ fn is_restored(incarnation: Option<Incarnation>) -> bool {
 ///
 /// Applied entries are committed, so any state of the same incarnation is right. Only the id of the directory
 /// proves that incarnation.
-pub(crate) fn judge_donor(record: Record, applied: LogId, needed: LogId) -> Verdict {
+pub(crate) fn check_donor(record: Record, applied: LogId, needed: LogId) -> Verdict {
     if record == Record::OtherDirectory || contradict(applied, needed) {
         Verdict::Refuse
     } else if applied.index < needed.index {

@@ -108,7 +108,7 @@ impl Member {
             is_sole_voter: self.is_sole_voter,
             voters: if self.is_sole_voter { vec![id as u64] } else { vec![0, 1, 2] },
         };
-        let verdict = self.admission.judge(&own, evidence);
+        let verdict = self.admission.check(&own, evidence);
         self.truth.was_fenced |= matches!(verdict, Verdict::Fenced(_));
         verdict == Verdict::Serve
     }
@@ -136,7 +136,8 @@ impl Run {
             pairs.chain(single.map(|step| step(id)))
         };
         let steps = Vec::from_iter((0..3).flat_map(of));
-        let (mut seen, mut frontier) = (HashSet::new(), vec![(self.first.clone(), Vec::new())]);
+        let mut seen = HashSet::new();
+        let mut frontier = vec![(self.first.clone(), Vec::new())];
         for _ in 0..STEPS {
             for (before, path) in std::mem::take(&mut frontier) {
                 for step in &steps {
@@ -144,7 +145,8 @@ impl Run {
                     if is_fault && before.faults == FAULTS {
                         continue;
                     }
-                    let (mut world, path) = (before.clone(), || [&path[..], &[*step]].concat());
+                    let mut world = before.clone();
+                    let path = || [&path[..], &[*step]].concat();
                     self.take(&mut world, *step).map_err(|violation| (violation, path()))?;
                     if world != before {
                         world.faults += u8::from(is_fault);
@@ -159,7 +161,8 @@ impl Run {
     }
 
     fn take(&self, world: &mut World, step: Step) -> Result<(), Violation> {
-        let (members, fresh) = (&mut world.members, 10 + world.faults);
+        let members = &mut world.members;
+        let fresh = 10 + world.faults;
         let lost = Truth { has_lost_data: true, ..Truth::default() };
         match step {
             Step::Lead(leader, voter) => self.lead(world, leader, voter)?,
@@ -168,10 +171,12 @@ impl Run {
                 let fence =
                     member.admission.fence.filter(|_| self.hole != Some(Hole::FenceNotSaved));
                 member.admission = Admission { fence, ..Admission::default() };
-                (member.acknowledged, member.truth.callers) = Default::default();
+                member.acknowledged = [0; 3];
+                member.truth.callers = [false; 3];
             }
             Step::Wipe(id) => {
-                let (directory, is_sole_voter) = (Some(fresh), self.has_grown && id == 0);
+                let directory = Some(fresh);
+                let is_sole_voter = self.has_grown && id == 0;
                 members[id] = Member { directory, is_sole_voter, truth: lost, ..Member::default() };
             }
             Step::Revert(id) if self.first.members[id].directory.is_some() => {
@@ -182,7 +187,8 @@ impl Run {
             Step::Restore(left) => {
                 let incarnation = Some(Incarnation(fresh.into()))
                     .filter(|_| self.hole != Some(Hole::RestoreNotMarked));
-                let (one, other) = ((left + 1) % 3, (left + 2) % 3);
+                let one = (left + 1) % 3;
+                let other = (left + 2) % 3;
                 let truth = Truth { incarnation: fresh, ..Truth::default() };
                 members[one] = Member {
                     directory: Some(fresh),
@@ -229,7 +235,7 @@ impl Run {
             Some(Hole::DonorMayBeBehind) => LogId::default(),
             _ => last(member),
         };
-        if judge_donor(record, last(&donor), needed) != Verdict::Serve {
+        if check_donor(record, last(&donor), needed) != Verdict::Serve {
             return Ok(());
         }
         if donor.truth.incarnation != member.truth.incarnation {
@@ -254,7 +260,7 @@ impl Run {
         if must_join || leader.admission.fence.is_some() || leader.is_sole_voter != (from == to) {
             return Ok(());
         }
-        if from != to && !self.is_heard((from, &leader), (to, voter)) {
+        if from != to && !self.is_heard(from, &leader, to, voter) {
             return Ok(());
         }
         if leader.term >= voter.term
@@ -283,7 +289,8 @@ impl Run {
             leader.truth.incarnation = 50 + world.writes;
             leader.incarnation = Some(Incarnation::FOUNDED);
         }
-        (leader.term, world.writes) = (leader.term.max(voter.term) + 1, world.writes + 1);
+        leader.term = leader.term.max(voter.term) + 1;
+        world.writes += 1;
         leader.log.push((leader.term, world.writes));
         let id = |(term, index): (u8, usize)| LogId { term: term.into(), index: index as u64 };
         let mut ids = leader.log.iter().zip(1..).map(|((term, _), index)| id((*term, index)));
@@ -300,19 +307,21 @@ impl Run {
         if !leader.log.starts_with(&voter.log) && !is_disguised {
             return Err("an acknowledged write is overwritten");
         }
-        (leader.published[from], leader.published[to]) =
-            (Some(leader.directory), Some(voter.directory));
+        leader.published[from] = Some(leader.directory);
+        leader.published[to] = Some(voter.directory);
         leader.acknowledged[to] = leader.log.len();
-        (voter.term, voter.published, voter.log) =
-            (leader.term, leader.published, leader.log.clone());
+        voter.term = leader.term;
+        voter.published = leader.published;
+        voter.log = leader.log.clone();
         voter.truth.incarnation = leader.truth.incarnation;
-        (voter.incarnation, voter.is_sole_voter) = (leader.incarnation, leader.is_sole_voter);
+        voter.incarnation = leader.incarnation;
+        voter.is_sole_voter = leader.is_sole_voter;
         world.members[from] = leader;
         Ok(())
     }
 
     /// Whether the receiver takes a request, and the sender its reply.
-    fn is_heard(&self, (from, sender): (usize, &Member), (to, own): (usize, &mut Member)) -> bool {
+    fn is_heard(&self, from: usize, sender: &Member, to: usize, own: &mut Member) -> bool {
         let mut claim = sender.record(to, own);
         let is_reply_taken = claim != Record::OtherDirectory;
         if own.directory.is_none() {
@@ -343,29 +352,34 @@ impl Run {
 const KELSON: [Option<u8>; 3] = [Some(0); 3];
 const MIXED: [Option<u8>; 3] = [None, None, Some(0)];
 
-#[test]
-fn no_order_of_events_breaks_a_property() {
-    for (directories, has_grown) in [(KELSON, false), (KELSON, true), (MIXED, false), (MIXED, true)]
-    {
-        let states = Run::new(directories, has_grown, None).explore();
-        println!("{directories:?}, grown: {has_grown}: {states:?}");
-        assert!(states.is_ok_and(|states| states > 1000));
-    }
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn each_check_is_needed() {
-    for (hole, directories, wanted) in [
-        (Hole::FenceNotSaved, KELSON, "a fenced member votes"),
-        (Hole::FormerEtcdNotTold, MIXED, "an emptied member votes"),
-        (Hole::ClaimsOnlyWhileEmpty, KELSON, "an emptied member serves beside the majority"),
-        (Hole::RestoreNotMarked, MIXED, "two incarnations meet"),
-        (Hole::ContradictionIgnored, KELSON, "an acknowledged write is overwritten"),
-        (Hole::DonorNotAskedForDirectory, KELSON, "two incarnations meet"),
-        (Hole::DonorMayBeBehind, KELSON, "an acknowledged write is overwritten"),
-    ] {
-        let found = Run::new(directories, true, Some(hole)).explore();
-        println!("{hole:?}: {found:?}");
-        assert_eq!(found.map_err(|(violation, _)| violation), Err(wanted));
+    #[test]
+    fn no_order_of_events_breaks_a_property() {
+        for (directories, has_grown) in
+            [(KELSON, false), (KELSON, true), (MIXED, false), (MIXED, true)]
+        {
+            let states = Run::new(directories, has_grown, None).explore();
+            println!("{directories:?}, grown: {has_grown}: {states:?}");
+            assert!(states.is_ok_and(|states| states > 1000));
+        }
+    }
+
+    #[test]
+    fn each_check_is_needed() {
+        for (hole, directories, wanted) in [
+            (Hole::FenceNotSaved, KELSON, "a fenced member votes"),
+            (Hole::FormerEtcdNotTold, MIXED, "an emptied member votes"),
+            (Hole::ClaimsOnlyWhileEmpty, KELSON, "an emptied member serves beside the majority"),
+            (Hole::RestoreNotMarked, MIXED, "two incarnations meet"),
+            (Hole::ContradictionIgnored, KELSON, "an acknowledged write is overwritten"),
+            (Hole::DonorNotAskedForDirectory, KELSON, "two incarnations meet"),
+            (Hole::DonorMayBeBehind, KELSON, "an acknowledged write is overwritten"),
+        ] {
+            let found = Run::new(directories, true, Some(hole)).explore();
+            println!("{hole:?}: {found:?}");
+            assert_eq!(found.map_err(|(violation, _)| violation), Err(wanted));
+        }
     }
 }

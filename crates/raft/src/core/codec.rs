@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kelson_api::Message;
-use kelson_api::order::IntoMap;
 use kelson_storage::log;
 
 use crate::core::types::{
@@ -127,7 +126,7 @@ fn membership_of(record: MembershipRecord) -> Result<Membership, DecodeError> {
         .nodes
         .into_iter()
         .map(|node| (node.id, Peer { name: node.name, peer_urls: node.peer_urls }))
-        .into_map();
+        .collect();
     Membership::new(voters, nodes).map_err(|e| DecodeError::Membership(e.into()))
 }
 

@@ -37,7 +37,7 @@ pub struct Simulated {
 pub struct NodeConfig {
     /// `--name`.
     pub name: String,
-    /// `--data-dir`; all files are in its `member` folder.
+    /// `--data-dir`; all files are in its `member` directory.
     pub data_dir: PathBuf,
     /// `--initial-cluster`: name and peer URLs of each initial member.
     pub initial_cluster: Vec<(String, Vec<String>)>,
@@ -152,7 +152,8 @@ impl NodeConfig {
         let Some((name, urls)) = own else {
             return Err(StartError::NotInInitialCluster(self.name.clone()));
         };
-        let (listed, advertised) = (sorted(urls), sorted(&self.advertise_peer_urls));
+        let listed = sorted(urls);
+        let advertised = sorted(&self.advertise_peer_urls);
         if listed != advertised {
             return Err(StartError::PeerUrlsDiffer { name: name.clone(), listed, advertised });
         }

@@ -8,7 +8,6 @@ use kelson_api::Message;
 use kelson_api::command::command::Op;
 use kelson_api::command::{Batch, Command, MembersChange};
 use kelson_api::etcdserverpb::Member;
-use kelson_api::order::IntoMap;
 use kelson_api::peer::change_members_request::Change;
 use kelson_storage::etcd::{ConfChange, ConfChangeKind, EtcdPayload, RaftEntry, SnapshotMetadata};
 
@@ -86,10 +85,11 @@ impl MembersAt {
     pub(crate) fn follow(&mut self, membership: &Membership) {
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         let row = |(&id, peer): (&u64, &Peer)| {
-            let (peer_ur_ls, is_learner) = (peer.peer_urls.clone(), !voters.contains(&id));
+            let peer_ur_ls = peer.peer_urls.clone();
+            let is_learner = !voters.contains(&id);
             (id, Member { id, peer_ur_ls, is_learner, ..Member::default() })
         };
-        let before = std::mem::replace(&mut self.members, membership.nodes().map(row).into_map());
+        let before = std::mem::replace(&mut self.members, membership.nodes().map(row).collect());
         self.removed.extend(before.into_keys().filter(|id| !self.members.contains_key(id)));
     }
 
@@ -151,7 +151,7 @@ impl MembersAt {
         let peer =
             |member: &Member| Peer { name: String::new(), peer_urls: member.peer_ur_ls.clone() };
         let nodes: BTreeMap<_, _> =
-            members.iter().map(|(id, member)| (*id, peer(member))).into_map();
+            members.iter().map(|(id, member)| (*id, peer(member))).collect();
         let membership = Membership::new(vec![voters.collect()], nodes).ok()?;
         self.members = members;
         self.removed.extend(&remove);

@@ -3,21 +3,22 @@
 
 pub(crate) mod abort;
 pub(crate) mod background;
+pub(crate) mod binaries;
 pub(crate) mod codec;
 pub(crate) mod config;
 pub(crate) mod connect;
 pub(crate) mod disk;
+pub(crate) mod epoch;
 pub(crate) mod error;
 pub(crate) mod etcd_entry;
 pub(crate) mod etcd_http;
-pub(crate) mod history;
 pub(crate) mod identity;
 pub(crate) mod ids;
 pub(crate) mod names;
-pub(crate) mod programs;
 pub(crate) mod progress;
 pub(crate) mod propose_error;
 pub(crate) mod queue;
 pub(crate) mod runtime;
+pub(crate) mod ticker;
 pub(crate) mod types;
 pub(crate) mod wire;

@@ -1,9 +1,10 @@
 //! Asks an etcd that leads to change the members.
 
+use std::collections::BTreeMap;
+
 use http::{Method, StatusCode};
 use kelson_api::Error;
 use kelson_api::etcdserverpb::{HashKvRequest, Member};
-use kelson_api::order::IntoMap;
 use kelson_api::peer::ChainRequest;
 use kelson_api::peer::change_members_request::Change;
 use kelson_api::peer::side_client::SideClient;
@@ -22,7 +23,8 @@ pub(super) async fn change(link: &EtcdLink, change: Change) -> Result<(), Error>
     let change = conf_change(change);
     let id = change.member_id;
     let before = row(link, id);
-    let members = local.reader.members().into_iter().map(|member| (member.id, member)).into_map();
+    let members: BTreeMap<_, _> =
+        local.reader.members().into_iter().map(|member| (member.id, member)).collect();
     let removed = local.reader.removed_members().into_iter().collect();
     let mut at = MembersAt { members, removed, max_learners: local.max_learners };
     if at.change(change.clone()).is_none() {
@@ -42,17 +44,18 @@ pub(super) async fn change(link: &EtcdLink, change: Change) -> Result<(), Error>
         return Err(Error::NotLeader);
     }
     let key = |row: Option<Member>| row.map(|row| (row.peer_ur_ls, row.is_learner));
-    let (mut applied, mut removed) = (local.raft.data_metrics(), local.peers.removed().subscribe());
+    let mut applied = local.raft.data_metrics();
+    let mut removed = local.peers.removed().subscribe();
     let removes_itself = id == local.identity.member_id && wanted.is_none();
     // etcd drops a change without a word while another one is under way. The caller then asks again.
-    let mut patience = std::pin::pin!(tokio::time::sleep(2 * local.election_timeout));
+    let mut timeout = std::pin::pin!(tokio::time::sleep(2 * local.election_timeout));
     while key(row(link, id)) != key(wanted.clone()) {
         tokio::select! {
             biased;
             _ = removed.wait_for(|removed| *removed), if removes_itself => break,
             changed = applied.changed() => changed.map_err(|_| Error::Stopped)?,
             _ = status.wait_for(|status| status.term != term) => return Err(Error::TimeoutLeaderFailure),
-            () = &mut patience => return Err(Error::Timeout),
+            () = &mut timeout => return Err(Error::Timeout),
         }
     }
     Ok(())
@@ -78,7 +81,8 @@ fn refusal(change: &ConfChange, known: Option<&Member>) -> Error {
 async fn has_caught_up(link: &EtcdLink, learner: Option<Member>) -> bool {
     let Some(learner) = learner.filter(|row| !row.client_ur_ls.is_empty()) else { return false };
     let local = &link.local;
-    let (index, revision) = (local.reader.applied().index, local.reader.revision());
+    let index = local.reader.applied().index;
+    let revision = local.reader.revision();
     if local.peers.link(learner.id).describe(local.election_timeout / 2).await.is_none() {
         return false;
     }

@@ -72,7 +72,9 @@ async fn append(link: &EtcdLink, mut message: Message) {
         previous = applied;
     } else if previous != applied && local.log.id_at(previous.index) != Some(previous) {
         let hint = hint(local, previous, applied);
-        let (index, reject_hint, log_term) = (message.index, hint.index, hint.term);
+        let index = message.index;
+        let reject_hint = hint.index;
+        let log_term = hint.term;
         link.send(Message { reject: true, index, reject_hint, log_term, ..reply });
         return;
     }
@@ -134,10 +136,11 @@ pub(super) fn is_doubted(link: &EtcdLink) -> bool {
         && local.raft.server_metrics().borrow_watched().vote.leader_id.voted_for != link.id
 }
 
-/// etcd knows no data directories. So a member that has nothing, or has begun anew, asks who has served
+/// etcd knows no data directories. So a member that has nothing, or has begun empty, asks who has served
 /// there. Without an answer, it asks again at the next message.
 pub(super) async fn may_follow(link: &EtcdLink) -> bool {
-    let (peers, is_doubted) = (&link.local.peers, is_doubted(link));
+    let peers = &link.local.peers;
+    let is_doubted = is_doubted(link);
     if !is_doubted && !peers.is_empty() {
         return peers.admit_etcd(link.id, false, None).is_ok();
     }
@@ -163,7 +166,8 @@ async fn accept(
     committed: Option<LogId>,
 ) -> bool {
     let local = &link.local;
-    let (vote, followed) = (Vote::new_committed(term, link.id), || local.status.borrow().leader);
+    let vote = Vote::new_committed(term, link.id);
+    let followed = || local.status.borrow().leader;
     if !may_follow(link).await
         || local.peers.admit_leader(&vote, previous.into_iter(), followed).is_err()
     {

@@ -19,7 +19,7 @@ use tonic::body::Body;
 use super::link::{EtcdLink, Found, SILENCE};
 use super::member::{Local, PEER_URLS, RECEIVER, SENDER, is_supported};
 use super::message::{Frames, Kind, MESSAGE_BYTES_MAX, Message};
-use super::{follow, lead, readdress, relay, snapshot, stand_in};
+use super::{adapter, follow, lead, readdress, relay, snapshot};
 use crate::core::etcd_http::{CLUSTER_ID, FROM_KELSON, id_in, whole};
 use crate::core::queue;
 use crate::storage::status::Status;
@@ -72,7 +72,7 @@ impl EtcdPeers {
         self.local.is_closed.send_replace(true);
         for link in std::mem::take(&mut *self.links.lock()).into_values() {
             link.detach();
-            self.local.peers.link(link.id).set_stand_in(None);
+            self.local.peers.link(link.id).set_adapter(None);
         }
     }
 
@@ -83,7 +83,7 @@ impl EtcdPeers {
         let peers = &self.local.peers;
         let Status { leader, is_leader, .. } = *self.local.status.borrow();
         let is_missed = (is_leader || leader.is_none()) && peers.active_since(id).is_none();
-        (peers.programs().may_run_etcd(id) || (is_missed && peers.programs().is_mixed()))
+        (peers.binaries().may_run_etcd(id) || (is_missed && peers.binaries().is_mixed()))
             && self.others().contains(&id)
     }
 
@@ -97,6 +97,7 @@ impl EtcdPeers {
     }
 
     async fn run(self: Arc<Self>) {
+        let mut ticker = self.local.progress.clock.ticker(self.local.election_timeout / 2);
         loop {
             for id in self.others() {
                 if self.looks_for_etcd(id) {
@@ -112,7 +113,7 @@ impl EtcdPeers {
                 }
                 self.update_route(link);
             }
-            tokio::time::sleep(self.local.election_timeout / 2).await;
+            ticker.tick_or_idle(!self.local.peers.binaries().is_mixed()).await;
         }
     }
 
@@ -134,7 +135,7 @@ impl EtcdPeers {
         let is_etcd =
             link.is_present() && self.local.trusts(link.id) && !*self.local.is_closed.borrow();
         if is_etcd != route.is_etcd() {
-            route.set_stand_in(is_etcd.then(|| stand_in::routes(link)));
+            route.set_adapter(is_etcd.then(|| adapter::routes(link)));
             let text =
                 if is_etcd { "this member runs etcd" } else { "no etcd runs on this member now" };
             tracing::info!("remote-peer-id" = format!("{:x}", link.id), "{text}");
@@ -211,7 +212,8 @@ impl EtcdPeers {
         if !is_relayed && self.local.peers.check_term(link.id, message.term).is_err() {
             return;
         }
-        let (peers, link) = (self.clone(), link.clone());
+        let peers = self.clone();
+        let link = link.clone();
         match message.kind() {
             _ if follow::is_doubted(&link) => self.spawn(&self.controls, async move {
                 if follow::may_follow(&link).await {
@@ -331,7 +333,8 @@ impl EtcdPeers {
                 self.local.spawn(async move {
                     let received = snapshot::receive(&link, message, frames).await;
                     if let Err(status) = &received {
-                        let (member, error) = (format!("{:x}", link.id), status.message());
+                        let member = format!("{:x}", link.id);
+                        let error = status.message();
                         tracing::warn!(
                             "remote-peer-id" = member,
                             error,

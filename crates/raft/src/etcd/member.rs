@@ -78,7 +78,7 @@ impl Local {
 
     /// Whether this member takes part in elections and replication with this etcd.
     pub(super) fn trusts(&self, id: u64) -> bool {
-        self.peers.programs().is_mixed() || self.followed.load(Ordering::Relaxed) == id
+        self.peers.binaries().is_mixed() || self.followed.load(Ordering::Relaxed) == id
     }
 
     pub(super) fn translator(&self) -> RequestTranslator {

@@ -4,15 +4,16 @@
 //! - `link` has the connections to one etcd, and `listen` answers on the peer port.
 //! - `follow` passes the messages of a leader or a candidate to openraft, and `lead` serves those of
 //!   followers.
-//! - `stand_in` answers the calls that this member makes to Kelson members, by asking the etcd:
+//! - `adapter` answers the calls that this member makes to Kelson members, by asking the etcd:
 //!   `replicate` for log entries, `changes` for members, and `side` for leases, hashes and the version.
 //! - `message` reads the two formats of etcd's streams.
 //! - After all members have moved, `relay` connects those that run etcd, and `readdress` tells them the URLs.
 //! - `snapshot` sends and receives the whole state.
 //!
-//! A cluster is *mixed* while the state or the log allows an etcd (`Programs`). Otherwise only an
+//! A cluster is *mixed* while the state or the log allows an etcd (`Binaries`). Otherwise only an
 //! etcd that leads is heard: it has won an election, so this member has yet to learn of it.
 
+mod adapter;
 mod changes;
 mod follow;
 mod lead;
@@ -25,7 +26,6 @@ mod relay;
 mod replicate;
 mod side;
 mod snapshot;
-mod stand_in;
 
 pub(crate) use listen::EtcdPeers;
 pub(crate) use member::Local;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use http::Method;
 use kelson_api::etcdserverpb::Member;
-use kelson_api::order::IntoMap;
 use kelson_api::peer::UpdateMember;
 use kelson_api::peer::change_members_request::Change;
 
@@ -24,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(super) async fn run(local: Arc<Local>, links: impl Fn() -> Vec<Arc<EtcdLink>>) {
     let moved = local.peers.moved();
     while moved.has_addresses() {
-        if !moved.is_under_way() || !local.peers.programs().is_mixed() {
+        if !moved.is_under_way() || !local.peers.binaries().is_mixed() {
             tokio::time::sleep(local.election_timeout).await;
             continue;
         }
@@ -53,7 +52,8 @@ async fn write(local: &Local) -> Result<(), kelson_api::Error> {
 /// Proposes the next change to the etcd that leads. It goes by the rows of the leader: this member may need
 /// a snapshot, which the leader can only send to its new address.
 async fn propose(etcd: &EtcdLink) -> Result<(), tonic::Status> {
-    let (local, own) = (&etcd.local, etcd.local.identity.member_id);
+    let local = &etcd.local;
+    let own = etcd.local.identity.member_id;
     let listed = async || {
         let answer = etcd.call(Method::GET, "/members", "", SILENCE).await?;
         answer
@@ -89,7 +89,7 @@ async fn propose(etcd: &EtcdLink) -> Result<(), tonic::Status> {
 
 fn has_same_urls(one: &[Member], other: &[Member]) -> bool {
     let urls = |rows: &[Member]| -> PeerUrls {
-        rows.iter().map(|row| (row.id, row.peer_ur_ls.clone())).into_map()
+        rows.iter().map(|row| (row.id, row.peer_ur_ls.clone())).collect()
     };
     urls(one) == urls(other)
 }

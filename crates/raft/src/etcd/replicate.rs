@@ -52,7 +52,8 @@ pub(super) async fn append(link: &Arc<EtcdLink>, request: Request) -> Result<Out
     let skipped = request.entries[..request.entries.len() - entries.len()].last();
     let mut previous = id(skipped.map(|entry| entry.log_id).or(request.prev_log_id));
     loop {
-        let (index, log_term) = (previous.index, previous.term);
+        let index = previous.index;
+        let log_term = previous.term;
         let head = Message { index, log_term, commit, ..Message::new(Kind::Append, term) };
         match (exchange(link, Message { entries: entries.clone(), ..head }).await?, skipped) {
             (Reply::HigherTerm(term), _) => return Ok(higher(link, term)),
@@ -87,7 +88,8 @@ fn change_before(link: &EtcdLink, request: &Request) -> Result<u64, Status> {
 
 /// Sends entries until the etcd has answered.
 async fn exchange(link: &EtcdLink, message: Message) -> Result<Reply, Status> {
-    let (term, previous) = (message.term, message.index);
+    let term = message.term;
+    let previous = message.index;
     let needed = message.entries.first().map_or(previous, |entry| entry.index);
     let pick = |answer: &Message| match answer.kind() {
         Kind::AppendReply if answer.term > term => Some(Reply::HigherTerm(answer.term)),
@@ -99,16 +101,16 @@ async fn exchange(link: &EtcdLink, message: Message) -> Result<Reply, Status> {
         Kind::AppendReply => (answer.index >= needed).then_some(Reply::Matched(answer.index)),
         _ => None,
     };
-    let mut patience = link.local.election_timeout / REPEAT_PART;
+    let mut timeout = link.local.election_timeout / REPEAT_PART;
     loop {
         let mut answers = link.ask(message.clone())?;
-        if let Ok(reply) = in_time(patience, answers.first(pick)).await {
+        if let Ok(reply) = in_time(timeout, answers.first(pick)).await {
             if let Reply::Matched(index) = reply {
                 link.note_matched(term, index);
             }
             return Ok(reply);
         }
-        patience = patience.saturating_mul(2);
+        timeout = timeout.saturating_mul(2);
     }
 }
 
@@ -141,7 +143,8 @@ pub(super) async fn vote(
     request: VoteRequest<TypeConfig>,
     is_pre_vote: bool,
 ) -> Result<VoteResponse<TypeConfig>, Status> {
-    let (term, last) = (request.vote.leader_id.term, id(request.last_log_id));
+    let term = request.vote.leader_id.term;
+    let last = id(request.last_log_id);
     let (kind, reply_kind) = if is_pre_vote {
         (Kind::PreVote, Kind::PreVoteReply)
     } else {

@@ -10,7 +10,7 @@ use http::{Method, StatusCode};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use kelson_storage::etcd::{RaftSnapshot, ScratchFile};
-use kelson_storage::{LogId, Reader, ReceivedState, Upkeep};
+use kelson_storage::{LogId, Reader, ReceivedState, StoreMaintenance};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -47,7 +47,8 @@ pub(super) fn send_in_background(link: &Arc<EtcdLink>, term: u64, index: u64) {
         match send(&link, term).await {
             Ok(_) => counted.is_done = true,
             Err(status) => {
-                let (member, error) = (format!("{:x}", link.id), status.message());
+                let member = format!("{:x}", link.id);
+                let error = status.message();
                 tracing::warn!(
                     "remote-peer-id" = member,
                     error,
@@ -62,15 +63,18 @@ pub(super) fn send_in_background(link: &Arc<EtcdLink>, term: u64, index: u64) {
 
 /// Sends the state, and returns the term of the etcd once it has the state or a newer leader.
 pub(super) async fn send(link: &EtcdLink, term: u64) -> Result<u64, Status> {
-    let (reader, is_simulated) = (link.local.reader.clone(), link.local.is_simulated);
+    let reader = link.local.reader.clone();
+    let is_simulated = link.local.is_simulated;
     let made = blocking(is_simulated, move || reader.raft_snapshot()).await;
     let (snapshot, membership, file) = made.map_err(failed)?.map_err(failed)?;
     if !fits(&snapshot.metadata, &codec::decode_membership(membership).map_err(failed)?) {
         return Err(Status::unavailable("a change of members is under way"));
     }
-    let (index, begun) = (snapshot.metadata.index, Instant::now());
+    let index = snapshot.metadata.index;
+    let begun = Instant::now();
     tracing::info!(index, "sending database snapshot");
-    let (from, to) = (link.local.identity.member_id, link.id);
+    let from = link.local.identity.member_id;
+    let to = link.id;
     let message =
         Message { from, to, snapshot: Some(snapshot), ..Message::new(Kind::Snapshot, term) };
     let chunks = futures::stream::unfold(file.chunks, move |mut chunks| async move {
@@ -112,13 +116,14 @@ pub(super) async fn receive(
         return Err(failed("this member may have lost its data directory"));
     }
     let sent = message.snapshot.ok_or_else(|| failed("the snapshot is missing"))?;
-    let (vote, index) = (Vote::new_committed(message.term, link.id), sent.metadata.index);
+    let vote = Vote::new_committed(message.term, link.id);
+    let index = sent.metadata.index;
     let counters = local.peers.link(link.id);
     let mut counted = CountedTransfer::begin(&counters, Direction::Incoming);
     let (mut incoming, slot) = local.transfers.incoming.begin(vote).await?;
     tracing::info!(index, "receiving database snapshot");
     let receiving = async {
-        let mut file = Upkeep::of(&local.reader).scratch_file().map_err(failed)?;
+        let mut file = StoreMaintenance::of(&local.reader).scratch_file().map_err(failed)?;
         while let Some(bytes) = rest.rest(CHUNK_TIMEOUT).await.map_err(failed)? {
             let write = move |bytes: Bytes| file.write(&bytes).map(|()| file);
             file = blocking(local.is_simulated, || write(bytes))
@@ -132,16 +137,18 @@ pub(super) async fn receive(
         file = receiving => file?,
         canceled = incoming.canceled() => return Err(canceled),
     };
-    let (reader, own) = (local.reader.clone(), local.identity.member_id);
+    let reader = local.reader.clone();
+    let own = local.identity.member_id;
     let converting = blocking(local.is_simulated, move || {
-        (convert(&reader, file, (&sent, message.term), own), slot)
+        (convert(&reader, file, &sent, message.term, own), slot)
     });
     let (converted, _slot) = converting.await.map_err(failed)?;
     let (received, membership) = converted?;
     tracing::info!(index, "received database snapshot");
-    let (at, index) = (raft_log_id(received.applied()), received.applied().index);
+    let at = raft_log_id(received.applied());
+    let index = received.applied().index;
     let ours =
-        snapshot::install(&local.raft, &local.transfers, vote, received, (at, membership)).await?;
+        snapshot::install(&local.raft, &local.transfers, vote, received, at, membership).await?;
     counted.is_done = true;
     if ours == vote {
         link.send(Message { index, ..Message::new(Kind::AppendReply, message.term) });
@@ -154,11 +161,13 @@ pub(super) async fn receive(
 fn convert(
     reader: &Reader,
     file: ScratchFile,
-    (sent, term): (&RaftSnapshot, u64),
+    sent: &RaftSnapshot,
+    term: u64,
     own: u64,
 ) -> Result<(ReceivedState, Membership), Status> {
     let database = file.into_database().map_err(failed)?;
-    let (content, metadata) = (database.metadata().map_err(failed)?, &sent.metadata);
+    let content = database.metadata().map_err(failed)?;
+    let metadata = &sent.metadata;
     // After a kill, etcd's database may have entries that its log does not yet call committed. They are, and
     // the leader may need this member to find that out again.
     let (roster, applied) = if content.applied.index > metadata.index {
@@ -178,5 +187,8 @@ fn convert(
         (Roster::of_snapshot(sent, &content).map_err(failed)?, applied)
     };
     let (plan, membership) = roster.plan(applied).map_err(failed)?;
-    Ok((Upkeep::of(reader).receive_database(&database, &plan, own).map_err(failed)?, membership))
+    Ok((
+        StoreMaintenance::of(reader).receive_database(&database, &plan, own).map_err(failed)?,
+        membership,
+    ))
 }

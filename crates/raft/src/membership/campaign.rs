@@ -1,7 +1,7 @@
 //! Decides when this member starts an election. Followers
 //! campaign after one election timeout without a leader, at staggered times: two simultaneous
 //! candidates on a slow network would both lose. On a network with a high latency, these times are
-//! still too close together, so a voter also gives way to one whose turn comes earlier. A candidate
+//! still too close together, so a voter also gives way to one whose slot comes earlier. A candidate
 //! that has lost campaigns again soon. One that waits for a voter's disk does not: its request lasts as
 //! long as its term, and no timeout here depends on this member's own disk.
 //!
@@ -135,14 +135,14 @@ fn random_part_of(time: Duration) -> Duration {
 
 /// The order of the voters after the loss of a leader.
 #[derive(Debug)]
-pub(super) struct Turn {
+pub(super) struct CampaignSlot {
     /// How long this member waits after the election timeout before it campaigns.
     pub(super) delay: Duration,
     /// The voters that campaign earlier.
     pub(super) earlier: BTreeSet<u64>,
 }
 
-impl Turn {
+impl CampaignSlot {
     /// The voter whose id follows that of the lost leader goes first, and the others follow within
     /// two fifths of the election timeout.
     fn new(
@@ -150,13 +150,16 @@ impl Turn {
         leader: u64,
         own: u64,
         voters: impl Iterator<Item = u64>,
-    ) -> Turn {
+    ) -> CampaignSlot {
         let distance = |id: u64| id.wrapping_sub(leader);
         let candidates: Vec<u64> = voters.filter(|id| *id != leader).collect();
         let is_earlier = |id: &u64| distance(*id) < distance(own);
         let earlier: BTreeSet<u64> = candidates.iter().copied().filter(is_earlier).collect();
         let candidates = candidates.len().max(1) as u32;
-        Turn { delay: election_timeout * 2 / 5 * earlier.len() as u32 / candidates, earlier }
+        CampaignSlot {
+            delay: election_timeout * 2 / 5 * earlier.len() as u32 / candidates,
+            earlier,
+        }
     }
 }
 
@@ -174,6 +177,8 @@ pub(crate) struct Signals {
     /// The last term in which this member has ended its leader's lease early.
     pub(super) unleased_term: AtomicU64,
     pub(crate) refused_candidate: Notify,
+    /// A heartbeat has arrived.
+    pub(crate) heartbeat: Notify,
 }
 
 /// The streams of entries from one member.
@@ -207,26 +212,26 @@ impl Campaign {
         Instant::now() + self.election_timeout / 20 + random_part_of(self.election_timeout / 5)
     }
 
-    pub(super) fn turn(&self) -> Turn {
+    pub(super) fn slot(&self) -> CampaignSlot {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let leader = metrics.vote.leader_id.voted_for;
-        let mut turn = Turn::new(
+        let mut slot = CampaignSlot::new(
             self.election_timeout,
             leader,
             metrics.id,
             metrics.membership_config.voter_ids(),
         );
         if self.progress.avoids_leadership.load(Ordering::Relaxed) {
-            turn.delay += self.election_timeout / 2;
+            slot.delay += self.election_timeout / 2;
         }
-        turn
+        slot
     }
 
     /// Campaigns whenever there is no leader, until consensus stops.
     async fn run(self) {
         let mut last_contact = self.progress.last_contact();
-        let mut turn = self.turn();
+        let mut slot = self.slot();
         // At every second attempt, this member does not give way, because the voters before it may
         // be unable to win.
         let mut gives_way = true;
@@ -246,17 +251,17 @@ impl Campaign {
             let new_contact = self.progress.last_contact();
             if new_contact != last_contact {
                 last_contact = new_contact;
-                turn = self.turn();
+                slot = self.slot();
                 gives_way = true;
                 due = last_contact
                     + self.election_timeout
-                    + turn.delay
+                    + slot.delay
                     + random_part_of(self.election_timeout / 20);
                 may_go_next = !self.progress.awaits_leader();
             }
-            // The refused candidate has had its turn, and may lack entries that this member has.
+            // The refused candidate has had its slot, and may lack entries that this member has.
             if has_refused && may_go_next {
-                due = due.min(last_contact + self.election_timeout + turn.delay / 20);
+                due = due.min(last_contact + self.election_timeout + slot.delay / 20);
             }
             if Instant::now() < due {
                 continue;
@@ -272,10 +277,11 @@ impl Campaign {
                 return;
             }
             if state == ServerState::Leader {
-                due = Instant::now() + self.election_timeout / 4;
+                let tick = self.progress.clock.next(self.election_timeout / 5);
+                due = Instant::now() + (tick - tokio::time::Instant::now());
                 continue;
             }
-            let voters = if gives_way { turn.earlier.clone() } else { BTreeSet::new() };
+            let voters = if gives_way { slot.earlier.clone() } else { BTreeSet::new() };
             gives_way = !gives_way;
             if !self.attempt(last_contact, voters).await {
                 return;
@@ -288,9 +294,9 @@ impl Campaign {
     /// consensus has stopped.
     pub(super) async fn attempt(&self, since: Instant, voters: BTreeSet<u64>) -> bool {
         // A member whose disk lags would win the pre-vote and then keep all waiting. The others go first.
-        let last_turn = Instant::now() + self.election_timeout / 2;
+        let last_slot = Instant::now() + self.election_timeout / 2;
         while self.progress.disk.unsynced_bytes.load(Ordering::Relaxed) > 0
-            && Instant::now() < last_turn
+            && Instant::now() < last_slot
         {
             tokio::time::sleep(self.election_timeout / 500).await;
             if self.progress.awaits_leader() && self.progress.last_contact() > since {
@@ -395,16 +401,17 @@ mod tests {
     #[test]
     fn voters_take_turns_behind_the_lost_leader() {
         let election = Duration::from_secs(1);
-        let turns = |leader: u64, voters: &[u64]| -> Vec<u128> {
-            let turn = |own: &u64| Turn::new(election, leader, *own, voters.iter().copied());
+        let slots = |leader: u64, voters: &[u64]| -> Vec<u128> {
+            let slot =
+                |own: &u64| CampaignSlot::new(election, leader, *own, voters.iter().copied());
             let others = voters.iter().filter(|id| **id != leader);
-            others.map(|own| turn(own).delay.as_millis()).collect()
+            others.map(|own| slot(own).delay.as_millis()).collect()
         };
-        assert_eq!(turns(5, &[5, 9, 2]), [0, 200]);
-        assert_eq!(turns(9, &[5, 9, 2]), [200, 0]);
-        assert_eq!(turns(u64::MAX, &[1, 2, 3, 4, u64::MAX]), [0, 100, 200, 300]);
-        assert_eq!(turns(7, &[5, 9]), [200, 0], "a leader that is no voter any more");
-        assert_eq!(turns(7, &[7]), []);
+        assert_eq!(slots(5, &[5, 9, 2]), [0, 200]);
+        assert_eq!(slots(9, &[5, 9, 2]), [200, 0]);
+        assert_eq!(slots(u64::MAX, &[1, 2, 3, 4, u64::MAX]), [0, 100, 200, 300]);
+        assert_eq!(slots(7, &[5, 9]), [200, 0], "a leader that is no voter any more");
+        assert_eq!(slots(7, &[7]), []);
     }
 
     #[test]

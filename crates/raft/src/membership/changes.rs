@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use kelson_api::command::{Batch, Command, MembersChange, command::Op};
 use kelson_api::etcdserverpb::Member;
-use kelson_api::order::IntoMap;
 use kelson_api::peer::change_members_request::Change;
 use kelson_api::peer::{AddMember, ChangeMembersRequest, UpdateMember};
 use kelson_api::{Error, Message};
@@ -63,7 +62,7 @@ enum RaftChange {
 }
 
 /// What a change of members is based on.
-struct Turn {
+struct ChangeBase {
     /// The id of the change before it.
     newest: Option<RaftLogId>,
     /// Whether it needs etcd's form.
@@ -100,7 +99,8 @@ impl MembershipChanger {
         etcd_changes: EtcdChanges,
         config: &NodeConfig,
     ) -> Arc<MembershipChanger> {
-        let (timeout, max_learners) = (config.request_timeout(), config.max_learners);
+        let timeout = config.request_timeout();
+        let max_learners = config.max_learners;
         let change_lock = tokio::sync::Mutex::default();
         Arc::new(MembershipChanger {
             raft,
@@ -120,7 +120,7 @@ impl MembershipChanger {
     /// `NotProposed` with `NotLeader`: the next leader may make the change.
     pub(crate) async fn change(&self, request: ChangeMembersRequest) -> Result<u64, ProposeError> {
         let change = request.change.ok_or(ProposeError::NotProposed(Error::MemberNotFound))?;
-        self.in_turn(|turn| self.make(turn, change)).await
+        self.serialize(|base| self.make(base, change)).await
     }
 
     /// Like [`MembershipChanger::change`], for a change that is chosen once the earlier ones are applied.
@@ -128,33 +128,33 @@ impl MembershipChanger {
         &self,
         choose: impl FnOnce() -> Option<Change>,
     ) -> Result<(), ProposeError> {
-        self.in_turn(|turn| async move {
+        self.serialize(|base| async move {
             match choose() {
-                Some(change) => self.make(turn, change).await.map(drop),
+                Some(change) => self.make(base, change).await.map(drop),
                 None => Ok(()),
             }
         })
         .await
     }
 
-    async fn make(&self, turn: Turn, change: Change) -> Result<u64, ProposeError> {
+    async fn make(&self, base: ChangeBase, change: Change) -> Result<u64, ProposeError> {
         let planned = self.plan(change.clone());
         let (table_change, raft_change) = planned.map_err(ProposeError::NotProposed)?;
-        match turn.is_mixed {
-            true => self.write_for_etcd(turn.newest, conf_change(change).entry()).await,
-            false => self.write(turn.newest, raft_change, &table_change).await,
+        match base.is_mixed {
+            true => self.write_for_etcd(base.newest, conf_change(change).entry()).await,
+            false => self.write(base.newest, raft_change, &table_change).await,
         }
     }
 
     /// Like [`MembershipChanger::change`], for the entry that an etcd proposes.
     pub(crate) async fn change_as_proposed(&self, entry: RaftEntry) -> Result<u64, ProposeError> {
-        self.in_turn(|turn| self.write_for_etcd(turn.newest, entry)).await
+        self.serialize(|base| self.write_for_etcd(base.newest, entry)).await
     }
 
     /// Runs a change when all earlier ones are finished and applied.
-    async fn in_turn<T, F: Future<Output = Result<T, ProposeError>>>(
+    async fn serialize<T, F: Future<Output = Result<T, ProposeError>>>(
         &self,
-        change: impl FnOnce(Turn) -> F,
+        change: impl FnOnce(ChangeBase) -> F,
     ) -> Result<T, ProposeError> {
         let changing = async {
             let _change_guard = self.change_lock.lock().await;
@@ -165,7 +165,7 @@ impl MembershipChanger {
     }
 
     /// Completes an unfinished change. The caller must hold `change_lock`.
-    async fn settle(&self) -> Result<Turn, Error> {
+    async fn settle(&self) -> Result<ChangeBase, Error> {
         // The change is based on the members table, so first apply everything committed before.
         let index = self.leadership_check.read_index(&self.raft, None).await;
         let index = index.map_err(|ConsensusStopped| Error::Stopped)?.ok_or(Error::NotLeader)?;
@@ -177,7 +177,7 @@ impl MembershipChanger {
             WaitError::ShuttingDown => Error::Stopped,
         })?;
         loop {
-            let is_mixed = self.peers.programs().is_mixed();
+            let is_mixed = self.peers.binaries().is_mixed();
             self.finish_change().await.map_err(|error| match error {
                 ProposeError::Unknown(Error::Stopped) => Error::Stopped,
                 // Only the outcome of the unfinished change is unknown, so the caller may ask again.
@@ -186,8 +186,8 @@ impl MembershipChanger {
             })?;
             let newest = self.applied_membership_id().await?;
             // If the last etcd has gone meanwhile, the addresses of `kelson readdress` are due now.
-            if is_mixed == self.peers.programs().is_mixed() {
-                return Ok(Turn { newest, is_mixed });
+            if is_mixed == self.peers.binaries().is_mixed() {
+                return Ok(ChangeBase { newest, is_mixed });
             }
         }
     }
@@ -219,7 +219,7 @@ impl MembershipChanger {
         let change = match members.iter().any(is_update) {
             true => {
                 let nodes = next.nodes().map(|(id, peer)| (*id, peer.clone()));
-                RaftChange::Edit(ChangeMembers::SetNodes(nodes.into_map()))
+                RaftChange::Edit(ChangeMembers::SetNodes(nodes.collect()))
             }
             false => RaftChange::AtOnce(next),
         };
@@ -238,7 +238,7 @@ impl MembershipChanger {
         };
         let put = |member| MembersChange { put: vec![member], remove: Vec::new() };
         let node = |id, urls: &[String]| {
-            [(id, Peer { name: String::new(), peer_urls: urls.to_vec() })].into_map()
+            BTreeMap::from([(id, Peer { name: String::new(), peer_urls: urls.to_vec() })])
         };
         match change {
             Change::Add(AddMember { id, peer_urls, is_learner }) => {
@@ -361,7 +361,7 @@ impl MembershipChanger {
         if new == old {
             return Ok(None);
         }
-        let nodes = newest.nodes().map(|(id, node)| (*id, node.clone())).into_map();
+        let nodes: BTreeMap<_, _> = newest.nodes().map(|(id, node)| (*id, node.clone())).collect();
         // openraft refuses the edit, too, if its result is invalid.
         Ok(Membership::new(vec![old, new], nodes).ok())
     }
@@ -374,7 +374,8 @@ impl MembershipChanger {
     ) -> Result<RaftLogId, ProposeError> {
         let is_unchanged = Precondition::LastMembershipLogId { last_membership_log_id: newest };
         loop {
-            let (is_unchanged, payload) = ([is_unchanged.clone()], Payload::Commands(rows.clone()));
+            let is_unchanged = [is_unchanged.clone()];
+            let payload = Payload::Commands(rows.clone());
             let written = match &change {
                 RaftChange::Edit(edit) => {
                     let request = ChangeMembershipRequest::new(edit.clone(), false)
@@ -434,7 +435,7 @@ impl MembershipChanger {
         loop {
             let newest = self.newest_membership_id().await?;
             // openraft lets a removed leader lead a little longer, but panics if it changes the
-            // membership. A removal after this look fails the precondition on `newest`.
+            // membership. A removal after this check fails the precondition on `newest`.
             if !self.raft.with_raft_state(is_member).await.map_err(|_| Error::Stopped)? {
                 return Err(Error::NotLeader);
             }
@@ -464,7 +465,7 @@ impl MembershipChanger {
 
     /// The addresses of `kelson readdress`, if one entry can bring them into the log.
     fn addresses(&self) -> Option<PeerUrls> {
-        self.peers.moved().peer_urls().filter(|_| !self.peers.programs().is_mixed())
+        self.peers.moved().peer_urls().filter(|_| !self.peers.binaries().is_mixed())
     }
 
     /// Whether the next change has to wait for [`MembershipChanger::finish_change`].
@@ -483,7 +484,8 @@ impl MembershipChanger {
             return Ok(());
         }
         let newest = self.applied_membership_id().await.map_err(ProposeError::NotProposed)?;
-        let (unfinished, addresses) = (self.unfinished_change(), self.addresses());
+        let unfinished = self.unfinished_change();
+        let addresses = self.addresses();
         if unfinished.is_none() && addresses.is_none() {
             return Ok(());
         }
@@ -514,6 +516,7 @@ impl MembershipChanger {
     /// While this member leads, promotes new voters that have caught up, and completes unfinished
     /// changes.
     pub(crate) async fn promote_new_voters(self: Arc<Self>, mut status: watch::Receiver<Status>) {
+        let mut ticker = self.peers.binaries().progress.clock.ticker(CHECK_INTERVAL);
         loop {
             while !status.borrow_and_update().is_leader {
                 if status.changed().await.is_err() {
@@ -537,7 +540,8 @@ impl MembershipChanger {
                     Err(_) => tracing::warn!("a new member has no vote yet: timed out"),
                 }
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            let all_vote = self.reader.voters().len() == self.raft.voter_ids().count();
+            ticker.tick_or_idle(all_vote && !self.is_unfinished()).await;
         }
     }
 

@@ -117,7 +117,8 @@ mod tests {
 
     #[test]
     fn only_what_no_lag_explains_is_a_contradiction() {
-        let (alone, of_three) = (view(&[1], &[2]), view(&[1, 2, 3], &[4]));
+        let alone = view(&[1], &[2]);
+        let of_three = view(&[1, 2, 3], &[4]);
         assert!(alone.is_contradicted_by(&rows(&[1, 2], &[])));
         assert!(alone.is_contradicted_by(&rows(&[1, 3], &[2])));
         assert!(!alone.is_contradicted_by(&rows(&[1, 9], &[2])), "it lags");

@@ -64,14 +64,15 @@ impl DiskStallMonitor {
         let disk = &progress.disk;
         // Counted in steps, so that a pause of the process is no stall of its disk.
         let mut now = Instant::now();
+        let mut ticker = progress.clock.ticker(self.election_timeout / 4);
         loop {
-            tokio::time::sleep(self.election_timeout / 4).await;
+            ticker.tick_or_idle(true).await;
             now += self.election_timeout / 4;
             if self.status.has_changed().is_err() {
                 return;
             }
             let last = progress.last_index();
-            let reader = &self.peers.programs().reader;
+            let reader = &self.peers.binaries().reader;
             let goal = |is_waiting: bool| if is_waiting { u64::MAX } else { 0 };
             let waits = disk.is_blocking() || self.log.durable().index() < last;
             let log_stall = stall_duration(&mut log, disk.finished.load(Relaxed), goal(waits), now);
@@ -105,6 +106,10 @@ impl DiskStallMonitor {
             let is_exhausted = is_at_bound
                 && stall >= self.election_timeout * EXHAUSTED_ELECTION_TIMEOUTS
                 && !is_full();
+            if waits || is_at_bound || progress.applied() < progress.committed() {
+                // A stalled log does not change, but it is not idle.
+                progress.clock.note_change();
+            }
             self.publish(stall, is_exhausted);
             let is_stalled = log_stall >= self.election_timeout * STALL_ELECTION_TIMEOUTS;
             disk.is_stuck.store(is_exhausted || is_stalled && (is_at_bound || is_full()), Relaxed);
@@ -112,14 +117,15 @@ impl DiskStallMonitor {
     }
 
     fn publish(&self, stall: Duration, is_exhausted: bool) {
-        let (disk, limit) = (&self.progress.disk, self.election_timeout * STALL_ELECTION_TIMEOUTS);
+        let disk = &self.progress.disk;
+        let limit = self.election_timeout * STALL_ELECTION_TIMEOUTS;
         let before = (disk.stall() >= limit, disk.is_exhausted.swap(is_exhausted, Relaxed));
         disk.stall_ms.store(stall.as_millis() as u64, Relaxed);
         if before == (stall >= limit, is_exhausted) {
             return;
         }
         let name =
-            crate::member_name(&self.peers.programs().reader, self.status.borrow().member_id);
+            crate::member_name(&self.peers.binaries().reader, self.status.borrow().member_id);
         if stall < limit {
             let detail = format!("The disk of {name} responds again");
             return tracing::info!(event = "disk-stall", detail, "the disk responds again");

@@ -24,7 +24,7 @@ use crate::peers::Peers;
 use crate::storage::state_machine::Raft;
 
 /// Pause between two looks at the members that have acknowledged the empty entry.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) struct EtcdChanges {
     pub(crate) raft: Raft,
@@ -63,7 +63,7 @@ impl EtcdChanges {
             if has_majority || tokio::time::Instant::now() >= deadline {
                 break (following, has_majority);
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
         if has_majority && voters.contains(&own) {
             return Ok(());
@@ -96,11 +96,11 @@ impl EtcdChanges {
             (status.member_id, status.term)
         };
         let leaving = Leaving { member, peers: self.peers.clone(), log: self.log.clone() };
-        let patience = self.transfer.election_timeout;
+        let timeout = self.transfer.election_timeout;
         tokio::spawn(async move {
             // Otherwise, the etcd learns of its removal when it is refused.
             let sending = leaving.send_entries(Vote::new_committed(term, own), index, index);
-            drop(tokio::time::timeout(patience, sending).await);
+            drop(tokio::time::timeout(timeout, sending).await);
         });
     }
 }

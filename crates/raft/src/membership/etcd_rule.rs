@@ -23,16 +23,16 @@ use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
 use tonic::Status;
 
+use crate::core::binaries::Binaries;
 use crate::core::codec;
 use crate::core::etcd_entry::original_in;
-use crate::core::programs::Programs;
 use crate::core::types::{TypeConfig, Vote};
 use crate::membership::leaving::Leaving;
 use crate::peers::Peers;
 use crate::storage::log_store::membership_entries;
 
 /// Pause between two counts of the voters that agree.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// What a voter has agreed to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,7 +66,7 @@ impl EtcdRule {
     /// The voters before the last change in the log, if that has etcd's form, is not applied and is older
     /// than `term`. A change is proposed only when the one before it is committed.
     pub(crate) fn former_voters(&self, term: u64) -> Result<Option<FormerVoters>, Status> {
-        let Programs { reader, progress } = self.peers.programs();
+        let Binaries { reader, progress } = self.peers.binaries();
         if !progress.awaits_etcd_change() {
             return Ok(None);
         }
@@ -88,7 +88,8 @@ impl EtcdRule {
         };
         let ids: BTreeSet<u64> = former.voter_ids().collect();
         let leaving = ids.iter().find(|id| **id != self.own && next.get_node(id).is_none());
-        let (peers, log) = (self.peers.clone(), self.log.clone());
+        let peers = self.peers.clone();
+        let log = self.log.clone();
         let leaving = leaving.map(|&member| Leaving { member, peers, log });
         Ok(Some(FormerVoters { ids, leaving }))
     }
@@ -99,7 +100,7 @@ impl EtcdRule {
         request: &VoteRequest<TypeConfig>,
         is_pre_vote: bool,
         voter: u64,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), Status> {
         let term = request.vote.leader_id.term;
         let Some(former) = self.former_voters(term)? else { return Ok(()) };
@@ -107,7 +108,7 @@ impl EtcdRule {
         self.note(about, voter);
         let asking = former.leaving.as_ref().map(|leaving| leaving.ask_vote(request, is_pre_vote));
         // This member's own vote is on disk before it asks for others.
-        self.wait_for_majority(&former, about, 0, asking, patience).await
+        self.wait_for_majority(&former, about, 0, asking, timeout).await
     }
 
     /// Records that a voter has the entry of this leader's term at `index`, and waits until most of the
@@ -115,15 +116,16 @@ impl EtcdRule {
     pub(crate) async fn wait_for_entries(
         &self,
         former: &FormerVoters,
-        (vote, index): (Vote, u64),
+        vote: Vote,
+        index: u64,
         voter: u64,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), Status> {
         let about = (vote.leader_id.term, Consent::Entry);
         self.note(about, voter);
-        let next = index.min(self.peers.programs().progress.applied() + 1);
+        let next = index.min(self.peers.binaries().progress.applied() + 1);
         let asking = former.leaving.as_ref().map(|leaving| leaving.send_entries(vote, next, index));
-        self.wait_for_majority(former, about, index, asking, patience).await
+        self.wait_for_majority(former, about, index, asking, timeout).await
     }
 
     fn note(&self, (term, consent): (u64, Consent), voter: u64) {
@@ -140,7 +142,7 @@ impl EtcdRule {
         about: (u64, Consent),
         index: u64,
         asking: Option<impl Future<Output = Result<(), Status>>>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), Status> {
         let has_majority = || {
             let mut agreed = self.consents.lock().get(&about).cloned().unwrap_or_default();
@@ -149,7 +151,7 @@ impl EtcdRule {
         };
         let waiting = async {
             while !has_majority() {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         let asking = async {
@@ -158,12 +160,12 @@ impl EtcdRule {
             {
                 self.note(about, leaving.member);
             }
-            tokio::time::sleep(patience).await;
+            tokio::time::sleep(timeout).await;
         };
         tokio::select! {
             biased;
             () = waiting => return Ok(()),
-            () = tokio::time::sleep(patience) => {}
+            () = tokio::time::sleep(timeout) => {}
             () = asking => {}
         }
         Err(Status::unavailable("too few voters from before the last change agree"))

@@ -1,21 +1,20 @@
 //! `--force-new-cluster`: makes this member the only one of its cluster, for use when the other
 //! members are permanently lost. Before consensus starts, it appends one membership entry to the
 //! log. It removes nothing, so all acknowledged writes in this log survive; those that only the
-//! lost members had are lost. The entry begins a new history, and is applied before any other member
+//! lost members had are lost. The entry begins a new epoch, and is applied before any other member
 //! is heard.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kelson_api::Message;
 use kelson_api::command::{Batch, Command, MembersChange, command::Op};
 use kelson_api::etcdserverpb::Member;
-use kelson_api::order::IntoMap;
 use kelson_storage::log::Log;
 use kelson_storage::{Addresses, Identity, LogId, Reader};
 
 use crate::core::codec;
+use crate::core::epoch::next_epoch;
 use crate::core::error::StartError;
-use crate::core::history::next_history;
 use crate::core::types::{Commands, Entry, Membership, Payload, Peer, Vote, raft_log_id};
 use crate::storage::log_store::{memberships, run_durably};
 
@@ -61,16 +60,17 @@ pub(crate) fn make_sole_member(
     let peer_urls = known.filter(|urls| !urls.is_empty()).unwrap_or(peer.peer_urls);
     let peer = Peer { name: peer.name, peer_urls };
     let row = rows.into_iter().find(|row| row.id == own).unwrap_or_default();
-    let (name, peer_ur_ls) = (peer.name.clone(), peer.peer_urls.clone());
+    let name = peer.name.clone();
+    let peer_ur_ls = peer.peer_urls.clone();
     let row = Member { id: own, name, peer_ur_ls, is_learner: false, ..row };
     let change = MembersChange { put: vec![row], remove: remove.into_iter().collect() };
     let command = Command { op: Some(Op::MembersChange(change)), ..Command::default() };
     let change = Commands(Batch { commands: vec![command] }.encode_to_vec().into());
-    let sole = Membership::new(vec![BTreeSet::from([own])], [(own, peer)].into_map())
+    let sole = Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, peer)]))
         .map_err(StartError::consensus)?;
     let last = log.last_id().max(log.purged()).max(reader.applied());
     let next =
-        LogId { term: next_history(vote.leader_id.term.max(last.term)), index: last.index + 1 };
+        LogId { term: next_epoch(vote.leader_id.term.max(last.term)), index: last.index + 1 };
     let log_id = raft_log_id(next).expect("the index is above 0");
     let entry = codec::encode_entry(&Entry { log_id, payload: Payload::Membership(sole, change) });
     *vote = Vote::new(next.term, own);

@@ -8,13 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Instant;
 
+use kelson_api::EventCause;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 
 use super::campaign::{Campaign, Signals, Streams};
 use crate::core::types::Vote;
 
-/// The turns of the voters are closer together by this factor than after a timeout.
+/// The slots of the voters are closer together by this factor than after a timeout.
 const SPEEDUP: u32 = 12;
 /// How often the leader is dialed after its stream has ended. A dying process may still accept.
 const DIALS: u32 = 5;
@@ -38,12 +39,13 @@ impl Campaign {
     }
 
     pub(super) async fn replace_crashed_leader(&self) {
-        let (begun, turn) = (Instant::now(), self.turn());
+        let begun = Instant::now();
+        let slot = self.slot();
         let since = self.progress.last_contact();
-        tokio::time::sleep(turn.delay / SPEEDUP).await;
+        tokio::time::sleep(slot.delay / SPEEDUP).await;
         for dial in 0..DIALS {
             if self.end_lease_if_gone().await {
-                self.attempt(since, turn.earlier.clone()).await;
+                self.attempt(since, slot.earlier.clone()).await;
             }
             if begun.elapsed() > self.election_timeout / 4 {
                 return;
@@ -61,7 +63,7 @@ impl Campaign {
     }
 
     /// Waits for a sign of the leader or of its loss. The candidate may have lost it a heartbeat
-    /// earlier, and a refusal would cost it its turn.
+    /// earlier, and a refusal would cost it its slot.
     async fn wait_for_probe(&self) {
         let heard = || self.progress.heard_within(self.election_timeout);
         let Some(last) = heard() else { return };
@@ -99,9 +101,9 @@ impl Campaign {
         if !is_gone {
             return false;
         }
-        let has_crashed = self.progress.crashed_term.load(SeqCst) == term;
+        let has_crashed = self.progress.failures.crashed_term.load(SeqCst) == term;
         if self.signals.unleased_term.swap(term, SeqCst) != term {
-            let name = crate::member_name(&self.peers.programs().reader, leader);
+            let name = crate::member_name(&self.peers.binaries().reader, leader);
             let detail = match has_crashed {
                 true => {
                     format!("The leader {name} refused connections, so an election began at once")
@@ -111,6 +113,7 @@ impl Campaign {
             let own = self.raft.node_id();
             tracing::warn!(
                 event = "leader-lost",
+                cause = has_crashed.then_some(EventCause::LeaderCrashed.name()),
                 detail,
                 "raft.node: {own:x} lost leader {leader:x} at term {term}"
             );
@@ -144,8 +147,8 @@ impl Campaign {
         {
             return false;
         }
-        if self.progress.crashed_term.swap(term, SeqCst) != term {
-            self.progress.leader_crashes.fetch_add(1, SeqCst);
+        if self.progress.failures.crashed_term.swap(term, SeqCst) != term {
+            self.progress.failures.crashes.fetch_add(1, SeqCst);
         }
         true
     }

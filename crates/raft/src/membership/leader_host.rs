@@ -61,9 +61,10 @@ impl LeaderHost {
         let Campaign { signals, progress, election_timeout, .. } = &self.campaign;
         let silence = (self.heartbeat_interval * 5 / 4).max(*election_timeout / 8);
         let mut known: Option<Host> = None;
+        let mut ticker = progress.clock.ticker(self.heartbeat_interval);
         while self.status.has_changed().is_ok() {
             let Some(heard) = self.last_message() else {
-                sleep(silence).await;
+                ticker.tick_or_idle(progress.leading_term() != 0).await;
                 continue;
             };
             let Some(host) = known.as_mut().filter(|host| host.term == heard.term) else {
@@ -75,7 +76,12 @@ impl LeaderHost {
                 continue;
             };
             // A leader sends its next heartbeat when the last one is answered.
-            sleep((silence + host.round_trip).saturating_sub(heard.at.elapsed())).await;
+            let left = (silence + host.round_trip).saturating_sub(heard.at.elapsed());
+            // Starting over with each heartbeat saves the wakeup by this timer.
+            let heartbeat = timeout(left, signals.heartbeat.notified()).await;
+            if heartbeat.is_ok() && self.last_message() == Some(heard) {
+                continue;
+            }
             let is_silent = || self.last_message() == Some(heard);
             let is_suspect = is_silent() && self.reaches_other_voter(heard.leader).await;
             if !is_suspect && !self.is_outdated(host) {
@@ -87,7 +93,7 @@ impl LeaderHost {
             let report = || {
                 if is_suspect && is_silent() {
                     *signals.vanished_after.lock() = Some(heard);
-                    progress.vanished_term.store(heard.term, SeqCst);
+                    progress.failures.vanished_term.store(heard.term, SeqCst);
                     signals.leader_suspected.notify_one();
                 }
             };
@@ -95,7 +101,7 @@ impl LeaderHost {
             let is_back = |last: Heard| last.term == heard.term && last != heard;
             if has_answered || self.last_message().is_some_and(is_back) {
                 *signals.vanished_after.lock() = None;
-                progress.vanished_term.store(0, SeqCst);
+                progress.failures.vanished_term.store(0, SeqCst);
             }
             if is_silent() {
                 sleep(silence).await;

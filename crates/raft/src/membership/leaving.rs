@@ -5,7 +5,7 @@ use kelson_storage::log::Log;
 use openraft::raft::{AppendEntriesRequest, AppendError, VoteRequest};
 use tonic::Status;
 
-use crate::core::programs::Programs;
+use crate::core::binaries::Binaries;
 use crate::core::types::{TypeConfig, Vote, raft_log_id, storage_log_id};
 use crate::core::{codec, wire};
 use crate::peers::Peers;
@@ -44,8 +44,9 @@ impl Leaving {
         mut next: u64,
         last: u64,
     ) -> Result<(), Status> {
-        let Programs { reader, progress } = self.peers.programs();
-        let (link, log) = (self.peers.link(self.member), &self.log);
+        let Binaries { reader, progress } = self.peers.binaries();
+        let link = self.peers.link(self.member);
+        let log = &self.log;
         let mut step = 1;
         while next <= last {
             let purged = Some(log.purged()).filter(|purged| purged.index + 1 == next);

@@ -54,7 +54,7 @@ impl LeadershipTransfer {
         }
     }
 
-    /// Ends a transfer that no election has ended once the other voters have had their turns. Only
+    /// Ends a transfer that no election has ended once the other voters have had their slots. Only
     /// openraft's own timer makes a leader campaign, so it runs until the term is over.
     async fn campaign_after_failure(self, term: u64) {
         let is_stuck = || {

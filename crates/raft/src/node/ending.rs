@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use crate::core::config::NodeConfig;
 use crate::offline::takeover::PendingTakeover;
-use crate::storage::log_store::WriteHold;
+use crate::storage::log_store::WriteBarrier;
 
 /// The result of a member that has ended by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub enum Ending {
 
 /// A member that runs beside the files of an etcd, until its cluster needs it.
 pub(super) struct Waiting {
-    pub(super) hold: Arc<WriteHold>,
+    pub(super) barrier: Arc<WriteBarrier>,
     takeover: Mutex<Option<PendingTakeover>>,
     before_restart: Arc<dyn Fn() + Send + Sync>,
 }
@@ -30,13 +30,13 @@ pub(super) struct Waiting {
 impl Waiting {
     pub(super) fn new(takeover: PendingTakeover, config: &NodeConfig) -> Self {
         let before_restart = Arc::clone(&config.before_restart);
-        Self { hold: Arc::default(), takeover: Mutex::new(Some(takeover)), before_restart }
+        Self { barrier: Arc::default(), takeover: Mutex::new(Some(takeover)), before_restart }
     }
 
     /// Waits until a waiting member has a vote or an entry to write. For any other it never returns.
     pub(super) async fn needed(waiting: Option<&Self>) {
         match waiting {
-            Some(waiting) => waiting.hold.needed().await,
+            Some(waiting) => waiting.barrier.needed().await,
             None => std::future::pending().await,
         }
     }

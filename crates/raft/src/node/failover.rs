@@ -46,7 +46,7 @@ impl Node {
             refuses_requests: progress.disk.is_exhausted(),
             group_commit: self.inner.proposer.group.is_enabled.load(Relaxed),
             proposals_retried: self.inner.proposer.retried.load(Relaxed),
-            leader_crashes: progress.leader_crashes.load(Relaxed),
+            leader_crashes: progress.failures.crashes.load(Relaxed),
             slow_leader_transfers: self.inner.succession.slow_leader_transfers.load(Relaxed),
             since_leader_contact: progress.since_leader_contact(),
         }
@@ -71,7 +71,7 @@ impl Node {
     /// Records the event that this member has made `target` the leader. The `reason` follows the word
     /// "because".
     pub fn tell_hand_over(&self, target: u64, reason: &str) {
-        self.inner.succession.tell(target, reason);
+        self.inner.succession.tell(target, reason, None);
     }
 
     /// The leader, even if this member's disk keeps it from following. For requests that need no disk.

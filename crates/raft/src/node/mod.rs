@@ -7,6 +7,7 @@ mod failover;
 mod membership;
 mod parts;
 mod repair;
+mod scheduling;
 mod start;
 #[cfg(test)]
 mod tests;
@@ -20,7 +21,6 @@ use futures::future::BoxFuture;
 use kelson_api::Error;
 use kelson_api::command::AuthInfo;
 use kelson_api::command::command::Op;
-use kelson_api::order::IntoMap;
 use kelson_api::peer::donor_server::DonorServer;
 use kelson_api::peer::repair_server::RepairServer;
 use kelson_storage::etcd::RollbackWindow;
@@ -64,6 +64,7 @@ use crate::storage::state_machine::{Raft, SharedStore};
 use crate::storage::status::{NodeCounters, Status};
 use crate::storage::waiters::ProposalTimes;
 use crate::transport::forwarded::Forwarded;
+use crate::transport::frames::Offers;
 use crate::transport::heartbeats::Heartbeats;
 use crate::transport::peer_service::PeerService;
 use crate::transport::pipeline::Pipeline;
@@ -92,6 +93,7 @@ struct Inner {
     campaign: Campaign,
     heartbeats: Heartbeats,
     pipeline: Pipeline,
+    offers: Offers,
     forwarded: Arc<Forwarded>,
     leadership_transfer: LeadershipTransfer,
     succession: Arc<Succession>,
@@ -190,6 +192,7 @@ impl Node {
             campaign: inner.campaign.clone(),
             heartbeats: inner.heartbeats.clone(),
             pipeline: inner.pipeline.clone(),
+            offers: inner.offers.clone(),
             forwarded: inner.forwarded.clone(),
             status: inner.status.clone(),
         };
@@ -203,7 +206,7 @@ impl Node {
             transfers: inner.transfers.clone(),
             identity: inner.identity,
         };
-        let routes = Routes::new(service.server()).add_service(DonorServer::new(donor));
+        let routes = service.routes().add_service(DonorServer::new(donor));
         routes.add_service(RepairServer::new(repair))
     }
 
@@ -258,7 +261,8 @@ impl Node {
     /// # Cancel safety
     /// Safe.
     pub async fn ended(&self) -> Ending {
-        let (mut removed, mut outdated) = (self.removed(), self.outdated());
+        let mut removed = self.removed();
+        let mut outdated = self.outdated();
         let ending = tokio::select! {
             _ = removed.wait_for(|removed| *removed) => Ending::Removed,
             _ = outdated.wait_for(|outdated| *outdated) => Ending::Outdated,
@@ -299,7 +303,7 @@ impl Node {
         let metrics = metrics.borrow_watched();
         let matched = metrics.replication.iter().flatten();
         let index = |matched: &Option<RaftLogId>| matched.map_or(0, |id| storage_log_id(&id).index);
-        matched.map(|(id, matched)| (MemberId(*id), LogIndex(index(matched)))).into_map()
+        matched.map(|(id, matched)| (MemberId(*id), LogIndex(index(matched)))).collect()
     }
 
     /// Waits until this member has applied the log up to `index`, for at most the request timeout.
@@ -374,7 +378,7 @@ impl Node {
     /// Dropping the future leaves the outcome unknown.
     pub async fn propose_as_leader(&self, op: Op, term: Term) -> Result<Outcome, ProposeError> {
         let inner = &self.inner;
-        Ok(inner.proposer.propose_as_leader(&inner.raft, inner.peers.programs(), op, term).await?.0)
+        Ok(inner.proposer.propose_as_leader(&inner.raft, inner.peers.binaries(), op, term).await?.0)
     }
 
     /// Waits until this member has applied every write that any member acknowledged before the
@@ -473,13 +477,13 @@ impl Node {
 
     /// Whether any member may run etcd, see [`Node::may_run_etcd`].
     pub fn is_mixed(&self) -> bool {
-        self.inner.peers.programs().is_mixed()
+        self.inner.peers.binaries().is_mixed()
     }
 
     /// Whether the log says that a member runs etcd or is about to, or leaves that open. The answer does
     /// not depend on whether the member replies.
     pub fn may_run_etcd(&self, member: u64) -> bool {
-        self.inner.peers.programs().may_run_etcd(member)
+        self.inner.peers.binaries().may_run_etcd(member)
     }
 
     /// Whether an etcd is connected in this member's place now, so that calls go to it. For an etcd that
@@ -515,7 +519,7 @@ impl Node {
         inner.reads.close();
         inner.etcd_peers.close();
         inner.transfers.incoming.cancel();
-        inner.waiting.iter().for_each(|waiting| waiting.hold.close());
+        inner.waiting.iter().for_each(|waiting| waiting.barrier.close());
         if let Err(error) = inner.raft.shutdown().await {
             tracing::warn!(%error, "consensus did not stop cleanly");
         }

@@ -46,6 +46,7 @@ use crate::storage::state_machine::{Raft, SharedStore, StateMachine};
 use crate::storage::status::{self, Status, StatusTiming};
 use crate::storage::waiters::Waiters;
 use crate::transport::forwarded::Forwarded;
+use crate::transport::frames::{Offers, Timing};
 use crate::transport::heartbeats::Heartbeats;
 use crate::transport::network::Network;
 use crate::transport::pipeline::Pipeline;
@@ -73,13 +74,14 @@ pub(super) async fn start(
         forwarded: Forwarded::new(
             consensus.raft.clone(),
             requests.proposer.clone(),
-            base.peers.programs().clone(),
+            base.peers.binaries().clone(),
         ),
         pipeline: Pipeline::new(
             consensus.raft.clone(),
             base.progress.clone(),
             config.unsynced_bytes_max(),
         ),
+        offers: Offers::new(Timing::of(&base.peers)),
         raft: consensus.raft,
         store: base.store,
         log: base.log,
@@ -146,7 +148,8 @@ struct Requests {
 impl<'a> Base<'a> {
     fn new(files: OpenedFiles, config: &'a NodeConfig, first_start: Option<FirstStart>) -> Self {
         let OpenedFiles { log, vote, store, reader, identity, .. } = files;
-        let (own, term) = (MemberId(identity.member_id), Term(vote.leader_id.term));
+        let own = MemberId(identity.member_id);
+        let term = Term(vote.leader_id.term);
         let progress = Arc::new(Progress::new(own, term, store.applied(), log.last_id()));
         progress.note_elected(&vote);
         progress.note_etcd_change(files.last_etcd_change);
@@ -180,7 +183,8 @@ impl<'a> Base<'a> {
             peers.record_urls(*id, &peer.peer_urls);
         }
         let transfers = Transfers::new(reader.clone(), log.clone(), config.simulated.is_some());
-        let (store, waiters) = (Arc::new(Mutex::new(Some(store))), Arc::default());
+        let store = Arc::new(Mutex::new(Some(store)));
+        let waiters = Arc::default();
         Self {
             config,
             identity,
@@ -204,13 +208,15 @@ impl<'a> Base<'a> {
     ) -> Result<Consensus, StartError> {
         let Self { config, log, progress, .. } = self;
         let hook = config.simulated.as_ref().map(|simulated| simulated.completion_hook.clone());
-        let hold = waiting.map(|waiting| Arc::clone(&waiting.hold));
+        let barrier = waiting.map(|waiting| Arc::clone(&waiting.barrier));
         let mut log_store =
-            LogStore::new(log.clone(), Some(self.vote), progress.clone(), hook, hold);
+            LogStore::new(log.clone(), Some(self.vote), progress.clone(), hook, barrier);
         log_store.rollback = rollback;
-        let (network, state_machine) = (self.network(), self.state_machine(&log_store));
+        let network = self.network();
+        let state_machine = self.state_machine(&log_store);
         let vote_requests = Arc::clone(&network.vote_requests);
-        let (own, settings) = (self.identity.member_id, Arc::new(openraft_config));
+        let own = self.identity.member_id;
+        let settings = Arc::new(openraft_config);
         let raft = match Raft::new(own, settings, network, log_store, state_machine).await {
             Ok(raft) => raft,
             Err(error) => {
@@ -228,7 +234,8 @@ impl<'a> Base<'a> {
         };
         let heartbeats = self.start_heartbeats(&raft);
         let stopping = Arc::new(AtomicBool::new(false));
-        let (status, data_dir) = (self.start_status(&raft), self.data_dir.clone());
+        let status = self.start_status(&raft);
+        let data_dir = self.data_dir.clone();
         let watch =
             abort_when_consensus_ends(raft.clone(), status.clone(), stopping.clone(), data_dir);
         let watch = tokio::spawn(watch.boxed());
@@ -282,7 +289,8 @@ impl<'a> Base<'a> {
         let (sender, status) = watch::channel(initial.with_positions(&self.progress));
         let NodeConfig { heartbeat_interval, election_timeout, .. } = *self.config;
         let timing = StatusTiming { heartbeat_interval, election_timeout };
-        let (progress, reader) = (self.progress.clone(), self.reader.clone());
+        let progress = self.progress.clone();
+        let reader = self.reader.clone();
         tokio::spawn(
             status::publish_changes(raft.clone(), progress, sender, timing, reader).boxed(),
         );
@@ -291,18 +299,20 @@ impl<'a> Base<'a> {
 
     fn start_requests(&self, Consensus { raft, status, .. }: &Consensus) -> Requests {
         let Self { config, progress, peers, .. } = self;
-        let (own, timeout) = (self.identity.member_id, config.request_timeout());
+        let own = self.identity.member_id;
+        let timeout = config.request_timeout();
         let limits = ProposerLimits { max_request_bytes: config.max_request_bytes, timeout };
-        let (waiters, log) = (self.waiters.clone(), self.log.clone());
+        let waiters = self.waiters.clone();
+        let log = self.log.clone();
         let proposer = Proposer::new(own, limits, waiters, progress.clone(), log, status.clone());
         let forwarder = Forwarder::new(peers.clone(), first_request_id(), timeout);
         let leadership_check =
             LeadershipCheck::new(own, progress.clone(), peers.clone(), config.election_timeout);
         let reads =
             ReadBarriers::new(progress.clone(), leadership_check.clone(), status.clone(), timeout);
-        let programs = peers.programs().clone();
+        let binaries = peers.binaries().clone();
         tokio::spawn(
-            proposer.clone().run(raft.clone(), programs, forwarder.clone(), reads.clone()).boxed(),
+            proposer.clone().run(raft.clone(), binaries, forwarder.clone(), reads.clone()).boxed(),
         );
         tokio::spawn(proposer.clone().expire().boxed());
         tokio::spawn(reads.clone().run(raft.clone(), forwarder.clone()).boxed());
@@ -395,7 +405,8 @@ impl<'a> Base<'a> {
             is_simulated: self.config.simulated.is_some(),
         };
         tokio::spawn(leader_host.run().boxed());
-        let (reader, transfers) = (self.reader.clone(), self.transfers.clone());
+        let reader = self.reader.clone();
+        let transfers = self.transfers.clone();
         tokio::spawn(purge::run(raft.clone(), reader, transfers, retention).boxed());
     }
 }

@@ -232,8 +232,9 @@ async fn fetch(config: &NodeConfig, own: &mut OwnLog, url: &str, kind: Own) -> R
         (config.start_report)("fetching another member's state");
     }
     let report = config.start_report.clone();
-    let check =
-        move || receiver.finish_paced(|_| report("checking the fetched state")).map_err(not_now);
+    let check = move || {
+        receiver.finish_with_progress(|_| report("checking the fetched state")).map_err(not_now)
+    };
     let received = blocking(is_simulated, check).await?;
     if received.applied() != applied {
         return Err(not_now("its state is not of the position that it was said to be"));

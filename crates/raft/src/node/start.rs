@@ -75,7 +75,8 @@ async fn take_over_etcd(
     config: &NodeConfig,
     wants_window: bool,
 ) -> Result<Option<PendingTakeover>, StartError> {
-    let (is_simulated, own) = (config.simulated.is_some(), config.clone());
+    let is_simulated = config.simulated.is_some();
+    let own = config.clone();
     let found = run_blocking(is_simulated, move || Ok(takeover::find(&own)?)).await?;
     let Some(files) = found else { return Ok(None) };
     if !config.force_new_cluster {
@@ -194,7 +195,7 @@ async fn open_or_repair_state(
     }
 }
 
-/// A survivor whose revision was not raised would repeat revisions that clients have seen. A recovery
+/// A survivor whose revision was not bumped would repeat revisions that clients have seen. A recovery
 /// that was interrupted before it left the member alone has had no effect.
 fn check_recovery(files: &OpenedFiles) -> Result<(), StartError> {
     if !files.data_dir.is_recovering()? {
@@ -243,8 +244,10 @@ impl Inner {
         let is_sole_voter = is_sole_voter.await.map_err(StartError::consensus)?;
         let must_listen = is_sole_voter && is_initialized && !config.force_new_cluster;
         if must_listen && !config.sole_voter_wait.is_zero() {
-            let (campaign, peers) = (self.campaign.clone(), self.peers.clone());
-            let (config, rows) = (config.clone(), self.reader.members());
+            let campaign = self.campaign.clone();
+            let peers = self.peers.clone();
+            let config = config.clone();
+            let rows = self.reader.members();
             tokio::spawn(async move {
                 if let Err(error) =
                     sole_voter::lead_unless_outdated(&campaign, &peers, &config, rows).await

@@ -137,7 +137,8 @@ fn report_unknown_files(member_dir: &Path, report: &mut CheckReport) {
 fn check_log(options: &LogOptions, report: &mut CheckReport) -> Option<LogSummary> {
     match verify(options) {
         Ok(log) => {
-            let (first, last) = (log.purged.index + 1, log.last.index);
+            let first = log.purged.index + 1;
+            let last = log.last.index;
             report.facts.push(match first > last {
                 true => format!("log: no entries behind {last}"),
                 false => format!(
@@ -239,7 +240,9 @@ fn check_state(
 
 /// Checks whether the log and the state belong together.
 fn compare(state: &StateSummary, log: &LogSummary, report: &mut CheckReport) {
-    let (applied, last, purged) = (state.applied, log.last, log.purged);
+    let applied = state.applied;
+    let last = log.last;
+    let purged = log.purged;
     let path = state.path.display();
     if applied.index > last.index && !has_just_installed_snapshot(state, log) {
         report.problems.push(format!(
@@ -304,7 +307,8 @@ mod tests {
     #[test]
     fn a_snapshot_may_be_ahead_of_the_log() {
         let temp = tempfile::tempdir().expect("a directory");
-        let (leader, member) = (temp.path().join("leader"), temp.path().join("member"));
+        let leader = temp.path().join("leader");
+        let member = temp.path().join("member");
         make_log(&member, 2);
         let (durable, _publisher) = DurableIndex::manual(u64::MAX);
         let open = |dir: &Path| kelson_storage::open(&Options::new(dir), durable.clone());
@@ -314,7 +318,7 @@ mod tests {
         let command = Command { op: Some(Op::Put(put)), ..Command::default() };
         sender.apply(LogId { term: 2, index: 1 }, &[command]).expect("applies");
         let mut transfer = source.transfer().expect("begins");
-        let mut receiver = kelson_storage::Upkeep::of(&reader).receive().expect("begins");
+        let mut receiver = kelson_storage::StoreMaintenance::of(&reader).receive().expect("begins");
         while let Some(chunk) = transfer.next_chunk().expect("reads") {
             receiver.take(chunk).expect("accepts");
         }

@@ -97,7 +97,8 @@ fn decode_record(dumped: DumpedRecord) -> Result<DecodedRecord, DumpError> {
         DumpedRecord::Vote(bytes) => {
             let vote =
                 decode_vote(bytes).map_err(|source| DumpError::Entry { index: 0, source })?;
-            let (term, voted_for) = (vote.leader_id.term, vote.leader_id.voted_for);
+            let term = vote.leader_id.term;
+            let voted_for = vote.leader_id.voted_for;
             DecodedRecord::Vote { term, voted_for, granted: vote.committed }
         }
         DumpedRecord::TruncatedAfter(index) => DecodedRecord::TruncatedAfter(index),

@@ -81,7 +81,8 @@ pub fn export_within(
     };
     let (identity, peers) = config.initial_identity_and_members()?;
     let members = peers.into_iter().map(|(id, peer)| {
-        let (name, peer_ur_ls) = (peer.name, peer.peer_urls);
+        let name = peer.name;
+        let peer_ur_ls = peer.peer_urls;
         Member { id, name, peer_ur_ls, ..Member::default() }
     });
     let new_cluster =
@@ -112,7 +113,7 @@ const TRY_LATER: &str =
 /// What [`hand_back`] has found or done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HandBack {
-    /// The directory belongs to etcd now, and Kelson's files are in this folder.
+    /// The directory belongs to etcd now, and Kelson's files are at this path.
     Done(PathBuf),
     /// It belonged to etcd before.
     IsEtcd,
@@ -279,12 +280,15 @@ fn promises(
         return Err(ExportError::Refused(format!("a change of members is under way: {TRY_LATER}")));
     }
     let entries = entries_after(&files.log, snapshot.metadata.index)?;
-    let (term, vote) = (vote.leader_id.term, vote.leader_id.voted_for);
+    let term = vote.leader_id.term;
+    let vote = vote.leader_id.voted_for;
     Ok(HandedBack { identity: *identity, term, vote, snapshot, database, entries })
 }
 
 fn entries_after(log: &Log, index: u64) -> Result<Vec<RaftEntry>, ExportError> {
-    let (mut entries, mut changes, end) = (Vec::new(), 0, log.last_id().index + 1);
+    let mut entries = Vec::new();
+    let mut changes = 0;
+    let end = log.last_id().index + 1;
     loop {
         let from = index + 1 + entries.len() as u64;
         if from >= end {

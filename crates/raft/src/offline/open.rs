@@ -92,7 +92,8 @@ pub(crate) fn open_log(
     };
     let request_limit = BYTES_IN_FLIGHT.min(log_options.payload_bytes_max() / 2);
     if config.max_request_bytes > request_limit {
-        let (asked, limit) = (config.max_request_bytes, request_limit);
+        let asked = config.max_request_bytes;
+        let limit = request_limit;
         return Err(StartError::RequestsTooLarge { asked, limit });
     }
     let opened = match &config.simulated {

@@ -10,8 +10,8 @@ use kelson_storage::{DataDir, Identity, LogId, OpenError, place_member};
 
 use crate::core::codec;
 use crate::core::config::NodeConfig;
+use crate::core::epoch::epoch_of;
 use crate::core::error::{SeedError, StartError};
-use crate::core::history::history_of;
 use crate::core::types::{Entry, Payload, Vote, raft_log_id};
 use crate::offline::open::{OpenedFiles, open_files};
 use crate::storage::log_store::run_durably;
@@ -52,9 +52,10 @@ pub fn make_survivor(
 /// As for a start of this member. The revision is unchanged.
 pub fn bump_revision(data_dir: &Path, by: Option<NonZeroU64>) -> Result<i64, StartError> {
     let stopped = open_stopped(data_dir)?;
-    let (dir, applied) = (&stopped.data_dir, stopped.reader.applied());
+    let dir = &stopped.data_dir;
+    let applied = stopped.reader.applied();
     let by_time =
-        BUMP.saturating_add_unsigned(history_of(applied.term).saturating_mul(REVISIONS_PER_SECOND));
+        BUMP.saturating_add_unsigned(epoch_of(applied.term).saturating_mul(REVISIONS_PER_SECOND));
     let revision = match by {
         Some(by) => stopped.reader.revision().saturating_add_unsigned(by.get()),
         None if by_time > stopped.reader.revision() => by_time,

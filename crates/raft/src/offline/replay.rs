@@ -19,7 +19,8 @@ pub fn replay_into(data_dir: &Path, copy: &Path) -> Result<(), ExportError> {
     let failed = |error: io::Error| {
         ExportError::Refused(format!("apply the log to a copy in {}: {error}", copy.display()))
     };
-    let (source, member) = (DataDir::open_existing(data_dir)?, copy.join("member"));
+    let source = DataDir::open_existing(data_dir)?;
+    let member = copy.join("member");
     fs::create_dir_all(&member).map_err(failed)?;
     for name in ["identity", "state"] {
         copy_tree(&source.member_dir().join(name), &member.join(name)).map_err(failed)?;

@@ -2,10 +2,10 @@
 //! member with the same file and the same list of members: all then have the same ids, initial
 //! membership and start of the log.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use kelson_api::etcdserverpb::Member;
-use kelson_api::order::IntoMap;
 use kelson_storage::etcd::{
     Database, DigestCheck, EtcdFileError, ImportError, ImportPlan, ImportTarget, Imported, Release,
     check_digest, import_restored,
@@ -67,7 +67,7 @@ pub enum RestoreError {
         /// The digest of the file's contents.
         found: [u8; 32],
     },
-    /// The snapshot cannot be unpacked.
+    /// The snapshot cannot be decompressed.
     #[error("{0}")]
     Unpack(String),
     /// The state cannot be written.
@@ -93,17 +93,17 @@ pub fn restore(
     request: &Restore,
     progress: &mut dyn FnMut(Imported),
 ) -> Result<(Identity, Imported), RestoreError> {
-    restore_unpacked(request, |_| Ok(request.snapshot.clone()), progress)
+    restore_decompressed(request, |_| Ok(request.snapshot.clone()), progress)
 }
 
-/// Like [`restore`], with a snapshot that `unpack` makes. It gets a directory for the file, which is
+/// Like [`restore`], with a snapshot that `decompress` makes. It gets a directory for the file, which is
 /// removed in the end, and returns the path. `request.snapshot` is not used.
 ///
 /// # Errors
 /// See [`RestoreError`].
-pub fn restore_unpacked(
+pub fn restore_decompressed(
     request: &Restore,
-    unpack: impl FnOnce(&Path) -> Result<PathBuf, RestoreError>,
+    decompress: impl FnOnce(&Path) -> Result<PathBuf, RestoreError>,
     progress: &mut dyn FnMut(Imported),
 ) -> Result<(Identity, Imported), RestoreError> {
     let config = NodeConfig {
@@ -115,12 +115,13 @@ pub fn restore_unpacked(
     };
     let (identity, peers) = config.initial_identity_and_members()?;
     let members = peers.into_iter().map(|(id, peer)| {
-        let (name, peer_ur_ls) = (peer.name, peer.peer_urls);
+        let name = peer.name;
+        let peer_ur_ls = peer.peer_urls;
         (id, Member { id, name, peer_ur_ls, ..Member::default() })
     });
-    let members = members.into_map();
+    let members: BTreeMap<_, _> = members.collect();
     let target = ImportTarget::empty(&request.data_dir)?;
-    let snapshot = unpack(target.part_dir())?;
+    let snapshot = decompress(target.part_dir())?;
     if !request.skip_hash_check {
         match check_digest(&snapshot)? {
             DigestCheck::Fits => {}
@@ -147,7 +148,7 @@ pub fn restore_unpacked(
     };
     let imported = import_restored(&database, target.dir()?, &plan, progress)?;
     let vote = Vote::new(FIRST_TERM, identity.member_id);
-    seed::write(&target, identity, &vote, (applied, applied), Vec::new())?;
+    seed::write(&target, identity, &vote, applied, applied, Vec::new())?;
     target.dir()?.write_placeholder()?;
     target.finish()?;
     Ok((identity, imported))

@@ -150,7 +150,8 @@ impl Roster {
             match command.op {
                 Some(Op::MemberPublish(publish)) => {
                     if let Some(row) = self.at.members.get_mut(&publish.id) {
-                        (row.name, row.client_ur_ls) = (publish.name, publish.client_urls);
+                        row.name = publish.name;
+                        row.client_ur_ls = publish.client_urls;
                     }
                 }
                 Some(Op::ClusterVersionSet(set)) => self.cluster_version = Some(set.version),

@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kelson_api::etcdserverpb::Member;
-use kelson_api::order::IntoMap;
 use kelson_storage::etcd::ImportTarget;
 use kelson_storage::log::{self, Log, LogOptions};
 use kelson_storage::{Identity, LogId};
@@ -24,7 +23,7 @@ pub(crate) fn membership(members: &BTreeMap<u64, Member>) -> Result<Membership, 
     let peer =
         |member: &Member| Peer { name: member.name.clone(), peer_urls: member.peer_ur_ls.clone() };
     let nodes: BTreeMap<u64, Peer> =
-        members.values().map(|member| (member.id, peer(member))).into_map();
+        members.values().map(|member| (member.id, peer(member))).collect();
     Membership::new(vec![voters.collect::<BTreeSet<u64>>()], nodes)
         .map_err(|error| SeedError::Membership(error.into()))
 }
@@ -35,7 +34,8 @@ pub(crate) fn write(
     target: &ImportTarget,
     identity: Identity,
     vote: &Vote,
-    (applied, commit): (LogId, LogId),
+    applied: LogId,
+    commit: LogId,
     entries: Vec<log::Entry>,
 ) -> Result<(), SeedError> {
     let dir = target.dir()?;
@@ -80,7 +80,7 @@ mod tests {
         // The log refuses this entry, because entry 2 is missing.
         let id = LogId { term: 1, index: 3 };
         let entry = log::Entry { id, kind: 0, payload: bytes::Bytes::new() };
-        let written = write(&target, identity, &Vote::new(1, 2), (applied, applied), vec![entry]);
+        let written = write(&target, identity, &Vote::new(1, 2), applied, applied, vec![entry]);
         assert!(matches!(written, Err(SeedError::Log(LogError::OutOfOrder { .. }))), "{written:?}");
         assert_eq!(target.dir().expect("it is not finished").identity(), None);
     }

@@ -7,7 +7,6 @@ use std::path::Path;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::Member;
 use kelson_api::nested::decode_batch;
-use kelson_api::order::IntoMap;
 use kelson_storage::log::{DumpedRecord, dump};
 use kelson_storage::{Identity, LogId, OpenError};
 use tokio::net::TcpStream;
@@ -81,7 +80,7 @@ pub fn survey(data_dir: &Path) -> Result<Survey, OpenError> {
     let mut members: BTreeMap<u64, Member> = BTreeMap::new();
     let mut voters = Vec::new();
     if let Some(state) = &state {
-        members = state.members.iter().map(|member| (member.id, member.clone())).into_map();
+        members = state.members.iter().map(|member| (member.id, member.clone())).collect();
         let membership = state.membership.clone().map(|(_, bytes)| codec::decode_membership(bytes));
         if let Some(Ok(membership)) = membership {
             voters = membership.get_joint_config().clone();
@@ -167,7 +166,7 @@ impl LogContents {
     /// The last index of each term.
     fn ends(&self) -> BTreeMap<u64, u64> {
         let next = self.terms.keys().skip(1).map(|start| start - 1).chain([self.last]);
-        self.terms.values().copied().zip(next).into_map()
+        self.terms.values().copied().zip(next).collect()
     }
 
     /// The last index up to which both logs are the same: two logs that have an entry of the same
@@ -223,7 +222,8 @@ impl Change {
                 for mut new in change.put {
                     // Only a member itself sets these, as when the change is applied.
                     if let Some(known) = members.remove(&new.id) {
-                        (new.name, new.client_ur_ls) = (known.name, known.client_ur_ls);
+                        new.name = known.name;
+                        new.client_ur_ls = known.client_ur_ls;
                     }
                     members.insert(new.id, new);
                 }

@@ -291,8 +291,9 @@ impl EtcdFiles {
         if target.dir()?.identity().is_none() {
             self.storage_uuid.into_iter().try_for_each(|uuid| target.set_storage_uuid(uuid))?;
             imported = Some(import(&self.database, target.dir()?, self.plan.clone(), progress)?);
-            let (applied, entries) = (self.plan.applied, std::mem::take(&mut self.entries));
-            seed::write(&target, self.view.identity, &self.vote, (applied, self.commit), entries)?;
+            let applied = self.plan.applied;
+            let entries = std::mem::take(&mut self.entries);
+            seed::write(&target, self.view.identity, &self.vote, applied, self.commit, entries)?;
         }
         self.takeover.complete(target)?;
         Ok(imported)

@@ -8,10 +8,11 @@ use tokio::sync::watch;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use super::link::lost_log_text;
-use super::{
-    APPLIED, DISPUTED, HISTORY, INCARNATION, KNOWN_STORAGE, Peers, SERVED, SERVED_ALONE, hex,
+use super::credentials::{
+    APPLIED, EPOCH, INCARNATION, KNOWN_STORAGE, SERVED, SERVED_ALONE, hex, incarnation_of,
 };
+use super::link::lost_log_text;
+use super::{DISPUTED, Peers};
 use crate::admission::{Evidence, Incarnation, Own, Record, Sender, Verdict, contradict};
 use crate::core::abort::abort;
 use crate::core::error::StartError;
@@ -32,12 +33,6 @@ pub(crate) fn record_of(reader: &Reader, id: u64, named: Option<[u8; 16]>) -> Re
         (None, _) if has_served => Record::Served,
         (None, _) => Record::Nothing,
     }
-}
-
-pub(super) fn incarnation_of(reader: &Reader, began_empty: bool) -> Option<Incarnation> {
-    // In this order, because a snapshot may be installed meanwhile.
-    let is_founded = began_empty && !reader.voters().is_empty() && !reader.is_imported();
-    reader.restored_at().map(Incarnation).or(is_founded.then_some(Incarnation::FOUNDED))
 }
 
 /// The refusal of a member of another incarnation. `kelson doctor` shows the revision.
@@ -85,7 +80,7 @@ impl Peers {
         };
         // Held until the fence is on disk, so that nobody acts on it earlier.
         let mut admission = inner.admission.lock();
-        let fence = match admission.judge(&own, evidence) {
+        let fence = match admission.check(&own, evidence) {
             Verdict::Serve => return Ok(()),
             Verdict::Wait => {
                 return Err(Status::unavailable("the sender has not told its members"));
@@ -166,12 +161,13 @@ impl Peers {
         is_doubted: bool,
         served: Option<Vec<u64>>,
     ) -> Result<(), Status> {
-        let (reader, own) = (&self.inner.reader, self.inner.identity.member_id);
+        let reader = &self.inner.reader;
+        let own = self.inner.identity.member_id;
         let record = match record_of(reader, id, None) {
             Record::Nothing if is_doubted => Record::Nothing,
             // A hand-back waits for each member that has served.
             Record::SameDirectory
-                if is_doubted && reader.has_served(own) && !self.programs().is_mixed() =>
+                if is_doubted && reader.has_served(own) && !self.binaries().is_mixed() =>
             {
                 Record::OtherDirectory
             }
@@ -196,7 +192,8 @@ impl Peers {
         mut ids: impl Iterator<Item = LogId>,
         followed: impl FnOnce() -> Option<u64>,
     ) -> Result<(), Status> {
-        let (leader, progress) = (vote.leader_id.voted_for, &self.inner.progress);
+        let leader = vote.leader_id.voted_for;
+        let progress = &self.inner.progress;
         self.check_term(leader, vote.leader_id.term)?;
         // Before the term: only a leader that is not deposed must have each applied entry.
         let applied = self.inner.reader.applied();
@@ -222,10 +219,10 @@ impl Peers {
     pub(crate) fn note_removal(&self, from: Option<u64>, metadata: &MetadataMap) {
         let record = from.map_or(Record::Served, |id| self.named_data_dir(id, metadata).record());
         let progress = &self.inner.progress;
-        let history =
-            metadata.get(HISTORY).and_then(|it| u64::from_str_radix(it.to_str().ok()?, 16).ok());
+        let epoch =
+            metadata.get(EPOCH).and_then(|it| u64::from_str_radix(it.to_str().ok()?, 16).ok());
         let has_leader = progress.has_leader_within(self.inner.election_timeout);
-        let evidence = match has_leader && history > Some(progress.history()) {
+        let evidence = match has_leader && epoch > Some(progress.epoch()) {
             true => Evidence::RemovalByMinority,
             false => Evidence::Removal(record),
         };
@@ -240,7 +237,7 @@ impl Peers {
         let inner = &self.inner;
         let Identity { cluster_id, member_id } = inner.identity;
         // Otherwise, this member has left that cluster and gone on alone.
-        let is_later = description.history >= inner.progress.history()
+        let is_later = description.history >= inner.progress.epoch()
             && inner.reader.removed_members().iter().all(|id| description.removed.contains(id));
         description.cluster_id == cluster_id
             && is_later

@@ -1,7 +1,7 @@
 //! The connections to one other member, their counters, and how much of the log that member has
 //! acknowledged. If its log later ends before that point, the member has lost data.
 
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kelson_api::peer::peer_client::PeerClient;
@@ -12,7 +12,8 @@ use tonic::{Response, Status};
 
 use crate::core::ids::{LogIndex, MemberId};
 use crate::core::types::Vote;
-use crate::peers::route::StandIn;
+use crate::peers::credentials::Credentials;
+use crate::peers::route::AdapterRoutes;
 use crate::peers::{MESSAGE_MAX, PeerChannel};
 
 /// The connections to one member.
@@ -24,7 +25,9 @@ pub(crate) struct Link {
     control: PeerChannel,
     /// For snapshots.
     snapshot: PeerChannel,
-    stand_in: StandIn,
+    adapter: AdapterRoutes,
+    /// What the three add to each call.
+    pub(crate) credentials: Credentials,
     /// Since when the member has answered every call.
     active_since: Mutex<Option<Instant>>,
     /// The highest committed index that the member has acknowledged.
@@ -34,7 +37,14 @@ pub(crate) struct Link {
     /// The highest kind of failure that was logged since a call has succeeded; 0 = none.
     logged: AtomicU8,
     counters: Mutex<PeerCounters>,
+    /// What the member has said in its last reply on a stream of heartbeats.
+    pub(crate) is_unwatched: AtomicBool,
+    /// When it has last passed on a write or a read.
+    last_request: Mutex<Option<Instant>>,
 }
+
+/// A member that has passed on a request is expected to wait for commits this long.
+const REQUESTS_EXPECTED: Duration = Duration::from_secs(1);
 
 const FAILED: u8 = 1;
 const REFUSED: u8 = 2;
@@ -99,29 +109,47 @@ pub(crate) enum Direction {
 
 impl Link {
     /// `open` creates one connection.
-    pub(crate) fn new(id: u64, stand_in: StandIn, open: impl Fn() -> PeerChannel) -> Self {
+    pub(crate) fn new(
+        id: u64,
+        credentials: Credentials,
+        adapter: AdapterRoutes,
+        open: impl Fn() -> PeerChannel,
+    ) -> Self {
         Self {
             id,
             bulk: open(),
             control: open(),
             snapshot: open(),
-            stand_in,
+            adapter,
+            credentials,
             active_since: Mutex::new(None),
             acknowledged_committed: AtomicU64::new(0),
             matched: MatchIndex::default(),
             logged: AtomicU8::new(0),
             counters: Mutex::default(),
+            is_unwatched: AtomicBool::new(false),
+            last_request: Mutex::new(None),
         }
+    }
+
+    pub(crate) fn note_request(&self) {
+        *self.last_request.lock() = Some(Instant::now());
+    }
+
+    /// Whether a client of the member may be waiting for the next commit.
+    pub(crate) fn awaits_commits(&self) -> bool {
+        !self.is_unwatched.load(Ordering::Relaxed)
+            || self.last_request.lock().is_some_and(|at| at.elapsed() < REQUESTS_EXPECTED)
     }
 
     /// Whether calls go to a member that runs etcd.
     pub(crate) fn is_etcd(&self) -> bool {
-        self.stand_in.read().is_some()
+        self.adapter.read().is_some()
     }
 
     /// Sets the services that get all further calls instead of the network.
-    pub(crate) fn set_stand_in(&self, routes: Option<Routes>) {
-        *self.stand_in.write() = routes;
+    pub(crate) fn set_adapter(&self, routes: Option<Routes>) {
+        *self.adapter.write() = routes;
     }
 
     pub(crate) fn bulk(&self) -> PeerClient<PeerChannel> {
@@ -328,7 +356,8 @@ mod tests {
     /// notice that first.
     #[test]
     fn what_was_acknowledged_to_a_leader_is_not_taken_back() {
-        let (first, second) = (Vote::new_committed(1, 7), Vote::new_committed(2, 7));
+        let first = Vote::new_committed(1, 7);
+        let second = Vote::new_committed(2, 7);
         let matched = MatchIndex::default();
         assert_eq!(matched.acknowledged_at_least(&first, 1), None, "nothing was said yet");
         matched.note(&first, 5);

@@ -1,72 +1,54 @@
 //! The other members: their URLs, their identities and the connections to them. Each member has
-//! three connections, so that heartbeats and votes do not wait for log entries, nor log entries for
+//! three gRPC connections, so that heartbeats and votes do not wait for log entries, nor log entries for
 //! a snapshot. The messages themselves are handled in `network` and `peer_service`.
 //!
 //! Every call names the cluster, the sender and the receiver, and both sides name their data
 //! directory, for the admission rule.
 
 pub(crate) mod admit;
+pub(crate) mod credentials;
 pub(crate) mod link;
 pub(crate) mod moved;
 pub(crate) mod route;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use kelson_api::command::MembersChange;
 use kelson_storage::{DataDir, Identity, LogId, Reader};
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
-use tonic::service::Interceptor;
+use tonic::metadata::MetadataMap;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
 use crate::admission::{Admission, Record};
+use crate::core::binaries::Binaries;
 use crate::core::connect::{PeerConnector, PeerIo, lazy_channel};
-use crate::core::history::history_of;
-use crate::core::programs::Programs;
+use crate::core::epoch::epoch_of;
 use crate::core::progress::Progress;
+use crate::peers::credentials::{
+    CLUSTER, Credentials, EPOCH, RECEIVER, SENDER, STORAGE, ascii, hex,
+};
 use crate::peers::link::{Link, PeerCounters};
 use crate::peers::moved::Moved;
-use crate::peers::route::{MISDIALED, Route, StandIn};
+use crate::peers::route::{AdapterRoutes, MISDIALED, Route};
 
-/// Metadata keys of the calls between members. Ids are lower-case hex.
-const CLUSTER: &str = "kelson-cluster";
-const SENDER: &str = "kelson-from";
-const RECEIVER: &str = "kelson-to";
-/// Id of the sender's data directory, in requests and replies.
-const STORAGE: &str = "kelson-storage";
-/// Id of the receiver's data directory, as the sender knows it.
-const KNOWN_STORAGE: &str = "kelson-known";
-/// The sender knows that the receiver has served, but not with which directory. The value is `both` if
-/// the sender has served, too.
-const SERVED: &str = "kelson-served";
-/// The sender has served, and knows nothing of the receiver.
-const SERVED_ALONE: &str = "kelson-served-alone";
-/// The last entry that a sender without a leader has applied, as `TERM.INDEX`.
-const APPLIED: &str = "kelson-applied";
-/// The sender's incarnation, if it knows it.
-const INCARNATION: &str = "kelson-incarnation";
+// Metadata keys, beside those of `credentials`.
 /// In a refusal: the two members are of different incarnations. The value is a revision.
 const DISPUTED: &str = "kelson-disputed";
 /// In a heartbeat: the highest committed index that the receiver has acknowledged to the sender.
 pub(crate) const ACKNOWLEDGED: &str = "kelson-acknowledged";
+/// In the reply to a heartbeat: this member takes heartbeats as a stream, too.
+pub(crate) const HEARTBEAT_STREAM: &str = "kelson-heartbeat-stream";
 /// Index of the sender's last log entry, in the reply that opens a stream of entries.
 const LAST_INDEX: &str = "kelson-last";
-/// The sender's peer URLs lead to a proxy, so a refused connection does not show that it has ended.
-pub(crate) const PROXIED: &str = "kelson-proxied";
-/// The history that the sender's log belongs to. Older versions do not tell it.
-const HISTORY: &str = "kelson-history";
 /// In a refusal: the caller was removed from the cluster. In a request: the receiver was.
 const REMOVED: &str = "kelson-removed";
-
-/// After this time without a leader, a member tells the others what it has applied.
-const LEADERLESS: Duration = Duration::from_millis(500);
 
 /// HTTP/2 flow control windows: maximum bytes in flight from one member, per stream and per
 /// connection.
@@ -78,80 +60,6 @@ pub(crate) const MESSAGE_MAX: usize = 1 << 30;
 
 /// A channel to another member that adds this member's credentials to each call.
 pub type PeerChannel = InterceptedService<Route, Credentials>;
-
-/// The metadata that this member adds to each call to one other member: its own identity, and the
-/// id of the other member's data directory, if known.
-#[derive(Clone)]
-pub struct Credentials {
-    values: [(&'static str, MetadataValue<Ascii>); 4],
-    from: u64,
-    to: u64,
-    began_empty: bool,
-    reader: Reader,
-    progress: Arc<Progress>,
-}
-
-impl Credentials {
-    pub(crate) fn new(
-        from: Identity,
-        storage_uuid: [u8; 16],
-        to: u64,
-        reader: Reader,
-        progress: Arc<Progress>,
-    ) -> Credentials {
-        Credentials {
-            values: [
-                (CLUSTER, ascii(&format!("{:x}", from.cluster_id))),
-                (SENDER, ascii(&format!("{:x}", from.member_id))),
-                (RECEIVER, ascii(&format!("{to:x}"))),
-                (STORAGE, ascii(&hex(&storage_uuid))),
-            ],
-            from: from.member_id,
-            to,
-            began_empty: false,
-            reader,
-            progress,
-        }
-    }
-}
-
-impl Interceptor for Credentials {
-    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        for (name, value) in &self.values {
-            request.metadata_mut().insert(*name, value.clone());
-        }
-        request.metadata_mut().insert(HISTORY, ascii(&format!("{:x}", self.progress.history())));
-        if self.progress.is_proxied.load(Relaxed) {
-            request.metadata_mut().insert(PROXIED, 1.into());
-        }
-        // Its own row first: once that is applied, so are all that were published before it.
-        let (has_own, has_served) =
-            (self.reader.has_served(self.from), self.reader.has_served(self.to));
-        if let Some(known) = self.reader.storage_uuid(self.to) {
-            request.metadata_mut().insert(KNOWN_STORAGE, ascii(&hex(&known)));
-        } else if has_served {
-            request.metadata_mut().insert(SERVED, ascii(if has_own { "both" } else { "receiver" }));
-        } else if has_own {
-            request.metadata_mut().insert(SERVED_ALONE, 1.into());
-        }
-        if !self.progress.has_leader_within(LEADERLESS) {
-            let LogId { term, index } = self.reader.applied();
-            request.metadata_mut().insert(APPLIED, ascii(&format!("{term}.{index}")));
-        }
-        if let Some(incarnation) = admit::incarnation_of(&self.reader, self.began_empty) {
-            request.metadata_mut().insert(INCARNATION, incarnation.0.into());
-        }
-        Ok(request)
-    }
-}
-
-fn ascii(text: &str) -> MetadataValue<Ascii> {
-    text.parse().expect("hex digits are ASCII")
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
 
 /// This member's data directory.
 pub(crate) struct Directory {
@@ -186,8 +94,10 @@ struct Inner {
     removed: watch::Sender<bool>,
     fenced: watch::Sender<bool>,
     progress: Arc<Progress>,
-    programs: Programs,
+    binaries: Binaries,
     moved: Moved,
+    /// Runs consensus, and so the connections, whoever opens them.
+    runtime: Handle,
 }
 
 impl Peers {
@@ -202,7 +112,7 @@ impl Peers {
     ) -> Peers {
         let removed = watch::Sender::new(reader.removed_members().contains(&identity.member_id));
         let inner = Inner {
-            programs: Programs { reader: reader.clone(), progress: progress.clone() },
+            binaries: Binaries { reader: reader.clone(), progress: progress.clone() },
             identity,
             directory,
             admission: Mutex::default(),
@@ -216,13 +126,18 @@ impl Peers {
             fenced: watch::Sender::new(false),
             progress,
             moved,
+            runtime: Handle::current(),
         };
         Peers { inner: Arc::new(inner) }
     }
 
     /// Which members may run etcd.
-    pub(crate) fn programs(&self) -> &Programs {
-        &self.inner.programs
+    pub(crate) fn binaries(&self) -> &Binaries {
+        &self.inner.binaries
+    }
+
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.inner.runtime
     }
 
     /// True once this member knows that it was removed from the cluster.
@@ -268,6 +183,14 @@ impl Peers {
         self.inner.recorded_urls.lock().entry(id).or_insert(urls);
     }
 
+    pub(crate) fn election_timeout(&self) -> Duration {
+        self.inner.election_timeout
+    }
+
+    pub(crate) fn own_id(&self) -> u64 {
+        self.inner.identity.member_id
+    }
+
     /// Opens a byte stream to a member.
     pub(crate) async fn connect(&self, id: u64) -> io::Result<Box<dyn PeerIo>> {
         self.inner.connect(id).await
@@ -287,6 +210,11 @@ impl Peers {
     pub(crate) fn link(&self, id: u64) -> Arc<Link> {
         let mut links = self.inner.links.lock();
         links.entry(id).or_insert_with(|| Arc::new(self.inner.clone().open_link(id))).clone()
+    }
+
+    /// Notes that a member has passed on a write or a read.
+    pub(crate) fn note_request(&self, id: u64) {
+        self.inner.links.lock().get(&id).inspect(|link| link.note_request());
     }
 
     /// Since when a member has answered every call.
@@ -319,7 +247,9 @@ impl Peers {
                 Status::invalid_argument(format!("the call between members has no valid {name}"))
             })
         };
-        let (cluster, from, to) = (id(CLUSTER)?, id(SENDER)?, id(RECEIVER)?);
+        let cluster = id(CLUSTER)?;
+        let from = id(SENDER)?;
+        let to = id(RECEIVER)?;
         let Identity { cluster_id, member_id } = inner.identity;
         let misdialed = |text| {
             let mut refusal = Status::failed_precondition(text);
@@ -332,7 +262,7 @@ impl Peers {
                  {cluster_id:x}"
             )));
         }
-        let is_later = || id(HISTORY).is_ok_and(|it| self.check_history(from, it).is_ok());
+        let is_later = || id(EPOCH).is_ok_and(|it| self.check_epoch(from, it).is_ok());
         if to != member_id {
             // A founder that was replaced and then emptied gets its first id again, while the others
             // call its successor here.
@@ -351,18 +281,18 @@ impl Peers {
             ));
             refusal.metadata_mut().insert(REMOVED, ascii("1"));
             refusal.metadata_mut().insert(STORAGE, ascii(&hex(&inner.directory.uuid)));
-            let history = inner.progress.history();
-            refusal.metadata_mut().insert(HISTORY, ascii(&format!("{history:x}")));
-            if id(HISTORY).is_ok_and(|theirs| theirs < history) {
+            let epoch = inner.progress.epoch();
+            refusal.metadata_mut().insert(EPOCH, ascii(&format!("{epoch:x}")));
+            if id(EPOCH).is_ok_and(|theirs| theirs < epoch) {
                 refusal.metadata_mut().insert(DISPUTED, inner.reader.revision().into());
             }
             return Err(refusal);
         }
         // A new member has no log yet, but it is known.
-        if let Ok(history) = id(HISTORY)
+        if let Ok(epoch) = id(EPOCH)
             && !inner.knows_member(from)
         {
-            self.check_history(from, history)?;
+            self.check_epoch(from, epoch)?;
         }
         self.admit_request(from, metadata)?;
         self.note_applied(metadata);
@@ -372,14 +302,14 @@ impl Peers {
         Ok(from)
     }
 
-    /// Refuses a leader or a candidate of an earlier history. It must not learn the term of this one, or
+    /// Refuses a leader or a candidate of an earlier epoch. It must not learn the term of this one, or
     /// it could be elected in a higher one.
     pub(crate) fn check_term(&self, from: u64, term: u64) -> Result<(), Status> {
-        self.check_history(from, history_of(term))
+        self.check_epoch(from, epoch_of(term))
     }
 
-    fn check_history(&self, from: u64, history: u64) -> Result<(), Status> {
-        if history >= self.inner.progress.history() {
+    fn check_epoch(&self, from: u64, epoch: u64) -> Result<(), Status> {
+        if epoch >= self.inner.progress.epoch() {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
@@ -480,11 +410,11 @@ impl Inner {
         let reader = self.reader.clone();
         let credentials =
             Credentials::new(self.identity, self.directory.uuid, id, reader, self.progress.clone());
-        let credentials = Credentials { began_empty: self.directory.began_empty, ..credentials };
-        let stand_in = StandIn::default();
-        Link::new(id, stand_in.clone(), || {
+        let credentials = credentials.with_began_empty(self.directory.began_empty);
+        let adapter = AdapterRoutes::default();
+        Link::new(id, credentials.clone(), adapter.clone(), || {
             let inner = self.clone();
-            let route = Route::new(move || inner.clone().channel(id), stand_in.clone());
+            let route = Route::new(move || inner.clone().channel(id), adapter.clone());
             InterceptedService::new(route, credentials.clone())
         })
     }
@@ -496,10 +426,12 @@ impl Inner {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             // Detect a peer that disappeared without closing the connection, even if no calls are
-            // made.
-            .http2_keep_alive_interval(election_timeout / 2)
+            // made. By default, the calls that each member makes once a second save the pings.
+            .http2_keep_alive_interval(election_timeout * 5 / 4)
             .keep_alive_timeout(election_timeout)
             .keep_alive_while_idle(true);
+        let runtime = self.runtime.clone();
+        let _entered = runtime.enter();
         let connect: PeerConnector = Arc::new(move |_| {
             let inner = self.clone();
             Box::pin(async move { inner.connect(id).await })

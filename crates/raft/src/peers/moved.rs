@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use kelson_api::command::MembersChange;
 use kelson_api::etcdserverpb::Member;
-use kelson_api::order::IntoMap;
 use kelson_storage::{Addresses, DataDir, LogId, OpenError, Reader};
 use parking_lot::Mutex;
 
@@ -123,7 +122,7 @@ pub(crate) fn counting(addresses: Addresses, reader: &Reader) -> Option<PeerUrls
 fn unparked(rows: &[Member], moved: &PeerUrls) -> Option<PeerUrls> {
     let of_move = |row: &Member| moved.get(&row.id).filter(|_| row.peer_ur_ls == [PARKED]);
     let urls = rows.iter().map(|row| (row.id, of_move(row).unwrap_or(&row.peer_ur_ls).clone()));
-    rows.iter().any(|row| of_move(row).is_some()).then(|| urls.into_map())
+    rows.iter().any(|row| of_move(row).is_some()).then(|| urls.collect())
 }
 
 /// A later `member update` counts more than `kelson readdress`.

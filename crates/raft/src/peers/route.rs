@@ -13,26 +13,26 @@ use tonic::transport::Channel;
 use tower::{Service, ServiceExt};
 
 /// The services that stand for a member while it runs etcd.
-pub(crate) type StandIn = Arc<RwLock<Option<Routes>>>;
+pub(crate) type AdapterRoutes = Arc<RwLock<Option<Routes>>>;
 
 /// Metadata of a refusal: another member than the wanted one has this address.
 pub(crate) const MISDIALED: &str = "kelson-misdialed";
 
-/// One connection to a member, or its stand-in.
+/// One connection to a member, or its adapter.
 #[derive(Clone)]
 pub struct Route {
     channel: Arc<RwLock<Channel>>,
     open: Arc<dyn Fn() -> Channel + Send + Sync>,
-    stand_in: StandIn,
+    adapter: AdapterRoutes,
 }
 
 impl Route {
     /// `open` makes a channel that dials the member's URLs of that time.
     pub(crate) fn new(
         open: impl Fn() -> Channel + Send + Sync + 'static,
-        stand_in: StandIn,
+        adapter: AdapterRoutes,
     ) -> Self {
-        Route { channel: Arc::new(RwLock::new(open())), open: Arc::new(open), stand_in }
+        Route { channel: Arc::new(RwLock::new(open())), open: Arc::new(open), adapter }
     }
 
     async fn send(self, request: Request<Body>) -> Result<Response<Body>, tonic::transport::Error> {
@@ -56,7 +56,7 @@ impl Service<Request<Body>> for Route {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let Some(routes) = self.stand_in.read().clone() else {
+        let Some(routes) = self.adapter.read().clone() else {
             return Box::pin(self.clone().send(request));
         };
         Box::pin(async { routes.oneshot(request).await.map_err(|never| match never {}) })

@@ -115,7 +115,7 @@ impl Forwarder {
     /// The number for a batch, if the leader of this term may take one from [`bind`].
     pub(crate) fn number_for(&self, leader: u64, Term(term): Term) -> Option<Unsettled> {
         let may_bind =
-            self.unbound_term.load(Relaxed) != term && !self.peers.programs().may_run_etcd(leader);
+            self.unbound_term.load(Relaxed) != term && !self.peers.binaries().may_run_etcd(leader);
         may_bind.then(|| self.numbering.next())
     }
 

@@ -23,7 +23,7 @@ use crate::core::progress::Progress;
 /// The time from one append to the next group.
 const FOLLOWER_INTERVAL: Duration = Duration::from_millis(3);
 const LEADER_INTERVAL: Duration = Duration::from_millis(5);
-/// The concurrency is estimated anew after so many groups in a row have missed it, or after fewer with
+/// The concurrency is estimated again after so many groups in a row have missed it, or after fewer with
 /// equal numbers of writes, which is what a fixed set of clients produces.
 const MISSES_MAX: usize = 32;
 const EQUAL_MISSES_MAX: usize = 3;
@@ -82,9 +82,14 @@ impl Drop for Pending<'_> {
 
 impl GroupCommit {
     pub(crate) fn new(progress: Arc<Progress>) -> Self {
-        let (is_enabled, state, released, has_forwarded) = Default::default();
-        let forwarded = Mutex::new(Some(Vec::new()));
-        Self { is_enabled, progress, state, released, forwarded, has_forwarded }
+        Self {
+            is_enabled: AtomicBool::new(false),
+            progress,
+            state: Mutex::default(),
+            released: Notify::new(),
+            forwarded: Mutex::new(Some(Vec::new())),
+            has_forwarded: Notify::new(),
+        }
     }
 
     /// Adds writes to the next group, if there are groups.
@@ -121,7 +126,8 @@ impl GroupCommit {
     }
 
     fn release_or_deadline(&self, since: Instant) -> Option<Instant> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         if !state.group.as_ref().filter(|group| group.since == since)?.is_complete {
             let is_leader = self.progress.leading_term() > 0;
             let interval = if is_leader { LEADER_INTERVAL } else { FOLLOWER_INTERVAL };
@@ -132,7 +138,8 @@ impl GroupCommit {
             }
             state.note_miss();
         }
-        (state.group, state.last_release) = (None, Some(now));
+        state.group = None;
+        state.last_release = Some(now);
         self.released.notify_waiters();
         None
     }
@@ -198,7 +205,8 @@ mod tests {
 
     /// Returns when the write has left, and how long it has waited.
     async fn write(group: &GroupCommit, bytes: usize) -> (Instant, Duration) {
-        let (_pending, start) = (group.join(1, bytes), Instant::now());
+        let _pending = group.join(1, bytes);
+        let start = Instant::now();
         group.wait().await;
         let left = (Instant::now(), start.elapsed());
         sleep(MS).await;
@@ -208,7 +216,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn independent_writes_share_rounds_only_if_it_is_enabled() {
         for (is_enabled, rounds) in [(true, 300..450), (false, 600..1000)] {
-            let (group, mut random) = (&after_a_burst().await, fastrand::Rng::with_seed(1));
+            let group = &after_a_burst().await;
+            let mut random = fastrand::Rng::with_seed(1);
             group.is_enabled.store(is_enabled, Relaxed);
             let arrivals = (0..1500).map(|_| sleep(MS * random.u32(..1000)));
             let left = join_all(arrivals.map(|it| it.then(|()| write(group, 0)))).await;

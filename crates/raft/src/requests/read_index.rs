@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use futures::SinkExt;
 use futures::channel::mpsc;
-use kelson_api::DEBUG_LOG;
 use kelson_api::peer::ConfirmRequest;
 use kelson_storage::failpoint;
 use openraft::RaftState;
@@ -228,8 +227,7 @@ impl LeadershipCheck {
             let ended = self.ask_on_stream(&link, &mut newest_round, &mut last_round).await;
             if let Err(status) = ended {
                 let member = format!("{id:x}");
-                tracing::info!(
-                    target: DEBUG_LOG,
+                tracing::debug!(
                     { "remote-peer-id" = member, error = status.message() },
                     "no proof"
                 );
@@ -279,7 +277,8 @@ impl LeadershipCheck {
             let reply = reply.unwrap_or_else(|_| Err(late()))?;
             let Some(reply) = reply else { return Ok(()) };
             data_dir.as_ref().map_or(Ok(()), NamedDataDir::check)?;
-            let (id, voted_term) = (MemberId(link.id), Term(reply.voted_term));
+            let id = MemberId(link.id);
+            let voted_term = Term(reply.voted_term);
             let asked = Confirmation { term, round };
             if self.confirmations.lock().record(id, voted_term, asked) {
                 self.new_confirmation.send_replace(());

@@ -107,7 +107,7 @@ pub(crate) enum Verdict<T> {
 }
 
 impl<T: Clone> Taken<T> {
-    /// Judges a copy of a batch, and remembers `outcome` if it is the first. `is_repeat` is false for the
+    /// Checks a copy of a batch, and remembers `outcome` if it is the first. `is_repeat` is false for the
     /// copy that was sent first, which may arrive last.
     pub(crate) fn take(
         &mut self,

@@ -33,7 +33,7 @@ pub(super) async fn ask(
     from: u64,
 ) -> Option<Vote> {
     // Beside etcd, members differ in what they know of its files.
-    if peers.programs().is_mixed()
+    if peers.binaries().is_mixed()
         || reader.alarms().iter().any(|it| it.alarm() == AlarmType::Corrupt)
     {
         return None;
@@ -43,7 +43,8 @@ pub(super) async fn ask(
     let links = others.map(|id| peers.link(id)).filter(|link| link.active_since().is_some());
     let ready = links.filter_map(|link| Some((link.acknowledged_at_least(vote, from)?, link)));
     let (_, link) = ready.max_by_key(|(matched, _)| *matched)?;
-    let (leader, applied) = (Some(wire::encode_vote(vote)), reader.applied().index.max(from));
+    let leader = Some(wire::encode_vote(vote));
+    let applied = reader.applied().index.max(from);
     let mut donor = DonorClient::new(link.control_channel());
     let reply = donor.donate(DonateRequest { leader, receiver, applied }).await;
     // A failure is mostly that of the receiver, so it does not count against this link.
@@ -75,7 +76,8 @@ impl Donor for DonorService {
         let Self { transfers, peers, progress } = self;
         peers.check_sender(request.metadata())?;
         let DonateRequest { leader, receiver, applied } = request.into_inner();
-        let (vote, reader) = (wire::decode_vote(leader.as_ref())?, &transfers.reader);
+        let vote = wire::decode_vote(leader.as_ref())?;
+        let reader = &transfers.reader;
         let busy = |_| Status::unavailable("it is sending its state to other members");
         let _send_slot = transfers.send_slots.try_acquire().map_err(busy)?;
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;

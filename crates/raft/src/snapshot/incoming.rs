@@ -57,7 +57,8 @@ impl IncomingSnapshots {
             if known.is_some_and(|known| leader < known) {
                 return false;
             }
-            (*known, *count) = (Some(leader), *count + 1);
+            *known = Some(leader);
+            *count += 1;
             number = Some(*count);
             true
         });

@@ -2,11 +2,11 @@
 //! copies nothing. A transfer reads the store as of one log index and sends it in chunks, so
 //! neither side holds it in memory. The storage crate defines the contents of the chunks.
 
+pub(crate) mod blocking_throttle;
 mod catch_up;
 pub(crate) mod donor;
 pub(crate) mod incoming;
 mod outgoing;
-pub(crate) mod pace;
 pub(crate) mod purge;
 mod receive;
 pub(crate) mod repair;

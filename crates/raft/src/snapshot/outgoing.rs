@@ -74,7 +74,8 @@ impl Outgoing {
         vote: &Vote,
         link: &Link,
     ) -> Result<Self, Status> {
-        let (reader, version) = (transfers.reader.clone(), describe(link).await?.transfer_version);
+        let reader = transfers.reader.clone();
+        let version = describe(link).await?.transfer_version;
         let open = move || Ok::<_, Fatal>((reader.etcd_marker()?, reader.transfer_to(version)?));
         let (etcd_marker, state) =
             blocking(transfers.is_simulated, open).await.map_err(internal)?.map_err(internal)?;
@@ -90,7 +91,8 @@ impl Outgoing {
 
     /// Returns the receiver's vote.
     pub(super) async fn send(mut self, peers: &Peers, link: &Link) -> Result<Vote, Status> {
-        let (mut chunk, mut progressed) = (0, Instant::now());
+        let mut chunk = 0;
+        let mut progressed = Instant::now();
         loop {
             let (parts, stream) = mpsc::channel(CHUNKS_AHEAD);
             let mut client = link.snapshot();
@@ -133,7 +135,8 @@ impl Outgoing {
     ) -> Result<(), Status> {
         let position = Some(TransferPosition { id: self.id, chunk: first });
         let header = Part::Header(SnapshotHeader { position, ..self.header.clone() });
-        let (mut part, mut number) = (header, first);
+        let mut part = header;
+        let mut number = first;
         loop {
             tokio::select! {
                 biased;
@@ -141,7 +144,8 @@ impl Outgoing {
                 error = stall(link) => return Err(error),
             }
             let Some(chunk) = self.chunk(number).await? else { break };
-            (part, number) = (Part::Chunk(chunk), number + 1);
+            part = Part::Chunk(chunk);
+            number += 1;
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ use kelson_storage::Reader;
 use openraft::async_runtime::watch::WatchReceiver;
 use tonic::Status;
 
+use crate::core::ticker::Clock;
 use crate::core::types::{RaftLogId, Vote};
 use crate::peers::link::Link;
 use crate::snapshot::Transfers;
@@ -152,11 +153,18 @@ fn unneeded_up_to(raft: &Raft, transfers: &Transfers, retention: &Retention) -> 
 }
 
 /// Ends once a member holds up a purge and does not catch up, whether it replies or not. It needs a snapshot.
-pub(crate) async fn lagging(transfers: Transfers, link: Arc<Link>, vote: Option<Vote>) -> Status {
+pub(crate) async fn lagging(
+    transfers: Transfers,
+    clock: Arc<Clock>,
+    link: Arc<Link>,
+    vote: Option<Vote>,
+) -> Status {
     // Since when it has held up a purge, and how many bytes it lacked then.
     let mut behind = None;
+    let mut ticker = clock.ticker(LAG_WINDOW / 10);
     loop {
-        tokio::time::sleep(LAG_WINDOW / 10).await;
+        // The lag grows only with the log.
+        ticker.tick_or_idle(true).await;
         let matched = vote.and_then(|vote| link.acknowledged_at_least(&vote, 0));
         let Some(matched) = matched.filter(|it| *it < transfers.purge_target.load(Relaxed)) else {
             behind = None;

@@ -9,7 +9,9 @@ use bytes::Bytes;
 use kelson_api::peer::snapshot_part::Part;
 use kelson_api::peer::{SnapshotHeader, SnapshotPart, SnapshotReply, TransferPosition};
 use kelson_storage::log::DurableIndex;
-use kelson_storage::{LogId, Reader, ReceivedState, StateReceiver, TransferError, Upkeep};
+use kelson_storage::{
+    LogId, Reader, ReceivedState, StateReceiver, StoreMaintenance, TransferError,
+};
 use tokio::sync::{mpsc, watch};
 use tonic::{Status, Streaming};
 
@@ -82,13 +84,15 @@ pub(crate) async fn receive(
 
 impl Reception {
     fn begin(raft: &Raft, transfers: &Transfers, link: Arc<Link>, header: SnapshotHeader) -> Self {
-        let ((chunks, arriving), (end, result)) = (mpsc::channel(1), watch::channel(None));
+        let (chunks, arriving) = mpsc::channel(1);
+        let (end, result) = watch::channel(None);
         let id = header.position.map_or(0, |position| position.id);
         let reception = Self { id, chunks, next: Arc::default(), result };
         // Without this copy, the task ends with the call. Earlier versions cannot resume.
         let copy = (id != 0).then(|| reception.clone());
         let chunks = Chunks { arriving, next: reception.next.clone() };
-        let (raft, transfers) = (raft.clone(), transfers.clone());
+        let raft = raft.clone();
+        let transfers = transfers.clone();
         tokio::spawn(async move {
             let mut counted = CountedTransfer::begin(&link, Direction::Incoming);
             let result = receive_and_install(&raft, &transfers, header, chunks, copy).await;
@@ -177,14 +181,17 @@ async fn receive_and_install(
         return Err(Status::data_loss("the snapshot has other members than it was said to have"));
     }
     if header.etcd_marker != 0 {
-        let (reader, marker) = (transfers.reader.clone(), header.etcd_marker);
-        blocking(transfers.is_simulated, move || Upkeep::of(&reader).keep_etcd_marker(marker))
-            .await
-            .map_err(|error| Status::internal(error.to_string()))?
-            .map_err(|error| Status::internal(error.to_string()))?;
+        let reader = transfers.reader.clone();
+        let marker = header.etcd_marker;
+        blocking(transfers.is_simulated, move || {
+            StoreMaintenance::of(&reader).keep_etcd_marker(marker)
+        })
+        .await
+        .map_err(|error| Status::internal(error.to_string()))?
+        .map_err(|error| Status::internal(error.to_string()))?;
     }
     tracing::info!(index = applied.index, took = ?begun.elapsed(), "received database snapshot");
-    install(raft, transfers, vote, received, (membership_log_id, membership)).await
+    install(raft, transfers, vote, received, membership_log_id, membership).await
 }
 
 const DURABLE_POLL: Duration = Duration::from_millis(5);
@@ -195,7 +202,8 @@ pub(crate) async fn install(
     transfers: &Transfers,
     vote: Vote,
     received: ReceivedState,
-    (membership_log_id, membership): (Option<RaftLogId>, Membership),
+    membership_log_id: Option<RaftLogId>,
+    membership: Membership,
 ) -> Result<Vote, Status> {
     let applied = received.applied();
     let meta = SnapshotMeta {
@@ -211,7 +219,8 @@ pub(crate) async fn install(
     }
     // openraft skips a snapshot if the log has reached its index in the meantime. That part of the
     // log may not be on disk yet, but the leader counts everything acknowledged here as durable.
-    let (log, state) = (transfers.log.durable(), transfers.reader.durable_applied());
+    let log = transfers.log.durable();
+    let state = transfers.reader.durable_applied();
     let durable = async {
         wait_until_durable(&log, &state, applied.index).await;
         // An earlier transfer of this state may still be on its way into etcd's files.
@@ -284,7 +293,7 @@ async fn receive_chunks(
 ) -> Result<(), Status> {
     let reader = reader.clone();
     let create_receiver = move |files: &mut IncomingFiles| {
-        files.receiver = Some(Upkeep::of(&reader).receive()?);
+        files.receiver = Some(StoreMaintenance::of(&reader).receive()?);
         Ok::<(), TransferError>(())
     };
     in_time(files.step(create_receiver)).await?.map_err(invalid_state)?;
@@ -308,7 +317,7 @@ fn finish(
         return Err(TransferError::Incomplete);
     };
     // A failed `finish` deletes the files while this function still holds the slot.
-    let received = receiver.finish_paced(|_| report.send_replace(()))?;
+    let received = receiver.finish_with_progress(|_| report.send_replace(()))?;
     Ok((received, slot))
 }
 

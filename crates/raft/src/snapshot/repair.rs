@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 
 use super::outgoing::{header, in_time};
 use super::{CHUNK_TIMEOUT, Transfers};
-use crate::admission::{Verdict, judge_donor};
+use crate::admission::{Verdict, check_donor};
 use crate::core::background::{BackgroundWorker, blocking};
 use crate::core::wire;
 use crate::peers::admit::record_of;
@@ -48,7 +48,7 @@ impl RepairService {
         let applied = reader.applied();
         let record = record_of(reader, member.id, Some(directory));
         let needed: LogId = wire::decode_log_id(request.applied.as_ref());
-        match judge_donor(record, applied, needed) {
+        match check_donor(record, applied, needed) {
             Verdict::Serve => Ok(()),
             Verdict::Wait => Err(Status::unavailable(format!(
                 "it has applied entry {}, and {} is needed",

@@ -27,7 +27,7 @@ pub(crate) async fn send(
     let _send_slot = transfers.send_slots.acquire().await.expect("the semaphore is never closed");
     let mut counted = CountedTransfer::begin(link, Direction::Outgoing);
     let theirs = if link.is_etcd() {
-        // Its stand-in reads the state itself, in etcd's format.
+        // Its adapter reads the state itself, in etcd's format.
         let header = SnapshotHeader { leader: Some(wire::encode_vote(vote)), ..Default::default() };
         let parts = futures::stream::iter([SnapshotPart { part: Some(Part::Header(header)) }]);
         let reply = peers.check_reply(link, link.snapshot().snapshot(parts).await)?;
@@ -35,7 +35,8 @@ pub(crate) async fn send(
     } else {
         // No follower is asked for a member that does not answer.
         describe(link).await?;
-        let (index, begun) = (transfers.reader.applied().index, Instant::now());
+        let index = transfers.reader.applied().index;
+        let begun = Instant::now();
         tracing::info!(index, "sending database snapshot");
         let theirs = match donor::ask(&transfers.reader, peers, link.id, vote, from).await {
             Some(theirs) => theirs,

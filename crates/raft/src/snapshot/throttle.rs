@@ -65,7 +65,8 @@ impl Throttle {
     /// Returns how long to wait after a step that has ended now.
     pub(crate) fn pause(&mut self, fsyncs: impl FnOnce() -> Fsyncs, now: Instant) -> Duration {
         if now.duration_since(self.checked) >= CHECK_INTERVAL {
-            let (fsyncs, usual) = (fsyncs(), self.usual_fsync_seconds);
+            let fsyncs = fsyncs();
+            let usual = self.usual_fsync_seconds;
             let slow = (usual * SLOW_FACTOR).max(usual + SLOW_MIN_SECONDS);
             self.factor = match fsyncs.mean_since(self.last_fsyncs) {
                 Some(mean) if mean > slow => (self.factor * 2.0).clamp(FACTOR_MIN, FACTOR_MAX),
@@ -74,7 +75,8 @@ impl Throttle {
                 None if self.factor > FACTOR_MIN => self.factor / 2.0,
                 None => 0.0,
             };
-            (self.checked, self.last_fsyncs) = (now, fsyncs);
+            self.checked = now;
+            self.last_fsyncs = fsyncs;
         }
         let pause = now.duration_since(self.resumed).mul_f64(self.factor).min(PAUSE_MAX);
         self.resumed = now + pause;
@@ -90,7 +92,8 @@ mod tests {
 
     /// Works for a second while each step has an fsync of this length. Returns the last pause in steps.
     fn pause((throttle, now, log): &mut (Throttle, Instant, Fsyncs), fsync: Option<f64>) -> f64 {
-        let (end, mut last) = (*now + Duration::from_secs(1), Duration::ZERO);
+        let end = *now + Duration::from_secs(1);
+        let mut last = Duration::ZERO;
         while *now < end {
             *now += STEP;
             log.count += u64::from(fsync.is_some());
@@ -103,11 +106,14 @@ mod tests {
 
     #[test]
     fn it_gives_way_and_comes_back_within_a_second() {
-        let (now, log) = (Instant::now(), Fsyncs { count: 1000, seconds: 1.0 });
+        let now = Instant::now();
+        let log = Fsyncs { count: 1000, seconds: 1.0 };
         let work = &mut (Throttle::begin(log, now), now, log);
-        let (quick, slow) = (Some(0.001), Some(0.010));
+        let quick = Some(0.001);
+        let slow = Some(0.010);
         let pauses = [None, quick, slow, quick, slow, None, slow].map(|fsync| pause(work, fsync));
-        let (least, most) = (FACTOR_MIN, FACTOR_MAX);
+        let least = FACTOR_MIN;
+        let most = FACTOR_MAX;
         assert_eq!(pauses, [0.0, least, most, least, most, 0.0, most]);
     }
 

@@ -3,13 +3,15 @@
 
 use std::time::{Duration, Instant};
 
+use kelson_api::EventCause;
+
 /// The leaders that this member has seen since its start.
 pub(super) struct Leaders {
     own: u64,
     /// Of the last leader, or at the start.
     term: u64,
     /// A longer time without a sign of the leader is a failure. A hand-over takes less.
-    patience: Duration,
+    timeout: Duration,
     last: Option<Last>,
     /// The last term whose leader has crashed.
     pub(super) crashed_term: u64,
@@ -48,8 +50,8 @@ enum Change {
 
 impl Leaders {
     pub(super) fn new(own: u64, term: u64, election_timeout: Duration) -> Self {
-        let patience = election_timeout * 4 / 5;
-        Self { own, term, patience, last: None, crashed_term: 0, vanished_term: 0 }
+        let timeout = election_timeout * 4 / 5;
+        Self { own, term, timeout, last: None, crashed_term: 0, vanished_term: 0 }
     }
 
     /// Call it several times per election timeout.
@@ -81,7 +83,9 @@ impl Leaders {
             }
             (None, Some(_), Some(last)) => {
                 last.is_lost = true;
-                let (own, id, term) = (self.own, last.id, self.term);
+                let own = self.own;
+                let id = last.id;
+                let term = self.term;
                 let detail = match own == id {
                     true => format!("{} stepped down: it lost contact with a quorum", last.name),
                     false => format!("{} lost contact with leader {}", name_of(own), last.name),
@@ -102,7 +106,7 @@ impl Leaders {
                 .map(|seen| if seen.term > self.term { Change::First } else { Change::Same });
         };
         let silence = now.saturating_duration_since(last.sign);
-        let is_silent = silence >= self.patience;
+        let is_silent = silence >= self.timeout;
         match seen {
             None => (is_silent && !last.is_lost).then_some(Change::Lost),
             Some(seen) if seen.term == self.term => last.is_lost.then_some(Change::Same),
@@ -116,21 +120,24 @@ impl Leaders {
     }
 
     fn tell(&self, change: &Change, seen: &Sighting, name: &str, own_name: &str) {
-        let (own, Sighting { id, term, .. }) = (self.own, seen);
+        let own = self.own;
+        let Sighting { id, term, .. } = seen;
         let former = self.last.as_ref().map_or("", |last| &last.name);
         let words = match own == *id {
             true => format!("{own:x} became leader at term {term}"),
             false => format!("raft.node: {own:x} elected leader {id:x} at term {term}"),
         };
+        let mut cause = None;
         let (event, detail) = match change {
             Change::Election(silence) => {
                 let seconds = silence.as_secs_f64();
-                let cause = match self.last.as_ref().is_some_and(|last| last.id == own) {
+                let when = match self.last.as_ref().is_some_and(|last| last.id == own) {
                     true => format!("after {former} lost contact with a quorum for {seconds:.1} s"),
                     false if self.vanished_term == self.term && self.crashed_term != self.term => {
+                        cause = Some(EventCause::HostVanished.name());
                         format!("after the host of leader {former} stopped answering")
                     }
-                    false if *silence < self.patience => {
+                    false if *silence < self.timeout => {
                         format!("after the process of leader {former} ended")
                     }
                     false => {
@@ -139,7 +146,7 @@ impl Leaders {
                         )
                     }
                 };
-                ("election", format!("{name} is elected for term {term}, {cause}"))
+                ("election", format!("{name} is elected for term {term}, {when}"))
             }
             Change::HandOver => {
                 ("leader", format!("{name} leads in term {term}, after a transfer from {former}"))
@@ -156,7 +163,7 @@ impl Leaders {
                 return tracing::info!(event = "leader-found", detail, "{words}");
             }
         };
-        tracing::info!(event, "member-id" = format!("{id:x}"), term, detail, "{words}");
+        tracing::info!(event, "member-id" = format!("{id:x}"), term, cause, detail, "{words}");
     }
 }
 
@@ -166,7 +173,8 @@ mod tests {
 
     #[test]
     fn the_silence_of_the_last_leader_is_the_cause() {
-        let (sign, second) = (Instant::now(), Duration::from_secs(1));
+        let sign = Instant::now();
+        let second = Duration::from_secs(1);
         let seen = |id, term| Some(Sighting { id, term, sign });
         let mut leaders = Leaders::new(1, 4, second);
         assert_eq!(leaders.change(None, sign + second), None);

@@ -99,12 +99,12 @@ pub(crate) fn run_durably(start: impl FnOnce(DoneCallback)) -> Result<(), LogErr
 
 /// Keeps every vote and entry from the log while the data still belong to etcd.
 #[derive(Default)]
-pub(crate) struct WriteHold {
+pub(crate) struct WriteBarrier {
     is_needed: watch::Sender<bool>,
     is_closed: watch::Sender<bool>,
 }
 
-impl WriteHold {
+impl WriteBarrier {
     /// Waits until consensus has a vote or an entry to write.
     pub(crate) async fn needed(&self) {
         drop(self.is_needed.subscribe().wait_for(|is_needed| *is_needed).await);
@@ -130,7 +130,7 @@ pub(crate) struct LogStore {
     progress: Arc<Progress>,
     /// In a simulation, decides when the disk completes an operation.
     completion_hook: Option<CompletionHook>,
-    hold: Option<Arc<WriteHold>>,
+    barrier: Option<Arc<WriteBarrier>>,
     pub(crate) rollback: Option<Arc<Rollback>>,
 }
 
@@ -140,10 +140,10 @@ impl LogStore {
         vote: Option<Vote>,
         progress: Arc<Progress>,
         completion_hook: Option<CompletionHook>,
-        hold: Option<Arc<WriteHold>>,
+        barrier: Option<Arc<WriteBarrier>>,
     ) -> LogStore {
         let vote = Arc::new(Mutex::new(vote));
-        LogStore { log, vote, progress, completion_hook, hold, rollback: None }
+        LogStore { log, vote, progress, completion_hook, barrier, rollback: None }
     }
 
     /// Passes a completion callback through the simulation hook, if there is one.
@@ -292,8 +292,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        if let Some(hold) = &self.hold {
-            return Err(hold.refuse().await);
+        if let Some(barrier) = &self.barrier {
+            return Err(barrier.refuse().await);
         }
         self.rollback.iter().for_each(|rollback| rollback.vote(vote));
         let is_promised = self.vote.lock().is_some_and(|saved| saved.leader_id == vote.leader_id);
@@ -327,8 +327,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        if let Some(hold) = &self.hold {
-            return Err(hold.refuse().await);
+        if let Some(barrier) = &self.barrier {
+            return Err(barrier.refuse().await);
         }
         self.rollback.iter().for_each(|rollback| rollback.commit(self.progress.committed()));
         let mut encoded = Vec::new();

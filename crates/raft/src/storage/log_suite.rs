@@ -126,7 +126,8 @@ impl RaftLogStorage<TypeConfig> for GapFillingLog {
                 let log_id = RaftLogId::new_term_index(term, index);
                 filled.push(Entry { log_id, payload: Payload::Blank });
             }
-            (next, term) = (entry.log_id.index + 1, entry.log_id.leader_id.term);
+            next = entry.log_id.index + 1;
+            term = entry.log_id.leader_id.term;
             filled.push(entry);
         }
         self.0.append(filled, callback).await
@@ -172,7 +173,11 @@ impl StoreBuilder<TypeConfig, GapFillingLog, MemoryState, OpenLog> for TestStore
     }
 }
 
-#[tokio::test]
-async fn log_store_passes_the_suite_of_openraft() {
-    Suite::test_all(TestStoreBuilder).await.expect("the suite passes");
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn log_store_passes_the_suite_of_openraft() {
+        Suite::test_all(TestStoreBuilder).await.expect("the suite passes");
+    }
 }

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use kelson_api::command::{Command, MembersChange, command::Op};
-use kelson_api::etcdserverpb::Member;
+use kelson_api::etcdserverpb::request_op::Request;
+use kelson_api::etcdserverpb::{Member, TxnRequest};
 use kelson_api::nested::decode_batch;
 use kelson_storage::log::Log;
 use kelson_storage::{LogId, Outcome, Reader, Store, failpoint};
@@ -30,7 +31,7 @@ use crate::peers::Peers;
 use crate::storage::log_store::{Backlog, LogStore, READ_CHUNK_BYTES};
 use crate::storage::waiters::Waiters;
 
-/// Pause before the next look whether the store's write queue has room.
+/// Pause before the next check whether the store's write queue has room.
 const ROOM_POLL: Duration = Duration::from_millis(10);
 
 /// openraft, with Kelson's state machine.
@@ -74,7 +75,8 @@ impl StateMachine {
         {
             self.peers.replace_urls(&change);
             if original_in(rows).is_some() {
-                let (peers, term) = (self.peers.clone(), self.progress.voted_term());
+                let peers = self.peers.clone();
+                let term = self.progress.voted_term();
                 let writing =
                     blocking(self.is_simulated, move || peers.moved().outlive(id, &change, term));
                 writing.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
@@ -84,7 +86,10 @@ impl StateMachine {
             self.log_store.save_commit(id).await?;
         }
         let mut store = self.store.lock();
-        let outcomes = step.apply(id, store.as_mut().ok_or_else(stopped)?, Some(self.member_id))?;
+        let store = store.as_mut().ok_or_else(stopped)?;
+        let mut apply = || step.apply(id, store, Some(self.member_id));
+        // Heartbeats share this thread.
+        let outcomes = if step.is_brief() { apply() } else { kelson_storage::blocking(apply) }?;
         // Advance the applied index before answering, so that a caller with a result sees an index
         // that covers it.
         self.progress.set_applied(id);
@@ -121,6 +126,18 @@ impl Step {
                 Step::Commands(decode_batch(commands.0).map_err(io::Error::other)?.commands)
             }
             Payload::Membership(membership, change) => Step::Membership(membership, change),
+        })
+    }
+
+    /// Whether applying it takes time only in proportion to its size.
+    fn is_brief(&self) -> bool {
+        let Step::Commands(commands) = self else { return false };
+        commands.iter().all(|command| match &command.op {
+            Some(Op::Put(put)) => !put.ignore_value,
+            Some(Op::LeaseGrant(_) | Op::LeaseCheckpoint(_)) => true,
+            Some(Op::DeleteRange(deletion)) => deletion.range_end.is_empty(),
+            Some(Op::Txn(txn)) => is_brief_txn(txn),
+            _ => false,
         })
     }
 
@@ -174,6 +191,17 @@ impl Step {
             }
         }
     }
+}
+
+fn is_brief_txn(txn: &TxnRequest) -> bool {
+    txn.compare.iter().all(|compare| compare.range_end.is_empty())
+        && txn.success.iter().chain(&txn.failure).all(|operation| match &operation.request {
+            None => true,
+            Some(Request::RequestPut(put)) => !put.ignore_value,
+            Some(Request::RequestRange(range)) => range.range_end.is_empty(),
+            Some(Request::RequestDeleteRange(deletion)) => deletion.range_end.is_empty(),
+            Some(Request::RequestTxn(_)) => false,
+        })
 }
 
 /// Applies the log up to `commit` before consensus starts. Blocks.
@@ -311,7 +339,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             return Err(io::Error::other("the own state cannot be installed"));
         };
         let applied = received.applied();
-        let (store, peers) = (self.store.clone(), self.peers.clone());
+        let store = self.store.clone();
+        let peers = self.peers.clone();
         let installing = blocking(self.is_simulated, move || {
             let mut store = store.lock();
             let store = store.as_mut().ok_or_else(stopped)?;

@@ -193,16 +193,40 @@ pub(crate) async fn publish_changes(
                 .filter(|peer| reader.members().is_empty() && !peer.name.is_empty());
             founder.map_or_else(|| member_name(&reader, id), |peer| peer.name.clone())
         };
-        leaders.crashed_term = progress.crashed_term.load(std::sync::atomic::Ordering::SeqCst);
-        leaders.vanished_term = progress.vanished_term.load(std::sync::atomic::Ordering::SeqCst);
+        leaders.crashed_term =
+            progress.failures.crashed_term.load(std::sync::atomic::Ordering::SeqCst);
+        leaders.vanished_term =
+            progress.failures.vanished_term.load(std::sync::atomic::Ordering::SeqCst);
         leaders.note(seen, name_of, |id| membership.get_node(&id).is_some());
-        // openraft's server metrics do not report the first quorum acknowledgement of a new leader,
-        // or an old leader that falls silent. So check at intervals, too.
-        let pause =
-            if has_leader { timing.heartbeat_interval } else { timing.heartbeat_interval / 10 };
-        match tokio::time::timeout(pause, metrics.changed()).await {
+        // openraft's server metrics change with each message from a leader. They do not report the first
+        // quorum acknowledgement of a new leader, or an old leader that falls silent.
+        let due = if !has_leader {
+            progress.clock.next(timing.heartbeat_interval / 10)
+        } else if server_metrics.state == ServerState::Leader || !progress.disk.stall().is_zero() {
+            progress.clock.next(timing.heartbeat_interval)
+        } else {
+            tokio::time::Instant::now() + timing.election_timeout.saturating_sub(signs.silence)
+        };
+        let seen_until = std::time::Instant::now() + timing.heartbeat_interval / 10;
+        let is_news = |new: &RaftServerMetrics<TypeConfig>| {
+            let old = &server_metrics;
+            !has_leader
+                || (new.vote, new.state, new.current_leader)
+                    != (old.vote, old.state, old.current_leader)
+                || !Arc::ptr_eq(&new.membership_config, &old.membership_config)
+                || std::time::Instant::now() >= seen_until
+        };
+        let changed = async {
+            while metrics.changed().await.is_ok() {
+                if is_news(&metrics.borrow_watched()) {
+                    return Ok(());
+                }
+            }
+            Err(())
+        };
+        match tokio::time::timeout_at(due, changed).await {
             Ok(Ok(())) | Err(_) => {}
-            Ok(Err(_)) => break,
+            Ok(Err(())) => break,
         }
     }
     status.send_modify(|status| {

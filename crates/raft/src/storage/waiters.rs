@@ -152,12 +152,12 @@ impl Waiters {
     }
 
     /// Fails the callers whose deadline has passed. Only a command that was never given to
-    /// consensus gets the error that tells clients to retry.
-    pub(crate) fn expire(&self, now: Instant, leader_changes: u64) {
+    /// consensus gets the error that tells clients to retry. Returns the next deadline.
+    pub(crate) fn expire(&self, now: Instant, leader_changes: u64) -> Option<Instant> {
         let mut waiters = self.by_request.lock();
         while let Some(first) = waiters.first_entry() {
             if first.get().deadline > now {
-                return;
+                return Some(first.get().deadline);
             }
             let waiter = first.remove();
             let is_proposed = waiter.proposed_at.is_some();
@@ -168,6 +168,7 @@ impl Waiters {
             };
             waiter.give_up(reason);
         }
+        None
     }
 }
 

@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::{Request, Status};
 
+use crate::core::binaries::Binaries;
 use crate::core::etcd_entry::original_in;
 use crate::core::ids::Term;
-use crate::core::programs::Programs;
 use crate::core::types::{CallbackResponder, Commands, CommittedLeaderId, TypeConfig};
 use crate::requests::for_etcd::entry_of;
 use crate::requests::forward::unbind;
@@ -30,13 +30,13 @@ type Awaited = watch::Receiver<Option<Outcome>>;
 pub(crate) struct Forwarded {
     raft: Raft,
     proposer: Arc<Proposer>,
-    programs: Programs,
+    binaries: Binaries,
     taken: Mutex<Taken<Awaited>>,
 }
 
 impl Forwarded {
-    pub(crate) fn new(raft: Raft, proposer: Arc<Proposer>, programs: Programs) -> Arc<Self> {
-        Arc::new(Self { raft, proposer, programs, taken: Mutex::default() })
+    pub(crate) fn new(raft: Raft, proposer: Arc<Proposer>, binaries: Binaries) -> Arc<Self> {
+        Arc::new(Self { raft, proposer, binaries, taken: Mutex::default() })
     }
 
     /// Returns once the batch is applied or refused. The inner error is that of
@@ -58,7 +58,7 @@ impl Forwarded {
             Err(refusal) => return Ok(Err(refusal)),
         };
         let term = binding.map(|binding| binding.term);
-        if term.is_some_and(|term| term.0 != self.programs.progress.leading_term()) {
+        if term.is_some_and(|term| term.0 != self.binaries.progress.leading_term()) {
             return Ok(Ok(Outcome::NotLeader));
         }
         let (settle, awaited) = watch::channel(None);
@@ -94,13 +94,13 @@ impl Forwarded {
     ) -> Outcome {
         let _pending = self.proposer.group.join(commands.len(), batch.0.len());
         let raft = self.raft.clone();
-        let programs = self.programs.clone();
+        let binaries = self.binaries.clone();
         let append = async move {
             let mut entries = vec![batch];
             // An entry that already has a form for etcd comes from one, and stays as it is.
-            if programs.is_mixed() && original_in(&entries[0]).is_none() {
+            if binaries.is_mixed() && original_in(&entries[0]).is_none() {
                 // The sender has checked its commands, so one fails only if permissions have changed since.
-                entries = commands.iter().flat_map(|it| entry_of(&programs.reader, it)).collect();
+                entries = commands.iter().flat_map(|it| entry_of(&binaries.reader, it)).collect();
             }
             let bytes = Arc::new(bytes);
             let mut results = Vec::new();

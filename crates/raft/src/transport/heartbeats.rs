@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use kelson_storage::LogId;
 use kelson_storage::log::Log;
-use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendResult};
+use openraft::{Instant as _, ServerState};
 use parking_lot::Mutex;
 
 use crate::core::progress::Progress;
@@ -41,15 +41,21 @@ impl Heartbeats {
     /// Sends heartbeats while this member leads, until consensus stops. openraft's own interval is also the
     /// timeout of a heartbeat, so it must be longer than the longest round trip.
     pub(crate) async fn send(self, every: Duration) {
-        let mut tick = tokio::time::interval(every);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let progress = &self.progress;
+        let mut ticker = progress.clock.ticker(every);
         let mut elected = Instant::now();
+        let mut has_led = false;
         loop {
-            tick.tick().await;
-            let progress = &self.progress;
-            if progress.leading_term() == 0 || progress.is_saving_vote() || progress.is_sole_voter()
-            {
+            ticker.tick_or_idle(!has_led).await;
+            if self.raft.server_metrics().borrow_watched().state == ServerState::Shutdown {
+                return;
+            }
+            if !has_led || progress.is_saving_vote() || progress.is_sole_voter() {
                 elected = Instant::now();
+            }
+            has_led = progress.leading_term() != 0;
+            if !has_led {
+                continue;
             }
             let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked;
             let without_quorum =
@@ -57,7 +63,6 @@ impl Heartbeats {
             if is_silent(without_quorum, self.election_timeout) {
                 continue;
             }
-            // This does nothing on a member that does not lead.
             if self.raft.trigger().heartbeat().await.is_err() {
                 return;
             }
@@ -68,10 +73,12 @@ impl Heartbeats {
         &self,
         heartbeat: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendResult<TypeConfig>, RaftError<TypeConfig>> {
-        let (term, previous) = (heartbeat.vote.leader_id.term, heartbeat.prev_log_id);
+        let term = heartbeat.vote.leader_id.term;
+        let previous = heartbeat.prev_log_id;
         let is_empty = heartbeat.entries.is_empty();
         let since = *self.unanswered_since.lock().get_or_insert_with(Instant::now);
-        let (raft, unanswered_since) = (self.raft.clone(), self.unanswered_since.clone());
+        let raft = self.raft.clone();
+        let unanswered_since = self.unanswered_since.clone();
         let mut answer = Box::pin(async move {
             let answer = raft.append_entries(heartbeat).await;
             *unanswered_since.lock() = None;

@@ -1,6 +1,9 @@
 //! Consensus between members: openraft's client for the others, and the service that answers them.
 
+mod commit_notices;
 pub(crate) mod forwarded;
+pub(crate) mod frames;
+mod heartbeat_client;
 pub(crate) mod heartbeats;
 pub(crate) mod network;
 pub(crate) mod peer_service;

@@ -1,6 +1,6 @@
 //! openraft's network client. Log entries travel on one long-lived stream per member, heartbeats,
-//! votes and leadership transfers as separate calls on a second connection, and snapshots on a
-//! third. Every wait here has an end, because openraft sets no timeout on streams.
+//! votes and leadership transfers on a second connection, and snapshots on a third. Every wait here
+//! has an end, because openraft sets no timeout on streams.
 
 use std::future::Future;
 use std::pin::pin;
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use futures::{FutureExt, Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use kelson_api::{Message, peer};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -18,7 +18,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, oneshot};
 use tonic::Status;
 
 use crate::core::progress::Progress;
@@ -27,9 +27,12 @@ use crate::core::wire;
 use crate::membership::campaign::VoteRequests;
 use crate::membership::etcd_rule::{EtcdRule, FormerVoters};
 use crate::peers::link::Link;
-use crate::peers::{ACKNOWLEDGED, NamedDataDir, Peers};
+use crate::peers::{NamedDataDir, Peers};
 use crate::snapshot::purge::lagging;
 use crate::snapshot::{self, Transfers};
+use crate::transport::commit_notices::with_notices_merged;
+use crate::transport::frames::Move;
+use crate::transport::heartbeat_client::HeartbeatClient;
 
 /// A stream is dropped when its peer leaves a request unanswered for this number of election
 /// timeouts. The peer's disk may be slow, but then the leader should rely on other members.
@@ -57,24 +60,10 @@ pub(crate) struct Network {
     pub(crate) rule: EtcdRule,
 }
 
-/// The kind of traffic that a client carries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Purpose {
-    Entries,
-    Heartbeats,
-    Snapshots,
-}
-
 impl Network {
-    fn client(&self, target: u64, node: &Peer, purpose: Purpose) -> MemberClient {
-        self.peers.record_urls(target, &node.peer_urls);
-        MemberClient {
-            network: self.clone(),
-            link: self.peers.link(target),
-            target,
-            purpose,
-            rejections: 0,
-        }
+    fn client(&self, target: u64) -> MemberClient {
+        let link = self.peers.link(target);
+        MemberClient { network: self.clone(), link, target, heartbeats: None, rejections: 0 }
     }
 }
 
@@ -82,25 +71,28 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = MemberClient;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> MemberClient {
-        self.client(target, node, Purpose::Entries)
+        self.peers.record_urls(target, &node.peer_urls);
+        self.client(target)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Peer) -> MemberClient {
-        self.client(target, node, Purpose::Heartbeats)
+        let mut client = self.new_client(target, node).await;
+        client.heartbeats = Some(Mutex::new(client.heartbeat_client()));
+        client
     }
 
     async fn new_snapshot_client(&mut self, target: u64, node: &Peer) -> MemberClient {
-        self.client(target, node, Purpose::Snapshots)
+        self.new_client(target, node).await
     }
 }
 
 /// openraft's client for one member.
-#[derive(Clone)]
 pub(crate) struct MemberClient {
     network: Network,
     link: Arc<Link>,
     target: u64,
-    purpose: Purpose,
+    /// Only in the client for heartbeats. openraft requires `Sync`.
+    heartbeats: Option<Mutex<HeartbeatClient>>,
     /// Snapshots that the member could not store.
     rejections: u32,
 }
@@ -124,8 +116,13 @@ impl MemberClient {
         self.network.peers.check_reply(&self.link, answer)
     }
 
+    fn heartbeat_client(&self) -> HeartbeatClient {
+        HeartbeatClient::new(self.network.peers.clone(), self.link.clone())
+    }
+
     async fn heartbeat(
         &self,
+        client: &mut HeartbeatClient,
         request: &AppendEntriesRequest<TypeConfig>,
         ttl: Duration,
     ) -> AppendOutcome {
@@ -135,11 +132,8 @@ impl MemberClient {
             self.link.note_matched(&request.vote, previous.index + 1);
         }
         note_committed(&self.network.progress, request);
-        let mut client = self.link.control();
         let call = async {
-            let mut message = tonic::Request::new(wire::encode_append_request(request));
-            message.metadata_mut().insert(ACKNOWLEDGED, self.link.acknowledged().into());
-            let reply = client.heartbeat(message).await?;
+            let reply = client.send(wire::encode_append_request(request)).await?;
             let result = check_result(&self.link, &request.vote, reply.get_ref())?;
             Ok(reply.map(|_| result))
         };
@@ -159,9 +153,14 @@ impl MemberClient {
             self.network.rule.former_voters(term).map_err(|status| unreachable_error(&status))?;
         let unanswered = Arc::new(AtomicU64::new(0));
         let largest_bytes = Arc::new(AtomicU64::new(0));
+        let link = self.link.clone();
+        let rest =
+            with_notices_merged(rest, |it| it.entries.is_empty(), move || !link.awaits_commits());
         let requests = {
-            let (progress, link) = (self.network.progress.clone(), self.link.clone());
-            let (unanswered, largest_bytes) = (unanswered.clone(), largest_bytes.clone());
+            let progress = self.network.progress.clone();
+            let link = self.link.clone();
+            let unanswered = unanswered.clone();
+            let largest_bytes = largest_bytes.clone();
             let count = move |request: AppendEntriesRequest<TypeConfig>| {
                 note_committed(&progress, &request);
                 // The member may hold back its reply to a request that only brings this commit index.
@@ -179,15 +178,23 @@ impl MemberClient {
         // If the replies are dropped, end the request stream too, because its successor takes
         // entries from the same source.
         let (stop_requests, stopped) = oneshot::channel();
-        let requests = requests.take_until(stopped);
+        let requests = requests.take_until(stopped).boxed();
+        let (to_frames, requests) = Move::to_member(requests, &self.network.peers, self.target);
         let mut client = self.link.bulk();
         let call = async {
             let reply = client.append(requests).await?;
             let data_dir = self.network.peers.named_data_dir(self.target, reply.metadata());
-            Ok(reply.map(|replies| (replies, data_dir)))
+            let metadata = reply.metadata().clone();
+            Ok(reply.map(|replies| (to_frames.replies(&metadata, replies), data_dir)))
         };
         // The entries of the last stream may still fill a slow connection.
-        let mut lag = lagging(self.network.transfers.clone(), self.link.clone(), vote).boxed();
+        let mut lag = lagging(
+            self.network.transfers.clone(),
+            Arc::clone(&self.network.progress.clock),
+            self.link.clone(),
+            vote,
+        )
+        .boxed();
         let opened = tokio::select! {
             biased;
             opened = self.await_reply(self.network.election_timeout, call) => opened,
@@ -267,7 +274,7 @@ fn line_time(bytes: &AtomicU64) -> Duration {
 
 /// The replies on a stream of entries.
 struct AppendReplies {
-    replies: tonic::Streaming<peer::AppendReply>,
+    replies: BoxStream<'static, Result<peer::AppendReply, Status>>,
     data_dir: NamedDataDir,
     /// The number of requests that were sent and not answered yet.
     unanswered: Arc<AtomicU64>,
@@ -302,9 +309,10 @@ impl AppendReplies {
     }
 
     async fn reply(&mut self) -> Option<Result<AppendResult<TypeConfig>, Status>> {
-        let mut message = pin!(self.replies.message());
+        let mut message = self.replies.try_next();
         // In steps, because a request may be sent just before one of them ends.
-        let (step, mut silence) = (self.reply_timeout / REPLY_ELECTION_TIMEOUTS, Duration::ZERO);
+        let step = self.reply_timeout / REPLY_ELECTION_TIMEOUTS;
+        let mut silence = Duration::ZERO;
         let reply = loop {
             let waited = tokio::select! {
                 biased;
@@ -362,7 +370,8 @@ impl AppendReplies {
             if matched.term == vote.leader_id.term {
                 let waiting = self.rule.wait_for_entries(
                     former,
-                    (*vote, matched.index),
+                    *vote,
+                    matched.index,
                     self.target,
                     self.reply_timeout,
                 );
@@ -384,7 +393,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> AppendOutcome {
-        self.heartbeat(&request, option.hard_ttl()).await
+        self.heartbeat(&mut self.heartbeat_client(), &request, option.hard_ttl()).await
     }
 
     fn stream_append<'s, S>(
@@ -396,10 +405,12 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
-            if self.purpose == Purpose::Heartbeats {
+            if let Some(client) = &self.heartbeats {
+                let mut client = client.lock().await;
                 let mut results = Vec::new();
                 while let Some(request) = input.next().await {
-                    results.push(Ok(self.heartbeat(&request, option.hard_ttl()).await?));
+                    results
+                        .push(Ok(self.heartbeat(&mut client, &request, option.hard_ttl()).await?));
                 }
                 return Ok(Box::pin(futures::stream::iter(results)) as BoxStream<'s, AppendOutcome>);
             }
@@ -443,7 +454,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let network = self.network.clone();
         let link = self.link.clone();
-        let mut entries = MemberClient { purpose: Purpose::Entries, ..self.clone() };
+        let mut entries = network.client(self.target);
         let from = snapshot.meta.last_log_id.map_or(0, |last| last.index + 1);
         let sending = async {
             match snapshot::catch_up(&mut entries, &network.transfers, &link, vote, from).await {
@@ -453,7 +464,8 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                 }
             }
         };
-        let (sending, cancel) = (pin!(sending), pin!(cancel));
+        let sending = pin!(sending);
+        let cancel = pin!(cancel);
         match futures::future::select(sending, cancel).await {
             futures::future::Either::Left((Ok(receiver_vote), _)) => {
                 if receiver_vote == vote && from > 0 {
@@ -547,7 +559,7 @@ impl MemberClient {
             waiting.await.map_err(|status| unreachable_error(&status))?;
         }
         match (response.vote_granted, is_pre_vote) {
-            // A leader that campaigns after a failed hand-over has no turn among the others.
+            // A leader that campaigns after a failed hand-over has no slot among the others.
             (true, true) if progress.leading_term() != 0 => {}
             (true, true) => response.vote_granted = !vote_requests.is_superseded(),
             (false, true) => vote_requests.note_refused_pre_vote(),

@@ -2,19 +2,20 @@
 //! membership changes of followers. Each call except `describe` first checks the sender (`peers`)
 //! and then passes the work to openraft or to another module.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt};
-use kelson_api::DEBUG_LOG;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use kelson_api::peer::forward_reply::Outcome;
+use kelson_api::peer::heartbeats_server::{self, HeartbeatsServer};
 use kelson_api::peer::peer_server::{Peer, PeerServer};
 use kelson_api::peer::{
     AppendReply, AppendRequest, ChangeMembersReply, ChangeMembersRequest, ConfirmReply,
-    ConfirmRequest, DescribeReply, DescribeRequest, ForwardReply, ForwardRequest, KnownIdentity,
-    ReadIndexReply, ReadIndexRequest, SnapshotPart, SnapshotReply, TransferLeaderReply,
-    TransferLeaderRequest, VoteReply, VoteRequest,
+    ConfirmRequest, DescribeReply, DescribeRequest, ForwardReply, ForwardRequest, HeartbeatReply,
+    HeartbeatRequest, KnownIdentity, ReadIndexReply, ReadIndexRequest, SnapshotPart, SnapshotReply,
+    TransferLeaderReply, TransferLeaderRequest, VoteReply, VoteRequest,
 };
 use kelson_api::{Error, Message};
 use kelson_storage::log::Log;
@@ -22,7 +23,8 @@ use kelson_storage::{Identity, Reader, failpoint};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendError};
 use tokio::sync::watch;
-use tonic::metadata::MetadataValue;
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::core::progress::Progress;
@@ -30,7 +32,8 @@ use crate::core::types::{RaftLogId, TypeConfig, storage_log_id};
 use crate::core::wire;
 use crate::membership::campaign::Campaign;
 use crate::membership::changes::MembershipChanger;
-use crate::peers::{ACKNOWLEDGED, MESSAGE_MAX, Peers};
+use crate::peers::credentials::PROXIED;
+use crate::peers::{ACKNOWLEDGED, HEARTBEAT_STREAM, MESSAGE_MAX, Peers};
 use crate::requests::forward::NO_SPACE;
 use crate::requests::proposer::Proposer;
 use crate::requests::read_index::LeadershipCheck;
@@ -38,6 +41,7 @@ use crate::snapshot::{self, Transfers};
 use crate::storage::state_machine::Raft;
 use crate::storage::status;
 use crate::transport::forwarded::Forwarded;
+use crate::transport::frames::Offers;
 use crate::transport::heartbeats::Heartbeats;
 use crate::transport::pipeline::Pipeline;
 use crate::transport::replies::with_repeats_held;
@@ -45,7 +49,7 @@ use crate::transport::replies::with_repeats_held;
 /// Pause between two looks at a log that waits for disk space.
 const WRITTEN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Implements `kelson.peer.Peer`. Clones share the member.
+/// Implements `kelson.peer.Peer` and `kelson.peer.Heartbeats`. Clones share the member.
 #[derive(Clone)]
 pub(crate) struct PeerService {
     pub(crate) raft: Raft,
@@ -61,6 +65,7 @@ pub(crate) struct PeerService {
     pub(crate) campaign: Campaign,
     pub(crate) heartbeats: Heartbeats,
     pub(crate) pipeline: Pipeline,
+    pub(crate) offers: Offers,
     pub(crate) forwarded: Arc<Forwarded>,
     pub(crate) status: watch::Receiver<status::Status>,
 }
@@ -79,14 +84,106 @@ impl PeerService {
         Ok(request)
     }
 
-    pub(crate) fn server(self) -> PeerServer<PeerService> {
-        PeerServer::new(self)
+    fn answer_appends(
+        &self,
+        from: u64,
+        metadata: &MetadataMap,
+        requests: Messages<AppendRequest>,
+    ) -> Response<Messages<AppendReply>> {
+        let data_dir = self.peers.named_data_dir(from, metadata);
+        let open = self.campaign.watch_stream(from, metadata.contains_key(PROXIED));
+        let requests = futures::stream::unfold(
+            (requests, data_dir, Arc::new(self.clone()), open),
+            move |(mut requests, data_dir, service, open)| async move {
+                let request = requests.try_next().await;
+                let bytes = request.iter().flatten().map(Message::encoded_len).sum();
+                let request = data_dir.check().and(request);
+                let request =
+                    request.and_then(|it| it.map(|it| service.admit_append(it)).transpose());
+                match request {
+                    Ok(Some(request)) => {
+                        // A new stream repeats the entries that wait for the disk, and they count already.
+                        let last =
+                            request.entries.last().map(|entry| storage_log_id(&entry.log_id));
+                        let is_repeated = last.is_some_and(|id| {
+                            id.index <= service.progress.last_index()
+                                && service.log.id_at(id.index) == Some(id)
+                        });
+                        let bytes = if is_repeated { 0 } else { bytes };
+                        Some(((request, bytes), (requests, data_dir, service, open)))
+                    }
+                    Ok(None) => None,
+                    Err(status) => {
+                        tracing::debug!(
+                            { "remote-peer-id" = format!("{from:x}"), error = status.message() },
+                            "a stream of entries ended"
+                        );
+                        None
+                    }
+                }
+            },
+        );
+        let progress = self.progress.clone();
+        let log = self.log.clone();
+        let replies = self.pipeline.clone().run(requests).then(move |result| {
+            let progress = progress.clone();
+            let log = log.clone();
+            async move {
+                let result = result.map_err(consensus_stopped)?;
+                if !matches!(&result, Err(AppendError::HigherVote(_))) {
+                    progress.note_leader_contact();
+                }
+                if let Ok(Some(last)) = &result {
+                    wait_until_written(&log, storage_log_id(last).index).await;
+                }
+                failpoint::hit("raftBeforeFollowerSend");
+                Ok(wire::encode_append_result(&result))
+            }
+        });
+        let replies = with_repeats_held(replies, self.heartbeats.election_timeout / 10);
+        self.peers.stream_reply(replies.boxed(), self.progress.last_index())
+    }
+
+    async fn answer_heartbeat(
+        &self,
+        from: u64,
+        request: AppendRequest,
+        acknowledged: Option<u64>,
+    ) -> Result<AppendReply, Status> {
+        let request = self.admit_append(request)?;
+        self.campaign.signals.heartbeat.notify_one();
+        let response = self.heartbeats.answer(request).await.map_err(consensus_stopped)?;
+        if !matches!(response, Err(AppendError::HigherVote(_))) {
+            // A heartbeat names only an entry that this member has acknowledged.
+            let lost = match &response {
+                Err(AppendError::Conflict { log_id, .. }) => Some(storage_log_id(log_id).index),
+                _ => acknowledged.filter(|index| !self.progress.has_reached(*index)),
+            };
+            if let Some(index) = lost {
+                self.peers.admit_loss(from, index)?;
+            }
+            self.progress.note_leader_contact();
+        }
+        Ok(wire::encode_append_result(&response))
+    }
+
+    /// Completes when consensus has stopped.
+    fn stopped(&self) -> BoxFuture<'static, ()> {
+        let mut status = self.status.clone();
+        async move { while status.changed().await.is_ok() {} }.boxed()
+    }
+
+    pub(crate) fn routes(self) -> Routes {
+        let offers = self.offers.clone();
+        let service = Arc::new(self);
+        let server = PeerServer::from_arc(Arc::clone(&service))
             .max_decoding_message_size(MESSAGE_MAX)
-            .max_encoding_message_size(MESSAGE_MAX)
+            .max_encoding_message_size(MESSAGE_MAX);
+        Routes::new(server).add_service(HeartbeatsServer::from_arc(service)).add_service(offers)
     }
 }
 
-type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type Messages<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Waits until the log has the entry at `index` on disk. openraft takes a vote on disk for a sign
 /// that all earlier entries are there, too. But on a full disk the log writes votes ahead of
@@ -111,69 +208,47 @@ fn consensus_stopped(error: impl std::fmt::Display) -> Status {
 }
 
 #[tonic::async_trait]
+impl heartbeats_server::Heartbeats for PeerService {
+    type ExchangeStream = Messages<HeartbeatReply>;
+
+    async fn exchange(
+        &self,
+        request: Request<Streaming<HeartbeatRequest>>,
+    ) -> Result<Response<Self::ExchangeStream>, Status> {
+        let (metadata, _, requests) = request.into_parts();
+        self.peers.check_sender(&metadata)?;
+        let stream = Arc::new((self.clone(), metadata));
+        let answer = move |request: HeartbeatRequest| {
+            let stream = Arc::clone(&stream);
+            async move {
+                let (service, metadata) = &*stream;
+                let from = service.peers.check_sender(metadata)?;
+                let append = request.append.unwrap_or_default();
+                let reply =
+                    service.answer_heartbeat(from, append, Some(request.acknowledged)).await?;
+                let is_unwatched = !service.reader.feed().is_followed();
+                Ok(HeartbeatReply { append: Some(reply), is_unwatched })
+            }
+        };
+        let answer = |requests: Messages<_>| self.peers.reply(requests.and_then(answer).boxed());
+        Ok(self.offers.serve(requests, self.stopped(), answer))
+    }
+}
+
+#[tonic::async_trait]
 impl Peer for PeerService {
-    type AppendStream = ReplyStream<AppendReply>;
-    type ReadIndexStream = ReplyStream<ReadIndexReply>;
-    type ConfirmStream = ReplyStream<ConfirmReply>;
+    type AppendStream = Messages<AppendReply>;
+    type ReadIndexStream = Messages<ReadIndexReply>;
+    type ConfirmStream = Messages<ConfirmReply>;
 
     async fn append(
         &self,
         request: Request<Streaming<AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        let from = self.peers.check_sender(request.metadata())?;
-        let data_dir = self.peers.named_data_dir(from, request.metadata());
-        let open = self
-            .campaign
-            .watch_stream(from, request.metadata().contains_key(crate::peers::PROXIED));
-        let requests = futures::stream::unfold(
-            (request.into_inner(), data_dir, Arc::new(self.clone()), open),
-            move |(mut requests, data_dir, service, open)| async move {
-                let request = requests.message().await;
-                let bytes = request.iter().flatten().map(Message::encoded_len).sum();
-                let request = data_dir.check().and(request);
-                let request =
-                    request.and_then(|it| it.map(|it| service.admit_append(it)).transpose());
-                match request {
-                    Ok(Some(request)) => {
-                        // A new stream repeats the entries that wait for the disk, and they count already.
-                        let last =
-                            request.entries.last().map(|entry| storage_log_id(&entry.log_id));
-                        let is_repeated = last.is_some_and(|id| {
-                            id.index <= service.progress.last_index()
-                                && service.log.id_at(id.index) == Some(id)
-                        });
-                        let bytes = if is_repeated { 0 } else { bytes };
-                        Some(((request, bytes), (requests, data_dir, service, open)))
-                    }
-                    Ok(None) => None,
-                    Err(status) => {
-                        tracing::info!(
-                            target: DEBUG_LOG,
-                            { "remote-peer-id" = format!("{from:x}"), error = status.message() },
-                            "a stream of entries ended"
-                        );
-                        None
-                    }
-                }
-            },
-        );
-        let (progress, log) = (self.progress.clone(), self.log.clone());
-        let replies = self.pipeline.clone().run(requests).then(move |result| {
-            let (progress, log) = (progress.clone(), log.clone());
-            async move {
-                let result = result.map_err(consensus_stopped)?;
-                if !matches!(&result, Err(AppendError::HigherVote(_))) {
-                    progress.note_leader_contact();
-                }
-                if let Ok(Some(last)) = &result {
-                    wait_until_written(&log, storage_log_id(last).index).await;
-                }
-                failpoint::hit("raftBeforeFollowerSend");
-                Ok(wire::encode_append_result(&result))
-            }
-        });
-        let replies = with_repeats_held(replies, self.heartbeats.election_timeout / 10);
-        Ok(self.peers.stream_reply(Box::pin(replies), self.progress.last_index()))
+        let (metadata, _, requests) = request.into_parts();
+        let from = self.peers.check_sender(&metadata)?;
+        let answer = |requests| self.answer_appends(from, &metadata, requests);
+        Ok(self.offers.serve(requests, self.stopped(), answer))
     }
 
     async fn heartbeat(
@@ -183,21 +258,10 @@ impl Peer for PeerService {
         let from = self.peers.check_sender(request.metadata())?;
         let acknowledged =
             request.metadata().get(ACKNOWLEDGED).and_then(|it| it.to_str().ok()?.parse().ok());
-        let request = self.admit_append(request.into_inner())?;
-        let response = self.heartbeats.answer(request).await.map_err(consensus_stopped)?;
-        if !matches!(response, Err(AppendError::HigherVote(_))) {
-            // A heartbeat names only an entry that this member has acknowledged.
-            let lost = match &response {
-                Err(AppendError::Conflict { log_id, .. }) => Some(storage_log_id(log_id).index),
-                _ => acknowledged.filter(|index| !self.progress.has_reached(*index)),
-            };
-            if let Some(index) = lost {
-                self.peers.admit_loss(from, index)?;
-            }
-            self.progress.note_leader_contact();
-        }
-        let reply = wire::encode_append_result(&response);
-        Ok(self.peers.reply(reply))
+        let reply = self.answer_heartbeat(from, request.into_inner(), acknowledged).await?;
+        let mut reply = self.peers.reply(reply);
+        reply.metadata_mut().insert(HEARTBEAT_STREAM, MetadataValue::from_static("1"));
+        Ok(reply)
     }
 
     async fn vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteReply>, Status> {
@@ -249,7 +313,8 @@ impl Peer for PeerService {
         &self,
         request: Request<ForwardRequest>,
     ) -> Result<Response<ForwardReply>, Status> {
-        self.peers.check_sender(request.metadata())?;
+        let from = self.peers.check_sender(request.metadata())?;
+        self.peers.note_request(from);
         let (outcome, lacks_space) = match self.forwarded.receive(request).await? {
             Ok(outcome) => (outcome, false),
             Err(refusal) => (Outcome::Busy, refusal == Error::NoSpace),
@@ -267,11 +332,15 @@ impl Peer for PeerService {
     ) -> Result<Response<Self::ReadIndexStream>, Status> {
         let from = self.peers.check_sender(request.metadata())?;
         let data_dir = self.peers.named_data_dir(from, request.metadata());
-        let (raft, leadership_check, progress) =
-            (self.raft.clone(), self.leadership_check.clone(), self.progress.clone());
+        let raft = self.raft.clone();
+        let leadership_check = self.leadership_check.clone();
+        let progress = self.progress.clone();
+        let peers = self.peers.clone();
         let replies = request.into_inner().then(move |request| {
-            let (raft, leadership_check, progress) =
-                (raft.clone(), leadership_check.clone(), progress.clone());
+            peers.note_request(from);
+            let raft = raft.clone();
+            let leadership_check = leadership_check.clone();
+            let progress = progress.clone();
             let checked = data_dir.check();
             async move {
                 checked?;
@@ -318,7 +387,8 @@ impl Peer for PeerService {
         request: Request<Streaming<SnapshotPart>>,
     ) -> Result<Response<SnapshotReply>, Status> {
         let from = self.peers.check_sender(request.metadata())?;
-        let (link, parts) = (self.peers.link(from), request.into_inner());
+        let link = self.peers.link(from);
+        let parts = request.into_inner();
         Ok(self.peers.reply(snapshot::receive(&self.raft, &self.transfers, link, parts).await?))
     }
 
@@ -341,7 +411,7 @@ impl Peer for PeerService {
             cluster_version: self.reader.cluster_version().unwrap_or_default(),
             is_behind: self.progress.is_behind(),
             short_of_disk: self.proposer.is_short_of_disk(&self.reader),
-            history: self.progress.history(),
+            history: self.progress.epoch(),
             transfer_version: kelson_storage::TRANSFER_VERSION,
             incoming: self.transfers.incoming_position(),
             disk_room: Some(self.proposer.disk_room(&self.reader)),

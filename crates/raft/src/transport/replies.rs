@@ -9,14 +9,17 @@ use std::time::Duration;
 use futures::{FutureExt, Stream, StreamExt};
 use tokio::time::{Instant, sleep};
 
-/// The same replies in the same order. Repeated ones wait for another reply, but at most for `patience`,
+/// The same replies in the same order. Repeated ones wait for another reply, but at most for `timeout`,
 /// because the leader gives up a stream on which a request stays unanswered.
 pub(super) fn with_repeats_held<T: Clone + PartialEq, E>(
     replies: impl Stream<Item = Result<T, E>>,
-    patience: Duration,
+    timeout: Duration,
 ) -> impl Stream<Item = Result<T, E>> {
-    let (mut replies, mut timer) = (Box::pin(replies.fuse()), Box::pin(sleep(patience)));
-    let (mut waiting, mut last, mut is_held) = (VecDeque::new(), None, false);
+    let mut replies = Box::pin(replies.fuse());
+    let mut timer = Box::pin(sleep(timeout));
+    let mut waiting = VecDeque::new();
+    let mut last = None;
+    let mut is_held = false;
     futures::stream::poll_fn(move |context| {
         while is_held || waiting.is_empty() {
             let next = match replies.poll_next_unpin(context) {
@@ -33,7 +36,7 @@ pub(super) fn with_repeats_held<T: Clone + PartialEq, E>(
             let before = std::mem::replace(&mut last, reply.as_ref().ok().cloned());
             is_held = last.is_some() && last == before;
             if is_held && waiting.is_empty() {
-                timer.as_mut().reset(Instant::now() + patience);
+                timer.as_mut().reset(Instant::now() + timeout);
             }
             waiting.push_back(reply);
         }
@@ -47,7 +50,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_millis(100);
+    const TIMEOUT: Duration = Duration::from_millis(100);
 
     fn take_ready<S: Stream + Unpin>(replies: &mut S) -> Vec<S::Item> {
         std::iter::from_fn(|| replies.next().now_or_never().flatten()).collect()
@@ -56,7 +59,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_repeated_reply_leaves_with_the_next_one_or_at_the_end() {
         let (sender, receiver) = mpsc::unbounded();
-        let mut replies = with_repeats_held(receiver, PATIENCE);
+        let mut replies = with_repeats_held(receiver, TIMEOUT);
         let steps: [(Result<u8, ()>, &[_]); 7] = [
             (Ok(1), &[Ok(1)]),
             (Ok(1), &[]),
@@ -71,17 +74,17 @@ mod tests {
             assert_eq!(take_ready(&mut replies), sent, "after {reply:?}");
         }
         let ending = futures::stream::iter([Ok::<u8, ()>(1), Ok(1)]);
-        assert_eq!(take_ready(&mut with_repeats_held(ending, PATIENCE)), [Ok(1), Ok(1)]);
+        assert_eq!(take_ready(&mut with_repeats_held(ending, TIMEOUT)), [Ok(1), Ok(1)]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn further_repeats_do_not_prolong_the_wait() {
         let (sender, receiver) = mpsc::unbounded::<Result<u8, ()>>();
-        let mut replies = with_repeats_held(receiver, PATIENCE);
+        let mut replies = with_repeats_held(receiver, TIMEOUT);
         for sent in [1, 0, 0, 3, 0, 0, 3] {
             sender.unbounded_send(Ok(1)).expect("open");
             assert_eq!(take_ready(&mut replies).len(), sent);
-            tokio::time::advance(PATIENCE * 3 / 5).await;
+            tokio::time::advance(TIMEOUT * 3 / 5).await;
         }
     }
 }

@@ -42,7 +42,8 @@ async fn every_member_writes_and_reads() {
 /// it nor a member that asks it may answer from its own state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_minority_with_the_old_leader_reads_nothing_stale() {
-    let (test_cluster, partition) = (TestCluster::new(), Arc::new(Partition::default()));
+    let test_cluster = TestCluster::new();
+    let partition = Arc::new(Partition::default());
     let members =
         test_cluster.start_with_partition(&["a", "b", "c", "d", "e"], Some(&partition)).await;
     let old = leader(&members).await;
@@ -108,7 +109,8 @@ async fn the_loss_of_the_leader_loses_nothing() {
 /// If clients got an error that tells them to retry, they would not free space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_a_follower_learn_that_the_leaders_disk_is_full() {
-    let (test_cluster, names) = (TestCluster::new(), ["a", "b"]);
+    let test_cluster = TestCluster::new();
+    let names = ["a", "b"];
     let disks = names.map(|_| SimDisk::new());
     let on_its_disk = |config: &mut NodeConfig| {
         let index = names.iter().position(|name| *name == config.name).expect("it is listed");
@@ -116,7 +118,8 @@ async fn clients_of_a_follower_learn_that_the_leaders_disk_is_full() {
         config.simulated =
             Some(Simulated { disk: Arc::new(disks[index].clone()), completion_hook });
         // A few puts fill a segment.
-        (config.log_segment_bytes, config.max_request_bytes) = (1 << 20, 200_000);
+        config.log_segment_bytes = 1 << 20;
+        config.max_request_bytes = 200_000;
     };
     let members = test_cluster.start_with(&names, on_its_disk).await;
     let large = "k".repeat(100_000);
@@ -242,37 +245,6 @@ async fn members_come_and_go() {
     }
 }
 
-/// openraft lets a removed leader lead a little longer, and panics if it then changes the membership.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_leader_leaves_a_further_change_to_the_next() {
-    let (_listener, url) = bind().await;
-    for kind in ["add", "update", "remove"] {
-        let test_cluster = TestCluster::new();
-        let mut members = test_cluster.start(&["a", "b", "c"]).await;
-        let gone = members.remove(leader(&members).await);
-        let (id, peer_urls) = (members[1].id(), vec![url.clone()]);
-        let change = match kind {
-            "add" => MemberChange::Add { peer_urls, is_learner: true },
-            "update" => {
-                let row = gone.reader.members().into_iter().find(|row| row.id == id);
-                let peer_urls = [row.expect("it is listed").peer_ur_ls, peer_urls].concat();
-                MemberChange::Update { id, peer_urls }
-            }
-            _ => MemberChange::Remove(id),
-        };
-        gone.node.change_members(MemberChange::Remove(gone.id())).await.expect("removed");
-        // No member listens to a removed one, so the change waits for its timeout.
-        let late = gone.node.change_members(change.clone());
-        let late = tokio::time::timeout(Duration::from_secs(1), late).await;
-        assert!(!matches!(late, Ok(Ok(_))), "{kind}: a removed member has made a change");
-        gone.stop().await;
-        members[0].node.change_members(change).await.expect("the next leader makes the change");
-        for member in members {
-            member.stop().await;
-        }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_voter_gets_its_vote_by_itself() {
     let test_cluster = TestCluster::steady();
@@ -381,5 +353,41 @@ async fn an_emptied_member_is_refused() {
     assert_eq!(by_id.len(), 3);
     for member in [blank, whole, second] {
         member.stop().await;
+    }
+}
+
+mod slow {
+    use super::*;
+
+    /// openraft lets a removed leader lead a little longer, and panics if it then changes the membership.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_removed_leader_leaves_a_further_change_to_the_next() {
+        let (_listener, url) = bind().await;
+        for kind in ["add", "update", "remove"] {
+            let test_cluster = TestCluster::new();
+            let mut members = test_cluster.start(&["a", "b", "c"]).await;
+            let gone = members.remove(leader(&members).await);
+            let id = members[1].id();
+            let peer_urls = vec![url.clone()];
+            let change = match kind {
+                "add" => MemberChange::Add { peer_urls, is_learner: true },
+                "update" => {
+                    let row = gone.reader.members().into_iter().find(|row| row.id == id);
+                    let peer_urls = [row.expect("it is listed").peer_ur_ls, peer_urls].concat();
+                    MemberChange::Update { id, peer_urls }
+                }
+                _ => MemberChange::Remove(id),
+            };
+            gone.node.change_members(MemberChange::Remove(gone.id())).await.expect("removed");
+            // No member listens to a removed one, so the change waits for its timeout.
+            let late = gone.node.change_members(change.clone());
+            let late = tokio::time::timeout(Duration::from_secs(1), late).await;
+            assert!(!matches!(late, Ok(Ok(_))), "{kind}: a removed member has made a change");
+            gone.stop().await;
+            members[0].node.change_members(change).await.expect("the next leader makes the change");
+            for member in members {
+                member.stop().await;
+            }
+        }
     }
 }

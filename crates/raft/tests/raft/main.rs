@@ -2,6 +2,9 @@
 
 mod cluster;
 mod member;
-mod moments;
-mod partitions;
 mod support;
+mod transitions;
+
+mod slow {
+    mod partitions;
+}

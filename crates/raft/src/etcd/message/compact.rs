@@ -83,7 +83,8 @@ mod tests {
     #[test]
     fn entries_continue_the_message_before_however_they_arrive() {
         let (bytes, messages) = stream_and_messages();
-        let (mut stream, mut buffer) = (CompactStream::default(), BytesMut::new());
+        let mut stream = CompactStream::default();
+        let mut buffer = BytesMut::new();
         let read = bytes.iter().filter_map(|byte| {
             buffer.extend_from_slice(&[*byte]);
             stream.take(&mut buffer).expect("the stream is valid")

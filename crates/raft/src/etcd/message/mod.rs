@@ -182,7 +182,8 @@ fn take_frame(buffer: &mut BytesMut) -> Result<Option<Message>, String> {
 pub fn fuzz(data: &[u8]) {
     let mut stream = BytesMut::from(data);
     while let Ok(Some(_)) = take_frame(&mut stream) {}
-    let (mut stream, mut compact) = (BytesMut::from(data), CompactStream::default());
+    let mut stream = BytesMut::from(data);
+    let mut compact = CompactStream::default();
     while let Ok(Some(_)) = compact.take(&mut stream) {}
     let Ok(message) = Message::read(Bytes::copy_from_slice(data)) else { return };
     let again = take_frame(&mut BytesMut::from(message.framed()));
@@ -211,7 +212,8 @@ mod tests {
 
     #[test]
     fn a_frame_is_read_once_it_is_whole() {
-        let (frame, mut buffer) = (append().framed(), BytesMut::new());
+        let frame = append().framed();
+        let mut buffer = BytesMut::new();
         for byte in &frame {
             assert_eq!(take_frame(&mut buffer), Ok(None));
             buffer.extend_from_slice(&[*byte]);

@@ -11,6 +11,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use kelson_api::EventCause;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 
@@ -68,8 +69,10 @@ impl Succession {
 
     /// Runs until consensus stops.
     pub(crate) async fn run(self: Arc<Self>) {
+        let period = CHECK_INTERVAL.min(self.transfer.election_timeout / 4);
+        let mut ticker = self.transfer.progress.clock.ticker(period);
         while self.transfer.status.has_changed().is_ok() {
-            tokio::time::sleep(CHECK_INTERVAL.min(self.transfer.election_timeout / 4)).await;
+            ticker.tick_or_idle(true).await;
             self.step(false).await;
         }
     }
@@ -120,7 +123,7 @@ impl Succession {
             committed: status.committed_index,
             is_stopping,
             is_stuck: progress.disk.is_stuck.load(Relaxed),
-            is_full: self.proposer.is_short_of_disk(&peers.programs().reader),
+            is_full: self.proposer.is_short_of_disk(&peers.binaries().reader),
             open_change: is_open.then_some(status.applied_index),
             avoids: progress.avoids_leadership.load(Relaxed),
             ..evidence
@@ -152,7 +155,7 @@ impl Succession {
             match self.transfer.to(target).await {
                 Ok(()) => {
                     self.slow_leader_transfers.fetch_add((reason == Reason::Slow).into(), Relaxed);
-                    return self.tell(target, reason.text());
+                    return self.tell(target, reason.text(), reason.cause());
                 }
                 Err(error) => tracing::warn!(
                     "transferee-member-id" = format!("{target:x}"),
@@ -164,13 +167,14 @@ impl Succession {
     }
 
     /// Tells that this member has made `target` the leader. The `reason` follows the word "because".
-    pub(crate) fn tell(&self, target: u64, reason: &str) {
-        let reader = &self.transfer.peers.programs().reader;
+    pub(crate) fn tell(&self, target: u64, reason: &str, cause: Option<EventCause>) {
+        let reader = &self.transfer.peers.binaries().reader;
         let own = self.transfer.status.borrow().member_id;
         let [own, next] = [own, target].map(|id| member_name(reader, id));
         tracing::info!(
             "transferee-member-id" = format!("{target:x}"),
             event = "hand-over",
+            cause = cause.map(EventCause::name),
             detail = format!("{own} transferred leadership to {next}, because {reason}"),
             "leadership transfer finished"
         );

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use kelson_api::order::OrderBy;
+use kelson_api::EventCause;
 
 pub(super) const CALL_SILENCE: Duration = Duration::from_secs(4);
 /// The former leader may be stopping, which it tells with its next answer to a probe.
@@ -23,7 +23,7 @@ const PAUSE_FIRST: Duration = Duration::from_secs(4);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// A move has helped if its reason stays away for this long. It is longer than the minute for which
 /// earlier versions complain about no second leader.
-const TRIAL: Duration = Duration::from_secs(120);
+const PROBATION: Duration = Duration::from_secs(120);
 /// A member that leads so soon after its own complaint has replaced a slow leader.
 const COMPLAINT_LASTS: Duration = Duration::from_secs(5);
 
@@ -52,6 +52,14 @@ impl Reason {
         Reason::Slow,
         Reason::Avoids,
     ];
+
+    pub(super) fn cause(self) -> Option<EventCause> {
+        match self {
+            Reason::Slow => Some(EventCause::LeaderSlow),
+            Reason::Avoids => Some(EventCause::LeadershipAvoided),
+            _ => None,
+        }
+    }
 
     pub(super) fn text(self) -> &'static str {
         match self {
@@ -113,7 +121,7 @@ pub(super) struct Policy {
     tenure: Option<Tenure>,
     complained: Option<Instant>,
     /// Until then, slowness follows the role: this member has replaced a slow leader.
-    trial_ends: Option<Instant>,
+    probation_ends: Option<Instant>,
     last_moves: BTreeMap<Reason, LastMove>,
 }
 
@@ -161,7 +169,7 @@ impl Evidence {
 impl Policy {
     pub(super) fn new(election_timeout: Duration) -> Self {
         let last_moves = BTreeMap::new();
-        Self { election_timeout, tenure: None, complained: None, trial_ends: None, last_moves }
+        Self { election_timeout, tenure: None, complained: None, probation_ends: None, last_moves }
     }
 
     /// Call it several times per election timeout, also on a follower. The caller must attempt the move.
@@ -177,8 +185,9 @@ impl Policy {
             targets.retain(|voter| voter.answers);
             (!targets.is_empty()).then_some((reason, targets))
         })?;
-        let last = self.last_moves.get(&reason).filter(|last| now < last.at + last.pause + TRIAL);
-        targets.order_by_key(|voter| {
+        let last =
+            self.last_moves.get(&reason).filter(|last| now < last.at + last.pause + PROBATION);
+        targets.sort_by_cached_key(|voter| {
             let has_failed = last.is_some_and(|last| last.target == voter.id);
             (voter.is_stalled, voter.avoids, has_failed, Reverse(voter.matched))
         });
@@ -194,8 +203,8 @@ impl Policy {
             return;
         }
         let has_replaced = self.complained.take().is_some_and(|at| now - at < COMPLAINT_LASTS);
-        if has_replaced || evidence.is_slow() && self.is_on_trial(now) {
-            self.trial_ends = Some(now + TRIAL);
+        if has_replaced || evidence.is_slow() && self.is_on_probation(now) {
+            self.probation_ends = Some(now + PROBATION);
         }
         self.tenure.take_if(|tenure| {
             let was_suspended = tenure.positions.back().is_some_and(|it| now - it.at > SUSPENSION);
@@ -217,8 +226,8 @@ impl Policy {
         }
     }
 
-    fn is_on_trial(&self, now: Instant) -> bool {
-        self.trial_ends.is_some_and(|end| now < end)
+    fn is_on_probation(&self, now: Instant) -> bool {
+        self.probation_ends.is_some_and(|end| now < end)
     }
 
     /// The voters that would lead better. `None` if the reason does not hold.
@@ -263,7 +272,7 @@ impl Policy {
                 let holds = evidence.is_slow()
                     && is_settled
                     && evidence.committed >= written
-                    && !self.is_on_trial(now);
+                    && !self.is_on_probation(now);
                 those(holds, &|it| it.complains && !it.avoids && it.matched >= written)
             }
             Reason::Avoids => {

@@ -9,9 +9,9 @@ use kelson_api::etcdserverpb::{PutRequest, RangeRequest};
 use tonic::service::Interceptor as _;
 
 use super::*;
+use crate::Credentials;
 use crate::MemberChange;
 use crate::core::types::Vote;
-use crate::peers::Credentials;
 use crate::snapshot;
 
 /// Settings with which a request has 21 seconds and a leader stays, even if the machine stalls.
@@ -61,8 +61,8 @@ fn the_process_ends_with_consensus() {
         return end_consensus(dir.as_ref());
     }
     let dir = tempfile::tempdir().expect("make a directory");
-    let program = std::env::current_exe().expect("a test knows its program");
-    let child = std::process::Command::new(program)
+    let binary = std::env::current_exe().expect("a test knows its program");
+    let child = std::process::Command::new(binary)
         .args(["--exact", "node::tests::the_process_ends_with_consensus"])
         .env(ABORTING, dir.path())
         .output()
@@ -383,64 +383,6 @@ async fn an_open_stream_ends_when_the_directory_proves_to_be_another() {
     node.shutdown().await;
 }
 
-/// While writes continue, the latest checkpoint is always newer than the snapshot. The log must be
-/// purged up to the snapshot anyway.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_is_purged_while_writes_go_on() {
-    let dir = tempfile::tempdir().expect("make a directory");
-    let (node, _, _) = start_first_member(dir.path(), SHORT_RETENTION).await;
-    let writing = async {
-        loop {
-            put(&node, "key").await;
-        }
-    };
-    let is_purged = || node.log().first_index() >= 1_000;
-    tokio::select! {
-        purged = wait_until(&is_purged) => purged.expect("writes never pause"),
-        () = writing => {}
-    }
-    node.shutdown().await;
-}
-
-/// The log after a snapshot is kept from the time when the transfer is requested, not from when it
-/// starts. Otherwise each transfer would be followed by another one while writes continue.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_that_waited_is_followed_by_the_log() {
-    let dir = tempfile::tempdir().expect("make a directory");
-    // Keeps no log for slow members.
-    let retention =
-        Retention { check_interval: SHORT_RETENTION.check_interval, ..Retention::keeping(20) };
-    let (node, _, first) = start_first_member(dir.path(), retention).await;
-    write_until_purged(&node).await;
-    let (id, second, listener) = add_second_member(&node, &first, dir.path()).await;
-    let transfers = &node.inner.transfers;
-    let send_slots = transfers.occupy_send_slots().await;
-    let (joined, copy) = start_second_member(second).await;
-    serve(&joined, listener);
-    wait_until(&|| transfers.lowest_needed_index().is_some())
-        .await
-        .expect("it is to get the state");
-    let asked = transfers.lowest_needed_index().expect("it waits");
-    for _ in 0..200 {
-        put(&node, "key").await;
-    }
-    let is_durable = || node.reader().durable_applied().borrow().index >= asked + 200;
-    wait_until(&is_durable).await.expect("all that could go is in a checkpoint");
-    // In this time, the purge task checks the log many times.
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    drop(send_slots);
-
-    wait_until(&|| node.voters().contains(&id)).await.expect("it gets its vote");
-    put(&node, "both").await;
-    let is_level = || copy.applied() == node.reader().applied();
-    wait_until(&is_level).await.expect("it has all the log");
-    let counters = node.inner.peers.take_counters();
-    let sent: u64 = counters.iter().map(|(_, counters)| counters.snapshots_sent).sum();
-    assert_eq!(sent, 1, "the log was there for the rest");
-    joined.shutdown().await;
-    node.shutdown().await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_purged_log_restarts() {
     let dir = tempfile::tempdir().expect("make a directory");
@@ -463,4 +405,66 @@ async fn a_purged_log_restarts() {
         assert_eq!(response.count, 1, "key{i}");
     }
     node.shutdown().await;
+}
+
+mod slow {
+    use super::*;
+
+    /// While writes continue, the latest checkpoint is always newer than the snapshot. The log must be
+    /// purged up to the snapshot anyway.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_log_is_purged_while_writes_go_on() {
+        let dir = tempfile::tempdir().expect("make a directory");
+        let (node, _, _) = start_first_member(dir.path(), SHORT_RETENTION).await;
+        let writing = async {
+            loop {
+                put(&node, "key").await;
+            }
+        };
+        let is_purged = || node.log().first_index() >= 1_000;
+        tokio::select! {
+            purged = wait_until(&is_purged) => purged.expect("writes never pause"),
+            () = writing => {}
+        }
+        node.shutdown().await;
+    }
+
+    /// The log after a snapshot is kept from the time when the transfer is requested, not from when it
+    /// starts. Otherwise each transfer would be followed by another one while writes continue.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_transfer_that_waited_is_followed_by_the_log() {
+        let dir = tempfile::tempdir().expect("make a directory");
+        // Keeps no log for slow members.
+        let retention =
+            Retention { check_interval: SHORT_RETENTION.check_interval, ..Retention::keeping(20) };
+        let (node, _, first) = start_first_member(dir.path(), retention).await;
+        write_until_purged(&node).await;
+        let (id, second, listener) = add_second_member(&node, &first, dir.path()).await;
+        let transfers = &node.inner.transfers;
+        let send_slots = transfers.occupy_send_slots().await;
+        let (joined, copy) = start_second_member(second).await;
+        serve(&joined, listener);
+        wait_until(&|| transfers.lowest_needed_index().is_some())
+            .await
+            .expect("it is to get the state");
+        let asked = transfers.lowest_needed_index().expect("it waits");
+        for _ in 0..200 {
+            put(&node, "key").await;
+        }
+        let is_durable = || node.reader().durable_applied().borrow().index >= asked + 200;
+        wait_until(&is_durable).await.expect("all that could go is in a checkpoint");
+        // In this time, the purge task checks the log many times.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        drop(send_slots);
+
+        wait_until(&|| node.voters().contains(&id)).await.expect("it gets its vote");
+        put(&node, "both").await;
+        let is_level = || copy.applied() == node.reader().applied();
+        wait_until(&is_level).await.expect("it has all the log");
+        let counters = node.inner.peers.take_counters();
+        let sent: u64 = counters.iter().map(|(_, counters)| counters.snapshots_sent).sum();
+        assert_eq!(sent, 1, "the log was there for the rest");
+        joined.shutdown().await;
+        node.shutdown().await;
+    }
 }

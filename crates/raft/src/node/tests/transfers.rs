@@ -58,7 +58,8 @@ impl Pair {
             parts.unbounded_send(SnapshotPart { part: Some(part) }).expect("it is open");
         }
         let Inner { identity, storage_uuid, progress, .. } = &*self.leader.inner;
-        let (to, reader) = (self.joined.inner.member_id, self.joined.reader().clone());
+        let to = self.joined.inner.member_id;
+        let reader = self.joined.reader().clone();
         let credentials = Credentials::new(*identity, *storage_uuid, to, reader, progress.clone());
         let endpoint = tonic::transport::Endpoint::from_shared(self.url.clone()).expect("a URL");
         let mut client = PeerClient::with_interceptor(endpoint.connect_lazy(), credentials);

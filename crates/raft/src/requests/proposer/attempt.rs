@@ -144,7 +144,8 @@ impl Attempt {
         permit: impl Send + 'static,
     ) {
         let entry = entry.unwrap_or_else(|| Commands(self.batch.encode_to_vec().into()));
-        let (proposer, leader) = (self.proposer.clone(), CommittedLeaderId::new(self.term.0));
+        let proposer = self.proposer.clone();
+        let leader = CommittedLeaderId::new(self.term.0);
         let responder = CallbackResponder::new(move |result: ClientWriteResult<TypeConfig>| {
             match result {
                 Ok(_) => {}

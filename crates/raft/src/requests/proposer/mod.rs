@@ -1,5 +1,5 @@
 //! Accepts commands and brings them into the log. Admitted commands wait in two bounded queues; one
-//! task packs them into entries and gives these to the local log if this member leads, or else to
+//! task batches them into entries and gives these to the local log if this member leads, or else to
 //! the leader. A batch is what arrived while earlier entries were in flight, or while `group_commit`
 //! waited. Results do not return this way: after the local apply, `waiters` finds the caller by
 //! request id.
@@ -21,8 +21,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 
 use self::attempt::Attempt;
+use crate::core::binaries::Binaries;
 use crate::core::ids::Term;
-use crate::core::programs::Programs;
 use crate::core::progress::Progress;
 use crate::core::propose_error::ProposeError;
 use crate::core::types::{CallbackResponder, Commands, CommittedLeaderId, TypeConfig};
@@ -86,7 +86,7 @@ struct Queues {
     is_closed: bool,
 }
 
-/// State shared by the callers and the packing task.
+/// State shared by the callers and the batching task.
 pub(crate) struct Proposer {
     member_id: u64,
     limits: ProposerLimits,
@@ -196,7 +196,7 @@ impl Proposer {
     pub(crate) async fn propose_as_leader(
         &self,
         raft: &Raft,
-        programs: &Programs,
+        binaries: &Binaries,
         op: Op,
         Term(term): Term,
     ) -> ProposalResult {
@@ -209,8 +209,8 @@ impl Proposer {
         let mut answer = self.waiters.add(request_id, deadline, leader_changes);
         let _waiter_guard = WaiterGuard { waiters: &self.waiters, request_id };
         self.waiters.mark_proposed(&mut vec![request_id], |id| *id);
-        let entry = match programs.is_mixed() {
-            true => entry_of(&programs.reader, &command).map_err(ProposeError::NotProposed)?,
+        let entry = match binaries.is_mixed() {
+            true => entry_of(&binaries.reader, &command).map_err(ProposeError::NotProposed)?,
             false => Commands(Batch { commands: vec![command] }.encode_to_vec().into()),
         };
         let (sender, write_result) = tokio::sync::oneshot::channel();
@@ -323,21 +323,21 @@ impl Proposer {
         self.waiters.fail_all(Error::Stopped);
     }
 
-    /// Packs commands into entries until [`Proposer::close`].
+    /// Batches commands into entries until [`Proposer::close`].
     pub(crate) async fn run(
         self: Arc<Self>,
         raft: Raft,
-        programs: Programs,
+        binaries: Binaries,
         forwarder: Forwarder,
         reads: Arc<ReadBarriers>,
     ) {
-        self.group.run_beside(self.clone().pack(raft, programs, forwarder, reads)).await;
+        self.group.run_beside(self.clone().run_batching(raft, binaries, forwarder, reads)).await;
     }
 
-    async fn pack(
+    async fn run_batching(
         self: Arc<Self>,
         raft: Raft,
-        programs: Programs,
+        binaries: Binaries,
         forwarder: Forwarder,
         reads: Arc<ReadBarriers>,
     ) {
@@ -363,10 +363,10 @@ impl Proposer {
                 let status = status.borrow();
                 (status.leader, status.is_leader, Term(status.term))
             };
-            let is_mixed = programs.is_mixed();
+            let is_mixed = binaries.is_mixed();
             let (batch, entries) =
-                if is_mixed { self.for_etcd(&programs.reader, batch) } else { (batch, Vec::new()) };
-            let attempt = |batch| Attempt::new(&self, &programs.reader, term, batch);
+                if is_mixed { self.for_etcd(&binaries.reader, batch) } else { (batch, Vec::new()) };
+            let attempt = |batch| Attempt::new(&self, &binaries.reader, term, batch);
             match leader {
                 _ if batch.is_empty() => {}
                 Some(leader) if !is_leader => {
@@ -445,10 +445,11 @@ impl Proposer {
 
     /// Fails callers whose deadline has passed, until [`Proposer::close`].
     pub(crate) async fn expire(self: Arc<Self>) {
-        let mut every = tokio::time::interval(EXPIRE_EVERY);
+        let mut ticker = self.progress.clock.ticker(EXPIRE_EVERY);
         while !self.is_closed() {
-            every.tick().await;
-            self.waiters.expire(Instant::now(), self.status.borrow().leader_changes);
+            let next = self.waiters.expire(Instant::now(), self.status.borrow().leader_changes);
+            // The deadline of a new caller is several seconds away.
+            ticker.tick_or_idle(next.is_none()).await;
         }
     }
 
@@ -500,7 +501,7 @@ impl Proposer {
         }
         drop(queues);
         self.was_refused.store(true, Ordering::Relaxed);
-        // Wake the packing task: no further command may arrive to do so.
+        // Wake the batching task: no further command may arrive to do so.
         self.arrived.notify_one();
     }
 }

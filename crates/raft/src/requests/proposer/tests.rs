@@ -1,4 +1,4 @@
-//! Tests of admission and packing, without a running consensus.
+//! Tests of admission and batching, without a running consensus.
 
 use kelson_api::etcdserverpb::PutRequest;
 use kelson_storage::Identity;

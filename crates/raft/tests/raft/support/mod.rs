@@ -184,7 +184,8 @@ impl TestCluster {
         names: &[&str],
         change: impl Fn(&mut NodeConfig),
     ) -> Vec<Member> {
-        let (mut listeners, mut cluster) = (Vec::new(), Vec::new());
+        let mut listeners = Vec::new();
+        let mut cluster = Vec::new();
         for name in names {
             let (listener, url) = bind().await;
             listeners.push(listener);
@@ -219,11 +220,13 @@ fn bit((from, to): (usize, usize)) -> u64 {
 
 impl Partition {
     pub(crate) fn connector(self: &Arc<Self>, from: usize) -> PeerConnector {
-        let (partition, connect) = (self.clone(), plain_connector());
+        let partition = self.clone();
+        let connect = plain_connector();
         Arc::new(move |url: String| {
             let urls = partition.urls.lock().expect("no test panicked here");
             let to = urls.iter().position(|listed| *listed == url).expect("a known member");
-            let (partition, connecting) = (partition.clone(), connect(url));
+            let partition = partition.clone();
+            let connecting = connect(url);
             Box::pin(async move {
                 let io = connecting.await?;
                 Ok(Box::new(PartitionedStream { io, partition, ends: [from, to] })
@@ -322,10 +325,10 @@ pub(crate) async fn leader(members: &[Member]) -> usize {
     eventually(|| members.iter().position(|member| member.node.status().is_leader)).await
 }
 
-pub(crate) async fn eventually<T>(look: impl Fn() -> Option<T>) -> T {
+pub(crate) async fn eventually<T>(condition: impl Fn() -> Option<T>) -> T {
     let looking = async {
         loop {
-            if let Some(found) = look() {
+            if let Some(found) = condition() {
                 return found;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -193,7 +193,8 @@ impl Peer for PeerStandIn {
 /// callers have their results, or another term has begun.
 async fn forward(link: &EtcdLink, commands: Commands) -> Result<Outcome, Status> {
     let local = &link.local;
-    let (mut entries, mut ids) = (Vec::from_iter(original_in(&commands)), Vec::new());
+    let mut entries = Vec::from_iter(original_in(&commands));
+    let mut ids = Vec::new();
     if entries.is_empty() {
         let batch = decode_batch(commands.0)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -218,7 +219,7 @@ async fn forward(link: &EtcdLink, commands: Commands) -> Result<Outcome, Status>
     }
     let mut applied = local.raft.data_metrics();
     // A proposal that was lost must not keep later ones from being sent.
-    let mut patience = std::pin::pin!(tokio::time::sleep(local.election_timeout));
+    let mut timeout = std::pin::pin!(tokio::time::sleep(local.election_timeout));
     while local.waiters.has_any(&ids) {
         tokio::select! {
             biased;
@@ -226,7 +227,7 @@ async fn forward(link: &EtcdLink, commands: Commands) -> Result<Outcome, Status>
             _ = status.wait_for(|status| status.term != term || status.leader.is_none()) => {
                 return Ok(Outcome::Unknown);
             }
-            () = &mut patience => break,
+            () = &mut timeout => break,
         }
     }
     Ok(Outcome::Applied)

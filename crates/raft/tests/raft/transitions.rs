@@ -86,9 +86,9 @@ async fn a_member_without_its_log_does_not_start() {
     let mut members = test_cluster.start(&["a", "b", "c"]).await;
     put_until_accepted(&members[0], "key").await;
     let (config, _) = members.remove(2).stop().await;
-    for folders in [&["wal"][..], &["state"]] {
-        for folder in folders {
-            std::fs::remove_dir_all(test_cluster.data_dir("c").join("member").join(folder))
+    for dirs in [&["wal"][..], &["state"]] {
+        for dir in dirs {
+            std::fs::remove_dir_all(test_cluster.data_dir("c").join("member").join(dir))
                 .expect("removes");
         }
         let error = Node::start(config.clone()).await.map(drop).expect_err("refused");
@@ -113,7 +113,8 @@ async fn a_removal_is_told_as_made_although_leadership_moves_within_it() {
     });
     let members = members.await;
     let old = leader(&members).await;
-    let (asked, gone) = (&members[(old + 1) % 3], members[(old + 2) % 3].id());
+    let asked = &members[(old + 1) % 3];
+    let gone = members[(old + 2) % 3].id();
     let before = members[old].node.status().last_index;
     let node = asked.node.clone();
     let remove = MemberChange::Remove(gone);

@@ -32,7 +32,8 @@ async fn one_member_that_reaches_a_majority_is_enough() {
         ("a chain that begins with the leader", |a, b| a.abs_diff(b) == 1),
     ];
     for (shape, is_left) in shapes {
-        let (test_cluster, partition) = (TestCluster::new(), Arc::new(Partition::default()));
+        let test_cluster = TestCluster::new();
+        let partition = Arc::new(Partition::default());
         let members =
             test_cluster.start_with_partition(&["a", "b", "c", "d", "e"], Some(&partition)).await;
         let old = leader(&members).await;
@@ -58,13 +59,14 @@ async fn members_far_from_each_other_write_after_a_silence() {
     let test_cluster = TestCluster::new();
     let members = test_cluster.start_with(&["a", "b", "c"], |config| {
         let NodeConfig { heartbeat_interval, election_timeout, .. } = NodeConfig::with_defaults("");
-        (config.heartbeat_interval, config.election_timeout) =
-            (heartbeat_interval, election_timeout);
+        config.heartbeat_interval = heartbeat_interval;
+        config.election_timeout = election_timeout;
         config.connect = slow_connector(Duration::from_millis(100));
     });
     let members = members.await;
     // If the machine stalls, another leader may be elected, but this must not happen all the time.
-    let (mut round, mut kept) = (0, 0);
+    let mut round = 0;
+    let mut kept = 0;
     while kept < 3 {
         assert!(round < 10, "no leader keeps its lead");
         let old = &members[leader(&members).await];
@@ -84,7 +86,8 @@ async fn members_far_from_each_other_write_after_a_silence() {
 /// A transfer of leadership cannot be canceled, so the leader first checks that the target answers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_goes_on_if_its_successor_does_not_answer() {
-    let (test_cluster, partition) = (TestCluster::steady(), Arc::new(Partition::default()));
+    let test_cluster = TestCluster::steady();
+    let partition = Arc::new(Partition::default());
     let members = test_cluster.start_with_partition(&["a", "b", "c"], Some(&partition)).await;
     let old = leader(&members).await;
     let target = (old + 1) % 3;

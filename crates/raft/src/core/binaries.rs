@@ -10,14 +10,14 @@ use kelson_storage::Reader;
 
 use crate::core::progress::Progress;
 
-/// The programs of the members. Clones give the same answers.
+/// The binaries of the members. Clones give the same answers.
 #[derive(Clone)]
-pub(crate) struct Programs {
+pub(crate) struct Binaries {
     pub(crate) reader: Reader,
     pub(crate) progress: Arc<Progress>,
 }
 
-impl Programs {
+impl Binaries {
     /// Whether any member may run etcd. Each new entry must then have a form for etcd. The state alone
     /// cannot tell, because it may lack the entry that has added this member.
     pub(crate) fn is_mixed(&self) -> bool {

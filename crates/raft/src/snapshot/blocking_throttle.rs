@@ -10,13 +10,13 @@ use crate::snapshot::throttle::{Fsyncs, Throttle};
 const STEP_BYTES: u64 = 64 << 10;
 
 /// Lets a thread work as fast as the member's log allows.
-pub struct Pace {
+pub struct BlockingThrottle {
     log: Log,
     throttle: Throttle,
     bytes: u64,
 }
 
-impl Pace {
+impl BlockingThrottle {
     /// Takes the log's syncs so far as the usual ones.
     pub fn new(log: &Log) -> Self {
         let throttle = Throttle::begin(Fsyncs::of(&log.stats()), Instant::now());

@@ -1,0 +1,100 @@
+//! Brings a leader's heartbeats to one member. They travel on a stream while all goes well. After any failure,
+//! and whenever the credentials change, the next one is a call of its own, whose refusal has the reason.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures::StreamExt;
+use futures::channel::mpsc;
+use futures::stream::BoxStream;
+use kelson_api::peer::heartbeats_client::HeartbeatsClient;
+use kelson_api::peer::{AppendReply, AppendRequest, HeartbeatReply, HeartbeatRequest};
+use tonic::{Request, Response, Status};
+
+use super::frames::Move;
+use crate::peers::credentials::Claims;
+use crate::peers::link::Link;
+use crate::peers::{ACKNOWLEDGED, HEARTBEAT_STREAM, NamedDataDir, Peers};
+
+pub(super) struct HeartbeatClient {
+    peers: Peers,
+    link: Arc<Link>,
+    state: State,
+}
+
+#[derive(Default)]
+enum State {
+    #[default]
+    Calls,
+    /// The reply to the last call has offered a stream.
+    Offered,
+    Stream(Box<HeartbeatStream>),
+}
+
+struct HeartbeatStream {
+    /// Those in the metadata of the stream.
+    claims: Claims,
+    data_dir: NamedDataDir,
+    requests: mpsc::UnboundedSender<HeartbeatRequest>,
+    replies: BoxStream<'static, Result<HeartbeatReply, Status>>,
+}
+
+impl HeartbeatClient {
+    pub(super) fn new(peers: Peers, link: Arc<Link>) -> Self {
+        Self { peers, link, state: State::Calls }
+    }
+
+    /// Dropping the future closes the stream, so a late reply is not taken for that to the next heartbeat.
+    pub(super) async fn send(
+        &mut self,
+        append: AppendRequest,
+    ) -> Result<Response<AppendReply>, Status> {
+        let acknowledged = self.link.acknowledged();
+        let request = HeartbeatRequest { append: Some(append.clone()), acknowledged };
+        if let Some(reply) = self.send_on_stream(request).await {
+            self.link.is_unwatched.store(reply.is_unwatched, Ordering::Relaxed);
+            return Ok(Response::new(reply.append.unwrap_or_default()));
+        }
+        self.link.is_unwatched.store(false, Ordering::Relaxed);
+        let mut request = Request::new(append);
+        request.metadata_mut().insert(ACKNOWLEDGED, acknowledged.into());
+        let reply = self.link.control().heartbeat(request).await?;
+        if reply.metadata().contains_key(HEARTBEAT_STREAM) {
+            self.state = State::Offered;
+        }
+        Ok(reply)
+    }
+
+    async fn send_on_stream(&mut self, request: HeartbeatRequest) -> Option<HeartbeatReply> {
+        let mut stream = match std::mem::take(&mut self.state) {
+            State::Calls => return None,
+            State::Offered => Box::new(open(&self.peers, &self.link, request).await?),
+            State::Stream(stream) if stream.claims != self.link.credentials.claims() => {
+                return None;
+            }
+            State::Stream(stream) => {
+                stream.requests.unbounded_send(request).ok().and(Some(stream))?
+            }
+        };
+        let reply = stream.replies.next().await?.ok()?;
+        stream.data_dir.check().ok()?;
+        self.state = State::Stream(stream);
+        Some(reply)
+    }
+}
+
+async fn open(peers: &Peers, link: &Link, first: HeartbeatRequest) -> Option<HeartbeatStream> {
+    let claims = link.credentials.claims();
+    let (requests, waiting) = mpsc::unbounded();
+    requests.unbounded_send(first).ok()?;
+    let (to_frames, waiting) = Move::to_member(waiting.boxed(), peers, link.id);
+    let response = HeartbeatsClient::new(link.control_channel()).exchange(waiting).await.ok()?;
+    let (metadata, replies, _) = response.into_parts();
+    let data_dir = peers.named_data_dir(link.id, &metadata);
+    Some(HeartbeatStream {
+        claims,
+        data_dir,
+        requests,
+        replies: to_frames.replies(&metadata, replies),
+    })
+}
