@@ -18,7 +18,7 @@ pub(super) const ENCRYPTED: &str = ".age";
 /// Where backups are kept. All calls block.
 #[derive(Clone, Debug)]
 pub enum Backend {
-    /// A folder.
+    /// A directory.
     Folder(PathBuf),
     /// A bucket of an S3-compatible store, or the names in it that begin with a prefix.
     Bucket(Bucket),
@@ -28,7 +28,7 @@ pub enum Backend {
 }
 
 impl Backend {
-    /// Takes the path of a folder, or `s3://BUCKET/PREFIX`. Nothing is read from it yet. `runtime` does
+    /// Takes the path of a directory, or `s3://BUCKET/PREFIX`. Nothing is read from it yet. `runtime` does
     /// the work for a bucket.
     ///
     /// # Errors
@@ -62,23 +62,24 @@ impl Backend {
     #[must_use]
     pub fn path(&self) -> &Path {
         match self {
-            Self::Folder(folder) => folder,
+            Self::Folder(dir) => dir,
             Self::Bucket(bucket) => bucket.url(),
             Self::Encrypted(backend, _) => backend.path(),
         }
     }
 
-    /// The folder; `None` for a bucket.
+    /// The directory; `None` for a bucket.
     #[must_use]
     pub fn folder(&self) -> Option<&Path> {
         match self {
-            Self::Folder(folder) => Some(folder),
+            Self::Folder(dir) => Some(dir),
             Self::Bucket(_) => None,
             Self::Encrypted(backend, _) => backend.folder(),
         }
     }
 
-    /// The folder, if a backup may be decompressed in it: one for encrypted backups must never hold plain text.
+    /// The directory, if a backup may be decompressed in it: one for encrypted backups must never hold
+    /// plain text.
     #[must_use]
     pub fn plain_folder(&self) -> Option<&Path> {
         self.folder().filter(|_| !matches!(self, Self::Encrypted(..)))
@@ -102,7 +103,7 @@ impl Backend {
     /// Names and sizes of the complete files as the backend has them, in no order.
     pub(super) fn stored_names(&self) -> Result<Vec<(String, u64)>, BackupError> {
         let mut names = match self {
-            Self::Folder(folder) => files::names(folder)?,
+            Self::Folder(dir) => files::names(dir)?,
             Self::Bucket(bucket) => bucket.names()?,
             Self::Encrypted(backend, _) => backend.stored_names()?,
         };
@@ -114,10 +115,10 @@ impl Backend {
         if let Self::Encrypted(_, keys) = self { Some(keys) } else { None }
     }
 
-    /// Whether the backend has a file. A missing folder is an error.
+    /// Whether the backend has a file. A missing directory is an error.
     pub(super) fn has(&self, name: &str) -> Result<bool, BackupError> {
         match self {
-            Self::Folder(folder) => files::has(folder, name),
+            Self::Folder(dir) => files::has(dir, name),
             Self::Bucket(bucket) => bucket.has(name),
             Self::Encrypted(backend, _) => {
                 Ok(backend.has(&format!("{name}{ENCRYPTED}"))? || backend.has(name)?)
@@ -132,7 +133,7 @@ impl Backend {
     /// [`BackupError::Damaged`] if it is missing, others if it cannot be read.
     pub fn read(&self, name: &str) -> Result<Box<dyn Read + Send>, BackupError> {
         match self {
-            Self::Folder(folder) => files::read(folder, name),
+            Self::Folder(dir) => files::read(dir, name),
             Self::Bucket(bucket) => bucket.read(name),
             Self::Encrypted(backend, keys) if is_encrypted(name) => {
                 let encrypted = match backend.read(&format!("{name}{ENCRYPTED}")) {
@@ -155,7 +156,7 @@ impl Backend {
     /// It cannot be written.
     pub fn write(&self, name: &str, content: &[u8]) -> Result<(), BackupError> {
         match self {
-            Self::Folder(folder) => files::write(folder, name, content),
+            Self::Folder(dir) => files::write(dir, name, content),
             Self::Bucket(bucket) => bucket.write(name, content.to_vec()),
             Self::Encrypted(backend, keys) if is_encrypted(name) => {
                 // The leader writes its changes to one backend for as long as it leads.
@@ -175,7 +176,7 @@ impl Backend {
     /// Writes a small file without encryption unless its name is taken, and tells whether it did.
     pub(super) fn write_new(&self, name: &str, content: &[u8]) -> Result<bool, BackupError> {
         let written = match self {
-            Self::Folder(folder) => files::write_new(folder, name, content),
+            Self::Folder(dir) => files::write_new(dir, name, content),
             Self::Bucket(bucket) => bucket.write_new(name, content.to_vec()),
             Self::Encrypted(backend, _) => return backend.write_new(name, content),
         };
@@ -188,7 +189,7 @@ impl Backend {
     /// Begins a large file. It appears when it is finished.
     pub(super) fn create(&self, name: &str, owner: &str) -> Result<NewBackup, BackupError> {
         match self {
-            Self::Folder(folder) => NewFile::create(folder, name, owner).map(NewBackup::File),
+            Self::Folder(dir) => NewFile::create(dir, name, owner).map(NewBackup::File),
             Self::Bucket(bucket) => bucket.create(name, owner).map(NewBackup::Object),
             Self::Encrypted(backend, keys) => {
                 let new = backend.create(&format!("{name}{ENCRYPTED}"), owner)?;
@@ -205,7 +206,7 @@ impl Backend {
     /// It cannot be removed.
     pub fn remove(&self, name: &str) -> Result<(), BackupError> {
         match self {
-            Self::Folder(folder) => files::remove_in(folder, name),
+            Self::Folder(dir) => files::remove_in(dir, name),
             Self::Bucket(bucket) => bucket.remove(name),
             Self::Encrypted(backend, _) => {
                 if is_encrypted(name) {
@@ -227,7 +228,7 @@ impl Backend {
     /// Removes what interrupted attempts of these owners have left.
     pub(super) fn remove_parts(&self, owners: &[String]) -> Result<(), BackupError> {
         match self {
-            Self::Folder(folder) => files::remove_parts(folder, owners),
+            Self::Folder(dir) => files::remove_parts(dir, owners),
             Self::Bucket(bucket) => bucket.remove_parts(owners),
             Self::Encrypted(backend, _) => backend.remove_parts(owners),
         }

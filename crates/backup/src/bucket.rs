@@ -85,7 +85,8 @@ impl Bucket {
         });
         let (store, summing, prefix) =
             connected.map_err(|reason| BackupError::io("use", &url)(io::Error::other(reason)))?;
-        let (knows_no_checksums, runtime) = (Arc::default(), runtime.clone());
+        let knows_no_checksums = Arc::default();
+        let runtime = runtime.clone();
         Ok(Self { store, summing, knows_no_checksums, url, prefix, runtime })
     }
 
@@ -103,7 +104,8 @@ impl Bucket {
     /// Runs a request. Its error names what was done to which object.
     fn wait<T>(
         &self,
-        (doing, path): (&'static str, &Path),
+        doing: &'static str,
+        path: &Path,
         request: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, BackupError> {
         self.runtime.block_on(request).map_err(|error| failed(doing, path, &error))
@@ -122,9 +124,9 @@ impl Bucket {
             let text = error.to_string().to_lowercase();
             text.contains("checksum") || text.contains("notimplemented")
         };
-        match self.wait((WRITE, &self.url), request(self.uploader())) {
+        match self.wait(WRITE, &self.url, request(self.uploader())) {
             Err(error) if is_about_checksums(&error) => {
-                let done = self.wait((WRITE, &self.url), request(&self.store));
+                let done = self.wait(WRITE, &self.url, request(&self.store));
                 done.inspect(|_| self.knows_no_checksums.store(true, Ordering::Relaxed))
             }
             done => done,
@@ -144,13 +146,14 @@ impl Bucket {
     /// Names and sizes of all objects, also of those that stand for unfinished ones.
     pub(super) fn names(&self) -> Result<Vec<(String, u64)>, BackupError> {
         let list = self.store.list_with_delimiter(Some(&self.prefix));
-        let objects = self.wait(("read", &self.url), list)?.objects.into_iter();
+        let objects = self.wait("read", &self.url, list)?.objects.into_iter();
         let name = |key: &Key| key.filename().map(str::to_owned);
         Ok(objects.filter_map(|object| Some((name(&object.location)?, object.size))).collect())
     }
 
     pub(super) fn read(&self, name: &str) -> Result<Box<dyn Read + Send>, BackupError> {
-        let (key, url) = (self.key(name)?, self.url.join(name));
+        let key = self.key(name)?;
+        let url = self.url.join(name);
         let mut object = Object {
             store: self.clone(),
             key,
@@ -172,7 +175,8 @@ impl Bucket {
     }
 
     pub(super) fn write(&self, name: &str, content: Vec<u8>) -> Result<(), BackupError> {
-        let (key, content) = (self.key(name)?, Bytes::from(content));
+        let key = self.key(name)?;
+        let content = Bytes::from(content);
         self.upload(async |store| store.put(&key, content.clone().into()).await).map(drop)
     }
 
@@ -327,7 +331,8 @@ impl Object {
         let if_match = self.tag.clone();
         let options = GetOptions { range: Some(range), if_match, ..Default::default() };
         let found = self.store.store.get_opts(&self.key, options).await?;
-        (self.size, self.tag) = (found.meta.size, found.meta.e_tag.clone());
+        self.size = found.meta.size;
+        self.tag = found.meta.e_tag.clone();
         self.chunk = found.bytes().await?;
         self.next += self.chunk.len() as u64;
         Ok(())
@@ -364,7 +369,7 @@ impl NewObject {
     fn wait_for_part(&mut self) -> Result<(), BackupError> {
         if let Some(sent) = self.sent.take() {
             let sent = async { sent.await.unwrap_or_else(|error| Err(error.into())) };
-            self.parts.push(self.bucket.wait((WRITE, &self.bucket.url), sent)?);
+            self.parts.push(self.bucket.wait(WRITE, &self.bucket.url, sent)?);
         }
         Ok(())
     }
@@ -373,8 +378,9 @@ impl NewObject {
     fn send(&mut self) -> Result<(), BackupError> {
         self.wait_for_part()?;
         let content = std::mem::replace(&mut self.buffer, Vec::with_capacity(PART_BYTES));
-        let (store, key, id) =
-            (Arc::clone(self.bucket.uploader()), self.key.clone(), self.id.clone());
+        let store = Arc::clone(self.bucket.uploader());
+        let key = self.key.clone();
+        let id = self.id.clone();
         let index = self.parts.len();
         let send = async move { store.put_part(&key, &id, index, content.into()).await };
         self.sent = Some(self.bucket.runtime.spawn(send));
@@ -386,7 +392,7 @@ impl NewObject {
         self.wait_for_part()?;
         let parts = std::mem::take(&mut self.parts);
         let complete = self.bucket.uploader().complete_multipart(&self.key, &self.id, parts);
-        self.bucket.wait((WRITE, &self.bucket.url), complete)?;
+        self.bucket.wait(WRITE, &self.bucket.url, complete)?;
         // If this fails, `remove_parts` removes it later.
         let _ = self.bucket.remove(&self.marker);
         Ok(())

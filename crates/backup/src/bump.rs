@@ -60,7 +60,7 @@ impl RevisionBump<'_> {
                  the command that was printed for it; to restore all again, add --bump-revision={fresh}"
             )),
             (None, None) if self.names.len() > 1 && fresh != above(listed) => Err(format!(
-                "a cluster has just begun to write to this place: if this member belongs to it, add \
+                "a cluster has just begun to write to this repository: if this member belongs to it, add \
                  --bump-revision={}; to restore all members again, add --bump-revision={fresh}",
                 above(listed)
             )),
@@ -71,9 +71,9 @@ impl RevisionBump<'_> {
     /// The last restore of this cluster, if only some of its members have started since.
     fn begun<'c>(&self, catalog: &'c Catalog) -> Option<(&'c ListedTimeline, &'c Parent)> {
         let last = catalog.relatives(&self.origin.id).last()?;
-        let history = last.history.as_ref().filter(|history| history.cause == Cause::Restore)?;
+        let timeline = last.history.as_ref().filter(|timeline| timeline.cause == Cause::Restore)?;
         let parent =
-            history.parent.as_ref().filter(|parent| parent.cluster == self.origin.cluster)?;
+            timeline.parent.as_ref().filter(|parent| parent.cluster == self.origin.cluster)?;
         (last.members.is_subset(&self.names) && last.members != self.names)
             .then_some((last, parent))
     }

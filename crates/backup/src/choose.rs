@@ -41,7 +41,7 @@ impl RestoreTarget {
         // A record that cannot be read may be of any cluster.
         let is_meant = backup.found.record.as_ref().is_none_or(|record| {
             self.means_cluster(catalog, &record.cluster_id, &backup.history)
-                && self.history.as_ref().is_none_or(|history| *history == backup.history)
+                && self.history.as_ref().is_none_or(|timeline| *timeline == backup.history)
         });
         is_meant
             && !backup.found.is_unfinished()
@@ -88,8 +88,8 @@ impl RestoreTarget {
         if !meant.iter().enumerate().all(succeeds_all) {
             let lines: String = meant.iter().map(|listed| format!("\n  {listed}")).collect();
             return Err(format!(
-                "there are backups of {} histories with one cluster id, as of two clusters or of a rehearsal: \
-                 choose with --history-id:{lines}",
+                "there are backups of {} timelines with one cluster id, as of two clusters or of a rehearsal: \
+                 choose with --timeline:{lines}",
                 meant.len()
             ));
         }
@@ -98,10 +98,10 @@ impl RestoreTarget {
 
     /// The backups that fit, each with the rank of its timeline.
     fn fitting<'a>(&self, catalog: &'a Catalog) -> Result<Vec<(usize, &'a Backup)>, String> {
-        let histories = self.histories(catalog)?;
+        let timelines = self.histories(catalog)?;
         let rank = |backup: &Backup| match backup.found.record {
-            Some(_) => histories.iter().position(|listed| listed.id == backup.history),
-            None => Some(histories.len().saturating_sub(1)),
+            Some(_) => timelines.iter().position(|listed| listed.id == backup.history),
+            None => Some(timelines.len().saturating_sub(1)),
         };
         let fitting = catalog.backups.iter().filter(|backup| self.fits(catalog, backup));
         Ok(fitting.filter_map(|backup| Some((rank(backup)?, backup))).collect())
@@ -184,18 +184,18 @@ impl RestoreTarget {
                 .chain(catalog.files_of(&listed.id).map(|file| file.to))
                 .max()
         };
-        let histories = self.histories(catalog).map_err(RecoveryPointError::Unknown)?;
-        let at = histories.last().and_then(|last| end(last)).unwrap_or(Position::at(1));
-        if let [.., last] = histories[..]
+        let timelines = self.histories(catalog).map_err(RecoveryPointError::Unknown)?;
+        let at = timelines.last().and_then(|last| end(last)).unwrap_or(Position::at(1));
+        if let [.., last] = timelines[..]
             && let Some(higher) =
-                histories.iter().find(|it| it.id != last.id && it.end.revision > at.revision)
+                timelines.iter().find(|it| it.id != last.id && it.end.revision > at.revision)
         {
             return Err(RecoveryPointError::Unknown(format!(
-                "an earlier history has higher revisions than the last one: choose with --history-id:\n  {higher}\n  {last}"
+                "an earlier timeline has higher revisions than the last one: choose with --timeline:\n  {higher}\n  {last}"
             )));
         }
         let target = Self {
-            history: histories.last().map(|last| last.id.clone()).or(self.history.clone()),
+            history: timelines.last().map(|last| last.id.clone()).or(self.history.clone()),
             ..self.clone()
         };
         target
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_backup_not_after_the_wish_is_chosen() {
+    fn the_last_backup_not_after_the_target_is_chosen() {
         let all = [found(1, 10, "a"), found(2, 20, "a"), found(3, 30, "a")];
         let target = |revision, time| RestoreTarget { revision, time, ..RestoreTarget::default() };
         assert_eq!(chosen(&all, &RestoreTarget::default()), Ok(30));

@@ -62,7 +62,10 @@ pub(super) fn find(
 /// Reads the keys of one profile from lines such as `[default]` and `aws_access_key_id = KEY`. It takes what
 /// the tools of AWS take between them: comments, quotes, capitals and a colon.
 fn profile_of(text: &str, profile: &str) -> Option<Credentials> {
-    let (mut is_in_profile, mut key_id, mut secret_key, mut token) = (false, None, None, None);
+    let mut is_in_profile = false;
+    let mut key_id = None;
+    let mut secret_key = None;
+    let mut token = None;
     for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
         if let Some(rest) = line.strip_prefix('[') {
             // Also a broken heading ends the profile before it.
@@ -86,7 +89,7 @@ fn profile_of(text: &str, profile: &str) -> Option<Credentials> {
 fn value_of(text: &str) -> &str {
     let text = text.trim();
     let quoted = |quote: char| Some(text.strip_prefix(quote)?.split_once(quote)?.0);
-    let comments = [" #", " ;", "\t#", "\t;"].into_iter().filter_map(|mark| text.find(mark));
+    let comments = [" #", " ;", "\t#", "\t;"].into_iter().filter_map(|sign| text.find(sign));
     let plain = text[..comments.min().unwrap_or(text.len())].trim_end();
     quoted('"').or_else(|| quoted('\'')).unwrap_or(plain)
 }
@@ -112,7 +115,8 @@ mod tests {
     fn a_profile_is_read_as_people_write_it() {
         let keys = "aws_access_key_id = a\naws_secret_access_key = b#c:=\n";
         let others = "aws_access_key_id = x\naws_secret_access_key = y\n";
-        let (key_id, secret_key) = ("a".to_owned(), "b#c:=".to_owned());
+        let key_id = "a".to_owned();
+        let secret_key = "b#c:=".to_owned();
         let expected = Some(Credentials::File { key_id, secret_key, token: None });
         for text in [
             format!("[default]\n{keys}[other] # the test account\n{others}"),

@@ -57,9 +57,9 @@ impl BackupCycle<'_> {
     /// The repository cannot be read, or a backup is needed and cannot be made.
     pub fn run(&self, after: AfterBytes<'_>) -> Result<CycleOutcome, BackupError> {
         let mut catalog = Catalog::read(self.folder)?;
-        let history = self.member.history(self.folder, &catalog)?;
+        let timeline = self.member.timeline(self.folder, &catalog)?;
         let is_cut_off = |catalog: &Catalog| {
-            newest(catalog, &history, true)
+            newest(catalog, &timeline, true)
                 .is_some_and(|(backup, ..)| !self.leads_on(catalog, backup))
         };
         // A listing can miss files that are being joined.
@@ -67,21 +67,23 @@ impl BackupCycle<'_> {
             catalog = Catalog::read(self.folder)?;
         }
         let newest =
-            match newest(&catalog, &history, true).filter(|it| self.is_enough(&catalog, it.0)) {
+            match newest(&catalog, &timeline, true).filter(|it| self.is_enough(&catalog, it.0)) {
                 Some((_, record, notes)) => {
                     self.name_members(record, notes)?;
                     record.clone()
                 }
                 None => {
                     // The repository may have room only without them. A failure is reported after the backup.
-                    let _is_tried_again = self.remove_old(&catalog, &history);
-                    let record = self.make(&catalog, &history, after)?;
-                    let (name, revision, size) = (record.name(), record.revision, record.size);
+                    let _is_tried_again = self.remove_old(&catalog, &timeline);
+                    let record = self.make(&catalog, &timeline, after)?;
+                    let name = record.name();
+                    let revision = record.revision;
+                    let size = record.size;
                     tracing::info!(
                         name,
                         revision,
                         size,
-                        history = history.id,
+                        history = timeline.id,
                         event = "backup",
                         detail = format!("A backup of revision {revision} is made and verified"),
                         "made and verified a backup"
@@ -91,13 +93,13 @@ impl BackupCycle<'_> {
                 }
             };
         let now = (self.member.now)().map_err(BackupError::State)?;
-        let expiry = Expiry::of(&catalog, &history, self.keep, now);
+        let expiry = Expiry::of(&catalog, &timeline, self.keep, now);
         let gaps = self.saved.map(|saved| expiry.gaps(saved.revision)).unwrap_or_default();
         Ok(CycleOutcome {
             newest,
             gaps,
-            removal: self.remove_old(&catalog, &history),
-            history: history.id,
+            removal: self.remove_old(&catalog, &timeline),
+            history: timeline.id,
         })
     }
 
@@ -130,16 +132,16 @@ impl BackupCycle<'_> {
         )
     }
 
-    fn remove_old(&self, catalog: &Catalog, history: &Timeline) -> Result<(), BackupError> {
+    fn remove_old(&self, catalog: &Catalog, timeline: &Timeline) -> Result<(), BackupError> {
         let now = (self.member.now)().map_err(BackupError::State)?;
-        Expiry::of(catalog, history, self.keep, now).remove(self.folder)?;
-        remove_strays(self.folder, catalog, (&self.member.cluster, &history.id))
+        Expiry::of(catalog, timeline, self.keep, now).remove(self.folder)?;
+        remove_strays(self.folder, catalog, &self.member.cluster, &timeline.id)
     }
 
     fn make(
         &self,
         catalog: &Catalog,
-        history: &Timeline,
+        timeline: &Timeline,
         after: AfterBytes<'_>,
     ) -> Result<Record, BackupError> {
         let Member { reader, cluster, now, .. } = self.member;
@@ -150,7 +152,7 @@ impl BackupCycle<'_> {
             );
         }
         // An earlier attempt, perhaps of another leader, may have ended before the verification.
-        let last = newest(catalog, history, false);
+        let last = newest(catalog, timeline, false);
         if let Some((backup, record, notes)) = last
             && !record.verified
             && backup.found.problem.is_none()
@@ -164,7 +166,7 @@ impl BackupCycle<'_> {
         let number = last.map_or(0, |(.., notes)| notes.number + 1);
         let now = now().map_err(BackupError::State)?;
         let (record, notes) =
-            save(self.folder, (reader, cluster), (history, number, now), self.keep, after)?;
+            save(self.folder, reader, cluster, (timeline, number, now), self.keep, after)?;
         self.verify(&record, &notes, after)
     }
 
@@ -193,11 +195,11 @@ impl BackupCycle<'_> {
 /// The newest backup that names a timeline.
 fn newest<'a>(
     catalog: &'a Catalog,
-    history: &'a Timeline,
+    timeline: &'a Timeline,
     must_be_good: bool,
 ) -> Option<(&'a Backup, &'a Record, &'a Notes)> {
     let own =
-        catalog.backups_of(&history.id).filter(|it| !must_be_good || it.found.good().is_some());
+        catalog.backups_of(&timeline.id).filter(|it| !must_be_good || it.found.good().is_some());
     let named = own.filter_map(|it| Some((it, it.found.record.as_ref()?, it.notes.as_ref()?)));
     named.max_by_key(|(backup, ..)| backup.order())
 }

@@ -1,4 +1,4 @@
-//! Ends the wait for a folder that hangs, as a network file system does whose server is gone. A backup
+//! Ends the wait for a directory that hangs, as a network file system does whose server is gone. A backup
 //! holds up compactions while it is written, so it must be able to fail.
 //!
 //! No call of a file system can be cancelled. Each runs on a thread of its own, which is left behind if it
@@ -15,24 +15,25 @@ use super::error::BackupError;
 /// Longest time for one step, which writes or reads a few MiB at most.
 const STEP_MAX: Duration = Duration::from_secs(60);
 
-/// The steps that were left behind, with their folders.
+/// The steps that were left behind, with their directories.
 static LATE: Mutex<Vec<(PathBuf, JoinHandle<()>)>> = Mutex::new(Vec::new());
 
-/// Does one step in a folder. It fails at once while an earlier one hangs there, so that threads do not pile
-/// up, and no late step undoes a newer one.
+/// Does one step in a directory. It fails at once while an earlier one hangs there, so that threads do
+/// not pile up, and no late step undoes a newer one.
 pub(super) fn in_time<T: Send + 'static>(
-    folder: &Path,
+    dir: &Path,
     step: impl FnOnce(&Path) -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, BackupError> {
-    let failed = BackupError::io("use", folder);
+    let failed = BackupError::io("use", dir);
     let hangs =
         || failed(io::Error::new(io::ErrorKind::TimedOut, "it has not answered for a minute"));
     let late = || LATE.lock().unwrap_or_else(PoisonError::into_inner);
     late().retain(|(_, thread)| !thread.is_finished());
-    if late().iter().any(|(other, _)| other == folder) {
+    if late().iter().any(|(other, _)| other == dir) {
         return Err(hangs());
     }
-    let ((done, outcome), path) = (mpsc::channel(), folder.to_owned());
+    let (done, outcome) = mpsc::channel();
+    let path = dir.to_owned();
     let work = move || drop(done.send(step(&path)));
     let thread = thread::Builder::new().name("backup-folder".to_owned()).spawn(work);
     let thread = thread.map_err(&failed)?;
@@ -40,7 +41,7 @@ pub(super) fn in_time<T: Send + 'static>(
         Ok(outcome) => outcome,
         Err(mpsc::RecvTimeoutError::Disconnected) => Err(failed(io::Error::other("a panic"))),
         Err(mpsc::RecvTimeoutError::Timeout) => {
-            late().push((folder.to_owned(), thread));
+            late().push((dir.to_owned(), thread));
             Err(hangs())
         }
     }

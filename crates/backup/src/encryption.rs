@@ -13,7 +13,7 @@ use age::stream::StreamWriter;
 use age::{DecryptError, Decryptor, Encryptor, pq, x25519};
 use sha2::{Digest, Sha256};
 
-use super::error::OTHER_KEY;
+use super::error::OtherKey;
 
 /// Longest key file and longest header that are read. A post-quantum key takes 2 kB in each.
 const TEXT_MAX: u64 = 256 << 10;
@@ -66,7 +66,8 @@ impl Key {
     }
 
     fn parse(line: &str) -> Option<Self> {
-        let (upper, lower) = (line.to_uppercase(), line.to_lowercase());
+        let upper = line.to_uppercase();
+        let lower = line.to_lowercase();
         (upper.parse().ok().map(Self::classic))
             .or_else(|| upper.parse().ok().map(Self::post_quantum))
             .or_else(|| lower.parse::<x25519::Recipient>().ok().map(Self::public))
@@ -155,7 +156,9 @@ impl Keys {
         opened.and_then(|file| file.decrypt(secrets.map(|key| key as _))).map_err(|error| {
             match error {
                 DecryptError::Io(error) => error,
-                DecryptError::NoMatchingKeys => foreign(OTHER_KEY),
+                DecryptError::NoMatchingKeys => {
+                    io::Error::new(io::ErrorKind::InvalidData, OtherKey)
+                }
                 _ => foreign("its header was changed"),
             }
         })
@@ -214,7 +217,8 @@ mod tests {
 
     #[test]
     fn public_keys_are_enough_to_write_and_to_read_back() {
-        let (classic, new) = (x25519::Identity::generate(), pq::Identity::generate());
+        let classic = x25519::Identity::generate();
+        let new = pq::Identity::generate();
         let public = [classic.to_public().to_string(), new.to_public().to_string()];
         for (public, secret) in public.iter().zip([classic.to_string(), new.to_string()]) {
             let member = Keys::parse(&format!("{public}\r\n{KEY}")).expect("a public key");

@@ -8,6 +8,11 @@ use kelson_storage::etcd::EtcdFileError;
 /// Why a file cannot be decrypted, although it may be whole.
 pub(super) const OTHER_KEY: &str = "it is encrypted for another key";
 
+/// The source of a [`BackupError::Io`] for such a file.
+#[derive(Debug, thiserror::Error)]
+#[error("{OTHER_KEY}")]
+pub(super) struct OtherKey;
+
 /// Why a backup cannot be made, read or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -61,7 +66,7 @@ impl BackupError {
     }
 
     pub(super) fn is_other_key(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if source.to_string() == OTHER_KEY)
+        matches!(self, Self::Io { source, .. } if source.get_ref().is_some_and(|it| it.is::<OtherKey>()))
     }
 
     pub(super) fn state(fatal: kelson_storage::Fatal) -> Self {

@@ -1,4 +1,4 @@
-//! Backups in a folder. Every file first gets a temporary name that ends with `.part`, so that it
+//! Backups in a directory. Every file first gets a temporary name that ends with `.part`, so that it
 //! appears complete or not at all.
 
 use std::fs::{self, File};
@@ -17,21 +17,21 @@ pub(super) const PART: &str = ".part";
 /// Begins the last part of the temporary name of a small file, before a random number.
 const SMALL: &str = "kelson-";
 
-/// A small file is written in moments. One with a temporary name is left over after this time.
+/// A small file is written quickly. One with a temporary name is left over after this time.
 const LEFT_OVER: Duration = Duration::from_secs(24 * 3600);
 
 /// Bytes that are read or written in one step.
 const STEP: usize = 256 << 10;
 
 /// Names and sizes of all files, also of those that are not complete.
-pub(super) fn names(folder: &Path) -> Result<Vec<(String, u64)>, BackupError> {
-    in_time(folder, list)
+pub(super) fn names(dir: &Path) -> Result<Vec<(String, u64)>, BackupError> {
+    in_time(dir, list)
 }
 
-fn list(folder: &Path) -> Result<Vec<(String, u64)>, BackupError> {
-    let failed = BackupError::io("read", folder);
+fn list(dir: &Path) -> Result<Vec<(String, u64)>, BackupError> {
+    let failed = BackupError::io("read", dir);
     let mut names = Vec::new();
-    for entry in fs::read_dir(folder).map_err(&failed)? {
+    for entry in fs::read_dir(dir).map_err(&failed)? {
         let entry = entry.map_err(&failed)?;
         let Ok(name) = entry.file_name().into_string() else { continue };
         match fs::metadata(entry.path()) {
@@ -45,18 +45,18 @@ fn list(folder: &Path) -> Result<Vec<(String, u64)>, BackupError> {
     Ok(names)
 }
 
-pub(super) fn has(folder: &Path, name: &str) -> Result<bool, BackupError> {
-    let path = folder.join(name);
-    in_time(folder, move |folder| {
-        let found = fs::metadata(folder).and_then(|_| path.try_exists());
-        found.map_err(BackupError::io("read", folder))
+pub(super) fn has(dir: &Path, name: &str) -> Result<bool, BackupError> {
+    let path = dir.join(name);
+    in_time(dir, move |dir| {
+        let found = fs::metadata(dir).and_then(|_| path.try_exists());
+        found.map_err(BackupError::io("read", dir))
     })
 }
 
-pub(super) fn read(folder: &Path, name: &str) -> Result<Box<dyn Read + Send>, BackupError> {
-    let path = folder.join(name);
-    let opened = in_time(folder, move |folder| match File::open(&path) {
-        Ok(file) => Ok(OpenFile { folder: folder.to_owned(), path, file: Arc::new(file) }),
+pub(super) fn read(dir: &Path, name: &str) -> Result<Box<dyn Read + Send>, BackupError> {
+    let path = dir.join(name);
+    let opened = in_time(dir, move |dir| match File::open(&path) {
+        Ok(file) => Ok(OpenFile { dir: dir.to_owned(), path, file: Arc::new(file) }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             Err(BackupError::damaged(&path, "it is missing"))
         }
@@ -67,38 +67,41 @@ pub(super) fn read(folder: &Path, name: &str) -> Result<Box<dyn Read + Send>, Ba
 
 /// A file that is being read.
 struct OpenFile {
-    folder: PathBuf,
+    dir: PathBuf,
     path: PathBuf,
     file: Arc<File>,
 }
 
 impl Read for OpenFile {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let (file, path, most) = (self.file.clone(), self.path.clone(), buffer.len().min(STEP));
+        let file = self.file.clone();
+        let path = self.path.clone();
+        let most = buffer.len().min(STEP);
         let step = move |_: &Path| {
             let mut bytes = Vec::with_capacity(most);
             let read = file.take(most as u64).read_to_end(&mut bytes);
             read.map(|_| bytes).map_err(BackupError::io("read", &path))
         };
-        let bytes = in_time(&self.folder, step).map_err(io::Error::other)?;
+        let bytes = in_time(&self.dir, step).map_err(io::Error::other)?;
         buffer[..bytes.len()].copy_from_slice(&bytes);
         Ok(bytes.len())
     }
 }
 
 /// Writes a small file.
-pub(super) fn write(folder: &Path, name: &str, content: &[u8]) -> Result<(), BackupError> {
-    small(folder, name, content)?.finish()
+pub(super) fn write(dir: &Path, name: &str, content: &[u8]) -> Result<(), BackupError> {
+    small(dir, name, content)?.finish()
 }
 
 /// Writes a small file unless its name is taken, and tells whether it did. It needs hard links.
-pub(super) fn write_new(folder: &Path, name: &str, content: &[u8]) -> Result<bool, BackupError> {
-    let new = small(folder, name, content)?;
-    let (part, name) = (new.part.clone(), new.name.clone());
-    let linked = new.step(move |file, folder| {
+pub(super) fn write_new(dir: &Path, name: &str, content: &[u8]) -> Result<bool, BackupError> {
+    let new = small(dir, name, content)?;
+    let part = new.part.clone();
+    let name = new.name.clone();
+    let linked = new.step(move |file, dir| {
         file.sync()?;
-        fs::hard_link(folder.join(part), folder.join(name))?;
-        File::open(folder)?.sync_all()
+        fs::hard_link(dir.join(part), dir.join(name))?;
+        File::open(dir)?.sync_all()
     });
     match linked {
         Err(BackupError::Io { source, .. }) if source.kind() == io::ErrorKind::AlreadyExists => {
@@ -108,10 +111,10 @@ pub(super) fn write_new(folder: &Path, name: &str, content: &[u8]) -> Result<boo
     }
 }
 
-fn small(folder: &Path, name: &str, content: &[u8]) -> Result<NewFile, BackupError> {
-    let failed = BackupError::io("write a backup to", folder);
+fn small(dir: &Path, name: &str, content: &[u8]) -> Result<NewFile, BackupError> {
+    let failed = BackupError::io("write a backup to", dir);
     let random = getrandom::u64().map_err(|error| failed(io::Error::other(error.to_string())))?;
-    let mut new = NewFile::create(folder, name, &format!("{SMALL}{random:016x}"))?;
+    let mut new = NewFile::create(dir, name, &format!("{SMALL}{random:016x}"))?;
     new.write_all(content).map_err(failed)?;
     Ok(new)
 }
@@ -126,23 +129,23 @@ fn remove(path: &Path) -> Result<(), BackupError> {
     }
 }
 
-/// Like [`remove`], in a folder that may hang.
-pub(super) fn remove_in(folder: &Path, name: &str) -> Result<(), BackupError> {
-    let path = folder.join(name);
-    in_time(folder, move |_| remove(&path))
+/// Like [`remove`], in a directory that may hang.
+pub(super) fn remove_in(dir: &Path, name: &str) -> Result<(), BackupError> {
+    let path = dir.join(name);
+    in_time(dir, move |_| remove(&path))
 }
 
 /// Removes the incomplete files of these owners, and old ones of anybody's [`write`].
-pub(super) fn remove_parts(folder: &Path, owners: &[String]) -> Result<(), BackupError> {
-    for (name, _) in names(folder)? {
+pub(super) fn remove_parts(dir: &Path, owners: &[String]) -> Result<(), BackupError> {
+    for (name, _) in names(dir)? {
         let Some((_, owner)) = name.strip_suffix(PART).and_then(|name| name.rsplit_once('.'))
         else {
             continue;
         };
-        let path = folder.join(&name);
-        let is_left_over = || in_time(folder, move |_| Ok(is_old(&path)));
+        let path = dir.join(&name);
+        let is_left_over = || in_time(dir, move |_| Ok(is_old(&path)));
         if owners.iter().any(|id| id == owner) || (owner.starts_with(SMALL) && is_left_over()?) {
-            remove_in(folder, &name)?;
+            remove_in(dir, &name)?;
         }
     }
     Ok(())
@@ -156,7 +159,7 @@ fn is_old(path: &Path) -> bool {
 /// A file with a temporary name. It is removed when this is dropped, unless it was finished.
 #[derive(Debug)]
 pub(super) struct NewFile {
-    folder: PathBuf,
+    dir: PathBuf,
     part: String,
     name: String,
     /// Shared with the step that writes it, which may be left behind.
@@ -164,15 +167,15 @@ pub(super) struct NewFile {
 }
 
 impl NewFile {
-    pub(super) fn create(folder: &Path, name: &str, owner: &str) -> Result<Self, BackupError> {
+    pub(super) fn create(dir: &Path, name: &str, owner: &str) -> Result<Self, BackupError> {
         let part = format!("{name}.{owner}{PART}");
-        let path = folder.join(&part);
-        // The message names the folder, so that it is the same for each attempt.
-        let file = in_time(folder, move |folder| {
-            SteadyFile::create(&path).map_err(BackupError::io("write a backup to", folder))
+        let path = dir.join(&part);
+        // The message names the directory, so that it is the same for each attempt.
+        let file = in_time(dir, move |dir| {
+            SteadyFile::create(&path).map_err(BackupError::io("write a backup to", dir))
         });
         let file = Arc::new(Mutex::new(file?));
-        Ok(Self { folder: folder.to_owned(), part, name: name.to_owned(), file })
+        Ok(Self { dir: dir.to_owned(), part, name: name.to_owned(), file })
     }
 
     fn step(
@@ -180,20 +183,21 @@ impl NewFile {
         step: impl FnOnce(&mut SteadyFile, &Path) -> io::Result<()> + Send + 'static,
     ) -> Result<(), BackupError> {
         let file = self.file.clone();
-        in_time(&self.folder, move |folder| {
+        in_time(&self.dir, move |dir| {
             let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
-            step(&mut file, folder).map_err(BackupError::io("write a backup to", folder))
+            step(&mut file, dir).map_err(BackupError::io("write a backup to", dir))
         })
     }
 
     /// Syncs the file and gives it its name.
     pub(super) fn finish(self) -> Result<(), BackupError> {
-        let (part, name) = (self.part.clone(), self.name.clone());
-        self.step(move |file, folder| {
+        let part = self.part.clone();
+        let name = self.name.clone();
+        self.step(move |file, dir| {
             file.sync()?;
             file.forget();
-            fs::rename(folder.join(part), folder.join(name))?;
-            File::open(folder)?.sync_all()
+            fs::rename(dir.join(part), dir.join(name))?;
+            File::open(dir)?.sync_all()
         })
     }
 }
@@ -214,6 +218,6 @@ impl Write for NewFile {
 impl Drop for NewFile {
     fn drop(&mut self) {
         // If this fails, `remove_parts` removes it later.
-        let _is_renamed = remove_in(&self.folder, &self.part);
+        let _is_renamed = remove_in(&self.dir, &self.part);
     }
 }

@@ -8,7 +8,7 @@ pub use crate::repository::Repository as Folder;
 pub use crate::timeline::{REVISION_BUMP as RAISE, Timeline as History};
 pub use crate::verification::decompress as unpack;
 
-use crate::changes::{Block, Catalog, RecoveryPoints, Shipper};
+use crate::changes::{Block, Catalog, PinHandle, RecoveryPoints, Shipper};
 
 impl Folder {
     /// The former name of [`Self::backend`].
@@ -19,6 +19,11 @@ impl Folder {
 }
 
 impl Shipper {
+    /// The former name of [`Self::pin_handle`].
+    pub fn hold(&self) -> PinHandle {
+        self.pin_handle()
+    }
+
     /// The former name of [`Self::backend`].
     pub fn place(&self) -> &Place {
         self.backend()

@@ -1,5 +1,5 @@
-//! Backups as they lie in a folder or a bucket: how they are written, read back, checked and removed. The
-//! server decides when, and `kelson backup` lists, verifies and restores them.
+//! Backups as they lie in a directory or a bucket: how they are written, read back, checked and
+//! removed. The server decides when, and `kelson backup` lists, verifies and restores them.
 //!
 //! Each module uses only those above it in this list:
 //!
@@ -10,8 +10,8 @@
 //! - `timeline`: what tells the backups of two clusters apart, or of one before and after a restore.
 //! - `keep`: the settings of retention.
 //! - `record`: what is known about a backup.
-//! - `deadline`: ends the wait for a folder that hangs.
-//! - `files`: a folder as a backend.
+//! - `deadline`: ends the wait for a directory that hangs.
+//! - `files`: a directory as a backend.
 //! - `credentials`: where the credentials for a bucket come from.
 //! - `bucket`: a bucket as a backend.
 //! - `encryption`: keys and files of age.

@@ -75,7 +75,8 @@ pub struct Notes {
 /// Time and revision in the name of a backup's file, without its ending. `None`: the file is foreign.
 pub(super) fn parse_name(name: &str) -> Option<(UtcTime, i64)> {
     let (time, revision) = name.split_once("-revision-")?;
-    let (time, revision) = (UtcTime::parse(time)?, revision.parse().ok()?);
+    let time = UtcTime::parse(time)?;
+    let revision = revision.parse().ok()?;
     (name == format!("{}-revision-{revision}", time.in_file_name())).then_some((time, revision))
 }
 

@@ -30,10 +30,7 @@ pub(super) const NO_KEY: &str = "it is encrypted: give its key with --backup-key
 const NO_SECRET: &str =
     "the key file has only its public key: give the secret one with --backup-key-file";
 
-/// The end of the problem of data without a record.
-const NO_RECORD: &str = ".json is missing";
-
-/// A backup in the folder.
+/// A backup in the repository.
 #[derive(Clone, Debug)]
 pub struct Found {
     /// When it was begun, by its name.
@@ -61,11 +58,6 @@ impl Found {
         self.record.as_ref().is_some_and(|record| !record.verified)
             && self.problem.as_deref() == Some(UNFINISHED)
     }
-
-    /// Whether there is no record, which is not the same as one that cannot be read.
-    pub(super) fn has_no_record(&self) -> bool {
-        self.problem.as_ref().is_some_and(|problem| problem.ends_with(NO_RECORD))
-    }
 }
 
 /// A backup, and all that its record tells.
@@ -78,6 +70,8 @@ pub struct Backup {
     /// Id of its timeline; empty if that is not known.
     pub history: String,
     pub(super) is_encrypted: bool,
+    /// Whether there is a record, be it one that cannot be read.
+    pub(super) has_record: bool,
 }
 
 impl Backup {
@@ -137,14 +131,14 @@ struct Stored {
     notes: Option<Notes>,
 }
 
-/// A folder or a bucket with backups.
+/// A directory or a bucket with backups.
 #[derive(Clone, Debug)]
 pub struct Repository {
     backend: Backend,
 }
 
 impl Repository {
-    /// Names a folder or a bucket, as [`Backend::open`] and [`Backend::encrypted`] do.
+    /// Names a directory or a bucket, as [`Backend::open`] and [`Backend::encrypted`] do.
     ///
     /// # Errors
     /// As there.
@@ -172,7 +166,7 @@ impl Repository {
     /// All backups, the oldest first, also those that cannot be used.
     ///
     /// # Errors
-    /// The folder cannot be read.
+    /// The repository cannot be read.
     pub fn list(&self) -> Result<Vec<Found>, BackupError> {
         let mut all = self.backups(&self.backend.stored_names()?.into_iter().collect());
         all.iter_mut().for_each(|backup| backup.check_key(&self.backend));
@@ -202,9 +196,10 @@ impl Repository {
         let backup = |((time, revision), name): (_, &str)| {
             let plain = files.get(&format!("{name}{DATA}")).copied();
             let encrypted = files.get(&format!("{name}{DATA}{ENCRYPTED}")).copied();
-            let stored = match files.contains_key(&format!("{name}{RECORD}")) {
+            let has_record = files.contains_key(&format!("{name}{RECORD}"));
+            let stored = match has_record {
                 true => self.read_record(name),
-                false => Err(format!("{name}{NO_RECORD}")),
+                false => Err(format!("{name}{RECORD} is missing")),
             };
             // Somebody may have decrypted it by hand.
             let encrypted = encrypted.filter(|_| plain.is_none() || self.backend.keys().is_some());
@@ -215,9 +210,15 @@ impl Repository {
                 Err(reason) => (Some(reason), None, None),
             };
             let path = self.backend.path().join(format!("{name}{DATA}"));
-            let history = notes.as_ref().map(|notes| notes.history.id.clone()).unwrap_or_default();
+            let timeline = notes.as_ref().map(|notes| notes.history.id.clone()).unwrap_or_default();
             let found = Found { time, revision, path, record, problem };
-            Backup { found, notes, history, is_encrypted: encrypted.is_some() }
+            Backup {
+                found,
+                notes,
+                history: timeline,
+                is_encrypted: encrypted.is_some(),
+                has_record,
+            }
         };
         BTreeMap::from_iter(names).into_iter().map(backup).collect()
     }
@@ -243,7 +244,8 @@ impl Repository {
         self.backend.read(&(record.name() + DATA))
     }
 
-    /// Begins the data of a backup. Fails if its name is taken: another cluster may use the folder, too.
+    /// Begins the data of a backup. Fails if its name is taken: another cluster may use the repository,
+    /// too.
     pub(super) fn create(&self, record: &Record, owner: &str) -> Result<NewBackup, BackupError> {
         let names = [record.name() + DATA, record.name() + RECORD];
         if self.backend.has(&names[0])? || self.backend.has(&names[1])? {
@@ -315,9 +317,11 @@ pub(super) mod tests {
 
     /// A good backup of format version 1.
     pub(crate) fn backup(record: Record) -> Backup {
-        let (time, revision, path) = (record.time, record.revision, record.name().into());
+        let time = record.time;
+        let revision = record.revision;
+        let path = record.name().into();
         let found = Found { time, revision, path, record: Some(record), problem: None };
-        Backup { found, notes: None, history: String::new(), is_encrypted: false }
+        Backup { found, notes: None, history: String::new(), is_encrypted: false, has_record: true }
     }
 
     pub(crate) fn at(path: &Path) -> Repository {

@@ -122,8 +122,8 @@ impl<'a> RestorePlan<'a> {
         &self.until
     }
 
-    /// Writes the snapshot into a folder, from an older backup if the base of the point is damaged. Returns its
-    /// path and, unless it is a full backup as it was saved, its SHA-256. Blocking.
+    /// Writes the snapshot into a directory, from an older backup if the base of the point is damaged.
+    /// Returns its path and, unless it is a full backup as it was saved, its SHA-256. Blocking.
     ///
     /// # Errors
     /// A file that no other replaces is damaged, or cannot be read or written.

@@ -28,23 +28,28 @@ pub(super) fn newest_first<'a>(own: impl Iterator<Item = &'a Backup>) -> Vec<&'a
     own
 }
 
-/// Judges backups, the newest first. A damaged one goes with those of its age, because the disk may only be out of
-/// reach. One that was never verified goes once a good one follows it.
+/// Decides about backups, the newest first. A damaged one goes with those of its age, because the disk
+/// may only be out of reach. One that was never verified goes once a good one follows it.
 pub(super) fn fates(own: Vec<&Backup>, keep: Keep, now: UtcTime) -> Vec<(&Backup, Fate)> {
     let mut periods = [(HOUR, keep.hourly), (DAY, keep.daily), (7 * DAY, keep.weekly)]
         .map(|(length, count)| (length, count, None));
-    let (mut newer_good, mut age, mut later) = (0, Duration::ZERO, now);
+    let mut newer_good = 0;
+    let mut age = Duration::ZERO;
+    let mut later = now;
     // A backup is the base of the recovery points until the next good one, so that one's age counts.
     let mut is_in_span = true;
-    let mut judge = |backup: &Backup| {
-        let (time, is_good) = (backup.found.time, backup.found.good().is_some());
+    let mut decide = |backup: &Backup| {
+        let time = backup.found.time;
+        let is_good = backup.found.good().is_some();
         age = age.saturating_add(later.since(time).min(keep.step));
         later = time;
         let mut stands_for_period = false;
         for (length, left, last) in periods.iter_mut().filter(|_| is_good) {
             let period = Some((time.seconds() + SINCE_MONDAY) / *length);
             if *left > 0 && *last != period {
-                (*left, *last, stands_for_period) = (*left - 1, period, true);
+                *left -= 1;
+                *last = period;
+                stands_for_period = true;
             }
         }
         let is_untested = backup.found.record.as_ref().is_some_and(|record| !record.verified);
@@ -63,7 +68,7 @@ pub(super) fn fates(own: Vec<&Backup>, keep: Keep, now: UtcTime) -> Vec<(&Backup
         }
         fate
     };
-    own.into_iter().map(|backup| (backup, judge(backup))).collect()
+    own.into_iter().map(|backup| (backup, decide(backup))).collect()
 }
 
 #[cfg(test)]

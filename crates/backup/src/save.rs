@@ -22,8 +22,9 @@ const LEVEL: i32 = 3;
 /// timeline. `after` is called with the number of bytes after each step. Blocking.
 pub(super) fn save(
     repository: &Repository,
-    (reader, cluster): (&Reader, &Cluster),
-    (history, number, now): (&Timeline, u64, UtcTime),
+    reader: &Reader,
+    cluster: &Cluster,
+    (timeline, number, now): (&Timeline, u64, UtcTime),
     keep: Keep,
     after: AfterBytes<'_>,
 ) -> Result<(Record, Notes), BackupError> {
@@ -58,11 +59,12 @@ pub(super) fn save(
     record.snapshot_size += digest.len() as u64;
     let written = out.write_all(&digest).and_then(|()| out.finish());
     let written = written.map_err(&failed)?;
-    (record.size, record.sha256) = (written.bytes, written.sha256());
+    record.size = written.bytes;
+    record.sha256 = written.sha256();
     let (new, encrypted_size) = written.into_inner().end().map_err(&failed)?;
     let since_revision = reader.table_changes(Position::at(at.revision), at);
     let notes = Notes {
-        history: history.clone(),
+        history: timeline.clone(),
         number,
         entry: at.entry,
         is_at_revision: since_revision.is_some_and(|changes| changes.is_empty()),

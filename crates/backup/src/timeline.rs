@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::error::BackupError;
 use super::utc::UtcTime;
 
-/// A restore raises by a multiple of this. No cluster writes half as much between two backups. It is what
-/// etcd's documentation recommends.
+/// A restore bumps the revision by a multiple of this. No cluster writes half as much between two
+/// backups. It is what etcd's documentation recommends.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
 
 /// How a timeline began. It never changes.
@@ -69,7 +69,7 @@ pub struct Parent {
     pub revision: i64,
     /// See `revision`.
     pub entry: u64,
-    /// By how much a restore has raised the revision.
+    /// By how much a restore has bumped the revision.
     pub raise: u64,
     /// The members and the token that a restore was given.
     pub cluster: String,
@@ -121,7 +121,7 @@ impl Parent {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
                 let path = path.display();
-                tracing::warn!(%path, %error, "the backups cannot name the history that was restored");
+                tracing::warn!(%path, %error, "the backups cannot name the timeline that was restored");
                 None
             }
         }

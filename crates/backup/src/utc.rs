@@ -81,7 +81,8 @@ impl UtcTime {
 fn split_offset(clock: &str) -> Option<(&str, i64)> {
     let is_sign = |letter| letter == '+' || (letter == '-' && clock.contains(':'));
     let Some(at) = clock.find(is_sign) else { return Some((clock, 0)) };
-    let (clock, offset) = (clock[..at].trim_end(), &clock[at..]);
+    let (clock, offset) = clock.split_at(at);
+    let clock = clock.trim_end();
     let mut digits = offset[1..].replacen(':', "", 1);
     // `18:30-05` could also mean five seconds.
     if digits.len() == 2 && (offset.starts_with('+') || clock.matches(':').count() == 2) {
@@ -89,7 +90,8 @@ fn split_offset(clock: &str) -> Option<(&str, i64)> {
     }
     let is_number = digits.len() == 4 && digits.bytes().all(|byte| byte.is_ascii_digit());
     let number = digits.parse::<i64>().ok().filter(|_| is_number)?;
-    let (hours, minutes) = (number / 100, number % 100);
+    let hours = number / 100;
+    let minutes = number % 100;
     let sign = if offset.starts_with('-') { -1 } else { 1 };
     (hours < 24 && minutes < 60).then_some((clock, sign * (hours * 60 + minutes) * 60))
 }

@@ -32,7 +32,7 @@ pub fn decompress(
     after: AfterBytes<'_>,
 ) -> Result<(), BackupError> {
     let out = SteadyFile::create(to).map_err(BackupError::io("create", to))?;
-    let decompressed = decompress_into(repository, record, (to, out), after);
+    let decompressed = decompress_into(repository, record, to, out, after);
     if decompressed.is_err() {
         // The first error says more.
         let _ = fs::remove_file(to);
@@ -43,7 +43,8 @@ pub fn decompress(
 fn decompress_into(
     repository: &Repository,
     record: &Record,
-    (to, mut out): (&Path, SteadyFile),
+    to: &Path,
+    mut out: SteadyFile,
     after: AfterBytes<'_>,
 ) -> Result<(), BackupError> {
     let backup = &repository.data_file(record);
@@ -59,7 +60,8 @@ fn decompress_into(
     let mut decoder = zstd::Decoder::new(&mut input).map_err(failed)?;
     let mut buffer = vec![0; STEP];
     // The last bytes are the digest of all before them.
-    let (mut digest, mut last_bytes) = (Sha256::new(), Vec::new());
+    let mut digest = Sha256::new();
+    let mut last_bytes = Vec::new();
     let mut left = record.snapshot_size;
     loop {
         let read = decoder.read(&mut buffer).map_err(failed)?;
@@ -88,7 +90,7 @@ fn decompress_into(
 /// Removes `scratch` afterwards. Blocking.
 ///
 /// # Errors
-/// As [`unpack`].
+/// As [`decompress`].
 pub fn verify(
     repository: &Repository,
     record: &Record,

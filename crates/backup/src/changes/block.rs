@@ -93,7 +93,8 @@ pub struct StateDigest {
 
 impl StateDigest {
     pub(super) fn new(
-        (reader, lineage): (&Reader, &CurrentTimeline),
+        reader: &Reader,
+        current_timeline: &CurrentTimeline,
         at: Position,
         rows: Option<u64>,
         tables: u64,
@@ -104,7 +105,7 @@ impl StateDigest {
             tables,
             log,
             log_since: reader.chain_since(),
-            request: lineage.request_at(at.entry),
+            request: current_timeline.request_at(at.entry),
         }
     }
 
@@ -232,7 +233,8 @@ impl Block {
     /// Why the block cannot be what a member has written.
     fn flaw(&self) -> Option<&'static str> {
         let Self { after, last, .. } = *self;
-        let is_mark = |mark: &TimeIndexEntry| mark.position() <= self.to() && mark.utc().is_some();
+        let is_valid =
+            |entry: &TimeIndexEntry| entry.position() <= self.to() && entry.utc().is_some();
         let is_change = |change: &TableChange| {
             self.from() < change.position() && change.position() <= self.to()
         };
@@ -240,7 +242,7 @@ impl Block {
             |row: &ChangedRow| row.revision > after && row.revision <= last && row.sub >= 0;
         if after < 0 || self.to() < self.from() {
             Some("its revisions are not possible")
-        } else if !self.marks.iter().all(is_mark)
+        } else if !self.marks.iter().all(is_valid)
             || !self.rows.iter().all(is_row)
             || !self.tables.iter().all(is_change)
         {
@@ -322,7 +324,7 @@ impl<R: Read> Blocks<R> {
         let decompressed = zstd::Decoder::new(compressed.as_slice())
             .and_then(|decoder| decoder.take(content_len + 1).read_to_end(&mut content));
         if decompressed.is_err() || content.len() as u64 != content_len {
-            return Err(damaged("a block in it cannot be unpacked"));
+            return Err(damaged("a block in it cannot be decompressed"));
         }
         let block = Block::decode(Bytes::from(content));
         let block = block.map_err(|_| damaged("a block in it cannot be decoded"))?;
@@ -377,7 +379,7 @@ pub(super) mod tests {
             let kv = KeyValue { key, mod_revision: revision, version: 1, ..KeyValue::default() };
             ChangedRow { revision, sub: 0, tombstone: false, kv: kv.encode_to_vec().into() }
         };
-        let mark = |revision: i64| TimeIndexEntry {
+        let entry = |revision: i64| TimeIndexEntry {
             time: 1_798_137_000 + revision.cast_unsigned(),
             revision,
             ..TimeIndexEntry::default()
@@ -387,7 +389,7 @@ pub(super) mod tests {
             data_dir: "a".to_owned(),
             after,
             last,
-            marks: (after..=last).map(mark).collect(),
+            marks: (after..=last).map(entry).collect(),
             compacted: -1,
             rows: (after + 1..=last).map(row).collect(),
             ..Block::default()

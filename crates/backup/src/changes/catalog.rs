@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use kelson_api::order::OrderBy;
 use kelson_storage::Position;
 
 use super::file::{ChangeFile, files, reach};
@@ -45,11 +44,12 @@ pub struct ListedTimeline {
 impl ListedTimeline {
     /// Whether another timeline had ended when this one began.
     pub(crate) fn succeeds(&self, other: &Self) -> bool {
-        let noted = self.history.as_ref().and_then(|history| history.follows.get(&other.id));
-        // format version 1 and `snapshot restore` name no parent. Only their raised revisions tell of the restore.
-        let is_raised = self.begin.revision.saturating_sub(other.end.revision)
+        let noted = self.history.as_ref().and_then(|timeline| timeline.follows.get(&other.id));
+        // Format version 1 and `snapshot restore` name no parent. Only their bumped revisions tell of
+        // the restore.
+        let is_bumped = self.begin.revision.saturating_sub(other.end.revision)
             > (REVISION_BUMP / 2).cast_signed();
-        noted.map_or(is_raised && other.end.time <= self.begin.time, |noted| other.end <= *noted)
+        noted.map_or(is_bumped && other.end.time <= self.begin.time, |noted| other.end <= *noted)
     }
 
     /// Like [`Self::succeeds`], and its records say so.
@@ -58,7 +58,7 @@ impl ListedTimeline {
         follows && self.succeeds(other)
     }
 
-    /// The revision at which it left its parent, or its first backup if `recover` has raised it since.
+    /// The revision at which it left its parent, or its first backup if `recover` has bumped it since.
     pub(super) fn first_revision(&self) -> i64 {
         let parent = self.history.as_ref().and_then(|timeline| timeline.parent.as_ref());
         let left = parent.map(|parent| parent.revision.saturating_add_unsigned(parent.raise));
@@ -111,8 +111,8 @@ impl Catalog {
         let ends: Vec<End> = ends.collect();
         catalog.histories.iter_mut().zip(ends).for_each(|(listed, end)| listed.end = end);
         let number =
-            |listed: &ListedTimeline| listed.history.as_ref().map_or(0, |history| history.number);
-        catalog.histories.order_by_key(|listed| (number(listed), listed.end.time));
+            |listed: &ListedTimeline| listed.history.as_ref().map_or(0, |timeline| timeline.number);
+        catalog.histories.sort_by_key(|listed| (number(listed), listed.end.time));
         catalog
     }
 
@@ -124,18 +124,18 @@ impl Catalog {
     }
 
     /// The backups of a timeline.
-    pub fn backups_of(&self, history: &str) -> impl Iterator<Item = &Backup> {
-        self.backups.iter().filter(move |backup| backup.history == history)
+    pub fn backups_of(&self, timeline: &str) -> impl Iterator<Item = &Backup> {
+        self.backups.iter().filter(move |backup| backup.history == timeline)
     }
 
     /// The files of a timeline, also those of format version 1.
-    pub fn files_of(&self, history: &str) -> impl Iterator<Item = &ChangeFile> {
-        let records = self.backups_of(history).filter_map(|backup| backup.found.record.as_ref());
+    pub fn files_of(&self, timeline: &str) -> impl Iterator<Item = &ChangeFile> {
+        let records = self.backups_of(timeline).filter_map(|backup| backup.found.record.as_ref());
         let chains = BTreeSet::from_iter(records.filter_map(|record| record.chain.as_ref()));
-        self.files.iter().filter(move |file| file.line == history || chains.contains(&file.line))
+        self.files.iter().filter(move |file| file.line == timeline || chains.contains(&file.line))
     }
 
-    /// What a restore of a position tells the new cluster, without its raise and its members.
+    /// What a restore of a position tells the new cluster, without its revision bump and its members.
     #[must_use]
     pub fn parent(&self, id: String, Position { revision, entry }: Position) -> Parent {
         let known = self.relatives(&id).map(|listed| listed.id.clone()).collect();
@@ -143,13 +143,13 @@ impl Catalog {
     }
 
     /// The files that name a timeline.
-    pub(crate) fn exact_files(&self, history: &str) -> impl Iterator<Item = &ChangeFile> {
-        self.files.iter().filter(move |file| file.line == history)
+    pub(crate) fn exact_files(&self, timeline: &str) -> impl Iterator<Item = &ChangeFile> {
+        self.files.iter().filter(move |file| file.line == timeline)
     }
 
     /// The file that the next leader continues.
-    pub(crate) fn last_file(&self, history: &str) -> Option<&ChangeFile> {
-        self.exact_files(history).max_by_key(|file| (file.to, file.last_time()))
+    pub(crate) fn last_file(&self, timeline: &str) -> Option<&ChangeFile> {
+        self.exact_files(timeline).max_by_key(|file| (file.to, file.last_time()))
     }
 
     /// The last position that the changes after a backup lead to.
@@ -174,7 +174,8 @@ impl Catalog {
     /// A timeline, those that it follows, and those that follow any of them.
     pub(crate) fn relatives(&self, id: &str) -> impl Iterator<Item = &ListedTimeline> {
         let follows = |listed: &ListedTimeline| {
-            let earlier = listed.history.iter().flat_map(|history| history.follows.keys().cloned());
+            let earlier =
+                listed.history.iter().flat_map(|timeline| timeline.follows.keys().cloned());
             BTreeSet::from_iter(earlier.chain([listed.id.clone()]))
         };
         let own =
@@ -217,7 +218,8 @@ fn sort_in_former(backups: &mut [Backup]) {
     let mut groups: Vec<(String, Vec<String>, Vec<usize>)> = Vec::new();
     for (index, backup) in backups.iter().enumerate().filter(|(_, backup)| backup.notes.is_none()) {
         let Some(record) = &backup.found.record else { continue };
-        let (mut data_dirs, mut indexes) = (record.data_dirs.clone(), vec![index]);
+        let mut data_dirs = record.data_dirs.clone();
+        let mut indexes = vec![index];
         let is_connected = |(id, others, _): &mut (String, Vec<String>, _)| {
             *id == record.cluster_id && others.iter().any(|dir| record.data_dirs.contains(dir))
         };
@@ -238,8 +240,8 @@ fn sort_in_former(backups: &mut [Backup]) {
             let begun = own
                 .iter()
                 .filter(|it| it.began <= time || it.cause == Cause::Start && it.parent.is_none());
-            let last = begun.max_by_key(|history| history.number);
-            backups[index].history = last.map_or(&own_id, |history| &history.id).clone();
+            let last = begun.max_by_key(|timeline| timeline.number);
+            backups[index].history = last.map_or(&own_id, |timeline| &timeline.id).clone();
         }
     }
 }
@@ -268,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn former_backups_that_share_members_are_one_history() {
+    fn former_backups_that_share_members_are_one_timeline() {
         let all = [("c1", "b c"), ("c1", "d e"), ("c1", "x"), ("c2", "1 b"), ("c1", "c d")];
         let all = all.map(|(id, dirs)| {
             let data_dirs = dirs.split(' ').map(str::to_owned).collect();

@@ -9,7 +9,6 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use bytes::Bytes;
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
-use kelson_api::order::OrderBy;
 
 use super::block::{Block, ChangedRow, TimeIndexEntry};
 use super::file::ChangeFile;
@@ -69,7 +68,7 @@ fn read_back(
     mut each: impl FnMut(Step) -> ControlFlow<()>,
 ) -> Result<(), BackupError> {
     let mut files: Vec<&ChangeFile> = files.iter().collect();
-    files.order_by_key(|file| file.to);
+    files.sort_by_key(|file| file.to);
     // All later revisions have been read. Two leaders may have saved the same ones.
     let mut unread = i64::MAX;
     for file in files.into_iter().rev() {

@@ -9,7 +9,6 @@ use std::cmp::Reverse;
 use std::io::{self, Read};
 use std::path::Path;
 
-use kelson_api::order::OrderBy;
 use kelson_storage::Position;
 
 use super::block::{Block, Blocks, TimeIndexEntry};
@@ -41,7 +40,8 @@ impl ChangeFile {
         let Self { time, from, to, seconds, line } = self;
         let more = seconds
             .map(|seconds| format!("entries-{}-{}-seconds-{seconds}-", from.entry, to.entry));
-        let (time, more) = (time.in_file_name(), more.unwrap_or_default());
+        let time = time.in_file_name();
+        let more = more.unwrap_or_default();
         format!("{time}-after-{}-until-{}-{more}{line}{ENDING}", from.revision, to.revision)
     }
 
@@ -53,8 +53,8 @@ impl ChangeFile {
             [after, "until", last, chain] if chain.len() == 16 => {
                 (after, last, "0", "0", None, chain)
             }
-            [after, "until", last, "entries", first, end, "seconds", seconds, history] => {
-                (after, last, first, end, Some(seconds.parse::<u32>().ok()?.into()), history)
+            [after, "until", last, "entries", first, end, "seconds", seconds, timeline] => {
+                (after, last, first, end, Some(seconds.parse::<u32>().ok()?.into()), timeline)
             }
             _ => return None,
         };
@@ -118,12 +118,12 @@ impl ChangeFile {
     }
 
     /// Reads all its time index entries.
-    pub(super) fn marks(&self, backend: &Backend) -> Result<Vec<TimeIndexEntry>, BackupError> {
-        let mut marks = Vec::new();
+    pub(super) fn time_index(&self, backend: &Backend) -> Result<Vec<TimeIndexEntry>, BackupError> {
+        let mut entries = Vec::new();
         for block in self.blocks(backend)? {
-            marks.extend(block?.marks);
+            entries.extend(block?.marks);
         }
-        Ok(marks)
+        Ok(entries)
     }
 
     /// Reads the first block.
@@ -136,7 +136,7 @@ impl ChangeFile {
 /// The files with changes among these names, by their first positions. One that includes others comes first.
 pub(super) fn files<'a>(names: impl Iterator<Item = &'a String>) -> Vec<ChangeFile> {
     let mut files: Vec<_> = names.filter_map(|name| ChangeFile::parse(name)).collect();
-    files.order_by_key(|file| (file.from, file.time, Reverse((file.to, file.seconds))));
+    files.sort_by_key(|file| (file.from, file.time, Reverse((file.to, file.seconds))));
     files
 }
 
@@ -165,7 +165,8 @@ pub(super) mod tests {
 
     /// A file of format version 1.
     pub(crate) fn file(time: UtcTime, (after, last): (i64, i64), chain: &str) -> ChangeFile {
-        let (from, to) = (Position::at(after), Position::at(last));
+        let from = Position::at(after);
+        let to = Position::at(last);
         ChangeFile { time, from, to, seconds: None, line: chain.to_owned() }
     }
 
@@ -195,7 +196,8 @@ pub(super) mod tests {
     #[test]
     fn a_name_tells_what_is_in_the_file() {
         let old = file(UtcTime::parse("2026-12-24T18:30:05Z").expect("a time"), (12, 34), X);
-        let (to, line) = (Position { revision: 34, entry: 56 }, "0a1b2c3d".to_owned());
+        let to = Position { revision: 34, entry: 56 };
+        let line = "0a1b2c3d".to_owned();
         let new = ChangeFile { to, seconds: Some(3), line, ..old.clone() };
         for (file, rest) in [(old, X), (new, "entries-0-56-seconds-3-0a1b2c3d")] {
             let name = file.name();

@@ -5,4 +5,5 @@ pub use super::catalog::ListedTimeline as Listed;
 pub use super::current_timeline::CurrentTimeline as Lineage;
 pub use super::point::RecoveryPoint as Moment;
 pub use super::points::{RecoveryPointError as MomentError, RecoveryPoints as Moments};
+pub use super::ship::PinHandle as Hold;
 pub use super::time_index::TimeIndex as Marks;

@@ -1,7 +1,5 @@
 //! Finds the changes that are missing between two backups, also where one timeline follows another.
 
-use kelson_api::order::OrderBy;
-
 use super::catalog::{Catalog, ListedTimeline};
 use crate::repository::Backup;
 
@@ -29,7 +27,7 @@ impl Catalog {
             let is_base =
                 |backup: &&Backup| backup.notes.is_some() && backup.found.good().is_some();
             let mut bases = Vec::from_iter(self.backups_of(timeline).filter(is_base));
-            bases.order_by_key(|backup| backup.order());
+            bases.sort_by_key(|backup| backup.order());
             // Retention takes the changes of the parent before any backup of this timeline.
             let parent = listed.history.as_ref().and_then(|it| it.parent.as_ref());
             let is_whole = parent.is_some_and(|parent| self.last_file(&parent.id).is_some());

@@ -3,7 +3,6 @@
 use std::io;
 use std::sync::PoisonError;
 
-use kelson_api::order::OrderBy;
 use kelson_storage::Reader;
 
 use super::catalog::{Catalog, ListedTimeline};
@@ -29,7 +28,7 @@ pub struct Member<'a> {
 
 impl Member<'_> {
     /// The timeline of this member in a repository. Blocking.
-    pub(crate) fn history(
+    pub(crate) fn timeline(
         &self,
         repository: &Repository,
         catalog: &Catalog,
@@ -62,8 +61,8 @@ impl Member<'_> {
         };
         let mut open: Vec<&ListedTimeline> =
             own().filter(|it| !own().any(|other| other.succeeds(it))).collect();
-        open.order_by_key(|listed| std::cmp::Reverse((is_last(listed), listed.end)));
-        // Its first backup may be on its way, or in a folder that is not mounted.
+        open.sort_by_key(|listed| std::cmp::Reverse((is_last(listed), listed.end)));
+        // Its first backup may be on its way, or in a directory that is not mounted.
         let unlisted =
             last.filter(|last| !catalog.histories.iter().any(|listed| listed.id == last.id));
         let has_left = |listed: &&ListedTimeline| {
@@ -102,7 +101,8 @@ impl Member<'_> {
 
         for listed in &open {
             let is_behind = at.revision < listed.end.revision || at.entry < listed.end.entry;
-            if is_behind || listed.history.as_ref().is_some_and(|history| history.epoch != *epoch) {
+            if is_behind || listed.history.as_ref().is_some_and(|timeline| timeline.epoch != *epoch)
+            {
                 continue;
             }
             // Nothing goes back while a process runs.
@@ -110,8 +110,8 @@ impl Member<'_> {
 
             if matches!(fit, Fit::Later | Fit::Continues(_)) {
                 let former = || last.filter(|_| is_last(listed)).cloned();
-                let history = listed.history.clone().or_else(former);
-                return Ok(history.unwrap_or_else(|| begin(listed.id.clone(), Cause::Start, None)));
+                let timeline = listed.history.clone().or_else(former);
+                return Ok(timeline.unwrap_or_else(|| begin(listed.id.clone(), Cause::Start, None)));
             }
         }
         let id = getrandom::u32()
@@ -130,14 +130,14 @@ impl Member<'_> {
                 parent,
             ));
         };
-        let is_recovered = left.history.as_ref().is_some_and(|history| history.epoch < *epoch);
+        let is_recovered = left.history.as_ref().is_some_and(|timeline| timeline.epoch < *epoch);
         let cause = if is_recovered {
             Cause::Recover
         } else {
             tracing::warn!(
                 history = left.id,
                 "this cluster lacks changes that are in its backups, so it was rolled back or copied; \
-                 those backups stay, and a new history begins"
+                 those backups stay, and a new timeline begins"
             );
             Cause::Rollback
         };

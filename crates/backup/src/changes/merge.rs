@@ -22,7 +22,7 @@ use crate::verification::decompress;
 const SHORT_TTL: i64 = 60;
 
 impl RecoveryPoint<'_> {
-    /// Writes the snapshot into a folder. Returns its path, and its SHA-256 in hexadecimal digits: it is
+    /// Writes the snapshot into a directory. Returns its path, and its SHA-256 in hexadecimal digits: it is
     /// the same on each machine. `after` is called with the number of bytes after each step. Blocking.
     ///
     /// # Errors
@@ -38,7 +38,8 @@ impl RecoveryPoint<'_> {
         self.merge(repository, &base, after)
     }
 
-    /// Like [`Self::write`], if the backup is decompressed already. The snapshot takes its place in its folder.
+    /// Like [`Self::write`], if the backup is decompressed already. The snapshot takes its place in its
+    /// directory.
     pub(crate) fn merge(
         &self,
         repository: &Repository,
@@ -53,7 +54,8 @@ impl RecoveryPoint<'_> {
         database.for_each_row(|row| writer.add(row)).map_err(failed)?;
         let metadata = database.metadata().map_err(failed)?;
         let mut tables = Tables::new(metadata);
-        let (target, is_rough) = (self.position(), self.has_rough_tables());
+        let target = self.position();
+        let is_rough = self.has_rough_tables();
         self.for_each_block(repository, |name, mut block, reached| {
             let new = reached.revision + 1..=target.revision;
             tables.grant(&block);

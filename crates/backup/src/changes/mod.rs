@@ -40,5 +40,5 @@ pub use point::RecoveryPoint;
 pub use points::{Range, RecoveryPointError, RecoveryPoints, Stretch};
 pub use retention::Superseded;
 pub(crate) use retention::{Expiry, remove_strays};
-pub use ship::{Hold, Shipper};
+pub use ship::{PinHandle, Shipper};
 pub use time_index::TimeIndex;

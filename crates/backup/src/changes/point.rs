@@ -31,8 +31,15 @@ impl<'a> RecoveryPoint<'a> {
     /// The state of a full backup.
     pub(crate) fn of_backup(backup: &Backup, base: &'a Record) -> Self {
         let from = backup.position();
-        let history = backup.history.clone();
-        Self { base, revision: from.revision, entry: from.entry, history, from, files: Vec::new() }
+        let timeline = backup.history.clone();
+        Self {
+            base,
+            revision: from.revision,
+            entry: from.entry,
+            history: timeline,
+            from,
+            files: Vec::new(),
+        }
     }
 
     /// Whether format version 1 has saved its changes, which did not say when leases and users changed.
@@ -54,8 +61,9 @@ impl<'a> RecoveryPoint<'a> {
         repository: &Repository,
         mut each: impl FnMut(&Path, Block, Position) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
-        let (mut reached, target) = (self.from, self.position());
-        let mut sealed: Option<(Position, StateDigest)> = None;
+        let mut reached = self.from;
+        let target = self.position();
+        let mut last_digest: Option<(Position, StateDigest)> = None;
         let missing = |path: &Path, reached: Position| {
             BackupError::damaged(
                 path,
@@ -74,13 +82,14 @@ impl<'a> RecoveryPoint<'a> {
                 if block.from() > reached {
                     return Err(missing(&name, reached));
                 }
-                let before = sealed.filter(|(at, _)| *at == block.from()).zip(block.after_seal);
+                let before =
+                    last_digest.filter(|(at, _)| *at == block.from()).zip(block.after_seal);
                 if before.is_some_and(|((_, before), own)| before.differs(&own)) {
                     let reason = format!("it continues another state of revision {}", block.after);
                     return Err(BackupError::damaged(&name, reason));
                 }
                 let end = block.to();
-                sealed = block.last_seal.map(|digest| (end, digest));
+                last_digest = block.last_seal.map(|digest| (end, digest));
                 each(&name, block, reached)?;
                 reached = end.min(target);
             }

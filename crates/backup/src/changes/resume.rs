@@ -38,14 +38,14 @@ pub(super) struct Start {
     pub(super) tables_from: Position,
     /// The last file, and the last time index entry in it.
     pub(super) file: Option<ChangeFile>,
-    pub(super) mark: Option<TimeIndexEntry>,
+    pub(super) index_entry: Option<TimeIndexEntry>,
 }
 
 impl Start {
     /// `None`: a compaction has passed this position.
     pub(super) fn new(
         reader: &Reader,
-        lineage: &CurrentTimeline,
+        current_timeline: &CurrentTimeline,
         at: Position,
     ) -> Result<Option<Self>, BackupError> {
         let tables_from = at.max(reader.journal_start());
@@ -59,11 +59,11 @@ impl Start {
             (at.revision > reader.compacted()).then(|| StateDigest::of_rows(&rows, at.revision));
         Ok(Some(Self {
             at,
-            state_digest: StateDigest::new((reader, lineage), at, rows, tables),
+            state_digest: StateDigest::new(reader, current_timeline, at, rows, tables),
             pin,
             tables_from,
             file: None,
-            mark: None,
+            index_entry: None,
         }))
     }
 }
@@ -72,12 +72,12 @@ impl Start {
 pub(super) fn fit(
     backend: &Backend,
     catalog: &Catalog,
-    history: &str,
+    timeline: &str,
     reader: &Reader,
-    lineage: &CurrentTimeline,
+    current_timeline: &CurrentTimeline,
 ) -> Result<Fit, BackupError> {
-    let Some(file) = catalog.last_file(history) else { return Ok(Fit::Later) };
-    let own = StateDigest::new((reader, lineage), file.to, None, 0);
+    let Some(file) = catalog.last_file(timeline) else { return Ok(Fit::Later) };
+    let own = StateDigest::new(reader, current_timeline, file.to, None, 0);
     let last =
         file.blocks(backend).and_then(|mut blocks| blocks.try_fold(None, |_, it| it.map(Some)));
     let last = match last {
@@ -85,9 +85,10 @@ pub(super) fn fit(
         Err(error)
             if error.is_other_key() && backend.keys().is_some_and(|keys| keys.is_public()) =>
         {
-            if !lineage.has_followed() || own.log.or(own.request).is_none() {
+            if !current_timeline.has_followed() || own.log.or(own.request).is_none() {
                 // Its election has added an entry, which no earlier leader can have saved.
-                let is_behind = !lineage.has_followed() && reader.position().entry <= file.to.entry;
+                let is_behind =
+                    !current_timeline.has_followed() && reader.position().entry <= file.to.entry;
                 return Ok(if is_behind { Fit::Differs } else { Fit::Later });
             }
             // A restore compares the digests then, because it has the secret.
@@ -100,15 +101,17 @@ pub(super) fn fit(
     let is_proven = match state_digest.map(|state_digest| state_digest.logs(&own)) {
         Some(Some((saved, own))) if saved != own => return Ok(Fit::Differs),
         // The member got its state from an etcd or from another member, or has purged that part of its log.
-        Some(None) => match has_saved_keys(backend, catalog, history, reader)? {
+        Some(None) => match has_saved_keys(backend, catalog, timeline, reader)? {
             Some(false) => return Ok(Fit::Differs),
             // A compaction may hide an earlier difference, but only after a restart of all members.
-            Some(true) => lineage.has_followed(),
+            Some(true) => current_timeline.has_followed(),
             None => false,
         },
         _ => true,
     };
-    let Some(mut start) = Start::new(reader, lineage, file.to)? else { return Ok(Fit::Later) };
+    let Some(mut start) = Start::new(reader, current_timeline, file.to)? else {
+        return Ok(Fit::Later);
+    };
     let is_in_journal = start.tables_from == start.at;
     if state_digest.is_some_and(|state_digest| {
         state_digest.has_other_past(&start.state_digest)
@@ -129,7 +132,7 @@ pub(super) fn fit(
                 || state_digest.is_none() && backup.found.revision == file.to.revision)
     };
     let newest =
-        catalog.backups_of(history).filter(is_unproven).max_by_key(|backup| backup.order());
+        catalog.backups_of(timeline).filter(is_unproven).max_by_key(|backup| backup.order());
     match newest
         .map_or(Some(true), |backup| has_state_of(reader, backup, &start, state_digest.is_some()))
     {
@@ -137,18 +140,18 @@ pub(super) fn fit(
         Some(false) => return Ok(Fit::Differs),
         _ => return Ok(Fit::Later),
     }
-    (start.file, start.mark) =
-        (Some(file.clone()), last.and_then(|block| block.marks.last().copied()));
+    start.file = Some(file.clone());
+    start.index_entry = last.and_then(|block| block.marks.last().copied());
     Ok(Fit::Continues(Box::new(start)))
 }
 
 /// Whether this member had the state of a backup; `None` if it cannot tell.
-fn has_state_of(reader: &Reader, backup: &Backup, start: &Start, is_sealed: bool) -> Option<bool> {
+fn has_state_of(reader: &Reader, backup: &Backup, start: &Start, has_digest: bool) -> Option<bool> {
     let (record, notes) = backup.found.record.as_ref().zip(backup.notes.as_ref())?;
     if reader.tables_digest(backup.position().max(start.tables_from))? != notes.tables? {
         return (backup.position() >= start.tables_from).then_some(false);
     }
-    if is_sealed && record.revision == start.at.revision {
+    if has_digest && record.revision == start.at.revision {
         return Some(true);
     }
     has_hash_of(reader, record)
@@ -159,16 +162,16 @@ fn has_state_of(reader: &Reader, backup: &Backup, start: &Start, is_sealed: bool
 pub(super) fn has_saved_keys(
     backend: &Backend,
     catalog: &Catalog,
-    history: &str,
+    timeline: &str,
     reader: &Reader,
 ) -> Result<Option<bool>, BackupError> {
-    let end = catalog.last_file(history).map_or(0, |file| file.to.revision);
-    let records = || catalog.backups_of(history).filter_map(|backup| backup.found.good());
+    let end = catalog.last_file(timeline).map_or(0, |file| file.to.revision);
+    let records = || catalog.backups_of(timeline).filter_map(|backup| backup.found.good());
     let base = records().map(|record| record.revision).filter(|revision| *revision < end).max();
     let mut compared = base.unwrap_or(0).max(reader.compacted());
     let Ok(_pin) = reader.pin(compared.max(1)) else { return Ok(None) };
     let mut has_compared = false;
-    for file in catalog.exact_files(history) {
+    for file in catalog.exact_files(timeline) {
         if file.to.revision <= compared {
             continue;
         }

@@ -99,39 +99,40 @@ pub struct Superseded<'a> {
 impl<'a> Superseded<'a> {
     /// What `keep` does not ask for. The newest good backup of the timeline is never part of it.
     #[must_use]
-    pub fn of(catalog: &'a Catalog, history: &'a str, keep: Keep, now: UtcTime) -> Self {
-        let fates = fates(newest_first(catalog.backups_of(history)), keep, now);
-        Self::by_fates(catalog, history, &fates, false)
+    pub fn of(catalog: &'a Catalog, timeline: &'a str, keep: Keep, now: UtcTime) -> Self {
+        let fates = fates(newest_first(catalog.backups_of(timeline)), keep, now);
+        Self::by_fates(catalog, timeline, &fates, false)
     }
 
     fn by_fates(
         catalog: &'a Catalog,
-        history: &'a str,
+        timeline: &'a str,
         fates: &[(&'a Backup, Fate)],
         has_ended: bool,
     ) -> Self {
-        let own = || fates.iter().rev().filter(|one| one.0.history == history);
+        let own = || fates.iter().rev().filter(|one| one.0.history == timeline);
         let with = |fate| own().filter(move |one| one.1 == fate).map(|one| one.0);
         // A record that cannot be read at the moment may be of this timeline, too.
         let bases: Vec<&Backup> = with(Fate::Stays).chain(unread(catalog)).collect();
         // The first backup may be on its way.
         let has_base = bases.iter().any(|base| base.notes.is_some() && base.found.good().is_some());
-        let last = catalog.last_file(history);
+        let last = catalog.last_file(timeline);
         let is_needed = |file: &ChangeFile| {
             !has_ended && (file.is_exact() && !has_base || last == Some(file))
                 || bases.iter().any(|base| needs(base, file))
         };
         Self {
             backups: with(Fate::Goes).filter_map(|backup| backup.found.record.as_ref()).collect(),
-            files: catalog.files_of(history).filter(|file| !is_needed(file)).collect(),
+            files: catalog.files_of(timeline).filter(|file| !is_needed(file)).collect(),
         }
     }
 
     /// All that the repository has of a timeline.
     #[must_use]
-    pub fn all(catalog: &'a Catalog, history: &'a str) -> Self {
-        let backups = catalog.backups_of(history).filter_map(|backup| backup.found.record.as_ref());
-        Self { backups: backups.collect(), files: catalog.files_of(history).collect() }
+    pub fn all(catalog: &'a Catalog, timeline: &'a str) -> Self {
+        let backups =
+            catalog.backups_of(timeline).filter_map(|backup| backup.found.record.as_ref());
+        Self { backups: backups.collect(), files: catalog.files_of(timeline).collect() }
     }
 
     /// Removes the changes first, because only the records tell whose they are.
@@ -145,10 +146,7 @@ impl<'a> Superseded<'a> {
 }
 
 fn unread(catalog: &Catalog) -> impl Iterator<Item = &Backup> {
-    catalog
-        .backups
-        .iter()
-        .filter(|backup| backup.found.record.is_none() && !backup.found.has_no_record())
+    catalog.backups.iter().filter(|backup| backup.found.record.is_none() && backup.has_record)
 }
 
 /// Whether a file may have recovery points after a backup.
@@ -167,13 +165,14 @@ fn needs(base: &Backup, file: &ChangeFile) -> bool {
 pub(crate) fn remove_strays(
     repository: &Repository,
     catalog: &Catalog,
-    (cluster, history): (&Cluster, &str),
+    cluster: &Cluster,
+    timeline: &str,
 ) -> Result<(), BackupError> {
     if unread(catalog).next().is_some() {
         return Ok(());
     }
     let listed = catalog.histories.iter().flat_map(|listed| catalog.files_of(&listed.id));
-    let listed = BTreeSet::from_iter(listed.map(|file| file.line.as_str()).chain([history]));
+    let listed = BTreeSet::from_iter(listed.map(|file| file.line.as_str()).chain([timeline]));
     let mut strays: BTreeMap<&str, Vec<&ChangeFile>> = BTreeMap::new();
     for file in catalog.files.iter().filter(|file| !listed.contains(file.line.as_str())) {
         strays.entry(&file.line).or_default().push(file);

@@ -27,9 +27,9 @@ const FILES_MAX: usize = 32;
 
 /// Keeps compactions from removing what is not saved.
 #[derive(Clone)]
-pub struct Hold(Arc<Mutex<Option<RevisionPin>>>);
+pub struct PinHandle(Arc<Mutex<Option<RevisionPin>>>);
 
-impl Hold {
+impl PinHandle {
     /// Lets compactions go on, unless rows are being read right now.
     pub fn release(&self) {
         if let Ok(mut pin) = self.0.try_lock() {
@@ -44,16 +44,16 @@ pub struct Shipper {
     backend: Backend,
     /// What all its blocks have in common.
     blank: Block,
-    history: String,
+    timeline: String,
     /// Everything up to this position is saved.
     saved: Position,
     state_digest: StateDigest,
     /// See [`Start::tables_from`].
     tables_from: Position,
-    hold: Hold,
+    pin_handle: PinHandle,
     /// The last file, and the last time index entry that is saved.
     file: Option<ChangeFile>,
-    mark: Option<TimeIndexEntry>,
+    index_entry: Option<TimeIndexEntry>,
     /// The last files while they are small, and their content.
     small: Vec<(ChangeFile, Vec<u8>)>,
 }
@@ -68,8 +68,8 @@ impl Shipper {
         let backend = repository.backend().clone();
         let reader = member.reader.clone();
         let catalog = Catalog::read(repository)?;
-        let history = member.history(repository, &catalog)?.id;
-        let start = match fit(&backend, &catalog, &history, &reader, member.lineage)? {
+        let timeline = member.timeline(repository, &catalog)?.id;
+        let start = match fit(&backend, &catalog, &timeline, &reader, member.lineage)? {
             Fit::Continues(start) => *start,
             Fit::Later | Fit::Differs => {
                 let at = reader.position();
@@ -77,22 +77,23 @@ impl Shipper {
                     .ok_or(BackupError::Gap { after: at.revision })?
             }
         };
-        let Start { at: saved, state_digest, pin, tables_from, file, mark } = start;
-        let (cluster_id, data_dir) =
-            (member.cluster.id.clone(), member.cluster.data_dirs[0].clone());
+        let Start { at: saved, state_digest, pin, tables_from, file, index_entry } = start;
+        let cluster_id = member.cluster.id.clone();
+        let data_dir = member.cluster.data_dirs[0].clone();
         let blank = Block { cluster_id, data_dir, ..Block::default() };
-        let (hold, small) = (Hold(Arc::new(Mutex::new(Some(pin)))), Vec::new());
+        let pin_handle = PinHandle(Arc::new(Mutex::new(Some(pin))));
+        let small = Vec::new();
         Ok(Self {
             reader,
             backend,
             blank,
-            history,
+            timeline,
             saved,
             state_digest,
             tables_from,
-            hold,
+            pin_handle,
             file,
-            mark,
+            index_entry,
             small,
         })
     }
@@ -112,9 +113,9 @@ impl Shipper {
         self.saved
     }
 
-    /// Its hold on compactions, for a timer that does not wait for the repository.
-    pub fn hold(&self) -> Hold {
-        self.hold.clone()
+    /// The handle of its pin, for a timer that does not wait for the repository.
+    pub fn pin_handle(&self) -> PinHandle {
+        self.pin_handle.clone()
     }
 
     /// Whether there is something to save.
@@ -131,46 +132,52 @@ impl Shipper {
     /// After [`BackupError::Gap`], another shipper has to begin. After others, this one can try again.
     pub fn ship(
         &mut self,
-        lineage: &CurrentTimeline,
-        (marks, until): (&mut TimeIndex, Position),
+        current_timeline: &CurrentTimeline,
+        (time_index, until): (&mut TimeIndex, Position),
         after: AfterBytes<'_>,
     ) -> Result<(), BackupError> {
-        // A folder that was not mounted for a while lacks the last file.
+        // A directory that was not mounted for a while lacks the last file.
         let is_there =
             self.file.as_ref().map_or(Ok(true), |file| self.backend.has(&file.name()))?;
-        if !is_there || lineage.has_left(&self.history) {
+        if !is_there || current_timeline.has_left(&self.timeline) {
             return Err(BackupError::Gap { after: self.saved.revision });
         }
-        marks.0.retain(|mark| mark.position() >= self.saved);
-        while !marks.0.is_empty() || self.saved < until {
-            let all = marks.0.make_contiguous();
+        time_index.0.retain(|entry| entry.position() >= self.saved);
+        while !time_index.0.is_empty() || self.saved < until {
+            let all = time_index.0.make_contiguous();
             // A file covers its seconds without a pause.
             let count = 1 + all.windows(2).take_while(|pair| pair[0].leads_to(&pair[1])).count();
             let next = &all[..count.min(all.len())];
             let mut block =
-                self.read(lineage, next.last().map_or(until, TimeIndexEntry::position))?;
-            let taken = &next[..next.partition_point(|mark| mark.position() <= block.to())];
-            let before =
-                self.mark.filter(|mark| taken.first().is_some_and(|first| mark.leads_to(first)));
+                self.read(current_timeline, next.last().map_or(until, TimeIndexEntry::position))?;
+            let taken = &next[..next.partition_point(|entry| entry.position() <= block.to())];
+            let before = self
+                .index_entry
+                .filter(|entry| taken.first().is_some_and(|first| entry.leads_to(first)));
             block.marks = before.into_iter().chain(taken.iter().copied()).collect();
             let time = block
                 .marks
                 .first()
                 .or(next.first())
-                .or(self.mark.as_ref())
+                .or(self.index_entry.as_ref())
                 .and_then(TimeIndexEntry::utc);
-            let (count, time) = (taken.len(), time.unwrap_or_else(UtcTime::now));
+            let count = taken.len();
+            let time = time.unwrap_or_else(UtcTime::now);
             let bytes = self.write(&block, time, before.is_some())?;
-            marks.0.drain(..count);
+            time_index.0.drain(..count);
             after(bytes).map_err(BackupError::io("write a backup to", self.backend.path()))?;
         }
         Ok(())
     }
 
     /// The next changes until a position, or as many as fit in a block.
-    fn read(&self, lineage: &CurrentTimeline, until: Position) -> Result<Block, BackupError> {
+    fn read(
+        &self,
+        current_timeline: &CurrentTimeline,
+        until: Position,
+    ) -> Result<Block, BackupError> {
         let gap = || BackupError::Gap { after: self.saved.revision };
-        let mut pin = self.hold.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pin = self.pin_handle.0.lock().unwrap_or_else(PoisonError::into_inner);
         if pin.is_none() {
             *pin = Some(self.reader.pin(self.saved.revision).map_err(|_| gap())?);
         }
@@ -178,14 +185,16 @@ impl Shipper {
         let (mut rows, last) = rows.map_err(BackupError::state)?;
         let to = if last < until.revision { Position::at(last).max(self.saved) } else { until };
         rows.retain(|row| row.key.main <= to.revision);
-        let (from, end) = (self.saved.max(self.tables_from), to.max(self.tables_from));
+        let from = self.saved.max(self.tables_from);
+        let end = to.max(self.tables_from);
         let digest = if rows.is_empty() {
             self.state_digest.rows
         } else {
             Some(StateDigest::of_rows(&rows, to.revision))
         };
         let state_digest = StateDigest::new(
-            (&self.reader, lineage),
+            &self.reader,
+            current_timeline,
             to,
             digest,
             self.reader.tables_digest(end).ok_or_else(gap)?,
@@ -216,14 +225,18 @@ impl Shipper {
         let compressed =
             block.compress().map_err(BackupError::io("write a backup to", self.backend.path()))?;
         let seconds = block.marks.last().map_or(0, |last| last.time - time.seconds() + 1);
-        let (from, to, line) = (block.from(), block.to(), self.history.clone());
+        let from = block.from();
+        let to = block.to();
+        let line = self.timeline.clone();
         let file = ChangeFile { time, from, to, seconds: Some(seconds), line };
         self.backend.write(&file.name(), &compressed)?;
-        (self.saved, self.state_digest) = (to, block.last_seal.unwrap_or_default());
-        (self.file, self.mark) = (Some(file.clone()), block.marks.last().copied().or(self.mark));
+        self.saved = to;
+        self.state_digest = block.last_seal.unwrap_or_default();
+        self.file = Some(file.clone());
+        self.index_entry = block.marks.last().copied().or(self.index_entry);
         // If a compaction has already passed this revision, the older pin still holds it up.
         if let Ok(pin) = self.reader.pin(to.revision) {
-            *self.hold.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(pin);
+            *self.pin_handle.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(pin);
         }
         let size = compressed.len();
         if !follows || size >= FILE_BYTES {

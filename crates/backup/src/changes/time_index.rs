@@ -45,23 +45,23 @@ impl TimeIndex {
 
     /// Adds the time index entries that were noted after these.
     pub fn append(&mut self, later: Self) {
-        later.0.into_iter().for_each(|mark| self.add(mark));
+        later.0.into_iter().for_each(|entry| self.add(entry));
     }
 
-    fn add(&mut self, mark: TimeIndexEntry) {
+    fn add(&mut self, entry: TimeIndexEntry) {
         // The last time index entry of a second is enough, and so are the first and the last one of a state.
         if let [last, before] = Vec::from_iter(self.0.iter().rev().take(2))[..]
-            && (last.time == mark.time || last.has_state_of(before) && last.has_state_of(&mark))
+            && (last.time == entry.time || last.has_state_of(before) && last.has_state_of(&entry))
             && before.leads_to(last)
-            && last.leads_to(&mark)
-            && before.leads_to(&mark)
+            && last.leads_to(&entry)
+            && before.leads_to(&entry)
         {
             self.0.pop_back();
         }
         if self.0.len() >= ENTRIES_MAX {
             self.0.pop_front();
         }
-        self.0.push_back(mark);
+        self.0.push_back(entry);
     }
 }
 
@@ -70,17 +70,17 @@ mod tests {
     use super::*;
 
     fn kept(pairs: &[(u64, i64)]) -> Vec<(u64, i64)> {
-        let mut marks = TimeIndex::default();
+        let mut time_index = TimeIndex::default();
         pairs.iter().for_each(|&(time, revision)| {
-            marks.add(TimeIndexEntry { time, revision, ..TimeIndexEntry::default() })
+            time_index.add(TimeIndexEntry { time, revision, ..TimeIndexEntry::default() })
         });
-        marks.0.iter().map(|mark| (mark.time, mark.revision)).collect()
+        time_index.0.iter().map(|entry| (entry.time, entry.revision)).collect()
     }
 
     #[test]
     fn a_quiet_time_has_a_beginning_and_an_end() {
-        let marks = [(1, 5), (2, 5), (3, 5), (4, 5), (4, 6), (5, 7), (5, 9)];
-        assert_eq!(kept(&marks), [(1, 5), (4, 5), (4, 6), (5, 9)]);
+        let time_index = [(1, 5), (2, 5), (3, 5), (4, 5), (4, 6), (5, 7), (5, 9)];
+        assert_eq!(kept(&time_index), [(1, 5), (4, 5), (4, 6), (5, 9)]);
     }
 
     #[test]

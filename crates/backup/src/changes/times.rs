@@ -1,7 +1,6 @@
 //! Finds the position that a line of changes had at a time. Nothing is known about a second in which no leader
 //! noted it, and a clock that went back has shown some seconds twice.
 
-use kelson_api::order::OrderBy;
 use kelson_storage::Position;
 
 use super::block::TimeIndexEntry;
@@ -25,7 +24,8 @@ fn spans<'a>(files: impl Iterator<Item = &'a ChangeFile>) -> Vec<Span> {
 
 /// The seconds that two files cover, unless one ends there and the other begins.
 pub(super) fn twice(files: &[ChangeFile]) -> Vec<Span> {
-    let (mut doubles, mut covered) = (Vec::new(), 0);
+    let mut doubles = Vec::new();
+    let mut covered = 0;
     for (first, last) in spans(files.iter()) {
         if first < covered {
             doubles.push((first, last.min(covered)));
@@ -37,7 +37,8 @@ pub(super) fn twice(files: &[ChangeFile]) -> Vec<Span> {
 
 /// The seconds after `begin` that no file covers, before the last one that is covered.
 pub(super) fn uncovered<'a>(files: impl Iterator<Item = &'a ChangeFile>, begin: u64) -> Vec<Span> {
-    let (mut holes, mut covered) = (Vec::new(), begin);
+    let mut holes = Vec::new();
+    let mut covered = begin;
     for (first, last) in spans(files) {
         if first > covered + 1 {
             holes.push((covered + 1, first - 1));
@@ -59,20 +60,21 @@ pub(super) fn positions(
     }
     let covers =
         |file: &&ChangeFile| file.until().is_some_and(|until| (file.time..=until).contains(&time));
-    let (mut covering, time) = (Vec::from_iter(files.iter().filter(covers)), time.seconds());
-    covering.order_by_key(|file| file.to);
+    let mut covering = Vec::from_iter(files.iter().filter(covers));
+    let time = time.seconds();
+    covering.sort_by_key(|file| file.to);
     if !twice(files).iter().any(|(first, last)| (*first..=*last).contains(&time)) {
         covering.retain(|file| is_reached(file.to));
         covering.drain(..covering.len().saturating_sub(1));
     }
     let mut found: Vec<TimeIndexEntry> = Vec::new();
     for file in covering {
-        let marks = file.marks(backend)?;
+        let entries = file.time_index(backend)?;
         // In a quiet time, the time index entry at its end has the same state, and no backup of that time is after it.
-        let last_of_second = marks.iter().rfind(|mark| mark.time == time);
-        found.extend(last_of_second.or_else(|| marks.iter().find(|mark| mark.time > time)));
+        let last_of_second = entries.iter().rfind(|entry| entry.time == time);
+        found.extend(last_of_second.or_else(|| entries.iter().find(|entry| entry.time > time)));
     }
-    found.dedup_by_key(|mark| (mark.revision, mark.tables));
+    found.dedup_by_key(|entry| (entry.revision, entry.tables));
     Ok(found.iter().map(TimeIndexEntry::position).collect())
 }
 
@@ -84,9 +86,11 @@ pub(super) fn last_before(
 ) -> Result<Option<UtcTime>, BackupError> {
     let begun = files.iter().filter(|file| file.time <= time && file.seconds != Some(0));
     match begun.max_by_key(|file| (file.last_time(), file.to)) {
-        Some(file) if !file.is_exact() => {
-            Ok(file.marks(backend)?.iter().filter_map(TimeIndexEntry::utc).rfind(|it| *it <= time))
-        }
+        Some(file) if !file.is_exact() => Ok(file
+            .time_index(backend)?
+            .iter()
+            .filter_map(TimeIndexEntry::utc)
+            .rfind(|it| *it <= time)),
         file => Ok(file.map(|file| file.last_time().min(time))),
     }
 }
@@ -98,16 +102,17 @@ fn former_position(
     time: UtcTime,
 ) -> Result<Option<Position>, BackupError> {
     let Some(index) = files.iter().rposition(|file| file.time <= time) else { return Ok(None) };
-    let (mut marks, time) = (files[index].marks(backend)?, time.seconds());
+    let mut entries = files[index].time_index(backend)?;
+    let time = time.seconds();
     let next = files.get(index + 1).filter(|next| next.from <= files[index].to);
-    if let Some(next) = next.filter(|_| marks.last().is_some_and(|last| last.time < time)) {
-        marks.extend(next.first_block(backend)?.marks);
+    if let Some(next) = next.filter(|_| entries.last().is_some_and(|last| last.time < time)) {
+        entries.extend(next.first_block(backend)?.marks);
     }
-    let Some(index) = marks.iter().rposition(|mark| mark.time <= time) else { return Ok(None) };
-    let mark = marks[index];
+    let Some(index) = entries.iter().rposition(|entry| entry.time <= time) else { return Ok(None) };
+    let entry = entries[index];
     let is_followed = |next: &TimeIndexEntry| {
-        next.revision == mark.revision || next.time <= mark.time + FORMER_PAUSE
+        next.revision == entry.revision || next.time <= entry.time + FORMER_PAUSE
     };
-    Ok((mark.time == time || marks.get(index + 1).is_some_and(is_followed))
-        .then(|| mark.position()))
+    Ok((entry.time == time || entries.get(index + 1).is_some_and(is_followed))
+        .then(|| entry.position()))
 }

@@ -30,7 +30,8 @@ pub(crate) fn all(world: &mut World) -> (usize, usize) {
         catalog.backups.iter().map(|backup| &backup.found),
     );
     for stretch in points.stretches().expect("the list") {
-        let (from, until) = (stretch.range.from, stretch.range.until);
+        let from = stretch.range.from;
+        let until = stretch.range.until;
         let mut times =
             Vec::from_iter(from.0.seconds()..=until.0.seconds().min(from.0.seconds() + 100));
         times.push(until.0.seconds());
@@ -43,7 +44,7 @@ pub(crate) fn all(world: &mut World) -> (usize, usize) {
         let target =
             RestoreTarget { history: Some(stretch.history.clone()), ..RestoreTarget::default() };
         for question in times.chain(revisions) {
-            let answer = ask(world, (&repository, &catalog), &target, question, &every);
+            let answer = ask(world, &repository, &catalog, &target, question, &every);
             assert!(
                 answer.is_ok(),
                 "{question:?} of {stretch:?} is refused: {answer:?}\n{}",
@@ -56,7 +57,7 @@ pub(crate) fn all(world: &mut World) -> (usize, usize) {
     let meant = if world.has_lost { &every } else { &own };
     for _ in 0..3 {
         let branch = world.random.choice(&every).expect("a branch");
-        let past = world.random.choice(&branch.pasts).expect("a state");
+        let past = world.random.choice(&branch.past_states).expect("a state");
         let time = world.random.choice(&past.times).expect("a time");
         let time = world.random.u64(*time.start()..=*time.end().min(&(time.start() + 100)));
         let key = Question::BeforeDelete(world.random.u8(..8));
@@ -64,7 +65,8 @@ pub(crate) fn all(world: &mut World) -> (usize, usize) {
         for question in [Question::Revision(past.revision), Question::Time(time), question] {
             answers.push(ask(
                 world,
-                (&repository, &catalog),
+                &repository,
+                &catalog,
                 &RestoreTarget::default(),
                 question,
                 meant,
@@ -92,7 +94,7 @@ pub(crate) fn span(world: &mut World) -> usize {
             && *pair[1].times[0].start() > since
     };
     let mut revisions = Vec::from_iter(
-        branch.pasts.windows(2).filter(is_made_in_span).map(|pair| pair[1].revision),
+        branch.past_states.windows(2).filter(is_made_in_span).map(|pair| pair[1].revision),
     );
     let gaps = catalog.gaps();
     revisions
@@ -100,7 +102,7 @@ pub(crate) fn span(world: &mut World) -> usize {
     for &revision in &revisions {
         let question = Question::Revision(revision);
         let answer =
-            ask(world, (&repository, &catalog), &target, question, std::slice::from_ref(&branch));
+            ask(world, &repository, &catalog, &target, question, std::slice::from_ref(&branch));
         assert!(
             answer.is_ok(),
             "{question:?} is in no gap of {gaps:?}: {answer:?}\n{}",
@@ -120,7 +122,8 @@ fn tell(world: &World) -> String {
 /// Panics if the answer is wrong. An error is a refusal.
 fn ask(
     world: &mut World,
-    (repository, catalog): (&Repository, &Catalog),
+    repository: &Repository,
+    catalog: &Catalog,
     target: &RestoreTarget,
     question: Question,
     branches: &[Branch],
@@ -141,9 +144,9 @@ fn ask(
     let fits = |branch: &Branch| {
         let had = |(index, past): (usize, &Past)| {
             (past.revision, &past.state) == (point.revision, &state)
-                && is_meant(&branch.pasts, index, question, &point)
+                && is_meant(&branch.past_states, index, question, &point)
         };
-        branch.pasts.iter().enumerate().any(had)
+        branch.past_states.iter().enumerate().any(had)
     };
     assert!(
         branches.iter().any(fits),
@@ -153,18 +156,23 @@ fn ask(
     Ok(())
 }
 
-fn is_meant(pasts: &[Past], index: usize, question: Question, point: &RecoveryPoint<'_>) -> bool {
-    let past = &pasts[index];
+fn is_meant(
+    past_states: &[Past],
+    index: usize,
+    question: Question,
+    point: &RecoveryPoint<'_>,
+) -> bool {
+    let past = &past_states[index];
     match question {
         Question::Revision(revision) => {
-            let is_right_after = index == 0 || pasts[index - 1].revision < revision;
+            let is_right_after = index == 0 || past_states[index - 1].revision < revision;
             past.revision == revision
                 && (is_right_after || past.is_saved && point.base.revision == revision)
         }
         Question::Time(time) => past.times.iter().any(|times| times.contains(&time)),
         Question::BeforeDelete(key) => {
             let has_key = |past: &Past| past.state.keys.contains_key(format!("k{key}").as_bytes());
-            has_key(past) && pasts.get(index + 1).is_some_and(|next| !has_key(next))
+            has_key(past) && past_states.get(index + 1).is_some_and(|next| !has_key(next))
         }
         Question::Latest => true,
     }

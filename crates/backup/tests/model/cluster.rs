@@ -29,7 +29,7 @@ pub(crate) struct Past {
 /// What a cluster has been through since its start, a restore, a rollback or a `recover`.
 #[derive(Clone, Debug)]
 pub(crate) struct Branch {
-    pub(crate) pasts: Vec<Past>,
+    pub(crate) past_states: Vec<Past>,
     /// The timelines that its backups have named.
     pub(crate) histories: BTreeSet<String>,
 }
@@ -37,11 +37,11 @@ pub(crate) struct Branch {
 impl Branch {
     pub(crate) fn new(revision: i64, state: State, time: u64) -> Self {
         let first = Past { revision, state, times: vec![time..=time], is_saved: false };
-        Self { pasts: vec![first], histories: BTreeSet::new() }
+        Self { past_states: vec![first], histories: BTreeSet::new() }
     }
 
     pub(crate) fn last(&mut self) -> &mut Past {
-        self.pasts.last_mut().expect("a state")
+        self.past_states.last_mut().expect("a state")
     }
 }
 
@@ -51,10 +51,10 @@ pub(crate) struct Cluster {
     pub(crate) branch: Branch,
     /// The timeline of its last backup.
     pub(crate) history: String,
-    lineage: CurrentTimeline,
+    current_timeline: CurrentTimeline,
     shipper: Option<Shipper>,
-    marks: TimeIndex,
-    /// The leases that the place has heard of.
+    time_index: TimeIndex,
+    /// The leases that the repository has heard of.
     saved_leases: BTreeSet<i64>,
 }
 
@@ -66,15 +66,16 @@ impl Cluster {
     /// Starts the process of its leader.
     pub(crate) fn start(mut disk: Disk, names: kelson_backup::Cluster, branch: Branch) -> Self {
         disk.apply(Vec::new());
-        let (lineage, marks) = (CurrentTimeline::new(disk.dir.clone()), TimeIndex::default());
+        let current_timeline = CurrentTimeline::new(disk.dir.clone());
+        let time_index = TimeIndex::default();
         Self {
             disk,
             names,
             branch,
             history: String::new(),
-            lineage,
+            current_timeline,
             shipper: None,
-            marks,
+            time_index,
             saved_leases: BTreeSet::new(),
         }
     }
@@ -96,7 +97,7 @@ impl Cluster {
         let next = Self::start(disk.transfer(dir), names, branch);
         disk.close();
         if has_followed {
-            next.lineage.note_other_leader();
+            next.current_timeline.note_other_leader();
         }
         next
     }
@@ -108,7 +109,7 @@ impl Cluster {
             let op = self.draw(random);
             let Past { mut revision, mut state, .. } = self.branch.last().clone();
             revision += i64::from(state.apply(&op));
-            self.branch.pasts.push(Past {
+            self.branch.past_states.push(Past {
                 revision,
                 state,
                 times: vec![now..=now],
@@ -122,7 +123,8 @@ impl Cluster {
 
     fn draw(&mut self, random: &mut Rng) -> Op {
         let state = &self.branch.last().state.clone();
-        let (key, name) = (format!("k{}", random.u8(..8)).into(), format!("n{}", random.u8(..3)));
+        let key = format!("k{}", random.u8(..8)).into();
+        let name = format!("n{}", random.u8(..3));
         let lease = random.choice(state.leases.keys().copied()).unwrap_or(0);
         // A lease without keys that begins and ends unseen may be missing, as docs/BACKUP.md says.
         let may_end =
@@ -165,7 +167,7 @@ impl Cluster {
             let op = Op::Put(pb::PutRequest { key: "large".into(), value, ..Default::default() });
             let Past { revision, mut state, .. } = self.branch.last().clone();
             state.apply(&op);
-            self.branch.pasts.push(Past {
+            self.branch.past_states.push(Past {
                 revision: revision + 1,
                 state,
                 times: vec![now..=now],
@@ -193,7 +195,7 @@ impl Cluster {
     }
 
     pub(crate) fn note(&mut self, now: u64) {
-        self.marks.note(time(now), &self.disk.reader);
+        self.time_index.note(time(now), &self.disk.reader);
     }
 
     /// The repository has held up compactions for too long.
@@ -209,16 +211,21 @@ impl Cluster {
         now: u64,
     ) -> Result<(), BackupError> {
         self.note(now);
-        let (clock, cluster) = (|| Ok(time(now)), self.names.clone());
-        let member =
-            Member { reader: &self.disk.reader, cluster, lineage: &self.lineage, now: &clock };
+        let clock = || Ok(time(now));
+        let cluster = self.names.clone();
+        let member = Member {
+            reader: &self.disk.reader,
+            cluster,
+            lineage: &self.current_timeline,
+            now: &clock,
+        };
         for _ in 0..2 {
             let mut shipper =
                 self.shipper.take().map_or_else(|| Shipper::begin(repository, &member), Ok)?;
             shipper.reopen(full.unwrap_or(repository));
             let shipped = shipper.ship(
-                &self.lineage,
-                (&mut self.marks, Position::default()),
+                &self.current_timeline,
+                (&mut self.time_index, Position::default()),
                 &mut |_| Ok(()),
             );
             if !matches!(shipped, Err(BackupError::Gap { .. })) {
@@ -231,18 +238,25 @@ impl Cluster {
         panic!("a shipper that has just begun finds a gap");
     }
 
-    /// Looks at the place, as the server's schedule does.
+    /// Runs a cycle, as the server's schedule does.
     pub(crate) fn cycle(
         &mut self,
         repository: &Repository,
         keep: Keep,
         now: u64,
-        (is_due, is_full): (bool, bool),
+        is_due: bool,
+        is_full: bool,
     ) -> bool {
-        let (clock, cluster) = (|| Ok(time(now)), self.names.clone());
-        let member =
-            &Member { reader: &self.disk.reader, cluster, lineage: &self.lineage, now: &clock };
-        let (saved, work_dir) = (self.shipper.as_ref().map(Shipper::saved), &self.disk.dir);
+        let clock = || Ok(time(now));
+        let cluster = self.names.clone();
+        let member = &Member {
+            reader: &self.disk.reader,
+            cluster,
+            lineage: &self.current_timeline,
+            now: &clock,
+        };
+        let saved = self.shipper.as_ref().map(Shipper::saved);
+        let work_dir = &self.disk.dir;
         let cycle = BackupCycle {
             folder: repository,
             member,

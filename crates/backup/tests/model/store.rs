@@ -35,7 +35,8 @@ fn checksum(value: &[u8]) -> u64 {
 impl State {
     /// Returns whether the command makes a revision.
     pub(crate) fn apply(&mut self, op: &Op) -> bool {
-        let (count, name) = (self.keys.len(), |name: &String| Bytes::from(name.clone()));
+        let count = self.keys.len();
+        let name = |name: &String| Bytes::from(name.clone());
         match op {
             Op::Put(put) => {
                 _ = self.keys.insert(put.key.clone(), (checksum(&put.value), put.lease))

@@ -32,7 +32,7 @@ pub(crate) struct World {
     pub(crate) left: Vec<Branch>,
     /// Those of other clusters with the same id.
     pub(crate) strangers: Vec<Branch>,
-    /// Some files are lost, so that the place may no longer show which cluster is a stranger.
+    /// The repository may be unable to tell the cluster from a stranger: it lacks files, or knows none of the members.
     pub(crate) has_lost: bool,
     /// The first revision of the present branch that retention has to keep for its span.
     pub(crate) kept_from: Option<i64>,
@@ -131,7 +131,8 @@ impl World {
     }
 
     pub(crate) fn step(&mut self) {
-        let (now, mut random) = (self.now, self.random.fork());
+        let now = self.now;
+        let mut random = self.random.fork();
         let (event, happen): (_, &dyn Fn(&mut Self)) = match self.random.u8(..108) {
             0..28 => ("write", &|world| world.cluster().write(&mut random.clone(), now)),
             28..48 => ("second", &|world| world.wait(1, false)),
@@ -162,7 +163,8 @@ impl World {
             _ => ("trouble", &Self::change_trouble),
         };
         happen(self);
-        let (at, trouble) = (self.cluster().disk.reader.position(), self.trouble);
+        let at = self.cluster().disk.reader.position();
+        let trouble = self.trouble;
         self.story.push(format!(
             "{event}: {} {}.{} {trouble:?}",
             self.now % 100_000,
@@ -172,8 +174,9 @@ impl World {
     }
 
     pub(crate) fn wait(&mut self, seconds: u64, is_stuck: bool) {
-        let (before, now) = (self.now, self.now + seconds);
-        // The leader looks several times in a second.
+        let before = self.now;
+        let now = self.now + seconds;
+        // The leader runs several cycles in a second.
         if !is_stuck {
             self.cluster().note(before);
         }
@@ -184,7 +187,8 @@ impl World {
     /// Time passes and clients write, but no leader notes it.
     fn be_stuck(&mut self) {
         for _ in 0..self.random.u8(1..3) {
-            let (seconds, mut random) = (self.random.u64(1..5), self.random.fork());
+            let seconds = self.random.u64(1..5);
+            let mut random = self.random.fork();
             self.wait(seconds, true);
             let now = self.now;
             self.cluster().write(&mut random, now);
@@ -194,7 +198,8 @@ impl World {
 
     fn jump(&mut self) {
         let by = self.random.choice([-86_400, -7, -2, 30, 40 * 86_400]).expect("a number");
-        let (before, now) = (self.now, self.now.saturating_add_signed(by));
+        let before = self.now;
+        let now = self.now.saturating_add_signed(by);
         // A short jump ahead cannot be told from a pause.
         self.cluster().wait(before.min(now)..=now, false);
         self.kept_from = None;
@@ -205,12 +210,13 @@ impl World {
     fn save(&mut self, is_due: bool) {
         let mut cluster = self.cluster.take().expect("it runs");
         self.save_of(&mut cluster, is_due);
-        let (at, history) = (cluster.disk.reader.revision(), Some(cluster.history.clone()));
+        let at = cluster.disk.reader.revision();
+        let timeline = Some(cluster.history.clone());
         self.cluster = Some(cluster);
         if self.trouble == Trouble::None {
             let (repository, catalog) = self.catalog();
-            let latest =
-                RestoreTarget { history, ..RestoreTarget::default() }.latest(&repository, &catalog);
+            let latest = RestoreTarget { history: timeline, ..RestoreTarget::default() }
+                .latest(&repository, &catalog);
             assert!(
                 latest.as_ref().is_ok_and(|it| it.revision == at),
                 "{latest:?} instead of {at}: {:#?}",
@@ -261,14 +267,15 @@ impl World {
     }
 
     fn save_of(&mut self, cluster: &mut Cluster, is_due: bool) {
-        let (gone, is_full) = (self.open("gone", "keys"), self.trouble == Trouble::Full);
+        let gone = self.open("gone", "keys");
+        let is_full = self.trouble == Trouble::Full;
         let repository =
             if self.trouble == Trouble::Away { gone.clone() } else { self.open("place", "keys") };
         let shipped = cluster.ship(&repository, is_full.then_some(&gone), self.now);
         // The name of a backup may be taken in this second.
         let mut has_backup = false;
         for _ in 0..6 {
-            has_backup = cluster.cycle(&repository, self.keep, self.now, (is_due, is_full));
+            has_backup = cluster.cycle(&repository, self.keep, self.now, is_due, is_full);
             if has_backup || self.trouble != Trouble::None {
                 break;
             }
@@ -303,8 +310,8 @@ impl World {
     #[expect(deprecated, reason = "most keys are classic ones")]
     fn new_key(&mut self) {
         let key = age::x25519::Identity::generate();
-        let (secret, public) =
-            (key.to_string().expose_secret().to_owned(), key.to_public().to_string());
+        let secret = key.to_string().expose_secret().to_owned();
+        let public = key.to_public().to_string();
         self.secrets.insert(0, key);
         let all = self.secrets.iter().map(|key| key.to_string().expose_secret().to_owned() + "\n");
         fs::write(self.path("all-keys"), String::from_iter(all)).expect("writes");
@@ -314,12 +321,22 @@ impl World {
 
     fn replace_member(&mut self) {
         self.cluster().names.data_dirs[1] = self.id();
+        let (_, catalog) = self.catalog();
+        let Cluster { names, branch, .. } = self.cluster();
+        let mut own = catalog.histories.iter().filter(|it| branch.histories.contains(&it.id));
+        let is_known = own.any(|it| names.data_dirs.iter().any(|id| it.data_dirs.contains(id)));
+        // If the repository knows none of the members, it cannot tell them from a stranger.
+        if !is_known && !branch.histories.is_empty() {
+            self.has_lost = true;
+            self.kept_from = None;
+        }
         self.save(false);
     }
 
     fn restart(&mut self) {
         let (disk, names, branch) = self.cluster.take().expect("it runs").stop();
-        let (dir, to) = (disk.close(), self.new_dir());
+        let dir = disk.close();
+        let to = self.new_dir();
         copy(&dir, &to);
         self.copy = Some((to, names.clone(), branch.clone()));
         self.cluster = Some(Cluster::start(Disk::open(dir), names, branch));
@@ -358,7 +375,8 @@ impl World {
         let (disk, _, branch) = other.stop();
         disk.close();
         self.strangers.push(branch);
-        let (mut random, now) = (self.random.fork(), self.now);
+        let mut random = self.random.fork();
+        let now = self.now;
         self.cluster().write(&mut random, now);
         self.save(true);
     }
@@ -374,14 +392,14 @@ impl World {
         let own = self.cluster().branch.clone();
         let branch =
             self.random.choice(Vec::from_iter(self.left.iter().chain([&own]))).expect("a branch");
-        let revision = self.random.choice(&branch.pasts).expect("a state").revision;
+        let revision = self.random.choice(&branch.past_states).expect("a state").revision;
         let mut named = catalog
             .histories
             .iter()
             .map(|listed| &listed.id)
             .filter(|id| branch.histories.contains(*id));
-        let Some(history) = named.next_back().cloned() else { return };
-        let Ok(points) = RestoreTarget { history: Some(history), ..RestoreTarget::default() }
+        let Some(timeline) = named.next_back().cloned() else { return };
+        let Ok(points) = RestoreTarget { history: Some(timeline), ..RestoreTarget::default() }
             .points(&repository, &catalog)
         else {
             return;
@@ -397,7 +415,8 @@ impl World {
         origin.raise = raise.expect("one member needs no question").0;
         let disk = Disk::restore(&snapshot, self.new_dir(), origin.raise);
         origin.write(&disk.dir).expect("writes");
-        let (begin, seen) = (disk.reader.revision(), self.highest_seen(&catalog));
+        let begin = disk.reader.revision();
+        let seen = self.highest_seen(&catalog);
         assert!(
             begin > seen,
             "clients have seen {seen}, and a restore begins at {begin}: {:#?}",
@@ -417,6 +436,6 @@ impl World {
         let is_listed =
             |branch: &&Branch| catalog.histories.iter().any(|it| branch.histories.contains(&it.id));
         let listed = self.left.iter().chain(&self.strangers).chain([&own]).filter(is_listed);
-        listed.flat_map(|branch| &branch.pasts).map(|past| past.revision).max().unwrap_or(0)
+        listed.flat_map(|branch| &branch.past_states).map(|past| past.revision).max().unwrap_or(0)
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kelson_api::order::OrderBy;
 use kelson_storage::Position;
 
 use super::catalog::Catalog;
@@ -85,7 +84,8 @@ impl<'a> Line<'a> {
     }
 
     fn point_from(&self, base: &Base<'a>, at: Position) -> Option<RecoveryPoint<'a>> {
-        let (mut reached, mut files) = (base.at, Vec::new());
+        let mut reached = base.at;
+        let mut files = Vec::new();
         for file in &self.files {
             // A file of format version 1 that ends with the backup may have later leases.
             let is_new = file.to > reached || file.to == reached && !self.is_exact;
@@ -94,12 +94,13 @@ impl<'a> Line<'a> {
                 files.push(file.clone());
             }
         }
-        let (Position { revision, entry }, history) = (at, self.history.clone());
+        let Position { revision, entry } = at;
+        let timeline = self.history.clone();
         (reached >= at).then_some(RecoveryPoint {
             base: base.record,
             revision,
             entry,
-            history,
+            history: timeline,
             from: base.at,
             files,
         })
@@ -156,7 +157,7 @@ impl<'a> RecoveryPoints<'a> {
     /// Finds the recovery points that these backups and the changes between them have.
     ///
     /// # Errors
-    /// The folder cannot be read.
+    /// The repository cannot be read.
     pub fn new(
         repository: &'a Repository,
         backups: impl IntoIterator<Item = &'a Found>,
@@ -164,7 +165,7 @@ impl<'a> RecoveryPoints<'a> {
         Ok(Self::of(repository, &Catalog::read(repository)?, backups))
     }
 
-    /// Like [`Self::new`], with what the folder was seen to have.
+    /// Like [`Self::new`], with what the repository was seen to have.
     pub fn of(
         repository: &'a Repository,
         catalog: &Catalog,
@@ -190,11 +191,11 @@ impl<'a> RecoveryPoints<'a> {
             });
         }
         for (name, line) in &mut lines {
-            line.bases.order_by_key(|base| (base.at, base.record.time));
+            line.bases.sort_by_key(|base| (base.at, base.record.time));
             line.files = distinct(catalog.files.iter().filter(|file| file.line == *name));
         }
         let mut lines: Vec<Line<'a>> = lines.into_values().collect();
-        lines.order_by_key(|line| {
+        lines.sort_by_cached_key(|line| {
             let rank = catalog.histories.iter().position(|listed| listed.id == line.history);
             let times = line.bases.iter().map(|base| base.record.time);
             (rank, times.chain(line.files.iter().map(ChangeFile::last_time)).max())
@@ -224,19 +225,21 @@ impl<'a> RecoveryPoints<'a> {
                     continue;
                 }
                 // That also shows whether the key for the newest changes is at hand.
-                let marks = last.map(|file| file.marks(self.repository.backend())).transpose()?;
-                let until = marks.iter().flatten().rfind(|mark| mark.position() <= reached);
+                let entries =
+                    last.map(|file| file.time_index(self.repository.backend())).transpose()?;
+                let until = entries.iter().flatten().rfind(|entry| entry.position() <= reached);
                 let until =
-                    until.and_then(|mark| mark.utc()).unwrap_or(record.time).max(record.time);
+                    until.and_then(|entry| entry.utc()).unwrap_or(record.time).max(record.time);
                 let mut untimed = times::uncovered(files.into_iter(), record.time.seconds());
                 untimed.extend(times::twice(&line.files));
                 let untimed = within(untimed, (record.time.seconds(), until.seconds()));
-                let (from, until) = ((record.time, record.revision), (until, reached.revision));
+                let from = (record.time, record.revision);
+                let until = (until, reached.revision);
                 let range = Range { cluster_id: &record.cluster_id, from, until };
                 stretches.push(Stretch { range, history: line.history.clone(), untimed });
             }
         }
-        stretches.order_by_key(|stretch| stretch.range.from);
+        stretches.sort_by_key(|stretch| stretch.range.from);
         Ok(stretches)
     }
 
@@ -249,14 +252,15 @@ impl<'a> RecoveryPoints<'a> {
         for line in &self.lines {
             let mut end = Position::default();
             for (base, reached, _) in line.runs() {
-                let (Position { revision, entry }, history) = (reached, line.history.clone());
+                let Position { revision, entry } = reached;
+                let timeline = line.history.clone();
                 let needed = |file: &&ChangeFile| base.at < file.to && file.to <= reached;
                 let files = line.files.iter().filter(needed).cloned().collect();
                 let all = RecoveryPoint {
                     base: base.record,
                     revision,
                     entry,
-                    history,
+                    history: timeline,
                     from: base.at,
                     files,
                 };
@@ -305,18 +309,15 @@ impl<'a> RecoveryPoints<'a> {
         let mut found = Self::prefer_exact(
             self.lines.iter().filter_map(|line| Some((line, of(line)?))).collect(),
         );
-        found.order_by_key(|point| point.base.time);
-        let is_one_history = found.iter().all(|point| point.history == found[0].history);
-        if found.len() > 1 && !(is_named && is_one_history) {
+        found.sort_by_key(|point| point.base.time);
+        let is_one_timeline = found.iter().all(|point| point.history == found[0].history);
+        if found.len() > 1 && !(is_named && is_one_timeline) {
             let times = found.iter().map(|point| format!("--time {}", point.base.time));
             let ids = Vec::from_iter(found.iter().map(|point| point.history.as_str())).join(" or ");
-            let by_id = if is_one_history {
-                String::new()
-            } else {
-                format!(" with --history-id {ids}, or")
-            };
+            let by_id =
+                if is_one_timeline { String::new() } else { format!(" with --timeline {ids}, or") };
             return Err(RecoveryPointError::Unknown(format!(
-                "there are {} histories with revision {revision}: choose{by_id} the backup to begin with: {}",
+                "there are {} timelines with revision {revision}: choose{by_id} the backup to begin with: {}",
                 found.len(),
                 times.collect::<Vec<_>>().join(", or ")
             )));
@@ -359,7 +360,7 @@ impl<'a> RecoveryPoints<'a> {
         if found.len() > 1 {
             let choices = found
                 .iter()
-                .map(|it| format!("--history-id {} --to-revision {}", it.history, it.revision));
+                .map(|it| format!("--timeline {} --to-revision {}", it.history, it.revision));
             let choices = Vec::from_iter(choices).join(", or ");
             return Err(RecoveryPointError::Unknown(format!(
                 "the clock has shown {time} more than once: choose {choices}"
@@ -420,7 +421,7 @@ impl<'a> RecoveryPoints<'a> {
                 )
             } else if let Some(later) = self.lines[index + 1..].iter().find(has_gap) {
                 format!(
-                    "a later deletion may be among the changes that history {} lacks",
+                    "a later deletion may be among the changes that timeline {} lacks",
                     later.history
                 )
             } else if deletion.is_open && runs.iter().any(|run| run.1 < deletion.first.0) {
@@ -435,7 +436,7 @@ impl<'a> RecoveryPoints<'a> {
             };
             let before = point.revision;
             return Err(RecoveryPointError::Unknown(format!(
-                "{deletion}, but {doubt}: choose --to-revision {before}, or another point in time"
+                "{deletion}, but {doubt}: choose --to-revision {before}, or another recovery point"
             )));
         }
         let kind = if is_prefix { "a key with the prefix" } else { "the key" };
@@ -474,7 +475,7 @@ impl<'a> RecoveryPoints<'a> {
         let timed =
             files.filter(has_it).max_by_key(|file| (file.seconds != Some(0), file.last_time()));
         let Some(file) = timed else { return Ok(point.base.time) };
-        let entries = match file.marks(self.repository.backend()) {
+        let entries = match file.time_index(self.repository.backend()) {
             // The restore tells whether it needs this file.
             Err(error) if error.is_lasting() => Vec::new(),
             entries => entries?,
@@ -494,8 +495,8 @@ impl<'a> RecoveryPoints<'a> {
     }
 
     /// The first and the last revision of each range of a timeline, in their order.
-    fn revisions(&self, history: &str) -> Vec<(i64, i64)> {
-        let own = self.lines.iter().filter(|line| line.history == history).flat_map(Line::runs);
+    fn revisions(&self, timeline: &str) -> Vec<(i64, i64)> {
+        let own = self.lines.iter().filter(|line| line.history == timeline).flat_map(Line::runs);
         let mut runs =
             Vec::from_iter(own.map(|(base, reached, _)| (base.at.revision, reached.revision)));
         runs.sort_unstable();

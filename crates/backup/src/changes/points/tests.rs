@@ -22,7 +22,7 @@ fn time(revision: i64) -> UtcTime {
 }
 
 /// Saves changes of the key `k`. The revisions in `deletions` delete it.
-fn save(repository: &Repository, (after, last): (i64, i64), chain: &str, deletions: &[i64]) {
+fn save(repository: &Repository, after: i64, last: i64, chain: &str, deletions: &[i64]) {
     let mut block = block(after, last, "k");
     for row in &mut block.rows {
         row.tombstone = deletions.contains(&row.revision);
@@ -33,12 +33,12 @@ fn save(repository: &Repository, (after, last): (i64, i64), chain: &str, deletio
 }
 
 #[test]
-fn a_moment_is_found_by_revision_time_and_deletion() {
+fn a_recovery_point_is_found_by_revision_time_and_deletion() {
     let dir = tempfile::tempdir().expect("a directory");
     let repository = at(dir.path());
-    save(&repository, (10, 20), X, &[15]);
-    save(&repository, (10, 25), X, &[15, 22]);
-    save(&repository, (25, 30), X, &[]);
+    save(&repository, 10, 20, X, &[15]);
+    save(&repository, 10, 25, X, &[15, 22]);
+    save(&repository, 25, 30, X, &[]);
     let backups = [found(10, X), found(24, X)];
     let points = RecoveryPoints::new(&repository, &backups).expect("reads");
     let base = |point: RecoveryPoint<'_>| (point.base.revision, point.revision);
@@ -69,14 +69,12 @@ fn deletions_of_a_prefix_count_as_one_until_a_pause_or_a_new_key() {
                 let Some(row) = block.rows.iter_mut().find(|row| row.revision == *revision) else {
                     continue;
                 };
-                let (key, version) = (
-                    format!(
-                        "shop/{}",
-                        change.strip_prefix("made ").map_or(revision.to_string(), str::to_owned)
-                    )
-                    .into(),
-                    i64::from(change.starts_with("made")),
-                );
+                let key = format!(
+                    "shop/{}",
+                    change.strip_prefix("made ").map_or(revision.to_string(), str::to_owned)
+                )
+                .into();
+                let version = i64::from(change.starts_with("made"));
                 row.kv = KeyValue { key, version, ..KeyValue::default() }.encode_to_vec().into();
                 row.tombstone = change.starts_with("deleted");
                 if *change == "deleted with another" {
@@ -117,8 +115,8 @@ fn a_deletion_beside_a_gap_is_a_question() {
     let before = |later: &[i64], is_prefix| {
         let dir = tempfile::tempdir().expect("a directory");
         let repository = at(dir.path());
-        save(&repository, (10, 20), X, &[19]);
-        save(&repository, (30, 40), Y, later);
+        save(&repository, 10, 20, X, &[19]);
+        save(&repository, 30, 40, Y, later);
         let backups = [found(10, X), found(30, Y)];
         let points = RecoveryPoints::new(&repository, &backups).expect("reads");
         let found = points.before_delete(b"k", is_prefix);
@@ -133,8 +131,8 @@ fn a_deletion_beside_a_gap_is_a_question() {
 fn a_gap_is_refused_and_its_ends_are_named() {
     let dir = tempfile::tempdir().expect("a directory");
     let repository = at(dir.path());
-    save(&repository, (10, 30), X, &[]);
-    save(&repository, (40, 50), X, &[]);
+    save(&repository, 10, 30, X, &[]);
+    save(&repository, 40, 50, X, &[]);
     let backups = [found(10, X), found(60, Y)];
     let points = RecoveryPoints::new(&repository, &backups).expect("reads");
     let refused = points.at_revision(35, false).expect_err("it is missing").to_string();
@@ -149,11 +147,11 @@ fn a_gap_is_refused_and_its_ends_are_named() {
 
 /// After `kelson recover`, the same revisions may be in a lost timeline.
 #[test]
-fn of_two_histories_the_user_chooses_one() {
+fn of_two_timelines_the_user_chooses_one() {
     let dir = tempfile::tempdir().expect("a directory");
     let repository = at(dir.path());
-    save(&repository, (10, 50), X, &[]);
-    save(&repository, (30, 50), Y, &[]);
+    save(&repository, 10, 50, X, &[]);
+    save(&repository, 30, 50, Y, &[]);
     let backups = [found(10, X), found(30, Y)];
     let points = RecoveryPoints::new(&repository, &backups).expect("reads");
     let doubt = points.at_revision(40, false).expect_err("two could be meant").to_string();
