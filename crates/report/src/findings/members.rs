@@ -1,0 +1,354 @@
+//! The findings about the leader, and about members that are down, cut off or behind.
+
+use std::collections::BTreeMap;
+
+use kelson_api::EventCause;
+
+use super::Findings;
+use crate::causes::Causes;
+use crate::events::{CRASH, ELECTION, START};
+use crate::model::{Member, REPAIRING, Report, State};
+use crate::tables::duration;
+use crate::timeline;
+
+const CHECK_PEER_URLS: &str =
+    "Check firewall and certificates for the peer URLs in `kelson member list`.";
+
+const LAG_SECONDS: usize = 3;
+const CLOCK_MS: u64 = 1000;
+/// So many elections or crashes within this time are a finding.
+const REPEATED: usize = 3;
+const LATELY_MS: i64 = 10 * 60_000;
+
+fn has_leader(report: &Report) -> bool {
+    report.states().any(|(_, state)| state.has_leader)
+}
+
+/// Failures that the cluster has handled: the code of an event, its cause, a title and advice.
+const FAILOVERS: [(&str, Option<EventCause>, &str, &str); 5] = [
+    (
+        "election",
+        Some(EventCause::HostVanished),
+        "The host of a leader has vanished, and the leader was replaced",
+        "Check that machine and its network.",
+    ),
+    (
+        "leader-lost",
+        Some(EventCause::LeaderCrashed),
+        "A leader has crashed and was replaced",
+        "Read the end of its log.",
+    ),
+    (
+        "hand-over",
+        Some(EventCause::LeaderSlow),
+        "A slow leader was replaced",
+        "Check its CPU and its network.",
+    ),
+    (
+        "hand-over",
+        Some(EventCause::LeadershipAvoided),
+        "A member that avoids leadership had to lead",
+        "Check the other members.",
+    ),
+    (
+        "retry",
+        None,
+        "Writes were retried after a change of leader",
+        "Nothing is needed: each has applied once.",
+    ),
+];
+
+impl Findings {
+    pub(super) fn leader(&mut self, report: &Report) {
+        if has_leader(report) || report.members.iter().any(|it| it.disputed_revision().is_some()) {
+            return;
+        }
+        let served = report.members.iter().filter(|member| member.has_other_leader);
+        let served: Vec<_> = served.map(|member| &member.name[..]).collect();
+        if !served.is_empty() {
+            for (name, _) in report.states() {
+                let evidence =
+                    format!("It has no leader, but these have one: {}.", served.join(", "));
+                self.cut_off(name, evidence);
+            }
+            return;
+        }
+        let asked = &report.served_by;
+        let answers = report.states().count();
+        let all = report.members.len();
+        let evidence = format!("{asked} reaches {answers} of {all} members, itself included.");
+        let voters = || report.members.iter().filter(|member| !member.is_learner);
+        let are_most =
+            |is: fn(&Member) -> bool| 2 * voters().filter(|it| is(it)).count() > voters().count();
+        let fix = if are_most(|member| member.state.is_some() || member.is_cut_off) {
+            "Most members run. Check their logs, and the network between their peer URLs."
+        } else if are_most(|member| !member.is_unreachable) {
+            "The other members may serve without this one. Run `kelson doctor` with the client URLs of all \
+             members as --endpoints, and with the certificate that they ask for."
+        } else {
+            "Start the members that do not run. If their machines are gone for good, and not only out of \
+             reach from here, stop this one and run `kelson recover --data-dir DIR`."
+        };
+        self.add("no-leader", true, "There is no leader".to_owned(), evidence, fix);
+    }
+
+    pub(super) fn elections(&mut self, report: &Report) {
+        let clocks = report.members.iter().filter_map(|member| {
+            Some(member.state.as_ref()?.unix_ms.saturating_sub(member.clock_offset_ms))
+        });
+        let Some(now) = clocks.max() else { return };
+        let mut events = timeline(&report.members);
+        events.retain(|event| (0..LATELY_MS).contains(&now.saturating_sub(event.unix_ms)));
+        let elections: Vec<_> = events.iter().filter(|event| event.code == ELECTION).collect();
+        let Some(last) = elections.last().filter(|_| elections.len() >= REPEATED) else { return };
+        let mut crashes = BTreeMap::<_, usize>::new();
+        for name in events.iter().filter(|event| event.code == CRASH).flat_map(|it| &it.seen_by) {
+            *crashes.entry(name).or_default() += 1;
+        }
+        let mut evidence = format!(
+            "A leader has fallen silent {} times in 10 minutes, last {} ago.",
+            elections.len(),
+            duration((now - last.unix_ms) as f64)
+        );
+        let fix = if crashes.is_empty() {
+            "`kelson events` names them. Check their network, their disks and their CPU usage."
+        } else {
+            let each: Vec<_> =
+                crashes.iter().map(|(name, times)| format!("{name} {times}")).collect();
+            evidence += &format!(" Restarts after a kill or crash: {}.", each.join(", "));
+            "`kelson events` has the times. Read the logs of those members and of their machines."
+        };
+        self.add("elections", false, "The leader changes frequently".to_owned(), evidence, fix);
+    }
+
+    /// What a member has been through lately.
+    pub(super) fn past(&mut self, name: &str, state: &State, causes: &Causes) {
+        let is_recent = |time: i64| (0..LATELY_MS).contains(&state.unix_ms.saturating_sub(time));
+        let count = |code| {
+            state.events.iter().filter(|it| it.code == code && is_recent(it.unix_ms)).count()
+        };
+        if count("damage") > 0 || !state.damaged_states.is_empty() {
+            let evidence =
+                "It has got its state back from its log or from another member.".to_owned();
+            let fix = &match &state.damaged_states[..] {
+                [] => "Its log names the file. Check its disk.".to_owned(),
+                kept => format!(
+                    "Its log names the file. Check its disk, and then delete {}.",
+                    kept.join(" and ")
+                ),
+            };
+            self.add(
+                "damage",
+                false,
+                format!("{name} has found damage in its files"),
+                evidence,
+                fix,
+            );
+        }
+        for (code, cause, title, fix) in FAILOVERS {
+            let mut events =
+                state.events.iter().filter(|it| it.code == code && is_recent(it.unix_ms));
+            if let Some(event) = events.rfind(|it| cause.is_none_or(|cause| causes.is(it, cause))) {
+                self.add("failover", false, title.to_owned(), format!("{}.", event.text), fix);
+            }
+        }
+        // An upgrade and a change of flags need fewer.
+        if count(START) > REPEATED {
+            let evidence = format!("It has started {} times in 10 minutes.", count(START));
+            let fix = "If nobody works on it, look for failed liveness probes.";
+            self.add("starts", false, format!("{name} restarts repeatedly"), evidence, fix);
+        }
+        let times = count(CRASH);
+        if times >= REPEATED {
+            let evidence = format!("It was killed or has crashed {times} times in 10 minutes.");
+            let fix = "`kelson events` has the times. Read its log before each, and look for the OOM killer \
+                       in `dmesg` and for failed liveness probes.";
+            self.add("restarts", false, format!("{name} crashes repeatedly"), evidence, fix);
+        }
+    }
+
+    pub(super) fn contact(&mut self, report: &Report, member: &Member) {
+        let Member { id, name, lag_entries, lag_seconds, .. } = member;
+        if member.disputed_revision().is_some() {
+            return self.split(report);
+        }
+        // The report may be the member's own, because it reaches the others.
+        let is_called = |(_, state): &(&str, &State)| state.only_calling.contains(id);
+        let called: Vec<_> = report.states().filter(is_called).map(|(other, _)| other).collect();
+        if !called.is_empty() && !member.error.contains(REPAIRING) {
+            return self.blocked(name, &called.join(", "));
+        }
+        if member.is_silent() {
+            return self.silence(report, member);
+        }
+        // What runs at the address of a silent member may be of another cluster, and refuses everybody.
+        let is_heard =
+            |id: &String| report.members.iter().any(|it| it.id == *id && !it.is_silent());
+        let mut refusals = member.state.iter().flat_map(|it| &it.refused_by);
+        if let Some((other, reason)) = refusals.find(|(other, _)| is_heard(other)) {
+            let evidence = format!("Member {other} says: {reason}.");
+            let fix = "Do what this says, once the other members have a leader.";
+            return self.add(
+                "refused",
+                true,
+                format!("{name} is refused by other members"),
+                evidence,
+                fix,
+            );
+        }
+        for other in report.members.iter().filter(|other| (&other.name, &other.id) > (name, id)) {
+            self.link(member, other);
+        }
+        if *lag_seconds >= LAG_SECONDS {
+            let evidence = format!("It lacks {lag_entries} entries of the last {lag_seconds} s.");
+            let fix = "Check its disk and its network. `kelson top` shows whether it catches up.";
+            self.add("lagging-member", false, format!("{name} lags behind"), evidence, fix);
+        }
+        if member.is_learner
+            && member.state.is_some()
+            && !member.is_lag_unknown
+            && *lag_seconds == 0
+        {
+            let fix = format!("If it is meant to vote, run `kelson member promote {id}`.");
+            let title = format!("{name} is still a learner");
+            self.add("membership", false, title, "It has caught up.".to_owned(), &fix);
+        }
+    }
+
+    /// Either side may have the only copy of the wanted data, so the fix removes nothing.
+    fn split(&mut self, report: &Report) {
+        let side = |revision: fn(&Member) -> Option<i64>| {
+            let each = report
+                .members
+                .iter()
+                .filter_map(|it| Some(format!("{} at revision {}", it.name, revision(it)?)));
+            Vec::from_iter(each).join(", ")
+        };
+        let evidence = format!(
+            "One side: {}. The other: {}. One of them was emptied, reverted or restored.",
+            side(|member| Some(member.state.as_ref()?.revision)),
+            side(Member::disputed_revision)
+        );
+        let fix = "Delete nothing yet: the smaller side may have the only copy of your data. Stop a \
+                   member of each side, copy its data directory, and compare them with `kelson inspect`.";
+        self.add(
+            "split",
+            true,
+            "Two sides of the cluster refuse each other".to_owned(),
+            evidence,
+            fix,
+        );
+    }
+
+    fn blocked(&mut self, name: &str, called: &str) {
+        let title = format!("Connections to {name} are blocked");
+        let evidence = format!("{name} reaches {called}, but {called} cannot connect to {name}.");
+        let fix = format!(
+            "Let the other members connect to the peer URL of {name}: check its firewall and its \
+             certificate. Unlike etcd, Kelson needs connections in both directions."
+        );
+        self.add("cut-off", true, title, evidence, &fix);
+    }
+
+    /// Nobody can tell from one link which of its ends is at fault, so the finding names both.
+    fn link(&mut self, one: &Member, other: &Member) {
+        let misses = |from: &Member, to: &Member| {
+            let (state, _) = from.state.as_ref().zip(to.state.as_ref())?;
+            let is_missed = !state.round_trips_ms.contains_key(&to.id)
+                && state.refused_by.is_empty()
+                && !state.only_calling.contains(&to.id);
+            is_missed.then(|| format!("{} gets no answer from {}.", from.name, to.name))
+        };
+        let seen: Vec<_> = [misses(one, other), misses(other, one)].into_iter().flatten().collect();
+        if !seen.is_empty() {
+            let title = format!("The link between {} and {} fails", one.name, other.name);
+            self.add("lonely-member", false, title, seen.join(" ") + " Both run.", CHECK_PEER_URLS);
+        }
+    }
+
+    /// A member that has not told its state.
+    fn silence(&mut self, report: &Report, member: &Member) {
+        let Member { id, name, error, .. } = member;
+        let asked = &report.served_by;
+        if member.has_other_leader && !has_leader(report) {
+            return;
+        }
+        if error.contains(REPAIRING) {
+            let evidence =
+                "Its own is damaged, or has no room to catch up. It serves no clients meanwhile."
+                    .to_owned();
+            let fix = "It returns by itself, once another member is up and its disk has room for a second state. Its log says what it waits for.";
+            return self.add(
+                "repair",
+                true,
+                format!("{name} is repairing its state"),
+                evidence,
+                fix,
+            );
+        }
+        let mut others = String::new();
+        for (other, state) in report.states().filter(|(other, _)| other != asked) {
+            others += &match state.round_trips_ms.contains_key(id) {
+                true => format!(" It has answered {other} a moment ago."),
+                false => format!(" {other} cannot reach it either."),
+            };
+        }
+        if member.is_cut_off {
+            let leader = report.states().find(|(_, state)| state.is_leader);
+            let leads = leader.map_or_else(String::new, |(leader, _)| format!(" {leader} leads."));
+            let evidence = format!("It answers clients, but not {asked}.{others}{leads}");
+            return self.cut_off(name, evidence);
+        }
+        let start = "Start it. If it is already running or exits again, its log says why.";
+        let fix = match (has_leader(report), member.is_unreachable) {
+            (true, _) => {
+                format!(
+                    "{start} If it is gone for good, run `kelson member remove {id}`, and `kelson recover --rejoin` on the machine that replaces it."
+                )
+            }
+            (false, true) => start.to_owned(),
+            (false, false) => {
+                format!("See whether it runs: {asked} may be the one that is cut off.")
+            }
+        };
+        let mut evidence = format!("{asked} cannot reach it: {error}.{others}");
+        if !member.client_error.is_empty() {
+            evidence += &format!(" From here: {}.", member.client_error);
+        }
+        self.add("member-down", true, format!("{name} does not answer"), evidence, &fix);
+    }
+
+    fn cut_off(&mut self, name: &str, evidence: String) {
+        self.add(
+            "cut-off",
+            true,
+            format!("{name} runs, but is cut off"),
+            evidence,
+            CHECK_PEER_URLS,
+        );
+    }
+
+    /// The clock in the middle counts as right. Of two, nobody knows which one is.
+    pub(super) fn clock(&mut self, report: &Report, member: &Member) {
+        let mut all: Vec<_> = report.members.iter().filter(|it| it.state.is_some()).collect();
+        all.sort_by_key(|member| member.clock_offset_ms);
+        let Some(middle) = all.get(all.len() / 2).filter(|_| member.state.is_some()) else {
+            return;
+        };
+        let apart = member.clock_offset_ms.abs_diff(middle.clock_offset_ms);
+        if apart >= CLOCK_MS {
+            let title = match all.len() {
+                2 => format!("The clocks of {} and {} differ", member.name, middle.name),
+                _ => format!("The clock of {} differs from the others", member.name),
+            };
+            let evidence = format!("They are {} apart.", duration(apart as f64));
+            self.add(
+                "clock",
+                false,
+                title,
+                evidence,
+                "Run `timedatectl set-ntp true` on each machine.",
+            );
+        }
+    }
+}
