@@ -12,7 +12,6 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use kelson_api::DEBUG_LOG;
 use kelson_storage::failpoint::{self, FailpointError};
 
 /// Longest term that a request may set.
@@ -63,7 +62,7 @@ async fn accept(listener: TcpListener) {
             .keep_alive(false)
             .serve_connection(TokioIo::new(stream), service_fn(answer));
         if let Err(error) = connection.await {
-            tracing::info!(target: DEBUG_LOG, %error, "a connection to the failpoints failed");
+            tracing::debug!(%error, "a connection to the failpoints failed");
         }
     }
 }

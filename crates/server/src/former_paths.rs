@@ -1,8 +1,9 @@
 //! Items that have moved, for programs that use them under their old paths.
 
 pub use kelson_config as config;
-pub use kelson_config::limits;
+pub use kelson_config::{limits, version};
 pub use kelson_net::{dns, tls};
+pub use kelson_report::text;
 
 pub use crate::activity::audit;
 

@@ -11,8 +11,9 @@ use kelson_api::etcdserverpb::{
 };
 use kelson_backup::changes;
 use kelson_config::limits::Limits;
+use kelson_net::jwt;
 
-use crate::auth::{authenticator, jwt};
+use crate::auth::authenticator;
 use crate::gateway::values::JsonSplitter;
 use crate::gateway::{json, read, routes};
 use crate::quota;
@@ -91,8 +92,8 @@ pub fn gateway_json(data: &[u8]) -> usize {
 fn values_of(body: &[u8], size: usize) -> Vec<bytes::Bytes> {
     let mut values = JsonSplitter::new(VALUE_BYTES_MAX);
     let mut found = Vec::new();
-    for piece in body.chunks(size) {
-        values.push(piece);
+    for chunk in body.chunks(size) {
+        values.push(chunk);
         loop {
             match values.next() {
                 Ok(Some(value)) => found.push(value),

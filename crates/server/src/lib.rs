@@ -5,8 +5,6 @@
 //!
 //! Each module uses only those above it in this list:
 //!
-//! - `version`: the versions of etcd and of Kelson that this program reports.
-//! - `text`: shows the bytes of clients as text.
 //! - `groups`: what the control groups of the process limit.
 //! - `metrics`: the metrics that code updates as events happen.
 //! - `events`: the record of what has happened, such as elections and starts.
@@ -54,8 +52,6 @@ pub mod report;
 mod scrape;
 pub mod serve;
 pub mod services;
-pub mod text;
-pub mod version;
 pub mod watch;
 
 pub use former_paths::*;

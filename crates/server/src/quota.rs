@@ -239,7 +239,8 @@ pub(super) async fn raise_for_disks(app: &App) -> Result<(), ProposeError> {
 
 /// Whether this member's NOSPACE alarm is active.
 pub(super) fn is_raised(app: &App) -> bool {
-    let (member_id, alarm) = (app.node.status().member_id, AlarmType::Nospace as i32);
+    let member_id = app.node.status().member_id;
+    let alarm = AlarmType::Nospace as i32;
     app.reader.alarms().iter().any(|on| on.member_id == member_id && on.alarm == alarm)
 }
 
@@ -262,7 +263,8 @@ pub(super) async fn raise(app: &App) -> Result<(), ProposeError> {
 
 /// Raises or clears this member's NOSPACE alarm.
 pub(super) async fn set(app: &App, action: AlarmAction) -> Result<(), ProposeError> {
-    let (member_id, alarm) = (app.node.status().member_id, AlarmType::Nospace as i32);
+    let member_id = app.node.status().member_id;
+    let alarm = AlarmType::Nospace as i32;
     set_alarm(app, AlarmMember { member_id, alarm }, action).await
 }
 

@@ -1,12 +1,13 @@
 //! Runs work that may wait for the disk or needs much CPU time on separate threads, away from the
 //! workers that answer small requests.
 
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tonic::Status;
-
-use super::job::Job;
 
 /// Most long reads at a time. More would only compete for the CPU and hold more results in memory.
 /// Further callers wait, and leave the queue when their client disconnects.
@@ -15,7 +16,29 @@ const RUNNING_MAX: usize = 8;
 /// Runs closures on blocking threads, a limited number at a time.
 #[derive(Clone)]
 pub(crate) struct BlockingPool {
-    running: Arc<Semaphore>,
+    queue: Arc<Mutex<Queue>>,
+}
+
+/// The threads take work from it without the help of its caller, who may be parked.
+struct Queue {
+    /// By the number of arrival.
+    waiting: BTreeMap<u64, Box<dyn FnOnce() + Send>>,
+    arrivals: u64,
+    free_threads: usize,
+}
+
+/// Removes work that has not started from the queue when it is dropped.
+struct Queued<'a> {
+    pool: &'a BlockingPool,
+    number: u64,
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        // What the work owns is dropped outside the lock.
+        let work = self.pool.queue.lock().waiting.remove(&self.number);
+        drop(work);
+    }
 }
 
 impl BlockingPool {
@@ -25,7 +48,8 @@ impl BlockingPool {
 
     /// Uses another limit than the one for reads.
     pub(crate) fn with(running_max: usize) -> Self {
-        Self { running: Arc::new(Semaphore::new(running_max)) }
+        let queue = Queue { waiting: BTreeMap::new(), arrivals: 0, free_threads: running_max };
+        Self { queue: Arc::new(Mutex::new(queue)) }
     }
 
     /// Runs `work` and returns its result.
@@ -49,20 +73,31 @@ impl BlockingPool {
         })
     }
 
-    /// The caller never owns a permit or a place in the queue, because it may be parked.
-    fn start(&self, work: Box<dyn FnOnce() + Send>) -> Option<Job<()>> {
-        let run = |permit: Option<OwnedSemaphorePermit>| {
-            tokio::task::spawn_blocking(move || {
-                work();
-                drop(permit);
-            });
-        };
-        let running = Arc::clone(&self.running);
-        if let Ok(permit) = Arc::clone(&running).try_acquire_owned() {
-            run(Some(permit));
-            return None;
+    fn start(&self, work: Box<dyn FnOnce() + Send>) -> Queued<'_> {
+        let mut queue = self.queue.lock();
+        queue.arrivals += 1;
+        let number = queue.arrivals;
+        queue.waiting.insert(number, work);
+        if queue.free_threads > 0 {
+            queue.free_threads -= 1;
+            drop(queue);
+            let pool = self.clone();
+            tokio::task::spawn_blocking(move || pool.work_until_idle());
         }
-        Some(Job::spawn(async move { run(running.acquire_owned().await.ok()) }))
+        Queued { pool: self, number }
+    }
+
+    fn work_until_idle(&self) {
+        loop {
+            let mut queue = self.queue.lock();
+            let Some((_, work)) = queue.waiting.pop_first() else {
+                queue.free_threads += 1;
+                return;
+            };
+            drop(queue);
+            // Its caller learns of a panic through the lost result.
+            drop(catch_unwind(AssertUnwindSafe(work)));
+        }
     }
 }
 
@@ -76,8 +111,8 @@ mod tests {
     async fn a_parked_caller_keeps_no_permit() {
         let pool = BlockingPool::with(1);
         let (open, gate) = std::sync::mpsc::channel::<()>();
-        let (mut first, mut parked) =
-            (Box::pin(pool.run(move || gate.recv())), Box::pin(pool.run(|| ())));
+        let mut first = Box::pin(pool.run(move || gate.recv()));
+        let mut parked = Box::pin(pool.run(|| ()));
         assert!(
             futures::poll!(&mut first).is_pending() && futures::poll!(&mut parked).is_pending()
         );
@@ -91,7 +126,8 @@ mod tests {
         let blocking = BlockingPool::new();
         let running = Arc::new(AtomicUsize::new(0));
         let tasks = (0..4 * RUNNING_MAX).map(|_| {
-            let (blocking, running) = (blocking.clone(), Arc::clone(&running));
+            let blocking = blocking.clone();
+            let running = Arc::clone(&running);
             tokio::spawn(async move {
                 blocking
                     .run(move || {

@@ -1,8 +1,8 @@
-//! The one account of the memory that clients cause: requests, streams, queues and responses. Each
-//! connection is a `Holder`, and each piece of memory has a `Hold` for as long as it exists.
+//! The one budget for the memory that clients cause: requests, streams, queues and responses. Each
+//! connection has a `ConnectionBudget`, and each allocation has a `Reservation` for as long as it exists.
 //!
 //! Nobody waits while there is room. Each `Use` has a ceiling, so that what can wait leaves room for
-//! what cannot. Above it, only holders with less than an even share get more.
+//! what cannot. Above it, only connections with less than an even share get more.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -17,18 +17,18 @@ use tonic::Status;
 use super::job::Job;
 pub use super::share::Share;
 
-/// A response is large from this size on, and so is a holder. Unit: bytes.
+/// A response is large from this size on, and so is a connection. Unit: bytes.
 pub const LARGE: usize = 256 << 10;
-/// Responses are sent in pieces of this size. One that fits into a piece needs no hold. Unit: bytes.
-pub(crate) const PIECE: usize = 16 << 10;
-/// A holder may always have this much. Unit: bytes.
+/// Responses are sent in chunks of this size. One that fits into a chunk needs no reservation. Unit: bytes.
+pub(crate) const CHUNK: usize = 16 << 10;
+/// A connection may always have this much. Unit: bytes.
 pub(crate) const SMALL: usize = 64 << 10;
 
 /// All bounds below are fractions of `--memory-limit`, in so many parts. Clients hold at most 12 of them.
 const PARTS: u64 = 32;
 /// A higher limit counts as this one.
 const LIMIT_MAX: u64 = 128 << 30;
-/// Longest wait for memory, and how often the first waiter of each holder looks for room.
+/// Longest wait for memory, and how often the first waiter of each connection looks for room.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 const WAIT_STEP: Duration = Duration::from_millis(5);
 
@@ -48,7 +48,7 @@ pub(crate) enum Use {
 }
 
 impl Use {
-    /// How full the account may be. Unit: 32nds of the limit.
+    /// How full the budget may be. Unit: 32nds of the limit.
     fn ceiling(self) -> usize {
         match self {
             Self::Response | Self::Backlog | Self::Stream | Self::Lease => 9,
@@ -86,8 +86,8 @@ pub struct Budget {
     sums: Sums,
     /// One handle for each call that waits for memory, and this one.
     waiting: Arc<()>,
-    /// The holders that have been large since the last tick.
-    large: Mutex<Vec<Weak<Holder>>>,
+    /// The connections that have been large since the last tick.
+    large: Mutex<Vec<Weak<ConnectionBudget>>>,
     /// The bytes that had been written to the store when the oldest [`Sharing`] began.
     sharing: Mutex<Weak<u64>>,
     /// Somebody has found no room since the last tick.
@@ -122,7 +122,7 @@ impl Budget {
         self.sums.responses.load(Relaxed)
     }
 
-    /// All memory in the account. Unit: bytes.
+    /// All memory in the budget. Unit: bytes.
     pub(crate) fn held(&self) -> usize {
         self.sums.all.load(Relaxed)
     }
@@ -156,23 +156,23 @@ impl Budget {
         self.is_short.swap(false, Relaxed) || self.held() > self.parts(Use::Transfer.ceiling())
     }
 
-    /// Returns the large holders, and takes the small ones off the list.
-    pub(super) fn large_holders(&self) -> Vec<Arc<Holder>> {
+    /// Returns the large connections, and takes the small ones off the list.
+    pub(super) fn large_connections(&self) -> Vec<Arc<ConnectionBudget>> {
         let mut large = self.large.lock();
-        let mut holders: Vec<_> = large.iter().filter_map(Weak::upgrade).collect();
-        holders.retain(|holder| {
-            let is_large = holder.held.load(Relaxed) >= LARGE;
-            holder.is_listed.store(is_large, Relaxed);
+        let mut connections: Vec<_> = large.iter().filter_map(Weak::upgrade).collect();
+        connections.retain(|connection_budget| {
+            let is_large = connection_budget.held.load(Relaxed) >= LARGE;
+            connection_budget.is_listed.store(is_large, Relaxed);
             is_large
         });
-        *large = holders.iter().map(Arc::downgrade).collect();
-        holders
+        *large = connections.iter().map(Arc::downgrade).collect();
+        connections
     }
 }
 
-/// The part of one connection in the account.
+/// One connection's part of the budget.
 #[derive(Default)]
-pub(crate) struct Holder {
+pub(crate) struct ConnectionBudget {
     pub(crate) budget: Arc<Budget>,
     held: AtomicUsize,
     /// The part of `held` that is only needed until the client has sent or taken it.
@@ -186,10 +186,10 @@ pub(crate) struct Holder {
     /// Closes the connection; `None` if there is none.
     pub(super) closing: Option<Arc<Notify>>,
     /// Its calls wait for memory in the order of their arrival.
-    line: tokio::sync::Mutex<()>,
+    queue: tokio::sync::Mutex<()>,
 }
 
-impl Holder {
+impl ConnectionBudget {
     pub(crate) fn new(budget: &Arc<Budget>, closing: Option<Arc<Notify>>) -> Arc<Self> {
         Arc::new(Self { budget: Arc::clone(budget), closing, ..Self::default() })
     }
@@ -204,22 +204,22 @@ impl Holder {
         self.held.load(Relaxed) > SMALL
     }
 
-    /// A hold of no bytes.
-    pub(crate) fn hold(self: &Arc<Self>, purpose: Use) -> Hold {
-        self.hold_for(purpose, self.has_login.load(Relaxed))
+    /// A reservation of no bytes.
+    pub(crate) fn reserve(self: &Arc<Self>, purpose: Use) -> Reservation {
+        self.reserve_for(purpose, self.has_login.load(Relaxed))
     }
 
-    /// As [`Holder::hold`], for a call that has a login or not, whatever the other calls of its
-    /// connection have.
-    pub(crate) fn hold_for(self: &Arc<Self>, purpose: Use, has_login: bool) -> Hold {
+    /// As [`ConnectionBudget::reserve`], for a call that has a login or not, whatever the other calls
+    /// of its connection have.
+    pub(crate) fn reserve_for(self: &Arc<Self>, purpose: Use, has_login: bool) -> Reservation {
         let lacks_login = !has_login && self.budget.needs_login.load(Relaxed);
-        Hold { holder: Arc::clone(self), purpose, lacks_login, bytes: 0 }
+        Reservation { connection_budget: Arc::clone(self), purpose, lacks_login, bytes: 0 }
     }
 
-    /// A hold of `bytes`, if there is room.
-    pub(crate) fn try_hold(self: &Arc<Self>, purpose: Use, bytes: usize) -> Option<Hold> {
-        let mut hold = self.hold(purpose);
-        hold.try_set(bytes).then_some(hold)
+    /// A reservation of `bytes`, if there is room.
+    pub(crate) fn try_reserve(self: &Arc<Self>, purpose: Use, bytes: usize) -> Option<Reservation> {
+        let mut reservation = self.reserve(purpose);
+        reservation.try_set(bytes).then_some(reservation)
     }
 
     /// Waits until there is room for `bytes`.
@@ -230,69 +230,77 @@ impl Holder {
         self: &Arc<Self>,
         purpose: Use,
         bytes: usize,
-    ) -> Result<Hold, Status> {
-        let mut hold = self.hold(purpose);
-        if hold.try_set(bytes) {
-            return Ok(hold);
+    ) -> Result<Reservation, Status> {
+        let mut reservation = self.reserve(purpose);
+        if reservation.try_set(bytes) {
+            return Ok(reservation);
         }
-        let (holder, waiting) = (Arc::clone(self), Arc::clone(&self.budget.waiting));
+        let connection_budget = Arc::clone(self);
+        let waiting = Arc::clone(&self.budget.waiting);
         let room = async move {
             let _waiting = waiting;
-            let _turn = holder.line.lock().await;
-            while !hold.try_set(bytes) {
+            let _first = connection_budget.queue.lock().await;
+            while !reservation.try_set(bytes) {
                 tokio::time::sleep(WAIT_STEP).await;
             }
-            hold
+            reservation
         };
         Job::spawn(tokio::time::timeout(WAIT_MAX, room)).await?.map_err(|_| self.budget.refuse())
     }
 }
 
-/// Memory in the account, until it is dropped.
-pub(crate) struct Hold {
-    holder: Arc<Holder>,
+/// Memory in the budget, until it is dropped.
+pub(crate) struct Reservation {
+    connection_budget: Arc<ConnectionBudget>,
     purpose: Use,
     lacks_login: bool,
     bytes: usize,
 }
 
-impl Hold {
+impl Reservation {
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Changes the size, whether there is room or not. This is for memory that exists already.
     pub(crate) fn set(&mut self, bytes: usize) {
-        let Self { holder, purpose, .. } = &*self;
+        let Self { connection_budget, purpose, .. } = &*self;
         // A response counts for at most half of what its kind may hold. So none is impossible, and no single
         // slow reader makes another one wait.
         let is_response = matches!(purpose, Use::Response | Use::Backlog);
         let most = match purpose {
-            Use::Response => holder.budget.parts(RESPONSES) / 2,
-            Use::Backlog => holder.budget.parts(BACKLOG) / 2,
+            Use::Response => connection_budget.budget.parts(RESPONSES) / 2,
+            Use::Backlog => connection_budget.budget.parts(BACKLOG) / 2,
             _ => usize::MAX,
         };
-        let (sums, bytes) = (&holder.budget.sums, bytes.min(most));
+        let sums = &connection_budget.budget.sums;
+        let bytes = bytes.min(most);
         let change = bytes.wrapping_sub(self.bytes);
         if change == 0 {
             return;
         }
         for (is_part, sum) in [
             (true, &sums.all),
-            (true, &holder.held),
+            (true, &connection_budget.held),
             (is_response, &sums.responses),
             (*purpose == Use::Backlog, &sums.backlog),
             (*purpose == Use::Stream, &sums.streams),
             (*purpose == Use::Lease, &sums.leases),
             (self.lacks_login, &sums.without_login),
-            (is_response || *purpose == Use::Transfer, &holder.in_transit),
+            (is_response || *purpose == Use::Transfer, &connection_budget.in_transit),
         ] {
             if is_part {
-                sum.fetch_add(change, Relaxed);
+                let before = sum.fetch_add(change, Relaxed);
+                assert!(
+                    before >= self.bytes,
+                    "a sum of the budget includes each of its reservations"
+                );
             }
         }
-        if holder.held.load(Relaxed) >= LARGE && !holder.is_listed.swap(true, Relaxed) {
-            holder.budget.large.lock().push(Arc::downgrade(holder));
+        if connection_budget.held.load(Relaxed) >= LARGE
+            && !connection_budget.is_listed.swap(true, Relaxed)
+        {
+            connection_budget.budget.large.lock().push(Arc::downgrade(connection_budget));
         }
         self.bytes = bytes;
     }
@@ -310,15 +318,16 @@ impl Hold {
         fits
     }
 
-    /// Whether the account, as it is, has room for this kind of hold.
+    /// Whether the budget, as it is, has room for this kind of reservation.
     pub(crate) fn is_within_limits(&self) -> bool {
-        let Holder { budget, held, closing, .. } = &*self.holder;
-        let (sums, own) = (&budget.sums, held.load(Relaxed));
+        let ConnectionBudget { budget, held, closing, .. } = &*self.connection_budget;
+        let sums = &budget.sums;
+        let own = held.load(Relaxed);
         let is_below = |sum: &AtomicUsize, parts| sum.load(Relaxed) <= budget.parts(parts);
         if own <= SMALL {
             return true;
         }
-        // Holders with no more than an even share get one part more of each bound.
+        // Connections with no more than an even share get one part more of each bound.
         let extra = || {
             let even_share = budget.parts(SHARED) / budget.large.lock().len().max(1);
             usize::from(closing.is_some() && own <= even_share.min(budget.bytes))
@@ -351,13 +360,13 @@ impl Hold {
     }
 }
 
-impl std::fmt::Debug for Hold {
+impl std::fmt::Debug for Reservation {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "a hold of {} bytes", self.bytes)
+        write!(out, "a reservation of {} bytes", self.bytes)
     }
 }
 
-impl Drop for Hold {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.set(0);
     }
@@ -369,63 +378,67 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    fn holders<const N: usize>() -> [Arc<Holder>; N] {
+    fn connections<const N: usize>() -> [Arc<ConnectionBudget>; N] {
         let budget = Arc::new(Budget::new(512 << 20));
-        std::array::from_fn(|_| Holder::new(&budget, Some(Arc::default())))
+        std::array::from_fn(|_| ConnectionBudget::new(&budget, Some(Arc::default())))
     }
 
-    fn all_it_gets(holder: &Arc<Holder>, purpose: Use) -> Vec<Hold> {
-        std::iter::from_fn(|| holder.try_hold(purpose, MIB)).collect()
+    fn all_it_gets(connection_budget: &Arc<ConnectionBudget>, purpose: Use) -> Vec<Reservation> {
+        std::iter::from_fn(|| connection_budget.try_reserve(purpose, MIB)).collect()
     }
 
     #[test]
     fn lagging_clients_leave_room_for_prompt_ones() {
         let budget = Arc::new(Budget::new(512 << 20));
-        let hold =
-            |purpose, bytes| Holder::new(&budget, Some(Arc::default())).try_hold(purpose, bytes);
-        let lagging = Vec::from_iter(std::iter::from_fn(|| hold(Use::Backlog, LARGE)));
-        assert!(lagging.len() > 100 && hold(Use::Response, 16 << 20).is_some());
+        let reservation = |purpose, bytes| {
+            ConnectionBudget::new(&budget, Some(Arc::default())).try_reserve(purpose, bytes)
+        };
+        let lagging = Vec::from_iter(std::iter::from_fn(|| reservation(Use::Backlog, LARGE)));
+        assert!(lagging.len() > 100 && reservation(Use::Response, 16 << 20).is_some());
     }
 
     #[test]
-    fn one_holder_may_use_all_room_and_is_refused_first() {
-        let [large, modest] = holders();
+    fn one_connection_may_use_all_room_and_is_refused_first() {
+        let [large, modest] = connections();
         let held = all_it_gets(&large, Use::Response);
         assert_eq!(held.len(), 112);
-        assert!(modest.try_hold(Use::Response, 16 * MIB).is_some());
-        assert!(large.try_hold(Use::Transfer, 20 * MIB).is_some(), "its writes go on");
+        assert!(modest.try_reserve(Use::Response, 16 * MIB).is_some());
+        assert!(large.try_reserve(Use::Transfer, 20 * MIB).is_some(), "its writes go on");
         drop(held);
-        assert!(large.try_hold(Use::Response, usize::MAX).is_some(), "no size is impossible");
+        assert!(large.try_reserve(Use::Response, usize::MAX).is_some(), "no size is impossible");
         assert_eq!(large.budget.held(), 0);
     }
 
     #[test]
-    fn no_mix_of_holders_exceeds_the_account_or_stops_leases() {
+    fn no_mix_of_connections_exceeds_the_budget_or_stops_leases() {
         for seed in 0..50 {
-            let (mut random, holders) = (fastrand::Rng::with_seed(seed), holders::<40>());
-            let (mut holds, budget) = (Vec::new(), &holders[0].budget);
+            let mut random = fastrand::Rng::with_seed(seed);
+            let connections = connections::<40>();
+            let mut reservations = Vec::new();
+            let budget = &connections[0].budget;
             for _ in 0..3000 {
                 let purpose = [Use::Response, Use::Stream, Use::Transfer][random.usize(..3)];
-                let (holder, bytes) = (&holders[random.usize(..40)], 1 << random.u32(12..24));
-                holds.extend(holder.try_hold(purpose, bytes));
-                if random.u8(..4) == 0 && !holds.is_empty() {
-                    holds.swap_remove(random.usize(..holds.len()));
+                let connection_budget = &connections[random.usize(..40)];
+                let bytes = 1 << random.u32(12..24);
+                reservations.extend(connection_budget.try_reserve(purpose, bytes));
+                if random.u8(..4) == 0 && !reservations.is_empty() {
+                    reservations.swap_remove(random.usize(..reservations.len()));
                 }
                 assert!(budget.held() <= budget.parts(12) + 40 * SMALL, "seed {seed}");
-                assert!(holder.try_hold(Use::Lease, 4096).is_some(), "seed {seed}");
+                assert!(connection_budget.try_reserve(Use::Lease, 4096).is_some(), "seed {seed}");
             }
-            assert!(budget.held() > 2 * budget.bytes, "seed {seed} has not filled the account");
+            assert!(budget.held() > 2 * budget.bytes, "seed {seed} has not filled the budget");
         }
     }
 
     #[test]
     fn idle_streams_leave_room_for_responses() {
-        let [proxy, other] = holders();
+        let [proxy, other] = connections();
         let _streams = all_it_gets(&proxy, Use::Stream);
-        assert!(proxy.try_hold(Use::Response, usize::MAX).is_some());
+        assert!(proxy.try_reserve(Use::Response, usize::MAX).is_some());
         let responses = all_it_gets(&proxy, Use::Response);
         assert_eq!(responses.len(), 48);
-        assert!(other.try_hold(Use::Response, 2 * MIB).is_some());
+        assert!(other.try_reserve(Use::Response, 2 * MIB).is_some());
     }
 
     #[test]
@@ -441,14 +454,14 @@ mod tests {
 
     #[test]
     fn callers_without_a_login_get_a_third() {
-        let [stranger, other, user] = holders();
+        let [stranger, other, user] = connections();
         user.budget.needs_login.store(true, Relaxed);
         user.has_login.store(true, Relaxed);
         let held = all_it_gets(&stranger, Use::Stream);
         assert_eq!(held.len(), 48);
-        assert!(other.try_hold(Use::Transfer, 5 * MIB).is_none());
+        assert!(other.try_reserve(Use::Transfer, 5 * MIB).is_none());
         assert!(
-            other.try_hold(Use::Transfer, 2 * MIB).is_some(),
+            other.try_reserve(Use::Transfer, 2 * MIB).is_some(),
             "its first call may be a long put"
         );
         assert_eq!(all_it_gets(&user, Use::Transfer).len(), 112);

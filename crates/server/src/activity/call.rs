@@ -13,7 +13,7 @@ use kelson_api::mvccpb::KeyValue;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 
-use super::budget::{Hold, Holder, Sharing, Use};
+use super::budget::{ConnectionBudget, Reservation, Sharing, Use};
 use super::client::Client;
 use super::share::OpenStream;
 
@@ -27,9 +27,9 @@ pub struct Call {
     pub client: Arc<Client>,
     /// Where its connection comes from.
     pub address: Option<SocketAddr>,
-    pub(crate) holder: Arc<Holder>,
-    /// The connection encodes the response piece by piece, and takes [`Notes::listed`].
-    pub(crate) takes_pieces: AtomicBool,
+    pub(crate) connection_budget: Arc<ConnectionBudget>,
+    /// The connection encodes the response chunk by chunk, and takes [`Notes::listed`].
+    pub(crate) takes_chunks: AtomicBool,
     /// For each of its listings, whether the rest was read ahead, so that it keeps no revision.
     pub(crate) listings_read: Mutex<Vec<Arc<AtomicBool>>>,
     notes: Mutex<Notes>,
@@ -55,16 +55,16 @@ pub struct Notes {
     pub(crate) audited: Audited,
     /// Takes the place of the response that its service returns.
     pub(crate) body: Option<tonic::body::Body>,
-    pub(crate) headers: Option<Hold>,
-    pub(crate) request: Option<Hold>,
-    pub(crate) response: Option<Hold>,
+    pub(crate) headers: Option<Reservation>,
+    pub(crate) request: Option<Reservation>,
+    pub(crate) response: Option<Reservation>,
     /// The bytes that its response shares with the store, and that `response` leaves out.
     pub(crate) shared: Option<(Sharing, usize)>,
     /// The keys that the ranges of its response lack, in the order of the ranges.
     pub(crate) listed: Vec<Option<Listed>>,
     /// The revision that its response keeps from being removed.
     pub(crate) pinned: Option<i64>,
-    stream: Option<(OpenStream, Hold)>,
+    stream: Option<(OpenStream, Reservation)>,
     pub(super) flow: Flow,
     /// Set if the call is traced.
     pub(super) trace: Option<TraceParent>,
@@ -137,13 +137,13 @@ impl Call {
     pub(super) fn new(
         client: Arc<Client>,
         address: Option<SocketAddr>,
-        holder: Arc<Holder>,
+        connection_budget: Arc<ConnectionBudget>,
     ) -> Self {
         Self {
             client,
             address,
-            holder,
-            takes_pieces: AtomicBool::new(false),
+            connection_budget,
+            takes_chunks: AtomicBool::new(false),
             listings_read: Mutex::default(),
             notes: Mutex::default(),
         }
@@ -164,29 +164,38 @@ impl Call {
     pub(crate) fn note_range(&self, key: &Bytes, range_end: &Bytes) {
         let mut notes = self.notes();
         if notes.key.is_empty() {
-            (notes.key, notes.range_end) = (key.clone(), range_end.clone());
+            notes.key = key.clone();
+            notes.range_end = range_end.clone();
         }
     }
 
     /// Counts the call among the open streams, if there is room.
     pub(crate) fn open_stream(&self, purpose: Use, has_login: bool) -> Result<(), Status> {
-        let mut hold = self.holder.hold_for(purpose, has_login);
-        if !hold.try_set(STREAM_BYTES) {
-            return Err(self.holder.budget.refuse());
+        let mut reservation = self.connection_budget.reserve_for(purpose, has_login);
+        if !reservation.try_set(STREAM_BYTES) {
+            return Err(self.connection_budget.budget.refuse());
         }
-        self.notes().stream = Some((self.client.share.open_stream(), hold));
+        self.notes().stream = Some((self.client.share.open_stream(), reservation));
         Ok(())
     }
 
     /// Counts what has arrived of a request, if there is room.
-    pub(crate) fn hold_request(&self, bytes: usize) -> Result<(), Status> {
+    pub(crate) fn reserve_request(&self, bytes: usize) -> Result<(), Status> {
         let mut notes = self.notes();
-        let hold = notes.request.get_or_insert_with(|| self.holder.hold(Use::Transfer));
-        if hold.try_set(bytes) { Ok(()) } else { Err(self.holder.budget.refuse()) }
+        let reservation =
+            notes.request.get_or_insert_with(|| self.connection_budget.reserve(Use::Transfer));
+        if reservation.try_set(bytes) {
+            Ok(())
+        } else {
+            Err(self.connection_budget.budget.refuse())
+        }
     }
 
     /// Counts a response that exists already.
-    pub(crate) fn hold_response(&self, bytes: usize) {
-        self.notes().response.get_or_insert_with(|| self.holder.hold(Use::Response)).set(bytes);
+    pub(crate) fn reserve_response(&self, bytes: usize) {
+        self.notes()
+            .response
+            .get_or_insert_with(|| self.connection_budget.reserve(Use::Response))
+            .set(bytes);
     }
 }

@@ -4,11 +4,11 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
+use kelson_report::text::shortened;
 use tokio::sync::Notify;
 
-use super::budget::Holder;
+use super::budget::ConnectionBudget;
 use super::share::Share;
-use crate::text::shortened;
 
 /// The other end of a connection. Requests have it among their extensions.
 #[derive(Default)]
@@ -17,7 +17,7 @@ pub struct Remote {
     common_name: Option<Arc<str>>,
     /// Known from the first call on.
     pub(crate) client: OnceLock<Arc<Client>>,
-    pub(super) holder: OnceLock<Arc<Holder>>,
+    pub(super) connection_budget: OnceLock<Arc<ConnectionBudget>>,
     /// Tells the connection to close, because others need its memory.
     pub(crate) closing: Arc<Notify>,
 }
@@ -31,7 +31,10 @@ impl Remote {
 
     /// Notes that the client has taken a part of a response.
     pub(crate) fn note_progress(&self) {
-        self.holder.get().iter().for_each(|holder| holder.note_progress());
+        self.connection_budget
+            .get()
+            .iter()
+            .for_each(|connection_budget| connection_budget.note_progress());
     }
 
     /// Whether it comes by loopback or a Unix socket.

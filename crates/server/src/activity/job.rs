@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
@@ -17,9 +18,16 @@ pub(crate) struct Job<T> {
 
 impl<T: Send + 'static> Job<T> {
     pub(crate) fn spawn(work: impl Future<Output = T> + Send + 'static) -> Self {
+        Self::spawn_on(work, &Handle::current())
+    }
+
+    pub(crate) fn spawn_on(
+        work: impl Future<Output = T> + Send + 'static,
+        runtime: &Handle,
+    ) -> Self {
         let (sender, result) = oneshot::channel();
         let work: BoxFuture<'static, ()> = Box::pin(work.map(|result| drop(sender.send(result))));
-        Self { result, task: tokio::spawn(work).abort_handle() }
+        Self { result, task: runtime.spawn(work).abort_handle() }
     }
 
     /// For work that is mostly done at once, and then needs no task.

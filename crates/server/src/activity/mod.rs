@@ -1,7 +1,7 @@
 //! Who calls this member and what that costs. `call` follows one call through the layers, and `window`
-//! sums up the calls of the last minutes. `budget` is the account of the memory that each `client`
-//! causes, and `stalls` ends responses that nobody reads when their memory is needed. `pace` makes large
-//! responses give way. `audit` logs who has changed what. `read_notices` tells watchers of reads.
+//! sums up the calls of the last minutes. `budget` limits the memory that each `client`
+//! causes, and `stalls` ends responses that nobody reads when their memory is needed. `throttle` makes
+//! large responses give way. `audit` logs who has changed what. `read_notices` tells watchers of reads.
 
 pub mod audit;
 pub(crate) mod blocking;
@@ -9,10 +9,11 @@ pub mod budget;
 pub mod call;
 pub mod client;
 pub(crate) mod job;
-pub(crate) mod pace;
+pub(crate) mod latency;
 pub(crate) mod read_notices;
 mod share;
 pub mod stalls;
+pub(crate) mod throttle;
 mod traces;
 pub mod window;
 
@@ -26,12 +27,12 @@ use kelson_config::Config;
 use parking_lot::Mutex;
 
 use audit::Audit;
-use budget::{Budget, Holder};
+use budget::{Budget, ConnectionBudget};
 use call::Call;
 use client::{Client, ClientName, Remote};
-use pace::Pace;
 use read_notices::ReadNotices;
 use stalls::Stalls;
+use throttle::Throttle;
 use traces::Tracer;
 use window::Window;
 
@@ -50,7 +51,7 @@ pub struct Activity {
     pub window: Window,
     /// The responses that wait for their clients.
     pub stalls: Stalls,
-    pub(crate) pace: Pace,
+    pub(crate) throttle: Throttle,
     /// Whether the data have changed during the last tick.
     pub(crate) is_written: AtomicBool,
     /// Where the changes of callers are logged.
@@ -81,16 +82,22 @@ impl Activity {
             let agent = header("user-agent").or_else(|| header("grpcgateway-user-agent"));
             self.client(remote.name(agent.unwrap_or_default()))
         });
-        let call = Call::new(Arc::clone(client), remote.address, Arc::clone(self.holder(remote)));
+        let call = Call::new(
+            Arc::clone(client),
+            remote.address,
+            Arc::clone(self.connection_budget(remote)),
+        );
         if let Some(tracer) = &self.tracer {
             call.notes().trace = tracer.choose(header("traceparent"));
         }
         Arc::new(call)
     }
 
-    /// The part of a connection in the account.
-    pub(crate) fn holder<'a>(&self, remote: &'a Remote) -> &'a Arc<Holder> {
-        remote.holder.get_or_init(|| Holder::new(&self.budget, Some(Arc::clone(&remote.closing))))
+    /// A connection's part of the budget.
+    pub(crate) fn connection_budget<'a>(&self, remote: &'a Remote) -> &'a Arc<ConnectionBudget> {
+        remote
+            .connection_budget
+            .get_or_init(|| ConnectionBudget::new(&self.budget, Some(Arc::clone(&remote.closing))))
     }
 
     fn client(&self, name: ClientName) -> Arc<Client> {

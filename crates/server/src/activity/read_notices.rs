@@ -14,7 +14,7 @@ use kelson_api::etcdserverpb::RangeRequest;
 use kelson_api::peer::KeyRead;
 use tokio::sync::mpsc;
 
-use super::budget::Holder;
+use super::budget::ConnectionBudget;
 use super::call::Call;
 
 /// Most reads in a queue.
@@ -29,8 +29,8 @@ pub(crate) enum Topic {
 }
 
 impl Topic {
-    pub(crate) fn of_connection(holder: &Arc<Holder>) -> Topic {
-        Topic::Connection(Arc::as_ptr(holder).addr())
+    pub(crate) fn of_connection(connection_budget: &Arc<ConnectionBudget>) -> Topic {
+        Topic::Connection(Arc::as_ptr(connection_budget).addr())
     }
 
     pub(crate) fn of_key(key: &[u8]) -> Topic {
@@ -83,7 +83,7 @@ impl ReadNotices {
     /// Notes that a call has read at `revision`. With a `key`, this also reaches the watchers from that key
     /// on, whichever connection and member they have. Never waits.
     pub(crate) fn note(&self, call: &Call, key: Option<&[u8]>, revision: i64) {
-        self.tell_hub(Topic::of_connection(&call.holder), revision);
+        self.tell_hub(Topic::of_connection(&call.connection_budget), revision);
         let Some((key, to_peers)) = key.zip(self.to_peers.get()) else { return };
         let key_hash = key_hash(key);
         self.tell_hub(Topic::Key(key_hash), revision);

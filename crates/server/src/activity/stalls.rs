@@ -7,10 +7,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32};
 use std::sync::{Arc, Weak};
 
-use kelson_api::order::OrderBy;
 use parking_lot::Mutex;
 
-use super::budget::{Budget, Holder, LARGE, SMALL};
+use super::budget::{Budget, ConnectionBudget, LARGE, SMALL};
 use super::call::{Blockage, Call, Flow};
 
 /// A response that is blocked at this many ticks in a row is reported.
@@ -53,7 +52,8 @@ impl Stalls {
             flow.note_progress();
         }
         flow.blocked = Some(blockage);
-        let (is_new, must_end) = (flow.blocked_ticks.is_none(), flow.must_end);
+        let is_new = flow.blocked_ticks.is_none();
+        let must_end = flow.must_end;
         flow.blocked_ticks.get_or_insert(0);
         drop(notes);
         if is_new {
@@ -71,7 +71,7 @@ impl Stalls {
 
     /// Whether the call is a list for which a compaction has waited.
     pub(crate) fn is_list_in_the_way(call: &Call) -> bool {
-        call.takes_pieces.load(Relaxed) && call.notes().flow.pinned_ticks > 0
+        call.takes_chunks.load(Relaxed) && call.notes().flow.pinned_ticks > 0
     }
 
     /// The stalled responses, the most expensive first.
@@ -83,13 +83,13 @@ impl Stalls {
             let events = notes.watch.as_ref().map_or(0, |watch| {
                 watch.ready_bytes.load(Relaxed) + watch.queued_bytes.lock().load(Relaxed)
             });
-            let response = notes.response.as_ref().map_or(0, |hold| hold.bytes());
+            let response = notes.response.as_ref().map_or(0, |reservation| reservation.bytes());
             let shared = notes.shared.as_ref().map_or(0, |(_, bytes)| *bytes);
             let bytes = events + response + shared + notes.flow.blocked.as_ref()?.queued;
             Some(Stall { call: Arc::clone(call), ticks, bytes })
         };
         let mut stalls: Vec<_> = calls.iter().filter_map(stall).collect();
-        stalls.order_by_key(|stall| Reverse(stall.bytes));
+        stalls.sort_by_key(|stall| Reverse(stall.bytes));
         stalls
     }
 
@@ -97,19 +97,22 @@ impl Stalls {
         let mut blocked = Vec::new();
         self.calls.lock().retain(|call| {
             let Some(call) = call.upgrade() else { return false };
-            blocked.push(Arc::clone(&call.holder));
+            blocked.push(Arc::clone(&call.connection_budget));
             self.age(&call, budget)
         });
-        let mut silent = budget.large_holders();
-        silent.retain(|holder| {
-            let has_moved = holder.has_moved.swap(false, Relaxed);
-            let is_silent = !has_moved && holder.in_transit.load(Relaxed) >= LARGE;
-            let ticks = if is_silent { holder.silent_ticks.load(Relaxed) + 1 } else { 0 };
-            holder.silent_ticks.store(ticks, Relaxed);
+        let mut silent = budget.large_connections();
+        silent.retain(|connection_budget| {
+            let has_moved = connection_budget.has_moved.swap(false, Relaxed);
+            let is_silent = !has_moved && connection_budget.in_transit.load(Relaxed) >= LARGE;
+            let ticks =
+                if is_silent { connection_budget.silent_ticks.load(Relaxed) + 1 } else { 0 };
+            connection_budget.silent_ticks.store(ticks, Relaxed);
             ticks >= SILENT_CONNECTION_TICKS
         });
         // A list holds little, so its connection is not among the large ones.
-        blocked.iter().for_each(|holder| holder.has_moved.store(false, Relaxed));
+        blocked
+            .iter()
+            .for_each(|connection_budget| connection_budget.has_moved.store(false, Relaxed));
         if !budget.take_shortage() {
             return self.short_ticks.store(0, Relaxed);
         }
@@ -132,13 +135,13 @@ impl Stalls {
         let flow = &mut notes.flow;
         flow.blocked_ticks = flow.blocked.as_ref().and(flow.blocked_ticks).map(|ticks| ticks + 1);
         let is_shut = flow.blocked.as_ref().is_some_and(|blocked| blocked.is_shut);
-        let is_silent = is_shut || !call.holder.has_moved.load(Relaxed);
+        let is_silent = is_shut || !call.connection_budget.has_moved.load(Relaxed);
         flow.silent_ticks = if is_silent { flow.silent_ticks + 1 } else { 0 };
         flow.pinned_ticks =
             if is_watch && !delays { 0 } else { flow.pinned_ticks + u32::from(delays) };
         // A list or a watch holds back the whole compaction, a snapshot only its own rows.
         if delays
-            && (is_watch || call.takes_pieces.load(Relaxed))
+            && (is_watch || call.takes_chunks.load(Relaxed))
             && self.is_out_of_space.load(Relaxed)
         {
             flow.pinned_ticks = PINNED_TICKS;
@@ -165,14 +168,16 @@ impl Stalls {
 
 /// Closes silent connections, the largest first. They hold what no single response can give back:
 /// half a request, many small responses, or one over HTTP/1.
-fn close_connections(budget: &Budget, mut silent: Vec<Arc<Holder>>, goal: usize) -> bool {
-    silent.order_by_key(|holder| Reverse(holder.in_transit.load(Relaxed)));
+fn close_connections(budget: &Budget, mut silent: Vec<Arc<ConnectionBudget>>, goal: usize) -> bool {
+    silent.sort_by_cached_key(|connection_budget| {
+        Reverse(connection_budget.in_transit.load(Relaxed))
+    });
     let mut freed = 0;
-    for holder in silent {
-        if let Some(closing) = holder.closing.as_ref().filter(|_| freed < goal) {
+    for connection_budget in silent {
+        if let Some(closing) = connection_budget.closing.as_ref().filter(|_| freed < goal) {
             closing.notify_one();
             budget.refusals.fetch_add(1, Relaxed);
-            freed += holder.in_transit.load(Relaxed);
+            freed += connection_budget.in_transit.load(Relaxed);
         }
     }
     freed > 0
@@ -184,7 +189,8 @@ impl Flow {
     }
 
     fn note_progress(&mut self) {
-        (self.silent_ticks, self.must_end) = (0, self.is_overdue());
+        self.silent_ticks = 0;
+        self.must_end = self.is_overdue();
     }
 
     fn end(&mut self, budget: &Budget) {
@@ -204,11 +210,11 @@ mod tests {
     use crate::activity::Activity;
     use crate::activity::budget::Use;
 
-    /// The tick at which a response ends whose client takes a piece at every `interval`.
+    /// The tick at which a response ends whose client takes a chunk at every `interval`.
     fn ends_at(is_shut: bool, interval: u32, prepare: impl Fn(&Activity, &Call)) -> Option<u32> {
         let activity = Activity { budget: Arc::new(Budget::new(512 << 20)), ..Activity::default() };
         let call = activity.begin(&Arc::default(), |_| None);
-        call.notes().response = call.holder.try_hold(Use::Response, 50 << 20);
+        call.notes().response = call.connection_budget.try_reserve(Use::Response, 50 << 20);
         let blockage = || Blockage { task: Waker::noop().clone(), queued: 1, is_shut };
         (1..5000).find(|tick| {
             prepare(&activity, &call);
@@ -222,10 +228,10 @@ mod tests {
     }
 
     fn shortage(_: &Activity, call: &Call) {
-        call.holder.note_progress();
-        let second = call.holder.try_hold(Use::Response, usize::MAX);
+        call.connection_budget.note_progress();
+        let second = call.connection_budget.try_reserve(Use::Response, usize::MAX);
         assert!(second.is_some(), "one response makes no other one wait");
-        assert!(call.holder.try_hold(Use::Response, 64 << 20).is_none());
+        assert!(call.connection_budget.try_reserve(Use::Response, 64 << 20).is_none());
     }
 
     fn compaction(activity: &Activity, call: &Call) {
@@ -246,7 +252,7 @@ mod tests {
         let activity = Activity::default();
         let call = activity.begin(&Arc::default(), |_| None);
         compaction(&activity, &call);
-        call.holder.note_progress();
+        call.connection_budget.note_progress();
         let blockage = || Blockage { task: Waker::noop().clone(), queued: 1, is_shut: false };
         let blocked = (0..5000).take_while(|_| !activity.stalls.block(&call, blockage()));
         let ticks = blocked.map(|_| activity.tick(0, false)).count();
@@ -279,7 +285,7 @@ mod tests {
         assert_eq!(ends_at(true, u32::MAX, read_ahead), None);
         let without_space = |activity: &Activity, call: &Call| {
             compaction(activity, call);
-            call.takes_pieces.store(true, Relaxed);
+            call.takes_chunks.store(true, Relaxed);
             activity.stalls.is_out_of_space.store(true, Relaxed);
         };
         assert_eq!(ends_at(true, 2, without_space), Some(1));

@@ -13,12 +13,12 @@ use kelson_api::otlp::{
 };
 use kelson_config::Config;
 use kelson_raft::{lazy_channel, plain_connector};
+use kelson_report::text::shortened;
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
 
 use super::call::{Call, TraceParent};
 use crate::metrics::grpc::CODES;
-use crate::text::shortened;
 
 /// Most spans that wait for the collector; further ones are dropped.
 const WAITING_MAX: usize = 8192;
@@ -123,7 +123,8 @@ impl Tracer {
             let mut attributes = texts([(key, &notes.key), ("range_end", &notes.range_end)]);
             attributes.push(number("kelson.replication_us", notes.replication.as_micros() as i64));
             attributes.push(number("kelson.apply_us", notes.apply.as_micros() as i64));
-            let (span_id, parent_span_id) = (id(self.random()), outer.span_id.clone());
+            let span_id = id(self.random());
+            let parent_span_id = outer.span_id.clone();
             Span {
                 span_id,
                 parent_span_id,
@@ -144,7 +145,10 @@ fn parse(header: &[u8]) -> Option<(TraceParent, bool)> {
     let mut fields = std::str::from_utf8(header).ok()?.split('-');
     let mut hex =
         |len| u128::from_str_radix(fields.next().filter(|field| field.len() == len)?, 16).ok();
-    let (version, trace, span, flags) = (hex(2)?, hex(32)?, hex(16)?, hex(2)?);
+    let version = hex(2)?;
+    let trace = hex(32)?;
+    let span = hex(16)?;
+    let flags = hex(2)?;
     let parent = TraceParent { trace, span: Some(span as u64) };
     (version != 0xff && trace != 0 && span != 0).then_some((parent, flags & 1 == 1))
 }
@@ -164,7 +168,8 @@ fn number(key: &str, number: i64) -> Attribute {
 
 async fn export(channel: Channel, resource: Resource, mut waiting: mpsc::Receiver<Span>) {
     let mut collector = TraceServiceClient::new(channel);
-    let (mut spans, mut was_failing) = (Vec::new(), false);
+    let mut spans = Vec::new();
+    let mut was_failing = false;
     while waiting.recv_many(&mut spans, BATCH_MAX).await > 0 {
         let scope_spans = vec![ScopeSpans { spans: std::mem::take(&mut spans) }];
         let resource_spans = vec![ResourceSpans { resource: Some(resource.clone()), scope_spans }];

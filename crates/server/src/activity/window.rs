@@ -9,16 +9,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use foldhash::fast::RandomState;
+use kelson_report::text::shortened;
 use kelson_storage::kind_and_group;
 use parking_lot::Mutex;
 
 use super::call::{Call, Notes};
 use super::client::Client;
-use crate::text::shortened;
+use super::latency::Latencies;
 
 const TICKS_PER_PERIOD: u32 = 10;
 const PERIODS: usize = 30;
-/// Threads record in different places, so that they do not wait for each other.
+/// Threads record in different shards, so that they do not wait for each other.
 const SHARDS: usize = 8;
 /// Most sums per shard and tick. Further ones are left out, unless their call is expensive.
 const SUMS_MAX: usize = 1024;
@@ -101,9 +102,9 @@ impl Period {
     }
 
     fn rank(&mut self, time: Duration, call: impl FnOnce() -> SlowCall) {
-        let place = self.slowest.partition_point(|known| known.time >= time);
-        if place < SLOW_KEPT && !time.is_zero() {
-            self.slowest.insert(place, call());
+        let position = self.slowest.partition_point(|known| known.time >= time);
+        if position < SLOW_KEPT && !time.is_zero() {
+            self.slowest.insert(position, call());
             self.slowest.truncate(SLOW_KEPT);
         }
     }
@@ -129,12 +130,28 @@ pub struct Cut {
     pub idle: Duration,
 }
 
+#[derive(Default)]
+struct Shard {
+    /// The calls since the last tick.
+    period: Period,
+    /// Of reads and of writes, since they were last taken.
+    latencies: [Latencies; 2],
+}
+
+/// 0 for a method that reads keys, 1 for one that may write them.
+fn read_or_write(method: &str) -> Option<usize> {
+    match method {
+        "Range" | "List" => Some(0),
+        "Put" | "DeleteRange" | "Txn" => Some(1),
+        _ => None,
+    }
+}
+
 /// The calls of the last five minutes.
 #[derive(Default)]
 pub struct Window {
     hasher: foldhash::quality::RandomState,
-    /// The calls since the last tick.
-    shards: [Mutex<Period>; SHARDS],
+    shards: [Mutex<Shard>; SHARDS],
     /// The newest first.
     periods: Mutex<VecDeque<Period>>,
     /// Each with whether its client has come back for the rest. Otherwise it may have left by itself.
@@ -160,17 +177,22 @@ impl Window {
             key: shortened(key),
         };
         let hash = self.hasher.hash_one((Arc::as_ptr(&call.client), user, method, kind));
-        let mut shard = self.shards[SHARD.with(|shard| *shard)].lock();
+        let Shard { period, latencies } = &mut *self.shards[SHARD.with(|shard| *shard)].lock();
+        if let Some(at) = read_or_write(method).filter(|_| !sum.time.is_zero()) {
+            latencies[at].record(sum.time);
+        }
         let room = if sum.time < EXPENSIVE { SUMS_MAX } else { 2 * SUMS_MAX };
-        if shard.sums.len() < room || shard.sums.contains_key(&hash) {
-            shard.sums.entry(hash).or_insert_with(|| (subject(kind), Sum::default())).1.add(sum);
+        if period.sums.len() < room || period.sums.contains_key(&hash) {
+            period.sums.entry(hash).or_insert_with(|| (subject(kind), Sum::default())).1.add(sum);
         }
         // Hashing a password is slow on purpose.
         if matches!(method, "Authenticate" | "UserAdd" | "UserChangePassword") {
             return;
         }
-        let (time, replication, apply) = (sum.time, *replication, *apply);
-        shard.rank(time, || SlowCall {
+        let time = sum.time;
+        let replication = *replication;
+        let apply = *apply;
+        period.rank(time, || SlowCall {
             subject: subject(key),
             end: Instant::now(),
             time,
@@ -202,20 +224,27 @@ impl Window {
             periods.truncate(PERIODS);
         }
         for shard in &self.shards {
-            let calls = std::mem::take(&mut *shard.lock());
+            let calls = std::mem::take(&mut shard.lock().period);
             periods[0].add(&calls);
-            let [reads, writes] = &mut *self.totals.lock();
-            for (subject, sum) in calls.sums.values() {
-                match &subject.method[..] {
-                    _ if sum.time.is_zero() => {}
-                    "Range" | "List" => reads.add(*sum),
-                    "Put" | "DeleteRange" | "Txn" => writes.add(*sum),
-                    _ => {}
+            let mut totals = self.totals.lock();
+            for (subject, sum) in calls.sums.values().filter(|(_, sum)| !sum.time.is_zero()) {
+                if let Some(at) = read_or_write(&subject.method) {
+                    totals[at].add(*sum);
                 }
             }
         }
         periods[0].ticks += 1;
         periods[0].trim();
+    }
+
+    /// The latencies of the reads and of the writes since the last call.
+    pub(crate) fn take_latencies(&self) -> [Latencies; 2] {
+        let mut all = <[Latencies; 2]>::default();
+        for shard in &self.shards {
+            let taken = std::mem::take(&mut shard.lock().latencies);
+            all.iter_mut().zip(&taken).for_each(|(sum, more)| sum.add(more));
+        }
+        all
     }
 
     /// The calls of the last 10 to 20 seconds, and those of the whole window.

@@ -1,5 +1,5 @@
-//! Whether the leader is much slower than the others. Each follower judges that by the round trips of its
-//! probes, and says so in them. A member that should not lead says that in its answers.
+//! Whether the leader is much slower than the others. Each follower estimates that by the round trips
+//! of its probes, and says so in them. A member that should not lead says that in its answers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -47,6 +47,10 @@ impl LeaderQuality {
             samples.retain(|(end, _)| (now - *end).as_secs() < WINDOW_SECONDS);
             !samples.is_empty()
         });
+    }
+
+    pub(crate) fn has_slow_round_trip(&self) -> bool {
+        self.round_trips.values().flatten().any(|(_, time)| *time > SLOW)
     }
 
     fn mean(&self, member: u64) -> Option<Duration> {
@@ -101,7 +105,8 @@ mod tests {
 
     #[test]
     fn only_a_leader_that_stays_much_slower_than_the_others_is_reported() {
-        let (mut quality, mut now) = (LeaderQuality::default(), Instant::now());
+        let mut quality = LeaderQuality::default();
+        let mut now = Instant::now();
         let mut complains = |leader, millis: [u64; 2], seconds| {
             for _ in 0..seconds {
                 now += Duration::from_secs(1);

@@ -3,11 +3,11 @@
 //! startup.
 
 mod backup_health;
+pub(crate) mod binaries;
 mod disks;
 mod header;
 pub(crate) mod leader_quality;
 mod probes;
-pub(crate) mod programs;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -71,8 +71,8 @@ impl App {
         let is_in_window = match member == self.node.status().member_id {
             true => self.node.rollback_window().is_some(),
             false => {
-                self.probes.programs.had_window(member)
-                    && self.probes.programs.of(member) == Some(programs::Program::Kelson)
+                self.probes.binaries.had_window(member)
+                    && self.probes.binaries.of(member) == Some(binaries::Binary::Kelson)
             }
         };
         is_in_window || !self.node.may_run_etcd(member)

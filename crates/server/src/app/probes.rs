@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::backup_health::{BackupAbility, BackupHealth};
+use super::binaries::Binaries;
 use super::leader_quality::LeaderQuality;
-use super::programs::Programs;
 
 /// How long a member that has never answered does not count as down: after a start, the first
 /// connection may need several attempts.
@@ -33,7 +33,7 @@ pub struct Probes {
     pub(crate) has_published: AtomicBool,
     pub(crate) leader_quality: Mutex<LeaderQuality>,
     pub(crate) own_backups: Arc<BackupHealth>,
-    pub(crate) programs: Programs,
+    pub(crate) binaries: Binaries,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -159,7 +159,8 @@ impl Probes {
         let peer = members.entry(member).or_default();
         peer.active_since.get_or_insert(now);
         peer.only_calls_since = None;
-        (peer.version, peer.refusal) = (Some(version), None);
+        peer.version = Some(version);
+        peer.refusal = None;
     }
 
     /// Returns whether this is news.
@@ -186,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_failure_starts_the_time_anew() {
+    fn one_failure_restarts_the_time() {
         let probes = Probes::default();
         let start = Instant::now();
         assert_eq!(probes.active_since(7), None);

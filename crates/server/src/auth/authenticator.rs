@@ -8,11 +8,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use kelson_api::Error;
 use kelson_api::command::{AuthInfo, Login};
 use kelson_api::peer::tokens_server::TokensServer;
-use kelson_config::{Config, InvalidValue};
+use kelson_config::Config;
+pub use kelson_net::token::TokenProvider;
 use kelson_raft::Node;
-use kelson_storage::{Reader, Upkeep};
+use kelson_storage::{Reader, StoreMaintenance};
 
-use crate::auth::jwt::Jwt;
 use crate::auth::peer_tokens::{self, TokenService};
 
 /// How often expired tokens are removed. Source: etcd.
@@ -22,50 +22,6 @@ const EXPIRE_EVERY: Duration = Duration::from_secs(1);
 const SIMPLE_LEN: usize = 16;
 
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
-
-/// The kind of auth tokens, set by `--auth-token`.
-#[derive(Debug)]
-pub enum TokenProvider {
-    /// No tokens: every login fails and every token is rejected.
-    Disabled,
-    /// Random tokens, which every member learns from the log.
-    Simple,
-    /// Signed tokens that name the user.
-    Jwt(Box<Jwt>),
-}
-
-impl TokenProvider {
-    /// Parses `--auth-token` and reads the key files that it names.
-    ///
-    /// # Errors
-    /// What is wrong with the setting or with a key file.
-    pub fn from_flag(setting: &str) -> Result<Self, InvalidValue> {
-        let mut parts = setting.split(',');
-        let kind = parts.next().unwrap_or_default();
-        let wrong =
-            |reason: String| InvalidValue::from(format!("--auth-token={setting}: {reason}"));
-        let mut options = Vec::new();
-        for part in parts {
-            let (name, value) = part
-                .split_once('=')
-                .filter(|(_, value)| !value.contains('='))
-                .ok_or_else(|| wrong(format!("\"{part}\" is not name=value")))?;
-            if options.iter().any(|(known, _)| *known == name) {
-                return Err(wrong(format!("{name} is given twice")));
-            }
-            options.push((name, value));
-        }
-        match kind {
-            "" => Ok(Self::Disabled),
-            "simple" => Ok(Self::Simple),
-            "jwt" => match Jwt::new(&options) {
-                Ok(jwt) => Ok(Self::Jwt(Box::new(jwt))),
-                Err(reason) => Err(wrong(reason.to_string())),
-            },
-            other => Err(wrong(format!("unknown kind \"{other}\": use simple or jwt"))),
-        }
-    }
-}
 
 /// Identifies the clients of one member.
 pub struct Authenticator {
@@ -107,10 +63,10 @@ impl Authenticator {
 
     /// Removes expired tokens periodically, until the future is dropped.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut every = tokio::time::interval(EXPIRE_EVERY);
+        let mut ticker = self.node.ticker(EXPIRE_EVERY);
         loop {
-            every.tick().await;
-            Upkeep::of(&self.reader).expire_tokens(self.now(), self.ttl);
+            ticker.tick().await;
+            StoreMaintenance::of(&self.reader).expire_tokens(self.now(), self.ttl);
         }
     }
 
@@ -151,7 +107,7 @@ impl Authenticator {
         let Some(index) = index_in(token) else { return Ok(None) };
         // Read this before the lookup, which would otherwise miss a login applied in between.
         let applied = self.reader.applied().index;
-        let look_up = || Upkeep::of(&self.reader).use_token(token, self.now());
+        let look_up = || StoreMaintenance::of(&self.reader).use_token(token, self.now());
         let mut user = look_up();
         // Another member may have issued the token a moment ago. After a read barrier this member
         // has applied every login that was answered before, whatever index the token claims.
@@ -268,16 +224,6 @@ mod tests {
         node.shutdown().await;
         assert_eq!(authenticator.recognize("word.1000").await, Err(Error::Stopped));
         assert_eq!(authenticator.recognize("word").await, Err(Error::InvalidAuthToken));
-    }
-
-    #[test]
-    fn the_flag_names_a_kind_and_its_options() {
-        assert!(matches!(TokenProvider::from_flag("simple"), Ok(TokenProvider::Simple)));
-        assert!(matches!(TokenProvider::from_flag(""), Ok(TokenProvider::Disabled)));
-        for wrong in ["x", "jwt", "jwt,sign-method", "jwt,ttl=1m,ttl=2m", "jwt,a=b=c"] {
-            let reason = TokenProvider::from_flag(wrong).expect_err(wrong).to_string();
-            assert!(reason.starts_with(&format!("--auth-token={wrong}: ")), "{reason}");
-        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use kelson_api::peer::tokens_client::TokensClient;
 use kelson_api::peer::tokens_server::{Tokens, TokensServer};
 use kelson_api::peer::{TokenReply, TokenRequest};
 use kelson_raft::Node;
-use kelson_storage::{Reader, Upkeep};
+use kelson_storage::{Reader, StoreMaintenance};
 use tonic::{Code, Request, Response, Status};
 
 /// Longest wait for a member.
@@ -23,12 +23,16 @@ type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 /// Answers the other members.
 pub(crate) struct TokenService {
     node: Node,
-    upkeep: Upkeep,
+    maintenance: StoreMaintenance,
     now: Clock,
 }
 
 pub(super) fn server(node: &Node, reader: &Reader, now: Clock) -> TokensServer<TokenService> {
-    TokensServer::new(TokenService { node: node.clone(), upkeep: Upkeep::of(reader), now })
+    TokensServer::new(TokenService {
+        node: node.clone(),
+        maintenance: StoreMaintenance::of(reader),
+        now,
+    })
 }
 
 #[tonic::async_trait]
@@ -38,7 +42,7 @@ impl Tokens for TokenService {
         request: Request<TokenRequest>,
     ) -> Result<Response<TokenReply>, Status> {
         self.node.check_peer(request.metadata())?;
-        let known = self.upkeep.vouch_for_token(&request.get_ref().token, (self.now)());
+        let known = self.maintenance.vouch_for_token(&request.get_ref().token, (self.now)());
         let reply = |(user, auth_revision)| TokenReply { user: Some(user), auth_revision };
         Ok(Response::new(known.map(reply).unwrap_or_default()))
     }
@@ -58,7 +62,7 @@ pub(super) async fn fetch(node: &Node, reader: &Reader, token: &str) -> Result<(
     while let Some(reply) = replies.next().await {
         let Some(TokenReply { user, auth_revision }) = reply else { continue };
         match user {
-            Some(user) if Upkeep::of(reader).adopt_token(token, &user, auth_revision) => {
+            Some(user) if StoreMaintenance::of(reader).adopt_token(token, &user, auth_revision) => {
                 return Ok(());
             }
             Some(_) => {}

@@ -10,7 +10,7 @@ use kelson_storage::Reader;
 use crate::app::App;
 use crate::events::{tell, tell_trouble};
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 struct View {
     members: Vec<Member>,
@@ -22,7 +22,8 @@ struct View {
 impl View {
     fn of(reader: &Reader) -> Self {
         // In this order, a member that is removed meanwhile still has its name.
-        let (members, etcds) = (reader.members(), reader.etcd_members());
+        let members = reader.members();
+        let etcds = reader.etcd_members();
         Self { members, etcds, removed: reader.removed_members(), alarms: reader.alarms() }
     }
 }
@@ -34,8 +35,9 @@ pub(crate) fn run(app: App) -> impl Future<Output = std::convert::Infallible> {
     let mut old = View::of(&reader);
     async move {
         let mut applied = None;
+        let mut ticker = app.node.ticker(POLL_INTERVAL);
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            ticker.tick_or_idle(true).await;
             let now = reader.applied();
             if applied.replace(now) != Some(now) {
                 let new = View::of(&reader);
@@ -58,7 +60,8 @@ fn tell_removals(old: &View, new: &View) {
 }
 
 fn tell_member(app: &App, old: &View, new: &View, row: &Member) {
-    let (id, urls) = (row.id, || row.peer_ur_ls.join(","));
+    let id = row.id;
+    let urls = || row.peer_ur_ls.join(",");
     let name = || member_name(&app.reader, id);
     let Some(before) = old.members.iter().find(|before| before.id == id) else {
         let kind = if row.is_learner { "a learner" } else { "a voter" };
@@ -78,7 +81,7 @@ fn tell_member(app: &App, old: &View, new: &View, row: &Member) {
     let ends_window = !runs_etcd
         && match id == app.node.status().member_id {
             true => app.node.rollback_window().is_some(),
-            false => app.probes.programs.had_window(id),
+            false => app.probes.binaries.had_window(id),
         };
     if !before.client_ur_ls.is_empty() && old.etcds.contains(&id) != runs_etcd && !ends_window {
         let (code, change) = match runs_etcd {
@@ -91,7 +94,8 @@ fn tell_member(app: &App, old: &View, new: &View, row: &Member) {
 
 fn tell_alarms(reader: &Reader, old: &View, new: &View) {
     let named = |alarm: &AlarmMember| {
-        let (kind, member) = (alarm.alarm().as_str_name(), member_name(reader, alarm.member_id));
+        let kind = alarm.alarm().as_str_name();
+        let member = member_name(reader, alarm.member_id);
         format!("The alarm {kind} of {member}")
     };
     for alarm in new.alarms.iter().filter(|alarm| !old.alarms.contains(alarm)) {

@@ -11,12 +11,12 @@ use kelson_api::etcdserverpb::alarm_request::AlarmAction;
 use kelson_api::etcdserverpb::{AlarmRequest, AlarmType, HashKvResponse};
 use kelson_api::peer::side_client::SideClient;
 use kelson_api::peer::{ChainReply, ChainRequest};
+use kelson_report::majority::Tally;
 use kelson_storage::HashKv;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::etcd_hashes::replacement;
 use super::key_hashes::{self, Poll, covers_only_keys, own_hash, peer_hash};
-use super::majority::Tally;
 use crate::app::App;
 
 /// Time between two comparisons of the hash chains.
@@ -41,7 +41,8 @@ pub(super) async fn compare_chains(app: App) {
         if !app.node.status().is_leader {
             continue;
         }
-        let (mut tally, mut differing) = (leaders_tally(&app), Vec::new());
+        let mut tally = leaders_tally(&app);
+        let mut differing = Vec::new();
         for member in others(&app) {
             match compare_chain(&app, member).await {
                 Some(Comparison::Same) => tally.add(member, None),
@@ -189,12 +190,13 @@ pub(crate) async fn check_at_start(app: &App) -> Result<(), Inconsistent> {
     }
     let begun = Instant::now();
     let Some(mut poll) = Poll::begin(app).await else { return Ok(()) };
-    let (own, revision) = (app.node.status().member_id, poll.ours.hash_revision);
+    let own = app.node.status().member_id;
+    let revision = poll.ours.hash_revision;
     tracing::info!(revision, "starting initial corruption check");
     // A member that hangs must not keep this one from serving.
-    let patience = app.limits.request_timeout + begun.elapsed() * SLOWER_MAX;
+    let timeout = app.limits.request_timeout + begun.elapsed() * SLOWER_MAX;
     let asked = poll.ask(&members, |tally| tally.right().is_some());
-    let _silence_is_no_verdict = tokio::time::timeout(patience, asked).await;
+    let _silence_is_no_verdict = tokio::time::timeout(timeout, asked).await;
     if !poll.tally.differs() || !poll.is_proof().await {
         tracing::info!("initial corruption checking passed; no corruption");
         return Ok(());

@@ -7,6 +7,8 @@ use procfs::process::Process;
 use procfs::{CurrentSI, KernelStats};
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// Fewer entries in an interval are too far apart to share a round.
+const ENTRIES_MIN: u64 = 50;
 /// The time in run queues per interval above which group commit begins, and below which it ends. They are
 /// far apart, because group commit itself shortens that time.
 const BEGIN: Duration = Duration::from_millis(200);
@@ -25,11 +27,16 @@ struct Usage {
 }
 
 pub(super) async fn run(node: Node) {
-    let (mut before, mut is_short) = (Usage::read(), false);
+    let mut ticker = node.ticker(INTERVAL);
+    let mut applied = node.reader().applied().index;
+    let mut before = None;
+    let mut is_short = false;
     loop {
-        tokio::time::sleep(INTERVAL).await;
-        let now = Usage::read();
-        is_short = now.is_short(before, is_short);
+        ticker.tick().await;
+        let entries = node.reader().applied().index.saturating_sub(applied);
+        applied += entries;
+        let now = (entries >= ENTRIES_MIN).then(Usage::read);
+        is_short = now.zip(before).is_some_and(|(now, before)| now.is_short(before, is_short));
         node.set_group_commit(is_short);
         before = now;
     }

@@ -5,14 +5,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use kelson_api::DEBUG_LOG;
-use kelson_api::order::OrderBy;
-use kelson_storage::Upkeep;
+use kelson_report::majority::Tally;
+pub use kelson_report::majority::{UNDECIDED, replacement};
+use kelson_storage::StoreMaintenance;
 use kelson_storage::etcd::Note;
 use parking_lot::Mutex;
 
 use super::key_hashes::{Poll, others};
-use super::majority::Tally;
 use crate::app::App;
 
 /// Shortest pause between two comparisons.
@@ -25,13 +24,13 @@ const PAUSE_MAX: Duration = Duration::from_secs(600);
 /// the longest pause.
 const REST_BYTES: i64 = 1 << 20;
 /// Time between two looks at which etcds are connected. It is shorter than the restart of one that rests.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// This member has other keys than a majority of the voters.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "at revision {revision}, the keys of this member differ from those of {members}, which are a majority \
-     and agree. This member stops, so that no client sees them. Do not swap further members. {}",
+     and agree. This member stops, so that no client sees them. Do not migrate further members. {}",
     replacement(&format!("{own:x}"))
 )]
 pub struct DiffersFromEtcd {
@@ -39,22 +38,6 @@ pub struct DiffersFromEtcd {
     members: String,
     own: u64,
 }
-
-/// The fix for a member that has other keys than a majority. Its files are kept, because a damaged leader
-/// can win a majority with its snapshots.
-#[must_use]
-pub fn replacement(id: &str) -> String {
-    format!(
-        "Stop member {id}, remove it with `etcdctl member remove {id}`, move its data directory aside, and \
-         add it again with an empty one. Keep the old directory until you have compared the keys: a member \
-         that has caught up from a snapshot only repeats its leader."
-    )
-}
-
-/// The fix for members with different keys, of which none has a majority.
-pub const UNDECIDED: &str = "Remove no member and delete no data. Save a snapshot of each member, and compare \
-                             their keys to find the sound one. Copy the directory of a stopped member before \
-                             you start it, because the leader may replace its keys.";
 
 /// What is known against the keys of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +71,8 @@ impl Results {
     /// needed. A hash pauses the writes of an etcd. So after its first answer only the Kelson member
     /// with the lowest id asks it, and only while it does not lead.
     fn rounds(&self, app: &App, members: &[u64]) -> [Vec<u64>; 3] {
-        let (node, status) = (&app.node, app.node.status());
+        let node = &app.node;
+        let status = app.node.status();
         let is_running_kelson = |id: u64| app.runs_kelson(id) && node.active_since(id).is_some();
         let is_asker = !members.iter().any(|id| *id < status.member_id && is_running_kelson(*id));
         let mut rounds: [Vec<u64>; 3] = Default::default();
@@ -132,10 +116,11 @@ impl Results {
 /// Compares whenever there is a reason, until a majority has other keys.
 pub(crate) async fn until_different(app: &App, results: &Mutex<Results>) -> DiffersFromEtcd {
     let mut pause = PAUSE_MIN;
+    let mut ticker = app.node.ticker(POLL_INTERVAL);
     loop {
         let due = Instant::now() + pause;
         while Instant::now() < due {
-            tokio::time::sleep(LOOK).await;
+            ticker.tick_or_idle(!app.node.is_mixed()).await;
             // An etcd that comes back can have other files.
             results.lock().rests.retain(|id, _| app.node.runs_etcd(*id));
         }
@@ -149,7 +134,8 @@ pub(crate) async fn until_different(app: &App, results: &Mutex<Results>) -> Diff
 
 /// Compares once, if there is a reason.
 pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), DiffersFromEtcd> {
-    let (own, members) = (app.node.status().member_id, others(app));
+    let own = app.node.status().member_id;
+    let members = others(app);
     let before = {
         let doubts = &mut results.lock().doubts;
         doubts.retain(|id, _| *id == own || members.contains(id));
@@ -184,7 +170,8 @@ pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), D
     if poll.tally.differs() && !poll.is_proof().await {
         return Ok(());
     }
-    let (tally, revision) = (&poll.tally, poll.ours.hash_revision);
+    let tally = &poll.tally;
+    let revision = poll.ours.hash_revision;
     if let Some(right) = tally.right() {
         if !right.contains(&own) {
             return Err(DiffersFromEtcd { revision, members: named(app, right), own });
@@ -204,23 +191,21 @@ pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), D
         results.doubts.clone()
     };
     if !tally.differs() {
-        tracing::info!(
-            target: DEBUG_LOG,
-            revision, members = answers,
-            "compared the keys with the other members"
-        );
+        tracing::debug!(revision, members = answers, "compared the keys with the other members");
     }
     let news = |kind: Doubt| {
         let is_news = |id: &u64| doubts.get(id) == Some(&kind) && before.get(id) != Some(&kind);
         doubts.keys().copied().filter(is_news).collect::<Vec<_>>()
     };
     for id in news(Doubt::Wrong) {
-        let (member, fix) = (named(app, &[id]), replacement(&format!("{id:x}")));
+        let member = named(app, &[id]);
+        let fix = replacement(&format!("{id:x}"));
         tracing::error!(revision, member, fix, "a member has other keys than the majority");
     }
     if !news(Doubt::Undecided).is_empty() {
         let sides: Vec<String> = tally.groups().map(|ids| named(app, ids)).collect();
-        let (members, fix) = (sides.join(" against "), UNDECIDED);
+        let members = sides.join(" against ");
+        let fix = UNDECIDED;
         tracing::error!(
             revision,
             members,
@@ -235,10 +220,14 @@ pub(crate) async fn compare(app: &App, results: &Mutex<Results>) -> Result<(), D
 fn named(app: &App, ids: &[u64]) -> String {
     let mut rows = app.reader.members();
     rows.retain(|row| ids.contains(&row.id));
-    rows.order_by_key(|row| !app.node.runs_etcd(row.id));
+    rows.sort_by_cached_key(|row| !app.node.runs_etcd(row.id));
     let each = rows.iter().map(|row| {
-        let program = if app.node.runs_etcd(row.id) { "etcd" } else { "Kelson" };
-        format!("{program} on {:x} ({})", row.id, crate::text::shortened(row.name.as_bytes()))
+        let binary = if app.node.runs_etcd(row.id) { "etcd" } else { "Kelson" };
+        format!(
+            "{binary} on {:x} ({})",
+            row.id,
+            kelson_report::text::shortened(row.name.as_bytes())
+        )
     });
     each.collect::<Vec<_>>().join(", ")
 }
@@ -251,9 +240,10 @@ async fn is_confirmed(app: &App, since: i64) -> bool {
 
 async fn confirm(app: &App, since: i64) {
     let reader = app.reader.clone();
-    let noted =
-        tokio::task::spawn_blocking(move || Upkeep::of(&reader).keep_note(Note::Compared, since))
-            .await;
+    let noted = tokio::task::spawn_blocking(move || {
+        StoreMaintenance::of(&reader).keep_note(Note::Compared, since)
+    })
+    .await;
     if let Ok(Err(error)) = noted {
         tracing::warn!(%error, "cannot record that the keys are confirmed; they are compared again");
     }

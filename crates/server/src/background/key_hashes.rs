@@ -1,18 +1,17 @@
-//! Asks the members for the hashes of their keys at one revision, whichever program they run.
+//! Asks the members for the hashes of their keys at one revision, whichever binary they run.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use kelson_api::DEBUG_LOG;
 use kelson_api::etcdserverpb::{HashKvRequest, HashKvResponse, RangeRequest};
 use kelson_api::peer::side_client::SideClient;
+use kelson_report::majority::Tally;
 use kelson_storage::HashKv;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response};
 
-use super::majority::Tally;
 use crate::app::App;
 
 /// Header of a request for the hash that an etcd would have, and of the answer if it has that hash.
@@ -147,18 +146,15 @@ pub(super) async fn covers_only_keys(app: &App, hashed: &HashKv) -> bool {
     if hashed.compact_revision <= 0 {
         return true;
     }
-    let (key, range_end) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
+    let key = Bytes::from_static(b"\0");
+    let range_end = Bytes::from_static(b"\0");
     let revision = hashed.hash_revision;
     let all = RangeRequest { key, range_end, revision, count_only: true, ..Default::default() };
     let reader = app.reader.clone();
     let counted = tokio::task::spawn_blocking(move || reader.range(&all)).await;
     let has_keys = matches!(counted, Ok(Ok((found, _))) if found.count > 0);
     if !has_keys {
-        tracing::info!(
-            target: DEBUG_LOG,
-            revision,
-            "the hashes of an empty key space prove nothing"
-        );
+        tracing::debug!(revision, "the hashes of an empty key space prove nothing");
     }
     has_keys
 }

@@ -11,7 +11,6 @@ mod disk;
 pub mod etcd_hashes;
 pub(crate) mod key_hashes;
 pub mod leadership;
-pub mod majority;
 pub(crate) mod peer_reads;
 pub mod probe;
 pub(crate) mod rollback;
@@ -24,6 +23,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use kelson_config::Config;
+pub use kelson_report::majority;
 use tokio::task::JoinSet;
 
 use kelson_api::etcdserverpb::AlarmType;
@@ -70,7 +70,7 @@ pub fn start(app: &App, checks: &CorruptionChecks) -> Tasks {
     // Boxed, because tokio compiles its code for tasks once for each type of future.
     tasks.spawn(Arc::clone(&lessor).run().boxed());
     tasks.spawn(Arc::clone(&lessor).watch_for_suspensions().boxed());
-    tasks.spawn(probe::run(app.clone()).boxed());
+    tasks.spawn_on(probe::run(app.clone()).boxed(), app.node.runtime());
     leadership::share_opinions(app);
     tasks.spawn(corruption::compare_chains(app.clone()).boxed());
     if let Some(every) = checks.corrupt_check_time {
@@ -93,11 +93,13 @@ pub fn start(app: &App, checks: &CorruptionChecks) -> Tasks {
 }
 
 async fn tick_activity(app: App) {
+    let mut ticker = app.node.ticker(TICK);
     loop {
         let before = app.reader.revision();
         app.activity.budget.needs_login.store(app.reader.is_auth_enabled(), Relaxed);
-        tokio::time::sleep(TICK).await;
-        let (stalls, alarms) = (&app.activity.stalls, app.reader.alarms());
+        ticker.tick().await;
+        let stalls = &app.activity.stalls;
+        let alarms = app.reader.alarms();
         stalls.compacted.store(app.reader.compacted(), Relaxed);
         stalls
             .is_out_of_space

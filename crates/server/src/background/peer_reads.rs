@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::FutureExt;
-use kelson_api::DEBUG_LOG;
 use kelson_api::peer::watches_client::WatchesClient;
 use kelson_api::peer::watches_server::{Watches, WatchesServer};
 use kelson_api::peer::{KeyRead, NoteReadsReply, NoteReadsRequest};
@@ -31,7 +30,8 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 pub(super) async fn run(app: App) {
     let Some(mut noted) = app.activity.read_notices.for_peers() else { return };
     let own = app.node.status().member_id;
-    let (mut queues, mut tasks) = (BTreeMap::new(), JoinSet::new());
+    let mut queues = BTreeMap::new();
+    let mut tasks = JoinSet::new();
     let mut reads: Vec<KeyRead> = Vec::new();
     let mut passed_on = BTreeSet::new();
     while noted.recv_many(&mut reads, READS_MAX).await > 0 {
@@ -70,11 +70,7 @@ async fn tell(node: Node, member: u64, mut queue: mpsc::Receiver<KeyRead>) {
             Ok(reply) if reply.get_ref().has_listeners => {}
             Ok(_) => tokio::time::sleep(PAUSE_WITHOUT_LISTENERS).await,
             Err(error) => {
-                tracing::info!(
-                    target: DEBUG_LOG,
-                    %error,
-                    "member {member:x} was not told of reads"
-                );
+                tracing::debug!(%error, "member {member:x} was not told of reads");
                 tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
             }
         }

@@ -12,14 +12,14 @@ use kelson_api::command::command::Op;
 use kelson_api::peer::side_client::SideClient;
 use kelson_api::peer::{VersionReply, VersionRequest};
 use kelson_raft::{Node, member_name};
+use kelson_report::text::shortened;
 use tokio::task::{Id, JoinSet};
 use tonic::Code;
 
+use crate::app::binaries::Binary;
 use crate::app::leader_quality::SLOW_LEADER;
-use crate::app::programs::Program;
 use crate::app::{App, BackupAbility};
 use crate::events::{tell, tell_trouble};
-use crate::text::shortened;
 
 /// Time between two requests to a member that does not answer. Member changes require a member to
 /// have answered for some time, so the first answer must not come late. Source: how often etcd
@@ -27,28 +27,24 @@ use crate::text::shortened;
 pub const RETRY: Duration = Duration::from_millis(100);
 
 /// A member that answers is asked once a second.
-const TICKS_PER_ROUND: u64 = 10;
-/// The leader is asked more often, to judge its latency.
-const TICKS_FOR_LEADER: u64 = 2;
+const ROUND: Duration = Duration::from_secs(1);
+/// The leader is asked more often, to estimate its latency, unless the cluster is idle and the leader quick.
+const LEADER_ROUND: Duration = Duration::from_millis(200);
 
 /// Longest wait for an answer. Source: etcd's read timeout of peer connections.
 const ANSWER_TIME: Duration = Duration::from_secs(5);
 
 /// Asks the other members until the future is dropped.
 pub(super) async fn run(app: App) {
-    let mut tick = tokio::time::interval(RETRY);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticker = app.node.ticker(RETRY);
     // Each member gets at most one request at a time, so a silent member does not delay the
     // requests to others.
     let mut asking = JoinSet::new();
     // The members that have not answered yet, each with the task that asks it.
     let mut tasks: BTreeMap<u64, Id> = BTreeMap::new();
-    let mut ticks = 0_u64;
+    let mut before = Duration::ZERO;
+    let mut now = Duration::ZERO;
     loop {
-        let is_tick = tokio::select! {
-            _ = tick.tick() => true,
-            () = app.probes.unexpected_call.notified() => false,
-        };
         while let Some(answered) = asking.try_join_next() {
             match answered {
                 Ok(member) => drop(tasks.remove(&member)),
@@ -64,18 +60,25 @@ pub(super) async fn run(app: App) {
         for member in app.probes.retain(&others) {
             asking.spawn(notify_removed(app.clone(), member));
         }
-        let is_round = is_tick && ticks.is_multiple_of(TICKS_PER_ROUND);
-        let leader =
-            app.node.status().leader.filter(|_| is_tick && ticks.is_multiple_of(TICKS_FOR_LEADER));
-        ticks += u64::from(is_tick);
-        for member in others {
-            let is_due = is_round
+        let has_begun = |round: Duration| {
+            before.as_millis() / round.as_millis() < now.as_millis() / round.as_millis()
+        };
+        let leader = app.node.status().leader.filter(|_| has_begun(LEADER_ROUND));
+        for &member in &others {
+            let is_due = has_begun(ROUND)
                 || leader == Some(member) && !app.node.runs_etcd(member)
                 || app.probes.active_since(member).is_none();
             if is_due && !tasks.contains_key(&member) {
                 app.probes.record_request(member, Instant::now());
                 tasks.insert(member, asking.spawn(ask(app.clone(), member)).id());
             }
+        }
+        let may_idle = others.iter().all(|id| app.probes.active_since(*id).is_some())
+            && !app.probes.leader_quality.lock().has_slow_round_trip();
+        before = now;
+        tokio::select! {
+            tick = ticker.tick_or_idle(may_idle) => now = tick,
+            () = app.probes.unexpected_call.notified() => {}
         }
     }
 }
@@ -95,8 +98,8 @@ async fn notify_removed(app: App, member: u64) -> u64 {
 async fn ask(app: App, member: u64) -> u64 {
     let started = Instant::now();
     let mut client = SideClient::new(app.node.peer_channel(member));
-    let (mut request, quality) =
-        (tonic::Request::new(VersionRequest {}), &app.probes.leader_quality);
+    let mut request = tonic::Request::new(VersionRequest {});
+    let quality = &app.probes.leader_quality;
     if app.node.status().leader == Some(member)
         && quality.lock().complains(member, &app.node.voters(), started)
     {
@@ -114,7 +117,7 @@ async fn ask(app: App, member: u64) -> u64 {
             quality.lock().record_avoidance(member, answer.metadata());
             app.probes.record_backup_ability(member, BackupAbility::read(answer.metadata()));
             app.probes.own_backups.hear(answer.metadata());
-            note_program(&app, member, &answer);
+            note_binary(&app, member, &answer);
             let answer = answer.into_inner();
             if app.probes.version(member).is_some() && app.probes.active_since(member).is_none() {
                 let detail = format!("{} answers again", member_name(&app.reader, member));
@@ -159,13 +162,13 @@ async fn ask(app: App, member: u64) -> u64 {
     member
 }
 
-/// Within a rollback window, only the answers tell when a member changes its program.
-fn note_program(app: &App, member: u64, answer: &tonic::Response<VersionReply>) {
-    let (program, code, change) = match answer.get_ref().kelson_version.is_empty() {
-        true => (Program::Etcd, "hand-back", "runs etcd again"),
-        false => (Program::Kelson, "swap", "runs Kelson in place of etcd"),
+/// Within a rollback window, only the answers tell when a member changes its binary.
+fn note_binary(app: &App, member: u64, answer: &tonic::Response<VersionReply>) {
+    let (binary, code, change) = match answer.get_ref().kelson_version.is_empty() {
+        true => (Binary::Etcd, "hand-back", "runs etcd again"),
+        false => (Binary::Kelson, "swap", "runs Kelson in place of etcd"),
     };
-    if app.probes.programs.hear(member, program, answer.metadata()) {
+    if app.probes.binaries.hear(member, binary, answer.metadata()) {
         let detail = format!("{} {change}", member_name(&app.reader, member));
         tell(code, Some(member), "a member changes its program", &detail);
     }

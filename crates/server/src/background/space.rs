@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use kelson_api::etcdserverpb::alarm_request::AlarmAction;
 use kelson_api::peer::ChainRequest;
 use kelson_api::peer::side_client::SideClient;
-use kelson_storage::{DefragmentError, Reader, Upkeep};
+use kelson_storage::{DefragmentError, Reader, StoreMaintenance};
 use tokio::time::MissedTickBehavior;
 
 use crate::app::{App, Probes};
@@ -63,13 +63,15 @@ pub(super) async fn run(app: App) {
         }
         let chance = Chance::of(&app.reader);
         let is_pressed = app.node.disk_room() < super::disk::ROOM_AGAIN
-            || app.reader.keys_fill() >= NEARLY_FULL && Upkeep::of(&app.reader).has_sparse_leaves();
+            || app.reader.keys_fill() >= NEARLY_FULL
+                && StoreMaintenance::of(&app.reader).has_sparse_leaves();
         let relieves =
             is_pressed && space.should_relieve(sizes.in_use, quota::has_alarm(&app), chance);
         if space.should_rewrite(sizes.total, sizes.in_use, is_raised, chance) || relieves {
-            take_turn(&app).await;
-            let (upkeep, start) = (Upkeep::of(&app.reader), Instant::now());
-            let rewritten = tokio::task::spawn_blocking(move || upkeep.defragment()).await;
+            wait_for_others(&app).await;
+            let maintenance = StoreMaintenance::of(&app.reader);
+            let start = Instant::now();
+            let rewritten = tokio::task::spawn_blocking(move || maintenance.defragment()).await;
             app.probes.is_defragmenting.store(false, Ordering::SeqCst);
             space.rest_after(start.elapsed());
             let had_no_room = matches!(rewritten, Ok(Err(DefragmentError::NoRoom { .. })));
@@ -102,7 +104,7 @@ pub(super) async fn run(app: App) {
 
 /// Waits until no other member defragments by itself, unless writes are refused anyway. Each member raises
 /// its flag before it asks, so at least one of two sees the other.
-async fn take_turn(app: &App) {
+async fn wait_for_others(app: &App) {
     let is_busy = |id| async move {
         let mut client = SideClient::new(app.node.peer_channel(id));
         let reply = tokio::time::timeout(
@@ -152,7 +154,7 @@ struct Chance {
 
 impl Chance {
     fn of(reader: &Reader) -> Self {
-        let finished_compaction = Upkeep::of(reader).finished_compaction();
+        let finished_compaction = StoreMaintenance::of(reader).finished_compaction();
         let is_removing = finished_compaction < reader.compacted();
         let (free_bytes, wanted_bytes) =
             reader.disk_space().map_or((u64::MAX, 0), |disk| (disk.free_bytes, disk.wanted_bytes));

@@ -5,10 +5,9 @@
 use std::time::Duration;
 
 use crate::app::App;
-use crate::version::ETCD_CLUSTER_VERSION;
-use kelson_api::DEBUG_LOG;
 use kelson_api::command::ClusterVersionSet;
 use kelson_api::command::command::Op;
+use kelson_config::version::ETCD_CLUSTER_VERSION;
 
 /// How often the leader checks the version.
 const INTERVAL: Duration = Duration::from_secs(4);
@@ -76,7 +75,7 @@ async fn raise(app: &App) {
     match app.node.propose(Op::ClusterVersionSet(set)).await {
         Ok(_) => tracing::info!(version, "set cluster version"),
         Err(error) => {
-            tracing::info!(target: DEBUG_LOG, %error, "the cluster version is not set yet")
+            tracing::debug!(%error, "the cluster version is not set yet")
         }
     }
 }

@@ -9,7 +9,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kelson_api::order::IntoMap;
 use kelson_backup::changes::{CurrentTimeline, Member};
 use kelson_backup::{Cluster, UtcTime};
 use tokio::runtime::Handle;
@@ -23,8 +22,8 @@ const RETRY_MIN: Duration = Duration::from_secs(5);
 /// Longer than the retries of the member on duty, so that it mostly keeps the duty after an outage of the repository.
 const STAND_BY_RETRY: Duration = Duration::from_secs(120);
 
-/// How often a member looks whether its duty or its cluster has changed.
-pub(super) const LOOK: Duration = Duration::from_secs(1);
+/// How often a member checks whether its duty or its cluster has changed.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The voters that run Kelson and answer, by id.
 fn candidates(app: &App) -> BTreeMap<u64, BackupAbility> {
@@ -34,25 +33,26 @@ fn candidates(app: &App) -> BTreeMap<u64, BackupAbility> {
         false => app.probes.backup_ability(id),
     };
     let kelsons = app.reader.voters().into_iter().filter(|id| app.runs_kelson(*id));
-    kelsons.filter_map(|id| Some((id, ability(id)?))).into_map()
+    kelsons.filter_map(|id| Some((id, ability(id)?))).collect()
 }
 
 /// Whether this member makes the backups. That is the leader's duty, or while an etcd leads, that of
 /// the first candidate. If that member fails, the first one that can read the repository stands in.
 pub(crate) fn is_on_duty(app: &App) -> bool {
-    let (status, candidates) = (app.node.status(), candidates(app));
+    let status = app.node.status();
+    let candidates = candidates(app);
     let first = match status.leader {
         _ if status.is_leader => Some(status.member_id),
         Some(id) if app.node.runs_etcd(id) => candidates.keys().next().copied(),
         leader => leader.filter(|id| *id != status.member_id),
     };
     let fails = first.and_then(|id| candidates.get(&id)) == Some(&BackupAbility::Failing);
-    let stand_in =
+    let substitute =
         candidates.iter().find(|(_, ability)| fails && **ability == BackupAbility::Ready);
-    stand_in.map(|(id, _)| *id).or(first) == Some(status.member_id)
+    substitute.map(|(id, _)| *id).or(first) == Some(status.member_id)
 }
 
-/// While some member fails, finds out whether this one could stand in. `reads_place` blocks.
+/// While some member fails, finds out whether this one could take over. `reads_repository` blocks.
 pub(super) async fn stand_by(
     app: App,
     reads_repository: impl Fn() -> bool + Clone + Send + 'static,
@@ -64,7 +64,7 @@ pub(super) async fn stand_by(
             && (is_ready
                 || tokio::task::spawn_blocking(reads_repository.clone()).await.unwrap_or(false));
         app.probes.own_backups.set_reads_repository(is_ready);
-        tokio::time::sleep(if is_needed { STAND_BY_RETRY } else { LOOK }).await;
+        tokio::time::sleep(if is_needed { STAND_BY_RETRY } else { POLL_INTERVAL }).await;
     }
 }
 
@@ -72,7 +72,8 @@ pub(super) async fn stand_by(
 pub(super) async fn until_on_duty(app: &App) -> bool {
     let mut status = app.node.watch_status();
     while !is_on_duty(app) {
-        let leads = tokio::time::timeout(LOOK, status.wait_for(|status| status.is_leader)).await;
+        let leads =
+            tokio::time::timeout(POLL_INTERVAL, status.wait_for(|status| status.is_leader)).await;
         if matches!(leads, Ok(Err(_))) {
             return false;
         }
@@ -85,11 +86,11 @@ pub(super) fn must_end(app: &App) -> bool {
     *app.stopping.borrow() || !is_on_duty(app)
 }
 
-/// Whether a folder is on the disk of the member's data.
-pub(super) fn shares_disk(app: &App, folder: &Path) -> bool {
+/// Whether a directory is on the disk of the member's data.
+pub(super) fn shares_disk(app: &App, dir: &Path) -> bool {
     let disk = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
     let data = app.reader.disk_space().and_then(|space| disk(&space.dir));
-    data.is_some() && data == disk(folder)
+    data.is_some() && data == disk(dir)
 }
 
 /// The error of work that needs room on the disk of the member's data, if that has none to spare.
@@ -103,7 +104,8 @@ pub(super) fn check_disk(app: &App) -> io::Result<()> {
 pub(super) fn cluster(app: &App) -> Cluster {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let own = hex(&app.node.storage_uuid());
-    let (status, mut members) = (app.node.status(), app.reader.members());
+    let status = app.node.status();
+    let mut members = app.reader.members();
     // A member publishes its client URLs when it starts. The first backup may be faster.
     members.retain(|member| !member.client_ur_ls.is_empty() || member.id == status.member_id);
     let others = members.iter().filter_map(|member| app.reader.storage_uuid(member.id));
@@ -112,7 +114,7 @@ pub(super) fn cluster(app: &App) -> Cluster {
         id: format!("{:x}", status.cluster_id),
         data_dirs: std::iter::once(own.clone()).chain(others).collect(),
         members: members.into_iter().map(|member| member.name).collect(),
-        epoch: kelson_raft::history_of(status.term),
+        epoch: kelson_raft::epoch_of(status.term),
     }
 }
 
@@ -122,25 +124,25 @@ pub(super) async fn caught_up(app: &App) -> io::Result<UtcTime> {
     app.node.read_barrier().await.map(|_| now).map_err(|error| io::Error::other(error.text()))
 }
 
-/// Like [`caught_up`], and tells the lineage if another member leads.
-async fn confirm(app: &App, lineage: &CurrentTimeline) -> io::Result<UtcTime> {
+/// Like [`caught_up`], and tells `current_timeline` if another member leads.
+async fn confirm(app: &App, current_timeline: &CurrentTimeline) -> io::Result<UtcTime> {
     let term = app.node.status().term;
     let now = caught_up(app).await?;
     let status = app.node.status();
     if !status.is_leader && status.term == term {
-        lineage.note_other_leader();
+        current_timeline.note_other_leader();
     }
     Ok(now)
 }
 
-/// Ends once the lineage knows of another leader.
-pub(super) async fn await_other_leader(app: App, lineage: Arc<CurrentTimeline>) {
+/// Ends once `current_timeline` knows of another leader.
+pub(super) async fn await_other_leader(app: App, current_timeline: Arc<CurrentTimeline>) {
     let mut status = app.node.watch_status();
-    while !lineage.has_followed()
+    while !current_timeline.has_followed()
         && status.wait_for(|status| !status.is_leader && status.leader.is_some()).await.is_ok()
     {
-        if confirm(&app, &lineage).await.is_err() {
-            tokio::time::sleep(LOOK).await;
+        if confirm(&app, &current_timeline).await.is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -148,11 +150,16 @@ pub(super) async fn await_other_leader(app: App, lineage: Arc<CurrentTimeline>) 
 /// Does blocking work as this member.
 pub(super) fn as_member<T>(
     app: &App,
-    lineage: &CurrentTimeline,
+    current_timeline: &CurrentTimeline,
     work: impl FnOnce(&Member<'_>) -> T,
 ) -> T {
-    let now = || Handle::current().block_on(confirm(app, lineage));
-    work(&Member { reader: &app.reader, cluster: cluster(app), lineage, now: &now })
+    let now = || Handle::current().block_on(confirm(app, current_timeline));
+    work(&Member {
+        reader: &app.reader,
+        cluster: cluster(app),
+        lineage: current_timeline,
+        now: &now,
+    })
 }
 
 /// The failures since the last success. Each is logged once, however often it repeats.
@@ -176,7 +183,8 @@ impl Failures {
     pub(super) fn add(&mut self, error: String) -> Duration {
         self.health.record_failure(self.texts.0);
         if self.last != error {
-            let (event, detail) = ("backup-trouble", self.texts.0);
+            let event = "backup-trouble";
+            let detail = self.texts.0;
             tracing::error!(error, event, detail, "{}; trying again until it works", self.texts.0);
             self.last = error;
         }
@@ -189,6 +197,7 @@ impl Failures {
             tell("backup-trouble", None, self.texts.1, self.texts.1);
         }
         self.health.record_success(self.texts.0);
-        (self.last, self.pause) = Default::default();
+        self.last.clear();
+        self.pause = Duration::ZERO;
     }
 }

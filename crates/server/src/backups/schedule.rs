@@ -1,4 +1,4 @@
-//! Decides when a backup is due. The folder itself tells when the last one was made, so that a new
+//! Decides when a backup is due. The repository itself tells when the last one was made, so that a new
 //! leader makes none too early.
 
 use std::collections::BTreeSet;
@@ -13,15 +13,15 @@ use kelson_backup::{
     BackupCycle, BackupError, BucketSettings, Cluster, CycleOutcome, Keep, Repository, UtcTime,
 };
 use kelson_config::{Config, Interval};
-use kelson_raft::Pace;
-use kelson_storage::{Position, Upkeep};
+use kelson_raft::BlockingThrottle;
+use kelson_storage::{Position, StoreMaintenance};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::leader::{
-    Failures, LOOK, as_member, await_other_leader, check_disk, cluster, is_on_duty, must_end,
-    shares_disk, stand_by, until_on_duty,
+    Failures, POLL_INTERVAL, as_member, await_other_leader, check_disk, cluster, is_on_duty,
+    must_end, shares_disk, stand_by, until_on_duty,
 };
 use super::sharing;
 use super::task::{self, Saved};
@@ -35,8 +35,8 @@ const STOP_WAIT: Duration = Duration::from_secs(3);
 const STEP: u64 = 256 << 10;
 /// Longest pause after a failure.
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// How often the leader looks whether a folder has lost something.
-const FOLDER_CHECK: Duration = Duration::from_secs(30);
+/// How often the leader checks whether a directory has lost something.
+const DIR_CHECK: Duration = Duration::from_secs(30);
 /// The same for a bucket, whose requests cost money.
 const BUCKET_CHECK: Duration = Duration::from_secs(300);
 /// From one backup to the next, this time or two intervals count as age at most.
@@ -47,7 +47,7 @@ const JOURNAL_BYTES: usize = 16 << 20;
 /// Where backups go, and how often.
 #[derive(Clone, Debug)]
 pub struct Schedule {
-    /// A folder or the URL of a bucket.
+    /// A directory or the URL of a bucket.
     to: String,
     bucket: BucketSettings,
     key_file: String,
@@ -91,12 +91,12 @@ impl Schedule {
         })
     }
 
-    /// How often a member looks whether the repository has lost something.
+    /// How often a member checks whether the repository has lost something.
     fn check(&self) -> Duration {
-        if self.to.starts_with("s3://") { BUCKET_CHECK } else { FOLDER_CHECK }
+        if self.to.starts_with("s3://") { BUCKET_CHECK } else { DIR_CHECK }
     }
 
-    /// Opened anew each time, so that new credentials, certificates and keys count.
+    /// Opened again each time, so that new credentials, certificates and keys count.
     fn repository(&self) -> Result<Repository, BackupError> {
         Repository::open(&self.to, &self.bucket, &self.key_file, &Handle::current())
     }
@@ -130,14 +130,19 @@ impl Backups {
     /// Makes backups, and saves the changes between them, while this member leads, until `tasks` end.
     pub(crate) fn start(app: &App, schedule: Schedule, tasks: &mut JoinSet<()>) -> Self {
         let log = app.node.log().clone();
-        let lineage = CurrentTimeline::new(schedule.data_dir.clone())
+        let current_timeline = CurrentTimeline::new(schedule.data_dir.clone())
             .with_log(move |index| kelson_raft::last_request(&log, index));
-        let (lag, lineage) = (schedule.lag, Arc::new(lineage));
+        let lag = schedule.lag;
+        let current_timeline = Arc::new(current_timeline);
         let (sender, saved) =
             watch::channel(if lag.is_zero() { Saved::Nothing } else { Saved::Unknown });
-        let ((requests, asked), (orders, ordered)) = (mpsc::channel(1), mpsc::channel(1));
-        let maker =
-            Maker { app: app.clone(), schedule: schedule.clone(), lineage: Arc::clone(&lineage) };
+        let (requests, asked) = mpsc::channel(1);
+        let (orders, ordered) = mpsc::channel(1);
+        let maker = Maker {
+            app: app.clone(),
+            schedule: schedule.clone(),
+            current_timeline: Arc::clone(&current_timeline),
+        };
         tasks.spawn(maker.run(saved.clone(), ordered).boxed());
         let own = schedule.clone();
         let reads_repository =
@@ -146,11 +151,11 @@ impl Backups {
         let own = schedule.clone();
         tasks.spawn(sharing::run(app.clone(), move || own.repository(), schedule.check()).boxed());
         if !lag.is_zero() {
-            Upkeep::of(&app.reader).keep_table_changes(JOURNAL_BYTES);
-            tasks.spawn(await_other_leader(app.clone(), Arc::clone(&lineage)).boxed());
+            StoreMaintenance::of(&app.reader).keep_table_changes(JOURNAL_BYTES);
+            tasks.spawn(await_other_leader(app.clone(), Arc::clone(&current_timeline)).boxed());
             tasks.spawn(
                 task::run(
-                    (app.clone(), lineage),
+                    (app.clone(), current_timeline),
                     move || schedule.repository(),
                     lag,
                     sender,
@@ -171,7 +176,7 @@ impl Backups {
         };
         let duty = async {
             while !must_end(&self.app) {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -189,7 +194,8 @@ impl Backups {
             // A leader that has just lost its quorum may still be saving.
             Saved::Until(_) => false,
         };
-        let (mut saved, (request, is_done)) = (self.saved.clone(), oneshot::channel());
+        let mut saved = self.saved.clone();
+        let (request, is_done) = oneshot::channel();
         let asked = async {
             drop(self.requests.send(request).await);
             drop(is_done.await);
@@ -214,18 +220,21 @@ impl Backups {
 struct Maker {
     app: App,
     schedule: Schedule,
-    lineage: Arc<CurrentTimeline>,
+    current_timeline: Arc<CurrentTimeline>,
 }
 
 impl Maker {
     async fn run(self, mut saved: watch::Receiver<Saved>, mut orders: mpsc::Receiver<Order>) {
-        let (metrics, interval) = (self.app.metrics.backups(), &self.schedule.interval);
+        let metrics = self.app.metrics.backups();
+        let interval = &self.schedule.interval;
         let longest = interval.longest(UtcTime::now().seconds());
         metrics.interval.set(i64::try_from(longest.as_secs()).unwrap_or(i64::MAX));
         let texts = ("the scheduled backup failed", "scheduled backups work again");
         let mut failures = Failures::new(&self.app, texts, RETRY_MAX.min(longest));
         let check = self.schedule.check();
-        let (mut order, mut told, mut last) = (None::<Order>, BTreeSet::new(), None);
+        let mut order = None::<Order>;
+        let mut told = BTreeSet::new();
+        let mut last = None;
         while until_on_duty(&self.app).await {
             // A backup before the first saved change would not lead to it.
             let until = match saved.wait_for(|saved| *saved != Saved::Unknown).await.as_deref() {
@@ -239,7 +248,9 @@ impl Maker {
             if must_end(&self.app) {
                 continue;
             }
-            let (maker, is_ordered, members) = (self.clone(), order.is_some(), cluster(&self.app));
+            let maker = self.clone();
+            let is_ordered = order.is_some();
+            let members = cluster(&self.app);
             let cycle = move || maker.cycle(until, is_ordered).map_err(|error| error.to_string());
             let seen = tokio::task::spawn_blocking(cycle)
                 .await
@@ -292,7 +303,8 @@ impl Maker {
     async fn pause(&self, pause: Duration, members: &Cluster) {
         let until = Instant::now() + pause;
         while Instant::now() < until && cluster(&self.app) == *members {
-            tokio::time::sleep(until.saturating_duration_since(Instant::now()).min(LOOK)).await;
+            tokio::time::sleep(until.saturating_duration_since(Instant::now()).min(POLL_INTERVAL))
+                .await;
         }
     }
 
@@ -303,7 +315,7 @@ impl Maker {
         self.schedule.interval.rest(last.distance(now), now.seconds())
     }
 
-    /// One look at the place, with a backup if one is due. Blocking.
+    /// One cycle in the repository, with a backup if one is due. Blocking.
     fn cycle(
         &self,
         saved: Option<Position>,
@@ -318,8 +330,9 @@ impl Maker {
             }
             is_recent
         };
-        let (mut steps, keep) = (Steps::new(&self.app, work_dir), self.schedule.keep);
-        as_member(&self.app, &self.lineage, |member| {
+        let mut steps = Steps::new(&self.app, work_dir);
+        let keep = self.schedule.keep;
+        as_member(&self.app, &self.current_timeline, |member| {
             BackupCycle { folder: repository, member, keep, saved, work_dir, is_recent }
                 .run(&mut |bytes| steps.after(bytes))
         })
@@ -345,7 +358,7 @@ impl Maker {
 /// Slows the work down, and ends it if this member stops, leads no more or needs its disk.
 struct Steps<'a> {
     app: &'a App,
-    pace: Pace,
+    throttle: BlockingThrottle,
     bytes: u64,
     /// The work needs room on the disk of the member's data.
     shares_disk: bool,
@@ -354,7 +367,7 @@ struct Steps<'a> {
 impl<'a> Steps<'a> {
     fn new(app: &'a App, work_dir: &Path) -> Self {
         let shares_disk = shares_disk(app, work_dir);
-        Self { app, pace: Pace::new(app.node.log()), bytes: 0, shares_disk }
+        Self { app, throttle: BlockingThrottle::new(app.node.log()), bytes: 0, shares_disk }
     }
 
     fn after(&mut self, bytes: u64) -> io::Result<()> {
@@ -368,7 +381,7 @@ impl<'a> Steps<'a> {
         if self.shares_disk {
             check_disk(self.app)?;
         }
-        self.pace.after(std::mem::take(&mut self.bytes));
+        self.throttle.after(std::mem::take(&mut self.bytes));
         Ok(())
     }
 }

@@ -1,14 +1,15 @@
-//! Looks for the newest backup of the member on duty in the repository of this member. If each has a folder of its
-//! own, every one of them looks complete.
+//! Looks for the newest backup of the member on duty in the repository of this member. If each has a
+//! directory of its own, every one of them looks complete.
 
 use std::time::{Duration, Instant};
 
 use kelson_backup::{BackupError, Repository};
 
-use super::leader::{LOOK, is_on_duty};
+use super::leader::{POLL_INTERVAL, is_on_duty};
 use crate::app::App;
 
-/// Pause between two looks that do not find it. Only the second one counts, because a client of NFS may lag.
+/// Pause between two checks that do not find it. Only the second one counts, because a client of NFS
+/// may lag.
 const RETRY: Duration = Duration::from_secs(3);
 
 /// Looks at each new backup, and at the same one again after `interval`, until the future is dropped.
@@ -21,7 +22,7 @@ where
     let mut due = Instant::now();
     let mut has_missed = false;
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let heard = health.take_heard();
         if is_on_duty(&app) {
             // The others look for its backups now.
@@ -37,8 +38,8 @@ where
         };
         checked.clone_from(&name);
         let repository = repository.clone();
-        let look = tokio::task::spawn_blocking(move || lack(repository(), &name));
-        let lack = look.await.unwrap_or_else(|error| Some(error.to_string()));
+        let check = tokio::task::spawn_blocking(move || lack(repository(), &name));
+        let lack = check.await.unwrap_or_else(|error| Some(error.to_string()));
         due = Instant::now() + if lack.is_some() && !has_missed { RETRY } else { interval };
         let is_missing = lack.is_some();
         health.set_unshared(lack.filter(|_| has_missed));
@@ -47,10 +48,10 @@ where
 }
 
 fn lack(repository: Result<Repository, BackupError>, name: &str) -> Option<String> {
-    let look = |repository: Repository| {
+    let check = |repository: Repository| {
         let path = repository.backend().path().display();
         let lack = format!("{path} lacks the backup {name}, which the member on duty has made");
         Ok((!repository.has_since(name)?).then_some(lack))
     };
-    repository.and_then(look).unwrap_or_else(|error| Some(format!("It {error}")))
+    repository.and_then(check).unwrap_or_else(|error| Some(format!("It {error}")))
 }

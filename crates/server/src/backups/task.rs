@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kelson_backup::changes::{CurrentTimeline, Hold, Shipper, TimeIndex};
+use kelson_backup::changes::{CurrentTimeline, PinHandle, Shipper, TimeIndex};
 use kelson_backup::{BackupError, Repository, UtcTime};
-use kelson_raft::Pace;
+use kelson_raft::BlockingThrottle;
 use kelson_storage::Position;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -15,14 +15,15 @@ use super::leader::{
 };
 use crate::app::App;
 
-/// Longest pause between two looks at the position. Each second needs one.
+/// Longest pause between two checks at the position. Each second needs one.
 const TICK_MAX: Duration = Duration::from_millis(400);
-/// Longest wait for the quorum that confirms such a look. After it, the position would not be that of the time.
+/// Longest wait for the quorum that confirms such a check. After it, the position would not be that of
+/// the time.
 const CONFIRM_MAX: Duration = Duration::from_secs(1);
 /// While nothing changes, the leader saves a time index entry at this interval, which proves that no change is missing.
 const QUIET: Duration = Duration::from_secs(60);
 /// How long compactions wait for changes that cannot be saved.
-const HOLD_MAX: Duration = Duration::from_secs(60);
+const PIN_MAX: Duration = Duration::from_secs(60);
 /// Time in which the next member on duty begins to save.
 const HAND_OVER: Duration = Duration::from_secs(3);
 /// Longest pause after a failure.
@@ -35,7 +36,7 @@ pub(super) enum Saved {
     Unknown,
     /// Changes are not saved.
     Nothing,
-    /// Up to this position. A receiver is woken only when the saving begins anew.
+    /// Up to this position. A receiver is woken only when the saving begins again.
     Until(Position),
 }
 
@@ -43,9 +44,9 @@ pub(super) enum Saved {
 pub(super) type Requests = mpsc::Receiver<oneshot::Sender<()>>;
 
 /// Saves changes at most `lag` after they were made, while this member leads, until the future is
-/// dropped. `folder` opens the repository of the backups.
+/// dropped. `repository` opens the repository of the backups.
 pub(super) async fn run<F>(
-    (app, lineage): (App, Arc<CurrentTimeline>),
+    (app, current_timeline): (App, Arc<CurrentTimeline>),
     repository: F,
     lag: Duration,
     saved: watch::Sender<Saved>,
@@ -59,10 +60,21 @@ pub(super) async fn run<F>(
         "saving the changes since the last backup failed",
         "the changes since the last backup are saved again",
     );
-    let (failures, marks) = (Failures::new(&app, texts, RETRY_MAX), TimeIndex::default());
+    let failures = Failures::new(&app, texts, RETRY_MAX);
+    let time_index = TimeIndex::default();
     let tick = (lag / 4).min(TICK_MAX);
-    let mut task =
-        Task { app, lineage, repository, lag, tick, saved, requests, failures, marks, late: None };
+    let mut task = Task {
+        app,
+        current_timeline,
+        repository,
+        lag,
+        tick,
+        saved,
+        requests,
+        failures,
+        time_index,
+        late: None,
+    };
     while until_on_duty(&task.app).await {
         let ended = task.lead().await;
         task.late = None;
@@ -79,39 +91,42 @@ pub(super) async fn run<F>(
                     task.note().await;
                 }
             }
-            _ => task.marks = TimeIndex::default(),
+            _ => task.time_index = TimeIndex::default(),
         }
     }
 }
 
 struct Task<F> {
     app: App,
-    lineage: Arc<CurrentTimeline>,
+    current_timeline: Arc<CurrentTimeline>,
     repository: F,
     lag: Duration,
     tick: Duration,
     saved: watch::Sender<Saved>,
     requests: Requests,
     failures: Failures,
-    marks: TimeIndex,
+    time_index: TimeIndex,
     /// When the first attempt began that has not saved everything, and its hold on compactions.
-    late: Option<(Instant, Hold)>,
+    late: Option<(Instant, PinHandle)>,
 }
 
 impl<F> Task<F>
 where
     F: Fn() -> Result<Repository, BackupError> + Clone + Send + 'static,
 {
-    /// Runs until this member leads no more, or has to begin anew.
+    /// Runs until this member leads no more, or has to begin again.
     async fn lead(&mut self) -> Result<(), BackupError> {
         self.note().await;
-        let (app, lineage, repository) =
-            (self.app.clone(), Arc::clone(&self.lineage), self.repository.clone());
-        let begin =
-            move || as_member(&app, &lineage, |member| Shipper::begin(&repository()?, member));
+        let app = self.app.clone();
+        let current_timeline = Arc::clone(&self.current_timeline);
+        let repository = self.repository.clone();
+        let begin = move || {
+            as_member(&app, &current_timeline, |member| Shipper::begin(&repository()?, member))
+        };
         let mut shipper = self.work(begin).await??;
         self.saved.send_replace(Saved::Until(shipper.saved()));
-        let (mut due, mut request) = (Instant::now(), None);
+        let mut due = Instant::now();
+        let mut request = None;
         // A member that stops goes on, because calls on their way still change its data.
         loop {
             let is_confirmed = self.note().await;
@@ -148,7 +163,7 @@ where
     /// know how leases and users changed before. If it begins with its present state, the second save reaches that.
     async fn hand_over(&mut self, mut shipper: Shipper) -> Result<(), BackupError> {
         // The times are the other member's now, and seconds that both cover could not be restored.
-        self.marks = TimeIndex::default();
+        self.time_index = TimeIndex::default();
         let mut request = None;
         for is_last in [false, true] {
             if self.late.is_some() || is_on_duty(&self.app) {
@@ -157,7 +172,7 @@ where
             if shipper.is_behind() {
                 let until = self.app.reader.position();
                 shipper = self.ship(shipper, until).await?.0;
-                self.marks = TimeIndex::default();
+                self.time_index = TimeIndex::default();
             }
             let end = Instant::now() + if is_last { Duration::ZERO } else { HAND_OVER };
             while request.is_none() && Instant::now() < end && !is_on_duty(&self.app) {
@@ -170,9 +185,8 @@ where
     /// Notes the position with the time, and lets compactions go on if the repository has held them up for too
     /// long. Returns whether a quorum has confirmed the position.
     async fn note(&mut self) -> bool {
-        if let Some((_, hold)) = self.late.as_ref().filter(|(since, _)| since.elapsed() >= HOLD_MAX)
-        {
-            hold.release();
+        if let Some((_, pin)) = self.late.as_ref().filter(|(since, _)| since.elapsed() >= PIN_MAX) {
+            pin.release();
         }
         let began = Instant::now();
         let confirmed = tokio::time::timeout(CONFIRM_MAX, caught_up(&self.app)).await;
@@ -180,7 +194,7 @@ where
         let Some(Ok(time)) = confirmed.ok().filter(|_| began.elapsed() <= CONFIRM_MAX) else {
             return false;
         };
-        self.marks.note(time, &self.app.reader);
+        self.time_index.note(time, &self.app.reader);
         true
     }
 
@@ -190,11 +204,13 @@ where
         mut shipper: Shipper,
         until: Position,
     ) -> Result<(Shipper, Duration), BackupError> {
-        let (app, lineage, task) =
-            (self.app.clone(), Arc::clone(&self.lineage), self.saved.subscribe());
-        let (now, mut marks) = (UtcTime::now(), std::mem::take(&mut self.marks));
+        let app = self.app.clone();
+        let current_timeline = Arc::clone(&self.current_timeline);
+        let task = self.saved.subscribe();
+        let now = UtcTime::now();
+        let mut time_index = std::mem::take(&mut self.time_index);
         let repository = self.late.is_some().then(|| self.repository.clone());
-        self.late.get_or_insert_with(|| (Instant::now(), shipper.hold()));
+        self.late.get_or_insert_with(|| (Instant::now(), shipper.pin_handle()));
         let is_final = !is_on_duty(&app);
         let ship = move || {
             let shipped =
@@ -204,9 +220,9 @@ where
                     if shares_disk(&app, path) {
                         check_disk(&app).map_err(BackupError::io("write a backup to", path))?;
                     }
-                    let mut pace = Pace::new(app.node.log());
-                    shipper.ship(&lineage, (&mut marks, until), &mut |bytes| {
-                        pace.after(bytes);
+                    let mut throttle = BlockingThrottle::new(app.node.log());
+                    shipper.ship(&current_timeline, (&mut time_index, until), &mut |bytes| {
+                        throttle.after(bytes);
                         let is_wanted = task.has_changed().is_ok()
                             && (is_final || is_on_duty(&app) || app.node.status().leader.is_none());
                         is_wanted
@@ -214,11 +230,11 @@ where
                             .ok_or_else(|| io::Error::other("this member stops or no longer leads"))
                     })
                 });
-            (shipper, marks, shipped)
+            (shipper, time_index, shipped)
         };
-        let (shipper, marks, shipped) = self.work(ship).await?;
-        let later = std::mem::replace(&mut self.marks, marks);
-        self.marks.append(later);
+        let (shipper, time_index, shipped) = self.work(ship).await?;
+        let later = std::mem::replace(&mut self.time_index, time_index);
+        self.time_index.append(later);
         self.saved.send_if_modified(|saved| {
             *saved = Saved::Until(shipper.saved());
             false

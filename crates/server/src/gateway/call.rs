@@ -167,7 +167,8 @@ fn timeout_of(value: &HeaderValue) -> Result<Option<HeaderValue>, Status> {
     let mut unit_index = units.iter().position(|known| *known == unit).ok_or_else(bad)?;
     while count > 99_999_999 {
         let Some(step) = steps.get(unit_index) else { return Ok(None) };
-        (count, unit_index) = (count / step, unit_index + 1);
+        count /= step;
+        unit_index += 1;
     }
     if count == 0 {
         return Ok(None);

@@ -24,7 +24,6 @@ use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
-use kelson_api::DEBUG_LOG;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tonic::{Code, Status};
 
@@ -32,7 +31,7 @@ use self::replies::{Replies, Texts};
 use self::routes::Route;
 use self::transcode::Text;
 use self::values::{JsonError, JsonSplitter};
-use crate::activity::budget::{Hold, Holder, SMALL, Use};
+use crate::activity::budget::{ConnectionBudget, Reservation, SMALL, Use};
 use crate::activity::client::Remote;
 use crate::net::grpc_layer::GrpcService;
 use crate::net::listen::{HalfClose, HttpResponse};
@@ -138,9 +137,10 @@ impl Gateway {
     ) -> Result<CallResponse, Status> {
         let metadata = call::metadata(headers)?;
         let service = self.service().await?;
-        let holder = Arc::clone(service.activity().holder(&self.remote));
-        let (values, hold) = (JsonSplitter::new(self.value_bytes_max), holder.hold(Use::Transfer));
-        let mut reader = RequestReader { route, chunks, values, hold, holder };
+        let connection_budget = Arc::clone(service.activity().connection_budget(&self.remote));
+        let values = JsonSplitter::new(self.value_bytes_max);
+        let reservation = connection_budget.reserve(Use::Transfer);
+        let mut reader = RequestReader { route, chunks, values, reservation, connection_budget };
         let path = &route.grpc_path;
         let response = if route.takes_stream {
             call::call(&service, path, metadata, &self.remote, reader.messages()).await
@@ -178,7 +178,8 @@ impl Gateway {
             Err(code) => return handshake_error(code),
         };
         let gateway = self.clone();
-        let (bytes_max, closing) = (self.value_bytes_max, Arc::clone(&self.remote.closing));
+        let bytes_max = self.value_bytes_max;
+        let closing = Arc::clone(&self.remote.closing);
         tokio::spawn(socket::run(request, bytes_max, permit, closing, move |chunks| {
             gateway.lines(route, headers, chunks)
         }));
@@ -219,8 +220,8 @@ struct RequestReader {
     chunks: BodyChunks,
     values: JsonSplitter,
     /// Counts the memory of `values`.
-    hold: Hold,
-    holder: Arc<Holder>,
+    reservation: Reservation,
+    connection_budget: Arc<ConnectionBudget>,
 }
 
 impl RequestReader {
@@ -232,10 +233,10 @@ impl RequestReader {
             }
             match self.chunks.next().await {
                 Some(chunk) => {
-                    self.holder.note_progress();
+                    self.connection_budget.note_progress();
                     self.values.push(&chunk);
-                    if !self.hold.try_set(self.values.memory()) {
-                        return Err(self.holder.budget.refuse());
+                    if !self.reservation.try_set(self.values.memory()) {
+                        return Err(self.connection_budget.budget.refuse());
                     }
                 }
                 None => match self.values.end().map_err(malformed)? {
@@ -244,7 +245,7 @@ impl RequestReader {
                 },
             }
         };
-        self.hold.set(self.values.memory());
+        self.reservation.set(self.values.memory());
         read::to_protobuf(&self.route.input, &value).map(Some)
     }
 
@@ -254,11 +255,7 @@ impl RequestReader {
             match reader.message().await {
                 Ok(message) => message.map(|message| (message, reader)),
                 Err(status) => {
-                    tracing::info!(
-                        target: DEBUG_LOG,
-                        %status,
-                        "a request of a stream cannot be read"
-                    );
+                    tracing::debug!(%status, "a request of a stream cannot be read");
                     None
                 }
             }

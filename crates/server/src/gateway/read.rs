@@ -131,7 +131,8 @@ impl<'a> JsonParser<'a> {
         }
         self.depth += 1;
         let mut message = DynamicMessage::new(descriptor.clone());
-        let (mut fields, mut oneofs) = (BTreeSet::new(), BTreeSet::new());
+        let mut fields = BTreeSet::new();
+        let mut oneofs = BTreeSet::new();
         loop {
             let name = self.next();
             if name.is(b"}") || name.text.is_empty() {
@@ -153,7 +154,8 @@ impl<'a> JsonParser<'a> {
             if let Some(oneof) = field.containing_oneof()
                 && !oneofs.insert(oneof.full_name().to_owned())
             {
-                let (shown, oneof) = (name.shown(), oneof.full_name());
+                let shown = name.shown();
+                let oneof = oneof.full_name();
                 let fault = format!("error parsing {shown}, oneof {oneof} is already set");
                 return Err(self.error_at(name, &fault));
             }
@@ -206,7 +208,8 @@ impl<'a> JsonParser<'a> {
             _ => None,
         };
         let fault = || {
-            let (kind, name) = (kind_name(&kind), field.json_name());
+            let kind = kind_name(&kind);
+            let name = field.json_name();
             let fault = format!("invalid value for {kind} field {name}: {}", token.shown());
             self.error_at(token, &fault)
         };

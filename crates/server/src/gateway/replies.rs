@@ -18,7 +18,7 @@ use super::json;
 use super::routes::Route;
 use super::transcode::{Text, Transcoder};
 use crate::activity::Activity;
-use crate::activity::budget::{Hold, SMALL, Use};
+use crate::activity::budget::{Reservation, SMALL, Use};
 use crate::activity::call::{Blockage, Call};
 use crate::activity::job::Job;
 use crate::activity::stalls::Stalls;
@@ -43,9 +43,9 @@ pub(super) struct Replies {
     status: Option<Status>,
     call: Arc<Call>,
     activity: Arc<Activity>,
-    hold: Hold,
+    reservation: Reservation,
     /// The memory of the last large chunk, until the client has taken it.
-    last_chunk: Weak<Hold>,
+    last_chunk: Weak<Reservation>,
 }
 
 impl Replies {
@@ -64,7 +64,7 @@ impl Replies {
             has_chunks,
             is_inside_value: false,
             status: Status::from_header_map(&parts.headers),
-            hold: call.holder.hold(Use::Response),
+            reservation: call.connection_budget.reserve(Use::Response),
             last_chunk: Weak::new(),
             call,
             activity,
@@ -91,17 +91,17 @@ impl Replies {
         }
         // Base64 adds a third, and names add more to short events.
         let expected = CHUNK_MAX.min(line.json.len() + left + left / 2);
-        let mut hold = wait_for_memory(&self.call, expected, &self.last_chunk).await?;
+        let mut reservation = wait_for_memory(&self.call, expected, &self.last_chunk).await?;
         line.json.reserve_exact(expected.saturating_sub(line.json.len()));
         while !line.is_last && line.json.len() < CHUNK_MAX {
             let part = self.next_part().await?;
             let part = part.ok_or_else(|| Status::internal("the call ended inside a message"))?;
             line.json += &part.json;
             line.is_last = part.is_last;
-            hold.set(expected.max(line.json.len()));
+            reservation.set(expected.max(line.json.len()));
         }
-        self.hold.set(self.transcoder.bytes.len());
-        self.last_chunk = Arc::downgrade(line.hold.insert(Arc::new(hold)));
+        self.reservation.set(self.transcoder.bytes.len());
+        self.last_chunk = Arc::downgrade(line.reservation.insert(Arc::new(reservation)));
         Ok(line)
     }
 
@@ -111,19 +111,19 @@ impl Replies {
             let start = Instant::now();
             let text = self.transcoder.next()?;
             busy += start.elapsed();
-            self.hold
+            self.reservation
                 .set(self.transcoder.bytes.len() + text.as_ref().map_or(0, |text| text.json.len()));
             if let Some(Text { json, is_last, .. }) = text {
                 let is_first = !std::mem::replace(&mut self.is_inside_value, !is_last);
                 if !is_last {
-                    self.activity.pace.give_way(busy).await;
+                    self.activity.throttle.give_way(busy).await;
                 }
                 let json = if self.has_lines {
                     json::line_part(is_first.then_some("result"), &json, is_last)
                 } else {
                     json
                 };
-                return Ok(Some(Text { json, is_last, hold: None }));
+                return Ok(Some(Text { json, is_last, reservation: None }));
             }
             match &self.status {
                 Some(status) if status.code() == Code::Ok => return Ok(None),
@@ -143,7 +143,8 @@ impl Replies {
 
     /// All further parts, and a line for the error if a stream fails between two messages.
     pub(super) fn rest(self) -> Texts {
-        let (call, activity) = (Arc::clone(&self.call), Arc::clone(&self.activity));
+        let call = Arc::clone(&self.call);
+        let activity = Arc::clone(&self.activity);
         let texts = stream::unfold(Some(self), |replies| async move {
             let mut replies = replies?;
             Some(match replies.next().await.transpose()? {
@@ -173,13 +174,13 @@ impl Replies {
 async fn wait_for_memory(
     call: &Call,
     bytes: usize,
-    last_chunk: &Weak<Hold>,
-) -> Result<Hold, Status> {
-    let mut room = pin!(call.holder.wait_for(Use::Response, bytes));
+    last_chunk: &Weak<Reservation>,
+) -> Result<Reservation, Status> {
+    let mut room = pin!(call.connection_budget.wait_for(Use::Response, bytes));
     loop {
         match tokio::time::timeout(PROGRESS_INTERVAL, &mut room).await {
-            Ok(hold) => return hold,
-            Err(_) if last_chunk.strong_count() == 0 => call.holder.note_progress(),
+            Ok(reservation) => return reservation,
+            Err(_) if last_chunk.strong_count() == 0 => call.connection_budget.note_progress(),
             Err(_) => {}
         }
     }

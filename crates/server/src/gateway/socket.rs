@@ -8,7 +8,6 @@ use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
-use kelson_api::DEBUG_LOG;
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
@@ -18,7 +17,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 
 use super::{BodyChunks, Texts};
-use crate::activity::budget::PIECE;
+use crate::activity::budget::CHUNK;
 use crate::net::listen::HttpResponse;
 
 /// Messages that may wait for the service to read them; beyond that, the client has to wait. Only
@@ -104,11 +103,11 @@ pub(super) async fn run<F>(
     let stream = match hyper::upgrade::on(&mut request).await {
         Ok(upgraded) => TokioIo::new(upgraded),
         Err(error) => {
-            return tracing::info!(target: DEBUG_LOG, %error, "no WebSocket connection");
+            return tracing::debug!(%error, "no WebSocket connection");
         }
     };
     let config = WebSocketConfig::default()
-        .read_buffer_size(PIECE)
+        .read_buffer_size(CHUNK)
         .write_buffer_size(0)
         .max_message_size(Some(message_bytes_max))
         .max_frame_size(Some(message_bytes_max));
@@ -137,10 +136,10 @@ pub(super) async fn run<F>(
             let Ok(line) = line else { return };
             // In fragments, because tungstenite keeps a buffer of its longest frame.
             let text = line.json.trim_end_matches('\n').as_bytes();
-            for (number, piece) in text.chunks(PIECE).enumerate() {
+            for (number, fragment) in text.chunks(CHUNK).enumerate() {
                 let kind = OpCode::Data(if is_first { Data::Text } else { Data::Continue });
-                let is_last = line.is_last && (number + 1) * PIECE >= text.len();
-                let frame = Frame::message(piece.to_vec(), kind, is_last);
+                let is_last = line.is_last && (number + 1) * CHUNK >= text.len();
+                let frame = Frame::message(fragment.to_vec(), kind, is_last);
                 is_first = is_last;
                 if outgoing.send(Message::Frame(frame)).await.is_err() {
                     return;

@@ -7,7 +7,7 @@ use prost_reflect::{FieldDescriptor, MessageDescriptor};
 use tonic::Status;
 
 use super::json;
-use crate::activity::budget::{Hold, PIECE, SMALL};
+use crate::activity::budget::{CHUNK, Reservation, SMALL};
 use crate::net::direct::MESSAGE_HEADER;
 
 /// A part of a JSON value or line.
@@ -15,12 +15,12 @@ pub(super) struct Text {
     pub(super) json: String,
     pub(super) is_last: bool,
     /// Counts a long text until it is sent.
-    pub(super) hold: Option<std::sync::Arc<Hold>>,
+    pub(super) reservation: Option<std::sync::Arc<Reservation>>,
 }
 
 impl Text {
     pub(super) fn whole(json: String) -> Self {
-        Self { json, is_last: true, hold: None }
+        Self { json, is_last: true, reservation: None }
     }
 }
 
@@ -57,8 +57,8 @@ impl Object {
             json.push(']');
         }
         let Some(next) = next else { return json.push('}') };
-        let (comma, bracket) =
-            (if last.is_some() { "," } else { "" }, if next.is_list() { "[" } else { "" });
+        let comma = if last.is_some() { "," } else { "" };
+        let bracket = if next.is_list() { "[" } else { "" };
         json.extend([comma, "\"", next.name(), "\":", bracket]);
     }
 }
@@ -73,7 +73,7 @@ impl Transcoder {
         if self.open.is_empty() {
             let Some(mut len) = self.bytes.get(1..MESSAGE_HEADER) else { return Ok(None) };
             let len = len.get_u32() as usize;
-            if len <= PIECE {
+            if len <= CHUNK {
                 if self.bytes.len() < MESSAGE_HEADER + len {
                     return Ok(None);
                 }
@@ -95,7 +95,7 @@ impl Transcoder {
         self.bytes =
             if self.open.is_empty() { BytesMut::from(&self.bytes[..]) } else { self.bytes.split() };
         let json = std::mem::take(&mut self.json);
-        Ok(Some(Text { json, is_last: self.open.is_empty(), hold: None }))
+        Ok(Some(Text { json, is_last: self.open.is_empty(), reservation: None }))
     }
 
     /// The bytes of the current message that are not converted yet.
@@ -120,7 +120,7 @@ impl Transcoder {
         let Some((number, head, len)) = field_start(&self.bytes) else { return Ok(false) };
         let field = object.message.get_field(number).ok_or_else(malformed)?;
         let size = len.saturating_add(head);
-        let inner = field.kind().as_message().filter(|_| len > PIECE).cloned();
+        let inner = field.kind().as_message().filter(|_| len > CHUNK).cloned();
         if inner.is_none() && self.bytes.len() < size {
             return Ok(false);
         }
@@ -183,13 +183,13 @@ mod tests {
     #[test]
     fn the_parts_are_the_json_of_the_whole_however_the_bytes_arrive() {
         let message = &crate::gateway::routes::find("kv/txn").expect("a route").output;
-        let (mut random, mut transcoder) =
-            (fastrand::Rng::with_seed(1), Transcoder::new(message.clone()));
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut transcoder = Transcoder::new(message.clone());
         for round in 0..40 {
             let bytes = draw(&mut random, 2).encode_to_vec();
             let framed = [&[0], &(bytes.len() as u32).to_be_bytes()[..], &bytes].concat();
             let mut text = String::new();
-            for chunk in framed.chunks([7, 1000, PIECE, usize::MAX][round % 4]) {
+            for chunk in framed.chunks([7, 1000, CHUNK, usize::MAX][round % 4]) {
                 transcoder.bytes.extend_from_slice(chunk);
                 while let Some(part) = transcoder.next().expect("valid") {
                     assert!(part.json.len() < SMALL + 100_000);

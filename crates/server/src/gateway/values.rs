@@ -11,12 +11,12 @@ const DEPTH_MAX: usize = 10_000;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum JsonError {
     /// A byte that the grammar does not allow there.
-    #[error("invalid character {} {}", quoted(*.byte), .place)]
+    #[error("invalid character {} {}", quoted(*.byte), .context)]
     Byte {
         /// The byte.
         byte: u8,
         /// Where it is, in Go's words.
-        place: &'static str,
+        context: &'static str,
     },
     /// The stream ends within a value.
     #[error("unexpected EOF")]
@@ -142,7 +142,7 @@ impl JsonSplitter {
                 if is_space(byte) {
                     return Ok(Some(self.take_value()));
                 }
-                return Err(JsonError::Byte { byte, place: self.place_after_value() });
+                return Err(JsonError::Byte { byte, context: self.context_after_value() });
             }
             self.checked += 1;
             if self.checked > self.bytes_max {
@@ -178,7 +178,9 @@ impl JsonSplitter {
             // A stream does not keep the buffer of its longest value.
             self.bytes = BytesMut::from(&self.bytes[..]);
         }
-        (self.checked, self.next, self.is_started) = (0, Next::Value, false);
+        self.checked = 0;
+        self.next = Next::Value;
+        self.is_started = false;
         value
     }
 
@@ -193,7 +195,7 @@ impl JsonSplitter {
         }
     }
 
-    fn place_after_value(&self) -> &'static str {
+    fn context_after_value(&self) -> &'static str {
         match self.open.last() {
             None => "after top-level value",
             Some(Container::Array) => "after array element",
@@ -207,7 +209,7 @@ impl JsonSplitter {
         if self.is_number_over(byte) {
             self.next = Next::CommaOrEnd;
         }
-        let bad = |place| Err(JsonError::Byte { byte, place });
+        let bad = |context| Err(JsonError::Byte { byte, context });
         match self.next {
             Next::Value | Next::ValueOrEnd if is_space(byte) => {}
             Next::ValueOrEnd if byte == b']' => return Ok(self.close_container()),
@@ -232,7 +234,7 @@ impl JsonSplitter {
                     *open = Container::Key;
                     self.next = Next::Key;
                 }
-                _ => return bad(self.place_after_value()),
+                _ => return bad(self.context_after_value()),
             },
             Next::InString => match byte {
                 b'"' => return Ok(self.end_scalar()),
@@ -253,7 +255,7 @@ impl JsonSplitter {
             Next::Hex(_) => return bad(r"in \u hexadecimal character escape"),
             Next::Literal(word, read) => {
                 if byte != word[read] {
-                    return bad(literal_place(word, read));
+                    return bad(literal_context(word, read));
                 }
                 if read + 1 == word.len() {
                     return Ok(self.end_scalar());
@@ -276,7 +278,7 @@ impl JsonSplitter {
             b't' => Next::Literal(b"true", 1),
             b'f' => Next::Literal(b"false", 1),
             b'n' => Next::Literal(b"null", 1),
-            _ => return Err(JsonError::Byte { byte, place: BEGIN_VALUE }),
+            _ => return Err(JsonError::Byte { byte, context: BEGIN_VALUE }),
         };
         Ok(())
     }
@@ -290,7 +292,7 @@ impl JsonSplitter {
     }
 
     fn number(&mut self, byte: u8) -> Result<(), JsonError> {
-        let bad = |place| Err(JsonError::Byte { byte, place });
+        let bad = |context| Err(JsonError::Byte { byte, context });
         self.next = match (self.next, byte) {
             (Next::Minus, b'0') => Next::Zero,
             (Next::Minus, b'1'..=b'9') => Next::Digits,
@@ -329,7 +331,7 @@ fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n')
 }
 
-fn literal_place(word: &[u8], read: usize) -> &'static str {
+fn literal_context(word: &[u8], read: usize) -> &'static str {
     match (word, read) {
         (b"true", 1) => "in literal true (expecting 'r')",
         (b"true", 2) => "in literal true (expecting 'u')",
@@ -359,8 +361,8 @@ mod tests {
                 Err(error) => return Some(error.to_string()),
             }
         };
-        for piece in text.chunks(size) {
-            values.push(piece);
+        for chunk in text.chunks(size) {
+            values.push(chunk);
             if let Some(error) = take(&mut values, false) {
                 return (found, Some(error));
             }

@@ -151,10 +151,11 @@ impl EtcdPaths {
 
     async fn hash(&self, body: &[u8]) -> Result<HttpResponse, Refusal> {
         let question: Value = serde_json::from_slice(body).map_err(invalid)?;
-        let (reader, revision) =
-            (self.app.reader.clone(), question["revision"].as_i64().unwrap_or(0));
-        let turn = self.hashing.clone().acquire_owned().await;
-        let hashed = tokio::task::spawn_blocking(move || (reader.hash_kv_as_etcd(revision), turn));
+        let reader = self.app.reader.clone();
+        let revision = question["revision"].as_i64().unwrap_or(0);
+        let permit = self.hashing.clone().acquire_owned().await;
+        let hashed =
+            tokio::task::spawn_blocking(move || (reader.hash_kv_as_etcd(revision), permit));
         let hashed = hashed.await.map_err(invalid)?.0.map_err(invalid)?;
         let answer = json!({
             "header": { "revision": self.app.reader.revision() },

@@ -15,6 +15,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::header::{self, HeaderName, HeaderValue};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
+use kelson_config::version::ETCD_VERSION;
 use kelson_config::{Config, FeatureGates};
 use serde_json::json;
 
@@ -27,7 +28,6 @@ use crate::metrics::Metrics;
 use crate::net::listen::{ClientCommonName, HttpResponse, OverTls};
 use crate::report::Reporter;
 use crate::scrape;
-use crate::version::ETCD_VERSION;
 
 /// Why the gateway refuses a client whose certificate names a user. Source: etcd.
 const NAME_IS_IGNORED: &str = "CommonName of client sending a request against gateway will be ignored \

@@ -44,13 +44,13 @@ fn cleaned(path: &str) -> String {
 
 /// Only letters, digits, `_` and `-` are unescaped, so that the segments stay the same.
 fn unescaped(path: &str) -> String {
-    let mut pieces = path.split('%');
-    let mut text = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        let byte = piece.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
+    let mut parts = path.split('%');
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let byte = part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
         match byte.filter(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(byte)) {
-            Some(byte) => text.extend(std::iter::once(char::from(byte)).chain(piece[2..].chars())),
-            None => text.extend(["%", piece]),
+            Some(byte) => text.extend(std::iter::once(char::from(byte)).chain(part[2..].chars())),
+            None => text.extend(["%", part]),
         }
     }
     text

@@ -252,7 +252,8 @@ impl Deadlines {
     }
 
     fn set(&mut self, lease: &GrantedLease, ends: Instant) {
-        let (id, grant) = (lease.row.id, lease.grant);
+        let id = lease.row.id;
+        let grant = lease.grant;
         let known =
             self.leases.get(&id).is_some_and(|old| old.grant == grant && old.has_checkpoint);
         let shortens = |seconds: &i64| (1..lease.row.ttl).contains(seconds);
@@ -482,7 +483,8 @@ mod tests {
     fn a_renewal_must_reach_the_log_if_less_was_recorded() {
         let start = Instant::now();
         let mut deadlines = Deadlines::default();
-        let (short, long) = (lease(1, 300), lease(2, 4000));
+        let short = lease(1, 300);
+        let long = lease(2, 4000);
         deadlines.reconcile(&[short, long], start);
         deadlines.start_checkpoints(start, CHECKPOINT_INTERVAL);
         // The checkpoint names no grant, so it may be applied to a lease that is granted after it.
@@ -506,7 +508,8 @@ mod tests {
     fn the_longest_ttl_does_not_overflow() {
         let start = Instant::now();
         let mut deadlines = Deadlines::default();
-        let (long, endless) = (lease(1, 9_000_000_000), lease(2, i64::MAX));
+        let long = lease(1, 9_000_000_000);
+        let endless = lease(2, i64::MAX);
         deadlines.reconcile(&[long, endless], start);
         assert_eq!(deadlines.left(&long, start).map(whole_seconds), Some(9_000_000_000));
         assert!(deadlines.left(&endless, start) > Some(365 * 24 * 3600 * SECOND));

@@ -28,7 +28,7 @@ pub(super) async fn renew(
 ) -> Option<Result<i64, Error>> {
     let mut client = SideClient::new(node.peer_channel(leader));
     let asked = client.lease_renew(LeaseRenewRequest { id });
-    let answer = in_time((node, leader), deadline, asked).await?;
+    let answer = in_time(node, leader, deadline, asked).await?;
     match answer {
         Ok(reply) if reply.error.is_empty() => Some(Ok(reply.ttl)),
         Ok(reply) => of_leader(&reply.error),
@@ -47,7 +47,7 @@ pub(super) async fn time_to_live(
     let mut client =
         SideClient::new(node.peer_channel(leader)).max_decoding_message_size(usize::MAX);
     let asked = client.lease_time_to_live(LeaseTimeToLiveRequest { id, keys });
-    match in_time((node, leader), deadline, asked).await? {
+    match in_time(node, leader, deadline, asked).await? {
         Ok(response) => Some(Ok(response)),
         Err(status) => of_leader(status.message()),
     }
@@ -55,7 +55,8 @@ pub(super) async fn time_to_live(
 
 /// A frozen leader refuses nothing, so the call also ends once another member leads.
 async fn in_time<T>(
-    (node, leader): (&Node, u64),
+    node: &Node,
+    leader: u64,
     deadline: Instant,
     asked: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Option<Result<T, Status>> {

@@ -244,18 +244,22 @@ impl Lessor {
 
     /// Watches for suspensions of the process, until the future is dropped.
     pub(super) async fn watch_for_suspensions(self: Arc<Self>) {
-        self.suspension_detector.run().await;
+        let mut ticker = self.app.node.ticker(self.app.limits.heartbeat);
+        loop {
+            // A long wait counts as a suspension, so the first renewals after it ask a quorum.
+            ticker.tick_or_idle(!self.app.reader.has_leases()).await;
+            self.suspension_detector.record_run(Instant::now());
+        }
     }
 
     /// Ends expired leases while this member leads, until the future is dropped.
     pub(super) async fn run(self: Arc<Self>) {
-        let mut tick = tokio::time::interval(SCAN_INTERVAL);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticker = self.app.node.ticker(SCAN_INTERVAL);
         let mut proposals = JoinSet::new();
         let mut last_checkpoint = Instant::now();
         let mut known_promotion = None;
         loop {
-            tick.tick().await;
+            ticker.tick_or_idle(!self.app.reader.has_leases()).await;
             while proposals.try_join_next().is_some() {}
             let (term, mut due) = self.scan();
             let promotion = self.tenure.lock().promotion;

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kelson_api::DEBUG_LOG;
 use kelson_api::Error;
 use kelson_api::command::command::Op;
 use kelson_api::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest};
@@ -42,11 +41,7 @@ impl Lessor {
                 Ok(_) => self.app.metrics.server_lease_expired.inc(),
                 Err(Error::LeaseNotFound) => {}
                 Err(error) => {
-                    tracing::info!(
-                        target: DEBUG_LOG,
-                        lease = id, %error,
-                        "could not end a lease yet"
-                    )
+                    tracing::debug!(lease = id, %error, "could not end a lease yet")
                 }
             }
             if is_open {
@@ -103,11 +98,7 @@ impl Lessor {
     async fn record_checkpoints(&self, checkpoints: &[LeaseCheckpoint], term: Term) {
         for batch in checkpoints.chunks(CHECKPOINT_BATCH) {
             if let Err(error) = self.propose_checkpoints(batch.to_vec(), term).await {
-                tracing::info!(
-                    target: DEBUG_LOG,
-                    %error,
-                    "could not record the remaining time of leases"
-                );
+                tracing::debug!(%error, "could not record the remaining time of leases");
                 if let ProposeError::Unknown(_) = error {
                     self.wait_for_open_proposals(term).await;
                 }

@@ -32,7 +32,7 @@ impl SuspensionDetector {
         now >= record.steady_from && !self.is_gap(record.last, now)
     }
 
-    fn record_run(&self, now: Instant) {
+    pub(super) fn record_run(&self, now: Instant) {
         let mut record = self.record.lock();
         // This may run before any other task notices the suspension.
         if self.is_gap(record.last, now) {
@@ -43,16 +43,6 @@ impl SuspensionDetector {
 
     fn is_gap(&self, last: Instant, now: Instant) -> bool {
         now.saturating_duration_since(last) > 3 * self.every
-    }
-
-    /// Records the time at each interval, until the future is dropped.
-    pub(super) async fn run(&self) {
-        let mut tick = tokio::time::interval(self.every);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            tick.tick().await;
-            self.record_run(Instant::now());
-        }
     }
 }
 

@@ -16,10 +16,11 @@ use std::time::{Duration, SystemTime};
 
 use kelson_api::DEBUG_LOG;
 use kelson_config::Config;
+use kelson_report::text::escape_as_json;
+use kelson_report::text::timestamp;
 use kelson_storage::with_real_paths;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
-use time::OffsetDateTime;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets, filter_fn};
@@ -28,8 +29,6 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use rotation::{RotatingFile, Rules, append_to};
 use writer::LineWriter;
-
-use crate::text::escape_as_json;
 
 /// Libraries that log too much. Only warnings and errors are kept, also at the level `debug`.
 const QUIET_TARGETS: [&str; 9] =
@@ -117,9 +116,9 @@ pub fn start_default() {
 }
 
 fn install(layer: ZapLayer, level: &str) {
-    let debug = if level == "debug" { LevelFilter::INFO } else { LevelFilter::OFF };
     let level = match level {
-        "debug" | "info" => LevelFilter::INFO,
+        "debug" => LevelFilter::DEBUG,
+        "info" => LevelFilter::INFO,
         "warn" => LevelFilter::WARN,
         _ => LevelFilter::ERROR,
     };
@@ -127,8 +126,10 @@ fn install(layer: ZapLayer, level: &str) {
     let silent = SILENT_TARGETS.map(|target| (target, level.min(LevelFilter::ERROR)));
     let mute = MUTE_TARGETS.map(|target| (target, LevelFilter::OFF));
     let filter = Targets::new()
-        .with_default(level)
-        .with_target(DEBUG_LOG, debug)
+        // The debug lines of libraries would bury Kelson's own.
+        .with_default(level.min(LevelFilter::INFO))
+        .with_target("kelson", level)
+        .with_target(DEBUG_LOG, if level == LevelFilter::DEBUG { level } else { LevelFilter::OFF })
         .with_targets(quiet)
         .with_targets(silent)
         .with_targets(mute);
@@ -309,27 +310,9 @@ fn console_line(metadata: &Metadata<'_>, time: &str, fields: EventFields) -> Str
     line
 }
 
-/// Formats a time as `2006-01-02T15:04:05.000000Z`.
-pub(crate) fn timestamp(time: SystemTime) -> String {
-    let time = OffsetDateTime::from(time);
-    let (year, month, day) = time.to_calendar_date();
-    let (hour, minute, second, micros) = time.to_hms_micro();
-    let month = u8::from(month);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, UNIX_EPOCH};
-
     use super::*;
-
-    #[test]
-    fn timestamps_have_all_their_digits() {
-        let time = |seconds, micros: u32| UNIX_EPOCH + Duration::new(seconds, micros * 1_000);
-        assert_eq!(timestamp(time(1, 42)), "1970-01-01T00:00:01.000042Z");
-        assert_eq!(timestamp(time(1_709_164_800, 0)), "2024-02-29T00:00:00.000000Z");
-    }
 
     #[test]
     fn no_text_reaches_a_terminal_with_control_characters() {

@@ -1,5 +1,6 @@
-//! `--enable-log-rotation`: begins a new log file when the present one is full, and packs or removes the
-//! full ones. Settings and file names are those of etcd, so the files that it has left are tidied, too.
+//! `--enable-log-rotation`: begins a new log file when the present one is full, and compresses or
+//! removes the full ones. Settings and file names are those of etcd, so the files that it has left are
+//! tidied, too.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -10,10 +11,8 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, SystemTime};
 
 use flate2::write::GzEncoder;
-use kelson_api::order::OrderBy;
+use kelson_report::text::timestamp;
 use serde::Deserialize;
-
-use super::timestamp;
 
 /// The size of a file if `maxsize` is 0. Unit: MiB.
 const SIZE_DEFAULT: u32 = 100;
@@ -155,13 +154,13 @@ fn full_files(path: &Path) -> io::Result<Vec<(SystemTime, String, PathBuf)>> {
             found.push((entry.metadata()?.modified()?, time.to_owned(), entry.path()));
         }
     }
-    found.order_by(|one, other| other.cmp(one));
+    found.sort_by(|one, other| other.cmp(one));
     Ok(found)
 }
 
 fn tidy_up(path: &Path, rules: Rules, now: SystemTime) -> io::Result<()> {
     let exceeds = |value: u64, limit: i64| limit > 0 && value > limit.unsigned_abs();
-    // A file whose packing was cut has two names, and counts once.
+    // A file whose compression was cut has two names, and counts once.
     let mut seen = BTreeSet::new();
     for (changed, stamp, file) in full_files(path)? {
         seen.insert(stamp);
@@ -170,21 +169,21 @@ fn tidy_up(path: &Path, rules: Rules, now: SystemTime) -> io::Result<()> {
         if exceeds(seen.len() as u64, rules.maxbackups) || exceeds(days, rules.maxage) {
             fs::remove_file(file)?;
         } else if rules.compress && file.extension().is_none_or(|ending| ending != "gz") {
-            pack(&file)?;
+            compress(&file)?;
         }
     }
     Ok(())
 }
 
-fn pack(path: &Path) -> io::Result<()> {
+fn compress(path: &Path) -> io::Result<()> {
     let mut plain = File::open(path)?;
     let mut name = path.as_os_str().to_owned();
     name.push(".gz");
     let file = append_to(name.as_ref(), plain.metadata()?.permissions().mode())?;
     file.set_len(0)?;
-    let mut packed = GzEncoder::new(file, flate2::Compression::default());
-    io::copy(&mut plain, &mut packed)?;
-    let file = packed.finish()?;
+    let mut compressed = GzEncoder::new(file, flate2::Compression::default());
+    io::copy(&mut plain, &mut compressed)?;
+    let file = compressed.finish()?;
     file.set_modified(plain.metadata()?.modified()?)?;
     file.sync_all()?;
     fs::remove_file(path)
@@ -235,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn only_full_files_are_packed_and_removed() {
+    fn only_full_files_are_compressed_and_removed() {
         let day = |number| SystemTime::UNIX_EPOCH + DAY * number;
         let full =
             |hour: u8, ending: &str| format!("etcd-1970-01-01T{hour:02}-00-00.000.log{ending}");
@@ -257,13 +256,16 @@ mod tests {
             }
             let rules = Rules::parse(rules).expect("rules");
             tidy_up(&dir.path().join("etcd.log"), rules, day(10)).expect("tidies");
-            for (place, (name, _)) in files.iter().chain(&others).enumerate() {
-                assert_eq!(dir.path().join(name).exists(), place >= gone, "{name} {rules:?}");
+            for (position, (name, _)) in files.iter().chain(&others).enumerate() {
+                assert_eq!(dir.path().join(name).exists(), position >= gone, "{name} {rules:?}");
             }
             if rules.compress {
-                let packed = File::open(dir.path().join(&files[3].0)).expect("opens");
-                assert_eq!(packed.metadata().and_then(|it| it.modified()).expect("a time"), day(8));
-                let text = io::read_to_string(flate2::read::GzDecoder::new(packed));
+                let compressed = File::open(dir.path().join(&files[3].0)).expect("opens");
+                assert_eq!(
+                    compressed.metadata().and_then(|it| it.modified()).expect("a time"),
+                    day(8)
+                );
+                let text = io::read_to_string(flate2::read::GzDecoder::new(compressed));
                 assert_eq!(text.expect("unpacks"), "a line\n");
             }
         }

@@ -30,8 +30,8 @@ struct Queue {
 
 impl LineWriter {
     pub(super) fn start(mut write: impl FnMut(&str) + Send + 'static) -> io::Result<Arc<Self>> {
-        let (writer, thread) =
-            (Arc::<Self>::default(), std::thread::Builder::new().name("log".to_owned()));
+        let writer = Arc::<Self>::default();
+        let thread = std::thread::Builder::new().name("log".to_owned());
         let own = Arc::clone(&writer);
         thread.spawn(move || {
             let mut queue = own.queue.lock();
@@ -54,27 +54,29 @@ impl LineWriter {
                 };
                 queue.busy_since.get_or_insert_with(Instant::now);
                 MutexGuard::unlocked(&mut queue, || write(&line));
-                (queue.bytes, queue.written) = (queue.bytes - line.len(), queue.written + 1);
+                queue.bytes -= line.len();
+                queue.written += 1;
                 own.changed.notify_all();
             }
         })?;
         Ok(writer)
     }
 
-    /// Returns when the line is written, or when the output has been busy for `patience`.
-    pub(super) fn write(&self, line: String, patience: Duration) {
+    /// Returns when the line is written, or when the output has been busy for `timeout`.
+    pub(super) fn write(&self, line: String, timeout: Duration) {
         let mut queue = self.queue.lock();
         if queue.bytes > QUEUE_BYTES {
             return queue.dropped += 1;
         }
-        (queue.bytes, queue.added) = (queue.bytes + line.len(), queue.added + 1);
+        queue.bytes += line.len();
+        queue.added += 1;
         queue.lines.push_back(line);
         self.changed.notify_all();
         let number = queue.added;
         while queue.written < number
-            && queue.busy_since.is_none_or(|since| since.elapsed() < patience)
+            && queue.busy_since.is_none_or(|since| since.elapsed() < timeout)
         {
-            self.changed.wait_for(&mut queue, patience / 4);
+            self.changed.wait_for(&mut queue, timeout / 4);
         }
     }
 }

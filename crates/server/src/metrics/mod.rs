@@ -11,7 +11,6 @@ use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
-use kelson_api::order::OrderBy;
 use prometheus::core::Collector;
 use prometheus::proto::MetricFamily;
 use prometheus::{
@@ -121,7 +120,8 @@ impl Metrics {
             server_range_duration: factory.outcomes(
                 "etcd_server_range_duration_seconds",
                 "The latency distributions of txn.Range",
-                (0.0001, 20),
+                0.0001,
+                20,
             ),
             network_server_stream_failures: factory.counters(
                 "etcd_network_server_stream_failures_total",
@@ -139,27 +139,32 @@ impl Metrics {
             mvcc_hash_duration: factory.histogram(
                 "etcd_mvcc_hash_duration_seconds",
                 "Time of a hash of the whole store.",
-                (0.01, 15),
+                0.01,
+                15,
             ),
             mvcc_hash_rev_duration: factory.histogram(
                 "etcd_mvcc_hash_rev_duration_seconds",
                 "Time of a hash of the keys at a revision.",
-                (0.01, 15),
+                0.01,
+                15,
             ),
             disk_backend_defrag_duration: factory.histogram(
                 "etcd_disk_backend_defrag_duration_seconds",
                 "Time of a defragmentation.",
-                (0.1, 13),
+                0.1,
+                13,
             ),
             disk_backend_snapshot_duration: factory.histogram(
                 "etcd_disk_backend_snapshot_duration_seconds",
                 "Time of a snapshot sent to a client.",
-                (0.01, 17),
+                0.01,
+                17,
             ),
             disk_backend_commit_duration: factory.histogram(
                 "etcd_disk_backend_commit_duration_seconds",
                 "The latency distributions of commit called by backend.",
-                (0.001, 14),
+                0.001,
+                14,
             ),
             disk_defrag_inflight: factory.gauge(
                 "etcd_disk_defrag_inflight",
@@ -216,7 +221,7 @@ impl Metrics {
     pub fn render(&self, sources: Vec<MetricFamily>) -> Vec<u8> {
         let mut families = self.registry.gather();
         families.extend(sources);
-        families.order_by(|left, right| left.name().cmp(right.name()));
+        families.sort_by(|left, right| left.name().cmp(right.name()));
         let mut text = Vec::with_capacity(64 * 1024);
         TextEncoder::new()
             .encode(&families, &mut text)
@@ -316,14 +321,14 @@ impl MetricFactory<'_> {
         self.register(IntGaugeVec::new(Opts::new(name, help), labels))
     }
 
-    fn outcomes(&self, name: &str, help: &str, (first, count): (f64, usize)) -> OutcomeDurations {
+    fn outcomes(&self, name: &str, help: &str, first: f64, count: usize) -> OutcomeDurations {
         let buckets = exponential_buckets(first, 2.0, count).expect("first > 0 and count > 0");
         let options = HistogramOpts::new(name, help).buckets(buckets);
         OutcomeDurations::new(&self.register(HistogramVec::new(options, &["success"])), &[])
     }
 
     /// Creates a histogram with `count` buckets, whose bounds double from `first`.
-    fn histogram(&self, name: &str, help: &str, (first, count): (f64, usize)) -> Histogram {
+    fn histogram(&self, name: &str, help: &str, first: f64, count: usize) -> Histogram {
         let buckets = exponential_buckets(first, 2.0, count).expect("first > 0 and count > 0");
         self.register(Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets)))
     }

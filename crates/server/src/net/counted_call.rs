@@ -83,7 +83,8 @@ impl CountedCall {
             return;
         }
         let code = error.map_or(Code::Ok, Status::code) as usize;
-        let (method, took) = (&self.method, self.started.elapsed());
+        let method = &self.method;
+        let took = self.started.elapsed();
         method.handled[code].inc();
         if let Some(duration) = &method.duration {
             duration.record(code == Code::Ok as usize, took);
@@ -113,9 +114,8 @@ impl CountedCall {
             (!notes.key.is_empty()).then(|| logged_range(&notes.key, &notes.range_end))
         };
         macro_rules! log {
-            ($level:ident, $target:expr) => {
+            ($level:ident) => {
                 tracing::$level!(
-                    target: $target,
                     method = method.path,
                     code = CODES[code],
                     client = %self.call.client.name,
@@ -129,9 +129,9 @@ impl CountedCall {
             };
         }
         if method.kind == "unary" && took > self.counters.slow && !self.counters.slow.is_zero() {
-            log!(warn, module_path!());
+            log!(warn);
         } else {
-            log!(info, kelson_api::DEBUG_LOG);
+            log!(debug);
         }
     }
 }

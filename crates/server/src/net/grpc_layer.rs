@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use crate::activity::Activity;
-use crate::activity::budget::PIECE;
+use crate::activity::budget::CHUNK;
 use crate::activity::call::Call;
 use crate::activity::client::Remote;
 use crate::metrics::Metrics;
@@ -101,7 +101,7 @@ impl GrpcService {
             .activity()
             .begin(&remote, |name| request.headers().get(name).map(HeaderValue::as_bytes));
         let kv_method = path.strip_prefix("/etcdserverpb.KV/");
-        call.takes_pieces
+        call.takes_chunks
             .store(matches!(kv_method, Some("Range" | "Put" | "DeleteRange" | "Txn")), Relaxed);
         request.extensions_mut().insert(Arc::clone(&call));
         let Some(call) = self.count(&path, Arc::clone(&call)) else {
@@ -128,7 +128,8 @@ impl GrpcService {
                 arrived: 0,
             })
         });
-        let (response, shared) = (self.routes.clone().oneshot(request), Arc::clone(&call.call));
+        let response = self.routes.clone().oneshot(request);
+        let shared = Arc::clone(&call.call);
         let response = response.map(move |Ok(response)| {
             response.map(|body| shared.notes().body.take().unwrap_or(body))
         });
@@ -296,9 +297,9 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for CountedReque
             let messages = self.counter.count(data);
             self.messages.inc_by(messages);
             let arrived = self.counter.arrived().max(data.len());
-            if arrived > self.arrived.max(PIECE) {
+            if arrived > self.arrived.max(CHUNK) {
                 self.arrived = arrived;
-                self.call.hold_request(arrived)?;
+                self.call.reserve_request(arrived)?;
             }
         }
         Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
@@ -411,7 +412,8 @@ mod tests {
     #[test]
     fn a_dropped_call_is_counted_as_canceled_once() {
         let metrics = Arc::new(Metrics::new(false));
-        let (shutdown, slow) = (Shutdown::default(), Duration::from_secs(60));
+        let shutdown = Shutdown::default();
+        let slow = Duration::from_secs(60);
         let activity = Arc::default();
         let counters =
             Arc::new(Counters { metrics: Arc::clone(&metrics), activity, shutdown, slow });

@@ -2,23 +2,36 @@
 //! services decide whether a call is allowed.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures::TryFutureExt;
 use http::{Request, Response};
 use hyper::body::{Body, Frame, SizeHint};
+use kelson_raft::{FrameObserver, is_frames_request};
 use kelson_storage::Reader;
 use prometheus::IntCounter;
+use tokio::runtime::Handle;
 use tonic::Status;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
+use crate::activity::job::Job;
 use crate::metrics::Metrics;
-use crate::metrics::peers::PeerMetrics;
 
-/// Header with the id of the calling member, in lower-case hexadecimal (crates/raft/src/peers/mod.rs).
+/// Header with the id of the calling member, in lower-case hexadecimal (crates/raft/src/peers/credentials.rs).
 const SENDER: &str = "kelson-from";
+
+/// The calls that run on the thread of consensus, where they arrive. Others may take long.
+const BRIEF_CALLS: [&str; 6] = [
+    "/kelson.peer.Frames/",
+    "/kelson.peer.Heartbeats/",
+    "/kelson.peer.Peer/",
+    "/kelson.peer.Side/Version",
+    "/kelson.peer.Side/LeaseRenew",
+    "/kelson.peer.Watches/",
+];
 
 /// The gRPC services for other members.
 #[derive(Clone)]
@@ -26,13 +39,15 @@ pub(crate) struct PeerGrpcService {
     routes: Routes,
     reader: Reader,
     metrics: Arc<Metrics>,
+    /// Runs the calls that are not brief.
+    workers: Handle,
 }
 
 impl PeerGrpcService {
     /// Wraps `routes` in the counters. `reader` knows the members.
     #[must_use]
     pub(crate) fn new(routes: Routes, reader: Reader, metrics: Arc<Metrics>) -> Self {
-        Self { routes: routes.prepare(), reader, metrics }
+        Self { routes: routes.prepare(), reader, metrics, workers: Handle::current() }
     }
 
     /// Answers one call.
@@ -46,47 +61,84 @@ impl PeerGrpcService {
         let routes = self.routes.clone();
         let text = request.headers().get(SENDER).and_then(|value| value.to_str().ok());
         let sender = text.and_then(|text| u64::from_str_radix(text, 16).ok());
-        let request = request.map(|body| {
-            self.counted(body, sender, |peers, member| {
-                let failures = peers.received_failures.with_label_values(&[member]);
-                (peers.received_bytes.with_label_values(&[member]), Some(failures))
-            })
+        let counters = sender.map(|id| {
+            let reader = self.reader.clone();
+            let metrics = Arc::clone(&self.metrics);
+            Arc::new(MemberCounters { id, reader, metrics, found: OnceLock::new() })
+                as Arc<dyn FrameObserver>
         });
-        let response = routes.oneshot(request).await.unwrap_or_else(|never| match never {});
-        response.map(|body| {
-            self.counted(body, sender, |peers, member| {
-                (peers.sent_bytes.with_label_values(&[member]), None)
-            })
-        })
-    }
-
-    /// Ids that are no members are ignored, so that callers cannot create metric labels. The leader's
-    /// stream may begin before the entry that names the leader is applied, so each frame asks again.
-    fn counted(
-        &self,
-        body: tonic::body::Body,
-        sender: Option<u64>,
-        counters: fn(&PeerMetrics, &str) -> Counters,
-    ) -> tonic::body::Body {
-        let Some(id) = sender else { return body };
-        let reader = self.reader.clone();
-        let metrics = Arc::clone(&self.metrics);
-        let find = move || {
-            let is_known = reader.members().iter().any(|member| member.id == id);
-            is_known.then(|| counters(&metrics.peers, &format!("{id:x}")))
+        let counted = |body, is_request| match counters.clone() {
+            Some(counters) => tonic::body::Body::new(CountedBody { body, counters, is_request }),
+            None => body,
         };
-        tonic::body::Body::new(CountedBody { body, counters: None, find: Box::new(find) })
+        let mut request = request.map(|body| counted(body, true));
+        if let Some(counters) = counters.as_ref().filter(|_| is_frames_request(&request)) {
+            request.extensions_mut().insert(Arc::clone(counters));
+        }
+        let is_brief = BRIEF_CALLS.iter().any(|path| request.uri().path().starts_with(path));
+        let call = routes.oneshot(request).unwrap_or_else(|never| match never {});
+        let response = if is_brief {
+            call.await
+        } else {
+            let response = Job::spawn_on(call, &self.workers).await;
+            response.unwrap_or_else(|error| Status::from(error).into_http())
+        };
+        response.map(|body| counted(body, false))
     }
 }
 
-/// Of bytes, and of bodies that could not be read to their end.
-type Counters = (IntCounter, Option<IntCounter>);
+/// The counters of the member that a call names as its sender.
+struct MemberCounters {
+    id: u64,
+    reader: Reader,
+    metrics: Arc<Metrics>,
+    found: OnceLock<Counters>,
+}
 
-/// A body that counts its bytes, and that it could not be read to its end.
+struct Counters {
+    received_bytes: IntCounter,
+    sent_bytes: IntCounter,
+    failures: IntCounter,
+}
+
+impl MemberCounters {
+    /// Ids that are no members are ignored, so that callers cannot create metric labels. The leader's
+    /// stream may begin before the entry that names the leader is applied, so each message asks again.
+    fn find(&self) -> Option<&Counters> {
+        if self.found.get().is_none() {
+            self.reader.members().iter().find(|member| member.id == self.id)?;
+        }
+        Some(self.found.get_or_init(|| {
+            let peers = &self.metrics.peers;
+            let member = [format!("{:x}", self.id)];
+            Counters {
+                received_bytes: peers.received_bytes.with_label_values(&member),
+                sent_bytes: peers.sent_bytes.with_label_values(&member),
+                failures: peers.received_failures.with_label_values(&member),
+            }
+        }))
+    }
+}
+
+impl FrameObserver for MemberCounters {
+    fn received(&self, bytes: usize) {
+        self.find().inspect(|counters| counters.received_bytes.inc_by(bytes as u64));
+    }
+
+    fn sent(&self, bytes: usize) {
+        self.find().inspect(|counters| counters.sent_bytes.inc_by(bytes as u64));
+    }
+
+    fn failed(&self) {
+        self.find().inspect(|counters| counters.failures.inc());
+    }
+}
+
+/// A body that counts its bytes, and that a request could not be read to its end.
 struct CountedBody<B> {
     body: B,
-    counters: Option<Counters>,
-    find: Box<dyn Fn() -> Option<Counters> + Send>,
+    counters: Arc<dyn FrameObserver>,
+    is_request: bool,
 }
 
 impl<B> Body for CountedBody<B>
@@ -102,14 +154,11 @@ where
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        if self.counters.is_none() {
-            self.counters = (self.find)();
-        }
-        match (&frame, &self.counters) {
-            (Some(Ok(frame)), Some((bytes, _))) => {
-                bytes.inc_by(frame.data_ref().map_or(0, Bytes::len) as u64);
-            }
-            (Some(Err(_)), Some((_, Some(failures)))) => failures.inc(),
+        let bytes = |frame: &Frame<Bytes>| frame.data_ref().map_or(0, Bytes::len);
+        match (&frame, self.is_request) {
+            (Some(Ok(frame)), true) => self.counters.received(bytes(frame)),
+            (Some(Ok(frame)), false) => self.counters.sent(bytes(frame)),
+            (Some(Err(_)), true) => self.counters.failed(),
             _ => {}
         }
         Poll::Ready(frame.map(|frame| frame.map_err(|error| Status::from_error(error.into()))))
@@ -130,18 +179,32 @@ mod tests {
 
     use super::*;
 
+    #[derive(Default)]
+    struct Calls(parking_lot::Mutex<Vec<String>>);
+
+    impl FrameObserver for Calls {
+        fn received(&self, bytes: usize) {
+            self.0.lock().push(format!("received {bytes}"));
+        }
+
+        fn sent(&self, bytes: usize) {
+            self.0.lock().push(format!("sent {bytes}"));
+        }
+
+        fn failed(&self) {
+            self.0.lock().push("failed".to_owned());
+        }
+    }
+
     #[tokio::test]
     async fn a_request_that_breaks_off_is_a_failure() {
-        let counter = |name: &str| IntCounter::new(name, "for the test").expect("a name");
-        let (bytes, failures) = (counter("bytes"), counter("failures"));
-        let frames = [Ok(Frame::data(Bytes::from_static(b"half"))), Err("reset")];
-        let body = StreamBody::new(futures::stream::iter(frames));
-        let counters = Some((bytes.clone(), Some(failures.clone())));
-        let mut body =
-            CountedBody { body, counters: None, find: Box::new(move || counters.clone()) };
-        assert!(body.frame().await.is_some_and(|frame| frame.is_ok()));
-        assert_eq!((bytes.get(), failures.get()), (4, 0));
-        assert!(body.frame().await.is_some_and(|frame| frame.is_err()));
-        assert_eq!((bytes.get(), failures.get()), (4, 1));
+        let calls = Arc::new(Calls::default());
+        for is_request in [true, false] {
+            let frames = [Ok(Frame::data(Bytes::from_static(b"half"))), Err("reset")];
+            let body = StreamBody::new(futures::stream::iter(frames));
+            let body = CountedBody { body, counters: calls.clone(), is_request };
+            assert!(body.collect().await.is_err());
+        }
+        assert_eq!(*calls.0.lock(), ["received 4", "failed", "sent 4"]);
     }
 }

@@ -107,7 +107,8 @@ pub fn ignore_idle_signals() {
 /// Returns what to call before the process starts again, which would forget a signal. It ends the
 /// process if one has arrived, and lets later ones end it at once.
 pub(crate) fn signal_guard() -> std::io::Result<impl Fn() + Send + Sync> {
-    let (received, is_restarting) = (Arc::default(), Arc::default());
+    let received = Arc::default();
+    let is_restarting = Arc::default();
     for number in [SIGTERM, SIGINT] {
         flag::register_usize(number, Arc::clone(&received), number as usize)?;
         match std::process::id() {

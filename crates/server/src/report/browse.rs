@@ -4,10 +4,11 @@ use bytes::Bytes;
 use kelson_api::etcdserverpb::RangeRequest;
 use kelson_api::mvccpb::KeyValue;
 use kelson_api::{Error, prefix_end};
+use kelson_report::range_of;
+use kelson_report::text::{shortened, shown};
 use kelson_storage::Reader;
 
 use super::tables::{Cell, Table, number, text};
-use crate::text::{shortened, shown};
 
 /// Rows of a page.
 const ROWS: usize = 100;
@@ -21,11 +22,6 @@ pub(crate) struct Page {
     pub(crate) folders: Vec<Option<Bytes>>,
     /// Where the next page begins.
     pub(crate) next: Option<Bytes>,
-}
-
-/// The range of a prefix, as a request has it.
-pub(super) fn range_of(prefix: &[u8]) -> (Bytes, Bytes) {
-    (Bytes::copy_from_slice(if prefix.is_empty() { b"\0" } else { prefix }), prefix_end(prefix))
 }
 
 /// The first key of a range, and the number of all.
@@ -43,7 +39,9 @@ fn first(
 pub(super) fn keys(reader: &Reader, prefix: &[u8], from: &[u8]) -> Result<Page, Error> {
     let (start, end) = range_of(prefix);
     let mut from = start.max(Bytes::copy_from_slice(from));
-    let (mut rows, mut folders, mut next) = (Vec::new(), Vec::new(), None);
+    let mut rows = Vec::new();
+    let mut folders = Vec::new();
+    let mut next = None;
     while let Some((kv, _)) = first(reader, (from.clone(), end.clone()))? {
         // Only an address that somebody has changed begins behind the prefix.
         let Some(name) = kv.key.strip_prefix(prefix) else { break };

@@ -1,7 +1,5 @@
 //! The figures that need the states of several members.
 
-use kelson_api::order::OrderBy;
-
 use super::model::{Member, State};
 
 /// Adds how far each member is behind the leader, and which disk each slow write has waited for.
@@ -64,7 +62,7 @@ fn last_of_majority<'a>(
         ))
     });
     let mut times: Vec<_> = times.collect();
-    times.order_by(|one, other| one.0.total_cmp(&other.0));
+    times.sort_by(|one, other| one.0.total_cmp(&other.0));
     Some(times.get(voters.count() / 2)?.1)
 }
 

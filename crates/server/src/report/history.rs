@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use super::load::ms;
 use super::model::Sample;
 use crate::activity::TICK;
+use crate::activity::latency::p99_ms_between;
 use crate::app::App;
 use crate::groups::Groups;
 
@@ -31,7 +32,10 @@ impl History {
         let log = app.node.log();
         let read =
             || (app.reader.stats(), log.stats(), app.metrics.network_client_grpc_sent_bytes.get());
-        let (mut stuck_ms, mut stops) = (0.0, Groups::own().processor_stops());
+        let groups = Groups::own();
+        let mut ticker = app.node.ticker(TICK);
+        let mut stuck_ms = 0.0;
+        let mut stops = groups.processor_stops();
         for tick in 0.. {
             if tick % USAGE_EVERY == 0 {
                 let usage = (Arc::new(app.reader.usage()), Instant::now());
@@ -39,12 +43,16 @@ impl History {
                 usages.push_front(usage);
                 usages.truncate(2);
             }
-            let ((old_store, old_log, old_sent), appended) = (read(), log.last_id().index);
+            let (old_store, old_log, old_sent) = read();
+            let appended = log.last_id().index;
             let old_calls = *app.activity.window.totals.lock();
-            tokio::time::sleep(TICK).await;
+            let old_syncs = log.fsync_times();
+            ticker.tick().await;
+            let [reads, writes] = app.activity.window.take_latencies();
             let new_calls = *app.activity.window.totals.lock();
             let [read_ms, write_ms] = [0, 1].map(|kind| {
-                let (old, new) = (old_calls[kind], new_calls[kind]);
+                let old = old_calls[kind];
+                let new = new_calls[kind];
                 (new.calls > old.calls)
                     .then(|| ms(new.time - old.time) / (new.calls - old.calls) as f64)
             });
@@ -53,7 +61,7 @@ impl History {
             let is_stuck = syncs == 0 && log.durable().index() < appended;
             stuck_ms = if is_stuck { stuck_ms + TICK.as_secs_f64() * 1e3 } else { 0.0 };
             let mean_ms = (new_log.fsync_seconds - old_log.fsync_seconds) * 1e3 / syncs as f64;
-            let old_stops = std::mem::replace(&mut stops, Groups::own().processor_stops());
+            let old_stops = std::mem::replace(&mut stops, groups.processor_stops());
             let sample = Sample {
                 committed: app.node.status().committed_index,
                 writes: store.events - old_store.events,
@@ -63,6 +71,10 @@ impl History {
                 processor_stops: stops.saturating_sub(old_stops),
                 read_ms,
                 write_ms,
+                sync_p99_ms: p99_ms_between(&old_syncs, &log.fsync_times())
+                    .or(is_stuck.then_some(stuck_ms)),
+                read_p99_ms: reads.p99_ms(),
+                write_p99_ms: writes.p99_ms(),
                 in_use_bytes: app.reader.sizes().in_use,
                 memory_bytes: memory_bytes(),
             };

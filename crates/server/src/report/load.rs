@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use kelson_api::order::OrderBy;
+use kelson_report::text::shortened;
 
 use super::model::{Client, Cut, Load, Requests, SlowRequest, Stall};
 use crate::activity::window::{Period, SlowCall, Subject};
 use crate::app::App;
-use crate::text::shortened;
 
 /// Most clients that are listed.
 const CLIENTS_MAX: usize = 1000;
@@ -25,7 +24,7 @@ pub(super) fn load(app: &App) -> Load {
         is_slowed: client.share.is_greedy() && app.activity.is_written.load(Relaxed),
     });
     let mut clients: Vec<_> = clients.collect();
-    clients.order_by_key(|it| (Reverse((it.is_slowed, it.streams)), it.name.clone()));
+    clients.sort_by_cached_key(|it| (Reverse((it.is_slowed, it.streams)), it.name.clone()));
     clients.truncate(CLIENTS_MAX);
     let cuts = app.activity.window.cuts().into_iter().map(|cut| Cut {
         client: cut.client.name.to_string(),
@@ -70,9 +69,9 @@ fn requests(recent: &Period, all: &Period) -> Vec<Requests> {
         }
     });
     let mut rows: Vec<_> = rows.collect();
-    rows.order_by_key(|row| Reverse(row.calls));
+    rows.sort_by_key(|row| Reverse(row.calls));
     if let Some(rare) = rows.get_mut(TOP..) {
-        rare.order_by_key(|row| Reverse((row.recent_bytes, row.bytes)));
+        rare.sort_by_key(|row| Reverse((row.recent_bytes, row.bytes)));
     }
     rows.truncate(2 * TOP);
     rows
@@ -111,7 +110,7 @@ fn stalls(app: &App) -> Vec<Stall> {
         }
     }
     let mut rows: Vec<_> = by_client.into_values().collect();
-    rows.order_by_key(|row| Reverse(row.bytes));
+    rows.sort_by_key(|row| Reverse(row.bytes));
     rows.truncate(TOP);
     rows
 }

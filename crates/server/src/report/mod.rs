@@ -1,43 +1,34 @@
 //! What fills the cluster, what slows it and what is wrong with it, for the status page and the tools.
-//! Each member describes its own `state`; the one that is asked collects them, adds the `fill` of its
-//! store, and derives the `findings`. None of this needs a leader. `tables` lays a report out.
+//! Each member describes its own `state`; the one that is asked collects them, adds the fill of its
+//! store, and derives the findings. None of this needs a leader. The crate `kelson-report` has the model.
 
 pub(crate) mod browse;
 mod compare;
-mod fill;
-mod findings;
 mod history;
-mod keys;
 mod load;
-pub mod model;
 mod state;
-pub mod tables;
-mod timeline;
-mod views;
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use kelson_api::command::AuthInfo;
 use kelson_api::etcdserverpb;
-use kelson_api::order::OrderBy;
 use kelson_api::peer::ReportRequest;
 use kelson_api::peer::side_client::SideClient;
 use kelson_config::Config;
+use kelson_report::text::shortened;
+use kelson_report::text::timestamp;
+use kelson_report::{Causes, find, range_of};
+pub use kelson_report::{combine, fill, model, tables, timeline};
 use tokio::sync::Mutex;
 use tonic::{Code, Status};
 
 use crate::app::App;
 use crate::background::etcd_hashes::{Doubt, Results};
 use crate::events::{USERS, unix_ms};
-use crate::logging::timestamp;
-use crate::text::shortened;
-pub use fill::fill;
 use history::History;
 pub(crate) use model::REPAIRING;
 use model::{Member, Report, State};
-pub use timeline::timeline;
-pub use views::combine;
 
 /// Longest wait for the state of a member.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
@@ -67,6 +58,8 @@ pub struct Reporter {
     history: History,
     /// The members as they were last seen. The lock lets one report be made at a time.
     seen: Mutex<Option<(Instant, Vec<Member>)>>,
+    /// The causes of the events that the members have told last.
+    causes: parking_lot::Mutex<Causes>,
     browsing: Mutex<()>,
 }
 
@@ -79,6 +72,7 @@ impl Reporter {
             release: OnceLock::new(),
             history: History::default(),
             seen: Mutex::default(),
+            causes: Default::default(),
             browsing: Mutex::default(),
         })
     }
@@ -153,6 +147,11 @@ impl Reporter {
         self.blocking(move |reporter| reporter.assemble(&viewer, members)).await
     }
 
+    /// The causes of the events that a report shows.
+    pub(crate) fn causes_in(&self, report: &Report) -> Causes {
+        self.causes.lock().only_of(report.events())
+    }
+
     /// A page of the keys below a prefix or, without one, of the leases.
     pub(crate) async fn browse(
         self: &Arc<Self>,
@@ -164,7 +163,7 @@ impl Reporter {
         let may_see = match (&viewer, &prefix) {
             (Viewer::Root, _) => true,
             (Viewer::User(user), Some(prefix)) => {
-                let (key, end) = browse::range_of(prefix);
+                let (key, end) = range_of(prefix);
                 reader.check_range(user, &key, &end).is_ok()
             }
             _ => false,
@@ -176,7 +175,7 @@ impl Reporter {
             }));
         }
         // One at a time, however many people look.
-        let _turn = self.browsing.lock().await;
+        let _guard = self.browsing.lock().await;
         self.blocking(move |Self { app, .. }| match prefix {
             Some(prefix) => Ok(browse::keys(&app.reader, &prefix, &from)?),
             None => Ok(browse::leases(&app.reader, &from)),
@@ -227,15 +226,18 @@ impl Reporter {
                 })
                 .collect(),
         };
-        report.findings = findings::find(&report);
+        report.findings = find(&report, &self.causes.lock());
         report
     }
 
     async fn members(self: &Arc<Self>, for_support: bool) -> Vec<Member> {
         let asked = self.app.reader.members().into_iter().map(|row| self.member(row, for_support));
         let mut members = futures::future::join_all(asked).await;
-        members.order_by(|one, other| one.name.cmp(&other.name));
+        members.sort_by(|one, other| one.name.cmp(&other.name));
         compare::complete(&mut members);
+        let events = members.iter().flat_map(|it| &it.state).flat_map(|state| &state.events);
+        let mut causes = self.causes.lock();
+        *causes = causes.only_of(events);
         members
     }
 
@@ -293,11 +295,14 @@ impl Reporter {
 
     async fn ask(self: &Arc<Self>, id: u64, for_support: bool) -> Result<State, Status> {
         if id == self.app.node.status().member_id {
-            return self.state(for_support).await;
+            let state = self.state(for_support).await;
+            self.causes.lock().add(crate::events::causes());
+            return state;
         }
         let mut client =
             SideClient::new(self.app.node.peer_channel(id)).max_decoding_message_size(STATE_MAX);
         let reply = client.state(ReportRequest { for_support }).await?.into_inner();
+        self.causes.lock().add(Causes::read(&reply.json));
         serde_json::from_slice(&reply.json).map_err(|error| Status::internal(error.to_string()))
     }
 }

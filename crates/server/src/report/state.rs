@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
-use kelson_api::order::{IntoMap, OrderBy};
+use kelson_config::version::KELSON_VERSION;
 use kelson_config::{Config, FLAGS};
 use kelson_raft::member_name;
 use kelson_storage::etcd::WindowEnd;
@@ -14,14 +14,14 @@ use super::history::{History, memory_bytes};
 use super::load::{load, ms};
 use super::model::{Backups, Certificate, Rollback, Sample, State};
 use crate::app::App;
-use crate::app::programs::WindowDeadline;
+use crate::app::binaries::WindowDeadline;
 use crate::events::unix_ms;
-use crate::version::KELSON_VERSION;
 use crate::{logging, scrape};
 
 /// Reads files, so it may block.
 pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
-    let (status, now) = (app.node.status(), unix_ms());
+    let status = app.node.status();
+    let now = unix_ms();
     let history = Vec::from(history.samples.lock().clone());
     let backups = (!config.backup_to.is_empty()).then(|| app.metrics.backups());
     let round_trips = app.probes.round_trips().into_iter();
@@ -43,9 +43,9 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
             .matched()
             .iter()
             .map(|(id, index)| (format!("{:x}", id.0), index.0))
-            .into_map(),
-        round_trips_ms: round_trips.map(|(id, time)| (format!("{id:x}"), ms(time))).into_map(),
-        refused_by: refusals.map(|(id, reason)| (format!("{id:x}"), reason)).into_map(),
+            .collect(),
+        round_trips_ms: round_trips.map(|(id, time)| (format!("{id:x}"), ms(time))).collect(),
+        refused_by: refusals.map(|(id, reason)| (format!("{id:x}"), reason)).collect(),
         only_calling: only_calling.map(|id| format!("{id:x}")).collect(),
         sync_ms: usual_sync_ms(&history),
         disk_stall_ms: ms(app.node.failover_state().disk_stall),
@@ -90,7 +90,7 @@ fn rollback(app: &App, config: &Config) -> Option<Rollback> {
         window_seconds: config.rollback_window.as_secs(),
         ..Rollback::default()
     };
-    match app.probes.programs.deadline(&app.node, &app.reader) {
+    match app.probes.binaries.deadline(&app.node, &app.reader) {
         Some(WindowDeadline::At(end)) => rollback.until_unix_ms = Some(end),
         Some(WindowDeadline::WaitsFor(ids)) => {
             rollback.waits_for = ids.iter().map(|id| member_name(&app.reader, *id)).collect();
@@ -106,7 +106,7 @@ fn rollback(app: &App, config: &Config) -> Option<Rollback> {
 /// The median of the last five seconds that had syncs, so that a single slow one is no finding.
 fn usual_sync_ms(history: &[Sample]) -> f64 {
     let mut times: Vec<f64> = history.iter().filter_map(|sample| sample.sync_ms).take(5).collect();
-    times.order_by(f64::total_cmp);
+    times.sort_by(f64::total_cmp);
     times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0.0)
 }
 
@@ -114,9 +114,11 @@ fn usual_sync_ms(history: &[Sample]) -> f64 {
 fn certificates(config: &Config, now: i64) -> (Vec<Certificate>, Vec<String>) {
     let is_certificate =
         |name: &str| name.ends_with("cert-file") || name.ends_with("trusted-ca-file");
-    let (mut readable, mut unreadable) = (Vec::new(), Vec::new());
+    let mut readable = Vec::new();
+    let mut unreadable = Vec::new();
     for setting in FLAGS.iter().filter(|flag| is_certificate(flag.name)) {
-        let (flag, path) = (format!("--{}", setting.name), (setting.show)(config));
+        let flag = format!("--{}", setting.name);
+        let path = (setting.show)(config);
         let all = CertificateDer::pem_file_iter(&path).into_iter().flatten().map_while(Result::ok);
         let ends = all.filter_map(|der| {
             Some(x509_parser::parse_x509_certificate(&der).ok()?.1.validity().not_after.timestamp())
@@ -142,13 +144,15 @@ pub(super) fn support_files(app: &App, config: &Config) -> BTreeMap<String, Stri
         );
         (flag.name, (flag.show)(config), is_secret)
     });
-    let (mut flags, mut log) = (String::new(), logging::recent());
+    let mut flags = String::new();
+    let mut log = logging::recent();
     for (name, mut value, is_secret) in settings {
         let logins =
             value.split("://").skip(1).filter_map(|url| Some(url.rsplit_once('@')?.0.to_owned()));
         let secrets = if is_secret { vec![value.clone()] } else { logins.collect() };
         for secret in secrets.iter().filter(|secret| !secret.is_empty()) {
-            (value, log) = (value.replace(secret, "REMOVED"), log.replace(secret, "REMOVED"));
+            value = value.replace(secret, "REMOVED");
+            log = log.replace(secret, "REMOVED");
         }
         flags += &format!("--{name}={value}\n");
     }

@@ -10,6 +10,7 @@ use std::fs;
 use std::sync::atomic::Ordering::Relaxed;
 
 use kelson_config::FeatureGates;
+use kelson_config::version::{ETCD_VERSION, KELSON_VERSION};
 use kelson_storage::{DurationHistogram, StoreTimes};
 use procfs::process::Process;
 use prometheus::proto::{
@@ -18,7 +19,6 @@ use prometheus::proto::{
 
 use crate::app::App;
 use crate::metrics::Metrics;
-use crate::version::{ETCD_VERSION, KELSON_VERSION};
 
 /// Metric families that are being collected.
 #[derive(Default)]
@@ -261,10 +261,12 @@ fn store(families: &mut MetricFamilies, app: &App) {
         "The total size of put kv pairs seen by this member.",
         stats.put_bytes as f64,
     );
+    // etcd always has one open. Here that is the pin of the watch hub, which holds none while it sleeps.
+    let pins = reader.open_pins() + usize::from(!reader.feed().is_followed());
     families.gauge(
         "etcd_mvcc_db_open_read_transactions",
         "The number of readers that hold an old revision.",
-        reader.open_pins() as f64,
+        pins as f64,
     );
     let mut applied = reader.times();
     applied.slow_applies += app.metrics.slow_reads.load(Relaxed);
@@ -332,7 +334,8 @@ fn times(families: &mut MetricFamilies, times: &StoreTimes) {
 
 /// As in etcd, every member counts the leases of all.
 fn leases(families: &mut MetricFamilies, times: &StoreTimes) {
-    let (granted, revoked) = (times.applied("LeaseGrant"), times.applied("LeaseRevoke"));
+    let granted = times.applied("LeaseGrant");
+    let revoked = times.applied("LeaseRevoke");
     let help = "The total number of granted leases.";
     families.counter("etcd_debugging_lease_granted_total", help, granted);
     let help = "The total number of revoked leases.";
@@ -431,7 +434,8 @@ fn network_octets() -> Option<(f64, f64)> {
 /// Parses `netstat`, which has a line of names and a line of numbers for each protocol.
 fn octets_of(netstat: &str) -> Option<(f64, f64)> {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt: "));
-    let (names, numbers) = (lines.next()?, lines.next()?);
+    let names = lines.next()?;
+    let numbers = lines.next()?;
     let column = |wanted| {
         let mut columns = names.split(' ').zip(numbers.split(' '));
         columns.find(|(name, _)| *name == wanted)?.1.parse::<f64>().ok()

@@ -4,10 +4,10 @@ use kelson_storage::etcd::WindowEnd;
 
 use super::MetricFamilies;
 use crate::app::App;
-use crate::app::programs::WindowDeadline;
+use crate::app::binaries::WindowDeadline;
 
 pub(super) fn add(families: &mut MetricFamilies, app: &App) {
-    let end = match app.probes.programs.deadline(&app.node, &app.reader) {
+    let end = match app.probes.binaries.deadline(&app.node, &app.reader) {
         Some(WindowDeadline::At(end_ms)) => (end_ms / 1000) as f64,
         Some(WindowDeadline::WaitsFor(_)) | None => 0.0,
     };

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use kelson_report::text::shown;
 use kelson_storage::Figures;
 
 use super::{MetricFamilies, labels};
 use crate::app::App;
-use crate::text::shown;
 
 /// Number of the largest kinds that have metrics.
 const KINDS_MAX: usize = 64;

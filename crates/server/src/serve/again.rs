@@ -7,10 +7,11 @@ use std::path::PathBuf;
 
 pub(super) fn start_again(reason: &str) -> ! {
     tracing::info!("{reason}");
-    let program = std::env::current_exe().ok().filter(|path| path.exists());
-    let program = program.unwrap_or_else(|| "/proc/self/exe".into());
-    // The first argument stays too: the program may be installed as `etcd`, and recognizes that by this name.
-    let Err(error) = exec(program, std::env::args_os());
+    let binary = std::env::current_exe().ok().filter(|path| path.exists());
+    let binary = binary.unwrap_or_else(|| "/proc/self/exe".into());
+    // The first argument stays too: the binary may be installed as `etcd`, and recognizes that by this
+    // name.
+    let Err(error) = exec(binary, std::env::args_os());
     tracing::error!(%error, "cannot start again; the next start goes on from here");
     std::process::abort()
 }
@@ -19,18 +20,18 @@ pub(super) fn start_again(reason: &str) -> ! {
 /// closed connection, the member would die without a word.
 #[allow(unsafe_code, reason = "the safe form of this call changes what SIGPIPE does")]
 fn exec(
-    program: PathBuf,
+    binary: PathBuf,
     arguments: impl Iterator<Item = OsString>,
 ) -> io::Result<std::convert::Infallible> {
     unsafe extern "C" {
-        fn execv(program: *const c_char, arguments: *const *const c_char) -> c_int;
+        fn execv(binary: *const c_char, arguments: *const *const c_char) -> c_int;
     }
     let text = |word: OsString| CString::new(word.into_vec());
-    let program = text(program.into())?;
+    let binary = text(binary.into())?;
     let arguments = arguments.map(text).collect::<Result<Vec<_>, _>>()?;
     let list: Vec<_> = arguments.iter().map(|it| it.as_ptr()).chain([std::ptr::null()]).collect();
     // SAFETY: each text ends with a zero, the list ends with a null pointer, and all outlive the call.
-    unsafe { execv(program.as_ptr(), list.as_ptr()) };
+    unsafe { execv(binary.as_ptr(), list.as_ptr()) };
     Err(io::Error::last_os_error())
 }
 

@@ -23,7 +23,7 @@ const REQUEST_FILE: &str = "healing";
 /// Most sets of damaged files. A disk that damages more needs a person.
 const ASIDE_MAX: u32 = 3;
 /// How long the others are asked. They must have been connected for five seconds.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const ANSWER_TIME: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(500);
 
@@ -63,7 +63,7 @@ async fn heal(config: &NodeConfig, old_id: Option<u64>) -> Result<(), Failure> {
     check_movable(&config.data_dir)?;
     let aside = unused_dir(&config.data_dir)?;
     let urls = tokio::task::block_in_place(|| other_urls(config));
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     for url in urls.iter().cycle() {
         notify::extend_start("asking the other members to replace this one");
         let answer = tokio::time::timeout(ANSWER_TIME, ask(config, url, old_id)).await;
@@ -74,7 +74,7 @@ async fn heal(config: &NodeConfig, old_id: Option<u64>) -> Result<(), Failure> {
                     "local-member-id" = format!("{:x}", identity.member_id),
                     "old-files" = %aside.display(),
                     event = "healed",
-                    detail = format!("{} has set its damaged files aside, and joins anew", config.name),
+                    detail = format!("{} has set its damaged files aside, and joins again", config.name),
                     "this member was replaced, and gets its data from the others"
                 );
                 return Ok(());

@@ -2,6 +2,7 @@
 //! sockets, waits for a signal, and shuts everything down in order. It handles no requests itself.
 
 mod again;
+mod consensus_thread;
 mod heal;
 mod memory;
 mod node_config;
@@ -14,6 +15,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use kelson_config::version::{ETCD_VERSION, KELSON_VERSION};
 use kelson_config::{ByteSize, Config, InvalidValue, Url};
 use kelson_net::tls::{TlsError, ensure_self_signed};
 use kelson_raft::{Ending, Node, StartError};
@@ -27,9 +29,8 @@ use crate::metrics::peers::TrafficByUrl;
 use crate::net::dial::Dialer;
 use crate::net::discovery::DiscoveryError;
 use crate::net::shutdown::{Signals, StopSignal};
-use crate::version::{ETCD_VERSION, KELSON_VERSION};
+pub use kelson_report::text::quoted;
 pub use memory::memory_limit;
-pub use replace::quoted;
 use server::Server;
 
 /// How often a member checks that its data directory is still in place.
@@ -64,7 +65,7 @@ pub enum ServeError {
     /// This member's data differ from those of the other members.
     #[error(transparent)]
     Inconsistent(#[from] Inconsistent),
-    /// This member's keys differ from those of a majority, beside etcd or after a swap.
+    /// This member's keys differ from those of a majority, beside etcd or after a migration.
     #[error(transparent)]
     DiffersFromEtcd(#[from] DiffersFromEtcd),
     /// The defragmentation at startup failed.
@@ -169,8 +170,9 @@ async fn serve(mut config: Config) -> Result<ExitReason, ServeError> {
 /// Waits until `--data-dir` names another directory than the one that this member uses. Its next start
 /// would not have what it acknowledges from then on.
 async fn until_displaced(node: &Node, config: &Config) -> ServeError {
+    let mut ticker = node.ticker(DISPLACED_CHECK);
     loop {
-        tokio::time::sleep(DISPLACED_CHECK).await;
+        ticker.tick_or_idle(true).await;
         let dir = node.data_dir();
         let check = tokio::task::spawn_blocking(|| dir.is_some_and(|dir| dir.is_displaced()));
         if check.await.unwrap_or(false) {
@@ -186,7 +188,8 @@ async fn until_displaced(node: &Node, config: &Config) -> ServeError {
 fn log_exit_reason(name: &str, end: &Result<ExitReason, ServeError>) {
     match end {
         Ok(ExitReason::Signal(signal)) => {
-            let (signal, event) = (signal.name(), STOP);
+            let signal = signal.name();
+            let event = STOP;
             let detail = format!("{name} is shutting down (signal: {signal})");
             tracing::info!(signal, event, detail, "received signal; shutting down");
         }
@@ -260,7 +263,8 @@ fn warn_of_plain_urls(config: &Config) {
 }
 
 fn make_self_signed(config: &mut Config) -> Result<(), TlsError> {
-    let (data_dir, years) = (Path::new(&config.data_dir), config.self_signed_cert_validity);
+    let data_dir = Path::new(&config.data_dir);
+    let years = config.self_signed_cert_validity;
     let ports = [
         ("client", &mut config.client_tls, &config.listen_client_urls),
         ("peer", &mut config.peer_tls, &config.listen_peer_urls),

@@ -52,6 +52,7 @@ pub(super) fn note_start(data_dir: &Path) {
 pub(super) async fn until_state_is_in_the_way(node: &Node) {
     let mut noted = None;
     let mut stuck_checks = 0;
+    let mut ticker = node.ticker(CHECK_INTERVAL);
     loop {
         let reader = node.reader();
         let since = reader.membership().map(|(at, _)| at).unwrap_or_default();
@@ -74,6 +75,6 @@ pub(super) async fn until_state_is_in_the_way(node: &Node) {
             };
             noted = tokio::task::spawn_blocking(write).await.ok().flatten();
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        ticker.tick().await;
     }
 }

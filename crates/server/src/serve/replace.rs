@@ -2,10 +2,9 @@
 //! name, URLs and certificates filled in. It does not run them: the operator decides whether to
 //! give up the member. Called when a member cannot start.
 
-use std::borrow::Cow;
-
 use kelson_config::Config;
 use kelson_raft::StartError;
+use kelson_report::text::quoted;
 
 /// The commands to replace this member, for a shell in which `ENDPOINTS` holds client URLs of the
 /// remaining members. `None` if a replacement would not help, or if this is the only member. Also
@@ -47,7 +46,8 @@ pub(crate) fn commands(config: &Config, error: &StartError) -> Option<String> {
     };
     let urls: Vec<String> =
         config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect();
-    let (name, urls) = (quoted(&config.name), urls.join(","));
+    let name = quoted(&config.name);
+    let urls = urls.join(",");
     // Not a flag in the commands: etcdctl refuses `--user` if ETCDCTL_USER is set too.
     tracing::error!(
         "if authentication is enabled, the commands in the next message need a user with the role \
@@ -59,29 +59,9 @@ pub(crate) fn commands(config: &Config, error: &StartError) -> Option<String> {
     ))
 }
 
-/// Quotes a word for a shell, if it needs quotes.
-#[must_use]
-pub fn quoted(word: &str) -> Cow<'_, str> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+[]".contains(c);
-    match !word.is_empty() && word.chars().all(is_plain) {
-        true => Cow::Borrowed(word),
-        false => Cow::Owned(format!("'{}'", word.replace('\'', r"'\''"))),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn words_are_quoted_only_where_a_shell_needs_it() {
-        for (word, expected) in
-            [("https://[::1]:2380", "https://[::1]:2380"), ("a b", "'a b'"), ("", "''")]
-        {
-            assert_eq!(quoted(word), expected);
-        }
-        assert_eq!(quoted("it's"), r"'it'\''s'");
-    }
 
     #[test]
     fn certificates_and_an_id_that_is_known_are_put_in() {

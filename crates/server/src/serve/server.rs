@@ -13,11 +13,12 @@ use kelson_config::{Config, TlsSettings, Url};
 use kelson_net::tls::ServerTls;
 use kelson_raft::RollbackSettings;
 use kelson_storage::etcd::Note;
-use kelson_storage::{DefragmentError, Reader, Upkeep};
+use kelson_storage::{DefragmentError, Reader, StoreMaintenance};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
 
+use super::consensus_thread::ConsensusThread;
 use super::node_config::{is_behind_proxy, node_config, sole_voter_wait};
 use super::{ServeError, heal, log_replacement_commands, notify, texts};
 use crate::activity::Activity;
@@ -73,6 +74,7 @@ pub(super) struct Server {
     /// The peer listeners stop last, because open client requests need the other members.
     peer_shutdown: Shutdown,
     peer_tasks: JoinSet<()>,
+    consensus: ConsensusThread,
     /// Client addresses, each with whether it uses TLS, for the log.
     client_addresses: Vec<(String, bool)>,
 }
@@ -119,9 +121,11 @@ impl Server {
             clients.map_err(|(url, source)| ServeError::Listen { url: url.to_string(), source })?;
         let http_clients = bind(&config.listen_client_http_urls, &client_tls)?;
         let metrics_listeners = bind(&config.listen_metrics_urls, &client_tls)?;
-        let peers = bind(&config.listen_peer_urls, &peer_tls)?;
-
         let mut server = Self::new(config);
+        let entered = server.consensus.handle().enter();
+        let peers = bind(&config.listen_peer_urls, &peer_tls)?;
+        drop(entered);
+
         let is_split = !http_clients.is_empty();
         let role = if is_split { ClientRole::GrpcOnly } else { ClientRole::Both };
         let limit = ConnectionLimit::from_open_files();
@@ -159,6 +163,7 @@ impl Server {
             tasks: JoinSet::new(),
             peer_shutdown: Shutdown::default(),
             peer_tasks: JoinSet::new(),
+            consensus: ConsensusThread::start(),
             client_addresses: Vec::new(),
         }
     }
@@ -180,7 +185,9 @@ impl Server {
                 .get()
                 .filter(|_| EarlyReport::serves(&request) && grpc.borrow().is_none())
                 .cloned();
-            let (http, mut grpc, app) = (http.clone(), grpc.clone(), Arc::clone(&app));
+            let http = http.clone();
+            let mut grpc = grpc.clone();
+            let app = Arc::clone(&app);
             let is_tls = request.extensions().get::<OverTls>().is_some();
             let takes_grpc = match role {
                 ClientRole::Both => GrpcService::is_grpc(&request),
@@ -233,7 +240,8 @@ impl Server {
         let grpc = self.peer_grpc.subscribe();
         let handler = move |request: Request<tonic::body::Body>| {
             let http = http.clone();
-            let is_grpc = GrpcService::is_grpc(&request);
+            let is_grpc =
+                GrpcService::is_grpc(&request) || kelson_raft::is_frames_request(&request);
             let service = is_grpc.then(|| grpc.borrow().clone());
             async move {
                 match service {
@@ -251,7 +259,8 @@ impl Server {
             rules = rules.checking_addresses();
         }
         let shutdown = self.peer_shutdown.clone();
-        self.peer_tasks.spawn(listener.serve(rules, None, shutdown, None, handler).boxed());
+        let serving = listener.serve(rules, None, shutdown, None, handler).boxed();
+        self.peer_tasks.spawn_on(serving, self.consensus.handle());
     }
 
     /// Opens the data directory, or finds the initial members of the cluster, and starts the
@@ -268,8 +277,8 @@ impl Server {
             .map_err(|error| ServeError::Audit(config.audit_log.clone(), error))?;
         let rollback =
             RollbackSettings::new(!config.rollback_window.is_zero(), config.quota_flag());
-        let started =
-            heal::start(node_config(config, dialer).await?, config.auto_heal, rollback).await;
+        let start = heal::start(node_config(config, dialer).await?, config.auto_heal, rollback);
+        let started = self.consensus.run(start).await;
         let (node, reader) =
             started.inspect_err(|error| log_replacement_commands(config, error))?;
         let own_dir = node.data_dir().filter(|_| !node.waits_for_majority());
@@ -290,7 +299,7 @@ impl Server {
             activity: Arc::new(activity),
             alarm_causes: Arc::default(),
         };
-        app.probes.programs.window_length.get_or_init(|| config.rollback_window);
+        app.probes.binaries.window_length.get_or_init(|| config.rollback_window);
         let background = background::start(&app, &background::CorruptionChecks::new(config));
         let mut tasks = JoinSet::new();
         if let Some(events) = &events {
@@ -346,7 +355,8 @@ impl Server {
             // Only a member that was stopped never becomes ready.
             return std::future::pending().await;
         }
-        let (id, reader) = (app.node.status().member_id, &app.reader);
+        let id = app.node.status().member_id;
+        let reader = &app.reader;
         if reader.voters() == [id] && !reader.has_served(id) && !reader.is_imported() {
             // An emptied first member founds its cluster again. The others fence it when they call.
             tokio::time::sleep(sole_voter_wait(config)).await;
@@ -366,7 +376,7 @@ impl Server {
             return difference.into();
         }
         // The tokens read from the log may have expired long ago.
-        Upkeep::of(&app.reader).forget_tokens();
+        StoreMaintenance::of(&app.reader).forget_tokens();
         let window = app.node.rollback_window().filter(|window| window.is_open());
         // As in etcd, publish first: the first response to a client can then name this member.
         publish(app, config).await;
@@ -471,9 +481,12 @@ fn log_status_page(config: &Config) {
 
 /// Keeps the quota for `kelson export`, which does not see the flags.
 async fn note_quota(app: &App, config: &Config) {
-    let (reader, flag) = (app.reader.clone(), config.quota_flag());
-    let noted =
-        tokio::task::spawn_blocking(move || Upkeep::of(&reader).keep_note(Note::Quota, flag)).await;
+    let reader = app.reader.clone();
+    let flag = config.quota_flag();
+    let noted = tokio::task::spawn_blocking(move || {
+        StoreMaintenance::of(&reader).keep_note(Note::Quota, flag)
+    })
+    .await;
     if let Ok(Err(error)) = noted {
         tracing::warn!(%error, "cannot record the quota; give `kelson export` --quota-backend-bytes");
     }
@@ -533,9 +546,10 @@ async fn defragment_at_start(config: &Config, reader: &Reader) -> Result<(), Ser
         return Ok(());
     }
     let reader = reader.clone();
-    let done =
-        tokio::task::spawn_blocking(move || (Upkeep::of(&reader).defragment(), reader.sizes()))
-            .await;
+    let done = tokio::task::spawn_blocking(move || {
+        (StoreMaintenance::of(&reader).defragment(), reader.sizes())
+    })
+    .await;
     let (result, after) = done.map_err(|_| ServeError::Defragment("the task died".to_owned()))?;
     match result {
         Ok(_) => tracing::info!(

@@ -141,8 +141,8 @@ impl Auth for AuthService {
         // Every client may ask, but a token must be valid if there is one.
         let _auth_info = caller.auth_info().await?;
         let header = self.catch_up().await?;
-        let (enabled, auth_revision) =
-            (self.app.reader.is_auth_enabled(), self.app.reader.auth_revision());
+        let enabled = self.app.reader.is_auth_enabled();
+        let auth_revision = self.app.reader.auth_revision();
         Ok(Response::new(AuthStatusResponse { header, enabled, auth_revision }))
     }
 
@@ -163,7 +163,7 @@ impl Auth for AuthService {
                 break token;
             }
         };
-        caller.call.holder.has_login.store(true, std::sync::atomic::Ordering::Relaxed);
+        caller.call.connection_budget.has_login.store(true, std::sync::atomic::Ordering::Relaxed);
         let header = self.app.header(self.app.reader.revision());
         Ok(Response::new(AuthenticateResponse { header, token }))
     }

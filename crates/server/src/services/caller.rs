@@ -37,11 +37,11 @@ impl Caller {
         if let Some(token) = self.token.as_ref().filter(|_| reader.is_auth_enabled()) {
             let auth_info = self.app.authenticator.recognize(token).await?;
             self.call.notes().user.clone_from(&auth_info.user);
-            self.call.holder.has_login.store(true, Relaxed);
+            self.call.connection_budget.has_login.store(true, Relaxed);
             return Ok(Some(auth_info));
         }
         if self.name.is_some() {
-            self.call.holder.has_login.store(true, Relaxed);
+            self.call.connection_budget.has_login.store(true, Relaxed);
         }
         let auth_info =
             |name: &String| AuthInfo { user: name.clone(), auth_revision: reader.auth_revision() };

@@ -144,7 +144,8 @@ impl ClusterView {
     fn check_add(&self, request: &MemberAddRequest, max_learners: usize) -> Result<(), Error> {
         let urls = peer_urls::parse(&request.peer_ur_ls)?;
         if self.is_strict {
-            let (voters, started) = (self.voters().count(), self.started_voters());
+            let voters = self.voters().count();
+            let started = self.started_voters();
             let is_covered = request.is_learner || started >= quorum(voters + 1);
             // The second member of a cluster is always allowed, because the cluster could not grow
             // otherwise.

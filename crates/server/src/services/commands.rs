@@ -115,13 +115,14 @@ impl Caller {
         };
         let start = Instant::now();
         let result = self.app.node.propose_timed(auth_info, op, is_urgent).await;
-        self.app.activity.pace.note_request(start, Instant::now());
+        self.app.activity.throttle.note_request(start, Instant::now());
         if let Some(pending) = pending {
             pending.finish(result.as_ref().map(|(outcome, _)| Some(outcome)));
         }
         let (outcome, times) = result?;
         let mut notes = self.call.notes();
-        (notes.replication, notes.apply) = (times.replication, times.apply);
+        notes.replication = times.replication;
+        notes.apply = times.apply;
         Ok(outcome)
     }
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use kelson_api::Error;
 use kelson_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use kelson_api::etcdserverpb::range_request::SortOrder;
 use kelson_api::etcdserverpb::request_op::Request as Operation;
@@ -24,7 +25,6 @@ use kelson_api::etcdserverpb::{
 };
 use kelson_api::mvccpb::KeyValue;
 use kelson_api::mvccpb::event::EventType;
-use kelson_api::{DEBUG_LOG, Error};
 use tonic::Status;
 
 use super::contest::{self, ContenderLease, InternalClient, created_at, first_of, oldest, op};
@@ -242,9 +242,9 @@ impl Drop for Contender {
             match tokio::time::timeout(WITHDRAWAL_TIMEOUT, withdrawal).await {
                 Ok(Ok(())) => {}
                 Ok(Err(status)) => {
-                    tracing::info!(target: DEBUG_LOG, %status, "cannot take a contender out")
+                    tracing::debug!(%status, "cannot take a contender out")
                 }
-                Err(_) => tracing::info!(target: DEBUG_LOG, "taking a contender out took too long"),
+                Err(_) => tracing::debug!("taking a contender out took too long"),
             }
         });
     }

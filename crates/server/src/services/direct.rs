@@ -60,7 +60,8 @@ impl DirectService for DirectCalls {
 
     fn open(&self, request: DirectRequest<'_, RequestSource>) -> OpenFuture {
         let info = call_info(&request);
-        let (source, bytes_max) = (request.input, self.message_bytes_max);
+        let source = request.input;
+        let bytes_max = self.message_bytes_max;
         if request.method == DirectMethod::Watch {
             let service = Arc::clone(&self.watch);
             return Box::pin(async move {

@@ -113,7 +113,8 @@ impl Election for ElectionService {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let (metadata, extensions) = (request.metadata(), request.extensions());
+        let metadata = request.metadata();
+        let extensions = request.extensions();
         let (_caller, mut leader_watch) =
             self.admission.admit_stream(metadata, extensions, false).await?;
         let client = self.services.client_for(&request);

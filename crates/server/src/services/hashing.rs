@@ -2,7 +2,7 @@
 //! So the work runs on separate threads and on half of the CPUs at most, to keep the member
 //! reachable for the others, and the number of waiting requests is limited. The newest and the oldest request
 //! take turns: in a storm of logins, the client of the oldest one may give up before its check has ended, but
-//! a patient one must not wait for ever.
+//! one that stays must not wait for ever.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -62,6 +62,7 @@ impl Insight for InsightService {
         }
         // Without a user, the report has no more than /metrics shows to anybody. A login would need a leader.
         let viewer = reporter.viewer(caller.auth_info().await?);
-        Ok(reply(&reporter.report(viewer, for_support).await?))
+        let report = reporter.report(viewer, for_support).await?;
+        Ok(reply(&reporter.causes_in(&report).beside(&report)))
     }
 }

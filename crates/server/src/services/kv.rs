@@ -20,11 +20,11 @@ use tonic::{Request, Response, Status};
 use super::admission::{Admission, CallInfo};
 use super::{range_stream, reads, sizes, validate};
 use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::PIECE;
+use crate::activity::budget::CHUNK;
 use crate::activity::call::{Audited, Call};
 use crate::activity::read_notices::is_further_page;
 use crate::app::App;
-use crate::net::direct::{DirectReply, Pieces};
+use crate::net::direct::{ChunkEncoder, DirectReply};
 use crate::quota::{self, Quota};
 
 /// Serves keys and values.
@@ -37,7 +37,8 @@ pub(super) struct KvService {
 
 impl KvService {
     pub(super) fn new(app: &App, quota: Arc<Quota>) -> Self {
-        let (admission, blocking) = (Admission::new(app), BlockingPool::new());
+        let admission = Admission::new(app);
+        let blocking = BlockingPool::new();
         Self { app: app.clone(), admission, quota, blocking }
     }
 
@@ -55,7 +56,7 @@ impl KvService {
         let start = Instant::now();
         let passed = barrier.await;
         let end = Instant::now();
-        self.app.activity.pace.note_request(start, end);
+        self.app.activity.throttle.note_request(start, end);
         call.notes().replication = end - start;
         passed.map(drop)
     }
@@ -98,8 +99,9 @@ impl KvService {
         validate::range(&request)?;
         self.catch_up(&caller.call, request.serializable).await?;
         let permit = caller.authorize_range(&request.key, &request.range_end).await?;
-        let workers = (&self.blocking, &self.app.activity.pace);
-        let (key, is_list) = (request.key.clone(), !request.range_end.is_empty());
+        let workers = (&self.blocking, &self.app.activity.throttle);
+        let key = request.key.clone();
+        let is_list = !request.range_end.is_empty();
         let is_further_page = is_further_page(&request);
         let answer = reads::run(&self.app.reader, workers, &caller.call, request).await;
         self.app.metrics.server_range_duration.record(answer.is_ok(), caller.call.notes().apply);
@@ -170,7 +172,7 @@ impl KvService {
             let permit = caller.authorize_txn(&request).await?;
             let answer = reads::run(
                 &self.app.reader,
-                (&self.blocking, &self.app.activity.pace),
+                (&self.blocking, &self.app.activity.throttle),
                 &caller.call,
                 request,
             )
@@ -206,10 +208,10 @@ fn respond<T: Message + Default>(
     reply: fn(T) -> DirectReply,
 ) -> Result<Response<T>, Status> {
     let listed = std::mem::take(&mut call.notes().listed);
-    if !call.takes_pieces.load(Relaxed) || listed.is_empty() && response.encoded_len() <= PIECE {
+    if !call.takes_chunks.load(Relaxed) || listed.is_empty() && response.encoded_len() <= CHUNK {
         return Ok(Response::new(response));
     }
-    call.notes().body = Some(Pieces::new(reply(response), listed)?.into_body());
+    call.notes().body = Some(ChunkEncoder::new(reply(response), listed)?.into_body());
     Ok(Response::new(T::default()))
 }
 

@@ -52,7 +52,8 @@ impl LeaseService {
     {
         let (caller, leader_watch) =
             self.admission.admit_stream_call(info, false, Use::Lease).await?;
-        let (app, lessor) = (self.app.clone(), Arc::clone(&self.lessor));
+        let app = self.app.clone();
+        let lessor = Arc::clone(&self.lessor);
         let stream = KeepAlive { app, lessor, caller: Arc::new(caller), leader_watch, requests };
         Ok(futures::stream::try_unfold(stream, |mut stream| async move {
             Ok(stream.answer().await?.map(|answer| (answer, stream)))
@@ -224,7 +225,8 @@ where
         };
         // Read the revision before renewing: a success must never look newer than a revocation.
         let revision = self.app.reader.revision();
-        let (caller, lessor) = (Arc::clone(&self.caller), Arc::clone(&self.lessor));
+        let caller = Arc::clone(&self.caller);
+        let lessor = Arc::clone(&self.lessor);
         let ttl = Job::run(Box::pin(async move {
             caller.require_user().await?;
             caller.app.reader.check_renewal(&caller.auth_info().await?, id)?;

@@ -54,31 +54,35 @@ pub(super) fn listed(
     blocking: &BlockingPool,
     call: &Call,
 ) -> Listed {
-    let (len, revision) = (listing.encoded_len(), listing.revision());
+    let len = listing.encoded_len();
+    let revision = listing.revision();
     let rest = Arc::new(Mutex::new(Rest { read_ahead: VecDeque::new(), listing: Some(listing) }));
-    let (shared, reader, pool, holder) =
-        (rest.clone(), reader.clone(), blocking.clone(), call.holder.clone());
+    let shared = rest.clone();
+    let reader = reader.clone();
+    let pool = blocking.clone();
+    let connection_budget = call.connection_budget.clone();
     let is_read = Arc::<AtomicBool>::default();
     call.listings_read.lock().push(Arc::clone(&is_read));
     let release = Job::spawn(async move {
         while reader.compacted() <= revision {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
-        let mut hold = holder.hold(Use::Backlog);
+        let mut reservation = connection_budget.reserve(Use::Backlog);
         let read_ahead = move || {
             let mut rest = shared.lock();
             let bytes = rest.listing.as_ref().map_or(0, |listing| listing.memory_max());
-            if bytes <= holder.budget.bytes / 2 && hold.try_set(bytes) {
+            if bytes <= connection_budget.budget.bytes / 2 && reservation.try_set(bytes) {
                 rest.read_ahead = std::iter::from_fn(|| rest.read()).collect();
                 is_read.store(true, Ordering::Relaxed);
             }
-            hold
+            reservation
         };
         pool.run(read_ahead).await
     });
     let chunks =
         futures::stream::try_unfold((rest, blocking.clone(), release), |state| async move {
-            let (rest, blocking) = (state.0.clone(), &state.1);
+            let rest = state.0.clone();
+            let blocking = &state.1;
             let quick =
                 rest.try_lock().and_then(|mut rest| rest.is_in_memory().then(|| rest.next()));
             let chunk = match quick {

@@ -11,14 +11,14 @@ use kelson_api::etcdserverpb::{
     HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, StatusRequest,
     StatusResponse,
 };
-use kelson_storage::Upkeep;
+use kelson_config::version::ETCD_VERSION;
+use kelson_storage::StoreMaintenance;
 use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
 use super::{downgrade, snapshot};
 use crate::activity::blocking::BlockingPool;
 use crate::app::App;
-use crate::version::ETCD_VERSION;
 
 /// Serves operators and their tools.
 pub(super) struct MaintenanceService {
@@ -121,7 +121,8 @@ impl Maintenance for MaintenanceService {
             tracing::info!("current-db-size-bytes" = before, "defragmenting");
             metrics.disk_defrag_inflight.set(1);
             let duration = &metrics.disk_backend_defrag_duration;
-            let result = duration.observe_closure_duration(|| Upkeep::of(&reader).defragment());
+            let result =
+                duration.observe_closure_duration(|| StoreMaintenance::of(&reader).defragment());
             metrics.disk_defrag_inflight.set(0);
             if result.is_ok() {
                 let size = reader.sizes().total;

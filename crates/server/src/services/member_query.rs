@@ -14,6 +14,7 @@ use kelson_api::peer::{
     ChainReply, ChainRequest, LeaseRenewReply, LeaseRenewRequest, ReplaceReply, ReplaceRequest,
     ReportReply, ReportRequest, VersionReply, VersionRequest,
 };
+use kelson_config::version::{ETCD_VERSION, KELSON_VERSION};
 use kelson_storage::Reader;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
@@ -21,12 +22,11 @@ use tonic::{Request, Response, Status};
 use super::cluster::ClusterService;
 use crate::activity::blocking::BlockingPool;
 use crate::app::App;
+use crate::app::binaries::Binaries;
 use crate::app::leader_quality::{SLOW_LEADER, write_avoidance};
-use crate::app::programs::Programs;
 use crate::background::key_hashes::AS_ETCD;
 use crate::lease::Lessor;
 use crate::report::Reporter;
-use crate::version::{ETCD_VERSION, KELSON_VERSION};
 
 /// Metadata of the reply with the version: the member has yet to publish itself.
 pub(super) const STARTING: &str = "kelson-starting";
@@ -131,7 +131,8 @@ impl Side for MemberQueryService {
         request: Request<ReportRequest>,
     ) -> Result<Response<ReportReply>, Status> {
         self.app.node.check_peer(request.metadata())?;
-        Ok(super::insight::reply(&self.reporter.state(request.get_ref().for_support).await?))
+        let state = self.reporter.state(request.get_ref().for_support).await?;
+        Ok(super::insight::reply(&crate::events::causes().beside(&state)))
     }
 
     async fn version(
@@ -151,7 +152,7 @@ impl Side for MemberQueryService {
         }
         write_avoidance(&self.app.node, response.metadata_mut());
         self.app.probes.own_backups.tell(response.metadata_mut());
-        Programs::tell(&self.app.node, response.metadata_mut());
+        Binaries::tell(&self.app.node, response.metadata_mut());
         if !self.app.probes.has_published.load(Ordering::Relaxed) {
             response.metadata_mut().insert(STARTING, MetadataValue::from(1));
         }

@@ -1,4 +1,4 @@
-//! The service for `kelson hand-back`, which begins the way back to etcd.
+//! The service for `kelson hand-back`, which begins the rollback to etcd.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use crate::background::version::Version;
 /// The releases of etcd that can share a cluster with Kelson.
 const RELEASES: [&str; 3] = ["3.5", "3.6", "3.7"];
 /// Pause between two looks at what a member has saved.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) struct MigrationService(App);
 
@@ -64,7 +64,9 @@ impl Migration for MigrationService {
                 None => "the cluster has no version yet: run this command again".to_owned(),
             }));
         }
-        let (id, name, client_urls) = (row.id, row.name.clone(), row.client_ur_ls);
+        let id = row.id;
+        let name = row.name.clone();
+        let client_urls = row.client_ur_ls;
         let publish = MemberPublish { id, name, client_urls, storage_uuid: Default::default() };
         announce(app, &members, publish, &etcd_version).await?;
         tracing::info!(
@@ -125,7 +127,7 @@ async fn wait_until_saved(
         loop {
             match durable_index(app, member.id).await {
                 Ok(Some(durable)) if durable < index && Instant::now() < deadline => {
-                    tokio::time::sleep(LOOK).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 Ok(Some(durable)) if durable < index => {
                     return Err(Status::failed_precondition(format!(
@@ -168,7 +170,8 @@ async fn check_members(
     chosen: u64,
     is_lower: bool,
 ) -> Result<(), Status> {
-    let (own, voters) = (app.node.status().member_id, app.node.voters());
+    let own = app.node.status().member_id;
+    let voters = app.node.voters();
     for member in members {
         let refuse =
             |text| Err(Status::failed_precondition(format!("member {:x} {text}", member.id)));

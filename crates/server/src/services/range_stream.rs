@@ -13,7 +13,7 @@ use tonic::Status;
 use super::admission::LeaderWatch;
 use super::caller::ReadPermit;
 use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::{LARGE, PIECE, Use};
+use crate::activity::budget::{CHUNK, LARGE, Use};
 use crate::activity::call::Call;
 use crate::activity::job::Job;
 use crate::app::App;
@@ -47,7 +47,8 @@ pub(super) async fn start(
     let open = move || reader.range_chunks(&request);
     let (range, first) =
         read_chunk(&conditions.call, blocking, room, (KEYS_FIRST, bytes), Box::new(open)).await??;
-    let (app, blocking) = (app.clone(), blocking.clone());
+    let app = app.clone();
+    let blocking = blocking.clone();
     let chunks = RangeChunks {
         app,
         blocking,
@@ -88,25 +89,33 @@ fn read_chunk(
     (keys, mut bytes): (usize, usize),
     mut open: Box<dyn FnOnce() -> Result<StreamedRange, Error> + Send>,
 ) -> Job<Result<(StreamedRange, StreamChunk), Status>> {
-    let (call, blocking) = (Arc::clone(call), blocking.clone());
-    let mut hold = call.notes().response.take().unwrap_or_else(|| call.holder.hold(Use::Response));
+    let call = Arc::clone(call);
+    let blocking = blocking.clone();
+    let mut reservation = call
+        .notes()
+        .response
+        .take()
+        .unwrap_or_else(|| call.connection_budget.reserve(Use::Response));
     Job::spawn(async move {
         let mut kept = 0;
-        if !hold.try_set(room) {
-            let measure = move || open().and_then(|range| Ok((range.next_bytes(PIECE)?, range)));
+        if !reservation.try_set(room) {
+            let measure = move || open().and_then(|range| Ok((range.next_bytes(CHUNK)?, range)));
             let (needed, range) = blocking.run(measure).await??;
-            if hold.bytes() < COPIES * needed {
-                drop(hold);
-                hold = call.holder.wait_for(Use::Response, COPIES * needed).await?;
+            if reservation.bytes() < COPIES * needed {
+                drop(reservation);
+                reservation =
+                    call.connection_budget.wait_for(Use::Response, COPIES * needed).await?;
             }
-            (bytes, kept) = (PIECE, hold.bytes());
+            bytes = CHUNK;
+            kept = reservation.bytes();
             open = Box::new(|| Ok(range));
         }
         let read = move || {
             let mut range = open()?;
             let chunk = range.next_chunk_within(keys, bytes)?;
-            hold.set(kept.max(COPIES * chunk.kvs.iter().map(Message::encoded_len).sum::<usize>()));
-            call.notes().response = Some(hold);
+            reservation
+                .set(kept.max(COPIES * chunk.kvs.iter().map(Message::encoded_len).sum::<usize>()));
+            call.notes().response = Some(reservation);
             Ok((range, chunk))
         };
         blocking.run(read).await?
@@ -136,7 +145,8 @@ impl RangeChunks {
             Some(first) => first,
             None => {
                 let limits = (self.keys, chunk_bytes(&self.app).min(LARGE));
-                let (call, room) = (&self.conditions.call, chunk_memory_max(&self.app));
+                let call = &self.conditions.call;
+                let room = chunk_memory_max(&self.app);
                 let read = read_chunk(call, &self.blocking, room, limits, Box::new(|| Ok(range)));
                 let (back, chunk) = tokio::select! {
                     // Send a chunk that has been read, even if the leader is lost at the same time.

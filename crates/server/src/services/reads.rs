@@ -15,9 +15,9 @@ use tonic::Status;
 use super::listed::listed;
 use super::sizes::{self, Size};
 use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::{LARGE, PIECE, Use};
+use crate::activity::budget::{CHUNK, LARGE, Use};
 use crate::activity::call::Call;
-use crate::activity::pace::Pace;
+use crate::activity::throttle::Throttle;
 
 /// A request that only reads.
 pub(super) trait Read: Send + Sync + 'static {
@@ -29,7 +29,7 @@ pub(super) trait Read: Send + Sync + 'static {
     /// What the response will probably have.
     fn expected(&self, reader: &Reader, may_list: bool) -> Size;
     fn reads_old_rows(&self) -> bool;
-    /// The range of a response that has this place among the listings.
+    /// The range of a response that has this position among the listings.
     fn range_at(response: &mut Self::Response, at: usize) -> Option<&mut RangeResponse>;
 }
 
@@ -97,20 +97,20 @@ impl Read for TxnRequest {
 /// Returns the response and the store revision. The call keeps the memory until it ends.
 pub(super) async fn run<R: Read>(
     reader: &Reader,
-    (blocking, pace): (&BlockingPool, &Pace),
+    (blocking, throttle): (&BlockingPool, &Throttle),
     call: &Call,
     request: R,
 ) -> Result<(R::Response, i64), Status> {
-    let may_list = call.takes_pieces.load(Relaxed);
+    let may_list = call.takes_chunks.load(Relaxed);
     let is_small = |answer: &Answer<_>| {
         let memory = answer.size.memory(reader, call, request.reads_old_rows());
-        memory <= PIECE && answer.listings.iter().all(Option::is_none)
+        memory <= CHUNK && answer.listings.iter().all(Option::is_none)
     };
     let quick = request.is_quick(reader).then(|| noted(call, timed(&request, reader, may_list)));
     match quick.transpose()? {
         Some(answer) if is_small(&answer) => Ok((answer.response, answer.revision)),
         // In a box, because each small call would otherwise copy the large state of this future.
-        first => Box::pin(run_large(reader, (blocking, pace), call, request, first)).await,
+        first => Box::pin(run_large(reader, blocking, throttle, call, request, first)).await,
     }
 }
 
@@ -119,7 +119,8 @@ fn timed<R: Read>(
     reader: &Reader,
     may_list: bool,
 ) -> (Result<Answer<R::Response>, Error>, Duration) {
-    let (start, room) = (Instant::now(), if may_list { LARGE } else { usize::MAX });
+    let start = Instant::now();
+    let room = if may_list { LARGE } else { usize::MAX };
     (request.run(reader, room), start.elapsed())
 }
 
@@ -132,72 +133,79 @@ fn noted<T>(call: &Call, (result, time): (T, Duration)) -> T {
 /// As [`run`]. There is a `first` answer if the read was quick.
 async fn run_large<R: Read>(
     reader: &Reader,
-    (blocking, pace): (&BlockingPool, &Pace),
+    blocking: &BlockingPool,
+    throttle: &Throttle,
     call: &Call,
     request: R,
     mut first: Option<Answer<R::Response>>,
 ) -> Result<(R::Response, i64), Status> {
-    let (may_list, has_old_rows) = (call.takes_pieces.load(Relaxed), request.reads_old_rows());
+    let may_list = call.takes_chunks.load(Relaxed);
+    let has_old_rows = request.reads_old_rows();
     let memory = |size: Size| size.memory(reader, call, has_old_rows);
     let mut wanted = if first.is_some() { 0 } else { memory(request.expected(reader, may_list)) };
     let request = Arc::new(request);
     loop {
-        let mut hold = None;
-        if wanted > PIECE {
-            hold = Some(call.holder.wait_for(Use::Response, wanted).await?);
+        let mut reservation = None;
+        if wanted > CHUNK {
+            reservation = Some(call.connection_budget.wait_for(Use::Response, wanted).await?);
             let read = || noted(call, timed(&*request, reader, may_list));
             first = request.is_quick(reader).then(read).transpose()?;
         }
-        let (result, hold) = if let Some(answer) = first.take() {
-            (Ok(answer), hold)
+        let (result, reservation) = if let Some(answer) = first.take() {
+            (Ok(answer), reservation)
         } else {
-            let (request, reader) = (Arc::clone(&request), reader.clone());
+            let request = Arc::clone(&request);
+            let reader = reader.clone();
             // A canceled read runs to its end, and needs its memory until then.
-            let read = move || (timed(&*request, &reader, may_list), hold);
-            let (step, hold) = blocking.run(read).await?;
-            (noted(call, step), hold)
+            let read = move || (timed(&*request, &reader, may_list), reservation);
+            let (step, reservation) = blocking.run(read).await?;
+            (noted(call, step), reservation)
         };
         let Answer { mut response, revision, size, mut listings } = result?;
-        for (at, place) in listings.iter_mut().enumerate() {
-            if let Some((listing, range)) = place.take().zip(R::range_at(&mut response, at)) {
-                range.more = place.insert(measured(listing, blocking, pace, call).await?).is_cut();
+        for (at, position) in listings.iter_mut().enumerate() {
+            if let Some((listing, range)) = position.take().zip(R::range_at(&mut response, at)) {
+                range.more =
+                    position.insert(measured(listing, blocking, throttle, call).await?).is_cut();
             }
         }
         let pinned = listings.iter().flatten().map(|listing| listing.revision()).min();
         let bytes = memory(size);
-        if bytes <= PIECE && pinned.is_none() {
+        if bytes <= CHUNK && pinned.is_none() {
             return Ok((response, revision));
         }
         let chunk = listings.iter().flatten().map(|listing| listing.chunk_bytes_max()).max();
         let needed = bytes + chunk.unwrap_or(0);
-        let mut hold = hold.unwrap_or_else(|| call.holder.hold(Use::Response));
-        if hold.try_set(needed) {
+        let mut reservation =
+            reservation.unwrap_or_else(|| call.connection_budget.reserve(Use::Response));
+        if reservation.try_set(needed) {
             let listed =
                 listings.into_iter().map(|listing| Some(listed(listing?, reader, blocking, call)));
             let mut notes = call.notes();
-            (notes.response, notes.listed, notes.pinned) = (Some(hold), listed.collect(), pinned);
+            notes.response = Some(reservation);
+            notes.listed = listed.collect();
+            notes.pinned = pinned;
             return Ok((response, revision));
         }
         // The response must not wait in memory, so it is read again. The range may grow until then.
-        wanted = (needed + needed / 8).max(PIECE + 1);
+        wanted = (needed + needed / 8).max(CHUNK + 1);
     }
 }
 
-/// Measures a listing in turns, like those in which it is sent.
+/// Measures a listing in time slices, like those in which it is sent.
 async fn measured(
     mut listing: Box<Listing>,
     blocking: &BlockingPool,
-    pace: &Pace,
+    throttle: &Throttle,
     call: &Call,
 ) -> Result<Box<Listing>, Status> {
     while !listing.is_measured() {
-        let turn = move || {
+        let slice = move || {
             let start = Instant::now();
             (listing.measure().map(|()| listing), start.elapsed())
         };
-        let (measured, time) = blocking.run(turn).await?;
+        let (measured, time) = blocking.run(slice).await?;
         listing = noted(call, (measured, time))?;
-        pace.give_way(time).await;
+        throttle.give_way(time).await;
     }
     Ok(listing)
 }

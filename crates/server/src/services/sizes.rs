@@ -14,7 +14,7 @@ use kelson_storage::{Listing, Reader};
 use tonic::Status;
 
 use super::caller::Caller;
-use crate::activity::budget::{PIECE, Use};
+use crate::activity::budget::{CHUNK, Use};
 use crate::activity::call::Call;
 
 /// Memory of a key in a response, beside its bytes.
@@ -38,11 +38,12 @@ impl Size {
 
     /// The memory that the call has to hold for it. Rows of older revisions may be copies from disk.
     pub(super) fn memory(self, reader: &Reader, call: &Call, has_old_rows: bool) -> usize {
-        if self.total() <= PIECE {
+        if self.total() <= CHUNK {
             return self.total();
         }
-        let may_share = !has_old_rows && call.takes_pieces.load(Relaxed) && reader.has_all_values();
-        let sharing = may_share.then(|| call.holder.budget.share_values(reader.stats().put_bytes));
+        let may_share = !has_old_rows && call.takes_chunks.load(Relaxed) && reader.has_all_values();
+        let sharing =
+            may_share.then(|| call.connection_budget.budget.share_values(reader.stats().put_bytes));
         let shared = sharing.flatten().map(|sharing| (sharing, self.bytes));
         let memory = if shared.is_some() { self.keys * KEY_BYTES } else { self.total() };
         call.notes().shared = shared;
@@ -92,7 +93,8 @@ pub(super) fn expected_of_deletion(reader: &Reader, request: &DeleteRangeRequest
     if !request.prev_kv {
         return Size::default();
     }
-    let (key, range_end) = (request.key.clone(), request.range_end.clone());
+    let key = request.key.clone();
+    let range_end = request.range_end.clone();
     expected_of_range(reader, &RangeRequest { key, range_end, ..Default::default() }, false)
 }
 
@@ -139,11 +141,11 @@ impl Caller {
 
     /// Waits until there is room for a response, and counts it until its call ends.
     pub(super) async fn wait_for_room(&self, memory: usize) -> Result<(), Status> {
-        if memory > PIECE {
-            // The account has to know of the login before the write shows it.
+        if memory > CHUNK {
+            // The budget has to know of the login before the write shows it.
             self.has_login().await;
-            let hold = self.call.holder.wait_for(Use::Response, memory).await?;
-            self.call.notes().response = Some(hold);
+            let reservation = self.call.connection_budget.wait_for(Use::Response, memory).await?;
+            self.call.notes().response = Some(reservation);
         }
         Ok(())
     }
@@ -151,8 +153,8 @@ impl Caller {
     /// Counts the response to a write, until its call ends.
     pub(super) fn keep(&self, size: Size, has_old_rows: bool) {
         let memory = size.memory(&self.app.reader, &self.call, has_old_rows);
-        if memory > PIECE {
-            self.call.hold_response(memory);
+        if memory > CHUNK {
+            self.call.reserve_response(memory);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The Snapshot call: sends a snapshot file in pieces of a fixed size, then its SHA-256. The file is
+//! The Snapshot call: sends a snapshot file in chunks of a fixed size, then its SHA-256. The file is
 //! read in steps, so a client that pauses keeps no thread.
 
 use std::io;
@@ -17,10 +17,10 @@ use crate::activity::blocking::BlockingPool;
 use crate::activity::budget::Use;
 use crate::activity::job::Job;
 
-/// Bytes in every piece but the last. The size is etcd's; tools depend only on the whole file.
-const PIECE_BYTES: usize = 32 * 1024;
-/// Pieces of one step. The next step is read while they are sent.
-const STEP_PIECES: usize = 16;
+/// Bytes in every chunk but the last. The size is etcd's; tools depend only on the whole file.
+const CHUNK_BYTES: usize = 32 * 1024;
+/// Chunks of one step. The next step is read while they are sent.
+const STEP_CHUNKS: usize = 16;
 /// About the memory of a snapshot that is being sent.
 const MEMORY_BYTES: usize = 4 << 20;
 
@@ -34,19 +34,21 @@ pub(super) async fn start(
     version: String,
     mut leader_watch: LeaderWatch,
 ) -> Result<SnapshotMessages, Status> {
-    let hold = caller.call.holder.wait_for(Use::Response, MEMORY_BYTES).await?;
+    let reservation = caller.call.connection_budget.wait_for(Use::Response, MEMORY_BYTES).await?;
     let timer = caller.app.metrics.disk_backend_snapshot_duration.start_timer();
-    let (reader, revision) = (caller.app.reader.clone(), caller.app.reader.revision());
+    let reader = caller.app.reader.clone();
+    let revision = caller.app.reader.revision();
     let file = blocking.run(move || reader.snapshot()).await?.map_err(failure)?;
     tracing::info!("total-bytes" = file.total_bytes, "sending database snapshot to client");
     let mut notes = caller.call.notes();
-    (notes.response, notes.pinned) = (Some(hold), Some(revision));
-    let pieces = Pieces::new(file.chunks, file.total_bytes, version);
+    notes.response = Some(reservation);
+    notes.pinned = Some(revision);
+    let chunks = SnapshotChunks::new(file.chunks, file.total_bytes, version);
     let mut lost = Box::pin(async move {
         let _timer = timer;
         leader_watch.lost().await;
     });
-    let mut messages = pieces.messages(blocking.clone());
+    let mut messages = chunks.messages(blocking.clone());
     let start = std::time::Instant::now();
     // tonic ends the stream at its first error.
     Ok(Box::pin(stream::poll_fn(move |context| match lost.as_mut().poll(context).is_ready() {
@@ -67,8 +69,8 @@ fn failure(error: impl ToString) -> Status {
     Status::unknown(error)
 }
 
-struct Pieces {
-    chunks: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>,
+struct SnapshotChunks {
+    parts: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>,
     pending: BytesMut,
     /// `None` after the last message.
     digest: Option<Sha256>,
@@ -76,14 +78,14 @@ struct Pieces {
     version: String,
 }
 
-impl Pieces {
+impl SnapshotChunks {
     fn new(
-        chunks: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
+        parts: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
         left: u64,
         version: String,
     ) -> Self {
         Self {
-            chunks: Box::new(chunks.fuse()),
+            parts: Box::new(parts.fuse()),
             pending: BytesMut::new(),
             digest: Some(Sha256::new()),
             left,
@@ -92,18 +94,18 @@ impl Pieces {
     }
 
     fn messages(self, blocking: BlockingPool) -> SnapshotMessages {
-        let step = move |mut pieces: Self| {
+        let step = move |mut chunks: Self| {
             let blocking = blocking.clone();
             let read = move || {
-                let messages = std::iter::from_fn(|| pieces.next().transpose());
-                (Vec::from_iter(messages.take(STEP_PIECES)), pieces)
+                let messages = std::iter::from_fn(|| chunks.next().transpose());
+                (Vec::from_iter(messages.take(STEP_CHUNKS)), chunks)
             };
             Job::spawn(async move { blocking.run(read).await })
         };
         let steps = stream::try_unfold((step(self), step), |(read, step)| async move {
-            let (messages, pieces) = read.await??;
+            let (messages, chunks) = read.await??;
             Ok::<_, Status>(
-                (!messages.is_empty()).then(|| (stream::iter(messages), (step(pieces), step))),
+                (!messages.is_empty()).then(|| (stream::iter(messages), (step(chunks), step))),
             )
         });
         steps.try_flatten().boxed()
@@ -111,12 +113,12 @@ impl Pieces {
 
     fn next(&mut self) -> Result<Option<SnapshotResponse>, Status> {
         let Some(mut digest) = self.digest.take() else { return Ok(None) };
-        while self.pending.len() < PIECE_BYTES
-            && let Some(chunk) = self.chunks.next()
+        while self.pending.len() < CHUNK_BYTES
+            && let Some(part) = self.parts.next()
         {
-            self.pending.extend_from_slice(&chunk.map_err(failure)?);
+            self.pending.extend_from_slice(&part.map_err(failure)?);
         }
-        let mut blob = self.pending.split_to(self.pending.len().min(PIECE_BYTES)).freeze();
+        let mut blob = self.pending.split_to(self.pending.len().min(CHUNK_BYTES)).freeze();
         let left = self.left.checked_sub(blob.len() as u64);
         self.left = left.ok_or_else(|| failure("snapshot is longer than announced"))?;
         if !blob.is_empty() {
@@ -142,19 +144,19 @@ mod tests {
 
     async fn collect(
         total: u64,
-        chunks: Vec<io::Result<Bytes>>,
+        parts: Vec<io::Result<Bytes>>,
     ) -> Vec<Result<SnapshotResponse, Status>> {
-        Pieces::new(chunks.into_iter(), total, "3.7.0".to_owned())
+        SnapshotChunks::new(parts.into_iter(), total, "3.7.0".to_owned())
             .messages(BlockingPool::new())
             .collect()
             .await
     }
 
     #[tokio::test]
-    async fn pieces_have_a_fixed_size_and_a_digest_ends_them() {
+    async fn chunks_have_a_fixed_size_and_a_digest_ends_them() {
         let data: Vec<u8> = (0..100_000_u32).map(|n| (n % 251) as u8).collect();
-        let chunks = data.chunks(7_000).map(|part| Ok(Bytes::copy_from_slice(part))).collect();
-        let messages = collect(100_000, chunks).await;
+        let parts = data.chunks(7_000).map(|part| Ok(Bytes::copy_from_slice(part))).collect();
+        let messages = collect(100_000, parts).await;
         let messages: Vec<SnapshotResponse> =
             messages.into_iter().collect::<Result<_, _>>().expect("no error");
         let sizes: Vec<usize> = messages.iter().map(|m| m.blob.len()).collect();
@@ -181,10 +183,10 @@ mod tests {
     /// The client must not take the incomplete snapshot for a complete one.
     #[tokio::test]
     async fn a_panic_is_no_end() {
-        let chunks = std::iter::from_fn(|| panic!("on purpose"));
-        let mut pieces = Pieces::new(chunks, 0, String::new()).messages(BlockingPool::new());
-        let status = pieces.next().await.expect("an answer").expect_err("an error");
+        let parts = std::iter::from_fn(|| panic!("on purpose"));
+        let mut chunks = SnapshotChunks::new(parts, 0, String::new()).messages(BlockingPool::new());
+        let status = chunks.next().await.expect("an answer").expect_err("an error");
         assert_eq!(status.code(), tonic::Code::Internal);
-        assert!(pieces.next().await.is_none());
+        assert!(chunks.next().await.is_none());
     }
 }

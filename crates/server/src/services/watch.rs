@@ -12,6 +12,7 @@ use futures::{FutureExt, Stream, StreamExt};
 use kelson_api::Error;
 use kelson_api::etcdserverpb::watch_request::RequestUnion;
 use kelson_api::etcdserverpb::{WatchRequest, WatchResponse};
+use kelson_raft::Ticker;
 use tokio::sync::{oneshot, watch};
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
@@ -47,7 +48,13 @@ pub fn server(app: &App) -> WatchServer {
     let hub = hub.counting_in(&app.activity.budget).following(&app.activity.read_notices);
     tokio::spawn(run_hub(hub, app.stopping.clone()).boxed());
     tokio::spawn(
-        export_stats(handle.stats().clone(), app.metrics.clone(), app.stopping.clone()).boxed(),
+        export_stats(
+            handle.stats().clone(),
+            app.metrics.clone(),
+            app.node.ticker(METRICS_INTERVAL),
+            app.stopping.clone(),
+        )
+        .boxed(),
     );
     let options = StreamOptions {
         fragment_bytes: app.limits.max_decoding_bytes(),
@@ -98,8 +105,8 @@ impl WatchService {
             self.admission.admit_stream_call(info, false, Use::Stream).await?;
         let end_signal = end_signal(leader_watch, self.stopping.clone());
         let metrics = Arc::clone(&self.metrics);
-        let (activity, client) =
-            (Arc::clone(&caller.app.activity), Arc::clone(&caller.call.client));
+        let activity = Arc::clone(&caller.app.activity);
+        let client = Arc::clone(&caller.call.client);
         let requests = requests.map(move |request| {
             if let Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }) =
                 &request
@@ -112,9 +119,10 @@ impl WatchService {
                 unreadable_request(status)
             })
         });
-        let (member, hub) = (self.member.clone(), self.hub.clone());
+        let member = self.member.clone();
+        let hub = self.hub.clone();
         let stream = WatchStream::new(member, hub, self.options, requests, end_signal)
-            .counting_for(Arc::clone(&caller.call.holder));
+            .counting_for(Arc::clone(&caller.call.connection_budget));
         caller.call.notes().watch = Some(stream.gauges());
         Ok(stream.with_authorizer(range_authorizer(caller)).parts())
     }
@@ -131,7 +139,8 @@ fn range_authorizer(caller: Caller) -> RangeAuthorizer {
             // A denial is a response here, not the status of the call.
             if let (Err(error), Some(audit)) = (result, &caller.app.activity.audit) {
                 let mut notes = caller.call.notes();
-                (notes.key, notes.range_end) = (key, range_end);
+                notes.key = key;
+                notes.range_end = range_end;
                 drop(notes);
                 audit.end(&caller.call, "Watch", Some(&error.into()));
             }
@@ -166,13 +175,13 @@ fn unreadable_request(status: Status) -> Status {
 async fn export_stats(
     stats: Arc<WatchStats>,
     metrics: Arc<Metrics>,
+    mut ticker: Ticker,
     mut stopping: watch::Receiver<bool>,
 ) {
     let mut events_shown = 0;
-    let mut timer = tokio::time::interval(METRICS_INTERVAL);
     loop {
         tokio::select! {
-            _ = timer.tick() => {}
+            _ = ticker.tick() => {}
             _ = stopping.wait_for(|stopping| *stopping) => return,
         }
         metrics.mvcc_watch_stream.set(stats.streams());
@@ -218,7 +227,8 @@ impl StreamingService<WatchRequest> for WatchMethod {
     type Future = BoxFuture<'static, Result<Response<NoReplies>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<WatchRequest>>) -> Self::Future {
-        let (service, body) = (Arc::clone(&self.0), self.1.take());
+        let service = Arc::clone(&self.0);
+        let body = self.1.take();
         async move {
             let info = CallInfo::new(request.metadata(), request.extensions());
             let responses = service.watch(info, request.into_inner()).await?;

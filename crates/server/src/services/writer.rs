@@ -8,10 +8,10 @@ use futures::{Stream, StreamExt};
 use kelson_api::Message;
 use tonic::Status;
 
-use crate::activity::budget::PIECE;
+use crate::activity::budget::CHUNK;
 use crate::net::direct::{MessagePart, Progress, ReplyStream, message_header};
 
-/// Writes the responses of a stream as bytes, about one piece at a time.
+/// Writes the responses of a stream as bytes, about one chunk at a time.
 struct Writer<S> {
     replies: S,
     /// What is missing of the last part.
@@ -33,9 +33,9 @@ where
 {
     fn write(&mut self, context: &mut Context<'_>, out: &mut Vec<u8>) -> (u64, Progress) {
         let mut messages = 0;
-        while out.len() < PIECE {
+        while out.len() < CHUNK {
             if let Some(bytes) = self.rest.front_mut() {
-                let len = bytes.len().min(PIECE - out.len());
+                let len = bytes.len().min(CHUNK - out.len());
                 out.extend_from_slice(&bytes[..len]);
                 bytes.advance(len);
                 if bytes.is_empty() {

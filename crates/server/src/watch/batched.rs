@@ -11,7 +11,7 @@ use kelson_storage::{EventBatch, EventSelection};
 use super::event::{BatchedRevision, encode_events, memory};
 use super::response::ReplyPart;
 use super::{HubHandle, WatchReply};
-use crate::activity::budget::{Hold, Holder, Use};
+use crate::activity::budget::{ConnectionBudget, Reservation, Use};
 
 pub(super) type ReplyParts = BoxStream<'static, Result<ReplyPart, Error>>;
 
@@ -20,7 +20,7 @@ pub(super) struct BatchedReply {
     /// A response of this size is split into fragments.
     pub(super) fragment_bytes: usize,
     pub(super) hub: HubHandle,
-    pub(super) holder: Arc<Holder>,
+    pub(super) connection_budget: Arc<ConnectionBudget>,
 }
 
 struct Remaining {
@@ -30,7 +30,7 @@ struct Remaining {
     bytes: usize,
     /// Counts the longest batch. A response that has begun never waits for memory, because the gateway
     /// may hold much for it until it ends.
-    _hold: Hold,
+    _reservation: Reservation,
 }
 
 impl BatchedReply {
@@ -43,12 +43,13 @@ impl BatchedReply {
             let longest = batches.as_slice().iter().map(|batch| batch.encoded_len).max();
             let needed = memory(0, longest.unwrap_or(0));
             // A watcher has no deadline, and its client would take a refusal for the end.
-            let _hold = loop {
-                if let Ok(hold) = self.holder.wait_for(Use::Backlog, needed).await {
-                    break hold;
+            let _reservation = loop {
+                if let Ok(reservation) = self.connection_budget.wait_for(Use::Backlog, needed).await
+                {
+                    break reservation;
                 }
             };
-            let all = Remaining { reply: self, batches, total_bytes: bytes, bytes, _hold };
+            let all = Remaining { reply: self, batches, total_bytes: bytes, bytes, _reservation };
             let parts = stream::try_unfold(all, Remaining::next);
             Ok(parts.map_ok(|parts| stream::iter(parts).map(Ok)).try_flatten())
         };

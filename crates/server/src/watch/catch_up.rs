@@ -8,9 +8,10 @@ use kelson_api::mvccpb::event::EventType;
 use kelson_storage::{FeedEvent, RevisionEvents};
 
 use super::event::{event_bytes, memory};
+use super::slice_cache::{SliceCache, SliceKey};
 use super::watchers::Interest;
 use super::{HubHandle, IntervalIndex, KeyRange, SharedRevision, Tuning, WatchSource};
-use crate::activity::budget::{Hold, Holder, SMALL, Use};
+use crate::activity::budget::{ConnectionBudget, Reservation, SMALL, Use};
 use crate::activity::call::WatchGauges;
 
 pub(super) struct Slice {
@@ -29,24 +30,26 @@ enum Attempt {
 pub(super) async fn read_slice<S: WatchSource>(
     source: S,
     hub: HubHandle,
-    holder: Arc<Holder>,
+    connection_budget: Arc<ConnectionBudget>,
     gauges: Arc<WatchGauges>,
     interests: Arc<[Interest]>,
 ) -> Result<Slice, Error> {
-    let mut hold = holder.hold(Use::Backlog);
+    let mut reservation = connection_budget.reserve(Use::Backlog);
     loop {
         let is_recent = source.is_recent(first_wanted(&interests));
         let readers = if is_recent { &hub.readers.feed } else { &hub.readers.history };
         let source = source.clone();
         let interests = Arc::clone(&interests);
         let gauges = Arc::clone(&gauges);
-        let read = readers.run(move || attempt(&source, &interests, &gauges, hub.tuning, hold));
+        let slices = Arc::clone(&hub.slices);
+        let read = readers
+            .run(move || attempt(&source, &interests, &gauges, &slices, hub.tuning, reservation));
         match read.await.map_err(|_| Error::Stopped)?? {
             Attempt::Read(slice) => return Ok(slice),
             // A watcher has no deadline, and its client would take a refusal for the end.
             Attempt::NoRoom(bytes) => {
-                let room = holder.wait_for(Use::Backlog, bytes).await;
-                hold = room.unwrap_or_else(|_| holder.hold(Use::Backlog));
+                let room = connection_budget.wait_for(Use::Backlog, bytes).await;
+                reservation = room.unwrap_or_else(|_| connection_budget.reserve(Use::Backlog));
             }
         }
     }
@@ -60,11 +63,22 @@ fn attempt<S: WatchSource>(
     source: &S,
     interests: &[Interest],
     gauges: &WatchGauges,
+    slices: &SliceCache,
     mut tuning: Tuning,
-    mut hold: Hold,
+    mut reservation: Reservation,
 ) -> Result<Attempt, Error> {
+    let key = SliceKey::new(interests, source.compacted());
+    // With little memory left, a read of its own makes a smaller slice.
+    if let Some(mut events) = key.as_ref().and_then(|key| slices.get(key))
+        && reservation.bytes() == 0
+        && reservation.try_set(memory(events.len(), events.bytes()))
+    {
+        events.reservation = Some(reservation);
+        let is_last = events.revision() >= source.revision();
+        return Ok(Attempt::Read(Slice { events: Arc::new(events), is_last }));
+    }
     let huge_bytes = memory(0, 2 * tuning.slice_bytes);
-    if hold.bytes() > 0 || !hold.try_set(huge_bytes) {
+    if reservation.bytes() > 0 || !reservation.try_set(huge_bytes) {
         tuning.slice_bytes = tuning.slice_bytes.min(SMALL / 4);
     }
     let from = first_wanted(interests);
@@ -90,7 +104,9 @@ fn attempt<S: WatchSource>(
     if changes.next <= from && changes.store_revision >= from.max(2) {
         return unread(from.max(2));
     }
-    let (mut events, mut incomplete, compacted) = (Vec::new(), Vec::new(), source.compacted());
+    let mut events = Vec::new();
+    let mut incomplete = Vec::new();
+    let compacted = source.compacted();
     let wanted = changes.batches.iter().flat_map(|revised| {
         let events = revised.events.iter();
         // So many are enough to tell that a revision is huge.
@@ -122,7 +138,7 @@ fn attempt<S: WatchSource>(
     let revision = events.get(count).map_or(changes.next.max(2), |event| event.kv.mod_revision) - 1;
     events.truncate(count);
     events.shrink_to_fit();
-    if !hold.try_set(memory(count, bytes)) {
+    if !reservation.try_set(memory(count, bytes)) {
         return Ok(Attempt::NoRoom(memory(count, bytes)));
     }
     let pairs = (previous.read)(incomplete.partition_point(|at| *at < count))?;
@@ -132,13 +148,17 @@ fn attempt<S: WatchSource>(
         return Err(Error::Compacted);
     }
     let mut shared = SharedRevision::new(Arc::new(RevisionEvents { revision, events }));
-    shared.hold = Some(hold);
+    if let Some(key) = key {
+        slices.add(key, &shared);
+    }
+    shared.reservation = Some(reservation);
     Ok(slice(shared))
 }
 
 /// The distinct ranges, and for each the first wanted revision and whether anybody wants `prev_kv`.
 fn merged(interests: &[Interest]) -> (Vec<KeyRange>, IntervalIndex<(i64, bool)>) {
-    let (mut ranges, mut index) = (BTreeMap::new(), IntervalIndex::new());
+    let mut ranges = BTreeMap::new();
+    let mut index = IntervalIndex::new();
     for Interest { range, next, prev_kv, .. } in interests {
         let merged = ranges.entry(range).or_insert((*next, false));
         *merged = (merged.0.min(*next), merged.1 || *prev_kv);
@@ -154,7 +174,8 @@ fn fitting(
     tuning: &Tuning,
     huge_bytes: usize,
 ) -> (usize, usize) {
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     for revision in events
         .chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision)
         .take(tuning.slice_revisions.max(1))

@@ -14,7 +14,7 @@ use prost::encoding::message;
 
 use super::IdMap;
 use super::watchers::Interest;
-use crate::activity::budget::Hold;
+use crate::activity::budget::Reservation;
 use crate::activity::call::WatchGauges;
 
 /// The number of the events in a `WatchResponse`.
@@ -41,14 +41,14 @@ pub type BatchedRevision =
 /// The events of one revision, or of some history that ends with it. Cheap to share and never changed.
 pub struct SharedRevision {
     revised: Arc<RevisionEvents>,
-    /// Each event, and then each whole run.
-    encoded: Box<[Encoded]>,
+    /// Each event, and then each run.
+    encoded: Arc<[Encoded]>,
     by_key: OnceLock<Box<[u32]>>,
     was_searched: AtomicBool,
     bytes: usize,
     /// Must be awaited before a frame with `prev_kv` is made.
     pub(super) completion: Option<Completion>,
-    pub(super) hold: Option<Hold>,
+    pub(super) reservation: Option<Reservation>,
     /// Stands in for the events.
     pub(super) unread: Option<Unread>,
 }
@@ -60,7 +60,7 @@ impl SharedRevision {
     /// Wraps a revision from the feed or from history.
     pub fn new(revised: Arc<RevisionEvents>) -> Self {
         let count = revised.events.len();
-        let encoded = (0..count + count / RUN).map(|_| Encoded::default()).collect();
+        let encoded = (0..count + runs(count)).map(|_| Encoded::default()).collect();
         let bytes = revised.events.iter().map(event_bytes).sum();
         SharedRevision {
             revised,
@@ -69,7 +69,22 @@ impl SharedRevision {
             was_searched: AtomicBool::new(false),
             bytes,
             completion: None,
-            hold: None,
+            reservation: None,
+            unread: None,
+        }
+    }
+
+    /// The same events and their encoded form, for a stream that counts their memory itself.
+    pub(super) fn shared(&self) -> Self {
+        debug_assert!(self.completion.is_none() && self.unread.is_none(), "they are complete");
+        SharedRevision {
+            revised: Arc::clone(&self.revised),
+            encoded: Arc::clone(&self.encoded),
+            by_key: OnceLock::new(),
+            was_searched: AtomicBool::new(false),
+            bytes: self.bytes,
+            completion: None,
+            reservation: None,
             unread: None,
         }
     }
@@ -113,11 +128,11 @@ impl SharedRevision {
         let wanted = self.select(interest, from);
         let mut frames = Vec::new();
         for run in wanted.chunk_by(|a, b| *a as usize / RUN == *b as usize / RUN) {
-            match run.len() {
-                RUN => {
-                    frames.push(self.encode(count + run[0] as usize / RUN, run, interest.prev_kv))
-                }
-                _ => frames.extend(run.iter().map(|index| self.frame(*index, interest.prev_kv))),
+            let number = run[0] as usize / RUN;
+            if run.len() > 1 && run.len() == RUN.min(count - number * RUN) {
+                frames.push(self.encode(count + number, run, interest.prev_kv));
+            } else {
+                frames.extend(run.iter().map(|index| self.frame(*index, interest.prev_kv)));
             }
         }
         (frames, wanted.len())
@@ -165,6 +180,11 @@ impl SharedRevision {
         let encode = || encode_events(&Vec::from_iter(indexes.iter().map(event)));
         self.encoded[slot][usize::from(prev_kv)].get_or_init(encode).clone()
     }
+}
+
+/// The number of runs in so many events. A single event at the end is none.
+fn runs(events: usize) -> usize {
+    events.saturating_sub(1).div_ceil(RUN)
 }
 
 /// Events as field 11 of a `WatchResponse`.

@@ -23,19 +23,19 @@ use super::{
     BatchedRevision, IdMap, SharedRevision, StreamId, Tuning, WatchSource, WatchStats, WatcherKey,
 };
 use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::{Budget, Holder, PIECE};
+use crate::activity::budget::{Budget, CHUNK, ConnectionBudget};
 use crate::activity::read_notices::ReadNotices;
 
 /// Requests that the hub handles before it looks at the feed again.
-const REQUESTS_PER_TURN: usize = 256;
+const REQUESTS_PER_SLICE: usize = 256;
 /// Deliveries after which the hub lets other tasks run.
-const DELIVERIES_PER_TURN: usize = 2048;
+const DELIVERIES_PER_SLICE: usize = 2048;
 
 /// The state of the hub's task.
 pub struct Hub<S> {
     source: S,
     /// Holds the revisions that wait in queues.
-    holder: Arc<Holder>,
+    connection_budget: Arc<ConnectionBudget>,
     /// Apart from the reads of history, so that live events wait for no lagging watcher.
     readers: BlockingPool,
     inbox: mpsc::UnboundedReceiver<(StreamId, HubRequest)>,
@@ -71,13 +71,14 @@ impl<S: WatchSource> Hub<S> {
             stats: stats.clone(),
             tuning,
             readers: Arc::new(Readers { feed: pool(), history: pool(), batches: pool() }),
+            slices: Arc::default(),
         };
         let position = *source.feed().borrow();
         source.keep_after(position);
         let hub = Hub {
             pin: source.pin(position),
             source,
-            holder: Arc::default(),
+            connection_budget: Arc::default(),
             readers: pool(),
             inbox,
             position,
@@ -90,9 +91,9 @@ impl<S: WatchSource> Hub<S> {
         (hub, handle)
     }
 
-    /// Counts the events in the queues in this account.
+    /// Counts the events in the queues in this budget.
     pub(crate) fn counting_in(self, budget: &Arc<Budget>) -> Self {
-        Self { holder: Holder::new(budget, None), ..self }
+        Self { connection_budget: ConnectionBudget::new(budget, None), ..self }
     }
 
     /// Sends progress notifications after these reads.
@@ -106,15 +107,24 @@ impl<S: WatchSource> Hub<S> {
     pub async fn run(mut self) {
         let mut feed = self.source.feed();
         loop {
-            tokio::select! {
-                changed = feed.changed() => if changed.is_err() { break },
-                request = self.inbox.recv() => match request {
-                    Some(request) => self.serve(request).await,
-                    None => break,
-                },
-                () = self.listeners.changed() => {}
+            // Without watchers, a write wakes nobody here.
+            let is_idle = self.router.is_empty();
+            if is_idle {
+                self.pin = None;
+                self.source.keep_after(i64::MAX);
             }
-            for _ in 0..REQUESTS_PER_TURN {
+            let request = tokio::select! {
+                changed = feed.changed(), if !is_idle => if changed.is_ok() { None } else { break },
+                request = self.inbox.recv() => if request.is_some() { request } else { break },
+                () = self.listeners.changed() => None,
+            };
+            if is_idle {
+                self.advance().await;
+            }
+            if let Some(request) = request {
+                self.serve(request).await;
+            }
+            for _ in 0..REQUESTS_PER_SLICE {
                 let Ok(request) = self.inbox.try_recv() else { break };
                 self.serve(request).await;
             }
@@ -178,7 +188,9 @@ impl<S: WatchSource> Hub<S> {
         subscriber
             .queue
             .push(Delivery::Joined(interests.iter().map(|it| it.watcher_key).collect()));
-        let (position, mut gap, mut late) = (self.position, Router::default(), Vec::new());
+        let position = self.position;
+        let mut gap = Router::default();
+        let mut late = Vec::new();
         let mut next = position + 1;
         for interest in interests {
             self.router.insert(stream, &interest);
@@ -241,7 +253,7 @@ impl<S: WatchSource> Hub<S> {
                 let routes = self.router.routes(&revised);
                 self.deliver(&revised, &routes);
                 deliveries += 1 + routes.watchers.len();
-                if deliveries >= DELIVERIES_PER_TURN {
+                if deliveries >= DELIVERIES_PER_SLICE {
                     deliveries = 0;
                     tokio::task::yield_now().await;
                 }
@@ -250,7 +262,7 @@ impl<S: WatchSource> Hub<S> {
         }
         self.position = self.position.max(newest);
         self.source.keep_after(self.position);
-        if self.pin.as_ref().is_some_and(|pin| pin.revision() < self.position) {
+        if self.pin.as_ref().is_none_or(|pin| pin.revision() < self.position) {
             self.pin = self.source.pin(self.position);
         }
     }
@@ -303,7 +315,8 @@ impl<S: WatchSource> Hub<S> {
             return;
         }
         let Tuning { queue_len, queue_bytes, slice_bytes, .. } = self.tuning;
-        let mut sharing = Sharing::new(&self.source, &self.holder, &self.readers, revised, routes);
+        let mut sharing =
+            Sharing::new(&self.source, &self.connection_budget, &self.readers, revised, routes);
         // A small event still fits behind a large one.
         let is_small = |bytes: usize| bytes * queue_len <= queue_bytes / 2;
         let mut overflowed = Vec::new();
@@ -323,7 +336,7 @@ impl<S: WatchSource> Hub<S> {
                 let queued = queue.fill.bytes.load(Relaxed);
                 let fits = queued == 0 || queued + bytes <= queue_bytes || is_small(bytes);
                 // Without room, a stream that is not prompt keeps a position instead of events.
-                if fits && (has_room || queued + bytes <= PIECE) {
+                if fits && (has_room || queued + bytes <= CHUNK) {
                     queue.push(Delivery::Events(events, keys_of(routes), load));
                 } else if memory(events.len(), bytes) > memory(0, 2 * slice_bytes)
                     && let Ok(batches) = self.source.pinned_batches(revised.revision)

@@ -367,51 +367,6 @@ mod tests {
         assert!(index.is_empty());
     }
 
-    /// The index agrees with a plain list after random insertions and removals.
-    #[test]
-    fn agrees_with_a_list() {
-        let mut rng = fastrand::Rng::with_seed(1);
-        let mut draw = |below: u64| rng.u64(..below);
-        let key = |draw: &mut dyn FnMut(u64) -> u64| {
-            let len = 1 + draw(3) as usize;
-            (0..len).map(|_| (b'a' + draw(4) as u8) as char).collect::<String>()
-        };
-        let mut index = IntervalIndex::new();
-        let mut list: Vec<(KeyRange, u32)> = Vec::new();
-        for step in 0..20_000_u32 {
-            match draw(5) {
-                0 | 1 => {
-                    let end = match draw(4) {
-                        0 => String::new(),
-                        1 => "\0".to_owned(),
-                        _ => key(&mut draw),
-                    };
-                    let start = Bytes::from(key(&mut draw));
-                    if let Some(range) = KeyRange::parse(&start, &Bytes::from(end)) {
-                        index.insert(&range, step);
-                        list.push((range, step));
-                    }
-                }
-                2 if !list.is_empty() && (list.len() > 300 || draw(3) == 0) => {
-                    let (range, entry) = list.swap_remove(draw(list.len() as u64) as usize);
-                    assert!(index.remove(&range, &entry));
-                }
-                _ => {
-                    let key = key(&mut draw);
-                    let inside = list.iter().filter(|(range, _)| range.contains(key.as_bytes()));
-                    let mut expected: Vec<u32> = inside.map(|(_, entry)| *entry).collect();
-                    expected.sort_unstable();
-                    assert_eq!(matches(&index, &key), expected, "step {step}, key {key}");
-                }
-            }
-            assert_eq!(index.len(), list.len());
-        }
-        for (range, entry) in list.drain(..) {
-            assert!(index.remove(&range, &entry));
-        }
-        assert!(index.is_empty() && index.tree.root.is_none() && index.points.is_empty());
-    }
-
     /// Ten thousand nested and side-by-side ranges stay shallow.
     #[test]
     fn the_tree_stays_balanced() {
@@ -430,5 +385,55 @@ mod tests {
         }
         assert!(depth(&index.tree, index.tree.root) < 80);
         assert_eq!(matches(&index, "/registry/04711/pod"), vec![4711]);
+    }
+
+    mod slow {
+        use super::*;
+
+        /// The index agrees with a plain list after random insertions and removals.
+        #[test]
+        fn agrees_with_a_list() {
+            let mut rng = fastrand::Rng::with_seed(1);
+            let mut draw = |below: u64| rng.u64(..below);
+            let key = |draw: &mut dyn FnMut(u64) -> u64| {
+                let len = 1 + draw(3) as usize;
+                (0..len).map(|_| (b'a' + draw(4) as u8) as char).collect::<String>()
+            };
+            let mut index = IntervalIndex::new();
+            let mut list: Vec<(KeyRange, u32)> = Vec::new();
+            for step in 0..20_000_u32 {
+                match draw(5) {
+                    0 | 1 => {
+                        let end = match draw(4) {
+                            0 => String::new(),
+                            1 => "\0".to_owned(),
+                            _ => key(&mut draw),
+                        };
+                        let start = Bytes::from(key(&mut draw));
+                        if let Some(range) = KeyRange::parse(&start, &Bytes::from(end)) {
+                            index.insert(&range, step);
+                            list.push((range, step));
+                        }
+                    }
+                    2 if !list.is_empty() && (list.len() > 300 || draw(3) == 0) => {
+                        let (range, entry) = list.swap_remove(draw(list.len() as u64) as usize);
+                        assert!(index.remove(&range, &entry));
+                    }
+                    _ => {
+                        let key = key(&mut draw);
+                        let inside =
+                            list.iter().filter(|(range, _)| range.contains(key.as_bytes()));
+                        let mut expected: Vec<u32> = inside.map(|(_, entry)| *entry).collect();
+                        expected.sort_unstable();
+                        assert_eq!(matches(&index, &key), expected, "step {step}, key {key}");
+                    }
+                }
+                assert_eq!(index.len(), list.len());
+            }
+            for (range, entry) in list.drain(..) {
+                assert!(index.remove(&range, &entry));
+            }
+            assert!(index.is_empty() && index.tree.root.is_none() && index.points.is_empty());
+        }
     }
 }

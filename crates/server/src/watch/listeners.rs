@@ -93,7 +93,8 @@ impl Listeners {
             if untold.lowest > position {
                 return true;
             }
-            let (now, end) = (Instant::now(), audience.paused_until);
+            let now = Instant::now();
+            let end = audience.paused_until;
             if now < end {
                 self.next_due = Some(self.next_due.map_or(end, |first| first.min(end)));
                 return true;
@@ -145,7 +146,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn many_watchers_pause_only_their_own_topic_and_lose_no_read() {
-        let (mut listeners, start) = (with_watchers(10_000), Instant::now());
+        let mut listeners = with_watchers(10_000);
+        let start = Instant::now();
         listeners.note_read(PODS, 1);
         listeners.note_read(Topic::Connection(7), 1);
         assert_eq!(listeners.take_due(1).len(), 10_000);

@@ -19,6 +19,7 @@ mod listeners;
 mod response;
 mod router;
 mod sharing;
+mod slice_cache;
 mod source;
 mod stats;
 mod stream;

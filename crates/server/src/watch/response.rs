@@ -68,25 +68,27 @@ impl WatchReply {
         }
         let head = WatchResponse { fragment: true, ..self.head };
         let empty_len = head.encoded_len();
-        let mut pieces = Vec::new();
-        let mut piece = Vec::new();
-        let mut piece_len = empty_len;
+        let mut fragments = Vec::new();
+        let mut fragment = Vec::new();
+        let mut fragment_len = empty_len;
         for mut run in self.events {
-            while piece_len + run.len() >= max_bytes {
-                let len = fitting(&run, max_bytes.saturating_sub(piece_len), piece.is_empty());
+            while fragment_len + run.len() >= max_bytes {
+                let len =
+                    fitting(&run, max_bytes.saturating_sub(fragment_len), fragment.is_empty());
                 if len == run.len() {
                     break;
                 }
-                piece.extend((len > 0).then(|| run.split_to(len)));
-                pieces.push(WatchReply { head: head.clone(), events: std::mem::take(&mut piece) });
-                piece_len = empty_len;
+                fragment.extend((len > 0).then(|| run.split_to(len)));
+                fragments
+                    .push(WatchReply { head: head.clone(), events: std::mem::take(&mut fragment) });
+                fragment_len = empty_len;
             }
-            piece_len += run.len();
-            piece.push(run);
+            fragment_len += run.len();
+            fragment.push(run);
         }
         let head = WatchResponse { fragment: false, ..head };
-        pieces.push(WatchReply { head, events: piece });
-        pieces
+        fragments.push(WatchReply { head, events: fragment });
+        fragments
     }
 }
 
@@ -229,16 +231,17 @@ mod tests {
         let len = whole.encoded_len();
         assert_eq!(whole.clone().into_fragments(len + 1), vec![whole.clone()]);
         for max_bytes in [1, 1500, 5000, len] {
-            let pieces = whole.clone().into_fragments(max_bytes);
-            assert!(pieces.len() > 1);
-            let (last, others) = pieces.split_last().expect("there are pieces");
-            assert!(!last.head.fragment && others.iter().all(|piece| piece.head.fragment));
-            for piece in &pieces {
-                assert!(piece.events.len() == 1 || piece.encoded_len() < max_bytes);
-                assert_eq!(piece.head.header, whole.head.header);
-                assert_eq!(piece.head.watch_id, 1);
+            let fragments = whole.clone().into_fragments(max_bytes);
+            assert!(fragments.len() > 1);
+            let (last, others) = fragments.split_last().expect("there are fragments");
+            assert!(!last.head.fragment && others.iter().all(|fragment| fragment.head.fragment));
+            for fragment in &fragments {
+                assert!(fragment.events.len() == 1 || fragment.encoded_len() < max_bytes);
+                assert_eq!(fragment.head.header, whole.head.header);
+                assert_eq!(fragment.head.watch_id, 1);
             }
-            let joined: Vec<Bytes> = pieces.into_iter().flat_map(|piece| piece.events).collect();
+            let joined: Vec<Bytes> =
+                fragments.into_iter().flat_map(|fragment| fragment.events).collect();
             assert_eq!(joined, events);
         }
     }

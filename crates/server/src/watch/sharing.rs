@@ -13,7 +13,7 @@ use super::router::{Route, Routes};
 use super::watchers::{EventFilter, Interest};
 use super::{IdMap, KeyRange, SharedRevision, WatchSource};
 use crate::activity::blocking::BlockingPool;
-use crate::activity::budget::{Holder, PIECE, Use};
+use crate::activity::budget::{CHUNK, ConnectionBudget, Use};
 use crate::activity::job::Job;
 
 /// A part is copied only if that saves this much, and half of the whole. Unit: bytes.
@@ -27,14 +27,14 @@ pub(super) struct Counted {
     pub(super) events: Arc<SharedRevision>,
     /// With the previous pairs that are still being read.
     pub(super) bytes: usize,
-    /// If not, the events may be queued only if they are at most a [`PIECE`].
+    /// If not, the events may be queued only if they are at most a [`CHUNK`].
     pub(super) has_room: bool,
 }
 
 /// One revision on its way into the queues.
 pub(super) struct Sharing<'a, S> {
     source: &'a S,
-    holder: &'a Arc<Holder>,
+    connection_budget: &'a Arc<ConnectionBudget>,
     readers: &'a BlockingPool,
     revised: &'a Arc<RevisionEvents>,
     routes: &'a Routes,
@@ -48,13 +48,22 @@ pub(super) struct Sharing<'a, S> {
 impl<'a, S: WatchSource> Sharing<'a, S> {
     pub(super) fn new(
         source: &'a S,
-        holder: &'a Arc<Holder>,
+        connection_budget: &'a Arc<ConnectionBudget>,
         readers: &'a BlockingPool,
         revised: &'a Arc<RevisionEvents>,
         routes: &'a Routes,
     ) -> Self {
         let parts = BTreeMap::new();
-        Self { source, holder, readers, revised, routes, whole: None, searched: None, parts }
+        Self {
+            source,
+            connection_budget,
+            readers,
+            revised,
+            routes,
+            whole: None,
+            searched: None,
+            parts,
+        }
     }
 
     /// The events for the routes of one stream, which has these watchers.
@@ -119,14 +128,15 @@ impl<'a, S: WatchSource> Sharing<'a, S> {
         let mut shared = SharedRevision::new(revised);
         let bytes = shared.bytes() + previous.iter().flat_map(|it| &it.sizes).sum::<usize>();
         let memory = memory(count, bytes);
-        let mut hold = self.holder.hold_for(Use::Response, true);
-        // The first events also stand for the places of all watchers in their queues.
+        let mut reservation = self.connection_budget.reserve_for(Use::Response, true);
+        // The first events also stand for the slots of all watchers in their queues.
         let is_first = self.whole.is_none() && self.parts.is_empty();
-        hold.set(memory + if is_first { size_of_val(&self.routes.watchers[..]) } else { 0 });
+        reservation.set(memory + if is_first { size_of_val(&self.routes.watchers[..]) } else { 0 });
         // The budget admits one response of any size, but a revision can also be sent in batches.
-        let has_room = hold.is_within_limits() && memory <= self.holder.budget.bytes / 2;
-        shared.hold = Some(hold);
-        if let Some(previous) = previous.filter(|_| has_room || bytes <= PIECE) {
+        let has_room =
+            reservation.is_within_limits() && memory <= self.connection_budget.budget.bytes / 2;
+        shared.reservation = Some(reservation);
+        if let Some(previous) = previous.filter(|_| has_room || bytes <= CHUNK) {
             let indexes = incomplete.to_vec();
             let read = move || {
                 let pairs = (previous.read)(indexes.len())?.into_iter().zip(indexes);

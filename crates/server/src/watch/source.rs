@@ -177,7 +177,8 @@ pub trait WatchSource: Clone + Send + Sync + 'static {
 
     /// Prepares [`Self::kv_before`] for pairs of key and revision. Does not block.
     fn previous(&self, changes: Vec<(Bytes, i64)>) -> PreviousValues {
-        let (source, sizes) = (self.clone(), vec![0; changes.len()]);
+        let source = self.clone();
+        let sizes = vec![0; changes.len()];
         let read = move |count| {
             Ok(changes[..count].iter().map(|(key, at)| source.kv_before(key, *at)).collect())
         };

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
+use super::slice_cache::SliceCache;
 use super::watchers::Interest;
 use super::{SharedRevision, StreamId, Tuning, WatchStats, WatcherKey};
 use crate::activity::blocking::BlockingPool;
@@ -67,6 +68,7 @@ pub struct HubHandle {
     pub(super) stats: Arc<WatchStats>,
     pub(super) tuning: Tuning,
     pub(super) readers: Arc<Readers>,
+    pub(super) slices: Arc<SliceCache>,
 }
 
 /// The threads for each kind of read, so that none waits for a slower kind.
@@ -147,7 +149,8 @@ impl Subscription {
 
     /// Sends a request from another task.
     pub(super) fn sender(&self) -> impl FnOnce(HubRequest) + use<> {
-        let (inbox, stream) = (self.hub.inbox.clone(), self.stream);
+        let inbox = self.hub.inbox.clone();
+        let stream = self.stream;
         move |request| drop(inbox.send((stream, request)))
     }
 

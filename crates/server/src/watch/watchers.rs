@@ -10,7 +10,7 @@ use kelson_api::mvccpb::event::EventType;
 use kelson_storage::EventSelection;
 
 use super::{IdMap, KeyRange, WatcherKey};
-use crate::activity::budget::Hold;
+use crate::activity::budget::Reservation;
 use crate::activity::read_notices::Topic;
 
 /// Most watchers on one stream; a further one is canceled at once, with a reason. This limits how
@@ -88,7 +88,7 @@ pub(super) struct Watcher {
     pub(super) was_idle: bool,
     /// Its client knows that it has all events up to this revision.
     pub(super) told: i64,
-    pub(super) hold: Option<Hold>,
+    pub(super) reservation: Option<Reservation>,
 }
 
 impl Watcher {
@@ -153,7 +153,8 @@ impl Watchers {
         let watcher_key = self.next_key;
         self.next_key += 1;
         let next = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
-        let (filter, prev_kv) = (EventFilter::parse(&request.filters), request.prev_kv);
+        let filter = EventFilter::parse(&request.filters);
+        let prev_kv = request.prev_kv;
         let watcher = Watcher {
             watch_id,
             interest: Interest { watcher_key, range, filter, prev_kv, next, topics: None },
@@ -163,7 +164,7 @@ impl Watchers {
             fragment: request.fragment,
             progress_notify: request.progress_notify,
             is_active: false,
-            hold: None,
+            reservation: None,
             was_idle: false,
         };
         self.progress_notify_count += usize::from(request.progress_notify);

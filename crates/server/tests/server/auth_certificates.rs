@@ -97,7 +97,8 @@ impl Member {
         let listener = Listener::bind(url, &config, Some(&acceptor)).expect("bound");
         let address = listener.local_addr().expect("an address");
         let handler = move |request| {
-            let (grpc, http) = (grpc.clone(), http.clone());
+            let grpc = grpc.clone();
+            let http = http.clone();
             async move {
                 match GrpcService::is_grpc(&request) {
                     true => grpc.call(request).await,
@@ -140,7 +141,8 @@ impl Member {
 
     /// Connects with a certificate that has the common name `cn`.
     async fn connect(&self, cn: Option<&str>) -> Channel {
-        let (connector, address) = (self.client(cn, "h2"), self.address);
+        let connector = self.client(cn, "h2");
+        let address = self.address;
         let connect = move |_: Uri| {
             let connector = connector.clone();
             async move {
@@ -180,7 +182,8 @@ impl Member {
         let options = Some(UserAddOptions { no_password: true });
         let ann = AuthUserAddRequest { name: "ann".into(), options, ..Default::default() };
         auth.user_add(ann).await.expect("a new user");
-        let (name, password) = ("root".to_owned(), "secret".to_owned());
+        let name = "root".to_owned();
+        let password = "secret".to_owned();
         let root = AuthUserAddRequest { name, password, ..Default::default() };
         auth.user_add(root).await.expect("a new user");
         auth.role_add(AuthRoleAddRequest { name: "a".into() }).await.expect("a new role");

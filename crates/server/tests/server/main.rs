@@ -3,12 +3,15 @@
 mod auth_certificates;
 mod config_files;
 mod config_flags;
-mod fuzz_short;
 mod services;
 mod tls_handshakes;
 mod tls_kinds;
 mod watch_grpc;
-mod watch_random;
 mod watch_store;
 mod watch_streams;
 mod watch_support;
+
+mod nightly {
+    mod fuzz_short;
+    mod watch_random;
+}

@@ -277,7 +277,7 @@ async fn the_transport_speaks_like_grpc_go() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_streamed_range_is_the_range_in_pieces() {
+async fn a_streamed_range_is_the_range_in_chunks() {
     let member = Member::start(Limits::default()).await;
     let mut kv = member.kv();
     for n in 0..100 {
@@ -300,7 +300,8 @@ async fn a_streamed_range_is_the_range_in_pieces() {
             let part = message.range_response.expect("every message has one");
             merged.kvs.extend(part.kvs);
             merged.header = part.header;
-            (merged.more, merged.count) = (part.more, part.count);
+            merged.more = part.more;
+            merged.count = part.count;
             messages += 1;
         }
         assert!(messages >= 1 && merged.header.is_some());
@@ -338,7 +339,8 @@ async fn compaction_hides_the_past() {
 async fn leases_live_and_end() {
     // The short lease must outlast the calls that use it, even if the machine stalls meanwhile.
     let member = Member::start(Limits { min_lease_ttl: 5, ..Limits::default() }).await;
-    let (mut kv, mut lease) = (member.kv(), member.lease());
+    let mut kv = member.kv();
+    let mut lease = member.lease();
     let grant = |id, ttl| LeaseGrantRequest { id, ttl };
     let short = lease.lease_grant(grant(0, 1)).await.expect("grant").into_inner();
     assert_eq!(short.ttl, 5, "raised to the shortest lease");
@@ -423,7 +425,8 @@ async fn an_answered_renewal_is_behind_every_checkpoint() {
 async fn a_full_quota_stops_what_adds() {
     let limits = Limits { quota_backend_bytes: 200, ..Limits::default() };
     let member = Member::start(limits).await;
-    let (mut kv, mut maintenance) = (member.kv(), member.maintenance());
+    let mut kv = member.kv();
+    let mut maintenance = member.maintenance();
     assert_error(kv.put(put("", "")).await.expect_err("over quota"), Error::NoSpace);
     let member_id = member.node.status().member_id;
     let status = maintenance.status(StatusRequest {}).await.expect("status").into_inner();
@@ -448,7 +451,8 @@ async fn a_full_quota_stops_what_adds() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn maintenance_speaks_of_this_member() {
     let member = Member::start(Limits::default()).await;
-    let (mut kv, mut maintenance) = (member.kv(), member.maintenance());
+    let mut kv = member.kv();
+    let mut maintenance = member.maintenance();
     for n in 0..500 {
         kv.put(put(&format!("k{n}"), &"v".repeat(500))).await.expect("put");
     }
@@ -476,13 +480,14 @@ async fn maintenance_speaks_of_this_member() {
     assert_error(future, Error::FutureRevision);
     maintenance.hash(HashRequest {}).await.expect("hash");
 
-    let mut pieces = maintenance.snapshot(SnapshotRequest {}).await.expect("starts").into_inner();
-    let (mut file, mut last) = (Vec::new(), SnapshotResponse::default());
-    while let Some(piece) = pieces.message().await.expect("no error") {
-        assert!(piece.header.is_none());
+    let mut chunks = maintenance.snapshot(SnapshotRequest {}).await.expect("starts").into_inner();
+    let mut file = Vec::new();
+    let mut last = SnapshotResponse::default();
+    while let Some(chunk) = chunks.message().await.expect("no error") {
+        assert!(chunk.header.is_none());
         file.extend_from_slice(&last.blob);
-        assert!(last.blob.is_empty() || piece.remaining_bytes <= last.remaining_bytes);
-        last = piece;
+        assert!(last.blob.is_empty() || chunk.remaining_bytes <= last.remaining_bytes);
+        last = chunk;
     }
     assert_eq!(last.blob[..], Sha256::digest(&file)[..]);
     assert!(!file.is_empty() && file.len() % 512 == 0);

@@ -173,7 +173,8 @@ async fn without_client_auth_anyone_who_trusts_us_gets_in() {
 
 #[tokio::test]
 async fn client_certificates_are_demanded_and_verified() {
-    let (ca, other) = (Authority::new("ca"), Authority::new("other"));
+    let ca = Authority::new("ca");
+    let other = Authority::new("other");
     let files = Files::new(&ca);
     let server = Server::start(&files.config(&files.client_auth()));
     assert!(is_let_in(&server, client(&ca.pem, Some(&ca.issue("c", "c", 7)))).await);
@@ -223,7 +224,8 @@ async fn a_trusted_authority_may_be_its_own_client() {
         assert_eq!(is_let_in(&server, config()).await, is_taken, "{year} {usages:?}");
     }
     // The client must prove that it has the key: anybody can read the certificate.
-    let (identity, other) = (self_signed(2090, &[]), self_signed(2090, &[]));
+    let identity = self_signed(2090, &[]);
+    let other = self_signed(2090, &[]);
     files.write("ca.crt", &identity.0);
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let stolen = client_with_foreign_key(&provider, &ca.pem, &identity.0, &other.1);
@@ -311,7 +313,8 @@ async fn revoked_serial_numbers_are_refused_once_the_list_names_them() {
     let mut arguments = files.client_auth();
     arguments.push(format!("--client-crl-file={}", files.path("crl.pem")));
     let server = Server::start(&files.config(&arguments));
-    let (kept, revoked) = (ca.issue("k", "k", 7), ca.issue("r", "r", 42));
+    let kept = ca.issue("k", "k", 7);
+    let revoked = ca.issue("r", "r", 42);
     assert!(is_let_in(&server, client(&ca.pem, Some(&revoked))).await);
     files.write("crl.pem", &format!("{}{}", revoke(&ca, 99), revoke(&ca, 42)));
     assert!(!is_let_in(&server, client(&ca.pem, Some(&revoked))).await);
@@ -337,7 +340,8 @@ async fn clients_of_a_revoked_intermediate_authority_are_refused() {
 
 #[tokio::test]
 async fn renewed_files_are_used_without_a_restart() {
-    let (ca, next) = (Authority::new("ca"), Authority::new("next"));
+    let ca = Authority::new("ca");
+    let next = Authority::new("next");
     let files = Files::new(&ca);
     let server = Server::start(&files.config(&files.client_auth()));
     let identity = ca.issue("c", "c", 7);

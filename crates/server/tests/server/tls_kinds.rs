@@ -22,8 +22,8 @@ const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0pingpong";
 
 /// The path of a certificate in `tests/keys/tls`. The file also holds its key.
 fn kept(name: &str) -> String {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/keys/tls");
-    folder.join(name).display().to_string()
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/keys/tls");
+    dir.join(name).display().to_string()
 }
 
 fn config(pair: &str, authority: &str) -> Config {
@@ -162,10 +162,10 @@ async fn a_client_certificate_signs_no_other() {
 #[tokio::test]
 async fn a_pair_that_etcd_has_made_itself_is_used_as_it_is() {
     let directory = tempfile::tempdir().expect("a directory");
-    let folder = directory.path().join("fixtures/client");
-    std::fs::create_dir_all(&folder).expect("a folder");
+    let dir = directory.path().join("fixtures/client");
+    std::fs::create_dir_all(&dir).expect("a folder");
     for name in ["cert.pem", "key.pem"] {
-        std::fs::copy(kept("etcd-auto-tls.pem"), folder.join(name)).expect("copied");
+        std::fs::copy(kept("etcd-auto-tls.pem"), dir.join(name)).expect("copied");
     }
     let mut settings = TlsSettings { auto_tls: true, ..TlsSettings::default() };
     ensure_self_signed(&mut settings, directory.path(), "client", &[], 1).expect("it is there");
@@ -203,8 +203,8 @@ async fn keys_of_every_kind_are_taken() {
 /// Pods of a StatefulSet have such names.
 #[tokio::test]
 async fn a_wildcard_may_stand_before_a_single_label() {
-    let (file, key) =
-        (tempfile::NamedTempFile::new().expect("a file"), KeyPair::generate().expect("a key"));
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let key = KeyPair::generate().expect("a key");
     let params = CertificateParams::new(vec!["*.etcd".to_owned()]).expect("parameters");
     let certificate = params.self_signed(&key).expect("a certificate");
     std::fs::write(&file, key.serialize_pem() + &certificate.pem()).expect("written");
@@ -223,7 +223,8 @@ async fn a_wildcard_may_stand_before_a_single_label() {
 
 #[tokio::test]
 async fn idle_clients_may_ping_over_tls_where_http_is_served_too() {
-    let (pair, authority) = (kept("sha512.pem"), kept("ca.crt"));
+    let pair = kept("sha512.pem");
+    let authority = kept("ca.crt");
     let config = config(&pair, &authority);
     let mut pings = PING.repeat(8);
     pings.extend(b"\0\0\x08\x06\0\0\0\0\0the last");

@@ -73,7 +73,8 @@ impl Member {
     }
 
     async fn put(&self, key: &str, value: &str) -> i64 {
-        let (key, value) = (key.to_owned().into(), value.to_owned().into());
+        let key = key.to_owned().into();
+        let value = value.to_owned().into();
         let put = Op::Put(PutRequest { key, value, ..Default::default() });
         let outcome = tokio::time::timeout(DEADLINE, self.node.propose(put)).await;
         let outcome = outcome.expect("in time").expect("a member alone agrees with itself");
@@ -230,14 +231,14 @@ async fn big_revisions_are_cut_at_the_request_limit() {
     let request = WatchCreateRequest { fragment: true, start_revision: 2, ..create("a", "b") };
     stream.create(request).await;
     let mut events = 0;
-    let mut pieces = 0;
+    let mut fragments = 0;
     while events < 60 {
         let response = stream.next().await;
         let bytes = kelson_api::Message::encoded_len(&response);
         assert!(bytes < 10_000 + 512 * 1024);
         assert_eq!(response.fragment, events + response.events.len() < 60);
         events += response.events.len();
-        pieces += 1;
+        fragments += 1;
     }
-    assert_eq!(pieces, 3);
+    assert_eq!(fragments, 3);
 }

@@ -38,7 +38,8 @@ pub(super) fn changes<'a>(op: &'a Op, reply: Option<&Reply>) -> Vec<Change<'a>> 
         (Op::LeaseRevoke(request), _) => Change { lease: request.id, ..named("lease revoke", "") },
         // Action 0 only lists the alarms.
         (Op::Alarm(request), _) if request.action != 0 => {
-            let (action, alarm) = (request.action().as_str_name(), request.alarm().as_str_name());
+            let action = request.action().as_str_name();
+            let alarm = request.alarm().as_str_name();
             named("alarm", &format!("{action} {alarm} {:x}", request.member_id))
         }
         (Op::AuthEnable(_), _) => named("auth enable", ""),

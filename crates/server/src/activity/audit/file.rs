@@ -9,9 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use kelson_config::Config;
+use kelson_report::text::timestamp;
 use parking_lot::Mutex;
-
-use crate::logging::timestamp;
 
 const WRITE_EVERY: Duration = Duration::from_millis(100);
 /// Most bytes that wait, beside those of a write that has failed.

@@ -16,12 +16,12 @@ use std::time::{Duration, SystemTime};
 use kelson_api::command::command::Op;
 use kelson_config::Config;
 use kelson_raft::{MemberChange, ProposeError};
+use kelson_report::text::shown_up_to;
+use kelson_report::text::timestamp;
 use kelson_storage::{Outcome, Reply};
 use tonic::{Code, Status};
 
 use crate::activity::call::{Audited, Call};
-use crate::logging::timestamp;
-use crate::text::shown_up_to;
 use change::{Change, changes};
 use file::AuditFile;
 
@@ -72,8 +72,8 @@ impl Audit {
         }
         let prefixes =
             |given: &[String]| given.iter().filter(|prefix| !prefix.is_empty()).cloned().collect();
-        let (include, exclude) =
-            (prefixes(&config.audit_log_include), prefixes(&config.audit_log_exclude));
+        let include = prefixes(&config.audit_log_include);
+        let exclude = prefixes(&config.audit_log_exclude);
         let file = AuditFile::start(config)?;
         Ok(Some(Self { refused: file.start_for_refusals()?, file, include, exclude }))
     }
@@ -86,7 +86,8 @@ impl Audit {
 
     /// Writes the lines that wait. A volume that hangs must not keep the member from stopping.
     pub(crate) async fn flush(&self) {
-        let (file, (done, flushed)) = (Arc::clone(&self.file), tokio::sync::oneshot::channel());
+        let file = Arc::clone(&self.file);
+        let (done, flushed) = tokio::sync::oneshot::channel();
         let refused = self.refused.clone();
         let flush = move || file.flush().and(refused.map_or(Ok(()), |file| file.flush()));
         // The runtime would wait for a thread of its own pool.
@@ -114,8 +115,9 @@ impl Audit {
         if !needs_line {
             return;
         }
-        let (key, range_end, target) =
-            (notes.key.clone(), notes.range_end.clone(), notes.target.clone());
+        let key = notes.key.clone();
+        let range_end = notes.range_end.clone();
+        let target = notes.target.clone();
         drop(notes);
         let result = status.map_or("ok", |status| match status.code() {
             Code::Cancelled | Code::DeadlineExceeded => UNKNOWN,

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use http::header::{self, HeaderValue};
 use http::{Method, Request, StatusCode, Uri};
 use kelson_config::{Config, Url};
+use kelson_report::text::shown;
 use serde_json::json;
 use tonic::body::Body;
 
@@ -23,7 +24,6 @@ use crate::net::listen::{ClientCommonName, HttpResponse, OverTls};
 use crate::report::browse::Page;
 use crate::report::{Reporter, Viewer, tables, timeline};
 use crate::services::caller::Caller;
-use crate::text::shown;
 
 /// Even if a key got into the page as markup, it could neither run nor load anything.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \

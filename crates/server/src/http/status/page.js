@@ -5,15 +5,17 @@ const REFRESH_MS = 2000;
 const FIRST_ROWS = 12;
 // The overview has the events of this time.
 const OVERVIEW_MS = 3_600_000;
+// An older figure would pass for the present one in a legend.
+const RECENT_SAMPLES = 10;
 const BROWSED = ["keys", "leases"];
 const CHARTS = [
   ["Writes per second", "writes", ""],
   ["Reads per second", "reads", ""],
-  ["Mean write latency", "write_ms", "ms"],
-  ["Mean read latency", "read_ms", "ms"],
-  ["Log fsync latency", "sync_ms", "ms"],
+  ["Write latency, p99", "write_p99_ms", "ms"],
+  ["Read latency, p99", "read_p99_ms", "ms"],
+  ["Log fsync latency, p99", "sync_p99_ms", "ms"],
   ["Sent to clients", "sent_bytes", "B/s"],
-  ["Data with history", "in_use_bytes", "B"],
+  ["Data with old revisions", "in_use_bytes", "B"],
   ["Memory", "memory_bytes", "B"],
 ];
 
@@ -21,13 +23,15 @@ const find = (selector) => document.querySelector(selector);
 const choices = () => Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
 const address = (changes) => "#" + new URLSearchParams({ ...choices(), ...changes });
 let latest;
+// Why the last refresh has failed.
+let failure;
 let isPaused = false;
 // The page of keys or leases that the member has sent, and its address.
 let browsed = {};
 let pointer;
 
 function element(tag, attributes, ...children) {
-  const isDrawing = ["svg", "polyline", "line"].includes(tag);
+  const isDrawing = ["svg", "path", "line"].includes(tag);
   const made = isDrawing ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
   made.append(...children);
@@ -38,17 +42,99 @@ function card(tone, title, ...children) {
   return element("section", { class: `card ${tone}` }, element("h2", {}, title), ...children);
 }
 
-function finding({ code, is_urgent, is_remark, title, evidence, fix }) {
+// One card for findings with the same fix, so that the fault of three members does not fill the screen.
+function findingCard(findings) {
+  const [{ code, is_urgent, is_remark, fix }] = findings;
   const steps = fix.split("`").map((part, at) => (at % 2 ? element("code", {}, part) : part));
   const [tone, heading] = is_urgent ? ["urgent", "Urgent: "] : is_remark ? ["remark", "Remark: "] : ["warning", ""];
-  const made = card(tone, heading + title,
-    element("p", {}, evidence), element("p", { class: "dim" }, ...steps));
-  made.dataset.code = code;
-  return made;
+  const lines = findings.map(({ title, evidence }) =>
+    element("div", { class: "finding" }, element("h2", {}, heading + title), element("p", {}, evidence)));
+  return element("section", { class: `card ${tone}`, "data-code": code }, ...lines, element("p", { class: "dim" }, ...steps));
+}
+
+// What explains an alarm comes before it.
+const CAUSES = ["full-disk", "quota"];
+
+function findingCards(findings) {
+  const hasAlarm = findings.some(({ code }) => code === "alarm");
+  const isCause = ({ code }) => hasAlarm && CAUSES.includes(code);
+  const groups = new Map();
+  for (const finding of [...findings].sort((one, other) => isCause(other) - isCause(one))) {
+    const key = `${finding.code} ${finding.is_urgent} ${finding.fix}`;
+    groups.set(key, [...(groups.get(key) ?? []), finding]);
+  }
+  return [...groups.values()].map(findingCard);
 }
 
 // The report keeps the names on the left, because scripts parse them.
-const HEADINGS = { Unpacked: "Uncompressed", Calls: "Count", "Refused calls": "Refused requests" };
+const HEADINGS = {
+  Unpacked: "Uncompressed", Calls: "Count", "Refused calls": "Refused requests", Network: "Replication",
+  "With history": "With old revisions",
+};
+
+const badge = (role) => element("span", { class: "badge", "data-role": role }, role);
+const isSilent = ({ state, etcd_version }) => !state && !etcd_version;
+const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
+
+// A member that does not answer gets all cells, and those that show a fault are marked.
+function membersTable(members, report) {
+  const rows = members.rows.map((row, at) => {
+    const { state } = report.members[at];
+    const isFault = {
+      "Disk free": state?.is_disk_full,
+      Sync: state?.disk_stall_ms >= 1000,
+      Database: state?.quota_bytes > 0 && state.database_bytes >= state.quota_bytes,
+    };
+    const cells = members.columns.map((name, column) => {
+      const [text, number] = row[column] ?? [];
+      return [text || "unknown", number, undefined, isFault[name] ? "fault" : ""];
+    });
+    return Object.assign(cells, { kind: isSilent(report.members[at]) ? "silent" : "" });
+  });
+  return { ...members, rows };
+}
+
+// Returns the tone, the headline and the line below it.
+function health(report, roles) {
+  const { served_by, findings, members, alarms } = report;
+  const voters = members.filter(({ is_learner }) => !is_learner);
+  const answering = voters.filter((member) => !isSilent(member)).length;
+  const reach = `${served_by} reaches ${answering} of ${counted(voters.length, "voter")}`;
+  const quorum = Math.floor(voters.length / 2) + 1;
+  if (voters.length === 0) return ["urgent", `${served_by} has not joined its cluster yet`, "Its log says what it waits for."];
+  if (findings.some(({ code }) => code === "no-leader")) {
+    const cause = answering < quorum ? "No quorum" : "No leader";
+    return ["urgent", `${cause}: ${served_by} cannot serve writes`, `${reach}, and a quorum is ${quorum}.`];
+  }
+  const leader = members.find((_, at) => roles[at] === "leader");
+  const detail = `${reach}${leader ? `, and ${leader.name === served_by ? "" : `${leader.name} `}leads` : ""}.`;
+  if (alarms.length > 0) {
+    const names = [...new Set(alarms.map(([name]) => name))];
+    const causes = findings.filter(({ code }) => CAUSES.includes(code)).map(({ title }) => `${title}.`);
+    return ["urgent", `The cluster refuses writes: alarm ${names.join(", ")}`, causes.join(" ") || detail];
+  }
+  const problems = findings.filter(({ is_remark }) => !is_remark);
+  const more = problems.length > 1 ? `, and ${counted(problems.length - 1, "other problem")}` : "";
+  if (problems.length > 0) return [problems[0].is_urgent ? "urgent" : "warning", problems[0].title + more, detail];
+  return ["good", findings.length ? `No problem found, ${counted(findings.length, "remark")}` : "No problem found", detail];
+}
+
+function drawHealth() {
+  const [report, tables] = latest ?? [];
+  const roles = tables?.[0].rows.map((row) => row[1][0]);
+  const lastSeen = report ? `This page shows the state of ${report.time.slice(11, 19)} UTC. ` : "";
+  const [tone, headline, detail] = failure
+    ? ["urgent", `Health unknown: ${report?.served_by ?? "the member"} gives no report`, `${lastSeen}Open that of another member. (${failure})`]
+    : health(report, roles);
+  Object.assign(find("#health"), { className: `card ${tone}`, hidden: false });
+  // A screen reader repeats the headline whenever it is written.
+  if (find("#health h2").textContent !== headline) find("#health h2").textContent = headline;
+  find("#health p").textContent = detail;
+  const members = failure ? [] : report.members;
+  find("#health ul").replaceChildren(...members.map(({ name }, at) => element("li", {}, `${name} `, badge(roles[at]))));
+  find("main").classList.toggle("stale", Boolean(failure));
+  document.title = `${tone === "good" ? "" : `⚠ ${headline} · `}Kelson ${report?.served_by ?? ""}`;
+}
 
 function table({ view, title, columns, rows: allRows }) {
   const headings = columns.map((name) => HEADINGS[name] ?? name);
@@ -61,14 +147,16 @@ function table({ view, title, columns, rows: allRows }) {
   const kinds = columns.map((_, at) => (rows.some((row) => row[at]?.[1] != null) ? "number" : ""));
   const heading = (name, at) => element("th", { class: kinds[at] },
     element("a", { href: address({ sort: name }) }, at === by ? `${headings[at]} ▾` : headings[at]));
-  const cell = ([text, , href], at) =>
-    element("td", { class: text.length > 24 ? "long" : kinds[at], "data-column": headings[at] },
-      href ? element("a", { href }, text) : text);
+  const cell = ([text, , href, mark = ""], at) => {
+    const kind = `${text.length > 24 ? "long" : kinds[at]} ${view === "overview" && text === "unknown" ? "unknown" : mark}`;
+    const content = href ? element("a", { href }, text) : columns[at] === "Role" ? badge(text) : text;
+    return element("td", { class: kind, "data-column": headings[at] }, content);
+  };
   const shown = all === title ? rows : rows.slice(0, ["events", ...BROWSED].includes(view) ? 100 : FIRST_ROWS);
   return card("", title,
     element("table", {},
       element("thead", {}, element("tr", {}, ...columns.map(heading))),
-      element("tbody", {}, ...shown.map((row) => element("tr", {}, ...row.map(cell))))),
+      element("tbody", {}, ...shown.map((row) => element("tr", { class: row.kind ?? "" }, ...row.map(cell))))),
     shown.length < rows.length ? element("a", { href: address({ all: title }) }, `Show all ${rows.length}`) : "");
 }
 
@@ -92,26 +180,35 @@ function chart([title, field, unit], { members, time }, events) {
   const series = members.map(({ state }) => (state?.history ?? []).map((sample) => sample[field] ?? null));
   const seconds = Math.max(30, ...series.map((values) => values.length));
   const top = Math.max(1, ...series.flat());
-  const point = (value, ago) => (value === null ? "" : `${seconds - ago},${100 - (100 * value) / top}`);
-  const lines = series.map((values, at) => element("polyline", { class: `member${at}`, points: values.map(point).join(" ") }));
+  // A second without a figure interrupts the line, and a figure without neighbors is a bar.
+  const step = (value, ago, values) => {
+    if (value === null) return "";
+    const point = `${seconds - ago},${100 - (100 * value) / top}`;
+    if (values[ago - 1] != null) return `L${point}`;
+    return values[ago + 1] != null ? `M${point}` : `M${point}V100`;
+  };
+  const lines = series.map((values, at) => element("path", { class: `member${at}`, d: values.map(step).join("") }));
   const marks = events.filter(({ term, unix_ms }) => term && now - unix_ms < seconds * 1000).map(({ unix_ms }) => {
     const x = seconds - (now - unix_ms) / 1000;
     return element("line", { class: "dim", x1: x, x2: x, y1: 0, y2: 100 });
   });
-  const legend = (choose) => series.map((values, at) => {
-    const value = choose(values) ?? null;
-    return element("span", { class: `member${at}` }, `${members[at].name}: ${value === null ? "–" : amount(value, unit)}`);
+  const legend = (choose) => members.map(({ name, state }, at) => {
+    const value = choose(series[at]) ?? null;
+    // etcd tells no figures, and earlier versions no percentiles.
+    const isKnown = field in (state?.history[0] ?? {});
+    const text = value !== null ? amount(value, unit) : isKnown ? "none" : "unknown";
+    return element("span", { class: isKnown ? `member${at}` : "dim" }, `${name}: ${text}`);
   });
   const describe = (x) => {
     const ago = Math.round(seconds * (1 - x));
     return [`${clock(now - ago * 1000)} UTC`, ...legend((values) => values[ago])];
   };
   return card("", title, axis(amount(top, unit)), drawing("chart", title, seconds, describe, ...marks, ...lines),
-    axis(`${seconds} s ago`, "now"), element("p", { class: "legend" }, ...legend((values) => values.find((value) => value !== null))));
+    axis(`${seconds} s ago`, "now"), element("p", { class: "legend" }, ...legend((values) => values.slice(0, RECENT_SAMPLES).find((value) => value !== null))));
 }
 
 // A stroke for each event: tall for trouble, half as tall for a new leader, short for the rest.
-function timeline(events, time) {
+function eventStrip(events, time) {
   const now = Date.parse(time);
   const span = Math.max(10_000, now - (events[0]?.unix_ms ?? now)) * 1.02;
   const place = ({ unix_ms }) => Math.min(1, 1 - (now - unix_ms) / span);
@@ -122,9 +219,10 @@ function timeline(events, time) {
   const describe = (x) =>
     events.filter((event) => Math.abs(place(event) - x) < 0.01).slice(-8).map(({ unix_ms, text }) => `${clock(unix_ms)} ${text}`);
   const since = new Date(now - span).toISOString().slice(0, 19).replace("T", " ");
-  return card("", "Timeline", drawing("timeline", "Timeline", 1000, describe, ...strokes), axis(`${since} UTC`, "now"),
-    element("p", { class: "legend" }, ...[["trouble", "trouble"], ["member0", "new leader"], ["dim", "other"]]
-      .map(([tone, name]) => element("span", { class: tone }, `| ${name}`))));
+  const legend = element("span", { class: "legend" }, ...[["trouble", "trouble"], ["member0", "new leader"], ["dim", "other"]]
+    .map(([tone, name]) => element("span", { class: tone }, `| ${name}`)));
+  return element("section", { class: "card strip" }, drawing("ticks", "Events", 1000, describe, ...strokes),
+    axis(`Events since ${since} UTC`, legend, "now"));
 }
 
 function showTip() {
@@ -162,8 +260,11 @@ function list(view) {
 }
 
 function draw() {
+  if (latest || failure) drawHealth();
   if (!latest) return;
-  const [report, tables, lacksLogin, events] = latest;
+  const [report, [members, ...others], lacksLogin, events] = latest;
+  const tables = [membersTable(members, report), ...others];
+  find("#cluster").textContent = `cluster ${report.cluster_id} · member ${report.served_by}`;
   const view = [...tables.map((each) => each.view), ...BROWSED].find((each) => each === choices().view) ?? "overview";
   for (const link of find("nav").children) link.setAttribute("aria-current", link.hash === `#view=${view}`);
   find("#filter").value = choices().filter ?? "";
@@ -172,11 +273,12 @@ function draw() {
   find("#prefix").hidden = view !== "keys";
   if (!BROWSED.includes(view)) browsed = {};
   const parts = BROWSED.includes(view) ? list(view) : tables.filter((each) => each.view === view).map(table);
-  if (view === "events") parts.unshift(timeline(events, report.time));
+  if (view === "events") parts.unshift(eventStrip(events, report.time));
   if (view === "overview") {
-    parts.unshift(...(report.findings.length ? report.findings.map(finding) : [card("good", "No problem found")]));
+    const findings = (areRemarks) => findingCards(report.findings.filter(({ is_remark }) => is_remark === areRemarks));
+    parts.splice(0, 1, ...findings(false), parts[0], ...findings(true));
     const lately = events.filter(({ unix_ms }) => Date.parse(report.time) - unix_ms < OVERVIEW_MS);
-    parts.splice(-1, 0, timeline(lately, report.time),
+    parts.splice(-1, 0, eventStrip(lately, report.time),
       element("div", { class: "charts" }, ...CHARTS.map((each) => chart(each, report, events))));
   }
   const main = find("main");
@@ -187,7 +289,6 @@ function draw() {
   parts.forEach((part, at) => (part.scrollLeft = scrolled[at]));
   showTip();
   find("footer").textContent = `As ${report.served_by} saw it at ${report.time.slice(11, 19)} UTC`;
-  document.title = `${report.findings.length ? `(${report.findings.length}) ` : ""}Kelson ${report.served_by}`;
 }
 
 async function get(url) {
@@ -200,10 +301,9 @@ async function get(url) {
 async function refresh() {
   try {
     latest = await get("page.json");
-    find("#trouble").hidden = true;
+    failure = undefined;
   } catch (error) {
-    find("#trouble").textContent = `This page is out of date, because the member does not answer: ${error.message}`;
-    find("#trouble").hidden = false;
+    failure = error.message.trim() || "no reason given";
   }
   draw();
 }

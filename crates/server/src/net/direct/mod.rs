@@ -4,8 +4,8 @@
 //! `message` puts the message of a unary call together. `request_body` brings the body of any other
 //! call to its service, and `requests` reads the messages in it.
 
+mod chunks;
 mod message;
-mod pieces;
 mod request_body;
 mod requests;
 
@@ -21,8 +21,8 @@ use kelson_http2::Head;
 use tonic::Status;
 use tonic::body::Body;
 
+pub(crate) use self::chunks::ChunkEncoder;
 pub(crate) use self::message::{NOT_PROTOBUF, PartialMessage, decode};
-pub(crate) use self::pieces::Pieces;
 use self::request_body::RequestBody;
 pub(crate) use self::request_body::{BodySender, channel};
 pub use self::requests::{RequestSource, Requests};
@@ -161,7 +161,8 @@ pub trait ReplyStream: Send {
 
 /// The responses as the body of a call that takes the way through all layers.
 pub(crate) fn into_body(replies: Box<dyn ReplyStream>) -> Body {
-    let (mut replies, mut end) = (Some(replies), None);
+    let mut replies = Some(replies);
+    let mut end = None;
     let frames = futures::stream::poll_fn(move |context| {
         let mut out = Vec::new();
         match replies.as_mut().map(|replies| replies.write(context, &mut out).1) {

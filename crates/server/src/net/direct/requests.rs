@@ -13,7 +13,7 @@ use prometheus::IntCounter;
 use tonic::Status;
 
 use super::{MESSAGE_HEADER, RequestBody};
-use crate::activity::budget::PIECE;
+use crate::activity::budget::CHUNK;
 use crate::activity::call::Call;
 
 /// Where the requests of a stream come from.
@@ -97,8 +97,8 @@ impl<T: Message + Default> Stream for Requests<T> {
                     if let Ok(data) = frame.into_data() {
                         this.bytes.extend_from_slice(&data);
                     }
-                    if this.bytes.len() > PIECE
-                        && let Err(status) = this.call.hold_request(this.bytes.capacity())
+                    if this.bytes.len() > CHUNK
+                        && let Err(status) = this.call.reserve_request(this.bytes.capacity())
                     {
                         break Err(status);
                     }

@@ -12,7 +12,6 @@ use kelson_api::etcdserverpb::watch_client::WatchClient;
 use kelson_api::etcdserverpb::watch_request::RequestUnion;
 use kelson_api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
 use kelson_api::mvccpb::KeyValue;
-use kelson_api::order::OrderBy;
 use kelson_api::prefix_end;
 use kelson_config::{Config, TlsSettings};
 use kelson_raft::bootstrap_member_id;
@@ -217,7 +216,7 @@ impl<'a> DiscoverySession<'a> {
         for kv in &answer.kvs {
             found.push(registration(&prefix, kv).map_err(StepError::Final)?);
         }
-        found.order_by_key(|registered| registered.at);
+        found.sort_by_key(|registered| registered.at);
         Ok((found, revision))
     }
 
@@ -285,7 +284,8 @@ fn channel(config: &Config, dialer: &Dialer) -> Result<Channel, tonic::transport
         config.discovery_endpoints.iter().map(with_scheme(config)).collect();
     let dialer = dialer.clone();
     let connector: PeerConnector = std::sync::Arc::new(move |_| {
-        let (dialer, endpoints) = (dialer.clone(), endpoints.clone());
+        let dialer = dialer.clone();
+        let endpoints = endpoints.clone();
         Box::pin(async move {
             let mut failure = std::io::Error::other("no endpoint");
             for endpoint in &endpoints {

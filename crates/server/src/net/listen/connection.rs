@@ -11,7 +11,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use kelson_api::DEBUG_LOG;
 use kelson_http2::frame::PREFACE;
 use kelson_net::tls::ServerTls;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -61,14 +60,15 @@ where
 {
     pub(super) async fn run(self, stream: AcceptedStream) {
         let _open = self.shutdown.connection();
-        let (peer_name, address) = (stream.peer_name(), stream.address());
+        let peer_name = stream.peer_name();
+        let address = stream.address();
         let Some(tls) = &self.tls else {
             return self.serve(Box::new(stream), address, None, false).await;
         };
         // The connection waits for the first byte before it takes one of the permits for
         // handshakes, so that silent clients cannot use them up.
-        let patience = if self.takes_plain { FIRST_BYTE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
-        let is_tls = match tokio::time::timeout(patience, stream.first_byte()).await {
+        let timeout = if self.takes_plain { FIRST_BYTE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
+        let is_tls = match tokio::time::timeout(timeout, stream.first_byte()).await {
             Ok(Ok(Some(first))) => first == TLS_HANDSHAKE,
             // Load balancers and probes only open a connection to see whether that works.
             Ok(Ok(None) | Err(_)) => return,
@@ -85,7 +85,7 @@ where
         }
         let handshake = async {
             // This cannot fail, because the semaphore is never closed.
-            let _turn = self.handshakes.acquire().await;
+            let _permit = self.handshakes.acquire().await;
             TlsAcceptor::from(tls.current()).accept(stream).await
         };
         let rejected = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
@@ -145,12 +145,13 @@ where
             Ok((received, false)) => {
                 let (reader, writer) = tokio::io::split(stream);
                 let reader = std::io::Cursor::new(received).chain(reader);
-                let (remote, shutdown) = (Arc::clone(&client.remote), self.shutdown.clone());
+                let remote = Arc::clone(&client.remote);
+                let shutdown = self.shutdown.clone();
                 let writer = NotedWriter { writer, remote, _open: shutdown.connection(), shutdown };
                 // In a box, because most connections use HTTP/2 and would only carry its memory.
                 Box::pin(self.serve_http1(tokio::io::join(reader, writer), client)).await;
             }
-            Err(error) => tracing::info!(target: DEBUG_LOG, %error, "connection ended"),
+            Err(error) => tracing::debug!(%error, "connection ended"),
         }
     }
 
@@ -159,7 +160,8 @@ where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let limits = self.rules.http2_limits(client.is_tls);
-        let (grpc, handler) = (self.grpc.clone(), self.handler.clone());
+        let grpc = self.grpc.clone();
+        let handler = self.handler.clone();
         let closing = Arc::clone(&client.remote.closing);
         let mut server = Http2Server::new(stream, received, limits, client, grpc, handler);
         tokio::select! {
@@ -193,7 +195,8 @@ where
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let (handler, closing) = (self.handler.clone(), Arc::clone(&client.remote.closing));
+        let handler = self.handler.clone();
+        let closing = Arc::clone(&client.remote.closing);
         let half_close = HalfClose::default();
         let stream = half_close.stream(stream);
         let service = service_fn(move |request: Request<Incoming>| {
@@ -222,7 +225,7 @@ where
             }
         };
         if let Err(error) = ended {
-            tracing::info!(target: DEBUG_LOG, %error, "connection ended");
+            tracing::debug!(%error, "connection ended");
         }
     }
 }

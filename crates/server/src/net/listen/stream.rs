@@ -6,7 +6,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use kelson_api::DEBUG_LOG;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
@@ -37,7 +36,7 @@ impl AcceptedStream {
             .and_then(|()| SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_MAX))
             .and_then(|()| SockRef::from(&stream).set_tcp_keepalive(&keepalive));
         if let Err(error) = options {
-            tracing::info!(target: DEBUG_LOG, %error, "cannot set options of a connection");
+            tracing::debug!(%error, "cannot set options of a connection");
         }
         Self::Tcp(stream)
     }

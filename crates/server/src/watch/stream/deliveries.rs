@@ -70,7 +70,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
                 if let Some(watcher) = self.watchers.get_mut(*watcher_key)
                     && let Some(events) = &self.sending.events
                 {
-                    (watcher.is_active, watcher.told) = (true, events.revision());
+                    watcher.is_active = true;
+                    watcher.told = events.revision();
                 }
                 return Some(part);
             }
@@ -110,7 +111,7 @@ impl<S: WatchSource, R> WatchStream<S, R> {
                     usize::MAX
                 },
                 hub: self.subscription.hub.clone(),
-                holder: Arc::clone(&self.holder),
+                connection_budget: Arc::clone(&self.connection_budget),
             };
             let parts = reply.parts(Arc::clone(&unread.batches), watcher.interest.selection());
             self.sending.batched = Some((watcher_key, Mutex::new(parts)));
@@ -118,7 +119,8 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         }
         let (frames, count) = events.frames(&watcher.interest, from);
         if count > 0 {
-            (watcher.is_active, watcher.told) = (true, events.revision());
+            watcher.is_active = true;
+            watcher.told = events.revision();
             self.subscription.hub.stats.count_events_sent(count as u64);
             let response =
                 WatchReply::events(self.source.header(events.revision()), watcher.watch_id, frames);

@@ -68,11 +68,13 @@ impl<S: WatchSource, R> WatchStream<S, R> {
             Vec::from_iter(self.lagging.split_off(&(from, 0)).into_iter().map(|(_, key)| key));
         let interests =
             members.iter().filter_map(|key| Some(self.watchers.get(*key)?.interest.clone()));
-        let (interests, source): (Arc<[Interest]>, _) = (interests.collect(), self.source.clone());
-        let holder = Arc::clone(&self.holder);
+        let interests: Arc<[Interest]> = interests.collect();
+        let source = self.source.clone();
+        let connection_budget = Arc::clone(&self.connection_budget);
         let gauges = Arc::clone(&self.gauges);
-        let read = read_slice(source.clone(), hub, holder, gauges, interests.clone());
-        let (send, canceled) = (self.subscription.sender(), Arc::<Mutex<BTreeSet<_>>>::default());
+        let read = read_slice(source.clone(), hub, connection_budget, gauges, interests.clone());
+        let send = self.subscription.sender();
+        let canceled = Arc::<Mutex<BTreeSet<_>>>::default();
         let left = Arc::clone(&canceled);
         let read = async move {
             let Slice { events, is_last } = match read.await {

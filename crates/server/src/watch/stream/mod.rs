@@ -31,7 +31,7 @@ use super::response::ReplyPart;
 use super::subscription::{HubHandle, Subscription};
 use super::watchers::Watchers;
 use super::{WatchReply, WatchSource, WatcherKey};
-use crate::activity::budget::Holder;
+use crate::activity::budget::ConnectionBudget;
 use crate::activity::call::WatchGauges;
 
 /// The watch id in responses about the whole stream or about a watcher that was not created.
@@ -73,7 +73,7 @@ pub struct WatchStream<S: WatchSource, R> {
     sending: Sending,
     /// The parts that [`Self::next`] has joined so far.
     joined: Option<WatchReply>,
-    holder: Arc<Holder>,
+    connection_budget: Arc<ConnectionBudget>,
     progress_timer: Interval,
     rare_inputs: Arc<RareInputs>,
     state: StreamState,
@@ -121,7 +121,7 @@ where
             ready: VecDeque::new(),
             sending: Sending::default(),
             joined: None,
-            holder: Arc::default(),
+            connection_budget: Arc::default(),
             progress_timer: progress_timer(options.progress_interval),
             rare_inputs: Arc::default(),
             state: StreamState::Running,
@@ -138,8 +138,8 @@ where
     }
 
     /// Counts the memory of the stream for this connection.
-    pub(crate) fn counting_for(mut self, holder: Arc<Holder>) -> Self {
-        self.holder = holder;
+    pub(crate) fn counting_for(mut self, connection_budget: Arc<ConnectionBudget>) -> Self {
+        self.connection_budget = connection_budget;
         self
     }
 

@@ -85,14 +85,15 @@ impl<S: WatchSource, R> WatchStream<S, R> {
         revision: i64,
     ) -> Result<WatcherKey, CreateError> {
         let bytes = WATCHER_BYTES + request.key.len() + request.range_end.len();
-        let Some(hold) = self.holder.try_hold(Use::Stream, bytes) else {
-            self.holder.budget.refuse();
+        let Some(reservation) = self.connection_budget.try_reserve(Use::Stream, bytes) else {
+            self.connection_budget.budget.refuse();
             return Err(CreateError::TooMany);
         };
         let watcher_key = self.watchers.create(request, revision)?;
         if let Some(watcher) = self.watchers.get_mut(watcher_key) {
-            watcher.hold = Some(hold);
-            let topics = || [Topic::of_connection(&self.holder), Topic::of_key(&request.key)];
+            watcher.reservation = Some(reservation);
+            let topics =
+                || [Topic::of_connection(&self.connection_budget), Topic::of_key(&request.key)];
             watcher.interest.topics = request.progress_notify.then(topics);
         }
         Ok(watcher_key)

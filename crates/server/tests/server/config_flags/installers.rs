@@ -42,7 +42,8 @@ fn kubeadm_argument_lists_are_accepted() {
         "--feature-gates=InitialCorruptCheck=true",
         "--watch-progress-notify-interval=5s",
     ]);
-    let (old, new) = (config(&old), config(&new));
+    let old = config(&old);
+    let new = config(&new);
     assert_eq!(old, new);
     assert_eq!(new.listen_client_urls.len(), 2);
     assert!(new.client_tls.client_cert_auth && new.peer_tls.client_cert_auth);

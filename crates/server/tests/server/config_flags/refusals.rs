@@ -82,9 +82,9 @@ fn settings_that_do_not_fit_together_end_with_1() {
         ),
         (
             &["--backup-to=ftp://host"],
-            "--backup-to takes a folder or s3://BUCKET/PREFIX, not ftp://host",
+            "--backup-to takes a directory or s3://BUCKET/PREFIX, not ftp://host",
         ),
-        (&["--backup-to=s3://"], "--backup-to takes a folder or s3://BUCKET/PREFIX, not s3://"),
+        (&["--backup-to=s3://"], "--backup-to takes a directory or s3://BUCKET/PREFIX, not s3://"),
         (
             &["--backup-s3-endpoint=host:9000"],
             "--backup-s3-endpoint must be an http or https URL, not host:9000",

@@ -8,7 +8,7 @@ use std::task::{Wake, Waker};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
-/// Places for calls that a connection keeps while it has none.
+/// Slots for calls that a connection keeps while it has none.
 const KEPT: usize = 64;
 
 /// Names a running call. It is never used again for another one.
@@ -20,13 +20,13 @@ pub(super) struct CallKey {
 
 /// The running calls. `W` is the work that is left of a call.
 pub(super) struct Calls<W> {
-    places: Vec<Place<W>>,
+    slots: Vec<CallSlot<W>>,
     free: Vec<u32>,
     next_number: u32,
     list: Arc<WokenList>,
 }
 
-struct Place<W> {
+struct CallSlot<W> {
     number: u32,
     work: Option<W>,
     call_waker: Arc<CallWaker>,
@@ -39,7 +39,7 @@ struct WokenList {
     connection: AtomicWaker,
 }
 
-/// Wakes the call in one place, and its connection.
+/// Wakes the call in one slot, and its connection.
 struct CallWaker {
     index: u32,
     is_woken: AtomicBool,
@@ -61,53 +61,54 @@ impl Wake for CallWaker {
 
 impl<W> Calls<W> {
     pub(super) fn new() -> Self {
-        Self { places: Vec::new(), free: Vec::new(), next_number: 0, list: Arc::default() }
+        Self { slots: Vec::new(), free: Vec::new(), next_number: 0, list: Arc::default() }
     }
 
     /// Reserves the place of a new call.
     pub(super) fn reserve(&mut self) -> CallKey {
         let index = self.free.pop().unwrap_or_else(|| {
-            let index = u32::try_from(self.places.len()).expect("streams have 31 bits");
+            let index = u32::try_from(self.slots.len()).expect("streams have 31 bits");
             let is_woken = AtomicBool::new(false);
             let list = Arc::clone(&self.list);
             let call_waker = Arc::new(CallWaker { index, is_woken, list });
-            self.places.push(Place { number: 0, work: None, call_waker });
+            self.slots.push(CallSlot { number: 0, work: None, call_waker });
             index
         });
         self.next_number = self.next_number.wrapping_add(1);
-        self.places[index as usize].number = self.next_number;
+        self.slots[index as usize].number = self.next_number;
         CallKey { index, number: self.next_number }
     }
 
-    /// The waker of a reserved place.
+    /// The waker of a reserved slot.
     pub(super) fn waker(&self, key: CallKey) -> Waker {
-        Waker::from(Arc::clone(&self.places[key.index as usize].call_waker))
+        Waker::from(Arc::clone(&self.slots[key.index as usize].call_waker))
     }
 
     /// Stores the work of a call that has to wait.
     pub(super) fn keep(&mut self, key: CallKey, work: W) {
-        self.places[key.index as usize].work = Some(work);
+        self.slots[key.index as usize].work = Some(work);
     }
 
     /// Ends a call, and drops its work if it has any. Does nothing if it has ended already.
     pub(super) fn end(&mut self, key: CallKey) {
-        let Some(place) = self.places.get_mut(key.index as usize) else { return };
-        if place.number != key.number {
+        let Some(slot) = self.slots.get_mut(key.index as usize) else { return };
+        if slot.number != key.number {
             return;
         }
-        (place.number, place.work) = (0, None);
+        slot.number = 0;
+        slot.work = None;
         self.free.push(key.index);
-        if self.free.len() == self.places.len() && self.free.len() > KEPT {
-            self.places.clear();
+        if self.free.len() == self.slots.len() && self.free.len() > KEPT {
+            self.slots.clear();
             self.free.clear();
         }
     }
 
-    /// Lets a call run in the next turn.
+    /// Lets a call run in the next round.
     pub(super) fn wake(&self, key: CallKey) {
-        let place = self.places.get(key.index as usize);
-        if let Some(place) = place.filter(|place| place.number == key.number) {
-            place.call_waker.wake_by_ref();
+        let slot = self.slots.get(key.index as usize);
+        if let Some(slot) = slot.filter(|slot| slot.number == key.number) {
+            slot.call_waker.wake_by_ref();
         }
     }
 
@@ -118,11 +119,11 @@ impl<W> Calls<W> {
 
     /// The work of a woken call; `None` if it has ended.
     pub(super) fn take_work(&mut self, index: u32) -> Option<(CallKey, W)> {
-        let place = self.places.get_mut(index as usize)?;
+        let slot = self.slots.get_mut(index as usize)?;
         // It can be woken again from here on.
-        place.call_waker.is_woken.swap(false, Ordering::AcqRel);
-        let key = CallKey { index, number: place.number };
-        Some((key, place.work.take()?))
+        slot.call_waker.is_woken.swap(false, Ordering::AcqRel);
+        let key = CallKey { index, number: slot.number };
+        Some((key, slot.work.take()?))
     }
 
     /// Lets no call wake the task of the connection until [`Self::sleep`]. tokio answers a task that is
@@ -152,7 +153,8 @@ mod tests {
     #[test]
     fn only_woken_calls_run() {
         let mut calls = Calls::new();
-        let (first, second) = (calls.reserve(), calls.reserve());
+        let first = calls.reserve();
+        let second = calls.reserve();
         calls.keep(first, "first");
         calls.keep(second, "second");
         assert!(calls.sleep(Waker::noop()));
@@ -183,12 +185,12 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_connection_keeps_few_places() {
+    fn an_idle_connection_keeps_few_slots() {
         let mut calls = Calls::<&str>::new();
         let keys: Vec<CallKey> = (0..1000).map(|_| calls.reserve()).collect();
         let late = calls.waker(keys[999]);
         keys.into_iter().for_each(|key| calls.end(key));
-        assert!(calls.places.is_empty());
+        assert!(calls.slots.is_empty());
         late.wake();
         assert_eq!(woken(&calls), [999]);
         assert!(calls.take_work(999).is_none());

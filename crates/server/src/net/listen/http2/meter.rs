@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use kelson_http2::{Connection, ErrorCode, Head};
 use tonic::Status;
 
-use super::turns::Turns;
+use super::time_slices::TimeSlices;
 use crate::activity::Activity;
-use crate::activity::budget::{Hold, Holder, PIECE, Use};
+use crate::activity::budget::{CHUNK, ConnectionBudget, Reservation, Use};
 use crate::activity::call::{Blockage, Call};
 use crate::activity::client::Remote;
 use crate::activity::stalls::Stalls;
@@ -23,7 +23,7 @@ const IDLE_MIN: Duration = Duration::from_secs(4);
 pub(super) const CALL_BYTES: usize = 1 << 10;
 
 /// What a response has to do next.
-pub(super) enum Turn {
+pub(super) enum SendState {
     Send,
     Wait,
     /// Its stream was reset, because others need its memory.
@@ -32,38 +32,40 @@ pub(super) enum Turn {
 
 pub(super) struct Meter {
     /// `None` until the connection serves gRPC.
-    account: Option<Account>,
-    pub(super) turns: Turns,
+    accounting: Option<Accounting>,
+    pub(super) time_slices: TimeSlices,
     /// Bytes of messages that the client had accepted at the end of the last round.
     sent: u64,
     last_traffic: Instant,
 }
 
-struct Account {
+struct Accounting {
     activity: Arc<Activity>,
-    holder: Arc<Holder>,
+    connection_budget: Arc<ConnectionBudget>,
     has_login: bool,
-    queues: Hold,
-    calls: Hold,
+    queues: Reservation,
+    calls: Reservation,
 }
 
-impl Account {
-    fn new(activity: Arc<Activity>, holder: Arc<Holder>) -> Self {
+impl Accounting {
+    fn new(activity: Arc<Activity>, connection_budget: Arc<ConnectionBudget>) -> Self {
         let has_login =
-            holder.has_login.load(Relaxed) || !activity.budget.needs_login.load(Relaxed);
-        let [queues, calls] = [Use::Transfer, Use::Stream].map(|it| holder.hold_for(it, has_login));
-        Self { activity, holder, has_login, queues, calls }
+            connection_budget.has_login.load(Relaxed) || !activity.budget.needs_login.load(Relaxed);
+        let [queues, calls] =
+            [Use::Transfer, Use::Stream].map(|it| connection_budget.reserve_for(it, has_login));
+        Self { activity, connection_budget, has_login, queues, calls }
     }
 
     fn count<T: Default>(&mut self, connection: &Connection<T>) {
-        let Self { activity, holder, .. } = &*self;
+        let Self { activity, connection_budget, .. } = &*self;
         if self.has_login
-            != (holder.has_login.load(Relaxed) || !activity.budget.needs_login.load(Relaxed))
+            != (connection_budget.has_login.load(Relaxed)
+                || !activity.budget.needs_login.load(Relaxed))
         {
-            *self = Self::new(Arc::clone(activity), Arc::clone(holder));
+            *self = Self::new(Arc::clone(activity), Arc::clone(connection_budget));
         }
-        // In whole pieces, so that small calls seldom touch what all threads share.
-        let rounded = |bytes| bytes / PIECE * PIECE;
+        // In whole chunks, so that small calls seldom touch what all threads share.
+        let rounded = |bytes| bytes / CHUNK * CHUNK;
         self.queues.set(rounded(connection.queued_memory() + connection.unconsumed()));
         self.calls.set(rounded(connection.open_streams() * CALL_BYTES));
     }
@@ -71,12 +73,14 @@ impl Account {
 
 impl Meter {
     pub(super) fn new(now: Instant) -> Self {
-        Self { account: None, turns: Turns::default(), sent: 0, last_traffic: now }
+        Self { accounting: None, time_slices: TimeSlices::default(), sent: 0, last_traffic: now }
     }
 
     pub(super) fn begin(&mut self, activity: &Arc<Activity>, remote: &Remote) {
-        self.account =
-            Some(Account::new(Arc::clone(activity), Arc::clone(activity.holder(remote))));
+        self.accounting = Some(Accounting::new(
+            Arc::clone(activity),
+            Arc::clone(activity.connection_budget(remote)),
+        ));
     }
 
     /// Notes a round of reading, running and writing that began at `start`. Returns whether the client
@@ -94,75 +98,80 @@ impl Meter {
         if has_sent {
             self.note_progress();
         }
-        if let Some(account) = &mut self.account {
-            account.count(connection);
+        if let Some(accounting) = &mut self.accounting {
+            accounting.count(connection);
         }
-        self.turns.note_written(start, self.account.as_ref().map(|it| &it.activity.pace));
+        self.time_slices
+            .note_written(start, self.accounting.as_ref().map(|it| &it.activity.throttle));
         has_read || has_sent
     }
 
     /// Notes that the client has sent or taken a part of a message.
     pub(super) fn note_progress(&self) {
-        self.account.iter().for_each(|account| account.holder.note_progress());
+        self.accounting.iter().for_each(|accounting| accounting.connection_budget.note_progress());
     }
 
     /// Notes that the other side has closed the connection although streams were open.
     pub(super) fn note_cut(&self, remote: &Remote, now: Instant) {
         let idle = now - self.last_traffic;
-        if let (Some(account), Some(client)) = (&self.account, remote.client.get())
+        if let (Some(accounting), Some(client)) = (&self.accounting, remote.client.get())
             && idle >= IDLE_MIN
         {
-            account.activity.window.record_cut(Arc::clone(client), idle);
+            accounting.activity.window.record_cut(Arc::clone(client), idle);
         }
     }
 
-    /// Refuses a new call if the account is used up and this connection has more than its share.
-    /// Returns a hold on the headers if they are long.
+    /// Refuses a new call if the budget is used up and this connection has more than its share.
+    /// Returns a reservation for the headers if they are long.
     pub(super) fn admit<T: Default>(
         &mut self,
         connection: &Connection<T>,
         head: &Head,
-    ) -> Result<Option<Hold>, Status> {
-        let Some(account) = &mut self.account else { return Ok(None) };
-        account.count(connection);
+    ) -> Result<Option<Reservation>, Status> {
+        let Some(accounting) = &mut self.accounting else { return Ok(None) };
+        accounting.count(connection);
         let fields = head
             .fields
             .iter()
             .map(|field| size_of_val(field) + field.name.len() + field.value.len());
         let bytes = head.path.len() + head.authority.len() + fields.sum::<usize>();
-        let hold = (bytes > 2 * CALL_BYTES).then(|| {
-            let mut hold = account.holder.hold(Use::Stream);
-            hold.set(bytes);
-            hold
+        let reservation = (bytes > 2 * CALL_BYTES).then(|| {
+            let mut reservation = accounting.connection_budget.reserve(Use::Stream);
+            reservation.set(bytes);
+            reservation
         });
-        if !account.holder.exceeds_minimum() {
-            return Ok(hold);
+        if !accounting.connection_budget.exceeds_minimum() {
+            return Ok(reservation);
         }
         // Renewals have room of their own, which their service checks.
-        let is_renewal = head.path == "/etcdserverpb.Lease/LeaseKeepAlive" && bytes <= PIECE;
-        if is_renewal || account.queues.is_within_limits() {
-            return Ok(hold);
+        let is_renewal = head.path == "/etcdserverpb.Lease/LeaseKeepAlive" && bytes <= CHUNK;
+        if is_renewal || accounting.queues.is_within_limits() {
+            return Ok(reservation);
         }
-        Err(account.holder.budget.refuse())
+        Err(accounting.connection_budget.budget.refuse())
     }
 
-    pub(super) fn turn<T: Default>(
+    pub(super) fn send_state<T: Default>(
         &self,
         connection: &mut Connection<T>,
         stream: u32,
         call: Option<&Arc<Call>>,
         task: &Waker,
-    ) -> Turn {
+    ) -> SendState {
         if !connection.must_wait(stream) {
             if let Some(call) = call {
                 Stalls::unblock(call);
             }
-            return Turn::Send;
+            return SendState::Send;
         }
-        let (Some(account), Some(call)) = (&self.account, call) else { return Turn::Wait };
-        let (queued, is_shut) = (connection.queued_on(stream), connection.is_shut(stream));
-        if !account.activity.stalls.block(call, Blockage { task: task.clone(), queued, is_shut }) {
-            return Turn::Wait;
+        let (Some(accounting), Some(call)) = (&self.accounting, call) else {
+            return SendState::Wait;
+        };
+        let queued = connection.queued_on(stream);
+        let is_shut = connection.is_shut(stream);
+        if !accounting.activity.stalls.block(call, Blockage { task: task.clone(), queued, is_shut })
+        {
+            return SendState::Wait;
         }
         // Clients see Unavailable, after which they resume a watch or repeat a list that was in the way of
         // a compaction, and ResourceExhausted.
@@ -171,6 +180,6 @@ impl Meter {
             stream,
             if may_repeat { ErrorCode::RefusedStream } else { ErrorCode::EnhanceYourCalm },
         );
-        Turn::End
+        SendState::End
     }
 }

@@ -6,7 +6,7 @@ mod calls;
 mod meter;
 #[cfg(test)]
 mod tests;
-mod turns;
+mod time_slices;
 mod work;
 
 use std::future::Future;
@@ -21,7 +21,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::FutureExt;
 use http::Request;
-use kelson_api::DEBUG_LOG;
 use kelson_http2::{ErrorCode, Event, Head, Limits};
 use prometheus::IntCounter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -32,9 +31,9 @@ use tonic::body::Body;
 
 use self::calls::{CallKey, Calls};
 use self::meter::{CALL_BYTES, Meter};
-use self::work::{Deadline, Work, fields};
+use self::work::{AwaitedReply, AwaitedResponse, Deadline, OpeningStream, Work, fields};
 use super::{ClientCommonName, HttpResponse, OverTls};
-use crate::activity::budget::Hold;
+use crate::activity::budget::Reservation;
 use crate::activity::client::Remote;
 use crate::net::counted_call::CountedCall;
 use crate::net::direct::{
@@ -67,8 +66,8 @@ pub(super) const FREQUENT_FIELDS: &[(&str, &str)] = &[GRPC_HEAD, GRPC_OK];
 thread_local! {
     /// Empty while a connection of the thread uses it.
     static READ_BUFFER: std::cell::Cell<Vec<u8>> = const { std::cell::Cell::new(Vec::new()) };
-    /// The same for a piece of a response, on its way to the output.
-    static PIECE_BUFFER: std::cell::Cell<Vec<u8>> = const { std::cell::Cell::new(Vec::new()) };
+    /// The same for a chunk of a response, on its way to the output.
+    static CHUNK_BUFFER: std::cell::Cell<Vec<u8>> = const { std::cell::Cell::new(Vec::new()) };
 }
 
 /// The gRPC services; `None` until the member can serve clients.
@@ -233,11 +232,7 @@ where
                 Ok(Some(event)) => self.handle(event),
                 Ok(None) => break,
                 Err(closed) => {
-                    tracing::info!(
-                        target: DEBUG_LOG,
-                        reason = closed.reason,
-                        "closing an HTTP/2 connection"
-                    );
+                    tracing::debug!(reason = closed.reason, "closing an HTTP/2 connection");
                     self.end = Some(End::Told);
                     self.timer = Some(Box::pin(sleep(FAREWELL_TIMEOUT)));
                     break;
@@ -254,13 +249,15 @@ where
         match event {
             Event::Request { stream, head, is_end } => {
                 let is_serving = self.is_serving();
-                let hold = match self.meter.admit(&self.connection, &head) {
-                    Ok(hold) => hold,
+                let reservation = match self.meter.admit(&self.connection, &head) {
+                    Ok(reservation) => reservation,
                     Err(status) => return self.refuse(stream, &head, status),
                 };
                 match (is_serving, DirectMethod::of(&head)) {
-                    (true, Some(method)) if !is_end => self.begin(stream, method, head, hold),
-                    _ => self.serve(stream, &head, is_end, hold),
+                    (true, Some(method)) if !is_end => {
+                        self.begin(stream, method, head, reservation)
+                    }
+                    _ => self.serve(stream, &head, is_end, reservation),
                 }
             }
             Event::Data { stream, bytes, is_end } => self.data(stream, bytes, is_end),
@@ -297,7 +294,13 @@ where
         self.grpc.is_some()
     }
 
-    fn begin(&mut self, stream: u32, method: DirectMethod, head: Arc<Head>, hold: Option<Hold>) {
+    fn begin(
+        &mut self,
+        stream: u32,
+        method: DirectMethod,
+        head: Arc<Head>,
+        reservation: Option<Reservation>,
+    ) {
         let Some(grpc) = &self.grpc else { return };
         let (kind, counter) = match method.is_stream() {
             true => ("stream", &mut self.client_counters[1]),
@@ -314,11 +317,11 @@ where
         let call = grpc.activity().begin(&self.client.remote, |name| Some(&head.get(name)?[..]));
         let path = str::from_utf8(&head.path).unwrap_or_default();
         let Some(counted) = grpc.count(path, call) else { return };
-        if hold.is_some() {
-            counted.call.notes().headers = hold;
+        if reservation.is_some() {
+            counted.call.notes().headers = reservation;
         }
         if !method.is_stream() {
-            counted.call.takes_pieces.store(true, Relaxed);
+            counted.call.takes_chunks.store(true, Relaxed);
             let message = PartialMessage::default();
             if let Some(slot) = self.connection.slot(stream) {
                 *slot = Slot::Direct(Box::new(ArrivingCall { method, head, counted, message }));
@@ -340,7 +343,7 @@ where
             DirectRequest { method, head: &head, common_name, call: &counted.call, input };
         let opening = grpc.direct().open(request);
         let deadline = Deadline::of(&head);
-        self.run(call, stream, Work::Open { opening, counted, deadline });
+        self.run(call, stream, Work::Open(OpeningStream { opening, counted, deadline }));
     }
 
     fn data(&mut self, stream: u32, bytes: &[u8], is_end: bool) {
@@ -361,7 +364,7 @@ where
         let memory = arriving.message.memory();
         // The connection counts each call as if it had a short message.
         let held = match memory > CALL_BYTES {
-            true => arriving.counted.call.hold_request(memory),
+            true => arriving.counted.call.reserve_request(memory),
             false => Ok(()),
         };
         let message = match (held, message) {
@@ -391,11 +394,11 @@ where
             }
         };
         let call = self.calls.reserve();
-        self.run(call, stream, Work::Direct { reply, counted, deadline });
+        self.run(call, stream, Work::Direct(AwaitedReply { reply, counted, deadline }));
     }
 
     /// Passes a request to the handler of the listener.
-    fn serve(&mut self, stream: u32, head: &Head, is_end: bool, hold: Option<Hold>) {
+    fn serve(&mut self, stream: u32, head: &Head, is_end: bool, reservation: Option<Reservation>) {
         let Ok(request) = head.to_request() else {
             self.connection.reset(stream, ErrorCode::ProtocolError);
             return;
@@ -410,27 +413,32 @@ where
         let mut request = request.map(|()| body);
         self.client.describe(request.extensions_mut());
         let is_head = request.method() == http::Method::HEAD;
-        let response = Box::pin((self.handler)(request).inspect(move |_| drop(hold)));
+        let response = Box::pin((self.handler)(request).inspect(move |_| drop(reservation)));
         if let Some(slot) = self.connection.slot(stream) {
             *slot = Slot::Running { call, body: sender };
         }
-        self.run(call, stream, Work::Response { response, is_head, deadline: Deadline::of(head) });
+        self.run(
+            call,
+            stream,
+            Work::Response(AwaitedResponse { response, is_head, deadline: Deadline::of(head) }),
+        );
     }
 
     /// Polls a call, and keeps what is left of it.
     fn run(&mut self, call: CallKey, stream: u32, work: Work) {
         let waker = self.calls.waker(call);
         let mut context = Context::from_waker(&waker);
-        let (connection, meter, mut piece) =
-            (&mut self.connection, &mut self.meter, PIECE_BUFFER.take());
+        let connection = &mut self.connection;
+        let meter = &mut self.meter;
+        let mut chunk = CHUNK_BUFFER.take();
         let polled =
-            AssertUnwindSafe(|| work.poll(connection, stream, &mut context, &mut piece, meter));
+            AssertUnwindSafe(|| work.poll(connection, stream, &mut context, &mut chunk, meter));
         // The panic hook has logged the reason.
         let left = catch_unwind(polled).unwrap_or_else(|_| {
             self.connection.reset(stream, ErrorCode::InternalError);
             None
         });
-        PIECE_BUFFER.set(piece);
+        CHUNK_BUFFER.set(chunk);
         let slot = self.connection.slot(stream);
         let Some(left) = left else {
             if let Some(slot) = slot {
@@ -551,14 +559,14 @@ where
                     false
                 }
             };
-            // A request that came before the member served needs its account, too.
+            // A request that came before the member served needs its reservations, too.
             if this.connection.open_streams() > 0 {
                 this.is_serving();
             }
             if this.meter.note_round(&this.connection, has_read, now) {
                 this.shutdown.iter().for_each(Shutdown::note_traffic);
             }
-            this.meter.turns.poll_pause(context);
+            this.meter.time_slices.poll_pause(context);
             if matches!(this.end, Some(End::Gone)) {
                 return Poll::Ready(());
             }

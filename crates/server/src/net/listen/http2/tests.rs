@@ -156,17 +156,20 @@ struct TestClient {
 
 impl TestClient {
     fn send(&self, write: impl FnOnce(&mut Vec<u8>)) {
-        let (mut bytes, wire) = (Vec::new(), &mut *self.socket.0.lock());
+        let mut bytes = Vec::new();
+        let wire = &mut *self.socket.0.lock();
         write(&mut bytes);
         wire.to_server.extend(bytes);
         wire.reader.take().into_iter().for_each(Waker::wake);
     }
 
     fn call(&mut self, path: &str, size: usize) {
-        let (stream, size_text) = (2 * self.streams + 1, size.to_string());
+        let stream = 2 * self.streams + 1;
+        let size_text = size.to_string();
         self.streams += 1;
         self.missing.insert(stream, if path == PATHS[0] { range_of(size).len() } else { size });
-        let (mut block, mut encoder) = (Vec::new(), Encoder::new(&[]));
+        let mut block = Vec::new();
+        let mut encoder = Encoder::new(&[]);
         let fields = [(":method", "POST"), (":scheme", "http"), (":path", path), GRPC_HEAD];
         let timeout = self.timeout.map(|timeout| ("grpc-timeout", timeout));
         for (name, value) in fields.into_iter().chain([("size", size_text.as_str())]).chain(timeout)
@@ -239,7 +242,8 @@ fn serve(client: &TestClient) -> (JoinHandle<()>, Arc<Activity>) {
         Shutdown::default(),
         Duration::ZERO,
     );
-    let (activity, (_, source)) = (Arc::clone(grpc.activity()), watch::channel(Some(grpc)));
+    let activity = Arc::clone(grpc.activity());
+    let (_, source) = watch::channel(Some(grpc));
     let limits = Limits {
         streams_max: u32::MAX,
         stream_window: 1 << 20,
@@ -330,15 +334,15 @@ async fn trailers_cut_no_message_at_its_deadline() {
     });
     client.read(usize::MAX);
     let _server = serve(&client);
-    for turns in 0..10 {
+    for rounds in 0..10 {
         (0..4).for_each(|_| client.call(PATHS[0], VALUE.len()));
-        for _ in 0..turns {
+        for _ in 0..rounds {
             tokio::task::yield_now().await;
         }
         tokio::time::advance(Duration::from_secs(2)).await;
-        client.wait_until_all_sleep(turns).await;
+        client.wait_until_all_sleep(rounds).await;
         client.read(usize::MAX);
-        assert!(client.missing.is_empty(), "after {turns} turns");
+        assert!(client.missing.is_empty(), "after {rounds} rounds");
     }
     client.resets.dedup();
     assert_eq!(client.resets, [ErrorCode::Cancel as u8]);

@@ -16,12 +16,14 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::meter::{Meter, Turn};
+use super::meter::{Meter, SendState};
 use super::{GRPC_HEAD, GRPC_OK, Slot};
-use crate::activity::budget::{Hold, LARGE, PIECE, SMALL, Use};
+use crate::activity::budget::{CHUNK, LARGE, Reservation, SMALL, Use};
 use crate::activity::call::Call;
 use crate::net::counted_call::CountedCall;
-use crate::net::direct::{DirectFuture, DirectReply, OpenFuture, Pieces, Progress, ReplyStream};
+use crate::net::direct::{
+    ChunkEncoder, DirectFuture, DirectReply, OpenFuture, Progress, ReplyStream,
+};
 use crate::net::grpc_layer::{deadline_exceeded, timeout_in};
 use crate::net::listen::HttpResponse;
 
@@ -34,33 +36,48 @@ const fn field(field: (&'static str, &'static str)) -> (&'static [u8], &'static 
 
 /// What is left of a running call.
 pub(super) enum Work {
-    Direct {
-        reply: DirectFuture,
-        counted: CountedCall,
-        deadline: Option<Deadline>,
-    },
-    Open {
-        opening: OpenFuture,
-        counted: CountedCall,
-        deadline: Option<Deadline>,
-    },
-    Stream {
-        replies: Box<dyn ReplyStream>,
-        counted: CountedCall,
-        deadline: Option<Deadline>,
-    },
-    Response {
-        response: BoxFuture<'static, HttpResponse>,
-        is_head: bool,
-        deadline: Option<Deadline>,
-    },
-    Pieces {
-        pieces: Box<Pieces>,
-        is_large: bool,
-        counted: CountedCall,
-        deadline: Option<Deadline>,
-    },
+    Direct(AwaitedReply),
+    Open(OpeningStream),
+    Stream(SentStream),
+    Response(AwaitedResponse),
+    Chunks(SentChunks),
     Body(Box<SentBody>),
+}
+
+/// A direct unary call whose service has not answered yet.
+pub(super) struct AwaitedReply {
+    pub(super) reply: DirectFuture,
+    pub(super) counted: CountedCall,
+    pub(super) deadline: Option<Deadline>,
+}
+
+/// A direct streaming call that its service has not accepted yet.
+pub(super) struct OpeningStream {
+    pub(super) opening: OpenFuture,
+    pub(super) counted: CountedCall,
+    pub(super) deadline: Option<Deadline>,
+}
+
+/// A direct streaming call whose head is sent.
+pub(super) struct SentStream {
+    replies: Box<dyn ReplyStream>,
+    counted: CountedCall,
+    deadline: Option<Deadline>,
+}
+
+/// A call that takes the way through all layers, and has no head yet.
+pub(super) struct AwaitedResponse {
+    pub(super) response: BoxFuture<'static, HttpResponse>,
+    pub(super) is_head: bool,
+    pub(super) deadline: Option<Deadline>,
+}
+
+/// A long reply of a direct call.
+pub(super) struct SentChunks {
+    chunks: Box<ChunkEncoder>,
+    is_large: bool,
+    counted: CountedCall,
+    deadline: Option<Deadline>,
 }
 
 /// The response of a call that takes the way through all layers.
@@ -70,7 +87,7 @@ pub(super) struct SentBody {
     /// What is left of its last frame.
     rest: Bytes,
     /// Counts that frame, if the service has not counted the response.
-    hold: Option<Hold>,
+    reservation: Option<Reservation>,
     is_large: bool,
     /// The body ends by itself at the deadline, but only if it is asked for more.
     deadline: Option<Deadline>,
@@ -94,6 +111,30 @@ impl Deadline {
     }
 }
 
+/// What a call writes to.
+struct Output<'a> {
+    connection: &'a mut Connection<Slot>,
+    stream: u32,
+    /// A buffer that all calls share.
+    messages: &'a mut Vec<u8>,
+    meter: &'a mut Meter,
+}
+
+impl Output<'_> {
+    fn send_state(&mut self, call: Option<&Arc<Call>>, context: &Context<'_>) -> SendState {
+        self.meter.send_state(self.connection, self.stream, call, context.waker())
+    }
+}
+
+/// What one state of a call leads to.
+enum Step {
+    /// The call goes on at once.
+    Next(Work),
+    /// The call goes on when it is woken.
+    Wait(Work),
+    Done,
+}
+
 impl Work {
     /// Continues a call. Returns what is left of it.
     pub(super) fn poll(
@@ -104,175 +145,203 @@ impl Work {
         messages: &mut Vec<u8>,
         meter: &mut Meter,
     ) -> Option<Self> {
+        let out = &mut Output { connection, stream, messages, meter };
         loop {
-            self = match self {
-                Self::Direct { mut reply, counted, mut deadline } => {
-                    let result = match reply.as_mut().poll(context) {
-                        Poll::Ready(result) => result,
-                        Poll::Pending if has_passed(&mut deadline, context) => {
-                            Err(deadline_exceeded())
-                        }
-                        Poll::Pending => return Some(Self::Direct { reply, counted, deadline }),
-                    };
-                    answer(connection, stream, counted, deadline, result)?
-                }
-                Self::Pieces { mut pieces, is_large, mut counted, mut deadline } => {
-                    loop {
-                        let may_send = match meter.turn(
-                            connection,
-                            stream,
-                            Some(&counted.call),
-                            context.waker(),
-                        ) {
-                            Turn::Send => !is_large || meter.turns.allow_piece(context.waker()),
-                            Turn::Wait => false,
-                            Turn::End => return None,
-                        };
-                        messages.clear();
-                        let piece = if may_send {
-                            pieces.poll_piece(context, messages)
-                        } else {
-                            Poll::Pending
-                        };
-                        let Poll::Ready(result) = piece else { break };
-                        if result.is_ok() {
-                            counted.sent(0, messages.len());
-                            connection.send_slice(stream, messages);
-                        }
-                        if is_large {
-                            counted.call.client.share.count_sent(messages.len());
-                        }
-                        if let Err(status) = result {
-                            break_off(connection, stream, &mut counted, status);
-                            return None;
-                        }
-                        if pieces.left() == 0 {
-                            end_stream(connection, stream, &mut counted, Ok(()));
-                            return None;
-                        }
-                    }
-                    if has_passed(&mut deadline, context) {
-                        break_off(connection, stream, &mut counted, deadline_exceeded());
-                        return None;
-                    }
-                    return Some(Self::Pieces { pieces, is_large, counted, deadline });
-                }
-                Self::Open { mut opening, mut counted, mut deadline } => {
-                    let opened = match opening.as_mut().poll(context) {
-                        Poll::Ready(opened) => opened,
-                        Poll::Pending if has_passed(&mut deadline, context) => {
-                            Err(deadline_exceeded())
-                        }
-                        Poll::Pending => return Some(Self::Open { opening, counted, deadline }),
-                    };
-                    match opened {
-                        Ok(replies) => {
-                            connection.send_head(stream, 200, HEAD, false);
-                            Self::Stream { replies, counted, deadline }
-                        }
-                        Err(status) => {
-                            send_error(connection, stream, &mut counted, status);
-                            return None;
-                        }
-                    }
-                }
-                Self::Stream { mut replies, mut counted, mut deadline } => {
-                    let is_all_sent = loop {
-                        match meter.turn(connection, stream, Some(&counted.call), context.waker()) {
-                            Turn::Send => {}
-                            Turn::Wait => break false,
-                            Turn::End => return None,
-                        }
-                        messages.clear();
-                        let (number, progress) = replies.write(context, messages);
-                        if !messages.is_empty() {
-                            counted.sent(number, messages.len());
-                            connection.send_slice(stream, messages);
-                        }
-                        match progress {
-                            Progress::Ready => {}
-                            Progress::Waiting => break connection.queued_on(stream) == 0,
-                            Progress::Ended(result) => {
-                                end_stream(connection, stream, &mut counted, result);
-                                return None;
-                            }
-                        }
-                    };
-                    if !has_passed(&mut deadline, context) {
-                        return Some(Self::Stream { replies, counted, deadline });
-                    }
-                    if is_all_sent {
-                        end_stream(connection, stream, &mut counted, Err(deadline_exceeded()));
-                    } else {
-                        break_off(connection, stream, &mut counted, deadline_exceeded());
-                    }
-                    return None;
-                }
-                Self::Response { mut response, is_head, deadline } => {
-                    let Poll::Ready(response) = response.as_mut().poll(context) else {
-                        return Some(Self::Response { response, is_head, deadline });
-                    };
-                    let call = response.extensions().get().cloned();
-                    let body = send_head(connection, stream, response, is_head)?;
-                    Self::Body(Box::new(SentBody {
-                        body,
-                        call,
-                        rest: Bytes::new(),
-                        hold: None,
-                        is_large: false,
-                        deadline,
-                    }))
-                }
-                Self::Body(mut sent) => {
-                    match meter.turn(connection, stream, sent.call.as_ref(), context.waker()) {
-                        Turn::Send => {}
-                        Turn::Wait if has_passed(&mut sent.deadline, context) => {
-                            connection.reset(stream, ErrorCode::Cancel);
-                            return None;
-                        }
-                        Turn::Wait => return Some(Self::Body(sent)),
-                        Turn::End => return None,
-                    }
-                    if sent.rest.is_empty() {
-                        sent.hold = None;
-                        let Poll::Ready(data) =
-                            next_data(connection, stream, &mut sent.body, context)
-                        else {
-                            return Some(Self::Body(sent));
-                        };
-                        sent.rest = data?;
-                        sent.hold = sent.call.as_ref().and_then(|it| hold_of(it, sent.rest.len()));
-                        sent.is_large =
-                            sent.rest.len() >= LARGE || sent.call.as_deref().is_some_and(is_bulk);
-                        if let Some(call) = sent.call.as_ref().filter(|_| sent.is_large) {
-                            call.client.share.count_sent(sent.rest.len());
-                        }
-                    }
-                    if sent.is_large && !meter.turns.allow_piece(context.waker()) {
-                        return Some(Self::Body(sent));
-                    }
-                    let piece = sent.rest.split_to(sent.rest.len().min(PIECE));
-                    connection.send_slice(stream, &piece);
-                    Self::Body(sent)
-                }
+            let step = match self {
+                Self::Direct(state) => state.poll(out, context),
+                Self::Open(state) => state.poll(out, context),
+                Self::Stream(state) => state.poll(out, context),
+                Self::Response(state) => state.poll(out, context),
+                Self::Chunks(state) => state.poll(out, context),
+                Self::Body(state) => state.poll(out, context),
+            };
+            match step {
+                Step::Next(work) => self = work,
+                Step::Wait(work) => return Some(work),
+                Step::Done => return None,
             }
         }
+    }
+}
+
+impl AwaitedReply {
+    fn poll(mut self, out: &mut Output<'_>, context: &mut Context<'_>) -> Step {
+        let result = match self.reply.as_mut().poll(context) {
+            Poll::Ready(result) => result,
+            Poll::Pending if has_passed(&mut self.deadline, context) => Err(deadline_exceeded()),
+            Poll::Pending => return Step::Wait(Work::Direct(self)),
+        };
+        answer(out.connection, out.stream, self.counted, self.deadline, result)
+            .map_or(Step::Done, Step::Next)
+    }
+}
+
+impl OpeningStream {
+    fn poll(mut self, out: &mut Output<'_>, context: &mut Context<'_>) -> Step {
+        let opened = match self.opening.as_mut().poll(context) {
+            Poll::Ready(opened) => opened,
+            Poll::Pending if has_passed(&mut self.deadline, context) => Err(deadline_exceeded()),
+            Poll::Pending => return Step::Wait(Work::Open(self)),
+        };
+        let Self { mut counted, deadline, .. } = self;
+        match opened {
+            Ok(replies) => {
+                out.connection.send_head(out.stream, 200, HEAD, false);
+                Step::Next(Work::Stream(SentStream { replies, counted, deadline }))
+            }
+            Err(status) => {
+                send_error(out.connection, out.stream, &mut counted, status);
+                Step::Done
+            }
+        }
+    }
+}
+
+impl SentStream {
+    fn poll(mut self, out: &mut Output<'_>, context: &mut Context<'_>) -> Step {
+        let is_all_sent = loop {
+            match out.send_state(Some(&self.counted.call), context) {
+                SendState::Send => {}
+                SendState::Wait => break false,
+                SendState::End => return Step::Done,
+            }
+            out.messages.clear();
+            let (number, progress) = self.replies.write(context, out.messages);
+            if !out.messages.is_empty() {
+                self.counted.sent(number, out.messages.len());
+                out.connection.send_slice(out.stream, out.messages);
+            }
+            match progress {
+                Progress::Ready => {}
+                Progress::Waiting => break out.connection.queued_on(out.stream) == 0,
+                Progress::Ended(result) => {
+                    end_stream(out.connection, out.stream, &mut self.counted, result);
+                    return Step::Done;
+                }
+            }
+        };
+        if !has_passed(&mut self.deadline, context) {
+            return Step::Wait(Work::Stream(self));
+        }
+        if is_all_sent {
+            end_stream(out.connection, out.stream, &mut self.counted, Err(deadline_exceeded()));
+        } else {
+            break_off(out.connection, out.stream, &mut self.counted, deadline_exceeded());
+        }
+        Step::Done
+    }
+}
+
+impl AwaitedResponse {
+    fn poll(mut self, out: &mut Output<'_>, context: &mut Context<'_>) -> Step {
+        let Poll::Ready(response) = self.response.as_mut().poll(context) else {
+            return Step::Wait(Work::Response(self));
+        };
+        let call = response.extensions().get().cloned();
+        let Some(body) = send_head(out.connection, out.stream, response, self.is_head) else {
+            return Step::Done;
+        };
+        Step::Next(Work::Body(Box::new(SentBody {
+            body,
+            call,
+            rest: Bytes::new(),
+            reservation: None,
+            is_large: false,
+            deadline: self.deadline,
+        })))
+    }
+}
+
+impl SentChunks {
+    fn poll(mut self, out: &mut Output<'_>, context: &mut Context<'_>) -> Step {
+        loop {
+            let may_send = match out.send_state(Some(&self.counted.call), context) {
+                SendState::Send => {
+                    !self.is_large || out.meter.time_slices.allow_chunk(context.waker())
+                }
+                SendState::Wait => false,
+                SendState::End => return Step::Done,
+            };
+            out.messages.clear();
+            if !may_send {
+                break;
+            }
+            let Poll::Ready(result) = self.chunks.poll_chunk(context, out.messages) else { break };
+            if result.is_ok() {
+                self.counted.sent(0, out.messages.len());
+                out.connection.send_slice(out.stream, out.messages);
+            }
+            if self.is_large {
+                self.counted.call.client.share.count_sent(out.messages.len());
+            }
+            if let Err(status) = result {
+                break_off(out.connection, out.stream, &mut self.counted, status);
+                return Step::Done;
+            }
+            if self.chunks.left() == 0 {
+                end_stream(out.connection, out.stream, &mut self.counted, Ok(()));
+                return Step::Done;
+            }
+        }
+        if has_passed(&mut self.deadline, context) {
+            break_off(out.connection, out.stream, &mut self.counted, deadline_exceeded());
+            return Step::Done;
+        }
+        Step::Wait(Work::Chunks(self))
+    }
+}
+
+impl SentBody {
+    /// Sends at most one chunk.
+    fn poll(mut self: Box<Self>, out: &mut Output<'_>, context: &mut Context<'_>) -> Step {
+        match out.send_state(self.call.as_ref(), context) {
+            SendState::Send => {}
+            SendState::Wait if has_passed(&mut self.deadline, context) => {
+                out.connection.reset(out.stream, ErrorCode::Cancel);
+                return Step::Done;
+            }
+            SendState::Wait => return Step::Wait(Work::Body(self)),
+            SendState::End => return Step::Done,
+        }
+        if self.rest.is_empty() {
+            self.reservation = None;
+            match next_data(out.connection, out.stream, &mut self.body, context) {
+                Poll::Ready(Some(data)) => self.begin_frame(data),
+                Poll::Ready(None) => return Step::Done,
+                Poll::Pending => return Step::Wait(Work::Body(self)),
+            }
+        }
+        if self.is_large && !out.meter.time_slices.allow_chunk(context.waker()) {
+            return Step::Wait(Work::Body(self));
+        }
+        let chunk = self.rest.split_to(self.rest.len().min(CHUNK));
+        out.connection.send_slice(out.stream, &chunk);
+        Step::Next(Work::Body(self))
+    }
+
+    fn begin_frame(&mut self, data: Bytes) {
+        self.reservation = self.call.as_ref().and_then(|it| reservation_of(it, data.len()));
+        self.is_large = data.len() >= LARGE || self.call.as_deref().is_some_and(is_bulk);
+        if let Some(call) = self.call.as_ref().filter(|_| self.is_large) {
+            call.client.share.count_sent(data.len());
+        }
+        self.rest = data;
     }
 }
 
 /// Whether a call sends a list or another long response of the KV service.
 fn is_bulk(call: &Call) -> bool {
     let notes = call.notes();
-    call.takes_pieces.load(Relaxed) && (notes.response.is_some() || notes.shared.is_some())
+    call.takes_chunks.load(Relaxed) && (notes.response.is_some() || notes.shared.is_some())
 }
 
-fn hold_of(call: &Call, bytes: usize) -> Option<Hold> {
+fn reservation_of(call: &Call, bytes: usize) -> Option<Reservation> {
     if bytes <= SMALL || call.notes().response.is_some() {
         return None;
     }
-    let mut hold = call.holder.hold(Use::Response);
-    hold.set(bytes);
-    Some(hold)
+    let mut reservation = call.connection_budget.reserve(Use::Response);
+    reservation.set(bytes);
+    Some(reservation)
 }
 
 fn has_passed(deadline: &mut Option<Deadline>, context: &mut Context<'_>) -> bool {
@@ -321,21 +390,21 @@ fn answer(
     result: Result<DirectReply, Status>,
 ) -> Option<Work> {
     let listed = std::mem::take(&mut counted.call.notes().listed);
-    let pieces = match result.map(|reply| (reply.len(), reply)) {
-        Ok((len, reply)) if len <= PIECE && listed.is_empty() => {
+    let chunks = match result.map(|reply| (reply.len(), reply)) {
+        Ok((len, reply)) if len <= CHUNK && listed.is_empty() => {
             counted.sent(1, len);
             counted.finish(None);
             connection.respond(stream, HEAD, len, |out| reply.write(out), OK);
             return None;
         }
-        long => long.and_then(|(_, reply)| Pieces::new(reply, listed)),
+        long => long.and_then(|(_, reply)| ChunkEncoder::new(reply, listed)),
     };
-    match pieces {
-        Ok(pieces) => {
-            let is_large = pieces.left() >= LARGE || counted.call.notes().pinned.is_some();
+    match chunks {
+        Ok(chunks) => {
+            let is_large = chunks.left() >= LARGE || counted.call.notes().pinned.is_some();
             counted.sent(1, 0);
             connection.send_head(stream, 200, HEAD, false);
-            Some(Work::Pieces { pieces: Box::new(pieces), is_large, counted, deadline })
+            Some(Work::Chunks(SentChunks { chunks: Box::new(chunks), is_large, counted, deadline }))
         }
         Err(status) => {
             send_error(connection, stream, &mut counted, status);

@@ -1,4 +1,4 @@
-//! Which program each member has last answered with, and when the rollback window of this one ends.
+//! Which binary each member has last answered with, and when the rollback window of this one ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -17,7 +17,7 @@ const ETCD_SEEN_AGO: &str = "kelson-etcd-seen-ago";
 
 /// What runs on a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Program {
+pub(crate) enum Binary {
     Etcd,
     Kelson,
 }
@@ -32,7 +32,7 @@ pub(crate) enum WindowDeadline {
 }
 
 #[derive(Default)]
-pub(crate) struct Programs {
+pub(crate) struct Binaries {
     /// `--rollback-window`.
     pub(crate) window_length: OnceLock<Duration>,
     known: Mutex<Known>,
@@ -40,25 +40,25 @@ pub(crate) struct Programs {
 
 #[derive(Default)]
 struct Known {
-    programs: BTreeMap<u64, Program>,
+    binaries: BTreeMap<u64, Binary>,
     /// The members that have told of an open window.
     had_window: BTreeSet<u64>,
     /// The last answer of an etcd, or the last such time that a member has told. Unit: milliseconds since 1970.
     etcd_seen_ms: i64,
 }
 
-impl Programs {
-    /// Records an answer. Returns whether the member has changed its program in a way that the log does not tell.
-    pub(crate) fn hear(&self, member: u64, program: Program, metadata: &MetadataMap) -> bool {
+impl Binaries {
+    /// Records an answer. Returns whether the member has changed its binary in a way that the log does not tell.
+    pub(crate) fn hear(&self, member: u64, binary: Binary, metadata: &MetadataMap) -> bool {
         let told = metadata.get(ETCD_SEEN_AGO).and_then(|it| it.to_str().ok()?.parse::<i64>().ok());
-        let seen_ago_ms = if program == Program::Etcd { Some(0) } else { told };
+        let seen_ago_ms = if binary == Binary::Etcd { Some(0) } else { told };
         let mut known = self.known.lock();
         if let Some(ago) = seen_ago_ms {
             known.etcd_seen_ms = known.etcd_seen_ms.max(unix_ms() - ago.max(0));
         }
         known.had_window.extend(told.map(|_| member));
-        let before = known.programs.insert(member, program);
-        before.is_some_and(|before| before != program) && known.had_window.contains(&member)
+        let before = known.binaries.insert(member, binary);
+        before.is_some_and(|before| before != binary) && known.had_window.contains(&member)
     }
 
     /// Only the time in the member's files: one that it has heard would grow on each way around.
@@ -69,8 +69,8 @@ impl Programs {
         }
     }
 
-    pub(crate) fn of(&self, member: u64) -> Option<Program> {
-        self.known.lock().programs.get(&member).copied()
+    pub(crate) fn of(&self, member: u64) -> Option<Binary> {
+        self.known.lock().binaries.get(&member).copied()
     }
 
     pub(crate) fn had_window(&self, member: u64) -> bool {
@@ -82,7 +82,7 @@ impl Programs {
         let window = node.rollback_window().filter(|window| window.is_open())?;
         let mut awaited = reader.etcd_members();
         awaited.retain(|id| *id != node.status().member_id && reader.has_served(*id));
-        awaited.retain(|id| self.of(*id) != Some(Program::Kelson));
+        awaited.retain(|id| self.of(*id) != Some(Binary::Kelson));
         if !awaited.is_empty() {
             return Some(WindowDeadline::WaitsFor(awaited));
         }

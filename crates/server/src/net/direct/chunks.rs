@@ -1,4 +1,4 @@
-//! Encodes a response piece by piece, as its client takes it. Values are copied only into the piece
+//! Encodes a response chunk by chunk, as its client takes it. Values are copied only into the chunk
 //! that carries them, and listed keys are read only then.
 
 use std::collections::VecDeque;
@@ -17,7 +17,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::{DirectReply, message_header, trailers};
-use crate::activity::budget::PIECE;
+use crate::activity::budget::CHUNK;
 use crate::activity::call::Listed;
 
 // Field numbers.
@@ -29,7 +29,7 @@ const KV_VALUE: u32 = 5;
 
 /// What is left of a message.
 #[derive(Default)]
-pub(crate) struct Pieces {
+pub(crate) struct ChunkEncoder {
     parts: VecDeque<Part>,
     /// Their length.
     left: usize,
@@ -42,7 +42,7 @@ enum Part {
     Listed(Listed),
 }
 
-impl Pieces {
+impl ChunkEncoder {
     /// The reply with its header. `listed` has the keys that its ranges lack.
     pub(crate) fn new(reply: DirectReply, listed: Vec<Option<Listed>>) -> Result<Self, Status> {
         let response = match reply {
@@ -59,13 +59,13 @@ impl Pieces {
     pub(crate) fn into_body(self) -> Body {
         let mut rest = Some(self);
         Body::new(StreamBody::new(futures::stream::poll_fn(move |context| {
-            let Some(pieces) = &mut rest else { return Poll::Ready(None) };
-            if pieces.left == 0 {
+            let Some(chunks) = &mut rest else { return Poll::Ready(None) };
+            if chunks.left == 0 {
                 rest = None;
                 return Poll::Ready(Some(Ok(trailers(Status::ok("")))));
             }
             let mut out = Vec::new();
-            let written = ready!(pieces.poll_piece(context, &mut out));
+            let written = ready!(chunks.poll_chunk(context, &mut out));
             Poll::Ready(Some(written.map(|()| Frame::data(Bytes::from(out)))))
         })))
     }
@@ -136,26 +136,27 @@ impl Pieces {
         self.bytes(start).then(inner)
     }
 
-    /// Appends the next piece to `out`, which is empty. It may have no bytes, although more follow.
-    pub(crate) fn poll_piece(
+    /// Appends the next chunk to `out`, which is empty. It may have no bytes, although more follow.
+    pub(crate) fn poll_chunk(
         &mut self,
         context: &mut Context<'_>,
         out: &mut Vec<u8>,
     ) -> Poll<Result<(), Status>> {
         let mut has_read = false;
-        while out.len() < PIECE {
+        while out.len() < CHUNK {
             match self.parts.front_mut() {
                 None => break,
                 Some(Part::Encoded(bytes)) if !bytes.is_empty() => {
-                    let len = bytes.len().min(PIECE - out.len());
+                    let len = bytes.len().min(CHUNK - out.len());
                     out.extend_from_slice(&bytes[..len]);
                     bytes.advance(len);
                 }
                 Some(Part::Keys(field, kvs)) if kvs.len() > 0 => {
-                    let (field, kv) = (*field, kvs.next().expect("there is one"));
+                    let field = *field;
+                    let kv = kvs.next().expect("there is one");
                     self.put_key(field, kv, out);
                 }
-                // One read for each piece, because a range of deleted keys gives no bytes.
+                // One read for each chunk, because a range of deleted keys gives no bytes.
                 Some(Part::Listed(_)) if has_read || !out.is_empty() => break,
                 Some(Part::Listed(listed)) => {
                     match ready!(listed.chunks.poll_next_unpin(context)) {
@@ -176,9 +177,9 @@ impl Pieces {
         Poll::Ready(Ok(()))
     }
 
-    /// Encodes a key, and leaves a long value for the next pieces.
+    /// Encodes a key, and leaves a long value for the next chunks.
     fn put_key(&mut self, field: u32, kv: KeyValue, out: &mut Vec<u8>) {
-        if kv.value.len() < PIECE {
+        if kv.value.len() < CHUNK {
             return message::encode(field, &kv, out);
         }
         put_start(out, field, kv.encoded_len());
@@ -222,7 +223,8 @@ mod tests {
 
     fn txn(random: &mut Rng, depth: u32) -> TxnResponse {
         let header = Some(ResponseHeader { revision: random.i64(..), ..Default::default() });
-        let (count, succeeded) = (random.u32(..5), random.bool());
+        let count = random.u32(..5);
+        let succeeded = random.bool();
         let response = |_| match random.u32(..4 + depth.min(1)) {
             0 => None,
             1 => {
@@ -246,18 +248,19 @@ mod tests {
     }
 
     #[test]
-    fn the_pieces_are_the_bytes_of_the_whole() {
+    fn the_chunks_are_the_bytes_of_the_whole() {
         let mut context = Context::from_waker(std::task::Waker::noop());
         for seed in 0..200 {
             let reply = DirectReply::Txn(txn(&mut Rng::with_seed(seed), 3));
-            let (mut whole, mut sent) = (Vec::new(), Vec::new());
+            let mut whole = Vec::new();
+            let mut sent = Vec::new();
             reply.write(&mut whole);
-            let mut pieces = Pieces::new(reply, Vec::new()).expect("not too long");
-            while pieces.left() > 0 {
-                let mut piece = Vec::new();
-                assert!(matches!(pieces.poll_piece(&mut context, &mut piece), Poll::Ready(Ok(()))));
-                assert!(piece.len() < 2 * PIECE + 100, "seed {seed}");
-                sent.extend(piece);
+            let mut chunks = ChunkEncoder::new(reply, Vec::new()).expect("not too long");
+            while chunks.left() > 0 {
+                let mut chunk = Vec::new();
+                assert!(matches!(chunks.poll_chunk(&mut context, &mut chunk), Poll::Ready(Ok(()))));
+                assert!(chunk.len() < 2 * CHUNK + 100, "seed {seed}");
+                sent.extend(chunk);
             }
             assert!(sent == whole, "seed {seed}");
         }

@@ -334,7 +334,9 @@ impl Watching {
     fn missing(&self, model: &Model) -> String {
         let lacks = self.seen.iter().filter(|(_, seen)| !seen.has_ended).map(|(id, seen)| {
             let expected = model.expected(&seen.request, seen.from);
-            let (has, all, asked) = (seen.events.len(), expected.len(), seen.cancel_asked);
+            let has = seen.events.len();
+            let all = expected.len();
+            let asked = seen.cancel_asked;
             format!("watcher {id} from {} has {has} of {all}, cancel asked: {asked}", seen.from)
         });
         let lacks: Vec<String> = lacks.collect();

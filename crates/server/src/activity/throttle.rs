@@ -1,6 +1,18 @@
-//! Large responses use idle CPU, and yield while they delay the requests that wait for Raft. Each
-//! connection sends them in short turns. A request that takes much longer than it would without them
-//! lengthens the pauses between the turns, and each other request shortens them a little.
+//! Throttles large responses while they delay the requests that wait for Raft. Otherwise they use idle CPU.
+//!
+//! Each connection sends large responses in short time slices. A slice of length `t` moves a clock that all
+//! connections share by `t * parts / cpus`, and the connection pauses until then. So all large responses
+//! together get one part in `parts` of the CPUs, as with a leaky bucket.
+//!
+//! `parts` is set by an integral controller with asymmetric steps. A delayed request adds 1, and any other
+//! subtracts `1 / DELAYED_ONE_IN`. The two cancel where about one request in `DELAYED_ONE_IN` is delayed,
+//! so the throttle closes within a few requests and opens over hundreds.
+//!
+//! A request is delayed if it has overlapped with slices and has taken `TOLERANCE` times the usual p99
+//! latency. That quantile is estimated without keeping samples: a slower request raises the estimate by one
+//! step, and a faster one lowers it by a 99th of a step, which balances where 1% are slower. The estimate
+//! learns only while large responses are absent or throttled fully, or it would follow the delay that they
+//! cause.
 
 use std::time::{Duration, Instant};
 
@@ -18,13 +30,13 @@ const TOLERANCE: f32 = 1.3;
 const DELAYED_ONE_IN: f32 = 150.0;
 /// How far one slow request moves the estimate of the p99 latency.
 const QUANTILE_STEP: f32 = 0.1;
-/// Turns and requests that lie further apart have not competed.
+/// Slices and requests that lie further apart have not competed.
 const OVERLAP: Duration = Duration::from_millis(50);
-/// The resolution of timers. A turn counts for at most this long, because a longer one was interrupted.
+/// The resolution of timers. A slice counts for at most this long, because a longer one was interrupted.
 const TICK: Duration = Duration::from_millis(1);
 
 /// What all connections share.
-pub(crate) struct Pace {
+pub(crate) struct Throttle {
     cpus: f32,
     state: Mutex<State>,
 }
@@ -35,25 +47,26 @@ struct State {
     /// Large responses get one part in this many of the CPUs; up to 1, there is no limit.
     parts: f32,
     last_request: Instant,
-    /// When the pause of the last turn ends.
+    /// When the pause of the last slice ends.
     last_pause: Instant,
 }
 
-impl Default for Pace {
+impl Default for Throttle {
     fn default() -> Self {
-        let (cpus, now) =
-            (std::thread::available_parallelism().map_or(1, usize::from), Instant::now());
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let now = Instant::now();
         let state = State { usual: 0.002, parts: 0.0, last_request: now, last_pause: now };
         Self { cpus: cpus as f32, state: Mutex::new(state) }
     }
 }
 
-impl Pace {
+impl Throttle {
     /// Notes a request that has waited for Raft from `start` until `end`.
     pub(crate) fn note_request(&self, start: Instant, end: Instant) {
         // A sample is enough, so no request waits here.
         let Some(mut state) = self.state.try_lock() else { return };
-        let (latency, competes) = ((end - start).as_secs_f32(), start < state.last_pause + OVERLAP);
+        let latency = (end - start).as_secs_f32();
+        let competes = start < state.last_pause + OVERLAP;
         let is_delayed = competes && latency > TOLERANCE * state.usual;
         let most = (state.usual / LATENCY_PER_PART).clamp(PARTS, PARTS_MAX);
         if !competes || state.parts > most - 1.0 {
@@ -65,19 +78,20 @@ impl Pace {
         state.last_request = end;
     }
 
-    /// When a connection may go on whose turn has taken `time`; `None` = as soon as the other tasks
+    /// When a connection may go on whose slice has taken `time`; `None` = as soon as the other tasks
     /// have run.
-    pub(crate) fn next_turn(&self, time: Duration) -> Option<Instant> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+    pub(crate) fn next_slice(&self, time: Duration) -> Option<Instant> {
+        let mut state = self.state.lock();
+        let now = Instant::now();
         let parts = if now < state.last_request + OVERLAP { state.parts } else { 0.0 };
         state.last_pause =
             state.last_pause.max(now - TICK) + time.min(TICK).mul_f32(parts / self.cpus);
         Some(state.last_pause).filter(|end| *end > now)
     }
 
-    /// Ends a turn that has taken `time`.
+    /// Ends a slice that has taken `time`.
     pub(crate) async fn give_way(&self, time: Duration) {
-        match self.next_turn(time) {
+        match self.next_slice(time) {
             Some(end) => tokio::time::sleep_until(end.into()).await,
             None => tokio::task::yield_now().await,
         }
@@ -90,18 +104,19 @@ mod tests {
 
     #[test]
     fn only_requests_that_are_slower_than_usual_throttle_large_responses() {
-        let (pace, start) = (Pace::default(), Instant::now() + Duration::from_secs(3600));
+        let throttle = Throttle::default();
+        let start = Instant::now() + Duration::from_secs(3600);
         let requests = |count, millis| {
             (0..count)
-                .for_each(|_| pace.note_request(start, start + Duration::from_millis(millis)));
-            pace.state.lock().parts
+                .for_each(|_| throttle.note_request(start, start + Duration::from_millis(millis)));
+            throttle.state.lock().parts
         };
         assert!(requests(1000, 20) < 1.0, "a slow disk is no reason");
-        pace.state.lock().last_pause = start;
+        throttle.state.lock().last_pause = start;
         assert!(requests(1000, 20) < 1.0);
         assert!((2.0 * PARTS..PARTS_MAX).contains(&requests(30, 50)));
-        let first = pace.next_turn(TICK);
-        assert!(first > Some(start) && pace.next_turn(TICK) > first);
+        let first = throttle.next_slice(TICK);
+        assert!(first > Some(start) && throttle.next_slice(TICK) > first);
         assert!(requests(5000, 20) < 1.0);
     }
 }

@@ -103,7 +103,8 @@ impl Random {
     fn txn(&mut self, depth: u64) -> TxnRequest {
         let ops =
             |random: &mut Self| (0..random.below(4)).map(|_| random.op(depth)).collect::<Vec<_>>();
-        let (success, failure) = (ops(self), ops(self));
+        let success = ops(self);
+        let failure = ops(self);
         TxnRequest {
             compare: (0..self.below(3)).map(|_| self.compare()).collect(),
             success,
@@ -140,7 +141,8 @@ impl Random {
             _ => {
                 // Few of these requests raise an alarm: the store refuses writes until it is
                 // cleared.
-                let (action, alarm) = (self.below(4) as i32, self.below(30) as i32);
+                let action = self.below(4) as i32;
+                let alarm = self.below(30) as i32;
                 AlarmRequest { action, member_id: self.below(2), alarm }.encode_to_vec()
             }
         };
@@ -208,7 +210,7 @@ impl Drop for Seed {
 }
 
 /// Parts of requests to the JSON gateway, valid and invalid.
-const PIECES: &[&str] = &[
+const TOKENS: &[&str] = &[
     "{",
     "}",
     "[",
@@ -254,14 +256,14 @@ impl Random {
         if self.chance(3) {
             body.push(b'{');
             for number in 0..self.below(3) {
-                let piece = PIECES[20 + self.below(PIECES.len() as u64 - 20) as usize];
+                let token = TOKENS[20 + self.below(TOKENS.len() as u64 - 20) as usize];
                 body.extend(if number > 0 { &b","[..] } else { b"" });
-                body.extend(piece.as_bytes());
+                body.extend(token.as_bytes());
             }
             body.push(b'}');
         }
         for _ in 0..self.below(12) {
-            body.extend(PIECES[self.below(PIECES.len() as u64) as usize].as_bytes());
+            body.extend(TOKENS[self.below(TOKENS.len() as u64) as usize].as_bytes());
         }
         if self.chance(4) {
             let at = self.below(body.len() as u64) as usize;
@@ -277,7 +279,8 @@ fn bodies_for_the_gateway_are_refused_or_read() {
     let only = only.map(|seed| seed.parse().expect("KELSON_FUZZ_SEED is a number"));
     let seconds = std::env::var("KELSON_FUZZ_SECONDS").ok().and_then(|text| text.parse().ok());
     let until = Instant::now() + Duration::from_secs(seconds.unwrap_or(4));
-    let (mut seeds, mut read) = (0, 0);
+    let mut seeds = 0;
+    let mut read = 0;
     while seeds == 0 || only.is_none() && Instant::now() < until {
         let seed = Seed(only.unwrap_or(seeds));
         let mut random = Random::new(seed.0);
@@ -343,7 +346,8 @@ fn what_clients_send_is_refused_or_applied() {
     let only = only.map(|seed| seed.parse().expect("KELSON_FUZZ_SEED is a number"));
     let seconds = std::env::var("KELSON_FUZZ_SECONDS").ok().and_then(|text| text.parse().ok());
     let until = Instant::now() + Duration::from_secs(seconds.unwrap_or(8));
-    let (mut seeds, mut applied) = (0, 0);
+    let mut seeds = 0;
+    let mut applied = 0;
     while seeds == 0 || only.is_none() && Instant::now() < until {
         let seed = Seed(only.unwrap_or(seeds));
         let mut random = Random::new(seed.0);
@@ -369,8 +373,8 @@ fn credentials(random: &mut Random) -> Vec<u8> {
         br#"{"username":"ann","revision":3,"exp":4000000000}"#,
         br#"{"username":"ann","revision":-1e300,"exp":1e400,"nbf":null}"#,
         br#"{"username":7,"revision":"3"}"#,
-        include_bytes!("../keys/ec_private_sec1.pem"),
-        include_bytes!("../keys/rsa_public.pem"),
+        include_bytes!("../../../../net/tests/keys/ec_private_sec1.pem"),
+        include_bytes!("../../../../net/tests/keys/rsa_public.pem"),
         b"eyJhbGciOiJIUzI1NiJ9.e30.AAAA",
     ];
     let mut input = vec![random.below(2) as u8];

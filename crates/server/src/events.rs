@@ -1,0 +1,144 @@
+//! The record of what has happened to this member and its cluster. An event is a line of the log with the
+//! fields `event`, a code, and `detail`, a sentence. So each is told once, in any crate, and its message can
+//! keep etcd's words. `member-id` says whom it is about, `term` which election, and `cause` why.
+//! docs/reference/DIAGNOSTICS.md lists the codes.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use kelson_report::Causes;
+use kelson_report::events::{CRASH, RESTORE, Recorded, START, keep, read_file, write_file};
+pub use kelson_report::events::{Event, Stored, leave, read};
+pub(crate) use kelson_report::events::{STOP, USERS, unix_ms};
+use parking_lot::Mutex;
+use serde_json::{Map, Value};
+use tokio::sync::Notify;
+
+/// The oldest come first.
+struct Record {
+    all: Vec<Recorded>,
+    /// Those that the file lacks.
+    unwritten: Vec<Recorded>,
+}
+
+/// There is one, as there is one log.
+static RECORD: Mutex<Record> = Mutex::new(Record { all: Vec::new(), unwritten: Vec::new() });
+static ADDED: Notify = Notify::const_new();
+
+/// Tells an event. `words` are the message of its line.
+pub(crate) fn tell(code: &str, member: Option<u64>, words: &str, detail: &str) {
+    let member = member.map(|id| format!("{id:x}"));
+    tracing::info!(event = code, "member-id" = member, detail, "{words}");
+}
+
+/// As [`tell`], for something that has failed.
+pub(crate) fn tell_trouble(code: &str, member: Option<u64>, words: &str, detail: &str) {
+    let member = member.map(|id| format!("{id:x}"));
+    tracing::warn!(event = code, "member-id" = member, detail, "{words}");
+}
+
+/// Keeps the event that a line of the log tells. Never waits for the disk.
+pub(crate) fn record(fields: &Map<String, Value>, is_trouble: bool) {
+    let text = |name| fields.get(name).and_then(Value::as_str).unwrap_or_default();
+    let event = Event {
+        is_trouble,
+        member: text("member-id").to_owned(),
+        term: fields.get("term").and_then(Value::as_u64).unwrap_or(0),
+        ..Event::now(text("event"), text("detail"))
+    };
+    let event = Recorded { event, cause: text("cause").to_owned() };
+    let Record { all, unwritten } = &mut *RECORD.lock();
+    keep(all, event.clone());
+    keep(unwritten, event);
+    ADDED.notify_one();
+}
+
+/// The events of this member, the oldest first.
+pub(crate) fn all() -> Vec<Event> {
+    RECORD.lock().all.iter().map(|it| it.event.clone()).collect()
+}
+
+/// The causes of the events of this member.
+pub(crate) fn causes() -> Causes {
+    Causes::of(&RECORD.lock().all)
+}
+
+/// Reads the events of earlier runs, and tells this start. Blocks.
+pub(crate) fn begin(member_dir: &Path, name: &str, id: u64) -> EventFile {
+    let (file, earlier) = EventFile::open(member_dir);
+    let last = earlier.last().map(|it| it.event.clone());
+    let is_end = |event: &Event| [STOP, RESTORE].contains(&&event.code[..]);
+    let is_orderly = earlier
+        .iter()
+        .map(|it| &it.event)
+        .rfind(|event| event.is_start() || is_end(event))
+        .is_none_or(is_end);
+    // The command has had no log of this member to write to.
+    if let Some(Event { text, .. }) = last.filter(|event| event.code == RESTORE) {
+        tracing::info!(detail = text, "the data of this member were restored");
+    }
+    let words = "started local member";
+    let version = kelson_config::version::KELSON_VERSION;
+    let start = format!("{name} ({id:x}) starts with Kelson {version}");
+    if is_orderly {
+        tell(START, None, words, &start);
+    } else {
+        tell_trouble(CRASH, None, words, &format!("{start}, after it was killed or has crashed"));
+    }
+    let Record { all, unwritten } = &mut *RECORD.lock();
+    // A takeover, or the election of an only voter, is told before the start that it is a part of.
+    if let Some(at) = unwritten.iter().position(|it| it.event.is_start()) {
+        unwritten[at].event.unix_ms = unwritten[0].event.unix_ms;
+        unwritten[..=at].rotate_right(1);
+    }
+    *all = earlier;
+    unwritten.iter().for_each(|event| keep(all, event.clone()));
+    file
+}
+
+/// Writes the events of a running member. A failure is only logged.
+#[derive(Clone)]
+pub(crate) struct EventFile {
+    path: PathBuf,
+    /// Whether the last write has failed. The lock keeps the lines in order.
+    has_failed: Arc<Mutex<bool>>,
+}
+
+impl EventFile {
+    /// Also returns what it has.
+    fn open(member_dir: &Path) -> (Self, Vec<Recorded>) {
+        let path = member_dir.join("events");
+        let earlier = read_file(&path).map(|(events, _)| events).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read member/events; earlier events are not shown");
+            Vec::new()
+        });
+        (Self { path, has_failed: Arc::default() }, earlier)
+    }
+
+    /// Writes each new event, until the future is dropped.
+    pub(crate) async fn run(self) {
+        loop {
+            self.flush().await;
+            ADDED.notified().await;
+        }
+    }
+
+    /// Writes the events that the file lacks.
+    pub(crate) async fn flush(&self) {
+        let file = self.clone();
+        drop(tokio::task::spawn_blocking(move || file.write()).await);
+    }
+
+    fn write(&self) {
+        let mut has_failed = self.has_failed.lock();
+        let new = std::mem::take(&mut RECORD.lock().unwritten);
+        if new.is_empty() {
+            return;
+        }
+        let written = write_file(&self.path, &new);
+        if let (Err(error), false) = (&written, *has_failed) {
+            tracing::warn!(%error, "cannot write member/events; a restart forgets new events");
+        }
+        *has_failed = written.is_err();
+    }
+}

@@ -1,0 +1,43 @@
+//! Consensus, the connections between members and apply share one thread, so that a write passes from one to
+//! the next without waking another. Clients are served by the other threads, and cannot delay a heartbeat.
+
+use tokio::runtime::{Builder, Handle, Runtime};
+
+use crate::activity::job::Job;
+
+/// Dropping it ends its tasks.
+pub(super) struct ConsensusThread {
+    handle: Handle,
+    /// `None` only while this is dropped.
+    runtime: Option<Runtime>,
+}
+
+impl ConsensusThread {
+    pub(super) fn start() -> Self {
+        // Only this kind of runtime can move its tasks to another thread while one of them blocks.
+        let mut builder = Builder::new_multi_thread();
+        let runtime = builder.worker_threads(1).thread_name("consensus").enable_all().build();
+        let runtime = runtime.expect("the process may open three more files");
+        Self { handle: runtime.handle().clone(), runtime: Some(runtime) }
+    }
+
+    pub(super) fn handle(&self) -> &Handle {
+        &self.handle
+    }
+
+    /// Runs `work` there, with the tasks that it spawns. Dropping the future cancels it.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> T {
+        Job::spawn_on(work, &self.handle).await.expect("the work does not panic")
+    }
+}
+
+impl Drop for ConsensusThread {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
