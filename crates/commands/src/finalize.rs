@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{ArgMatches, Command};
 use kelson_api::peer::FinalizeRequest;
 use kelson_client::CallError;
-use kelson_server::text::shown;
+use kelson_report::text::shown;
 use tonic::Code;
 
 use crate::ctl::Failure;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{Arg, ArgMatches, Command};
 use kelson_api::peer::{HandBackRequest, ReportRequest};
 use kelson_client::{CallError, Client};
-use kelson_server::report::model::Report;
+use kelson_report::model::Report;
 use tonic::Code;
 
 use crate::ctl::Failure;
@@ -71,7 +71,7 @@ async fn hand_back(matches: &ArgMatches) -> Result<(), Failure> {
         }
         Err(error) => return Err(Failure::error(error)),
     };
-    let name = kelson_server::text::shown(reply.name.as_bytes());
+    let name = kelson_report::text::shown(reply.name.as_bytes());
     let flag = rule.flag.map(|bytes| format!(" --quota-backend-bytes={bytes}")).unwrap_or_default();
     let flags = flag + if rule.is_ignored { " --ignore-quota" } else { "" };
     out(&format!(

@@ -1,5 +1,5 @@
-//! The commands of the program `kelson` that mostly wait for a member or a disk. They are a crate of their
-//! own so that a release build need not optimize them.
+//! The commands of the binary `kelson` other than the server, the lab and the benchmark. They do not use
+//! the server crate. Those for stopped members open its files through the raft crate.
 //!
 //! Each module uses only those above it in this list:
 //!
@@ -10,7 +10,7 @@
 //! - `backup`: `kelson backup`, for the backups that a cluster makes by itself.
 //! - `recover`: `kelson recover` and `readdress`, for a cluster that lost its quorum or its addresses.
 //! - `insight`: `kelson top`, `doctor`, `diagnose`, `inspect` and `history`.
-//! - `preflight`: `kelson preflight`, which says whether a running etcd can be swapped.
+//! - `preflight`: `kelson preflight`, which says whether a running etcd can be migrated.
 //! - `finalize`: `kelson finalize`, which ends the rollback window.
 //! - `hand_back`: `kelson hand-back`, which begins the rollback to etcd.
 //! - `log`: `kelson log`, which shows the raft log of a member.

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use super::args::MEMBERS_MAX;
 use super::command::{LabCommand, MemberAction, MemberSelector};
 use super::control::WAITING_MAX;
-use super::folder::{MemberRecord, name};
+use super::dir::{MemberRecord, name};
 use super::host::{ReplyTo, RunningLab, TaskResult};
 use super::{cluster, hints};
 
@@ -25,7 +25,7 @@ impl RunningLab {
                 self.show(reply, if json { view.json() } else { view.text() });
             }
             LabCommand::Lines => {
-                let lines = hints::lines(&self.folder, self.certs.as_ref());
+                let lines = hints::lines(&self.lab_dir, self.certs.as_ref());
                 self.show(reply, lines);
             }
             LabCommand::Quit => self.quit(Some(reply)),
@@ -144,10 +144,11 @@ impl RunningLab {
     }
 
     fn slow_disk(&self, number: u16, millis: u16) -> Result<String, String> {
-        if self.folder.server != self.folder.program {
+        if self.lab_dir.server != self.lab_dir.binary {
             return Err("slow-disk does not work with --server-bin".to_owned());
         }
-        let (name, path) = (name(number), self.folder.sync_delay(number));
+        let name = name(number);
+        let path = self.lab_dir.sync_delay(number);
         self.members
             .get(&number)
             .and_then(|member| member.process.as_ref())
@@ -182,7 +183,7 @@ impl RunningLab {
         };
         // The number is used up even if the cluster refuses, so that a name never refers to two
         // members.
-        let number = match self.folder.reserve() {
+        let number = match self.lab_dir.reserve() {
             Ok(number) => number,
             Err(text) => return self.reply(reply, Err(text)),
         };
@@ -237,7 +238,7 @@ impl RunningLab {
     }
 
     fn peer_url(&self, number: u16) -> String {
-        self.folder.record.url(self.folder.record.addresses(number).advertised)
+        self.lab_dir.record.url(self.lab_dir.record.addresses(number).advertised)
     }
 
     /// Runs `work` as a separate task and sends its result to the main loop.
@@ -274,8 +275,8 @@ impl RunningLab {
 
     async fn begin_added(&mut self, entry: MemberRecord, promote: bool) -> Result<String, String> {
         let number = entry.number;
-        self.folder.record.members.push(entry.clone());
-        self.folder.save()?;
+        self.lab_dir.record.members.push(entry.clone());
+        self.lab_dir.save()?;
         self.connect_member(entry).await?;
         if self.is_quitting() {
             return Ok(format!("{} added; it starts with the lab", name(number)));
@@ -299,7 +300,7 @@ impl RunningLab {
             let result = Ok(format!("{} is gone", name(number)));
             member.waiting.into_iter().for_each(|reply| self.reply(reply, result.clone()));
         }
-        self.folder.forget(number)?;
+        self.lab_dir.forget(number)?;
         Ok(format!("{} removed and its data deleted", name(number)))
     }
 }

@@ -7,7 +7,7 @@ use clap::{Arg, ArgAction, Command};
 use super::command::LabCommand;
 use super::drill_names::DrillOptions;
 
-/// Default folder of a lab.
+/// Default directory of a lab.
 const DIR: &str = "kelson-lab";
 
 /// Default first port.
@@ -28,28 +28,28 @@ const VALUES: [&str; 4] = ["dir", "members", "base-port", "server-bin"];
 
 /// The text of `kelson lab --help`.
 pub(crate) const HELP: &str = "\
-A cluster on this machine: members as processes of this program, data in one folder.
+A cluster on this machine: members as processes of this binary, data in one directory.
 
 Usage:
 
-  kelson lab [flags] [-- server flags]   start a lab, or bring back the one in the folder
+  kelson lab [flags] [-- server flags]   start a lab, or bring back the one in the directory
   kelson lab [--dir DIR] COMMAND         talk to the running lab from another shell
   kelson lab drill [NAME|all] [--json]   play a bad day on a new cluster; without NAME, list them
 
 Flags:
 
   --members 3         members of a new lab, 1 to 9; odd numbers are what you want
-  --dir 'kelson-lab'  the folder with data, logs, certificates and the control socket
+  --dir 'kelson-lab'  the directory with data, logs, certificates and the control socket
   --tls               make a CA and certificates; clients and members must show theirs
   --base-port 23790   member n takes four ports from here + 10 * (n - 1) on 127.0.0.1:
                       clients, peers as advertised, peers behind the lab's links, metrics
   --server-bin PATH   run this server instead, Kelson or etcd
-  --reset             stop remembering: delete what a lab left in the folder and start anew
+  --reset             stop remembering: delete what a lab left in the directory and start over
   --plain             lines instead of the live view, also in a terminal
   -h, --help          this text
 
 What stands behind -- goes to every member as it is, e.g. -- --heartbeat-interval=50.
-The folder remembers all of this; a lab that is started again needs only --dir.
+The directory remembers all of this; a lab that is started again needs only --dir.
 
 Commands (MEMBER is m2, 2, or the word leader):
 
@@ -72,7 +72,7 @@ Commands (MEMBER is m2, 2, or the word leader):
   quit                stop all members in order and end the lab; the data stays
 
 Without a terminal, or with --plain, the same commands are read from standard input.
-A drill makes its own folder, in that for temporary files or in DIR, and deletes it in the end,
+A drill makes its own directory, in that for temporary files or in DIR, and deletes it in the end,
 unless it fails or has --keep. It takes free ports, or those from --base-port on.
 When the lab itself is killed, its members are killed with it.
 ";
@@ -86,7 +86,7 @@ pub(crate) enum LabInvocation {
     Start(LabOptions),
     /// Send a command to the lab that runs in `dir`.
     Tell {
-        /// Folder of the lab.
+        /// Directory of the lab.
         dir: String,
         /// The command with its arguments.
         line: String,
@@ -95,10 +95,10 @@ pub(crate) enum LabInvocation {
     Drill(DrillOptions),
 }
 
-/// Settings of a lab. `None` means the value stored in the folder, or the default for a new lab.
+/// Settings of a lab. `None` means the value stored in the directory, or the default for a new lab.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct LabOptions {
-    /// The folder.
+    /// The directory.
     pub(crate) dir: String,
     /// Number of members.
     pub(crate) members: Option<usize>,
@@ -106,9 +106,9 @@ pub(crate) struct LabOptions {
     pub(crate) tls: bool,
     /// First port.
     pub(crate) base_port: Option<u16>,
-    /// Path of the server program.
+    /// Path of the server binary.
     pub(crate) server_bin: Option<String>,
-    /// Delete the lab in the folder and create a new one.
+    /// Delete the lab in the directory and create a new one.
     pub(crate) reset: bool,
     /// Print lines instead of the live view.
     pub(crate) plain: bool,
@@ -156,7 +156,7 @@ pub(crate) fn parse(words: &[String]) -> Result<LabInvocation, String> {
         let mut dir = found.contains_id("dir").then(|| options.dir.clone());
         while let Some(word) = words.next() {
             match word {
-                "--dir" => dir = Some(words.next().ok_or("--dir needs a folder")?.to_owned()),
+                "--dir" => dir = Some(words.next().ok_or("--dir needs a directory")?.to_owned()),
                 "--base-port" => set_value(&mut options, word, words.next().unwrap_or_default())?,
                 _ => others.push(word.to_owned()),
             }

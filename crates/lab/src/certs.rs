@@ -108,7 +108,8 @@ impl Certs {
     /// The files for the lab's own connections to members.
     pub(crate) fn client_files(&self) -> TlsOptions {
         let text = |path: PathBuf| path.display().to_string();
-        let (cert, key) = (text(self.cert("client")), text(self.key("client")));
+        let cert = text(self.cert("client"));
+        let key = text(self.key("client"));
         TlsOptions { cacert: text(self.ca()), cert, key, ..TlsOptions::default() }
     }
 }

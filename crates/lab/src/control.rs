@@ -1,5 +1,5 @@
 //! The control socket for other shells. Each connection sends one command line and receives one
-//! reply. Only the owner of the folder has access.
+//! reply. Only the owner of the directory has access.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::command::LabCommand;
 
-/// Name of the socket in the folder.
+/// Name of the socket in the directory.
 pub(crate) const SOCKET: &str = "control.sock";
 /// Longest command line. Unit: bytes.
 const LINE_BYTES_MAX: u64 = 1024;
@@ -60,25 +60,25 @@ impl ControlSocket {
     }
 }
 
-/// Opens the socket and forwards commands to `requests`. The caller holds the folder's lock, so an
+/// Opens the socket and forwards commands to `requests`. The caller holds the directory's lock, so an
 /// existing socket file belongs to a lab that has ended.
 ///
 /// # Errors
 /// A message for the user.
 pub(crate) fn listen(
-    folder: &Path,
+    lab_dir: &Path,
     requests: mpsc::Sender<ShellRequest>,
 ) -> Result<ControlSocket, String> {
     let open = || {
-        match fs::remove_file(folder.join(SOCKET)) {
+        match fs::remove_file(lab_dir.join(SOCKET)) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let dir = File::open(folder)?;
+        let dir = File::open(lab_dir)?;
         UnixListener::bind(short_path(&dir))
     };
     let listener = open()
-        .map_err(|error| format!("cannot open the socket {SOCKET} in the folder: {error}"))?;
+        .map_err(|error| format!("cannot open the socket {SOCKET} in the directory: {error}"))?;
     let shells = Arc::new(Semaphore::new(SHELLS_MAX));
     tokio::spawn(accept(listener, requests, Arc::clone(&shells)));
     Ok(ControlSocket(shells))

@@ -37,11 +37,11 @@ pub(crate) struct DrillOptions {
     pub(crate) drills: Vec<Drill>,
     /// Print a line of JSON for each drill, and nothing else.
     pub(crate) json: bool,
-    /// Where each drill makes its folder; `None` means the folder for temporary files.
+    /// Where each drill makes its directory; `None` means the directory for temporary files.
     pub(crate) dir: Option<String>,
     /// `None` means free ports.
     pub(crate) base_port: Option<u16>,
-    /// Leave the folder of a drill that has passed, too.
+    /// Leave the directory of a drill that has passed, too.
     pub(crate) keep: bool,
 }
 

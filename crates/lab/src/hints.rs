@@ -4,11 +4,11 @@
 use std::path::Path;
 
 use super::certs::Certs;
-use super::folder::Folder;
+use super::dir::LabDir;
 
 /// Returns the lines, each group after a comment.
-pub(crate) fn lines(folder: &Folder, certs: Option<&Certs>) -> String {
-    let record = &folder.record;
+pub(crate) fn lines(lab_dir: &LabDir, certs: Option<&Certs>) -> String {
+    let record = &lab_dir.record;
     let urls: Vec<String> = record
         .members
         .iter()
@@ -29,8 +29,8 @@ pub(crate) fn lines(folder: &Folder, certs: Option<&Certs>) -> String {
             apiserver.push_str(&format!(" {flag}={file}"));
         }
     }
-    let kelson = quote(&folder.program);
-    let lab = format!("{kelson} lab --dir {}", quote(&folder.path));
+    let kelson = quote(&lab_dir.binary);
+    let lab = format!("{kelson} lab --dir {}", quote(&lab_dir.path));
     let metrics = record.members.iter().map(|entry| record.addresses(entry.number).metrics);
     let pages: String = metrics.map(|address| format!("# http://{address}/status\n")).collect();
     format!(

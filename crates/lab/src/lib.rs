@@ -11,7 +11,7 @@
 //! - `drill_names`: the list of drills.
 //! - `args`: the command line and its help.
 //! - `control`: the socket for other shells.
-//! - `folder`: the lab's files, its lock, and `--reset`.
+//! - `dir`: the lab's files, its lock, and `--reset`.
 //! - `certs`: the lab's CA and certificates.
 //! - `process`: the process of one member.
 //! - `sockets`: which member opened a connection.
@@ -32,9 +32,9 @@ mod certs;
 mod cluster;
 mod command;
 mod control;
+mod dir;
 mod drill;
 mod drill_names;
-mod folder;
 mod fsync;
 mod hints;
 mod host;
@@ -49,7 +49,7 @@ mod view;
 use std::process::ExitCode;
 
 use args::LabInvocation;
-use folder::Folder;
+use dir::LabDir;
 use output::{USAGE, print_error, print_text};
 
 /// Runs `kelson lab` with the arguments after `lab`.
@@ -85,7 +85,7 @@ fn exit_code(result: Result<(), String>) -> ExitCode {
 }
 
 fn run_lab(options: args::LabOptions) -> Result<(), String> {
-    let folder = Folder::open(&options)?;
+    let lab_dir = LabDir::open(&options)?;
     // The lab's main loop must run on this thread: it starts the members, and the kernel kills a
     // member when the thread that started it ends.
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -93,7 +93,7 @@ fn run_lab(options: args::LabOptions) -> Result<(), String> {
         .enable_all()
         .build()
         .map_err(|error| format!("cannot start the runtime: {error}"))?;
-    let result = runtime.block_on(host::run(folder, options.plain));
+    let result = runtime.block_on(host::run(lab_dir, options.plain));
     // A thread may still be blocked in a read of standard input.
     runtime.shutdown_background();
     result

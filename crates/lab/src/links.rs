@@ -159,7 +159,7 @@ impl Links {
             let _gone = stream.set_zero_linger();
             return;
         }
-        let find_source = move || super::sockets::holder(client, server, &pids);
+        let find_source = move || super::sockets::owner(client, server, &pids);
         let source = tokio::task::spawn_blocking(find_source).await.unwrap_or(None);
         let gate =
             IsolationGate { isolated: self.isolated.subscribe(), ends: [source, Some(number)] };
@@ -250,7 +250,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_cut_holds_bytes_back_and_healing_lets_them_pass() {
-        let (long, short) = (Duration::from_secs(20), Duration::from_millis(200));
+        let long = Duration::from_secs(20);
+        let short = Duration::from_millis(200);
         let (links, link, address) = echo().await;
         // This process acts as member 2, and process 1 as member 1.
         links.set_pid(1, Some(1));

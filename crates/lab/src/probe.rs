@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::folder::MemberAddresses;
+use super::dir::MemberAddresses;
 use super::fsync::{FsyncHistory, FsyncTimes};
 
 /// Time between two polls, and between two updates of the live view.
@@ -72,14 +72,15 @@ impl MemberProbe {
     ) -> Result<Self, String> {
         let client = MaintenanceClient::new(connector.channel(client)?);
         let metrics = Address::parse(&format!("http://{}", addresses.metrics));
-        Ok(Self(tokio::spawn(poll(number, client, (connector.clone(), metrics), reports))))
+        Ok(Self(tokio::spawn(poll(number, client, connector.clone(), metrics, reports))))
     }
 }
 
 async fn poll(
     number: u16,
     mut client: MaintenanceClient<tonic::transport::Channel>,
-    (connector, metrics): (Connector, Address),
+    connector: Connector,
+    metrics: Address,
     reports: mpsc::Sender<ProbeReport>,
 ) {
     let mut ticks = interval(PERIOD);

@@ -3,7 +3,7 @@
 //!
 //! If the lab is killed, its members must end too. Linux can send a signal to a process when its
 //! parent dies, but the process has to request that itself. The lab therefore starts its own
-//! program with a hidden command, which requests the signal, checks that the lab still runs, and
+//! binary with a hidden command, which requests the signal, checks that the lab still runs, and
 //! then executes the server. The signal is SIGKILL, because a paused member would not handle
 //! SIGTERM. The data are as safe as after any other `kill -9`.
 //!
@@ -18,7 +18,7 @@ use procfs::process::Process;
 use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_death_signal};
 
 use super::certs::Certs;
-use super::folder::{Folder, MemberRecord, name};
+use super::dir::{LabDir, MemberRecord, name};
 
 /// The hidden command: `kelson lab run-member LAB_PID PROGRAM FLAGS...`.
 pub(crate) const MEMBER_WORD: &str = "run-member";
@@ -57,21 +57,21 @@ impl MemberProcess {
     /// # Errors
     /// A message for the user.
     pub(crate) fn start(
-        folder: &Folder,
+        lab_dir: &LabDir,
         entry: &MemberRecord,
         certs: Option<&Certs>,
     ) -> Result<Self, String> {
-        let path = folder.log(entry.number);
+        let path = lab_dir.log(entry.number);
         let log = open_log(&path)
             .map_err(|error| format!("cannot open the log {}: {error}", path.display()))?;
-        let delay = folder.sync_delay(entry.number);
+        let delay = lab_dir.sync_delay(entry.number);
         let _absent = fs::remove_file(&delay);
-        command(&folder.program, &folder.server, log)
+        command(&lab_dir.binary, &lab_dir.server, log)
             .and_then(|mut command| {
                 Self::spawn(
                     command
                         .env(kelson_storage::SYNC_DELAY_VARIABLE, delay)
-                        .args(flags(folder, entry, certs)),
+                        .args(flags(lab_dir, entry, certs)),
                 )
             })
             .map_err(|error| format!("cannot start {}: {error}", name(entry.number)))
@@ -121,13 +121,13 @@ impl MemberProcess {
     }
 }
 
-/// Prepares a process that ends with this one. `program` is the path of this program, and `server`
-/// that of the program to run.
+/// Prepares a process that ends with this one. `binary` is the path of this binary, and `server`
+/// that of the binary to run.
 ///
 /// # Errors
 /// There are no free file descriptors.
-pub(crate) fn command(program: &Path, server: &Path, log: File) -> std::io::Result<Command> {
-    let mut command = Command::new(program);
+pub(crate) fn command(binary: &Path, server: &Path, log: File) -> std::io::Result<Command> {
+    let mut command = Command::new(binary);
     command
         .arg("lab")
         .arg(MEMBER_WORD)
@@ -150,7 +150,7 @@ pub(crate) fn command(program: &Path, server: &Path, log: File) -> std::io::Resu
 
 /// Replaces this process with the member's server. Returns only if that fails.
 pub(crate) fn become_member(words: &[String]) -> ExitCode {
-    let [lab, program, flags @ ..] = words else {
+    let [lab, binary, flags @ ..] = words else {
         crate::output::print_error("this word is for the lab's own use");
         return ExitCode::from(crate::output::USAGE);
     };
@@ -164,19 +164,19 @@ pub(crate) fn become_member(words: &[String]) -> ExitCode {
         crate::output::print_error("the lab has ended");
         return ExitCode::FAILURE;
     }
-    let error = Command::new(program).args(flags).exec();
-    crate::output::print_error(&format!("cannot run {program}: {error}"));
+    let error = Command::new(binary).args(flags).exec();
+    crate::output::print_error(&format!("cannot run {binary}: {error}"));
     ExitCode::FAILURE
 }
 
 /// Returns the flags of a member. All of them are flags of etcd.
-fn flags(folder: &Folder, entry: &MemberRecord, certs: Option<&Certs>) -> Vec<String> {
-    let record = &folder.record;
+fn flags(lab_dir: &LabDir, entry: &MemberRecord, certs: Option<&Certs>) -> Vec<String> {
+    let record = &lab_dir.record;
     let addresses = record.addresses(entry.number);
     let client = record.url(addresses.client);
     let mut flags = vec![
         format!("--name={}", name(entry.number)),
-        format!("--data-dir={}", folder.data_dir(entry.number).display()),
+        format!("--data-dir={}", lab_dir.data_dir(entry.number).display()),
         format!("--listen-client-urls={client}"),
         format!("--advertise-client-urls={client}"),
         format!("--listen-peer-urls={}", record.url(addresses.peer)),

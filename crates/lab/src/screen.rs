@@ -350,7 +350,8 @@ mod tests {
     use ratatui::backend::TestBackend;
 
     fn state() -> ScreenState {
-        let (events, message) = (VecDeque::from(["10:00:00 m1 leads".to_owned()]), Ok("".into()));
+        let events = VecDeque::from(["10:00:00 m1 leads".to_owned()]);
+        let message = Ok("".into());
         ScreenState { selected: 0, events, message, has_page: false, pending_removal: None }
     }
 

@@ -10,7 +10,7 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 /// is already closed.
 ///
 /// This blocks: it reads some files of `/proc`.
-pub(crate) fn holder(client: SocketAddr, server: SocketAddr, pids: &[(u16, u32)]) -> Option<u16> {
+pub(crate) fn owner(client: SocketAddr, server: SocketAddr, pids: &[(u16, u32)]) -> Option<u16> {
     let (SocketAddr::V4(client), SocketAddr::V4(server)) = (client, server) else {
         return None;
     };
@@ -27,7 +27,8 @@ pub(crate) fn holder(client: SocketAddr, server: SocketAddr, pids: &[(u16, u32)]
 
 /// Finds the inode of the socket from `local` to `remote` in the text of `/proc/net/tcp`.
 fn inode_of(table: &str, local: SocketAddrV4, remote: SocketAddrV4) -> Option<u64> {
-    let (local, remote) = (hex(local), hex(remote));
+    let local = hex(local);
+    let remote = hex(remote);
     table.lines().skip(1).find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let is_it = *fields.get(1)? == local && *fields.get(2)? == remote;
@@ -49,16 +50,16 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     #[test]
-    fn the_holder_of_a_connection_is_found() {
+    fn the_owner_of_a_connection_is_found() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
         let server = listener.local_addr().expect("address");
         let stream = TcpStream::connect(server).expect("connect");
         let client = stream.local_addr().expect("address");
         let me = std::process::id();
-        assert_eq!(holder(client, server, &[(4, 1), (7, me)]), Some(7));
-        assert_eq!(holder(client, server, &[]), None);
+        assert_eq!(owner(client, server, &[(4, 1), (7, me)]), Some(7));
+        assert_eq!(owner(client, server, &[]), None);
         let stranger = SocketAddr::from(([127, 0, 0, 1], 1));
-        assert_eq!(holder(stranger, server, &[(7, me)]), None);
+        assert_eq!(owner(stranger, server, &[(7, me)]), None);
     }
 
     #[test]

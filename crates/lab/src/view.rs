@@ -8,7 +8,7 @@ use super::fsync::FsyncTimes;
 /// The state of a lab at one moment.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct LabView {
-    /// The lab's folder.
+    /// The lab's directory.
     pub(crate) dir: String,
     /// The status page of the first member that answers.
     pub(crate) page: Option<String>,

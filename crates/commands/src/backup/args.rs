@@ -8,14 +8,14 @@ use crate::ctl::args::connection_flags;
 use crate::tools::args::restore_flags;
 
 const ABOUT: &str = "\
-Backups that a cluster has made by itself (--backup-to). They are in a folder or a bucket, each with a
-snapshot in the format of etcd: `zstd -d` unpacks it, for etcdutl too.";
+Backups that a cluster has made by itself (--backup-to). They are in a directory or a bucket, each with a
+snapshot in the format of etcd: `zstd -d` decompresses it, for etcdutl too.";
 
 const SHORT: &str = "Makes the data directory of one member of a new cluster.";
 
 const RESTORE: &str = "\
 Makes the data directory of one member of a new cluster from the newest backup, from an older one, or with
-any point in time between them.
+any recovery point between them.
 
 It prints the commands for the other members, and the one that starts this member. The revisions of the
 new cluster are so much higher that no client sees one twice.";
@@ -30,7 +30,7 @@ Examples:
 pub(super) fn command() -> Command {
     let verify = Command::new("verify")
         .about(
-            "Reads a backup and the changes of its history, and compares it with what the cluster had.",
+            "Reads a backup and the changes of its timeline, and compares it with what the cluster had.",
         )
         .args([work_dir(), write_out()]);
     let restore = Command::new("restore").about(SHORT).long_about(RESTORE).arg(
@@ -110,7 +110,7 @@ fn prune() -> Command {
     let rules = KEEP_FLAGS.map(|(name, ..)| name);
     let command = Command::new("prune")
         .about(
-            "Removes old backups and their changes. The newest good backup of each history stays.",
+            "Removes old backups and their changes. The newest good backup of each timeline stays.",
         )
         .after_help(
             "Example:\n  $ kelson backup prune --from /backups --keep 3 --keep-daily 7 --dry-run",
@@ -127,7 +127,7 @@ fn prune() -> Command {
         .arg(
             switch(
                 "all",
-                "remove all backups and changes of the history, such as that of a rehearsal",
+                "remove all backups and changes of the timeline, such as that of a rehearsal",
             )
             .requires("history-id")
             .conflicts_with_all(rules)
@@ -177,10 +177,9 @@ fn write_out() -> Arg {
 }
 
 fn work_dir() -> Arg {
-    Arg::new("work-dir")
-        .long("work-dir")
-        .value_name("FOLDER")
-        .help("where to unpack it for that time [default: with unencrypted backups, or $TMPDIR]")
+    Arg::new("work-dir").long("work-dir").value_name("DIR").help(
+        "where to decompress it for that time [default: with unencrypted backups, or $TMPDIR]",
+    )
 }
 
 /// Flags for a bucket and for encrypted backups, as the server has them.
@@ -196,8 +195,8 @@ pub(super) const CLOUD_CREDENTIALS: &str = "backup-s3-cloud-credentials";
 
 /// Adds the flags that say where the backups are.
 fn from(command: Command) -> Command {
-    let from = Arg::new("from").long("from").value_name("FOLDER").required(true);
-    let command = command.arg(from.help("the folder of the backups, or s3://BUCKET/PREFIX"));
+    let from = Arg::new("from").long("from").value_name("REPOSITORY").required(true);
+    let command = command.arg(from.help("the repository: a directory, or s3://BUCKET/PREFIX"));
     let command = REPOSITORY_FLAGS.into_iter().fold(command, |command, (name, value, help)| {
         command.arg(Arg::new(name).long(name).value_name(value).help(help))
     });
@@ -276,11 +275,11 @@ fn choice(command: Command) -> Command {
 fn origin(command: Command) -> Command {
     from(command)
         .arg(
-            // `restore-keys` has a switch with the shorter name.
             Arg::new("history-id")
-                .long("history-id")
+                .long("timeline")
+                .visible_alias("history-id")
                 .value_name("ID")
-                .help("only backups of this history, as `kelson backup list` names it"),
+                .help("only backups of this timeline, as `kelson backup list` names it"),
         )
         .arg(
             Arg::new("cluster")

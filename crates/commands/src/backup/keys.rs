@@ -186,7 +186,8 @@ fn wait_until_saved(
     matches: &ArgMatches,
     now: &ResponseHeader,
 ) -> Result<Catalog, Failure> {
-    let (target, deadline) = (target(matches), Instant::now() + SAVED_WITHIN);
+    let target = target(matches);
+    let deadline = Instant::now() + SAVED_WITHIN;
     let revision = matches.get_one("to-revision").map_or(now.revision, |it| now.revision.min(*it));
     let time = matches.get_one::<UtcTime>("to-time");
     while !target.is_named() && target.history.is_none() {
@@ -208,7 +209,7 @@ fn wait_until_saved(
         }
         if Instant::now() >= deadline {
             eprintln!(
-                "warning: the cluster has revision {}, but its saved changes end at {saved}: later changes and deletions are not considered",
+                "warning: the cluster has revision {}, but its change log ends at {saved}: later changes and deletions are not considered",
                 now.revision
             );
             break;

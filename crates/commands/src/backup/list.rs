@@ -4,6 +4,7 @@ use kelson_backup::changes::{Catalog, Gap, ListedTimeline, Range, RecoveryPoints
 use kelson_backup::{Backup, BackupError, Found, Repository};
 use serde_json::{Value, json};
 
+use crate::output::{is_for_person, timeline_noun};
 use crate::tools::human;
 
 pub(super) fn list(repository: &Repository, wants_json: bool) -> Result<String, String> {
@@ -25,6 +26,7 @@ pub(super) fn list(repository: &Repository, wants_json: bool) -> Result<String, 
     let mut text = table(&catalog, has_several);
     match windows {
         Ok(windows) if windows.is_empty() => {}
+        Ok(windows) if is_for_person() => text += &recovery_points(&windows, has_several),
         Ok(windows) => {
             text += "\nAny moment between:\n";
             text.extend(windows.iter().map(|window| lines(window, has_several)));
@@ -38,17 +40,18 @@ pub(super) fn list(repository: &Repository, wants_json: bool) -> Result<String, 
         text += &format!("\nGaps, whose changes cannot be restored:\n{gap_lines}");
     }
     if has_several {
-        text += "\nHistories:\n";
+        text += if is_for_person() { "\nTimelines:\n" } else { "\nHistories:\n" };
         text.extend(catalog.histories.iter().map(|listed| format!("{listed}\n")));
     }
     Ok(text)
 }
 
 const NEEDS_SECRET: &str =
-    "The recovery windows of encrypted backups need the secret key: give it with --backup-key-file";
+    "The recovery points of encrypted backups need the secret key: give it with --backup-key-file";
 
 fn gap_line(Gap { timeline, after, until, .. }: &Gap<'_>, has_several: bool) -> String {
-    let timeline = if has_several { format!(", history {timeline}") } else { String::new() };
+    let timeline =
+        if has_several { format!(", {} {timeline}", timeline_noun()) } else { String::new() };
     format!("after revision {after}, before the backup of revision {until}{timeline}\n")
 }
 
@@ -63,7 +66,7 @@ fn problem(backup: &Backup) -> Option<&String> {
 
 fn lines(stretch: &Stretch<'_>, has_several: bool) -> String {
     let Range { cluster_id, from: (from, first), until: (until, last) } = stretch.range;
-    let history =
+    let timeline =
         if has_several { format!(", history {}", stretch.history) } else { String::new() };
     let untimed = stretch
         .untimed
@@ -71,21 +74,44 @@ fn lines(stretch: &Stretch<'_>, has_several: bool) -> String {
         .map(|(from, until)| format!("  but only by revision from {from} until {until}\n"));
     let untimed: String = untimed.collect();
     format!(
-        "{from} and {until}, revisions {first} to {last}, cluster {cluster_id}{history}\n{untimed}"
+        "{from} and {until}, revisions {first} to {last}, cluster {cluster_id}{timeline}\n{untimed}"
     )
+}
+
+fn recovery_points(stretches: &[Stretch<'_>], has_several: bool) -> String {
+    let row = |[from, to, revisions, cluster, timeline]: [&str; 5]| {
+        let timeline = if has_several { timeline } else { "" };
+        let row = format!("{from:<20}  {to:<20}  {revisions:<24}  {cluster:<16}  {timeline}");
+        format!("{}\n", row.trim_end())
+    };
+    let mut text =
+        format!("\nRecovery points:\n{}", row(["FROM", "TO", "REVISIONS", "CLUSTER", "TIMELINE"]));
+    for stretch in stretches {
+        let Range { cluster_id, from: (from, first), until: (until, last) } = stretch.range;
+        let revisions = format!("{first} to {last}");
+        text +=
+            &row([&from.to_string(), &until.to_string(), &revisions, cluster_id, &stretch.history]);
+        for (from, until) in &stretch.untimed {
+            text +=
+                &row([&from.to_string(), &until.to_string(), "only with --to-revision", "", ""]);
+        }
+    }
+    text
 }
 
 fn table(catalog: &Catalog, has_several: bool) -> String {
     const ENCRYPTED: &str = "yes (encrypted)";
     let width = if catalog.backups.iter().any(Backup::lacks_secret) { ENCRYPTED.len() } else { 8 };
-    let row = |[time, revision, size, verified, cluster, history]: [&str; 6]| {
+    let row = |[time, revision, size, verified, cluster, timeline]: [&str; 6]| {
         let last =
-            if has_several { format!("{cluster:<16}  {history}") } else { cluster.to_owned() };
+            if has_several { format!("{cluster:<16}  {timeline}") } else { cluster.to_owned() };
         format!("{time:<20}  {revision:>12}  {size:>8}  {verified:<width$}  {last}")
     };
-    let mut text = row(["TIME", "REVISION", "SIZE", "VERIFIED", "CLUSTER", "HISTORY"]) + "\n";
+    let mut text =
+        row(["TIME", "REVISION", "SIZE", "VERIFIED", "CLUSTER", &timeline_noun().to_uppercase()])
+            + "\n";
     for backup in &catalog.backups {
-        let Backup { found: Found { time, revision, record, .. }, history, .. } = backup;
+        let Backup { found: Found { time, revision, record, .. }, history: timeline, .. } = backup;
         let size = record.as_ref().map_or("?".to_owned(), |record| human(record.size));
         let cluster = record.as_ref().map_or("?", |record| record.cluster_id.as_str());
         let verified = match is_verified(backup) {
@@ -93,7 +119,8 @@ fn table(catalog: &Catalog, has_several: bool) -> String {
             true => "yes",
             false => "no",
         };
-        text += &row([&time.to_string(), &revision.to_string(), &size, verified, cluster, history]);
+        text +=
+            &row([&time.to_string(), &revision.to_string(), &size, verified, cluster, timeline]);
         text.extend(problem(backup).map(|problem| format!("  cannot be used: {problem}")));
         text += "\n";
     }
@@ -119,11 +146,11 @@ fn as_json(
             "problem": problem(backup),
         })
     };
-    let window = |Stretch { range, history, untimed }: &Stretch<'_>| {
+    let window = |Stretch { range, history: timeline, untimed }: &Stretch<'_>| {
         let untimed = untimed.iter().map(|(from, until)| json!({"from": from, "until": until}));
         json!({
             "cluster": range.cluster_id,
-            "timeline": history,
+            "timeline": timeline,
             "from": {"time": range.from.0, "revision": range.from.1},
             "until": {"time": range.until.0, "revision": range.until.1},
             "only_by_revision": Vec::from_iter(untimed),

@@ -1,5 +1,5 @@
 //! `kelson backup`: the commands for the backups that a cluster makes by itself. Only `prune` changes their
-//! folder or bucket.
+//! directory or bucket.
 //!
 //! `args` defines the flags. `list` shows what a repository has, and `verify` checks it. `point` chooses the recovery
 //! point, and `restore` makes a member of it. `keys` writes some of its keys into the `live` cluster, and `objects`
@@ -99,7 +99,7 @@ fn origin(matches: &ArgMatches) -> RestoreTarget {
     }
 }
 
-/// What the place has, for the keys at hand.
+/// What the repository has, for the keys at hand.
 fn catalog(repository: &Repository) -> Result<Catalog, String> {
     Ok(Catalog::read(repository)
         .map_err(|error| error.to_string())?
@@ -119,11 +119,9 @@ fn wants_json(matches: &ArgMatches) -> bool {
 }
 
 /// Fails if the backup that replaces the others was damaged after the cluster had checked it.
-fn check_newest(repository: &Repository, history: &str) -> Result<(), String> {
-    let (catalog, target) = (
-        catalog(repository)?,
-        RestoreTarget { history: Some(history.to_owned()), ..RestoreTarget::default() },
-    );
+fn check_newest(repository: &Repository, timeline: &str) -> Result<(), String> {
+    let catalog = catalog(repository)?;
+    let target = RestoreTarget { history: Some(timeline.to_owned()), ..RestoreTarget::default() };
     let checked = target.choose(&catalog).and_then(|(_, record)| {
         let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
         Ok(kelson_backup::verify(repository, record, &dir.path().join("backup"), &mut |_| Ok(())))
@@ -152,15 +150,15 @@ fn prune(repository: &Repository, matches: &ArgMatches) -> Result<String, String
     };
     let catalog = Catalog::read(repository).map_err(|error| error.to_string())?;
     let origin = origin(matches);
-    let mut histories = origin.histories(&catalog)?;
+    let mut timelines = origin.histories(&catalog)?;
     // A restore follows a cluster to its successors; a removal must not.
-    histories.retain(|listed| origin.cluster.as_ref().is_none_or(|id| *id == listed.cluster_id));
-    if histories.is_empty() {
+    timelines.retain(|listed| origin.cluster.as_ref().is_none_or(|id| *id == listed.cluster_id));
+    if timelines.is_empty() {
         return Err("there is no such backup: `kelson backup list` shows all".to_owned());
     }
     let is_dry = matches.get_flag("dry-run");
     let verb = if is_dry { "would remove" } else { "removed" };
-    for id in histories.into_iter().map(|listed| &listed.id) {
+    for id in timelines.into_iter().map(|listed| &listed.id) {
         let old = match matches.get_flag("all") {
             true => Superseded::all(&catalog, id),
             false => Superseded::of(&catalog, id, keep, UtcTime::now()),
@@ -172,10 +170,12 @@ fn prune(repository: &Repository, matches: &ArgMatches) -> Result<String, String
             old.remove(repository).map_err(|error| error.to_string())?;
         }
         old.backups.iter().for_each(|record| out(&format!("{verb} {}\n", record.name())));
-        let (backups, files, all) =
-            (old.backups.len(), old.files.len(), catalog.backups_of(id).count());
+        let backups = old.backups.len();
+        let files = old.files.len();
+        let all = catalog.backups_of(id).count();
         out(&format!(
-            "{verb} {backups} of {all} backups and {files} files of changes of history {id}\n"
+            "{verb} {backups} of {all} backups and {files} files of changes of {} {id}\n",
+            crate::output::timeline_noun()
         ));
     }
     Ok(String::new())

@@ -8,7 +8,7 @@ use kelson_api::etcdserverpb::Member;
 use kelson_backup::{Parent, Record, Repository, RevisionBump};
 use kelson_config::Url;
 use kelson_raft::{Restore, RestoreError};
-use kelson_server::serve::quoted;
+use kelson_report::text::quoted;
 use kelson_storage::Position;
 use kelson_storage::etcd::Database;
 
@@ -33,7 +33,7 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
     if let Some(listed) =
         catalog.histories.iter().find(|it| it.id == id && catalog.histories.len() > 1)
     {
-        eprintln!("note: it is of history {listed}");
+        eprintln!("note: it is of timeline {listed}");
     }
     warn_about_unused_flags(matches);
     let mut request = restore_options(matches).map_err(|error| error.text)?;
@@ -58,7 +58,7 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
     let mut former_members = Vec::new();
     // What tells the other members which recovery point is meant.
     let mut point_flags: Vec<Flag> = Vec::new();
-    let unpack = |dir: &Path| {
+    let decompress = |dir: &Path| {
         let (path, sha256) = point::write(&mut plan, dir).map_err(RestoreError::Unpack)?;
         if let Some(sha256) = sha256 {
             check_digest(matches, &sha256)?;
@@ -69,14 +69,14 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
         former_members = Database::open(&path)?.metadata()?.members;
         Ok(path)
     };
-    carry_out(&request, unpack).map_err(|error| error.text)?;
+    carry_out(&request, decompress).map_err(|error| error.text)?;
     let mut text = String::new();
     let others = request.initial_cluster.iter().filter(|(name, _)| *name != request.name);
     let backend = repository_flags(repository, matches);
     let others = others.map(|(name, urls)| {
         let flags = backend.iter().chain(&point_flags).cloned();
         let flags = flags.chain([("history-id", origin.id.clone())]);
-        restore_command(matches, plan.point.base, &request, (name, urls), flags)
+        restore_command(matches, plan.point.base, &request, name, urls, flags)
     });
     let others: Vec<String> = others.collect();
     if !others.is_empty() {
@@ -129,7 +129,7 @@ fn absolute(path: &Path) -> String {
 /// A flag and its value.
 type Flag = (&'static str, String);
 
-/// Where the backups are: first the folder or the URL, and then how to reach and to decrypt them.
+/// Where the backups are: first the directory or the URL, and then how to reach and to decrypt them.
 fn repository_flags(repository: &Repository, matches: &ArgMatches) -> Vec<Flag> {
     let backend = repository.backend();
     let backend = backend.folder().map_or_else(|| backend.path().display().to_string(), absolute);
@@ -152,7 +152,8 @@ fn restore_command(
     matches: &ArgMatches,
     record: &Record,
     request: &Restore,
-    (name, urls): (&str, &[String]),
+    name: &str,
+    urls: &[String],
     common: impl Iterator<Item = Flag>,
 ) -> String {
     let text = |flag: &str| matches.get_one::<String>(flag).cloned().unwrap_or_default();

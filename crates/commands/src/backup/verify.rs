@@ -80,7 +80,7 @@ fn check(
     let own = || catalog.backups_of(&backup.history).map(|backup| &backup.found);
     let ends = RecoveryPoints::of(repository, &catalog, own()).verify();
     let ends = ends.map_err(|error| {
-        format!("{path} can be restored, but not to every point in time: {error}")
+        format!("{path} can be restored, but not to every recovery point: {error}")
     })?;
     verdict.until_revision = ends.into_iter().filter(|end| *end >= record.revision).min();
     let listed = catalog.histories.iter().find(|listed| listed.id == backup.history);

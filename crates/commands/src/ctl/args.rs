@@ -34,7 +34,7 @@ pub(super) fn group(name: &'static str, about: &'static str) -> Command {
     group.subcommand_required(true).arg_required_else_help(true)
 }
 
-/// Sets the usage line of each command. `path` is the name of the program, followed by the groups
+/// Sets the usage line of each command. `path` is the name of the binary, followed by the groups
 /// that contain the command.
 pub(super) fn with_usage(command: Command, path: &str) -> Command {
     let words = command.get_positionals().find(|arg| arg.get_id() == "words");
@@ -148,7 +148,8 @@ pub(super) fn refuse(root: &Command, words: &[OsString], error: &clap::Error) ->
         Some(ContextValue::Strings(texts)) => texts.join("\n\t"),
         _ => String::new(),
     };
-    let (argument, value) = (context(ContextKind::InvalidArg), context(ContextKind::InvalidValue));
+    let argument = context(ContextKind::InvalidArg);
+    let value = context(ContextKind::InvalidValue);
     let flag = argument.split([' ', '=', '[']).next().unwrap_or_default().to_owned();
     let name = root.get_name();
     let mut nearest = String::new();

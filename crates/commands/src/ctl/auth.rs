@@ -58,7 +58,8 @@ async fn enable(client: &Client) -> Result<(), CallError> {
         Err(error) if error.is(Error::RootRoleNotExist) => {}
         enabled => return enabled.map(|_| ()),
     }
-    let (user, role) = ("root".to_owned(), "root".to_owned());
+    let user = "root".to_owned();
+    let role = "root".to_owned();
     client.call(AuthRoleAddRequest { name: role.clone() }).await?;
     client.call(AuthUserGrantRoleRequest { user, role }).await?;
     client.call(AuthEnableRequest {}).await.map(|_| ())

@@ -81,10 +81,12 @@ pub(super) async fn check(invocation: Invocation<'_>) -> Result<(), Failure> {
     let settings = invocation.settings().await?;
     let prefix = Bytes::from(invocation.text("prefix"));
     let client = settings.client(None).await?;
-    let (key, range_end) = (prefix.clone(), prefix_end(&prefix));
+    let key = prefix.clone();
+    let range_end = prefix_end(&prefix);
     let request = RangeRequest { key, range_end, limit: 1, ..RangeRequest::default() };
     if !client.call(request).await?.kvs.is_empty() {
-        let (quoted, shown) = (go::quote(&prefix), String::from_utf8_lossy(&prefix));
+        let quoted = go::quote(&prefix);
+        let shown = String::from_utf8_lossy(&prefix);
         let text =
             format!("prefix {quoted} has keys. Delete with 'etcdctl del --prefix {shown}' first");
         return Err(Failure::new(INVALID_INPUT, text));
@@ -163,7 +165,9 @@ async fn perf(
     let started = Instant::now();
     let pause = Duration::from_secs(1) * load.clients / load.writes_per_second;
     let workers = clients.into_iter().enumerate().map(|(number, client)| {
-        let (written, random, prefix) = (Arc::clone(&written), random.clone(), prefix.clone());
+        let written = Arc::clone(&written);
+        let random = random.clone();
+        let prefix = prefix.clone();
         let offset = pause * u32::try_from(number).unwrap_or(0) / load.clients;
         tokio::spawn(async move {
             let value = Bytes::from(vec![0; 1024]);
@@ -203,11 +207,11 @@ async fn perf(
     clean_up(invocation, settings, client, &prefix).await?;
     let Some(ended) = ended else { return Err(Failure::error("interrupted")) };
     let results = ended.into_iter().collect::<Result<Vec<_>, _>>().map_err(Failure::error)?;
-    judge(&Results::join(results), took, load)
+    print_verdict(&Results::join(results), took, load)
 }
 
 /// Prints the verdict in the words of etcdctl.
-fn judge(results: &Results, took: f64, load: &Load) -> Result<(), Failure> {
+fn print_verdict(results: &Results, took: f64, load: &Load) -> Result<(), Failure> {
     let count = results.seconds.len() as f64;
     let average = results.seconds.iter().sum::<f64>() / count.max(1.0);
     let slowest = results.seconds.iter().copied().fold(0.0, f64::max);
@@ -249,7 +253,8 @@ async fn clean_up(
     prefix: &Bytes,
 ) -> Result<(), Failure> {
     let client = client.until(Some(Instant::now() + CLEANUP_TIMEOUT));
-    let (key, range_end) = (prefix.clone(), prefix_end(prefix));
+    let key = prefix.clone();
+    let range_end = prefix_end(prefix);
     let request = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
     let revision = match client.call(request).await {
         Ok(response) => response.header.map_or(0, |header| header.revision),
@@ -290,11 +295,16 @@ async fn datascale(
          concurrent clients].",
         load.keys, load.clients
     );
-    let (written, random, keys) = (Arc::new(AtomicU64::new(0)), RandomState::new(), load.keys);
+    let written = Arc::new(AtomicU64::new(0));
+    let random = RandomState::new();
+    let keys = load.keys;
     let workers = clients.into_iter().map(|client| {
-        let (written, random, prefix) = (Arc::clone(&written), random.clone(), prefix.clone());
+        let written = Arc::clone(&written);
+        let random = random.clone();
+        let prefix = prefix.clone();
         tokio::spawn(async move {
-            let (value, mut results) = (Bytes::from(vec![0; 512]), Results::default());
+            let value = Bytes::from(vec![0; 512]);
+            let mut results = Results::default();
             loop {
                 let number = written.fetch_add(1, Ordering::Relaxed);
                 if number >= keys {

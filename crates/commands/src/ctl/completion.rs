@@ -1,10 +1,10 @@
-//! `completion`, `man`, `options` and `version`: what the program says about itself. All texts come
+//! `completion`, `man`, `options` and `version`: what the binary says about itself. All texts come
 //! from the definitions of the commands.
 
 use std::path::Path;
 
 use clap::Command;
-use kelson_server::version::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
+use kelson_config::version::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 
 use super::args::command;
 use super::print::out;
@@ -29,7 +29,7 @@ pub(super) fn commands() -> [Command; 4] {
             &["man /usr/share/man/man1"],
         ),
         command("options", "Lists the flags that all commands have.", &["options"]),
-        command("version", "Shows the version of this program.", &["version"]),
+        command("version", "Shows the version of this binary.", &["version"]),
     ]
 }
 
@@ -44,11 +44,11 @@ pub(super) fn completion(
     let (name, whole) = match name.split_once(' ') {
         None => (name, whole),
         // For `kelson ctl`, the script completes `kelson` with `ctl` and the short commands.
-        Some((program, word)) => {
+        Some((binary, word)) => {
             let short =
                 whole.get_subcommands().filter(|sub| SHORT_COMMANDS.contains(&sub.get_name()));
-            let root = Command::new(program).args(whole.get_arguments().cloned());
-            (program, root.subcommands(short.cloned()).subcommand(whole.clone().name(word)))
+            let root = Command::new(binary).args(whole.get_arguments().cloned());
+            (binary, root.subcommands(short.cloned()).subcommand(whole.clone().name(word)))
         }
     };
     out(&completion::script(shell, name, whole));

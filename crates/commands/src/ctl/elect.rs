@@ -55,7 +55,7 @@ async fn campaign(
     let mut session = Session::open(client, TTL).await?;
     let mut signals = StopSignals::listen()?;
     let waited = queue::wait(client, name, session.lease, proposal, &mut signals).await;
-    let (place, own) = match waited {
+    let (entry, own) = match waited {
         Ok(waited) => waited,
         Err(error) => {
             // Closing the session deletes the key, too.
@@ -68,7 +68,7 @@ async fn campaign(
         () = signals.received() => {}
         () = session.expired() => return Err(Failure::error("elect: session expired")),
     }
-    let left = place.leave().await;
+    let left = entry.leave().await;
     session.close().await;
     Ok(left?)
 }

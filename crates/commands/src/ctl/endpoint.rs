@@ -6,7 +6,6 @@ use kelson_api::Error;
 use kelson_api::etcdserverpb::{
     AlarmRequest, AlarmType, HashKvRequest, MemberListRequest, RangeRequest, StatusRequest,
 };
-use kelson_api::order::OrderBy;
 use kelson_client::{Call, CallError, Client};
 use kelson_config::show_duration;
 use tokio::time::Instant;
@@ -89,7 +88,8 @@ async fn ask_all<C: Call>(
     request: C,
     what: &str,
 ) -> Result<Found<C::Response>, Failure> {
-    let (mut found, mut last) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut last = None;
     for endpoint in endpoints {
         let client = settings.client_of(vec![endpoint.clone()], None).await?;
         match client.until(settings.deadline()).call(request.clone()).await {
@@ -114,7 +114,7 @@ async fn health(settings: &Settings, endpoints: Vec<String>) -> Result<(), Failu
     });
     let mut found = join_all(checks).await;
     // As in etcdctl, the endpoints are listed in the order in which they have answered.
-    found.order_by_key(|(when, _)| *when);
+    found.sort_by_key(|(when, _)| *when);
     let found: Vec<EndpointHealth> = found.into_iter().map(|(_, found)| found).collect();
     settings.printer.print(&Answer::Health(&found))?;
     match found.iter().all(|endpoint| endpoint.is_healthy) {

@@ -183,7 +183,9 @@ pub(super) fn duration_error(text: &str) -> String {
 
 /// Splits the value of a list flag, which Go reads as a line of CSV.
 pub(super) fn csv_fields(line: &str) -> Vec<String> {
-    let (mut fields, mut field, mut is_quoted) = (Vec::new(), String::new(), false);
+    let mut fields = Vec::new();
+    let mut field = String::new();
+    let mut is_quoted = false;
     let mut chars = line.chars().peekable();
     while let Some(char) = chars.next() {
         match char {

@@ -9,7 +9,7 @@ use kelson_client::{CallError, Client};
 
 use super::print::Printer;
 use super::settings::Settings;
-use super::{BAD_ARGUMENTS, Failure};
+use super::{BAD_ARGUMENTS, Failure, FailureKind};
 
 /// A command with its flags and arguments.
 #[derive(Clone, Copy)]
@@ -95,6 +95,6 @@ impl<'a> Invocation<'a> {
 
 impl From<CallError> for Failure {
     fn from(error: CallError) -> Self {
-        Failure::error(error)
+        Failure::error(&error).of_kind(FailureKind::of(&error))
     }
 }

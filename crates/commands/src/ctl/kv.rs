@@ -157,7 +157,8 @@ pub(super) fn range_request(invocation: &Invocation<'_>) -> Result<RangeRequest,
     }
     warn_about_rest(&words);
     check_flags(invocation)?;
-    let (keys_only, count_only) = (invocation.is_set("keys-only"), invocation.is_set("count-only"));
+    let keys_only = invocation.is_set("keys-only");
+    let count_only = invocation.is_set("count-only");
     if keys_only && count_only {
         return Err(bad(
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
@@ -265,7 +266,8 @@ pub(super) fn delete_request(invocation: &Invocation<'_>) -> Result<DeleteRangeR
 /// # Errors
 /// Both flags are set, or one together with a range end.
 fn range(invocation: &Invocation<'_>, words: &[Bytes]) -> Result<(Bytes, Bytes), Failure> {
-    let (is_prefix, is_from_key) = (invocation.is_set("prefix"), invocation.is_set("from-key"));
+    let is_prefix = invocation.is_set("prefix");
+    let is_from_key = invocation.is_set("from-key");
     let key = words.first().cloned().unwrap_or_default();
     if let Some(end) = words.get(1) {
         if is_prefix || is_from_key {

@@ -11,7 +11,7 @@ use kelson_client::Session;
 
 use super::args::{command, number};
 use super::print::Answer;
-use super::queue::{self, Place};
+use super::queue::{self, QueueEntry};
 use super::signals::StopSignals;
 use super::watch::{child, start_reason, status_reason};
 use super::{BAD_ARGUMENTS, Failure, Invocation};
@@ -25,7 +25,7 @@ pub(super) fn commands() -> [Command; 1] {
         "Waits for a lock and holds it until a signal comes or the command ends.",
         &["lock backup", "lock backup -- sh -c 'tar czf backup.tgz data'"],
     );
-    let ttl = number("ttl", "seconds until others get the lock if this program is lost");
+    let ttl = number("ttl", "seconds until others get the lock if this process is lost");
     [lock.arg(ttl.default_value("10"))]
 }
 
@@ -40,7 +40,7 @@ pub(super) async fn lock(invocation: Invocation<'_>) -> Result<(), Failure> {
     let mut session = Session::open(&client, ttl).await?;
     let mut signals = StopSignals::listen()?;
     let waited = queue::wait(&client, name, session.lease, Bytes::new(), &mut signals).await;
-    let (place, own) = match waited {
+    let (entry, own) = match waited {
         Ok(waited) => waited,
         Err(error) => {
             // Closing the session deletes the key, too.
@@ -52,8 +52,8 @@ pub(super) async fn lock(invocation: Invocation<'_>) -> Result<(), Failure> {
         return Err(Failure::error("mutex: session is expired"));
     }
     if !exec.is_empty() {
-        let ended = run(exec, &place, &own).await;
-        let left = place.leave().await;
+        let ended = run(exec, &entry, &own).await;
+        let left = entry.leave().await;
         session.close().await;
         ended?;
         return Ok(left?);
@@ -61,7 +61,7 @@ pub(super) async fn lock(invocation: Invocation<'_>) -> Result<(), Failure> {
     printer.print(&Answer::Range(&own))?;
     tokio::select! {
         () = signals.received() => {
-            let left = place.leave().await;
+            let left = entry.leave().await;
             session.close().await;
             Ok(left?)
         }
@@ -69,13 +69,13 @@ pub(super) async fn lock(invocation: Invocation<'_>) -> Result<(), Failure> {
     }
 }
 
-/// Runs the command. Its exit code becomes that of this program.
-async fn run(words: &[Bytes], place: &Place, own: &RangeResponse) -> Result<(), Failure> {
+/// Runs the command. Its exit code becomes that of this process.
+async fn run(words: &[Bytes], entry: &QueueEntry, own: &RangeResponse) -> Result<(), Failure> {
     let words: Vec<OsString> = words.iter().map(|word| OsString::from_vec(word.to_vec())).collect();
     let revision = own.header.map_or(0, |header| header.revision);
     let mut process = child(&words);
     process
-        .env("ETCD_LOCK_KEY", OsString::from_vec(place.key.to_vec()))
+        .env("ETCD_LOCK_KEY", OsString::from_vec(entry.key.to_vec()))
         .env("ETCD_LOCK_REV", revision.to_string());
     let ended = tokio::task::spawn_blocking(move || process.status()).await;
     match ended.map_err(Failure::error)? {

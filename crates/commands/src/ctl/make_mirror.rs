@@ -65,14 +65,17 @@ pub(super) async fn make_mirror(invocation: Invocation<'_>) -> Result<(), Failur
         return Err(bad("make-mirror takes one destination argument"));
     };
     let option = |name: &str| invocation.text(name);
-    let (prefix, target_prefix) = (option("prefix"), option("dest-prefix"));
+    let prefix = option("prefix");
+    let target_prefix = option("dest-prefix");
     let drops_prefix = invocation.is_set("no-dest-prefix");
     if drops_prefix && !target_prefix.is_empty() {
         return Err(bad(
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
         ));
     }
-    let (cert, key, cacert) = (option("dest-cert"), option("dest-key"), option("dest-cacert"));
+    let cert = option("dest-cert");
+    let key = option("dest-key");
+    let cacert = option("dest-cacert");
     let names_files = [&cert, &key, &cacert].iter().any(|file| !file.is_empty());
     let is_default = names_files || !invocation.is_set("dest-insecure-transport");
     let tls = TlsOptions { cert, key, cacert, is_default, ..TlsOptions::default() };
@@ -157,7 +160,8 @@ impl Mirror {
 
     /// Copies changes. Those of one revision stay together if their number allows it.
     async fn copy(&mut self, response: WatchResponse) -> Result<(), Failure> {
-        let (mut operations, mut revision) = (Vec::new(), 0);
+        let mut operations = Vec::new();
+        let mut revision = 0;
         for event in response.events {
             let kind = event.r#type();
             let Some(kv) = event.kv else { continue };

@@ -1,4 +1,4 @@
-//! The command line client: `etcdctl`, if the program has this name, or `kelson ctl`. The most used
+//! The command line client: `etcdctl`, if the binary has this name, or `kelson ctl`. The most used
 //! commands also work without `ctl`, as in `kelson put greeting hello`. Commands, flags, output and
 //! exit codes are those of etcdctl 3.7.
 //!
@@ -37,6 +37,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Command;
+use kelson_client::CallError;
 
 use invocation::Invocation;
 
@@ -82,11 +83,43 @@ pub struct Failure {
     code: u8,
     /// Empty if the error was already printed.
     pub(crate) text: String,
+    pub(crate) kind: FailureKind,
+}
+
+/// The causes of a [`Failure`] for which some command has advice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FailureKind {
+    /// The server has answered with this error.
+    Refused(kelson_api::Error),
+    Timeout,
+    /// The member is an etcd, or a Kelson that lacks the call.
+    NotKelson,
+    Other,
+}
+
+impl FailureKind {
+    pub(crate) fn of(error: &CallError) -> Self {
+        match error {
+            CallError::DeadlineExceeded => Self::Timeout,
+            // etcd passes Go's error on with various codes.
+            CallError::Status(status) if status.message().contains("deadline exceeded") => {
+                Self::Timeout
+            }
+            _ => {
+                let known = kelson_api::Error::ALL.iter().find(|known| error.is(**known));
+                known.map_or(Self::Other, |known| Self::Refused(*known))
+            }
+        }
+    }
 }
 
 impl Failure {
     fn new(code: u8, text: impl ToString) -> Failure {
-        Failure { code, text: text.to_string() }
+        Failure { code, text: text.to_string(), kind: FailureKind::Other }
+    }
+
+    pub(crate) fn of_kind(self, kind: FailureKind) -> Failure {
+        Failure { kind, ..self }
     }
 
     /// A failure with exit code 1.
@@ -121,8 +154,8 @@ impl Failure {
 }
 
 /// Runs a command of the client, if this is what the command line asks for.
-pub fn run(program: &str, arguments: &[OsString]) -> Option<ExitCode> {
-    let name = Path::new(program).file_name().and_then(|name| name.to_str());
+pub fn run(binary: &str, arguments: &[OsString]) -> Option<ExitCode> {
+    let name = Path::new(binary).file_name().and_then(|name| name.to_str());
     let first = arguments.first().and_then(|word| word.to_str());
     let (name, words) = match (name, first) {
         (Some("etcdctl"), _) => ("etcdctl", arguments),

@@ -17,7 +17,7 @@ use kelson_client::{CallError, Client, Watch, WatchEnd};
 use super::keys::prefix_end;
 use super::signals::StopSignals;
 
-/// Takes a place in the queue and waits for its turn. Returns the place, and its key as it is now.
+/// Joins the queue and waits until it is first. Returns the entry, and its key as it is now.
 ///
 /// # Errors
 /// A signal came, or the server refuses a request.
@@ -27,11 +27,11 @@ pub(super) async fn wait(
     lease: i64,
     value: Bytes,
     signals: &mut StopSignals,
-) -> Result<(Place, RangeResponse), CallError> {
+) -> Result<(QueueEntry, RangeResponse), CallError> {
     let waiting = async {
-        let place = Place::take(client, name, lease, value).await?;
-        let own = place.wait_for_turn().await?;
-        Ok((place, own))
+        let entry = QueueEntry::take(client, name, lease, value).await?;
+        let own = entry.wait_for_turn().await?;
+        Ok((entry, own))
     };
     tokio::select! {
         biased;
@@ -40,8 +40,8 @@ pub(super) async fn wait(
     }
 }
 
-/// A place in the queue.
-pub(super) struct Place {
+/// An entry in the queue.
+pub(super) struct QueueEntry {
     client: Client,
     prefix: Bytes,
     /// The key of this process.
@@ -50,7 +50,7 @@ pub(super) struct Place {
     revision: i64,
 }
 
-impl Place {
+impl QueueEntry {
     /// Writes the key of this process. If the key already exists, for example because the request
     /// was repeated, it keeps its place.
     ///
@@ -61,7 +61,7 @@ impl Place {
         name: &[u8],
         lease: i64,
         value: Bytes,
-    ) -> Result<Place, CallError> {
+    ) -> Result<QueueEntry, CallError> {
         let prefix = Bytes::from([name, b"/"].concat());
         let key = Bytes::from([&prefix[..], format!("{lease:x}").as_bytes()].concat());
         let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
@@ -79,7 +79,7 @@ impl Place {
         {
             revision = kv.create_revision;
         }
-        Ok(Place { client: client.clone(), prefix, key, revision })
+        Ok(QueueEntry { client: client.clone(), prefix, key, revision })
     }
 
     /// Waits until all older keys are gone. Returns the key of this process.

@@ -107,7 +107,8 @@ async fn revoke(invocation: Invocation<'_>) -> Result<(), Failure> {
     let role = text(role)?;
     let (key, range_end) = permission_range(&invocation, range)?;
     let (client, printer) = invocation.client().await?;
-    let (shown, end) = (String::from_utf8_lossy(first), String::from_utf8_lossy(&range_end));
+    let shown = String::from_utf8_lossy(first);
+    let end = String::from_utf8_lossy(&range_end);
     let text = match &*end {
         "" => format!("Permission of key {shown} is revoked from role {role}\n"),
         "\0" => format!("Permission of range [{shown}, <open ended> is revoked from role {role}\n"),
@@ -133,7 +134,8 @@ fn permission_range(
     words: &[Bytes],
 ) -> Result<(Bytes, Bytes), Failure> {
     let bad = |text: &str| Err(Failure::new(BAD_ARGUMENTS, text));
-    let (is_prefix, is_from_key) = (invocation.is_set("prefix"), invocation.is_set("from-key"));
+    let is_prefix = invocation.is_set("prefix");
+    let is_from_key = invocation.is_set("from-key");
     if is_prefix && is_from_key && words.len() == 1 {
         return bad("--from-key and --prefix flags are mutually exclusive");
     }

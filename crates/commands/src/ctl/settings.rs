@@ -13,7 +13,7 @@ use kelson_net::tls::TlsError;
 use tokio::time::Instant;
 
 use super::print::{Format, Printer};
-use super::{BAD_ARGUMENTS, BAD_CONNECTION, BAD_FEATURE, Failure, args, go, password};
+use super::{BAD_ARGUMENTS, BAD_CONNECTION, BAD_FEATURE, Failure, FailureKind, args, go, password};
 
 /// Largest request if no flag sets it. Source: etcd's Go client.
 const SEND_MAX: usize = 2 << 20;
@@ -81,8 +81,8 @@ impl Settings {
             let bytes: i64 = source.value(name)?;
             Ok(usize::try_from(bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(default))
         };
-        let (send_max, receive_max) =
-            (limit("max-request-bytes", SEND_MAX)?, limit("max-recv-bytes", RECEIVE_MAX)?);
+        let send_max = limit("max-request-bytes", SEND_MAX)?;
+        let receive_max = limit("max-recv-bytes", RECEIVE_MAX)?;
         if send_max > receive_max {
             return Err(Failure::new(
                 BAD_CONNECTION,
@@ -152,8 +152,8 @@ impl Settings {
         endpoint: &str,
         may_log_in: bool,
     ) -> Result<Client, Failure> {
-        let (endpoints, login) =
-            (vec![endpoint.to_owned()], self.options.login.clone().filter(|_| may_log_in));
+        let endpoints = vec![endpoint.to_owned()];
+        let login = self.options.login.clone().filter(|_| may_log_in);
         self.open(ClientOptions { endpoints, login, ..self.options.clone() }, None).await
     }
 
@@ -173,7 +173,8 @@ impl Settings {
         deadline: Option<Instant>,
     ) -> Result<Client, Failure> {
         let opened = Client::open(options, self.connector.clone(), deadline).await;
-        opened.map_err(|error| Failure::new(BAD_CONNECTION, error))
+        opened
+            .map_err(|error| Failure::new(BAD_CONNECTION, &error).of_kind(FailureKind::of(&error)))
     }
 }
 
@@ -223,7 +224,8 @@ async fn discover(
 ) -> Result<Vec<String>, Failure> {
     let resolver = Resolver::from_system().map_err(Failure::error)?;
     let suffix = if service.is_empty() { String::new() } else { format!("-{service}") };
-    let (mut endpoints, mut failures) = (Vec::new(), Vec::new());
+    let mut endpoints = Vec::new();
+    let mut failures = Vec::new();
     for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
         match resolver.services(&format!("{service}{suffix}"), domain).await {
             Ok(found) => {
@@ -274,7 +276,8 @@ impl Source<'_> {
         let Some(text) = self.variable(name) else { return Ok(given) };
         // etcdctl ignores such a value, so it must not end the command.
         Ok(T::parse(text).unwrap_or_else(|_| {
-            let (variable, shown) = (variable_of(name), given.show());
+            let variable = variable_of(name);
+            let shown = given.show();
             eprintln!("warning: {variable}={text} is not valid; using {shown:?}");
             given
         }))
@@ -322,7 +325,8 @@ fn variables(matches: &ArgMatches) -> Result<Vec<(String, String)>, Failure> {
     names.push("cluster".to_owned());
     let mut variables = Vec::new();
     for (variable, value) in std::env::vars_os() {
-        let (variable, value) = (lossy(variable), lossy(value));
+        let variable = lossy(variable);
+        let value = lossy(value);
         let Some(name) = names.iter().find(|name| variable_of(name) == variable) else {
             // Until etcd 3.5, this variable chose the API, of which only version 3 is left.
             let is_expected = WATCH_VARIABLES.contains(&variable.as_str())

@@ -123,7 +123,8 @@ async fn receive(
         .max_decoding_message_size(client.receive_max());
     let mut parts = maintenance.snapshot(SnapshotRequest {}).await.map_err(text)?.into_inner();
     let mut file = BufWriter::new(file);
-    let (mut size, mut version) = (0, String::new());
+    let mut size = 0;
+    let mut version = String::new();
     let failed = |error| format!("could not write snapshot: {error}");
     while let Some(part) = parts.message().await.map_err(text)? {
         file.write_all(&part.blob).map_err(failed)?;

@@ -69,7 +69,9 @@ fn parse_compare(line: &str) -> Result<Compare, Failure> {
     let malformed =
         |detail: &str| Failure::new(INVALID_INPUT, format!("malformed comparison: {line}{detail}"));
     let (field, rest) = line.split_once('(').ok_or_else(|| malformed(""))?;
-    let (mut key, mut operator, mut value) = (Vec::new(), "", Vec::new());
+    let mut key = Vec::new();
+    let mut operator = "";
+    let mut value = Vec::new();
     let mut parse = || {
         let (found, rest) = go::unquote(rest.trim_start())?;
         key = found;
@@ -79,7 +81,8 @@ fn parse_compare(line: &str) -> Result<Compare, Failure> {
         Some(())
     };
     if parse().is_none() {
-        let (key, value) = (go::quote(&key), go::quote(&value));
+        let key = go::quote(&key);
+        let value = go::quote(&value);
         return Err(malformed(&format!(
             "; got {field}({key}) {operator} {value}\nExample: mod(\"key\") > \"0\""
         )));

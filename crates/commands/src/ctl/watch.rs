@@ -208,7 +208,7 @@ fn exec(words: &[OsString], revision: i64, event: &Event) -> Result<(), Failure>
 }
 
 /// A command that the user has named. As in etcdctl it gets no input, because that may belong to a loop around
-/// this program.
+/// this process.
 pub(super) fn child(words: &[OsString]) -> Process {
     let mut process = Process::new(&words[0]);
     process.args(&words[1..]).stdin(std::process::Stdio::null());
@@ -241,8 +241,8 @@ pub(super) fn status_reason(status: ExitStatus) -> String {
 }
 
 /// Why a program cannot be started, as Go says it.
-pub(super) fn start_reason(program: &OsString, error: &std::io::Error) -> String {
-    let name = program.to_string_lossy();
+pub(super) fn start_reason(binary: &OsString, error: &std::io::Error) -> String {
+    let name = binary.to_string_lossy();
     match error.kind() {
         std::io::ErrorKind::NotFound if !name.contains('/') => {
             format!("exec: {name:?}: executable file not found in $PATH")

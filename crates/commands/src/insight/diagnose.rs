@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 use clap::ArgMatches;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use kelson_server::report::{tables, timeline};
+use kelson_report::{tables, timeline};
 
 use super::doctor::{NO_REPORT, examine};
 use super::{print, text, wants_json};
@@ -29,7 +29,8 @@ pub(super) async fn diagnose(matches: &ArgMatches) -> Result<(), Failure> {
     files.push(("events.txt".to_owned(), print::events(&events)));
     files.push(("report.json".to_owned(), print::json(&report)));
     let path = text(matches, "file");
-    pack(path, &files).map_err(|error| Failure::error(format!("cannot write {path}: {error}")))?;
+    write_archive(path, &files)
+        .map_err(|error| Failure::error(format!("cannot write {path}: {error}")))?;
     out(&if wants_json(matches) { print::json(&report.findings) } else { findings });
     if report.is_restricted {
         eprintln!(
@@ -45,7 +46,7 @@ pub(super) async fn diagnose(matches: &ArgMatches) -> Result<(), Failure> {
     Ok(())
 }
 
-fn pack(path: &str, files: &[(String, String)]) -> io::Result<()> {
+fn write_archive(path: &str, files: &[(String, String)]) -> io::Result<()> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     for (name, content) in files {

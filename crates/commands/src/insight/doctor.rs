@@ -4,13 +4,13 @@ use std::path::Path;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use kelson_server::report::combine;
-use kelson_server::report::model::{Finding, Report};
+use kelson_report::combine_with;
+use kelson_report::model::{Finding, Report};
 
 use super::opinions::{self, Kind, Opinions, Silence};
 use super::{print, text, wants_json};
-use crate::ctl::Failure;
 use crate::ctl::settings::Settings;
+use crate::ctl::{Failure, FailureKind};
 use crate::tools::{out, refuse_root_for_others, report_io};
 
 pub(super) const NO_REPORT: &str = "no-report";
@@ -39,7 +39,7 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
                 let fix = "Check --endpoints, --cacert, --cert, --key and --user. For a stopped member, \
                            run `kelson doctor --data-dir DIR` without --endpoints and ETCDCTL_ENDPOINTS.";
                 let for_etcd = "`kelson doctor` needs a member that runs Kelson. `kelson preflight` checks an etcd for a migration.";
-                let (title, fix) = match failure.text.ends_with(super::NOT_KELSON) {
+                let (title, fix) = match failure.kind == FailureKind::NotKelson {
                     true => ("No endpoint runs this version of Kelson", for_etcd),
                     false => ("The cluster gives no report", fix),
                 };
@@ -60,15 +60,15 @@ pub(super) async fn examine(matches: &ArgMatches, for_support: bool) -> Result<R
     Ok(report)
 }
 
-/// The best view of the cluster, with what only this program can know: which addresses do not answer it.
+/// The best view of the cluster, with what only this command can know: which addresses do not answer it.
 async fn ask_members(settings: &Settings, for_support: bool) -> Result<Report, Failure> {
     let mut opinions = opinions::ask(settings, for_support).await?;
     opinions.complete_views();
-    let Opinions { mut views, mut silent, strangers } = opinions;
+    let Opinions { mut views, causes, mut silent, strangers } = opinions;
     silent.retain(|silence| {
         !matches!(silence.kind, Kind::Etcd { .. }) && !strangers.contains(&silence.error)
     });
-    let mut report = combine(views.remove(0), views);
+    let mut report = combine_with(views.remove(0), views, &causes);
     if !strangers.is_empty() {
         let fix = "If these are meant to be separate, name the endpoints of one. Otherwise clients see different \
                data: stop them, and restore all members again with the same --initial-cluster, or keep one \

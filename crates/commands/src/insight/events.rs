@@ -3,9 +3,8 @@
 use std::path::Path;
 
 use clap::ArgMatches;
-use kelson_api::order::OrderBy;
-use kelson_server::events;
-use kelson_server::report::{tables, timeline};
+use kelson_report::events;
+use kelson_report::{tables, timeline};
 
 use super::{opinions, print, text, wants_json};
 use crate::ctl::Failure;
@@ -38,7 +37,7 @@ async fn of_cluster(settings: &Settings) -> Result<Vec<events::Event>, Failure> 
     let is_restricted = views.iter().any(|view| view.is_restricted);
     let mut members: Vec<_> = views.into_iter().flat_map(|view| view.members).collect();
     // A member that is cut off has its events only in its own view.
-    members.order_by_key(|member| (member.id.clone(), member.state.is_none()));
+    members.sort_by_cached_key(|member| (member.id.clone(), member.state.is_none()));
     members.dedup_by(|one, other| one.id == other.id);
     for member in &members {
         if member.state.as_ref().is_none_or(|state| state.events.is_empty()) {

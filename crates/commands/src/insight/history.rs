@@ -8,7 +8,7 @@ use clap::ArgMatches;
 use kelson_api::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use kelson_api::mvccpb::KeyValue;
 use kelson_client::{Watch, WatchEnd};
-use kelson_server::text::shown;
+use kelson_report::text::shown;
 use serde_json::{Value, json};
 use similar::{Algorithm, capture_diff_slices_deadline, group_diff_ops};
 
@@ -47,13 +47,15 @@ pub(super) async fn history(matches: &ArgMatches) -> Result<(), Failure> {
         .or(now.header.map(|header| header.revision))
         .unwrap_or(0);
     let mut printer = Printer { is_json: wants_json(matches), revision: 0, lines: Vec::new() };
-    let (mut watch, mut reached, mut patience) = (watch_from(1), 1, ASK_EVERY);
+    let mut watch = watch_from(1);
+    let mut reached = 1;
+    let mut timeout = ASK_EVERY;
     while reached < last {
-        match tokio::time::timeout(patience, watch.next()).await {
+        match tokio::time::timeout(timeout, watch.next()).await {
             Err(_) => {
                 watch.request_progress();
                 // A distant server may need longer to open the stream.
-                patience += ASK_EVERY;
+                timeout += ASK_EVERY;
             }
             Ok(Ok(response)) if response.events.is_empty() => {
                 reached = response.header.map_or(reached, |header| header.revision)
@@ -91,7 +93,8 @@ impl Printer {
         if std::mem::replace(&mut self.revision, revision) == revision {
             return;
         }
-        let (key, size) = (shown(&kv.key), human(kv.value.len() as u64));
+        let key = shown(&kv.key);
+        let size = human(kv.value.len() as u64);
         if self.is_json {
             let value = (version > 0).then(|| shown(&kv.value));
             return out(&print::json(
@@ -109,13 +112,13 @@ impl Printer {
             &self.lines,
             Some(Instant::now() + DIFF_TIME),
         );
-        let places = group_diff_ops(steps, CONTEXT_LINES).into_iter().map(|steps| {
+        let hunks = group_diff_ops(steps, CONTEXT_LINES).into_iter().map(|steps| {
             let changes = steps.iter().flat_map(|step| step.iter_changes(&old, &self.lines));
             changes
                 .map(|change| format!("  {} {}\n", change.tag(), change.value()))
                 .collect::<String>()
         });
-        out(&places.collect::<Vec<_>>().join("    ...\n"));
+        out(&hunks.collect::<Vec<_>>().join("    ...\n"));
     }
 }
 

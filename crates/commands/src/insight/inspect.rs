@@ -7,7 +7,7 @@ use std::path::Path;
 use clap::ArgMatches;
 use kelson_api::Message;
 use kelson_api::mvccpb::KeyValue;
-use kelson_server::report::{fill, tables};
+use kelson_report::{fill, tables};
 use kelson_storage::Usage;
 use kelson_storage::etcd::Database;
 use kelson_storage::offline::open_stopped;
@@ -54,7 +54,8 @@ fn read(path: &Path) -> Result<Usage, Box<dyn Error>> {
 }
 
 fn count(database: &Database) -> Result<Usage, Box<dyn Error>> {
-    let (mut usage, mut sizes) = (Usage::default(), HashMap::new());
+    let mut usage = Usage::default();
+    let mut sizes = HashMap::new();
     database.for_each_row::<Box<dyn Error>>(|row| {
         let size = u32::try_from(row.kv.len())?;
         let damaged = |error| format!("revision {} is damaged: {error}", row.key.main);

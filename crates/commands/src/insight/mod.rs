@@ -16,11 +16,12 @@ use std::process::ExitCode;
 use clap::ArgMatches;
 use kelson_api::peer::ReportRequest;
 use kelson_client::{CallError, Client};
-use kelson_server::report::model::Report;
+use kelson_report::Causes;
+use kelson_report::model::Report;
 use tonic::Code;
 
-use crate::ctl::Failure;
 use crate::ctl::settings::Settings;
+use crate::ctl::{Failure, FailureKind};
 use crate::process_1::end_on_signals;
 pub use args::tree;
 
@@ -61,12 +62,17 @@ async fn fetch(
     client: &Client,
     endpoints: &str,
     for_support: bool,
-) -> Result<Report, Failure> {
+) -> Result<(Report, Causes), Failure> {
     match client.until(settings.deadline()).call(ReportRequest { for_support }).await {
-        Ok(reply) => serde_json::from_slice(&reply.json).map_err(Failure::error),
-        Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
-            Err(Failure::error(format!("{endpoints} {NOT_KELSON}")))
+        Ok(reply) => {
+            let report = serde_json::from_slice(&reply.json).map_err(Failure::error)?;
+            Ok((report, Causes::read(&reply.json)))
         }
-        Err(error) => Err(Failure::error(format!("{endpoints}: {error}"))),
+        Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
+            Err(Failure::error(format!("{endpoints} {NOT_KELSON}")).of_kind(FailureKind::NotKelson))
+        }
+        Err(error) => {
+            Err(Failure::error(format!("{endpoints}: {error}")).of_kind(FailureKind::of(&error)))
+        }
     }
 }

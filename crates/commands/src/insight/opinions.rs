@@ -7,12 +7,13 @@ use futures::future::{OptionFuture, join_all};
 use kelson_api::Error;
 use kelson_api::etcdserverpb::StatusRequest;
 use kelson_client::Client;
-use kelson_server::report::model::{Member, Report};
+use kelson_report::Causes;
+use kelson_report::model::{Member, Report};
 use tokio::time::timeout;
 
-use super::{NOT_KELSON, fetch};
-use crate::ctl::Failure;
+use super::fetch;
 use crate::ctl::settings::Settings;
+use crate::ctl::{Failure, FailureKind};
 
 /// Longest wait for a member that another one has not reached. It takes 2 s if it reaches nobody itself.
 const SECOND_OPINION_TIME: Duration = Duration::from_secs(4);
@@ -22,6 +23,8 @@ const SECOND_OPINION_TIME: Duration = Duration::from_secs(4);
 pub(super) struct Opinions {
     /// At least one, all of one cluster. Those of the endpoints come first, in their order.
     pub(super) views: Vec<Report>,
+    /// Those of the events in the views.
+    pub(super) causes: Causes,
     /// The addresses that have given no report.
     pub(super) silent: Vec<Silence>,
     /// For each endpoint that is not of the cluster of the first one, what shows that.
@@ -49,7 +52,8 @@ pub(super) enum Kind {
 /// # Errors
 /// No endpoint has given a report.
 pub(super) async fn ask(settings: &Settings, for_support: bool) -> Result<Opinions, Failure> {
-    let (named, mut opinions) = (&settings.options.endpoints, Opinions::default());
+    let named = &settings.options.endpoints;
+    let mut opinions = Opinions::default();
     let asked = named.iter().map(|endpoint| ask_at(settings, endpoint, true, for_support, None));
     for answer in join_all(asked).await {
         let stranger = opinions.add(answer);
@@ -64,10 +68,13 @@ pub(super) async fn ask(settings: &Settings, for_support: bool) -> Result<Opinio
         opinions.strangers.extend(strangers);
     }
     if opinions.views.is_empty() {
+        let is_etcd =
+            matches!(opinions.silent.last(), Some(Silence { kind: Kind::Etcd { .. }, .. }));
+        let kind = if is_etcd { FailureKind::NotKelson } else { FailureKind::Other };
         let errors: Vec<_> = opinions.silent.into_iter().map(|silence| silence.error).collect();
         let text =
             if errors.is_empty() { "there is no endpoint".to_owned() } else { errors.join("; ") };
-        return Err(Failure::error(text));
+        return Err(Failure::error(text).of_kind(kind));
     }
     let further = second_opinions(&opinions.views, named);
     // Anybody may listen at the address of a silent member, so a login goes only to one that the user has
@@ -89,21 +96,23 @@ async fn ask_at(
     may_log_in: bool,
     for_support: bool,
     limit: Option<Duration>,
-) -> Result<(String, Report), Silence> {
+) -> Result<(String, Report, Causes), Silence> {
     let attempt = async |has_login: bool, for_support: bool| {
         let asked = async {
             let opened = settings.client_at(address, has_login).await;
-            let client = opened
-                .map_err(|failure| (format!("{address}: {}", failure.text), Kind::Unknown))?;
+            let client = opened.map_err(|mut failure| {
+                failure.text = format!("{address}: {}", failure.text);
+                (failure, Kind::Unknown)
+            })?;
             match fetch(settings, &client, address, for_support).await {
                 Ok(report) => Ok(report),
-                Err(Failure { text, .. }) if text.ends_with(NOT_KELSON) => {
-                    Err((text, etcd(settings, &client).await))
+                Err(failure) if failure.kind == FailureKind::NotKelson => {
+                    Err((failure, etcd(settings, &client).await))
                 }
-                Err(Failure { text, .. }) => Err((text, Kind::Unknown)),
+                Err(failure) => Err((failure, Kind::Unknown)),
             }
         };
-        let late = || Err((format!("{address}: no report in time"), Kind::Unknown));
+        let late = || Err((Failure::error(format!("{address}: no report in time")), Kind::Unknown));
         timeout(limit.unwrap_or(Duration::MAX), asked).await.unwrap_or_else(|_| late())
     };
     let has_user = settings.options.login.is_some();
@@ -112,29 +121,31 @@ async fn ask_at(
         OptionFuture::from((has_user && may_log_in).then(|| attempt(false, false))),
         settings.connects(address),
     );
-    let is_refused = |text: &str| {
-        [Error::AuthFailed, Error::PermissionDenied].iter().any(|it| text.contains(it.text()))
+    let is_refused = |failure: &Failure| {
+        matches!(failure.kind, FailureKind::Refused(Error::AuthFailed | Error::PermissionDenied))
     };
     let answer = match (first, anonymous) {
-        (Err((text, Kind::Unknown)), Some(answer)) if !is_refused(&text) => answer,
+        (Err((failure, Kind::Unknown)), Some(answer)) if !is_refused(&failure) => answer,
         (first, _) => first,
     };
-    answer.map(|report| (address.to_owned(), report)).map_err(|(error, kind)| {
-        let (error, kind) = match connected {
-            Err(cause) if kind == Kind::Unknown => {
-                use std::io::ErrorKind::{
-                    ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut,
-                };
-                let is_closed = matches!(
-                    cause.kind(),
-                    ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut
-                );
-                (format!("{address}: {cause}"), if is_closed { Kind::Closed } else { kind })
-            }
-            _ => (error, kind),
-        };
-        Silence { address: address.to_owned(), error, kind }
-    })
+    answer.map(|(report, causes)| (address.to_owned(), report, causes)).map_err(
+        |(failure, kind)| {
+            let (error, kind) = match connected {
+                Err(cause) if kind == Kind::Unknown => {
+                    use std::io::ErrorKind::{
+                        ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut,
+                    };
+                    let is_closed = matches!(
+                        cause.kind(),
+                        ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut
+                    );
+                    (format!("{address}: {cause}"), if is_closed { Kind::Closed } else { kind })
+                }
+                _ => (failure.text, kind),
+            };
+            Silence { address: address.to_owned(), error, kind }
+        },
+    )
 }
 
 async fn etcd(settings: &Settings, client: &Client) -> Kind {
@@ -167,8 +178,8 @@ fn share_a_member(one: &Report, other: &Report) -> bool {
 
 impl Opinions {
     /// Returns what shows that the answer comes from another cluster than the first one.
-    fn add(&mut self, answer: Result<(String, Report), Silence>) -> Option<String> {
-        let (address, view) = answer.map_err(|silence| self.silent.push(silence)).ok()?;
+    fn add(&mut self, answer: Result<(String, Report, Causes), Silence>) -> Option<String> {
+        let (address, view, causes) = answer.map_err(|silence| self.silent.push(silence)).ok()?;
         let error = match self.views.first() {
             Some(first) if first.cluster_id != view.cluster_id => {
                 of_other_cluster(&address, &view.cluster_id, first)
@@ -179,6 +190,7 @@ impl Opinions {
             ),
             _ => {
                 self.views.push(view);
+                self.causes.add(causes);
                 return None;
             }
         };
@@ -186,7 +198,7 @@ impl Opinions {
         Some(error)
     }
 
-    /// Adds what this program has learned at the client URLs of the members that a view lacks.
+    /// Adds what this command has learned at the client URLs of the members that a view lacks.
     pub(super) fn complete_views(&mut self) {
         let members = self.views.iter_mut().flat_map(|view| &mut view.members);
         for member in members.filter(|member| member.is_silent()) {
@@ -257,7 +269,7 @@ mod tests {
             let mut opinions = Opinions {
                 views: vec![Report { members, ..Report::default() }],
                 silent,
-                strangers: Vec::new(),
+                ..Opinions::default()
             };
             opinions.complete_views();
             let member = &opinions.views[0].members[0];
@@ -283,7 +295,7 @@ mod tests {
                 kind,
             };
             let silent = kinds.iter().zip(0..).map(silence).collect();
-            let mut opinions = Opinions { views, silent, strangers: Vec::new() };
+            let mut opinions = Opinions { views, silent, ..Opinions::default() };
             opinions.complete_views();
             opinions.views[0].members.iter().all(|member| member.is_unreachable)
         };

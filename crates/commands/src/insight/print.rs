@@ -1,7 +1,7 @@
 //! Tables and findings for a terminal. Their texts are escaped already.
 
-use kelson_server::report::model::{Finding, Report};
-use kelson_server::report::tables::{self, Cell, Table};
+use kelson_report::model::{Finding, Report};
+use kelson_report::tables::{self, Cell, Table};
 use ratatui::text::Span;
 
 pub(super) const RESTRICTED: &str = "Clients, and keys that you may not read, are left out: use --user root. A login needs a leader.\n";

@@ -8,7 +8,7 @@ use clap::ArgMatches;
 use crossterm::event::{Event, EventStream, KeyCode, KeyModifiers};
 use futures::{StreamExt, stream};
 use kelson_client::Client;
-use kelson_server::report::model::Report;
+use kelson_report::model::Report;
 use ratatui::layout::{Constraint, Layout};
 use ratatui::style::Stylize;
 use ratatui::widgets::Paragraph;
@@ -24,8 +24,10 @@ const KEYS: &str = "0 all  1 overview  2 fill  3 load  4 events  arrows scroll  
 pub(super) async fn top(matches: &ArgMatches) -> Result<(), Failure> {
     let settings = Settings::read(matches).await?;
     let client = settings.client(None).await?;
-    let report = fetch(&settings, &client, &settings.options.endpoints.join(","), false).await?;
-    let (view, rows) = (text(matches, "view"), matches.get_one("rows").copied().unwrap_or(0));
+    let (report, _) =
+        fetch(&settings, &client, &settings.options.endpoints.join(","), false).await?;
+    let view = text(matches, "view");
+    let rows = matches.get_one("rows").copied().unwrap_or(0);
     if wants_json(matches) {
         out(&print::json(&report));
     } else if matches.get_one("once") == Some(&true) || !io::stdout().is_terminal() {
@@ -45,12 +47,17 @@ async fn live(
     mut view: &str,
     rows: usize,
 ) -> io::Result<()> {
-    let (mut terminal, mut events) = (ratatui::try_init()?, EventStream::new());
+    let mut terminal = ratatui::try_init()?;
+    let mut events = EventStream::new();
     let mut reports = pin!(stream::repeat(()).then(async |()| {
         tokio::time::sleep(REFRESH).await;
-        fetch(settings, client, &settings.options.endpoints.join(","), false).await
+        fetch(settings, client, &settings.options.endpoints.join(","), false)
+            .await
+            .map(|(report, _)| report)
     }));
-    let (mut trouble, mut down, mut right) = (String::new(), 0_u16, 0_u16);
+    let mut trouble = String::new();
+    let mut down = 0_u16;
+    let mut right = 0_u16;
     loop {
         terminal.draw(|frame| {
             let [head, body] =

@@ -12,7 +12,7 @@ The target must be empty, or hold an earlier state of the source: restore a snap
 with `kelson snapshot restore`. Nobody else may write to it. Users, roles and members are not followed; a
 snapshot brings users and roles as they were.
 
-To move over: stop what writes to the source, wait until the lag is 0, end this program with Ctrl-C (SIGINT
+To move over: stop what writes to the source, wait until the lag is 0, end this command with Ctrl-C (SIGINT
 or SIGTERM). It compares both and exits with 0 only if they hold the same. Then start the clients on the
 target; it keeps its leases for their whole time from then on.";
 
@@ -128,7 +128,8 @@ fn cluster_options(found: &ArgMatches, name: &'static str) -> Result<ClusterOpti
     if endpoints.is_empty() {
         return Err(format!("--{name} needs at least one URL, as in http://127.0.0.1:2379"));
     }
-    let (cert, key) = (of("cert"), of("key"));
+    let cert = of("cert");
+    let key = of("key");
     if cert.is_empty() != key.is_empty() {
         return Err(format!("--{name}-cert and --{name}-key belong together"));
     }

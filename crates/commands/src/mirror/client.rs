@@ -151,7 +151,8 @@ impl MirrorClient {
 
     /// Counts the keys of a range at the latest revision.
     pub(super) async fn count(&self, key: &[u8], range_end: &[u8]) -> Result<i64, String> {
-        let (key, range_end) = (key.to_vec().into(), range_end.to_vec().into());
+        let key = key.to_vec().into();
+        let range_end = range_end.to_vec().into();
         let request = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
         Ok(self.call_or(request, None).await?.unwrap_or_default().count)
     }

@@ -55,7 +55,8 @@ struct StopSignals {
 impl StopSignals {
     fn listen() -> Result<StopSignals, String> {
         let listen = |kind| signal(kind).map_err(|error| format!("cannot take signals: {error}"));
-        let (interrupt, terminate) = (SignalKind::interrupt(), SignalKind::terminate());
+        let interrupt = SignalKind::interrupt();
+        let terminate = SignalKind::terminate();
         Ok(StopSignals { interrupt: listen(interrupt)?, terminate: listen(terminate)? })
     }
 
@@ -108,7 +109,8 @@ struct SourceWatch {
 /// # Errors
 /// Why the mirror cannot continue, or how the clusters differ at the end.
 pub(super) async fn run(options: MirrorOptions) -> Result<String, String> {
-    let (orderly, repeated) = (StopSignals::listen()?, StopSignals::listen()?);
+    let orderly = StopSignals::listen()?;
+    let repeated = StopSignals::listen()?;
     tokio::select! {
         ended = connect_and_follow(options, orderly) => ended,
         received = repeated.received_again() => {
@@ -126,7 +128,8 @@ async fn connect_and_follow(
     let leases = MirroredLeases::of_snapshot(&target).await?;
     let renewer = MirrorClient::open(options.target.clone()).await?;
     let renewals = leases.clone().renew_until_failure(renewer.clone());
-    let (source_revision, target_revision) = (source.revision().await?, target.revision().await?);
+    let source_revision = source.revision().await?;
+    let target_revision = target.revision().await?;
     let now = Instant::now();
     let mut mirror = Mirror {
         source,
@@ -153,8 +156,9 @@ impl Mirror {
         renewer: &MirrorClient,
         stop_signals: &mut StopSignals,
     ) -> Result<String, String> {
-        let (options, source, target) =
-            (self.options.clone(), self.source.clone(), self.target.clone());
+        let options = self.options.clone();
+        let source = self.source.clone();
+        let target = self.target.clone();
         let unchecked = distinct::check(&options, &source, &target).await?;
         let mirroring = async {
             self.begin().await?;
@@ -171,7 +175,8 @@ impl Mirror {
 
     /// Checks that the target is empty or holds an earlier state of the source.
     async fn begin(&mut self) -> Result<(), String> {
-        let (target_revision, source_revision) = (self.target_revision, self.source_revision);
+        let target_revision = self.target_revision;
+        let source_revision = self.source_revision;
         if target_revision > source_revision {
             return Err(format!(
                 "the target is at revision {target_revision}, the source only at \
@@ -441,7 +446,8 @@ impl Mirror {
         if let Some(difference) = self.compare(source_revision).await? {
             return Err(format!("both differ at revision {source_revision}: {difference}"));
         }
-        let (there, here) = (self.source.auth_revision().await, self.target.auth_revision().await);
+        let there = self.source.auth_revision().await;
+        let here = self.target.auth_revision().await;
         if there != here {
             eprintln!(
                 "users or roles may differ (revision {there:?} and {here:?}): they are not followed"

@@ -127,7 +127,9 @@ fn operation(event: &Event) -> Op {
     if is_deletion(event) {
         Op::RequestDeleteRange(DeleteRangeRequest { key: kv.key, ..DeleteRangeRequest::default() })
     } else {
-        let (key, value, lease) = (kv.key, kv.value, kv.lease);
+        let key = kv.key;
+        let value = kv.value;
+        let lease = kv.lease;
         Op::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })
     }
 }

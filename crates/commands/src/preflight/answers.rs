@@ -8,6 +8,8 @@ use crate::tools::out;
 #[derive(Default)]
 pub(super) struct Answers {
     noes: usize,
+    /// The directory is that of a Kelson.
+    pub(super) is_migrated: bool,
 }
 
 /// Proves that a check has said no. As an error, it ends the checks.
@@ -18,7 +20,7 @@ impl Answers {
         line("yes", subject, text);
     }
 
-    /// Something to know, which does not prevent the swap.
+    /// Something to know, which does not prevent the migration.
     pub(super) fn note(&self, subject: &str, text: impl Display) {
         line("note", subject, text);
     }
@@ -37,5 +39,7 @@ impl Answers {
 
 fn line(answer: &str, subject: &str, text: impl Display) {
     let text = text.to_string().replace(char::is_control, " ");
+    let subject =
+        if subject == "way back" && crate::output::is_for_person() { "rollback" } else { subject };
     out(&format!("{answer:<5} {subject:<13} {text}\n"));
 }

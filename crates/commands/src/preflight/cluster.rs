@@ -1,11 +1,10 @@
 //! Asks each member at its peer URL for its release and its list of members, and this one for its health.
 
 use futures::future::join_all;
-use kelson_api::order::OrderBy;
 use kelson_client::{Address, Connector, TlsOptions};
 use kelson_config::{Config, TlsSettings};
-use kelson_server::dial::Dialer;
-use kelson_server::text::shortened;
+use kelson_net::dial::Dialer;
+use kelson_report::text::shortened;
 use kelson_storage::etcd::Release;
 use serde::Deserialize;
 
@@ -65,12 +64,12 @@ struct View {
 
 impl View {
     async fn of(dialer: &Dialer, url: &str) -> Result<Self, String> {
-        let page = |path| Page::of_peer(dialer, url, (path, ""), ANSWER_TIME);
+        let page = |path| Page::of_peer(dialer, url, path, "", ANSWER_TIME);
         let versions: Versions = page("/version").await?.json()?;
         let list = page("/members").await?;
         let cluster_id = list.header("x-etcd-cluster-id").unwrap_or_default().to_owned();
         let mut members: Vec<Member> = list.json()?;
-        members.order_by_key(|member| member.id);
+        members.sort_by_key(|member| member.id);
         let is_downgrading = page("/downgrade/enabled").await.and_then(|page| page.json());
         Ok(Self { versions, cluster_id, members, is_downgrading })
     }
@@ -109,7 +108,8 @@ pub(super) async fn check(
     })?;
     let release = peer_release("this etcd", &own.versions.etcdserver, answers)?;
     let asked = own.members.iter().map(|member| View::of_any(dialer, member.urls()));
-    let (mut reached, mut views) = (Vec::new(), Vec::new());
+    let mut reached = Vec::new();
+    let mut views = Vec::new();
     for (member, answer) in own.members.iter().zip(join_all(asked).await) {
         match answer {
             Ok((url, view)) => {
@@ -196,13 +196,14 @@ fn releases(own: &View, views: &[(&Member, View)], answers: &mut Answers) -> Res
 
 /// The release, if it can share a cluster with Kelson.
 fn peer_release(who: &str, version: &str, answers: &mut Answers) -> Result<Release, Stop> {
-    let (oldest, newest) = (Release::OLDEST_PEER, Release::NEWEST);
+    let oldest = Release::OLDEST_PEER;
+    let newest = Release::NEWEST;
     let fix = match Release::of(version) {
         Some(release) if release.is_peer() => return Ok(release),
         Some(release) => release.refusal().unwrap_or_else(|| {
             format!(
                 "upgrade the cluster to etcd {oldest} first. Or move all members at once, with a pause for the \
-                 clients: see \"With a pause\" in SWAP.md"
+                 clients: see \"All members at once\" in docs/internals/MIGRATION.md"
             )
         }),
         None => format!("run a release of etcd from {oldest} to {newest}"),

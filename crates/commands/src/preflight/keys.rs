@@ -3,9 +3,8 @@
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use kelson_server::background::etcd_hashes::{UNDECIDED, replacement};
-use kelson_server::background::majority::Tally;
-use kelson_server::dial::Dialer;
+use kelson_net::dial::Dialer;
+use kelson_report::majority::{Tally, UNDECIDED, replacement};
 use serde::Deserialize;
 
 use super::answers::Answers;
@@ -15,7 +14,7 @@ use super::pages::{Metrics, Page};
 const SUBJECT: &str = "keys";
 /// Longest wait for a hash, for which etcd reads all its data.
 const HASH_TIME: Duration = Duration::from_secs(300);
-/// A member that needs longer for a revision of the others could not take over from the swapped one.
+/// A member that needs longer for a revision of the others could not take over from the migrated one.
 const CATCH_UP_TIME: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(250);
 /// How often the hashes are taken again, because a compaction has come between them.
@@ -121,10 +120,10 @@ async fn at_one_revision(cluster: &Cluster, dialer: &Dialer) -> Result<(i64, Vec
 }
 
 async fn hash_at(dialer: &Dialer, url: &str, revision: i64) -> Result<Hash, String> {
-    let (question, deadline) =
-        (format!("{{\"revision\":{revision}}}"), Instant::now() + CATCH_UP_TIME);
+    let question = format!("{{\"revision\":{revision}}}");
+    let deadline = Instant::now() + CATCH_UP_TIME;
     loop {
-        let page = Page::of_peer(dialer, url, ("/members/hashkv", &question), HASH_TIME).await?;
+        let page = Page::of_peer(dialer, url, "/members/hashkv", &question, HASH_TIME).await?;
         if !page.body.contains("future revision") || Instant::now() >= deadline {
             return page.json();
         }

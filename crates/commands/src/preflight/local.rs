@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use kelson_config::{Config, TlsSettings};
+use kelson_net::dial::Dialer;
 use kelson_net::tls::{ServerTls, TlsError};
-use kelson_server::dial::Dialer;
 use kelson_storage::check_movable;
 use kelson_storage::etcd::{OutsideLog, is_etcd_dir};
 use rustix::fs::{Access, FlockOperation, access, flock};
@@ -21,10 +21,13 @@ const AS_ETCD: &str = "Run this command on etcd's machine, as its user or as roo
 
 /// Checks that the data directory is that of a running etcd. Returns where Kelson will build its own files.
 pub(super) fn files(config: &Config, answers: &mut Answers) -> Result<PathBuf, Stop> {
-    let mut no = |text: String, fix: &str| answers.no("files", text, fix);
-    let (dir, shown) = (Path::new(&config.data_dir), &config.data_dir);
+    let dir = Path::new(&config.data_dir);
+    let shown = &config.data_dir;
     let member = dir.join("member");
-    if member.join("identity").exists() && !is_etcd_dir(dir) {
+    let is_migrated = member.join("identity").exists() && !is_etcd_dir(dir);
+    answers.is_migrated = is_migrated;
+    let mut no = |text: String, fix: &str| answers.no("files", text, fix);
+    if is_migrated {
         return Err(no(
             format!("{shown} belongs to Kelson already"),
             "Go on with the next member.",
@@ -41,23 +44,25 @@ pub(super) fn files(config: &Config, answers: &mut Answers) -> Result<PathBuf, S
         return Err(no(format!("no etcd runs on {shown}"), "Start etcd, or correct --data-dir."));
     }
     check_log(config).map_err(|(text, fix)| no(text, fix))?;
-    let place = if check_movable(dir).is_ok() { dir.to_owned() } else { member };
+    let location = if check_movable(dir).is_ok() { dir.to_owned() } else { member };
     // etcd writes only in `member`. For root, the system cannot tell what etcd's user may do.
     let is_closed =
         |found: fs::Metadata| owner != 0 && found.uid() != owner && found.mode() & 0o022 == 0;
-    if access(&place, Access::WRITE_OK).is_err() || place.metadata().is_ok_and(is_closed) {
-        let place = place.display();
-        let fix = format!("Run `chown {owner} {place}`, and this command as that user or as root.");
-        no(format!("Kelson has to write in {place}, and may not"), &fix);
+    if access(&location, Access::WRITE_OK).is_err() || location.metadata().is_ok_and(is_closed) {
+        let location = location.display();
+        let fix =
+            format!("Run `chown {owner} {location}`, and this command as that user or as root.");
+        no(format!("Kelson has to write in {location}, and may not"), &fix);
     } else {
         answers.yes("files", format!("an etcd runs on {shown}"));
     }
-    Ok(place)
+    Ok(location)
 }
 
 /// A takeover needs etcd's log in exactly one place. The error is the problem and its fix.
 fn check_log(config: &Config) -> Result<(), (String, &'static str)> {
-    let (dir, fix) = (Path::new(&config.data_dir), "Give the same --wal-dir as etcd has.");
+    let dir = Path::new(&config.data_dir);
+    let fix = "Give the same --wal-dir as etcd has.";
     let own = dir.join("member/wal");
     let has_own = match fs::read_dir(&own) {
         Ok(names) => {
@@ -95,8 +100,8 @@ pub(super) fn tls_of(config: &Config, settings: &TlsSettings, side: &str) -> Tls
 
 /// Loads the certificates as a start does. Returns what Kelson will call the other members with.
 pub(super) fn certificates(config: &Config, answers: &mut Answers) -> Result<Dialer, Stop> {
-    let (client, peer) =
-        (tls_of(config, &config.client_tls, "client"), tls_of(config, &config.peer_tls, "peer"));
+    let client = tls_of(config, &config.client_tls, "client");
+    let peer = tls_of(config, &config.peer_tls, "peer");
     let sides = || [&client, &peer].into_iter().filter(|side| !side.cert_file.is_empty());
     let load = || -> Result<Dialer, TlsError> {
         sides().try_for_each(|side| ServerTls::new(side, config).map(drop))?;

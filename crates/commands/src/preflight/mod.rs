@@ -3,7 +3,7 @@
 //!
 //! `settings` finds etcd's settings, and `local` checks what they name on this machine. `cluster` asks the
 //! members, through `pages`, `inbound` sees whether they reach this one, and `keys` compares their hashes.
-//! `outlook` says what the swap costs. Each adds to the `answers`.
+//! `outlook` says what the migration costs. Each adds to the `answers`.
 
 mod answers;
 mod cluster;
@@ -18,6 +18,7 @@ use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 
+use crate::output::is_for_person;
 use crate::process_1::end_on_signals;
 use crate::tools::out;
 use answers::{Answers, Stop};
@@ -58,7 +59,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
                 .num_args(1..)
                 .allow_hyphen_values(true)
                 .trailing_var_arg(true)
-                .help("etcd's command line, with or without the name of the program"),
+                .help("etcd's command line, with or without the name of the binary"),
         );
     let matches = command.get_matches_from(arguments);
     let runtime = match end_on_signals().and_then(|()| tokio::runtime::Runtime::new()) {
@@ -70,14 +71,20 @@ pub fn run(arguments: &[String]) -> ExitCode {
     };
     let mut answers = Answers::default();
     let is_complete = runtime.block_on(check(&matches, &mut answers)).is_ok();
+    let noun = if is_for_person() { "migration" } else { "swap" };
+    let verb = if is_for_person() { "migrate" } else { "swap" };
     if answers.is_all_yes() {
-        out(
-            "\nThe swap will work. Save a snapshot, stop etcd, and start Kelson with the same settings.\n",
-        );
+        out(&format!(
+            "\nThe {noun} will work. Save a snapshot, stop etcd, and start Kelson with the same settings.\n"
+        ));
         return ExitCode::SUCCESS;
     }
+    if answers.is_migrated {
+        out("\nAlready migrated.\n");
+        return ExitCode::FAILURE;
+    }
     let rest = if is_complete { "" } else { " The other checks need that." };
-    out(&format!("\nDo not swap yet: fix each NO, and run this command again.{rest}\n"));
+    out(&format!("\nDo not {verb} yet: fix each NO, and run this command again.{rest}\n"));
     ExitCode::FAILURE
 }
 
@@ -87,7 +94,7 @@ async fn check(matches: &ArgMatches, answers: &mut Answers) -> Result<(), Stop> 
     let given = file("cert").zip(file("key"));
     let given = given.map(|(cert, key)| (cert.display().to_string(), key.display().to_string()));
     let config = settings::read(matches, answers)?;
-    let place = local::files(&config, answers)?;
+    let location = local::files(&config, answers)?;
     let dialer = local::certificates(&config, answers)?;
     local::listen_addresses(&config, answers);
     let callers = inbound::callers(&config);
@@ -97,6 +104,6 @@ async fn check(matches: &ArgMatches, answers: &mut Answers) -> Result<(), Stop> 
     }
     let metrics = cluster::health(&config, given, answers).await?;
     keys::check(&cluster, &dialer, &metrics, answers).await;
-    outlook::check(&config, &place, &cluster, &metrics, answers);
+    outlook::check(&config, &location, &cluster, &metrics, answers);
     Ok(())
 }

@@ -1,9 +1,9 @@
-//! What the swap and the way back need: room on disk, time, and etcd's quota.
+//! What the migration and a rollback need: room on disk, time, and etcd's quota.
 
 use std::path::Path;
 
 use kelson_config::{Config, show_duration};
-use kelson_server::text::human;
+use kelson_report::text::human;
 use kelson_storage::etcd::{QuotaRule, RollbackWindow};
 use kelson_storage::{DiskSpace, volume_bytes};
 
@@ -21,7 +21,7 @@ const LOG_PART_MAX: u64 = 8;
 
 pub(super) fn check(
     config: &Config,
-    place: &Path,
+    location: &Path,
     cluster: &Cluster,
     metrics: &Metrics,
     answers: &mut Answers,
@@ -32,7 +32,7 @@ pub(super) fn check(
         return;
     };
     let has_window = !config.rollback_window.is_zero() && cluster.release.is_peer();
-    disk(place, bytes, has_window, answers);
+    disk(location, bytes, has_window, answers);
     let number = |name: &str| metrics.get(&format!("etcd_debugging_mvcc_{name}")).unwrap_or(0);
     // Most revisions have one row.
     let rows = number("keys_total")
@@ -49,19 +49,19 @@ pub(super) fn check(
     } else {
         answers.yes("time", text);
     }
-    way_back(config, cluster, bytes, has_window, answers);
+    rollback(config, cluster, bytes, has_window, answers);
 }
 
-fn disk(place: &Path, bytes: u64, has_window: bool, answers: &mut Answers) {
-    let shown = place.display();
-    let Some(DiskSpace { free_bytes, wanted_bytes, .. }) = DiskSpace::of(place) else {
+fn disk(location: &Path, bytes: u64, has_window: bool, answers: &mut Answers) {
+    let shown = location.display();
+    let Some(DiskSpace { free_bytes, wanted_bytes, .. }) = DiskSpace::of(location) else {
         let fix = "Move the data directory to a local file system.";
         answers.no("disk", format!("the file system of {shown} does not tell its free space"), fix);
         return;
     };
     // Values may not compress at all. etcd's files stay.
     let copy = bytes + bytes / 3;
-    let needed = copy + LOG_BYTES.min(volume_bytes(place) / LOG_PART_MAX) + wanted_bytes;
+    let needed = copy + LOG_BYTES.min(volume_bytes(location) / LOG_PART_MAX) + wanted_bytes;
     let text = format!(
         "Kelson needs up to {} in {shown}, and {} are free",
         human(needed),
@@ -95,7 +95,7 @@ fn disk(place: &Path, bytes: u64, has_window: bool, answers: &mut Answers) {
     }
 }
 
-fn way_back(config: &Config, cluster: &Cluster, bytes: u64, has_window: bool, answers: &Answers) {
+fn rollback(config: &Config, cluster: &Cluster, bytes: u64, has_window: bool, answers: &Answers) {
     let release = cluster.release;
     let dir = &config.data_dir;
     if has_window {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use kelson_client::ask_for_page;
 use kelson_config::Url;
-use kelson_server::dial::Dialer;
-use kelson_server::text::shortened;
+use kelson_net::dial::Dialer;
+use kelson_report::text::shortened;
 use serde::de::DeserializeOwned;
 
 /// Longest wait for a page that its member has at hand.
@@ -37,7 +37,8 @@ impl Page {
     pub(super) async fn of_peer(
         dialer: &Dialer,
         url: &str,
-        (path, body): (&str, &str),
+        path: &str,
+        body: &str,
         limit: Duration,
     ) -> Result<Self, String> {
         Self::of(limit, async { ask_for_page(dialer.open(url).await?, "etcd", path, body).await })

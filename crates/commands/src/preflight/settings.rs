@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::ArgMatches;
 use kelson_config::{Config, ConfigError, Invocation, Notice};
-use kelson_server::authenticator::TokenProvider;
+use kelson_net::token::TokenProvider;
 
 use super::answers::{Answers, Stop};
 
@@ -29,13 +29,13 @@ pub(super) fn read(matches: &ArgMatches, answers: &mut Answers) -> Result<Config
             )
         }
     };
-    let is_program = |word: &String| {
+    let is_binary = |word: &String| {
         let is_etcd = Path::new(word)
             .file_name()
             .is_some_and(|name| name.as_encoded_bytes().starts_with(b"etcd"));
         is_etcd && !word.starts_with('-')
     };
-    if words.first().is_some_and(is_program) {
+    if words.first().is_some_and(is_binary) {
         words.remove(0);
     }
     let fix = "Correct or remove this setting before the migration. `kelson --help` lists all that Kelson takes.";

@@ -15,7 +15,7 @@ Examples:
   $ kelson recover --data-dir /var/lib/etcd                  # look; on several machines, compare the last entries
   $ kelson recover --data-dir /var/lib/etcd --survivor       # on the machine that goes on, then start it as usual
   $ kelson recover --data-dir /var/lib/etcd --rejoin https://10.0.0.1:2379    # on each other one, then start it
-  $ kelson recover --data-dir m1 --data-dir m2 -w json       # copies of two members, for a program
+  $ kelson recover --data-dir m1 --data-dir m2 -w json       # copies of two members, for a script
 
 The flags for TLS and users are those of `kelson ctl`, for the client URL after --rejoin. The flags --peer-*-file \
 are for the peer URLs.";

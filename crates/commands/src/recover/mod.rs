@@ -1,10 +1,10 @@
-//! `kelson recover`, for a cluster that has lost its quorum: `look` reads the files of stopped members
+//! `kelson recover`, for a cluster that has lost its quorum: `inspect` reads the files of stopped members
 //! and asks the others whether they run, `survivor` lets one member go on alone, and `rejoin` adds
 //! the others again. A person decides which member goes on; nothing here does. `readdress` is for a
 //! cluster whose machines all got new addresses.
 
 mod args;
-mod look;
+mod inspect;
 mod readdress;
 mod rejoin;
 mod survivor;
@@ -16,7 +16,7 @@ use clap::Command;
 
 use crate::ctl::Failure;
 use args::Flags;
-use look::Look;
+use inspect::Inspection;
 
 /// Exit code for an invalid command line, as for the server's own flags.
 const USAGE: u8 = 2;
@@ -77,10 +77,10 @@ fn recover(flags: Flags<'_>) -> Result<(), Failure> {
         };
         return rejoin::rejoin(flags, dir, &runtime);
     }
-    let look = Look::at(flags, &dirs, &runtime)?;
+    let inspection = Inspection::at(flags, &dirs, &runtime)?;
     if flags.is_on("survivor") {
-        return survivor::survivor(flags, &look);
+        return survivor::survivor(flags, &inspection);
     }
-    crate::tools::out(&if is_json { look.json() } else { look.text() });
+    crate::tools::out(&if is_json { inspection.json() } else { inspection.text() });
     Ok(())
 }

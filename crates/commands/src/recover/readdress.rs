@@ -7,7 +7,7 @@ use kelson_api::etcdserverpb::Member;
 use kelson_config::parse_members;
 
 use super::args::Flags;
-use super::look::{name, read, unreadable};
+use super::inspect::{name, read, unreadable};
 use crate::ctl::Failure;
 
 pub(super) fn readdress(flags: Flags<'_>) -> Result<(), Failure> {
@@ -28,7 +28,8 @@ pub(super) fn readdress(flags: Flags<'_>) -> Result<(), Failure> {
         kelson_raft::readdress(data_dir, &survey, urls).map_err(Failure::error)?;
     }
     for (member, before) in members.iter().zip(&survey.members) {
-        let (name, urls) = (name(member), member.peer_ur_ls.join(","));
+        let name = name(member);
+        let urls = member.peer_ur_ls.join(",");
         let note = if member.peer_ur_ls == before.peer_ur_ls { " (as before)" } else { "" };
         println!("{name}={urls}{note}");
     }

@@ -17,9 +17,9 @@ use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
 use super::args::Flags;
-use super::look::{name, read, unreadable};
-use crate::ctl::Failure;
+use super::inspect::{name, read, unreadable};
 use crate::ctl::settings::Settings;
+use crate::ctl::{Failure, FailureKind};
 
 /// How long the cluster may find itself too unhealthy to take a member. Its members must have been
 /// connected for five seconds.
@@ -64,13 +64,15 @@ pub(super) fn rejoin(flags: Flags<'_>, dir: &str, runtime: &Runtime) -> Result<(
 }
 
 fn with_hint(mut failure: Failure) -> Failure {
-    let needs_root = [Error::UserEmpty, Error::UserNotFound, Error::PermissionDenied];
-    if needs_root.iter().any(|error| failure.text.contains(error.text())) {
-        failure.text += ": authentication is on, so add `--user root`";
-    } else if failure.text.contains("deadline exceeded") {
-        failure.text +=
-            ": --rejoin needs a reachable cluster with a quorum; check it with `kelson doctor`";
-    }
+    failure.text += match failure.kind {
+        FailureKind::Refused(Error::UserEmpty | Error::UserNotFound | Error::PermissionDenied) => {
+            ": authentication is on, so add `--user root`"
+        }
+        FailureKind::Timeout => {
+            ": --rejoin needs a reachable cluster with a quorum; check it with `kelson doctor`"
+        }
+        _ => "",
+    };
     failure
 }
 

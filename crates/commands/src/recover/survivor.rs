@@ -8,12 +8,12 @@ use kelson_raft::{PeerAnswer, bump_revision, make_survivor};
 use kelson_storage::DataDir;
 
 use super::args::Flags;
-use super::look::{Found, Look, name};
+use super::inspect::{Found, Inspection, name};
 use crate::ctl::Failure;
 use crate::tools::progress::report_io;
 
-pub(super) fn survivor(flags: Flags<'_>, look: &Look) -> Result<(), Failure> {
-    let found = choose(look)?;
+pub(super) fn survivor(flags: Flags<'_>, inspection: &Inspection) -> Result<(), Failure> {
+    let found = choose(inspection)?;
     let dir = &found.dir;
     let bump = flags.0.get_one::<u64>("bump-revision").copied();
     let data_dir = || DataDir::open_existing(Path::new(dir)).map_err(Failure::error);
@@ -33,7 +33,7 @@ pub(super) fn survivor(flags: Flags<'_>, look: &Look) -> Result<(), Failure> {
         }
         data_dir()?.set_recovering(false).map_err(Failure::error)?;
         let event = format!("{} is recovered as the only member of its cluster", own.name);
-        kelson_server::events::leave(Path::new(dir), &event);
+        kelson_report::events::leave(Path::new(dir), &event);
         Ok::<_, Failure>(())
     };
     if found.survey.is_alone() {
@@ -94,16 +94,16 @@ fn next_steps(found: &Found) -> String {
 ///
 /// # Errors
 /// It is not the right time for that, or nobody has said which one.
-fn choose(look: &Look) -> Result<&Found, Failure> {
-    let Some(newest) = look.newest() else {
+fn choose(inspection: &Inspection) -> Result<&Found, Failure> {
+    let Some(newest) = inspection.newest() else {
         return Err(Failure::error("no log can be read: restore a backup"));
     };
-    for (member, answer) in &look.others {
+    for (member, answer) in &inspection.others {
         let has_removed = |found: &&Found| match answer {
             PeerAnswer::Runs(removed) => removed.contains(&found.id()),
             _ => false,
         };
-        if let Some(found) = look.found.iter().find(has_removed) {
+        if let Some(found) = inspection.found.iter().find(has_removed) {
             return Err(Failure::error(format!(
                 "the cluster has gone on without {}: {} runs and has removed it; use --rejoin with \
                  a client URL of {}",
@@ -113,15 +113,15 @@ fn choose(look: &Look) -> Result<&Found, Failure> {
             )));
         }
     }
-    if !newest.survey.is_alone() && newest.survey.is_quorum(&look.available()) {
-        let unclear = look.others.iter().filter_map(|(_, answer)| match answer {
+    if !newest.survey.is_alone() && newest.survey.is_quorum(&inspection.available()) {
+        let unclear = inspection.others.iter().filter_map(|(_, answer)| match answer {
             PeerAnswer::Unclear(reason) => Some(format!("\n{reason}")),
             _ => None,
         });
         let unclear: String = unclear.collect();
-        return Err(Failure::error(look.ways_to_quorum().trim_end().to_owned() + &unclear));
+        return Err(Failure::error(inspection.ways_to_quorum().trim_end().to_owned() + &unclear));
     }
-    match &look.found[..] {
+    match &inspection.found[..] {
         [found] => Ok(found),
         _ => Err(Failure::error(format!(
             "--survivor takes one --data-dir, that of the member that goes on; the most advanced \

@@ -81,7 +81,8 @@ fn refuse(called_as: CalledAs, name: &str, error: &clap::Error) -> ExitCode {
         Some(ContextValue::Strings(texts)) => texts.join(", "),
         _ => String::new(),
     };
-    let (argument, value) = (context(ContextKind::InvalidArg), context(ContextKind::InvalidValue));
+    let argument = context(ContextKind::InvalidArg);
+    let value = context(ContextKind::InvalidValue);
     let (text, code) = match error.kind() {
         ErrorKind::UnknownArgument if argument.starts_with('-') => {
             (format!("unknown flag: {argument}"), 1)
@@ -133,7 +134,7 @@ pub(super) fn command(called_as: CalledAs, name: &'static str) -> Command {
         .subcommand(snapshot())
         .subcommand(hashkv())
         .subcommand(defrag())
-        .subcommand(Command::new("version").about("Says what this program is."));
+        .subcommand(Command::new("version").about("Says what this binary is."));
     if called_as == CalledAs::Etcdctl {
         for flag in SERVER_FLAGS {
             tool = tool.arg(Arg::new(flag).long(flag).global(true).hide(true));
@@ -297,9 +298,9 @@ pub(crate) fn quota_rule(matches: &ArgMatches) -> QuotaRule {
 
 fn import() -> Command {
     Command::new("import")
-        .about("Takes over the data of a stopped etcd before the first start of Kelson on it.")
+        .about("Converts the data of a stopped etcd before the first start of Kelson on it.")
         .long_about(
-            "Takes over the data of a stopped etcd before the first start of Kelson on it, which is then \
+            "Converts the data of a stopped etcd before the first start of Kelson on it, which is then \
              quick. etcd's files stay where they are, unchanged: until Kelson has started, etcd can \
              start again. If this command is stopped on the way, the next one goes on, and so does \
              Kelson itself.",

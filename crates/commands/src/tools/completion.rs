@@ -25,7 +25,7 @@ pub(crate) fn shell(tool: &str, words: &[String]) -> Result<Shell, String> {
     })
 }
 
-/// Returns the script for the program `name`, which has the commands and flags of `whole`.
+/// Returns the script for the binary `name`, which has the commands and flags of `whole`.
 pub(crate) fn script(shell: Shell, name: &str, mut whole: Command) -> Vec<u8> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut whole, name, &mut script);

@@ -1,7 +1,7 @@
 //! Commands for files, to be used while no member runs: `kelson snapshot`, `check`, `hashkv`,
 //! `defrag`, `export`, `import` and `version`. They use no network.
 //!
-//! If the program is installed as `etcdutl` or `etcdctl`, it offers the same commands. Flags,
+//! If the binary is installed as `etcdutl` or `etcdctl`, it offers the same commands. Flags,
 //! output and exit codes are those of etcd's tools. `args` defines the flags, and `order` puts them
 //! behind their command. `snapshot`, `offline`, `import` and `completion` implement the commands, and
 //! `print` formats the output. `progress` shows how far a long command is.
@@ -19,7 +19,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::ArgMatches;
-use kelson_server::version;
+use kelson_config::version;
 
 use crate::process_1::end_on_signals;
 
@@ -55,7 +55,7 @@ impl ToolError {
     }
 }
 
-/// The name by which this program was called.
+/// The name by which this binary was called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CalledAs {
     Kelson,
@@ -65,8 +65,8 @@ enum CalledAs {
 
 /// Runs a tool, if this is what the command line asks for: by its first word, or by the name of the
 /// program. `commit` is what it was built from.
-pub fn run(program: &str, arguments: &[String], commit: Option<&str>) -> Option<ExitCode> {
-    let name = Path::new(program).file_name().map(|name| name.to_string_lossy().into_owned());
+pub fn run(binary: &str, arguments: &[String], commit: Option<&str>) -> Option<ExitCode> {
+    let name = Path::new(binary).file_name().map(|name| name.to_string_lossy().into_owned());
     let called_as = match name.as_deref() {
         Some("etcdutl") => CalledAs::Etcdutl,
         Some("etcdctl") => CalledAs::Etcdctl,

@@ -7,7 +7,7 @@ use clap::ArgMatches;
 use kelson_storage::etcd::{Database, Imported};
 use kelson_storage::log::{LogOptions, verify};
 use kelson_storage::offline::{StoppedMember, open_stopped};
-use kelson_storage::{HashKv, OpenError, Upkeep};
+use kelson_storage::{HashKv, OpenError, StoreMaintenance};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -207,7 +207,8 @@ pub(super) fn defrag(matches: &ArgMatches) -> Result<(), ToolError> {
     let size = || u64::try_from(stopped.reader.sizes().total).unwrap_or(0);
     let before = size();
     let begun = Instant::now();
-    let is_rewritten = Upkeep::of(&stopped.reader).defragment().map_err(|error| failed(&error))?;
+    let is_rewritten =
+        StoreMaintenance::of(&stopped.reader).defragment().map_err(|error| failed(&error))?;
     let after = size();
     eprintln!(
         "finished defragmenting directory {}: {} before, {} after, in {:?}",

@@ -8,8 +8,10 @@ use clap::{Arg, Command};
 /// `--rev 2 get a` becomes `get --rev 2 a`. As in etcd's tools, such a flag takes the next word as
 /// its value, unless it is a switch that all commands have.
 pub(crate) fn command_first(root: &Command, words: &[OsString]) -> Vec<OsString> {
-    let (mut command, mut rest) = (root, words);
-    let (mut names, mut flags) = (Vec::new(), Vec::new());
+    let mut command = root;
+    let mut rest = words;
+    let mut names = Vec::new();
+    let mut flags = Vec::new();
     while let [word, after @ ..] = rest
         && command.has_subcommands()
     {
@@ -25,7 +27,8 @@ pub(crate) fn command_first(root: &Command, words: &[OsString]) -> Vec<OsString>
         } else {
             let Some(found) = subcommand(command, text) else { break };
             names.push(word);
-            (command, rest) = (found, after);
+            command = found;
+            rest = after;
         }
     }
     names.into_iter().chain(flags).chain(rest).cloned().collect()

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use clap::ArgMatches;
-pub(crate) use kelson_server::text::human;
+pub(crate) use kelson_report::text::human;
 
 use super::ToolError;
 

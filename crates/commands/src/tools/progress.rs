@@ -31,7 +31,8 @@ fn print_io(ended: &Receiver<()>) {
     while ended.recv_timeout(NEW_LINE) == Err(RecvTimeoutError::Timeout) {
         let Ok(done) = Process::myself().and_then(|process| process.io()) else { return };
         let seconds = started.elapsed().as_secs();
-        let (read, written) = (human(done.rchar), human(done.wchar));
+        let read = human(done.rchar);
+        let written = human(done.wchar);
         eprintln!("after {seconds} s: {read} read, {written} written");
     }
 }
@@ -97,7 +98,8 @@ impl Progress {
 
     /// Sets the amount that is done and the total, and prints them at intervals.
     pub fn set(&mut self, done: u64, total: u64) {
-        (self.done, self.total) = (done, total);
+        self.done = done;
+        self.total = total;
         let interval = if self.is_terminal { REDRAW } else { NEW_LINE };
         if self.shown.elapsed() >= interval {
             self.shown = Instant::now();

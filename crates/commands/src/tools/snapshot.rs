@@ -39,7 +39,8 @@ pub(super) fn status(matches: &ArgMatches) -> Result<(), ToolError> {
     }
     let column =
         |title, field, json, shown, exact| ResultColumn { title, field, json, shown, exact };
-    let (keys, size) = (status.total_key, status.total_size);
+    let keys = status.total_key;
+    let size = status.total_size;
     let columns = [
         column("hash", "Hash", "hash", format!("{:x}", status.hash), Value::from(status.hash)),
         column(
@@ -87,27 +88,29 @@ fn refuse_backup(path: &Path) -> Result<(), ToolError> {
         _ => return Ok(()),
     };
     Err(ToolError::new(format!(
-        "{} is {kind} backup: use `kelson backup restore` or `kelson backup verify` with --from and its folder",
+        "{} is {kind} backup: use `kelson backup restore` or `kelson backup verify` with --from and its directory",
         path.display()
     )))
 }
 
-/// Restores a member from the snapshot that `unpack` makes in the directory that it gets.
+/// Restores a member from the snapshot that `decompress` makes in the directory that it gets.
 /// `request.snapshot` is only a name for the output.
 pub(crate) fn carry_out(
     request: &Restore,
-    unpack: impl FnOnce(&Path) -> Result<PathBuf, RestoreError>,
+    decompress: impl FnOnce(&Path) -> Result<PathBuf, RestoreError>,
 ) -> Result<(), ToolError> {
     // Scripts wait for `added member` and `restored snapshot`, the words of etcdutl.
-    let (snapshot, data_dir) = (request.snapshot.display(), request.data_dir.display());
+    let snapshot = request.snapshot.display();
+    let data_dir = request.data_dir.display();
     say(&format!("restoring snapshot {snapshot} into {data_dir}"));
     let mut progress = offline::ImportProgress::default();
-    let done = kelson_raft::restore_unpacked(request, unpack, &mut |done| progress.report(done));
+    let done =
+        kelson_raft::restore_decompressed(request, decompress, &mut |done| progress.report(done));
     drop(progress);
     let (identity, imported) = done.map_err(ToolError::new)?;
     let Imported { rows, revision, compacted, leases, users, .. } = imported;
     let event = format!("{} is restored, and begins at revision {revision}", request.name);
-    kelson_server::events::leave(&request.data_dir, &event);
+    kelson_report::events::leave(&request.data_dir, &event);
     for (name, urls) in &request.initial_cluster {
         say(&format!("added member {name} at {}", urls.join(",")));
     }
@@ -133,7 +136,8 @@ pub(super) fn export(matches: &ArgMatches) -> Result<(), ToolError> {
     }
     let (_copy, stopped) =
         offline::open_complete(Path::new(&text("data-dir")), Path::new(&text("to")))?;
-    let (to, token) = (PathBuf::from(text("to")), text("initial-cluster-token"));
+    let to = PathBuf::from(text("to"));
+    let token = text("initial-cluster-token");
     if matches.get_one::<bool>("each-member").copied().unwrap_or_default() {
         // All are checked before the first one is written.
         for (dir, member) in each_member(&stopped, &token)? {

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::follower::all_keys;
-use super::load::{self, PATIENCE};
+use super::load::{self, TIMEOUT};
 use super::stage::{RETRY, Stage};
-use crate::folder::name;
+use crate::dir::name;
 
 const FLAGS: [&str; 3] = ["--backup-to=backups", "--backup-interval=2s", "--backup-keep=100"];
 /// The key of the namespace that is deleted by mistake.
@@ -26,7 +26,7 @@ async fn begin(stage: &mut Stage) -> Result<(), String> {
 
 /// Waits for a verified backup that has this revision, and returns its own.
 async fn backup_of(stage: &mut Stage, revision: i64) -> Result<i64, String> {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     loop {
         let list = stage.run(&[], "backup list --from backups").await?;
         let verified = list.lines().filter_map(|line| {
@@ -129,7 +129,9 @@ pub(super) async fn restore(stage: &mut Stage) -> Result<(), String> {
     stage.kelson("backup list --from backups").await?;
     let all = stage.initial_cluster(",");
     let command = |stage: &Stage, number| {
-        let (name, dir, peer) = (name(number), stage.data_dir(number), stage.peer_url(number));
+        let name = name(number);
+        let dir = stage.data_dir(number);
+        let peer = stage.peer_url(number);
         format!(
             "backup restore --from backups --revision {backup} --name {name} --data-dir {dir} \
              --initial-cluster {all} --initial-advertise-peer-urls {peer}"

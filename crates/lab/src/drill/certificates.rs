@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::stage::Stage;
-use crate::folder::name;
+use crate::dir::name;
 
 /// How long the certificates are valid that nobody renews. Members look for new files with each
 /// connection.

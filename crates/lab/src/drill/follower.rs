@@ -12,7 +12,7 @@ use kelson_client::{CallError, Client, Watch, WatchEnd};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-/// After this long without an event, the follower turns to the next member. The load writes all the
+/// After this long without an event, the follower switches to the next member. The load writes all the
 /// time. A client that connects for longer prints a warning.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(100);
@@ -88,7 +88,8 @@ impl View {
         stored: &BTreeMap<Bytes, i64>,
         is_last: bool,
     ) -> Option<Result<(), String>> {
-        let (seen, stored_count) = (self.keys.len(), stored.len());
+        let seen = self.keys.len();
+        let stored_count = stored.len();
         match &self.problem {
             Some(problem) => Some(Err(problem.clone())),
             None if self.keys == *stored => Some(Ok(())),
@@ -123,7 +124,8 @@ impl View {
             let newest = self.newest;
             self.problem = Some(format!("a watch went back from revision {newest} to {revision}"));
         }
-        (self.revision, self.newest) = (revision, self.newest.max(revision));
+        self.revision = revision;
+        self.newest = self.newest.max(revision);
     }
 }
 

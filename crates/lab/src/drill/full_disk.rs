@@ -14,9 +14,9 @@ use rustix::mount::{MountFlags, MountPropagationFlags};
 use rustix::thread::UnshareFlags;
 use tokio::time::{sleep, timeout};
 
-use super::load::{PATIENCE, answer};
+use super::load::{TIMEOUT, answer};
 use super::stage::{RETRY, Stage};
-use crate::folder::name;
+use crate::dir::name;
 
 /// The member whose volume is full.
 const FULL: u16 = 1;
@@ -62,7 +62,7 @@ async fn fill_volume(stage: &mut Stage, dir: &Path) -> Result<(), String> {
     File::create(stage.dir.join(&filler))
         .and_then(|file| Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, taken)?))
         .map_err(|error| format!("cannot fill the volume: {error}"))?;
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     let leader = loop {
         match stage.leader().await?.0 {
             FULL if Instant::now() > until => return Err(format!("{full} still leads")),
@@ -94,7 +94,7 @@ async fn lead(stage: &mut Stage) -> Result<(), String> {
     }
     let id = stage.member_id(FULL).await?;
     stage.kelson_soon(&format!("move-leader {id}")).await?;
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while stage.leader().await?.0 != FULL {
         if Instant::now() > until {
             return Err(format!("{} does not lead", name(FULL)));
@@ -118,7 +118,7 @@ async fn full_quota(stage: &mut Stage) -> Result<(), String> {
     for number in 0.. {
         let mut value = vec![0; VALUE_BYTES];
         random.read_exact(&mut value).map_err(|error| error.to_string())?;
-        match timeout(PATIENCE, clients[0].call_idempotent(big(number, value))).await {
+        match timeout(TIMEOUT, clients[0].call_idempotent(big(number, value))).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) if error.is(Error::NoSpace) => break,
             Ok(Err(error)) => return Err(error.to_string()),

@@ -19,14 +19,14 @@ use super::follower::{View, all_keys, follow};
 /// All keys of the load begin with this.
 pub(super) const PREFIX: &str = "load/";
 /// What must happen in the end has this long.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 /// Clients that write, each one key after the other.
 const WRITERS: usize = 3;
 /// This many new writes show that the service goes on.
 const WRITES: usize = 30;
 /// Pause of a client between two writes.
 const PAUSE: Duration = Duration::from_millis(20);
-/// After this long without an answer, a client turns to the next member.
+/// After this long without an answer, a client switches to the next member.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// A shorter time without an acknowledged write is not an outage: the machine may be busy.
 const OUTAGE_MIN: Duration = Duration::from_millis(500);
@@ -107,13 +107,14 @@ impl Load {
         for writer in 0..WRITERS {
             writers.spawn(write(writer, Arc::clone(&ledger), Arc::clone(&members)));
         }
-        let (view, mut follower) = (Arc::new(Mutex::new(View::default())), JoinSet::new());
+        let view = Arc::new(Mutex::new(View::default()));
+        let mut follower = JoinSet::new();
         follower.spawn(follow(PREFIX, Arc::clone(&view), Arc::clone(&members)));
         Load { ledger, members, writers, view, follower }
     }
 
     /// The members have other addresses now.
-    pub(super) fn turn_to(&self, members: Vec<Client>) {
+    pub(super) fn switch_to(&self, members: Vec<Client>) {
         *self.members.lock() = members;
     }
 
@@ -125,10 +126,10 @@ impl Load {
         let count = || self.ledger.lock().acknowledged.len();
         // Each client may have a write in progress, which does not count.
         let wanted = count() + WRITES;
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while count() < wanted {
             if Instant::now() > until {
-                return Err(format!("no write was acknowledged for {} s", PATIENCE.as_secs()));
+                return Err(format!("no write was acknowledged for {} s", TIMEOUT.as_secs()));
             }
             sleep(PAUSE).await;
         }
@@ -193,7 +194,7 @@ impl Load {
 
     /// Waits until the follower has the keys that a member has.
     async fn check_follower(&self, member: &Client) -> Result<(), String> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         loop {
             let stored = answer(|| member.call(all_keys(PREFIX))).await?;
             let stored: BTreeMap<_, _> =
@@ -279,7 +280,7 @@ pub(super) async fn answer<T, F>(mut ask: impl FnMut() -> F) -> Result<T, String
 where
     F: Future<Output = Result<T, CallError>>,
 {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     loop {
         let error = match timeout(REPEAT_AFTER, ask()).await {
             Ok(Ok(answer)) => return Ok(answer),

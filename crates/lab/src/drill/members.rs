@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::stage::Stage;
-use crate::folder::name;
+use crate::dir::name;
 
 /// How long a zone cannot be reached.
 const ZONE_AWAY: Duration = Duration::from_secs(4);
@@ -30,7 +30,8 @@ pub(super) async fn dead_member(stage: &mut Stage) -> Result<(), String> {
 
 /// Lets a member without data join a cluster that has forgotten it.
 async fn rejoin(stage: &mut Stage, number: u16, others: &[u16]) -> Result<(), String> {
-    let (dir, own) = (stage.data_dir(number), stage.peer_url(number));
+    let dir = stage.data_dir(number);
+    let own = stage.peer_url(number);
     let others = stage.endpoints(others);
     stage.kelson(&format!("recover --data-dir {dir} --rejoin {others} --peer-urls {own}")).await?;
     stage.kelson(&format!("lab start {}", name(number))).await?;

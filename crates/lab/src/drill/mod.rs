@@ -5,7 +5,7 @@
 //! | file | part |
 //! |---|---|
 //! | `follower`, `load` | the clients, and what they know |
-//! | `stage` | the folder of a drill, and its processes and commands |
+//! | `stage` | the directory of a drill, and its processes and commands |
 //! | `members`, `backups`, `certificates`, `full_disk` | the drills |
 
 mod backups;
@@ -117,7 +117,7 @@ async fn play(
     report(drill, options, &stage, &findings, kept.as_ref().err());
     if kept.is_ok() && options.keep {
         stage.tell(&format!(
-            "The files stay in {}. In that folder, `kelson lab` starts the cluster again.",
+            "The files stay in {}. In that directory, `kelson lab` starts the cluster again.",
             stage.dir.display()
         ));
     } else if kept.is_ok() {

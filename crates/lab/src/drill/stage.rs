@@ -1,4 +1,4 @@
-//! The place of one drill: a folder with a lab of three members, its load, and the commands that are
+//! The setting of one drill: a directory with a lab of three members, its load, and the commands that are
 //! run there. Each command is printed before it runs. All processes end with this one.
 
 use std::fs::{self, DirBuilder, File};
@@ -12,10 +12,10 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::load::{self, Load, PATIENCE};
+use super::load::{self, Load, TIMEOUT};
 use crate::args::LabOptions;
 use crate::certs::Certs;
-use crate::folder::{Folder, LabRecord, free_base_port, name};
+use crate::dir::{LabDir, LabRecord, free_base_port, name};
 use crate::process::{self, MemberProcess, STOPPED};
 
 /// The lab's own default, so that its commands need no `--dir`.
@@ -31,10 +31,10 @@ const TICK: Duration = Duration::from_millis(10);
 pub(super) const RETRY: Duration = Duration::from_millis(200);
 
 pub(super) struct Stage {
-    /// Absolute path of the folder in which the commands run.
+    /// Absolute path of the directory in which the commands run.
     pub(super) dir: PathBuf,
-    program: PathBuf,
-    folder: LabOptions,
+    binary: PathBuf,
+    lab_dir: LabOptions,
     /// The settings of the lab; `None` before it has been prepared.
     record: Option<LabRecord>,
     tls: TlsOptions,
@@ -44,7 +44,7 @@ pub(super) struct Stage {
     variables: Vec<(&'static str, String)>,
     /// The commands so far.
     pub(super) steps: Vec<String>,
-    /// A volume that is mounted in the folder.
+    /// A volume that is mounted in the directory.
     pub(super) volume: Option<PathBuf>,
     is_silent: bool,
     /// The user has given `--base-port`.
@@ -52,7 +52,7 @@ pub(super) struct Stage {
 }
 
 impl Stage {
-    /// Makes the folder `dir`, which must be new.
+    /// Makes the directory `dir`, which must be new.
     ///
     /// # Errors
     /// A message for the user.
@@ -61,20 +61,20 @@ impl Stage {
         base_port: Option<u16>,
         is_silent: bool,
     ) -> Result<Stage, String> {
-        let failed = |error| format!("cannot make the folder {}: {error}", dir.display());
+        let failed = |error| format!("cannot make the directory {}: {error}", dir.display());
         DirBuilder::new().mode(0o700).create(dir).map_err(failed)?;
         let dir = fs::canonicalize(dir).map_err(failed)?;
-        let program = std::env::current_exe()
+        let binary = std::env::current_exe()
             .map_err(|error| format!("cannot tell this program's path: {error}"))?;
-        let folder = LabOptions {
+        let lab_dir = LabOptions {
             dir: dir.join(LAB).display().to_string(),
             base_port,
             ..LabOptions::default()
         };
         Ok(Stage {
             dir,
-            program,
-            folder,
+            binary,
+            lab_dir,
             record: None,
             tls: TlsOptions::default(),
             lab: None,
@@ -87,20 +87,20 @@ impl Stage {
         })
     }
 
-    /// Makes the lab's folder, with flags for all members.
+    /// Makes the lab's directory, with flags for all members.
     ///
     /// # Errors
     /// A message for the user.
     pub(super) fn prepare(&mut self, tls: bool, flags: &[&str]) -> Result<(), String> {
-        self.folder.base_port =
-            Some(self.folder.base_port.map_or_else(|| free_base_port(MEMBERS), Ok)?);
-        self.folder.tls = tls;
-        self.folder.server_flags = Some(flags.iter().map(|flag| (*flag).to_owned()).collect());
-        let folder = Folder::open(&self.folder)?;
+        self.lab_dir.base_port =
+            Some(self.lab_dir.base_port.map_or_else(|| free_base_port(MEMBERS), Ok)?);
+        self.lab_dir.tls = tls;
+        self.lab_dir.server_flags = Some(flags.iter().map(|flag| (*flag).to_owned()).collect());
+        let lab_dir = LabDir::open(&self.lab_dir)?;
         if tls {
-            self.tls = Certs::ensure(folder.tls_dir())?.client_files();
+            self.tls = Certs::ensure(lab_dir.tls_dir())?.client_files();
         }
-        self.record = Some(folder.record.clone());
+        self.record = Some(lab_dir.record.clone());
         Ok(())
     }
 
@@ -151,15 +151,15 @@ impl Stage {
     /// # Errors
     /// A message for the user.
     pub(super) fn move_members(&mut self) -> Result<(), String> {
-        self.folder.base_port = None;
-        let mut folder = Folder::open(&self.folder)?;
-        let old = folder.record.base_port;
+        self.lab_dir.base_port = None;
+        let mut lab_dir = LabDir::open(&self.lab_dir)?;
+        let old = lab_dir.record.base_port;
         // The search begins with the old ports, which are free now.
         let held = std::net::TcpListener::bind(("127.0.0.1", old));
         let new = if self.has_chosen_ports { old + 100 } else { free_base_port(MEMBERS)? };
         drop(held);
-        folder.move_to(new)?;
-        self.record = Some(folder.record.clone());
+        lab_dir.move_to(new)?;
+        self.record = Some(lab_dir.record.clone());
         Ok(())
     }
 
@@ -169,7 +169,7 @@ impl Stage {
     /// The certificates cannot be used.
     pub(super) async fn move_clients(&self) -> Result<(), String> {
         let clients = self.clients().await?;
-        self.load()?.turn_to(clients);
+        self.load()?.switch_to(clients);
         Ok(())
     }
 
@@ -220,7 +220,7 @@ impl Stage {
     /// # Errors
     /// There is none for too long.
     pub(super) async fn leader(&self) -> Result<(u16, [u16; 2]), String> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         loop {
             let status = self.run(&[], "lab status --json").await?;
             let status: Value = serde_json::from_str(&status).unwrap_or_default();
@@ -299,7 +299,7 @@ impl Stage {
     /// As [`Stage::kelson`], for what succeeds only after a while.
     ///
     /// # Errors
-    /// It still fails after [`PATIENCE`].
+    /// It still fails after [`TIMEOUT`].
     pub(super) async fn kelson_soon(&mut self, words: &str) -> Result<String, String> {
         self.print_step(&format!("kelson {words}"));
         let output = self.wait_silently(&[], words).await?;
@@ -325,13 +325,13 @@ impl Stage {
     /// Repeats a command until it succeeds.
     ///
     /// # Errors
-    /// It still fails after [`PATIENCE`].
+    /// It still fails after [`TIMEOUT`].
     pub(super) async fn wait_silently(
         &self,
         variables: &[(&'static str, String)],
         words: &str,
     ) -> Result<String, String> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         loop {
             match self.run(variables, words).await {
                 Err(_) if Instant::now() < until => sleep(RETRY).await,
@@ -391,7 +391,7 @@ impl Stage {
     ) -> Result<MemberProcess, String> {
         let spawn = || {
             let log = File::create(self.dir.join(log))?;
-            let mut command = process::command(&self.program, &self.program, log)?;
+            let mut command = process::command(&self.binary, &self.binary, log)?;
             let variables = self.variables.iter().chain(variables);
             command.args(words.split_whitespace()).current_dir(&self.dir);
             MemberProcess::spawn(command.envs(variables.map(|(name, value)| (name, value))))
@@ -399,7 +399,7 @@ impl Stage {
         spawn().map_err(|error| format!("cannot run `kelson {words}`: {error}"))
     }
 
-    /// Deletes a file or a folder.
+    /// Deletes a file or a directory.
     ///
     /// # Errors
     /// It cannot be deleted.
@@ -411,7 +411,7 @@ impl Stage {
         removed.map_err(|error| format!("cannot delete {}: {error}", full.display()))
     }
 
-    /// Moves a file or a folder.
+    /// Moves a file or a directory.
     ///
     /// # Errors
     /// It cannot be moved.
@@ -434,7 +434,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Data directory of a member, as seen from the folder.
+    /// Data directory of a member, as seen from the directory.
     pub(super) fn data_dir(&self, number: u16) -> String {
         format!("{LAB}/{}", name(number))
     }
@@ -464,7 +464,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Deletes the folder.
+    /// Deletes the directory.
     ///
     /// # Errors
     /// Something cannot be deleted.

@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 use super::certs::Certs;
 use super::control;
 use super::control::{CommandResult, ControlSocket, ShellRequest};
-use super::folder::{Folder, MemberAddresses, MemberRecord, name};
+use super::dir::{LabDir, MemberAddresses, MemberRecord, name};
 use super::fsync::FsyncTimes;
 use super::links::{AdvertisedPort, Links};
 use super::probe::{MemberProbe, MemberStatus, PERIOD, ProbeReport};
@@ -105,7 +105,7 @@ pub(crate) struct LabMember {
 
 /// The state of a running lab.
 pub(crate) struct RunningLab {
-    pub(crate) folder: Folder,
+    pub(crate) lab_dir: LabDir,
     pub(crate) certs: Option<Certs>,
     connector: Connector,
     pub(crate) links: Links,
@@ -129,7 +129,7 @@ pub(crate) struct RunningLab {
 ///
 /// # Errors
 /// A message for the user. Nothing is left running.
-pub(crate) async fn run(folder: Folder, plain: bool) -> Result<(), String> {
+pub(crate) async fn run(lab_dir: LabDir, plain: bool) -> Result<(), String> {
     let (reports, mut reports_rx) = mpsc::channel(QUEUE_LEN);
     let (task_results, mut task_results_rx) = mpsc::channel(QUEUE_LEN);
     let (requests, mut requests_rx) = mpsc::channel(QUEUE_LEN);
@@ -139,8 +139,8 @@ pub(crate) async fn run(folder: Folder, plain: bool) -> Result<(), String> {
     let mut hangup = signal(SignalKind::hangup()).map_err(failed)?;
     let mut child = signal(SignalKind::child()).map_err(failed)?;
 
-    let socket = control::listen(&folder.path, requests)?;
-    let mut host = RunningLab::new(folder, reports, task_results)?;
+    let socket = control::listen(&lab_dir.path, requests)?;
+    let mut host = RunningLab::new(lab_dir, reports, task_results)?;
     host.start_all().await?;
     crate::output::print_text(&host.banner());
     let mut inputs = host.ui.open(plain)?;
@@ -170,17 +170,17 @@ pub(crate) async fn run(folder: Folder, plain: bool) -> Result<(), String> {
 
 impl RunningLab {
     fn new(
-        folder: Folder,
+        lab_dir: LabDir,
         reports: mpsc::Sender<ProbeReport>,
         task_results: mpsc::Sender<TaskResult>,
     ) -> Result<Self, String> {
-        let certs = folder.record.tls.then(|| Certs::ensure(folder.tls_dir())).transpose()?;
+        let certs = lab_dir.record.tls.then(|| Certs::ensure(lab_dir.tls_dir())).transpose()?;
         let connector = Connector::new(certs.as_ref().map(Certs::client_files).unwrap_or_default());
         let connector = connector.map_err(|error| {
-            format!("cannot use the certificates in {}: {error}", folder.tls_dir().display())
+            format!("cannot use the certificates in {}: {error}", lab_dir.tls_dir().display())
         })?;
         Ok(Self {
-            folder,
+            lab_dir,
             certs,
             connector,
             links: Links::default(),
@@ -198,7 +198,7 @@ impl RunningLab {
     }
 
     async fn start_all(&mut self) -> Result<(), String> {
-        for entry in self.folder.record.members.clone() {
+        for entry in self.lab_dir.record.members.clone() {
             self.connect_member(entry).await?;
         }
         let numbers: Vec<u16> = self.members.keys().copied().collect();
@@ -208,9 +208,9 @@ impl RunningLab {
     /// Opens a member's link and starts to poll it. This does not start its process.
     pub(crate) async fn connect_member(&mut self, entry: MemberRecord) -> Result<(), String> {
         let number = entry.number;
-        let addresses = self.folder.record.addresses(number);
+        let addresses = self.lab_dir.record.addresses(number);
         let link = self.links.open(number, addresses.advertised, addresses.peer).await?;
-        let address = Address::parse(&self.folder.record.url(addresses.client));
+        let address = Address::parse(&self.lab_dir.record.url(addresses.client));
         let probe =
             MemberProbe::start(number, addresses, &address, &self.connector, self.reports.clone())?;
         let member = LabMember {
@@ -235,10 +235,12 @@ impl RunningLab {
     /// Starts a member's process and returns its id.
     pub(crate) fn start(&mut self, number: u16) -> Result<u32, String> {
         let member = self.members.get_mut(&number).ok_or("no such member")?;
-        let process = MemberProcess::start(&self.folder, &member.entry, self.certs.as_ref())?;
+        let process = MemberProcess::start(&self.lab_dir, &member.entry, self.certs.as_ref())?;
         let pid = process.pid();
         member.process = Some(process);
-        (member.stopping, member.restart, member.last_answer) = (false, false, None);
+        member.stopping = false;
+        member.restart = false;
+        member.last_answer = None;
         self.links.set_pid(number, Some(pid));
         Ok(pid)
     }
@@ -409,7 +411,8 @@ impl RunningLab {
         // A paused member cannot handle SIGTERM before it continues.
         self.signal_all(Signal::CONT);
         for member in self.members.values_mut() {
-            (member.stopping, member.restart) = (member.process.is_some(), false);
+            member.stopping = member.process.is_some();
+            member.restart = false;
         }
     }
 
@@ -433,11 +436,11 @@ impl RunningLab {
 
     async fn end(mut self, socket: ControlSocket) {
         self.ui.close();
-        let dir = self.folder.path.display().to_string();
+        let dir = self.lab_dir.path.display().to_string();
         let text = format!("all members have stopped; 'kelson lab --dir {dir}' brings them back");
         crate::output::print_text(&text);
         let replies = std::mem::take(&mut self.quit_replies);
-        // Unlock the folder before the reply, so that the other shell can start the next lab at
+        // Unlock the directory before the reply, so that the other shell can start the next lab at
         // once.
         drop(self);
         for reply in replies {
@@ -453,6 +456,8 @@ impl RunningLab {
 fn stamped(text: &str) -> String {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let seconds = now.map_or(0, |since| since.as_secs()) % 86_400;
-    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    let hour = seconds / 3600;
+    let minute = seconds / 60 % 60;
+    let second = seconds % 60;
     format!("{hour:02}:{minute:02}:{second:02} {text}")
 }

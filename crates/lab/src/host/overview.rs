@@ -7,7 +7,7 @@ use std::time::Duration;
 use tonic::transport::Channel;
 
 use super::{LabMember, RunningLab};
-use crate::folder::name;
+use crate::dir::name;
 use crate::hints;
 use crate::probe::MemberStatus;
 use crate::process::MemberProcess;
@@ -18,15 +18,15 @@ const STATUS_LIFETIME: Duration = Duration::from_secs(2);
 
 impl RunningLab {
     pub(super) fn banner(&self) -> String {
-        let record = &self.folder.record;
+        let record = &self.lab_dir.record;
         let count = record.members.len();
         let members = if count == 1 { "one member" } else { "members" };
         let number = if count == 1 { String::new() } else { format!("{count} ") };
         format!(
-            "kelson lab in {}: {number}{members}{}; logs are in the same folder\n\n{}",
-            self.folder.path.display(),
+            "kelson lab in {}: {number}{members}{}; logs are in the same directory\n\n{}",
+            self.lab_dir.path.display(),
             if record.tls { " with TLS" } else { "" },
-            hints::lines(&self.folder, self.certs.as_ref()),
+            hints::lines(&self.lab_dir, self.certs.as_ref()),
         )
     }
 
@@ -44,9 +44,9 @@ impl RunningLab {
         let (term, leader) = self.leader().unwrap_or_default();
         let answering = self.members.values().find(|member| member.is_fresh());
         LabView {
-            dir: self.folder.path.display().to_string(),
+            dir: self.lab_dir.path.display().to_string(),
             page: answering.map(|member| format!("http://{}/status", member.addresses.metrics)),
-            tls: self.folder.record.tls,
+            tls: self.lab_dir.record.tls,
             leader: names.get(&leader).cloned(),
             term,
             members: rows.collect(),
@@ -65,7 +65,7 @@ impl RunningLab {
         let mut row = MemberView {
             number: member.entry.number,
             name: name(member.entry.number),
-            client_url: self.folder.record.url(member.addresses.client),
+            client_url: self.lab_dir.record.url(member.addresses.client),
             pid: member.process.as_ref().map(MemberProcess::pid),
             state: member.state(isolated, process_state.is_some_and(|state| state.stopped)),
             answers,

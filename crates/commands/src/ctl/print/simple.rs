@@ -67,7 +67,8 @@ fn write(out: &mut Vec<u8>, printer: &Printer, answer: &Answer<'_>) {
         }
         Answer::Health(endpoints) => {
             for found in *endpoints {
-                let (endpoint, took) = (&found.endpoint, &found.took);
+                let endpoint = &found.endpoint;
+                let took = &found.took;
                 match found.error.as_str() {
                     "" => line!(
                         out,
@@ -137,7 +138,8 @@ fn time_to_live(out: &mut Vec<u8>, lease: &LeaseTimeToLiveResponse, has_keys: bo
     if lease.granted_ttl == 0 && lease.ttl == -1 {
         return line!(out, "lease {id:016x} already expired");
     }
-    let (granted, left) = (lease.granted_ttl, lease.ttl);
+    let granted = lease.granted_ttl;
+    let left = lease.ttl;
     let _ = write!(out, "lease {id:016x} granted with TTL({granted}s), remaining({left}s)");
     if has_keys {
         let _ = write!(out, ", attached keys([");

@@ -1,5 +1,5 @@
-//! The folder of a lab: the record of its settings and members, a lock against a second lab, and
-//! `--reset`. Deletes only files that a lab creates, and only in a folder that has a lab's record.
+//! The directory of a lab: the record of its settings and members, a lock against a second lab, and
+//! `--reset`. Deletes only files that a lab creates, and only in a directory that has a lab's record.
 //!
 //! ```text
 //! lab.json      the record: settings and members          m1/      data directory of member 1
@@ -47,7 +47,7 @@ pub(crate) struct LabRecord {
     /// Use TLS for clients and members.
     pub(crate) tls: bool,
     pub(crate) base_port: u16,
-    /// Path of the server program, if it is not this program.
+    /// Path of the server binary, if it is not this binary.
     server_bin: Option<PathBuf>,
     /// Flags for every member.
     pub(crate) server_flags: Vec<String>,
@@ -68,16 +68,16 @@ pub(crate) struct MemberRecord {
     pub(crate) joined: bool,
 }
 
-/// An open folder. It stays locked until this is dropped.
-pub(crate) struct Folder {
-    /// Absolute path of the folder.
+/// An open directory. It stays locked until this is dropped.
+pub(crate) struct LabDir {
+    /// Absolute path of the directory.
     pub(crate) path: PathBuf,
     /// The stored settings and members.
     pub(crate) record: LabRecord,
-    /// Path of this program when the lab started. A new build may replace the file while the lab
+    /// Path of this binary when the lab started. A new build may replace the file while the lab
     /// runs.
-    pub(crate) program: PathBuf,
-    /// Path of the server program.
+    pub(crate) binary: PathBuf,
+    /// Path of the server binary.
     pub(crate) server: PathBuf,
     _lock: File,
 }
@@ -100,13 +100,13 @@ pub(crate) fn name(number: u16) -> String {
     format!("m{number}")
 }
 
-impl Folder {
-    /// Locks the folder and reads its record. Creates both for a new lab.
+impl LabDir {
+    /// Locks the directory and reads its record. Creates both for a new lab.
     ///
     /// # Errors
-    /// A message for the user. A folder that does not belong to a lab is not changed.
+    /// A message for the user. A directory that does not belong to a lab is not changed.
     pub(crate) fn open(options: &LabOptions) -> Result<Self, String> {
-        let path = create_folder(&options.dir)?;
+        let path = create_dir(&options.dir)?;
         let before = read_record(&path)?;
         if before.is_none() {
             refuse_foreign(&path)?;
@@ -124,22 +124,22 @@ impl Folder {
             Some(record) => check_options(record, options)?,
             None => LabRecord::new(options)?,
         };
-        if let Some(program) = &options.server_bin {
+        if let Some(binary) = &options.server_bin {
             record.server_bin = Some(
-                fs::canonicalize(program)
-                    .map_err(|error| format!("--server-bin {program}: {error}"))?,
+                fs::canonicalize(binary)
+                    .map_err(|error| format!("--server-bin {binary}: {error}"))?,
             );
         }
         if let Some(flags) = &options.server_flags {
             record.server_flags.clone_from(flags);
         }
         wait_for_free_ports(&record, if had_members { LEFTOVER_WAIT } else { Duration::ZERO })?;
-        let program = std::env::current_exe()
+        let binary = std::env::current_exe()
             .map_err(|error| format!("cannot tell this program's path: {error}"))?;
-        let server = record.server_bin.clone().unwrap_or_else(|| program.clone());
-        let folder = Self { path, record, program, server, _lock: lock };
-        folder.save()?;
-        Ok(folder)
+        let server = record.server_bin.clone().unwrap_or_else(|| binary.clone());
+        let lab_dir = Self { path, record, binary, server, _lock: lock };
+        lab_dir.save()?;
+        Ok(lab_dir)
     }
 
     /// Writes the record and syncs it to disk.
@@ -182,7 +182,7 @@ impl Folder {
     pub(crate) fn reserve(&mut self) -> Result<u16, String> {
         let number = self.record.next;
         if number > NUMBER_MAX {
-            return Err(format!("this lab has numbered {NUMBER_MAX} members; --reset starts anew"));
+            return Err(format!("this lab has numbered {NUMBER_MAX} members; --reset starts over"));
         }
         check_free(&self.record.addresses(number))?;
         self.record.next += 1;
@@ -269,14 +269,14 @@ impl LabRecord {
     }
 }
 
-/// Creates the folder if needed, and returns its absolute path.
-fn create_folder(dir: &str) -> Result<PathBuf, String> {
+/// Creates the directory if needed, and returns its absolute path.
+fn create_dir(dir: &str) -> Result<PathBuf, String> {
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(dir)
         .and_then(|()| fs::canonicalize(dir))
-        .map_err(|error| format!("cannot use the folder {dir}: {error}"))
+        .map_err(|error| format!("cannot use the directory {dir}: {error}"))
 }
 
 /// Reads the record in `path`; `None` if there is none.
@@ -302,14 +302,14 @@ fn read_record(path: &Path) -> Result<Option<LabRecord>, String> {
     Ok(Some(record))
 }
 
-/// Refuses a folder without a record unless it is empty. A lock file may remain from a lab that
+/// Refuses a directory without a record unless it is empty. A lock file may remain from a lab that
 /// failed before it wrote its record.
 fn refuse_foreign(path: &Path) -> Result<(), String> {
-    let failed = |error| format!("cannot read the folder {}: {error}", show(path));
+    let failed = |error| format!("cannot read the directory {}: {error}", show(path));
     for entry in fs::read_dir(path).map_err(failed)? {
         if entry.map_err(failed)?.file_name() != LOCK {
             return Err(format!(
-                "{} is not empty and not a lab's folder; it stays as it is. Name another folder \
+                "{} is not empty and not a lab's directory; it stays as it is. Name another directory \
                  with --dir",
                 show(path)
             ));
@@ -345,10 +345,10 @@ fn check_options(record: LabRecord, options: &LabOptions) -> Result<LabRecord, S
     }
     if options.base_port.is_some_and(|port| port != record.base_port) {
         let port = record.base_port;
-        return Err(format!("the lab in {dir} has --base-port {port}; --reset starts anew"));
+        return Err(format!("the lab in {dir} has --base-port {port}; --reset starts over"));
     }
     if options.tls && !record.tls {
-        return Err(format!("the lab in {dir} was made without --tls; --reset starts anew"));
+        return Err(format!("the lab in {dir} was made without --tls; --reset starts over"));
     }
     Ok(record)
 }
@@ -379,9 +379,9 @@ fn ignore_missing(result: std::io::Result<()>) -> std::io::Result<()> {
 }
 
 /// Checks that the ports of all members are free. The members of a lab that was just killed may
-/// still hold theirs, so this retries for up to `patience`.
-fn wait_for_free_ports(record: &LabRecord, patience: Duration) -> Result<(), String> {
-    let deadline = Instant::now() + patience;
+/// still hold theirs, so this retries for up to `timeout`.
+fn wait_for_free_ports(record: &LabRecord, timeout: Duration) -> Result<(), String> {
+    let deadline = Instant::now() + timeout;
     loop {
         let mut members = record.members.iter();
         match members.try_for_each(|entry| check_free(&record.addresses(entry.number))) {
@@ -429,27 +429,27 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_remembers_and_resets() {
+    fn a_directory_remembers_and_resets() {
         let temp = tempfile::tempdir().expect("temp dir");
         let dir = temp.path().join("lab");
-        let mut folder = Folder::open(&options(&dir)).expect("new");
-        let token = folder.record.token.clone();
-        let number = folder.reserve().expect("free ports");
-        assert_eq!((number, folder.record.members.len()), (4, 3));
+        let mut lab_dir = LabDir::open(&options(&dir)).expect("new");
+        let token = lab_dir.record.token.clone();
+        let number = lab_dir.reserve().expect("free ports");
+        assert_eq!((number, lab_dir.record.members.len()), (4, 3));
         fs::create_dir(dir.join("m1")).expect("data");
         fs::write(dir.join("mine.txt"), "kept").expect("a stranger");
-        let second = Folder::open(&options(&dir)).err().expect("locked");
+        let second = LabDir::open(&options(&dir)).err().expect("locked");
         assert!(second.contains("runs in"), "{second}");
-        drop(folder);
+        drop(lab_dir);
 
-        let again = Folder::open(&options(&dir)).expect("again");
+        let again = LabDir::open(&options(&dir)).expect("again");
         assert_eq!((&again.record.token, again.record.next), (&token, 5));
         drop(again);
         let other =
-            Folder::open(&LabOptions { members: Some(5), ..options(&dir) }).err().expect("other");
+            LabDir::open(&LabOptions { members: Some(5), ..options(&dir) }).err().expect("other");
         assert!(other.contains("has 3 members"), "{other}");
 
-        let fresh = Folder::open(&LabOptions { reset: true, members: Some(1), ..options(&dir) });
+        let fresh = LabDir::open(&LabOptions { reset: true, members: Some(1), ..options(&dir) });
         let fresh = fresh.expect("reset");
         assert_ne!(fresh.record.token, token);
         assert_eq!(fresh.record.members.len(), 1);
@@ -457,14 +457,14 @@ mod tests {
     }
 
     #[test]
-    fn strangers_folders_are_left_alone() {
+    fn directories_of_others_are_left_alone() {
         let temp = tempfile::tempdir().expect("temp dir");
         fs::write(temp.path().join("thesis.txt"), "years of work").expect("write");
         let reset = LabOptions { reset: true, ..options(temp.path()) };
-        let error = Folder::open(&reset).err().expect("refused");
-        assert!(error.contains("not a lab's folder"), "{error}");
+        let error = LabDir::open(&reset).err().expect("refused");
+        assert!(error.contains("not a lab's directory"), "{error}");
         fs::write(temp.path().join(RECORD), "{\"format\":\"other\"}").expect("write");
-        let error = Folder::open(&reset).err().expect("refused");
+        let error = LabDir::open(&reset).err().expect("refused");
         assert!(error.contains("nothing was touched"), "{error}");
         let names = fs::read_dir(temp.path()).expect("list").count();
         assert_eq!(names, 2);

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use futures::future::join_all;
 use kelson_api::etcdserverpb::Member;
 use kelson_config::{Config, TlsSettings};
-use kelson_raft::{PeerAnswer, Survey, ask_member, survey};
-use kelson_server::dial::Dialer;
+use kelson_net::dial::Dialer;
+use kelson_raft::{PeerAnswer, PeerIo, Survey, ask_member, survey};
 use kelson_storage::OpenError;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -19,7 +20,7 @@ use crate::tools::progress::report_io;
 use crate::tools::table;
 
 /// The given members, and the answers of all others.
-pub(super) struct Look {
+pub(super) struct Inspection {
     pub(super) found: Vec<Found>,
     pub(super) others: Vec<(Member, PeerAnswer)>,
 }
@@ -87,12 +88,12 @@ fn user_of(lock: &Path) -> Option<(String, String)> {
     Some((pid, name.trim().to_owned()))
 }
 
-impl Look {
+impl Inspection {
     pub(super) fn at(
         flags: Flags<'_>,
         dirs: &[String],
         runtime: &Runtime,
-    ) -> Result<Look, Failure> {
+    ) -> Result<Inspection, Failure> {
         let mut found: Vec<Found> = Vec::new();
         for dir in dirs {
             let survey = read(dir).map_err(|error| unreadable(dir, &error))?;
@@ -108,19 +109,19 @@ impl Look {
             }
             found.push(Found { dir: dir.clone(), survey });
         }
-        let mut look = Look { found, others: Vec::new() };
-        if let Some(newest) = look.newest() {
+        let mut inspection = Inspection { found, others: Vec::new() };
+        if let Some(newest) = inspection.newest() {
             let cluster_id = newest.survey.identity.map_or(0, |identity| identity.cluster_id);
-            let given: BTreeSet<u64> = look.found.iter().map(Found::id).collect();
+            let given: BTreeSet<u64> = inspection.found.iter().map(Found::id).collect();
             let members = newest.survey.members.iter();
             let others: Vec<Member> =
                 members.filter(|member| !given.contains(&member.id)).cloned().collect();
             let connect = connector(flags)?;
             let asked = others.iter().map(|member| ask_member(member, cluster_id, &connect));
             let answers = runtime.block_on(join_all(asked));
-            look.others = others.into_iter().zip(answers).collect();
+            inspection.others = others.into_iter().zip(answers).collect();
         }
-        Ok(look)
+        Ok(inspection)
     }
 
     /// The most advanced member: the one that Raft would elect.
@@ -208,7 +209,8 @@ impl Look {
         }
         let mut text = format!("The most advanced member is {}, {}.\n", newest.name(), newest.dir);
         for found in self.found.iter().filter(|found| found.dir != newest.dir) {
-            let (name, dir) = (found.name(), &found.dir);
+            let name = found.name();
+            let dir = &found.dir;
             text += &match (found.survey.last, found.survey.lacks(&newest.survey)) {
                 (None, _) => format!("{name}, {dir}, cannot go on: its log is damaged.\n"),
                 (_, 0) => format!("{name}, {dir}, has the same log.\n"),
@@ -332,5 +334,8 @@ fn connector(flags: Flags<'_>) -> Result<kelson_raft::PeerConnector, Failure> {
         ..TlsSettings::default()
     };
     let dialer = Dialer::new(&Config::default(), &tls).map_err(Failure::error)?;
-    Ok(dialer.connector())
+    Ok(Arc::new(move |url| {
+        let dialer = dialer.clone();
+        Box::pin(async move { Ok(Box::new(dialer.open(&url).await?) as Box<dyn PeerIo>) })
+    }))
 }
