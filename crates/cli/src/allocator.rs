@@ -12,12 +12,40 @@ const DELAY_MAX: u64 = 1000;
 /// The delay is one millisecond for each so many bytes of the memory limit.
 const BYTES_PER_MILLISECOND: u64 = 4 << 20;
 
-/// Disables huge pages for the heap, which the allocator requests. A huge page stays in memory even
-/// when most of it is free: about a sixth more memory with a million small values.
-pub(crate) fn disable_huge_pages() {
-    // If the kernel refuses, the process only uses more memory.
+/// Huge pages are disabled for the heap, although the allocator requests them. A huge page stays in memory
+/// even when most of it is free: twice the memory in an empty member, and about a sixth more with a million
+/// small values.
+#[cfg(target_os = "linux")]
+mod huge_pages {
+    use std::sync::atomic::AtomicBool;
+    use std::sync::atomic::Ordering::Relaxed;
+
+    use rustix::thread::{disable_transparent_huge_pages, transparent_huge_pages_are_disabled};
+
+    static WERE_DISABLED: AtomicBool = AtomicBool::new(false);
+
+    /// The first allocations come before `main`. mimalloc's own constructor has the priority 101.
+    // SAFETY: the function makes two system calls, and needs nothing to be initialized.
+    #[allow(unsafe_code, reason = "only a constructor runs early enough")]
+    #[unsafe(link_section = ".init_array.00100")]
+    #[used]
+    static CONSTRUCTOR: extern "C" fn() = disable;
+
+    extern "C" fn disable() {
+        WERE_DISABLED.store(transparent_huge_pages_are_disabled().unwrap_or(false), Relaxed);
+        // If the kernel refuses, the process only uses more memory.
+        let _refused = disable_transparent_huge_pages(true);
+    }
+
+    pub(super) fn restore() {
+        let _refused = disable_transparent_huge_pages(WERE_DISABLED.load(Relaxed));
+    }
+}
+
+/// Returns to the setting for huge pages that this process has inherited.
+pub(crate) fn restore_huge_pages() {
     #[cfg(target_os = "linux")]
-    let _refused = rustix::thread::disable_transparent_huge_pages(true);
+    huge_pages::restore();
 }
 
 /// Shortens the delay under a small memory limit. What heavy work frees within a second can fill a third

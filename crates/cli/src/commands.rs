@@ -1,4 +1,4 @@
-//! All commands of the program `kelson`: which code runs each, the help that lists them, and the hint for a
+//! All commands of the binary `kelson`: which code runs each, the help that lists them, and the hint for a
 //! word that is none of them.
 
 use std::process::ExitCode;
@@ -10,7 +10,7 @@ use kelson_commands::{
 
 use crate::bench;
 
-/// What the program was built from. Only this crate names it, so that a new commit compiles no other.
+/// What the binary was built from. Only this crate names it, so that a new commit compiles no other.
 pub(crate) const COMMIT: Option<&str> = option_env!("KELSON_GIT_SHA");
 
 /// Runs a command. Its first argument is the name of the command.
@@ -38,7 +38,7 @@ const SINGLE: [(&str, &str, Runner); 10] = [
 
 /// Runs the command that the arguments name. All of etcd's own arguments begin with a dash, so none of
 /// them is a command. `ctl` has taken the requests to a cluster before.
-pub(crate) fn run(program: &str, arguments: &[String]) -> Option<ExitCode> {
+pub(crate) fn run(binary: &str, arguments: &[String]) -> Option<ExitCode> {
     let first = arguments.first().map_or("", String::as_str);
     if first == "ctl" {
         return Some(tools::run("etcdctl", &arguments[1..], COMMIT).unwrap_or(ExitCode::FAILURE));
@@ -49,7 +49,7 @@ pub(crate) fn run(program: &str, arguments: &[String]) -> Option<ExitCode> {
     if insight::tree().find_subcommand(first).is_some() {
         return Some(insight::run(arguments));
     }
-    tools::run(program, arguments, COMMIT)
+    tools::run(binary, arguments, COMMIT)
 }
 
 /// The commands under the headings of the help.

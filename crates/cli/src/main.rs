@@ -1,6 +1,6 @@
 //! The `kelson` binary: reads the settings, starts logging and the async runtime, runs the member,
 //! and turns the result into an exit code. It can be installed as `etcd`, `etcdctl` and `etcdutl`,
-//! and then behaves like that program.
+//! and then behaves like that binary.
 //!
 //! Each module uses only those above it in this list:
 //!
@@ -25,15 +25,20 @@ fn main() -> ExitCode {
     kelson_server::shutdown::ignore_idle_signals();
     let text = |text: OsString| text.to_string_lossy().into_owned();
     let mut words = std::env::args_os();
-    let program = words.next().map(text).unwrap_or_default();
-    let is_kelson = program.rsplit('/').next().is_some_and(|name| name.starts_with("kelson"));
+    let binary = words.next().map(text).unwrap_or_default();
+    let is_kelson = binary.rsplit('/').next().is_some_and(|name| name.starts_with("kelson"));
     let mut words: Vec<OsString> = words.collect();
     while is_kelson && words.first().is_some_and(|word| word == "help") {
         words.remove(0);
         words.push("--help".into());
     }
+    let has_command = words.first().is_some_and(|word| !word.as_encoded_bytes().starts_with(b"-"));
+    if has_command || binary.ends_with("etcdctl") {
+        // The programs that a command starts inherit this setting.
+        allocator::restore_huge_pages();
+    }
     // The client comes before `clear_program_path`, because it starts programs that the user names.
-    if let Some(code) = ctl::run(&program, &words) {
+    if let Some(code) = ctl::run(&binary, &words) {
         return code;
     }
     clear_program_path();
@@ -41,14 +46,14 @@ fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(word) => return refuse_bytes(&format!("the argument {word:?}")),
     };
-    if let Some(code) = commands::run(&program, &arguments) {
+    if let Some(code) = commands::run(&binary, &arguments) {
         return code;
     }
-    allocator::disable_huge_pages();
     let environment = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
     match kelson_config::load(&arguments, environment) {
         Ok(Invocation::Help) => {
-            let (flags, commands) = (kelson_config::help_text(), commands::list());
+            let flags = kelson_config::help_text();
+            let commands = commands::list();
             print(&match is_kelson {
                 true => format!(
                     "{commands}\nWithout a command, kelson is a member with the flags of etcd.\n\n{flags}"
@@ -83,7 +88,7 @@ fn clear_program_path() {
 
 /// Lets the C library find host names in `/etc/hosts` and DNS only. `/etc/nsswitch.conf` may name
 /// more services, such as `resolve`. Each of them is a library of this machine, and loading it
-/// crashes a static program that contains another version of the C library.
+/// crashes a static binary that contains another version of the C library.
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
 #[allow(unsafe_code, reason = "the C library offers this setting only as a function of its own")]
 fn load_no_name_services() {

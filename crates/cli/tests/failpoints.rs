@@ -9,7 +9,7 @@ use kelson_api::etcdserverpb::kv_client::KvClient;
 use kelson_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson_api::etcdserverpb::{DefragmentRequest, PutRequest, RangeRequest};
 use kelson_testkit::member::Member;
-use kelson_testkit::{PATIENCE, free_port};
+use kelson_testkit::{TIMEOUT, free_port};
 
 #[allow(dead_code, reason = "the other tests use the rest")]
 #[path = "cli/process/mod.rs"]
@@ -17,7 +17,7 @@ mod process;
 
 fn ask(port: u16, method: &str, path: &str, body: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a socket takes a timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a socket takes a timeout");
     let length = body.len();
     write!(stream, "{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n{body}")
         .expect("it takes the request");
@@ -51,7 +51,7 @@ fn get(server: &Member, serializable: bool) -> Result<(), tonic::Status> {
 }
 
 #[test]
-fn places_are_listed_armed_counted_and_passed() {
+fn failpoints_are_listed_armed_counted_and_passed() {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
     let environment =
@@ -79,7 +79,7 @@ fn places_are_listed_armed_counted_and_passed() {
 
     assert_eq!(ask(port, "PUT", "/raftBeforeSave", "panic").0, 204);
     put(&server).expect_err("nobody can have acknowledged it");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while server.ended().is_none() {
         assert!(Instant::now() < deadline, "it still runs");
         std::thread::sleep(Duration::from_millis(20));
@@ -94,34 +94,34 @@ fn linearizable_reads_wait_while_a_save_sleeps() {
     let address = format!("127.0.0.1:{port}");
     let server = process::start_with(&[], &[("GOFAIL_HTTP", address.as_str())]);
     put(&server).expect("nothing is armed");
-    for place in ["raftBeforeSave", "raftAfterSave"] {
-        let deadline = Instant::now() + PATIENCE;
+    for failpoint in ["raftBeforeSave", "raftAfterSave"] {
+        let deadline = Instant::now() + TIMEOUT;
         // If the machine stalls, the serializable read may be answered after the sleep, so the test
         // tries again.
-        while !serializable_read_comes_first(&server, port, place) {
-            assert!(Instant::now() < deadline, "{place}: a serializable read asks nobody");
+        while !serializable_read_comes_first(&server, port, failpoint) {
+            assert!(Instant::now() < deadline, "{failpoint}: a serializable read asks nobody");
         }
     }
 }
 
 /// Reads while a save sleeps. Returns whether the serializable read was answered before the end of
 /// the sleep. The linearizable read must wait until then.
-fn serializable_read_comes_first(server: &Member, port: u16, place: &str) -> bool {
+fn serializable_read_comes_first(server: &Member, port: u16, failpoint: &str) -> bool {
     // Much shorter than the timeout of the put.
     let sleep = Duration::from_secs(2);
     let start = Instant::now();
-    assert_eq!(ask(port, "PUT", &format!("/{place}"), "1*sleep(\"2s\")").0, 204);
+    assert_eq!(ask(port, "PUT", &format!("/{failpoint}"), "1*sleep(\"2s\")").0, 204);
     std::thread::scope(|scope| {
         let sleeping = scope.spawn(|| put(server));
-        let deadline = Instant::now() + PATIENCE;
-        while ask(port, "GET", &format!("/{place}/count"), "").1 != "1" {
-            assert!(Instant::now() < deadline, "no save came to {place}");
+        let deadline = Instant::now() + TIMEOUT;
+        while ask(port, "GET", &format!("/{failpoint}/count"), "").1 != "1" {
+            assert!(Instant::now() < deadline, "no save came to {failpoint}");
             std::thread::sleep(Duration::from_millis(5));
         }
         get(server, true).expect("a serializable read");
         let is_first = start.elapsed() < sleep;
         get(server, false).expect("a linearizable read");
-        assert!(start.elapsed() >= sleep, "{place}: a linearizable read waits");
+        assert!(start.elapsed() >= sleep, "{failpoint}: a linearizable read waits");
         sleeping.join().expect("it does not panic").expect("a put that takes longer");
         is_first
     })
@@ -136,7 +136,7 @@ fn a_defragmentation_that_its_client_left_is_counted_until_its_end() {
     let server = process::start_with(&[], &[("GOFAIL_HTTP", address.as_str())]);
     assert_eq!(ask(port, "PUT", "/defragBeforeCopy", "1*sleep(\"3s\")").0, 204);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     runtime.block_on(async {
         let endpoint = format!("http://127.0.0.1:{}", server.client_port);
         let mut maintenance = MaintenanceClient::connect(endpoint).await.expect("it listens");

@@ -1,10 +1,21 @@
 # Three members of Kelson for programs in the same Kubernetes cluster, at https://etcd:2379.
-# Set the image, then: kubectl apply -f statefulset.yaml
-# It needs two secrets with tls.crt, tls.key and ca.crt, as cert-manager makes them. With `leaf` of docs/INSTALL.md:
-#   leaf server ca 'DNS:etcd,DNS:*.etcd-members' && leaf peer peer-ca 'DNS:*.etcd-members'
-#   kubectl create secret generic etcd-server --from-file=tls.crt=server.crt,tls.key=server.key,ca.crt=ca.crt
-#   kubectl create secret generic etcd-peer --from-file=tls.crt=peer.crt,tls.key=peer.key,ca.crt=peer-ca.crt
-# Clients need a certificate of the first CA. Running members without TLS need `etcdctl member update` first.
+# Set the image, make the two Secrets as ../helm/kelson/README.md says, then: kubectl apply -f statefulset.yaml
+# Running members without TLS need `etcdctl member update` first.
+# Rendered from that chart by `KELSON_BLESS=1 cargo test -p kelson-tests chart::`
+---
+# Source: kelson/templates/disruption-budget.yaml
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: etcd
+  labels: { app: etcd }
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: { app: etcd }
+
+---
+# Source: kelson/templates/services.yaml
 apiVersion: v1
 kind: Service
 metadata:
@@ -15,6 +26,7 @@ spec:
   ports:
     - { name: client, port: 2379 }
 ---
+# Source: kelson/templates/services.yaml
 # Gives each member a name, also before it is ready: the members need each other to become ready.
 apiVersion: v1
 kind: Service
@@ -28,16 +40,9 @@ spec:
   ports:
     - { name: peer, port: 2380 }
     - { name: metrics, port: 2381 }
+
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: etcd
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: { app: etcd }
----
+# Source: kelson/templates/statefulset.yaml
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -47,7 +52,7 @@ spec:
   serviceName: etcd-members
   # More members need `etcdctl member add` first, and a longer --initial-cluster.
   replicas: 3
-  # One after the other, the first member would wait for a majority for ever.
+  # One after the other, the first member would wait for a quorum for ever.
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app: etcd }
@@ -55,12 +60,16 @@ spec:
     metadata:
       labels: { app: etcd }
     spec:
+      # The variables of a Service named etcd would look like settings.
+      enableServiceLinks: false
       securityContext:
+        fsGroup: 65532
+        runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        seccompProfile: { type: RuntimeDefault }
+        seccompProfile:
+          type: RuntimeDefault
+      # Only the affinity has an effect on nodes without a zone.
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -69,9 +78,24 @@ spec:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
                   matchLabels: { app: etcd }
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: { app: etcd }
       containers:
         - name: etcd
-          image: registry.example/kelson/etcd:v3.7.5
+          image: "registry.example/kelson/etcd:v3.7.5"
+          imagePullPolicy: IfNotPresent
+          resources:
+            requests:
+              cpu: 100m
+              memory: 256Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
           env:
             - name: NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -99,33 +123,26 @@ spec:
             - { name: client, containerPort: 2379 }
             - { name: peer, containerPort: 2380 }
             - { name: metrics, containerPort: 2381 }
-          # A member that receives all data, or takes over that of etcd, starts for minutes.
           startupProbe:
             httpGet: { path: /readyz, port: metrics }
-            periodSeconds: 5
             failureThreshold: 360
+            periodSeconds: 5
           livenessProbe:
             httpGet: { path: /livez, port: metrics }
+            failureThreshold: 8
             periodSeconds: 10
             timeoutSeconds: 15
-            failureThreshold: 8
           readinessProbe:
             httpGet: { path: /readyz, port: metrics }
             periodSeconds: 5
             timeoutSeconds: 15
-          resources:
-            requests: { cpu: 100m, memory: 256Mi }
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /var/lib/etcd }
             - { name: server-tls, mountPath: /tls/server, readOnly: true }
             - { name: peer-tls, mountPath: /tls/peer, readOnly: true }
       volumes:
-        - { name: server-tls, secret: { secretName: etcd-server } }
-        - { name: peer-tls, secret: { secretName: etcd-peer } }
+        - { name: server-tls, secret: { secretName: "etcd-server" } }
+        - { name: peer-tls, secret: { secretName: "etcd-peer" } }
   volumeClaimTemplates:
     - metadata:
         name: data

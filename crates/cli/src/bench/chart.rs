@@ -44,7 +44,7 @@ pub(super) struct Band {
     pub(super) spans: Vec<(f64, f64)>,
 }
 
-/// The values that an axis shows, after [`Scale::place`].
+/// The values that an axis shows, after [`Scale::position`].
 struct Span {
     first: f64,
     last: f64,
@@ -52,7 +52,7 @@ struct Span {
 }
 
 impl Scale {
-    fn place(self, value: f64) -> f64 {
+    fn position(self, value: f64) -> f64 {
         match self {
             Scale::Linear => value,
             Scale::Log => value.max(1e-9).log10(),
@@ -61,9 +61,11 @@ impl Scale {
     }
 
     fn span(self, values: impl Iterator<Item = f64>) -> Span {
-        let (mut first, mut last) = (f64::INFINITY, f64::NEG_INFINITY);
-        for value in values.map(|value| self.place(value)) {
-            (first, last) = (first.min(value), last.max(value));
+        let mut first = f64::INFINITY;
+        let mut last = f64::NEG_INFINITY;
+        for value in values.map(|value| self.position(value)) {
+            first = first.min(value);
+            last = last.max(value);
         }
         let (first, last) = match self {
             _ if first > last => (0.0, 1.0),
@@ -76,14 +78,14 @@ impl Scale {
 }
 
 impl Span {
-    /// The values with a grid line, by place and with their text.
-    fn marks(&self) -> Vec<(f64, String)> {
-        let power = |place: f64| match self.scale {
+    /// The values with a grid line, by position and with their text.
+    fn ticks(&self) -> Vec<(f64, String)> {
+        let power = |position: f64| match self.scale {
             Scale::Share => {
-                let digits = (place as usize).saturating_sub(2);
-                format!("{:.digits$} %", 100.0 - 100.0 * 10_f64.powf(-place))
+                let digits = (position as usize).saturating_sub(2);
+                format!("{:.digits$} %", 100.0 - 100.0 * 10_f64.powf(-position))
             }
-            _ => number(10_f64.powf(place)),
+            _ => number(10_f64.powf(position)),
         };
         if self.scale == Scale::Linear {
             let step = |step: i32| self.last * f64::from(step) / 4.0;
@@ -94,8 +96,8 @@ impl Span {
     }
 
     /// From 0 at the start of the axis to 1 at its end.
-    fn share(&self, place: f64) -> f64 {
-        (place - self.first) / (self.last - self.first)
+    fn share(&self, position: f64) -> f64 {
+        (position - self.first) / (self.last - self.first)
     }
 }
 
@@ -115,10 +117,12 @@ pub(super) fn svg_with_bands(
     let points = || lines.iter().flat_map(|line| &line.points);
     let across = x.scale.span(points().map(|point| point.0));
     let up = y.scale.span(points().map(|point| point.1));
-    let (width, height) = (WIDTH - LEFT - RIGHT, HEIGHT - TOP - BOTTOM);
-    let (bottom, right) = (TOP + height, LEFT + width);
-    let at_x = |place: f64| LEFT + across.share(place) * width;
-    let at_y = |place: f64| bottom - up.share(place) * height;
+    let width = WIDTH - LEFT - RIGHT;
+    let height = HEIGHT - TOP - BOTTOM;
+    let bottom = TOP + height;
+    let right = LEFT + width;
+    let at_x = |position: f64| LEFT + across.share(position) * width;
+    let at_y = |position: f64| bottom - up.share(position) * height;
     let mut out = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" \
          font-family=\"sans-serif\" font-size=\"11\">\n\
@@ -130,19 +134,23 @@ pub(super) fn svg_with_bands(
     let mut add = |text: std::fmt::Arguments<'_>| {
         let _ = writeln!(out, "{text}");
     };
-    for (place, text) in across.marks() {
-        let (x, below) = (at_x(place), bottom + 15.0);
+    for (position, text) in across.ticks() {
+        let x = at_x(position);
+        let below = bottom + 15.0;
         add(format_args!("<path d=\"M{x:.1} {TOP}V{bottom}\" stroke=\"#d0d4d9\"/>"));
         add(format_args!("<text x=\"{x:.1}\" y=\"{below}\" text-anchor=\"middle\">{text}</text>"));
     }
-    for (place, text) in up.marks() {
-        let (y, before) = (at_y(place), LEFT - 6.0);
+    for (position, text) in up.ticks() {
+        let y = at_y(position);
+        let before = LEFT - 6.0;
         add(format_args!("<path d=\"M{LEFT} {y:.1}H{right}\" stroke=\"#d0d4d9\"/>"));
         let y = y + 4.0;
         add(format_args!("<text x=\"{before}\" y=\"{y:.1}\" text-anchor=\"end\">{text}</text>"));
     }
-    let (middle, lowest) = (LEFT + width / 2.0, HEIGHT - 12.0);
-    let (x_title, y_title) = (escape(&x.title), escape(&y.title));
+    let middle = LEFT + width / 2.0;
+    let lowest = HEIGHT - 12.0;
+    let x_title = escape(&x.title);
+    let y_title = escape(&y.title);
     add(format_args!(
         "<text x=\"{middle}\" y=\"{lowest}\" text-anchor=\"middle\">{x_title}</text>"
     ));
@@ -152,8 +160,9 @@ pub(super) fn svg_with_bands(
     ));
     let mut name_at = LEFT;
     for (line, color) in lines.iter().zip(COLORS.iter().cycle()) {
-        let place = |(a, b): &(f64, f64)| (at_x(x.scale.place(*a)), at_y(y.scale.place(*b)));
-        let points: Vec<_> = line.points.iter().map(place).collect();
+        let position =
+            |(a, b): &(f64, f64)| (at_x(x.scale.position(*a)), at_y(y.scale.position(*b)));
+        let points: Vec<_> = line.points.iter().map(position).collect();
         let path: Vec<_> = points.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
         let path = path.join(" ");
         add(format_args!(
@@ -168,7 +177,7 @@ pub(super) fn svg_with_bands(
     }
     for (band, color) in bands.iter().zip(COLORS.iter().cycle().skip(lines.len())) {
         for (from, to) in &band.spans {
-            let [from, to] = [from, to].map(|at| at_x(x.scale.place(*at)).min(right));
+            let [from, to] = [from, to].map(|at| at_x(x.scale.position(*at)).min(right));
             let width = (to - from).max(2.0);
             add(format_args!(
                 "<rect x=\"{from:.1}\" y=\"{TOP}\" width=\"{width:.1}\" height=\"{height}\" \
@@ -207,16 +216,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_are_round() {
-        let marks = |scale: Scale, values: &[f64]| {
-            let marks = scale.span(values.iter().copied()).marks();
-            marks.into_iter().map(|mark| mark.1).collect::<Vec<_>>()
+    fn ticks_are_round() {
+        let ticks = |scale: Scale, values: &[f64]| {
+            let ticks = scale.span(values.iter().copied()).ticks();
+            ticks.into_iter().map(|tick| tick.1).collect::<Vec<_>>()
         };
-        assert_eq!(marks(Scale::Linear, &[3.0, 7.0]), ["0", "2", "4", "6", "8"]);
-        assert_eq!(marks(Scale::Log, &[0.5, 2e6])[..3], ["0.1", "1", "10"]);
-        assert_eq!(marks(Scale::Log, &[2e4, 1e7]), ["10k", "100k", "1M", "10M"]);
-        assert_eq!(marks(Scale::Share, &[0.5, 0.999]), ["0 %", "90 %", "99 %", "99.9 %"]);
-        assert_eq!(marks(Scale::Linear, &[]).len(), 5);
+        assert_eq!(ticks(Scale::Linear, &[3.0, 7.0]), ["0", "2", "4", "6", "8"]);
+        assert_eq!(ticks(Scale::Log, &[0.5, 2e6])[..3], ["0.1", "1", "10"]);
+        assert_eq!(ticks(Scale::Log, &[2e4, 1e7]), ["10k", "100k", "1M", "10M"]);
+        assert_eq!(ticks(Scale::Share, &[0.5, 0.999]), ["0 %", "90 %", "99 %", "99.9 %"]);
+        assert_eq!(ticks(Scale::Linear, &[]).len(), 5);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! One connection with its clients and watchers. All requests of a turn leave in one write. If the
+//! One connection with its clients and watchers. All requests of a round leave in one write. If the
 //! connection breaks, the calls on it have failed, and the clients go on over another one.
 
 use std::cell::RefCell;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request};
 use kelson_client::{Address, Connector, Socket};
-use kelson_server::version::ETCD_CLUSTER_VERSION;
+use kelson_config::version::ETCD_CLUSTER_VERSION;
 use tokio::io::ReadBuf;
 use tokio::sync::watch;
 use tokio::time::Sleep;
@@ -130,7 +130,8 @@ pub(super) struct Connection<'a> {
 impl<'a> Connection<'a> {
     /// Creates connection `number` of `count`, with its share of clients and watchers.
     pub(super) fn new(
-        (number, count): (usize, usize),
+        number: usize,
+        count: usize,
         run: &'a Run,
         endpoints: &'a Endpoints,
         shared: &'a Shared,
@@ -179,7 +180,7 @@ impl<'a> Connection<'a> {
         let mut endpoint = self.number;
         loop {
             self.begin();
-            let ended = poll_fn(|context| self.turn(&mut *io, context, Self::is_left)).await;
+            let ended = poll_fn(|context| self.poll_round(&mut *io, context, Self::is_left)).await;
             if let Err(why) = ended {
                 self.fail_calls(&why);
             }
@@ -204,10 +205,10 @@ impl<'a> Connection<'a> {
         self.unconfirmed = 0;
         let lanes = self.clients.len() + self.streams.len();
         self.http2 = Http2::new(headers, lanes.max(1), &mut self.output.bytes);
-        let greeted = poll_fn(|context| self.turn(&mut *io, context, |this| this.is_ready));
+        let greeted = poll_fn(|context| self.poll_round(&mut *io, context, |this| this.is_ready));
         let greeted = tokio::time::timeout(GREETING_TIMEOUT, greeted).await;
         greeted.map_err(|_| "the server accepts connections, but does not answer".to_owned())??;
-        poll_fn(|context| self.turn(&mut *io, context, |this| this.unconfirmed == 0)).await?;
+        poll_fn(|context| self.poll_round(&mut *io, context, |this| this.unconfirmed == 0)).await?;
         Ok(io)
     }
 
@@ -262,7 +263,7 @@ impl<'a> Connection<'a> {
     }
 
     /// Writes and reads as long as there is something, and until `is_over`.
-    fn turn(
+    fn poll_round(
         &mut self,
         io: &mut dyn Socket,
         context: &mut Context<'_>,
@@ -345,7 +346,7 @@ impl<'a> Connection<'a> {
     fn take_response(&mut self, lane: usize, now: Instant) -> Result<(), String> {
         let Client { group, caller, .. } = &self.clients[lane];
         let Some(response) = self.http2.message(lane)? else { return Ok(()) };
-        let answer = self.run.plan.groups[*group].work.judge(caller, response);
+        let answer = self.run.plan.groups[*group].work.check(caller, response);
         self.answered(lane, answer, now);
         Ok(())
     }

@@ -18,7 +18,7 @@ use super::run::{Plan, Run, Tally};
 const TICK: Duration = Duration::from_millis(10);
 
 /// Longest wait for responses after the last call has begun, and for events that do not come.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Where and how to run plans.
 pub(super) struct Engine {
@@ -81,7 +81,8 @@ impl Engine {
                     break;
                 }
             } else if run.ready.load(Ordering::Relaxed) == self.connections {
-                let (client_cpu, server_cpu) = (own_cpu(), cpu_of_all(&self.pids)?);
+                let client_cpu = own_cpu();
+                let server_cpu = cpu_of_all(&self.pids)?;
                 running = Some(Running::new(run.start(), client_cpu, server_cpu));
                 progress.restart();
                 phase.send_replace(Phase::Running);
@@ -126,8 +127,10 @@ impl Engine {
         phase: &watch::Sender<Phase>,
     ) -> Result<Vec<JoinHandle<Ended>>, String> {
         let start = |thread| {
-            let (run, endpoints) = (Arc::clone(run), self.endpoints.clone());
-            let (phase, count) = (phase.subscribe(), self.connections);
+            let run = Arc::clone(run);
+            let endpoints = self.endpoints.clone();
+            let phase = phase.subscribe();
+            let count = self.connections;
             let numbers = (thread..count).step_by(self.threads).collect();
             let work = move || drive(&run, &endpoints, phase, numbers, count);
             std::thread::Builder::new().name(format!("bench-{thread}")).spawn(work)
@@ -145,8 +148,8 @@ impl Running {
 
     /// Shows the progress, and notes the rate of each second.
     fn follow(&mut self, run: &Run, title: &str, progress: &mut Progress) {
-        let (calls, events) =
-            (run.calls.load(Ordering::Relaxed), run.events.load(Ordering::Relaxed));
+        let calls = run.calls.load(Ordering::Relaxed);
+        let events = run.events.load(Ordering::Relaxed);
         let seconds = self.start.elapsed().as_secs();
         if seconds > self.rates.len() as u64 {
             self.rates.push(calls - self.counted);
@@ -163,8 +166,8 @@ impl Running {
     }
 
     fn is_over(&self, run: &Run) -> bool {
-        let is_late = run.end().is_some_and(|end| Instant::now() > end + PATIENCE);
-        let is_silent = self.events.1.elapsed() > PATIENCE;
+        let is_late = run.end().is_some_and(|end| Instant::now() > end + TIMEOUT);
+        let is_silent = self.events.1.elapsed() > TIMEOUT;
         run.is_done() || is_silent && (run.is_resting() || is_late)
     }
 }
@@ -184,7 +187,7 @@ fn drive(
     let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
     let shared = Shared::new(Tally::new(&run.plan));
     let unanswered = runtime.block_on(async {
-        let connection = |number| Connection::new((number, count), run, endpoints, &shared);
+        let connection = |number| Connection::new(number, count, run, endpoints, &shared);
         let mut connections: Vec<_> = numbers.into_iter().map(connection).collect();
         let running = try_join_all(connections.iter_mut().map(|one| one.run(phase.clone())));
         tokio::select! {

@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn quantiles_of_two_histograms_together() {
-        let (mut low, mut high) = (Histogram::default(), Histogram::default());
+        let mut low = Histogram::default();
+        let mut high = Histogram::default();
         (1..=50).for_each(|ms| low.add(Duration::from_millis(ms)));
         (51..=100).for_each(|ms| high.add(Duration::from_millis(ms)));
         high.merge(&low);

@@ -56,8 +56,8 @@ pub(super) struct Http2 {
     heads: Vec<(&'static str, Vec<u8>)>,
     known_paths: Vec<&'static str>,
     lanes: Vec<Stream>,
-    /// Finds the lane of a stream: the place is half the id, modulo the length.
-    places: Vec<usize>,
+    /// Finds the lane of a stream: the slot is half the id, modulo the length.
+    lane_indexes: Vec<usize>,
     next_id: u32,
     window: i64,
     window_of_streams: i64,
@@ -87,7 +87,7 @@ impl Http2 {
             heads: Vec::new(),
             known_paths: Vec::new(),
             lanes: std::iter::repeat_with(Stream::default).take(lanes).collect(),
-            places: vec![0; (2 * lanes).next_power_of_two()],
+            lane_indexes: vec![0; (2 * lanes).next_power_of_two()],
             next_id: 1,
             window: frame::WINDOW_DEFAULT.into(),
             window_of_streams: frame::WINDOW_DEFAULT.into(),
@@ -119,11 +119,14 @@ impl Http2 {
         out: &mut Vec<u8>,
     ) {
         let id = self.next_free_id();
-        let place = self.place(id);
-        self.places[place] = lane;
+        let slot = self.slot(id);
+        self.lane_indexes[slot] = lane;
         let stream = &mut self.lanes[lane];
-        (stream.id, stream.window) = (id, self.window_of_streams);
-        (stream.received, stream.read, stream.is_last) = (0, 0, false);
+        stream.id = id;
+        stream.window = self.window_of_streams;
+        stream.received = 0;
+        stream.read = 0;
+        stream.is_last = false;
         stream.unsent.clear();
         stream.response.clear();
         let start = out.len();
@@ -143,20 +146,20 @@ impl Http2 {
         loop {
             let id = self.next_id;
             self.next_id += 2;
-            self.is_closing |= self.next_id > STREAM_MAX - 2 * self.places.len() as u32;
-            let other = self.lanes[self.places[self.place(id)]].id;
-            if other == 0 || self.place(other) != self.place(id) {
+            self.is_closing |= self.next_id > STREAM_MAX - 2 * self.lane_indexes.len() as u32;
+            let other = self.lanes[self.lane_indexes[self.slot(id)]].id;
+            if other == 0 || self.slot(other) != self.slot(id) {
                 return id;
             }
         }
     }
 
-    fn place(&self, id: u32) -> usize {
-        id as usize / 2 % self.places.len()
+    fn slot(&self, id: u32) -> usize {
+        id as usize / 2 % self.lane_indexes.len()
     }
 
     fn lane(&self, id: u32) -> Option<usize> {
-        let lane = self.places[self.place(id)];
+        let lane = self.lane_indexes[self.slot(id)];
         (id != 0 && self.lanes[lane].id == id).then_some(lane)
     }
 
@@ -378,10 +381,8 @@ impl Http2 {
             }
         }
         let before = self.block.take();
-        let (flags, is_complete) = (
-            before.as_ref().map_or(header.flags, |(flags, _)| *flags),
-            header.has(flag::END_HEADERS),
-        );
+        let flags = before.as_ref().map_or(header.flags, |(flags, _)| *flags);
+        let is_complete = header.has(flag::END_HEADERS);
         let mut whole = before.map(|(_, whole)| whole).unwrap_or_default();
         if !is_complete || !whole.is_empty() {
             whole.extend_from_slice(part);

@@ -24,7 +24,8 @@ pub(super) fn take_items(response: &mut Vec<u8>, field: u32, mut each: impl FnMu
     if response.len() < LONG {
         return;
     }
-    let (mut kept, mut rest) = (Vec::new(), &response[PREFIX_LEN..]);
+    let mut kept = Vec::new();
+    let mut rest = &response[PREFIX_LEN..];
     while let Some((number, len)) = whole_field(rest) {
         if number == field {
             each(&rest[..len]);
@@ -61,16 +62,17 @@ mod tests {
 
     #[test]
     fn a_long_list_takes_little_memory_and_keeps_its_other_fields() {
-        for (keys, value, piece) in [(3000, 1000, 16_384), (20, 300_000, 7001), (50_000, 0, 999)] {
+        for (keys, value, chunk) in [(3000, 1000, 16_384), (20, 300_000, 7001), (50_000, 0, 999)] {
             let kv =
                 KeyValue { key: "k".into(), value: vec![7; value].into(), ..KeyValue::default() };
             let header = Some(ResponseHeader { revision: 7, ..ResponseHeader::default() });
             let list = RangeResponse { header, kvs: vec![kv; keys], more: true, count: 9 };
-            let (mut whole, mut response) = (Vec::new(), Vec::new());
+            let mut whole = Vec::new();
+            let mut response = Vec::new();
             put_message(&mut whole, &list);
             let mut taken = 0;
-            for piece in whole.chunks(piece) {
-                response.extend(piece);
+            for chunk in whole.chunks(chunk) {
+                response.extend(chunk);
                 take_items(&mut response, 2, |_| taken += 1);
                 assert!(response.len() < LONG + value);
             }

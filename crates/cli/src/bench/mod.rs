@@ -1,6 +1,6 @@
 //! `kelson bench`: measures a cluster of etcd or Kelson, with the commands and flags of etcd's
 //! `benchmark`. Its requests cost so little that even on the machine of the server, the server is the
-//! limit: they need no HTTP library, and all of a turn leave in one write.
+//! limit: they need no HTTP library, and all of a round leave in one write.
 //!
 //! `args` has the flags, and `plans` turns a command into the calls and watchers of a `run`. `engine`
 //! runs them on `connection`s, as `message`s over `http2`, which may end in a `refusal`; `work` knows the
@@ -81,7 +81,9 @@ fn plot(flags: Flags<'_>) -> Result<String, String> {
     for file in flags.matches.get_many::<String>("files").into_iter().flatten() {
         results += &std::fs::read_to_string(file).map_err(|error| format!("{file}: {error}"))?;
     }
-    let (title, x, y) = (flags.text("title"), flags.text("x"), flags.text("y"));
+    let title = flags.text("title");
+    let x = flags.text("x");
+    let y = flags.text("y");
     match x.is_empty() {
         true => plot::latencies(&title, &results),
         false => plot::fields(&title, &results, &x, &y, flags.matches.get_flag("timeline")),

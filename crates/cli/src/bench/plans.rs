@@ -53,7 +53,8 @@ impl Bench<'_> {
     }
 
     fn plan(&self, groups: Vec<Group>) -> Plan {
-        let (watches, duration) = (Watches::default(), self.flags.time("duration"));
+        let watches = Watches::default();
+        let duration = self.flags.time("duration");
         Plan { groups, watches, duration, epoch: Instant::now() }
     }
 
@@ -78,8 +79,8 @@ impl Bench<'_> {
 
     /// The keys of etcd's `benchmark`.
     fn keys(&self, is_sequential: bool) -> Result<Keys, String> {
-        let (len, count) =
-            (self.flags.size("key-size", 1)?, self.flags.number("key-space-size", 1)?);
+        let len = self.flags.size("key-size", 1)?;
+        let count = self.flags.number("key-space-size", 1)?;
         let bits = u64::BITS - (2 * (count - 1)).leading_zeros();
         if len < bits.div_ceil(7) as usize {
             return Err(format!("--key-size={len} is too small for {count} keys"));
@@ -141,7 +142,8 @@ impl Bench<'_> {
         let smallest = Bytes::from_static(b"\0");
         let range_end = if end.is_empty() { smallest.clone() } else { end.into() };
         let read = RangeRequest { key: smallest, range_end, ..self.read()? };
-        let (keys, values) = (self.keys(true)?, self.values()?);
+        let keys = self.keys(true)?;
+        let values = self.values()?;
         self.group(Work::TxnMixed { keys, values, read, share: ratio / (1.0 + ratio) })
     }
 
@@ -170,16 +172,17 @@ impl Bench<'_> {
             total: self.flags.total("put-total")?,
             rate: self.flags.rate("put-rate")?,
             watchers,
-            ..Group::new(Work::Put { keys: Keys::Listed(keys), values }, clients)
+            ..Group::new(Work::Put { keys: Keys::ListProgress(keys), values }, clients)
         };
         self.engine.run(title, Plan { groups: vec![group], watches, ..plan }).await
     }
 
     async fn watch(&mut self) -> Result<Outcome, String> {
         let flags = self.flags;
-        let (streams, per_stream) = (flags.size("streams", 1)?, flags.size("watch-per-stream", 1)?);
-        let (space, count) =
-            (flags.number("key-space-size", 1)?, flags.number("watched-key-total", 1)?);
+        let streams = flags.size("streams", 1)?;
+        let per_stream = flags.size("watch-per-stream", 1)?;
+        let space = flags.number("key-space-size", 1)?;
+        let count = flags.number("watched-key-total", 1)?;
         let all = self.keys(true)?;
         let mut random = Random::new(1);
         let mut number = |at: u64| match flags.is_on("sequential-keys") {
@@ -208,7 +211,8 @@ impl Bench<'_> {
 
     async fn watch_get(&mut self) -> Result<Outcome, String> {
         let key = Bytes::from_static(b"watchkey");
-        let (events, watchers) = (self.flags.number("events", 1)?, self.flags.size("watchers", 1)?);
+        let events = self.flags.number("events", 1)?;
+        let watchers = self.flags.size("watchers", 1)?;
         let mut start_revision = 0;
         for number in 0..events {
             let value = number.to_string().into();
@@ -236,14 +240,17 @@ impl Bench<'_> {
 
     async fn kube(&mut self) -> Result<Outcome, String> {
         let flags = self.flags;
-        let (objects, clients) = (flags.number("objects", 1)?, flags.number("clients", 1)?);
+        let objects = flags.number("objects", 1)?;
+        let clients = flags.number("clients", 1)?;
         if objects < clients {
             return Err(format!("--objects={objects}: each of {clients} clients needs one"));
         }
         let prefix = flags.text("prefix");
-        let (pods, end) = (format!("{prefix}pods/"), format!("{prefix}pods0"));
+        let pods = format!("{prefix}pods/");
+        let end = format!("{prefix}pods0");
         let keys = Keys::Named { prefix: pods.clone() };
-        let (values, revisions) = (self.values()?, unknown(objects));
+        let values = self.values()?;
+        let revisions = unknown(objects);
         let create = |revisions: &Known, keys, lease| Work::Create {
             keys,
             values: values.clone(),

@@ -86,12 +86,13 @@ fn summary(histogram: &Histogram, total: f64) -> String {
     let step = (histogram.slowest() - histogram.fastest()) / BARS as f64;
     let mut bars = [0; BARS + 1];
     for (seconds, count) in histogram.buckets() {
-        let place = ((seconds - histogram.fastest()) / step.max(1e-12)).ceil();
-        bars[(place as usize).min(BARS)] += count;
+        let bucket = ((seconds - histogram.fastest()) / step.max(1e-12)).ceil();
+        bars[(bucket as usize).min(BARS)] += count;
     }
     let most = bars.into_iter().max().unwrap_or(0).max(1);
     for (at, count) in bars.into_iter().enumerate() {
-        let (end, bar) = (histogram.fastest() + step * at as f64, count * BAR_LEN / most);
+        let end = histogram.fastest() + step * at as f64;
+        let bar = count * BAR_LEN / most;
         let _ = writeln!(text, "  {end:.4} [{count}]\t|{}", "∎".repeat(bar as usize));
     }
     text += "\nLatency distribution:\n";
@@ -128,7 +129,8 @@ pub(super) fn times<'a>(
 
 /// One line of JSON. `head` says what was run.
 pub(super) fn json(mut head: Map<String, Value>, outcome: &Outcome) -> Value {
-    let (calls, tally) = (calls(outcome), &outcome.tally);
+    let calls = calls(outcome);
+    let tally = &outcome.tally;
     let body = json!({
         "seconds": outcome.seconds,
         "calls": calls,

@@ -222,7 +222,8 @@ mod tests {
     #[test]
     fn a_run_lasts_until_all_events_have_come() {
         let run = run(Some(2), None, &[3, 4]);
-        let (group, now) = (&run.plan.groups[0], run.start());
+        let group = &run.plan.groups[0];
+        let now = run.start();
         while let Some((call, _)) = run.next_call(group, now) {
             run.answered(group, call, true);
         }

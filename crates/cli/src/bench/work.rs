@@ -95,7 +95,7 @@ pub(super) enum Keys {
     /// A text before each number.
     Named { prefix: String },
     /// These keys in turn.
-    Listed(Vec<Bytes>),
+    ListProgress(Vec<Bytes>),
 }
 
 impl Keys {
@@ -116,7 +116,7 @@ impl Keys {
                 key.into()
             }
             Keys::Named { prefix } => format!("{prefix}{number:08}").into(),
-            Keys::Listed(keys) => keys[(number % keys.len() as u64) as usize].clone(),
+            Keys::ListProgress(keys) => keys[(number % keys.len() as u64) as usize].clone(),
         }
     }
 
@@ -197,12 +197,12 @@ pub(super) struct Caller {
     /// Which of [`Work::kinds`] the call is.
     pub(super) kind: usize,
     /// The object or lease of the call.
-    place: usize,
+    position: usize,
 }
 
 impl Caller {
     pub(super) fn new(number: u64, seed: usize) -> Caller {
-        Caller { number, random: Random::new(seed), call: 0, kind: 0, place: 0 }
+        Caller { number, random: Random::new(seed), call: 0, kind: 0, position: 0 }
     }
 }
 
@@ -236,7 +236,7 @@ impl Work {
         matches!(self, Work::KeepAlive { is_stream: true, .. })
     }
 
-    /// The repeated field of the response that [`Work::judge`] does not read: the keys of a range.
+    /// The repeated field of the response that [`Work::check`] does not read: the keys of a range.
     pub(super) fn unread_field(&self) -> Option<u32> {
         matches!(self, Work::Range { .. }).then_some(2)
     }
@@ -282,18 +282,18 @@ impl Work {
             Work::Update { keys, values, revisions, clients } => {
                 let own = (revisions.len() as u64 - caller.number).div_ceil(*clients);
                 let number = caller.number + clients * random.below(own);
-                caller.place = number as usize;
-                let revision = revisions[caller.place].load(Ordering::Relaxed);
+                caller.position = number as usize;
+                let revision = revisions[caller.position].load(Ordering::Relaxed);
                 let request = update(keys.key(number), revision, values.next(random), 0);
                 call(http2, lane, &request, out);
             }
             Work::Create { keys, values, lease, .. } => {
-                caller.place = caller.call as usize;
+                caller.position = caller.call as usize;
                 let request = update(keys.key(caller.call), 0, values.next(random), *lease);
                 call(http2, lane, &request, out);
             }
             Work::Grant { ttl, .. } => {
-                caller.place = caller.call as usize;
+                caller.position = caller.call as usize;
                 call(http2, lane, &LeaseGrantRequest { ttl: *ttl, id: 0 }, out);
             }
             Work::KeepAlive { leases, is_stream } => {
@@ -310,10 +310,10 @@ impl Work {
     ///
     /// # Errors
     /// It is not a response to the request, or says that the request failed.
-    pub(super) fn judge(&self, caller: &Caller, response: &[u8]) -> Result<Answer, String> {
+    pub(super) fn check(&self, caller: &Caller, response: &[u8]) -> Result<Answer, String> {
         let known = |known: &Known, number| {
-            if let Some(place) = known.get(caller.place) {
-                place.store(number, Ordering::Relaxed);
+            if let Some(position) = known.get(caller.position) {
+                position.store(number, Ordering::Relaxed);
             }
         };
         match self {
@@ -482,27 +482,27 @@ mod tests {
             revisions: Arc::clone(&revisions),
             clients: 1,
         };
-        let caller = Caller { place: 2, ..Caller::new(0, 0) };
+        let caller = Caller { position: 2, ..Caller::new(0, 0) };
         let kvs = vec![mvccpb::KeyValue { mod_revision: 7, ..mvccpb::KeyValue::default() }];
         let range = RangeResponse { kvs, ..RangeResponse::default() };
         let response = Some(response_op::Response::ResponseRange(range));
         let header = Some(ResponseHeader { revision: 9, ..ResponseHeader::default() });
         let responses = vec![ResponseOp { response }];
         let conflict = TxnResponse { header, succeeded: false, responses };
-        assert_eq!(work.judge(&caller, &conflict.encode_to_vec()), Ok(Answer::Conflict));
+        assert_eq!(work.check(&caller, &conflict.encode_to_vec()), Ok(Answer::Conflict));
         assert_eq!(revisions[2].load(Ordering::Relaxed), 7);
         let written = TxnResponse { succeeded: true, responses: Vec::new(), ..conflict };
-        assert_eq!(work.judge(&caller, &written.encode_to_vec()), Ok(Answer::Done));
+        assert_eq!(work.check(&caller, &written.encode_to_vec()), Ok(Answer::Done));
         assert_eq!(revisions[2].load(Ordering::Relaxed), 9);
-        assert!(work.judge(&caller, &[]).is_err(), "no revision");
+        assert!(work.check(&caller, &[]).is_err(), "no revision");
     }
 
     #[test]
     fn a_read_without_keys_and_a_lost_lease_are_told() {
         let work = Work::Range { request: RangeRequest::default(), keys: None };
         let caller = Caller::new(0, 0);
-        assert_eq!(work.judge(&caller, &[]), Ok(Answer::Missing));
+        assert_eq!(work.check(&caller, &[]), Ok(Answer::Missing));
         let work = Work::KeepAlive { leases: unknown(1), is_stream: false };
-        assert!(work.judge(&caller, &[]).is_err());
+        assert!(work.check(&caller, &[]).is_err());
     }
 }

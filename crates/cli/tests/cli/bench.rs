@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use kelson_testkit::member::Member;
-use kelson_testkit::{PATIENCE, free_port};
+use kelson_testkit::{TIMEOUT, free_port};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::process;
@@ -104,28 +104,11 @@ fn a_run_waits_beyond_its_duration_while_events_arrive() {
 }
 
 #[test]
-fn a_list_is_not_kept_while_it_arrives() {
-    let server = process::start(&[]);
-    let endpoint = format!("127.0.0.1:{}", server.client_port);
-    result(&endpoint, "put --total=50 --key-space-size=50 --sequential-keys --val-size=1000000");
-    let mut lists = bench(&endpoint, "range \u{1} ~ --total=8 --clients=4");
-    let mut lists = lists.stdout(Stdio::null()).spawn().expect("the binary runs");
-    let (process, mut highest_kb) = (procfs::process::Process::new(lists.id() as i32), 0);
-    let process = process.expect("it runs");
-    while let Some(kb) = process.status().ok().and_then(|status| status.vmhwm) {
-        highest_kb = kb;
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    assert!(lists.wait().expect("it ends").success());
-    assert!((1..100_000).contains(&highest_kb), "{highest_kb} kB for four lists of 49 MB");
-}
-
-#[test]
 fn a_plot_has_a_line_for_each_result() {
     let server = process::start(&[]);
     let endpoint = format!("127.0.0.1:{}", server.client_port);
-    let folder = tempfile::tempdir().expect("a directory");
-    let file = folder.path().join("results");
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("results");
     let pids = format!("--pids={}", server.pid().expect("it runs"));
     let results = ["a", "b"].map(|label| {
         format!("{}\n", result(&endpoint, &format!("put --total=50 --label={label} {pids}")))
@@ -139,7 +122,7 @@ fn a_plot_has_a_line_for_each_result() {
     for flags in [&[][..], &["--x=per_second", "--y=server_cpu_us"]] {
         assert_eq!(plot(flags, &file).matches("<polyline").count(), 2, "{flags:?}");
     }
-    assert!(plot(&[], folder.path()).contains("Error"), "a folder is no file");
+    assert!(plot(&[], dir.path()).contains("Error"), "a folder is no file");
 }
 
 #[test]
@@ -181,7 +164,7 @@ fn an_interrupted_run_has_a_result() {
     let mut command = bench(&endpoint, "put --duration=10m --rate=1000 --clients=10");
     let command = command.stdout(Stdio::piped()).stderr(Stdio::null());
     let running = command.spawn().expect("the binary runs");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !has_puts(&server) {
         assert!(Instant::now() < deadline, "no put has come");
         std::thread::sleep(Duration::from_millis(50));
@@ -201,59 +184,95 @@ fn a_cluster_that_is_not_there_is_told() {
     assert!(text(&output).contains("refused"), "{}", text(&output));
 }
 
-#[test]
-fn a_replay_plays_its_whole_schedule_and_notices_a_changed_value() {
-    let server = process::start(&[]);
-    let endpoint = format!("127.0.0.1:{}", server.client_port);
-    let dir = tempfile::tempdir().expect("a directory");
-    let plot = dir.path().join("plot.svg");
-    let line = format!("kube --nodes=20 --duration=3s --cycle=1s --plot={}", plot.display());
-    let played = result(&endpoint, &line);
-    assert_eq!(played["wrong"], serde_json::json!({}));
-    // Six leases, a node, a pod with eight writes, and three events, which nobody watches.
-    assert_eq!((count(&played, "write"), count(&played, "watch delay")), (18, 45));
-    assert_eq!((count(&played, "compaction"), count(&played, "all pods as a stream")), (2, 3));
-    let drawn = std::fs::read_to_string(plot).expect("a plot");
-    assert!(drawn.contains("watch delay") && drawn.contains("client delay"));
-    let marked = |name| played["timeline"]["seconds"][name].as_array().map_or(0, Vec::len);
-    assert_eq!((marked("compaction"), marked("all pods in pages")), (2, 5));
-    assert_eq!(drawn.matches("fill-opacity").count(), 2 + 5);
-    let again = bench(&endpoint, &line).output().expect("it runs");
-    assert!(!again.status.success() && text(&again).contains("another --prefix"));
-    let line = "kube --nodes=20 --duration=5s --cycle=1s --plot= --values=random --prefix=/other/";
-    let running = bench(&endpoint, line).stdout(Stdio::piped()).spawn().expect("it runs");
-    let ctl =
-        |words: &[&str]| process::command().args(words).arg("--endpoints").arg(&endpoint).output();
-    let read = || text(&ctl(&["get", "/other/compact_rev_key"]).expect("it runs"));
-    kelson_testkit::eventually("the replay has begun", || !read().is_empty());
-    assert!(ctl(&["put", "/other/kind9/team/app-1", "changed"]).expect("it runs").status.success());
-    let ended = running.wait_with_output().expect("it ends");
-    assert!(!ended.status.success() && text(&ended).contains("WRONG: a value is not what was"));
-}
+mod nightly {
+    use super::*;
 
-#[test]
-fn a_replay_logs_in_again_and_resumes_its_watches_after_a_restart() {
-    let mut server = process::start(&["--bcrypt-cost=4"]);
-    let endpoint = format!("127.0.0.1:{}", server.client_port);
-    let ctl = |line: &str| {
-        let mut command = process::command();
-        command.args(line.split(' ')).arg("--endpoints").arg(&endpoint).output().expect("it runs")
-    };
-    for line in ["user add root:hush", "user grant-role root root", "auth enable"] {
-        assert!(ctl(line).status.success(), "{line}");
+    #[test]
+    fn a_list_is_not_kept_while_it_arrives() {
+        let server = process::start(&[]);
+        let endpoint = format!("127.0.0.1:{}", server.client_port);
+        result(
+            &endpoint,
+            "put --total=50 --key-space-size=50 --sequential-keys --val-size=1000000",
+        );
+        let mut lists = bench(&endpoint, "range \u{1} ~ --total=8 --clients=4");
+        let mut lists = lists.stdout(Stdio::null()).spawn().expect("the binary runs");
+        let process = procfs::process::Process::new(lists.id() as i32);
+        let mut highest_kb = 0;
+        let process = process.expect("it runs");
+        while let Some(kb) = process.status().ok().and_then(|status| status.vmhwm) {
+            highest_kb = kb;
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        assert!(lists.wait().expect("it ends").success());
+        assert!((1..100_000).contains(&highest_kb), "{highest_kb} kB for four lists of 49 MB");
     }
-    let line = "kube --nodes=20 --duration=6s --plot= --user=root:hush -wjson";
-    let running = bench(&endpoint, line).stdout(Stdio::piped()).spawn().expect("it runs");
-    let metrics =
-        || kelson_testkit::http::get(server.metrics_port, "/metrics").expect("a page").body;
-    kelson_testkit::eventually("the replay has begun", || metrics().contains("watcher_total 237"));
-    server.kill();
-    server.spawn();
-    let ended = running.wait_with_output().expect("it ends");
-    let played: serde_json::Value = serde_json::from_slice(&ended.stdout).expect("JSON");
-    assert_eq!(played["wrong"], serde_json::json!({}));
-    // A write that was on its way may have failed.
-    let errors = played["errors"].to_string();
-    assert!(["token", "watch", "event"].iter().all(|word| !errors.contains(word)), "{errors}");
-    assert!(count(&played, "write") >= 24 && count(&played, "watch delay") >= 45, "{played}");
+
+    #[test]
+    fn a_replay_plays_its_whole_schedule_and_notices_a_changed_value() {
+        let server = process::start(&[]);
+        let endpoint = format!("127.0.0.1:{}", server.client_port);
+        let dir = tempfile::tempdir().expect("a directory");
+        let plot = dir.path().join("plot.svg");
+        let line = format!("kube --nodes=20 --duration=3s --cycle=1s --plot={}", plot.display());
+        let played = result(&endpoint, &line);
+        assert_eq!(played["wrong"], serde_json::json!({}));
+        // Six leases, a node, a pod with eight writes, and three events, which nobody watches.
+        assert_eq!((count(&played, "write"), count(&played, "watch delay")), (18, 45));
+        assert_eq!((count(&played, "compaction"), count(&played, "all pods as a stream")), (2, 3));
+        let drawn = std::fs::read_to_string(plot).expect("a plot");
+        assert!(drawn.contains("watch delay") && drawn.contains("client delay"));
+        let marked = |name| played["timeline"]["seconds"][name].as_array().map_or(0, Vec::len);
+        assert_eq!((marked("compaction"), marked("all pods in pages")), (2, 5));
+        assert_eq!(drawn.matches("fill-opacity").count(), 2 + 5);
+        let again = bench(&endpoint, &line).output().expect("it runs");
+        assert!(!again.status.success() && text(&again).contains("another --prefix"));
+        let line =
+            "kube --nodes=20 --duration=5s --cycle=1s --plot= --values=random --prefix=/other/";
+        let running = bench(&endpoint, line).stdout(Stdio::piped()).spawn().expect("it runs");
+        let ctl = |words: &[&str]| {
+            process::command().args(words).arg("--endpoints").arg(&endpoint).output()
+        };
+        let read = || text(&ctl(&["get", "/other/compact_rev_key"]).expect("it runs"));
+        kelson_testkit::eventually("the replay has begun", || !read().is_empty());
+        assert!(
+            ctl(&["put", "/other/kind9/team/app-1", "changed"]).expect("it runs").status.success()
+        );
+        let ended = running.wait_with_output().expect("it ends");
+        assert!(!ended.status.success() && text(&ended).contains("WRONG: a value is not what was"));
+    }
+
+    #[test]
+    fn a_replay_logs_in_again_and_resumes_its_watches_after_a_restart() {
+        let mut server = process::start(&["--bcrypt-cost=4"]);
+        let endpoint = format!("127.0.0.1:{}", server.client_port);
+        let ctl = |line: &str| {
+            let mut command = process::command();
+            command
+                .args(line.split(' '))
+                .arg("--endpoints")
+                .arg(&endpoint)
+                .output()
+                .expect("it runs")
+        };
+        for line in ["user add root:hush", "user grant-role root root", "auth enable"] {
+            assert!(ctl(line).status.success(), "{line}");
+        }
+        let line = "kube --nodes=20 --duration=6s --plot= --user=root:hush -wjson";
+        let running = bench(&endpoint, line).stdout(Stdio::piped()).spawn().expect("it runs");
+        let metrics =
+            || kelson_testkit::http::get(server.metrics_port, "/metrics").expect("a page").body;
+        kelson_testkit::eventually("the replay has begun", || {
+            metrics().contains("watcher_total 237")
+        });
+        server.kill();
+        server.spawn();
+        let ended = running.wait_with_output().expect("it ends");
+        let played: serde_json::Value = serde_json::from_slice(&ended.stdout).expect("JSON");
+        assert_eq!(played["wrong"], serde_json::json!({}));
+        // A write that was on its way may have failed.
+        let errors = played["errors"].to_string();
+        assert!(["token", "watch", "event"].iter().all(|word| !errors.contains(word)), "{errors}");
+        assert!(count(&played, "write") >= 24 && count(&played, "watch delay") >= 45, "{played}");
+    }
 }

@@ -170,10 +170,10 @@ fn a_data_directory_that_cannot_be_made_ends_with_1_and_says_why() {
 #[test]
 fn a_start_runs_no_program_that_lies_in_the_path() {
     let directory = tempfile::tempdir().expect("a directory");
-    let program = directory.path().join("sync");
-    std::fs::write(&program, "#!/bin/sh\n: > \"$0.was-run\"\n").expect("a program");
+    let binary = directory.path().join("sync");
+    std::fs::write(&binary, "#!/bin/sh\n: > \"$0.was-run\"\n").expect("a program");
     let all = std::fs::Permissions::from_mode(0o755);
-    std::fs::set_permissions(&program, all).expect("it can be run");
+    std::fs::set_permissions(&binary, all).expect("it can be run");
     let path = directory.path().to_str().expect("text");
     let server = process::start_with(&[], &[("PATH", path)]);
     assert!(!directory.path().join("sync.was-run").exists(), "the member ran it");
@@ -198,7 +198,7 @@ fn the_service_manager_hears_when_the_member_serves() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("notify");
     let manager = std::os::unix::net::UnixDatagram::bind(&path).expect("a socket");
-    manager.set_read_timeout(Some(kelson_testkit::PATIENCE)).expect("a timeout");
+    manager.set_read_timeout(Some(kelson_testkit::TIMEOUT)).expect("a timeout");
     let text = path.display().to_string();
     let _server = process::start_with(&[], &[("NOTIFY_SOCKET", &text)]);
     let mut buffer = [0; 64];

@@ -1,4 +1,4 @@
-//! Runs the client of this program, `kelson ctl`, against members that the tests start. What
+//! Runs the client of this binary, `kelson ctl`, against members that the tests start. What
 //! etcdctl prints is compared by `cargo xtask interop`.
 
 use std::io::{BufRead, BufReader, Write};
@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use kelson_testkit::cluster::Cluster;
-use kelson_testkit::{PATIENCE, free_port};
+use kelson_testkit::{TIMEOUT, free_port};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::process;
@@ -57,7 +57,7 @@ impl Background {
     }
 
     fn line(&self) -> String {
-        self.lines.recv_timeout(PATIENCE).expect("another line")
+        self.lines.recv_timeout(TIMEOUT).expect("another line")
     }
 
     /// Sends SIGINT, and returns the exit code.
@@ -92,7 +92,7 @@ fn leader(cluster: &Cluster) -> usize {
         let status = answer(&mut client(&cluster.endpoint(*number), &["endpoint", "status"]));
         status.stdout.split(", ").nth(8) == Some("true")
     };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(leader) = (0..3).filter(|number| cluster.pid(*number).is_some()).find(leads) {
             return leader;
@@ -161,9 +161,9 @@ fn a_mistake_is_named_with_its_remedy() {
 
 #[test]
 fn the_proxies_of_etcd_are_left_to_its_binary() {
-    for (program, name) in [("kelson", "grpc-proxy"), ("etcd", "grpc-proxy"), ("etcd", "gateway")] {
+    for (binary, name) in [("kelson", "grpc-proxy"), ("etcd", "grpc-proxy"), ("etcd", "gateway")] {
         let mut command = process::command();
-        std::os::unix::process::CommandExt::arg0(&mut command, program);
+        std::os::unix::process::CommandExt::arg0(&mut command, binary);
         let found = answer(command.args([name, "start", "--endpoints=127.0.0.1:1"]));
         let remedy = format!("'etcd {name}' with etcd's own binary");
         assert!(found.code != Some(0) && found.stderr.contains(&remedy), "{}", found.stderr);
@@ -216,11 +216,11 @@ fn a_closed_pipe_is_no_panic() {
 #[test]
 fn a_proxy_leads_to_an_endpoint_that_only_it_knows() {
     let server = process::start(&[]);
-    let door = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let url = format!("http://me:p%40ss@{}", door.local_addr().expect("an address"));
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://me:p%40ss@{}", listener.local_addr().expect("an address"));
     let port = server.client_port;
     let proxy = std::thread::spawn(move || {
-        let (mut caller, _) = door.accept().expect("a client");
+        let (mut caller, _) = listener.accept().expect("a client");
         let lines = BufReader::new(&caller).lines().map_while(Result::ok);
         let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
         let member = std::net::TcpStream::connect(("127.0.0.1", port)).expect("connects");
@@ -266,13 +266,13 @@ fn in_container(command: &Command) -> Background {
     };
     let is_allowed = container().arg("true").output().is_ok_and(|output| output.status.success());
     assert!(is_allowed, "this test needs `unshare --user --pid`");
-    let program = command.get_program();
-    Background::start(container().arg(program).args(command.get_args()))
+    let binary = command.get_program();
+    Background::start(container().arg(binary).args(command.get_args()))
 }
 
 /// Waits until a process ends. Calls `step` again and again until then.
 fn wait_for_end(process: &mut Background, step: impl Fn(u32)) -> Option<i32> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(status) = process.child.try_wait().expect("a child") {
             return status.code();
@@ -281,38 +281,6 @@ fn wait_for_end(process: &mut Background, step: impl Fn(u32)) -> Option<i32> {
         step(process.child.id());
         std::thread::sleep(Duration::from_millis(20));
     }
-}
-
-/// `podman stop` had to kill the client, and Ctrl-C had no effect: the kernel drops signals that the
-/// first process of a container does not ask for.
-#[test]
-fn a_signal_ends_the_client_in_a_container() {
-    let server = process::start(&[]);
-    let endpoint = format!("127.0.0.1:{}", server.client_port);
-    ask(&endpoint, &["put", "key", "value"]);
-    // The watch sends the signal to itself when it sees the key.
-    let watch = client(&endpoint, &["watch", "key", "--rev=1", "--", "sh", "-c", "kill 1"]);
-    let mut watch = in_container(&watch);
-    assert_eq!(wait_for_end(&mut watch, |_| ()), Some(2));
-}
-
-#[test]
-fn a_signal_ends_a_file_command_in_a_container() {
-    let dir = tempfile::tempdir().expect("a directory");
-    // Opening it takes until somebody writes to it.
-    let pipe = dir.path().join("snapshot.db");
-    let made = Command::new("mkfifo").arg(&pipe).status().expect("mkfifo starts");
-    assert!(made.success());
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kelson"));
-    command.args(["snapshot", "status"]).arg(&pipe);
-    let mut status = in_container(&command);
-    let ended = wait_for_end(&mut status, |unshare| {
-        let children = std::fs::read_to_string(format!("/proc/{unshare}/task/{unshare}/children"));
-        for child in children.unwrap_or_default().split_whitespace() {
-            let _has_ended = Command::new("kill").arg(child).status();
-        }
-    });
-    assert_eq!(ended, Some(2));
 }
 
 /// Each event must arrive once, and a lock must stay with its holder, although the leader is killed
@@ -335,7 +303,8 @@ fn watch_and_lock_outlive_their_members() {
                 _ => {}
             }
             for _ in 0..5 {
-                let (key, value) = (format!("k{written}"), written.to_string());
+                let key = format!("k{written}");
+                let value = written.to_string();
                 // If the response was lost, the write may still have been applied. A second write
                 // would create another event, so the test reads the key first.
                 let put = answer(&mut client(
@@ -380,7 +349,7 @@ fn a_request_that_a_learner_refuses_goes_to_another_member() {
     command.arg(format!("--advertise-client-urls={client_url}"));
     command.arg(format!("--listen-peer-urls={peer_url}")).stderr(Stdio::null());
     let _learner = Background::start(&mut command);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while answer(&mut client(&client_url, &["endpoint", "status"])).code != Some(0) {
         assert!(Instant::now() < deadline, "the learner does not answer");
         std::thread::sleep(Duration::from_millis(100));
@@ -408,4 +377,41 @@ fn the_commands_describe_themselves() {
     ask("127.0.0.1:1", &["man", &directory.path().display().to_string()]);
     let pages = std::fs::read_dir(directory.path()).expect("a directory").count();
     assert!(pages > 40, "{pages} pages");
+}
+
+mod slow {
+    use super::*;
+
+    /// `podman stop` had to kill the client, and Ctrl-C had no effect: the kernel drops signals that the
+    /// first process of a container does not ask for.
+    #[test]
+    fn a_signal_ends_the_client_in_a_container() {
+        let server = process::start(&[]);
+        let endpoint = format!("127.0.0.1:{}", server.client_port);
+        ask(&endpoint, &["put", "key", "value"]);
+        // The watch sends the signal to itself when it sees the key.
+        let watch = client(&endpoint, &["watch", "key", "--rev=1", "--", "sh", "-c", "kill 1"]);
+        let mut watch = in_container(&watch);
+        assert_eq!(wait_for_end(&mut watch, |_| ()), Some(2));
+    }
+
+    #[test]
+    fn a_signal_ends_a_file_command_in_a_container() {
+        let dir = tempfile::tempdir().expect("a directory");
+        // Opening it takes until somebody writes to it.
+        let pipe = dir.path().join("snapshot.db");
+        let made = Command::new("mkfifo").arg(&pipe).status().expect("mkfifo starts");
+        assert!(made.success());
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kelson"));
+        command.args(["snapshot", "status"]).arg(&pipe);
+        let mut status = in_container(&command);
+        let ended = wait_for_end(&mut status, |unshare| {
+            let children =
+                std::fs::read_to_string(format!("/proc/{unshare}/task/{unshare}/children"));
+            for child in children.unwrap_or_default().split_whitespace() {
+                let _has_ended = Command::new("kill").arg(child).status();
+            }
+        });
+        assert_eq!(ended, Some(2));
+    }
 }

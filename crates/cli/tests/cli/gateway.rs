@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
 use futures::{SinkExt, StreamExt};
-use kelson_testkit::PATIENCE;
+use kelson_testkit::TIMEOUT;
 use kelson_testkit::http::get;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ use crate::process;
 /// Sends one request with a body. Returns the status and body of the response.
 fn post(port: u16, path: &str, headers: &str, body: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     let len = body.len();
     let head = format!(
         "POST {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}Content-Length: {len}\r\n\r\n"
@@ -47,7 +47,7 @@ struct Open {
 impl Open {
     fn new(port: u16, path: &str) -> Self {
         let mut sender = TcpStream::connect(("127.0.0.1", port)).expect("connected");
-        sender.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        sender.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         let head = format!("POST {path} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n");
         sender.write_all(head.as_bytes()).expect("sent");
         let reader = BufReader::new(sender.try_clone().expect("a second handle"));
@@ -128,7 +128,8 @@ fn a_snapshot_comes_as_lines() {
     let mut stream = Open::new(server.client_port, "/v3/maintenance/snapshot");
     stream.send("{}");
     stream.sender.write_all(b"0\r\n\r\n").expect("sent");
-    let (mut bytes, mut left) = (Vec::new(), None);
+    let mut bytes = Vec::new();
+    let mut left = None;
     loop {
         let line = stream.line();
         let part = &line["result"];
@@ -172,7 +173,7 @@ fn calls_through_the_gateway_are_counted_and_end_with_their_client() {
     watch.send("{\"create_request\":{\"key\":\"YQ==\"}}");
     assert_eq!(watch.line()["result"]["created"], true);
     drop(watch);
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + TIMEOUT;
     while handled(&page(), "etcdserverpb.Watch", "Watch", "Canceled") != Some(1.0) {
         assert!(std::time::Instant::now() < deadline, "the watch goes on");
         std::thread::sleep(std::time::Duration::from_millis(20));
@@ -213,7 +214,7 @@ async fn socket(port: u16, path: &str, protocol: Option<&str>) -> Result<Socket,
 }
 
 async fn receive(socket: &mut Socket) -> Option<Value> {
-    let message = tokio::time::timeout(PATIENCE, socket.next()).await.expect("in time")?;
+    let message = tokio::time::timeout(TIMEOUT, socket.next()).await.expect("in time")?;
     match message.expect("a message") {
         Message::Text(text) => Some(serde_json::from_str(&text).expect("JSON")),
         _ => None,

@@ -288,32 +288,6 @@ async fn headers_may_be_as_large_as_with_etcd() {
     kv.range(request).await.expect("an answer");
 }
 
-/// After a restart, all clients log in at once. Each must wait for its turn.
-#[tokio::test]
-async fn a_thousand_logins_at_once_succeed() {
-    let start = || process::start(&["--bcrypt-cost=4"]);
-    let server = tokio::task::spawn_blocking(start).await.expect("a server");
-    let mut auth = AuthClient::new(connect(server.client_port).await);
-    let (name, password) = ("root".to_owned(), "secret".to_owned());
-    let add =
-        AuthUserAddRequest { name: name.clone(), password: password.clone(), ..Default::default() };
-    auth.user_add(add).await.expect("added");
-    let grant = AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() };
-    auth.user_grant_role(grant).await.expect("granted");
-    auth.auth_enable(AuthEnableRequest {}).await.expect("enabled");
-    let logins = (0..1000).map(|_| {
-        let mut auth = auth.clone();
-        let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
-        async move { auth.authenticate(request).await }
-    });
-    for login in futures::future::join_all(logins).await {
-        login.expect("a token");
-    }
-    let page = tokio::task::spawn_blocking(move || get(server.metrics_port, "/metrics"));
-    let page = page.await.expect("no panic").expect("an answer").body;
-    assert_eq!(succeeded(&page, "Authenticate"), Some(1000.0));
-}
-
 /// Prometheus asks for compressed pages.
 #[test]
 fn metrics_are_compressed_for_those_who_ask() {
@@ -420,22 +394,56 @@ fn http_listeners_of_their_own_leave_grpc_alone() {
     assert!(!answer.body.contains("health"), "{}", answer.body);
 }
 
-/// Clients of the gateway reuse connections. By default, the HTTP library would close them after 30
-/// seconds without a request.
-#[test]
-fn a_quiet_connection_stays_open() {
-    let server = process::start(&[]);
-    let mut connection =
-        TcpStream::connect(("127.0.0.1", server.client_port)).expect("a connection");
-    let mut ask = || {
-        connection.write_all(b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
-        let mut answer = vec![0; 4096];
-        let length = connection.read(&mut answer)?;
-        std::io::Result::Ok(String::from_utf8_lossy(&answer[..length]).into_owned())
-    };
-    for pause in [0, 31] {
-        std::thread::sleep(Duration::from_secs(pause));
-        let answer = ask().expect("an answer");
-        assert!(answer.starts_with("HTTP/1.1 200 OK"), "after {pause} s: {answer:?}");
+mod slow {
+    use super::*;
+
+    /// After a restart, all clients log in at once. Each must wait for its turn.
+    #[tokio::test]
+    async fn a_thousand_logins_at_once_succeed() {
+        let start = || process::start(&["--bcrypt-cost=4"]);
+        let server = tokio::task::spawn_blocking(start).await.expect("a server");
+        let mut auth = AuthClient::new(connect(server.client_port).await);
+        let name = "root".to_owned();
+        let password = "secret".to_owned();
+        let add = AuthUserAddRequest {
+            name: name.clone(),
+            password: password.clone(),
+            ..Default::default()
+        };
+        auth.user_add(add).await.expect("added");
+        let grant = AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() };
+        auth.user_grant_role(grant).await.expect("granted");
+        auth.auth_enable(AuthEnableRequest {}).await.expect("enabled");
+        let logins = (0..1000).map(|_| {
+            let mut auth = auth.clone();
+            let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
+            async move { auth.authenticate(request).await }
+        });
+        for login in futures::future::join_all(logins).await {
+            login.expect("a token");
+        }
+        let page = tokio::task::spawn_blocking(move || get(server.metrics_port, "/metrics"));
+        let page = page.await.expect("no panic").expect("an answer").body;
+        assert_eq!(succeeded(&page, "Authenticate"), Some(1000.0));
+    }
+
+    /// Clients of the gateway reuse connections. By default, the HTTP library would close them after 30
+    /// seconds without a request.
+    #[test]
+    fn a_quiet_connection_stays_open() {
+        let server = process::start(&[]);
+        let mut connection =
+            TcpStream::connect(("127.0.0.1", server.client_port)).expect("a connection");
+        let mut ask = || {
+            connection.write_all(b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
+            let mut answer = vec![0; 4096];
+            let length = connection.read(&mut answer)?;
+            std::io::Result::Ok(String::from_utf8_lossy(&answer[..length]).into_owned())
+        };
+        for pause in [0, 31] {
+            std::thread::sleep(Duration::from_secs(pause));
+            let answer = ask().expect("an answer");
+            assert!(answer.starts_with("HTTP/1.1 200 OK"), "after {pause} s: {answer:?}");
+        }
     }
 }

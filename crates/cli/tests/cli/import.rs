@@ -8,7 +8,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::process;
 
-/// Runs the program. Returns the exit code and the standard error.
+/// Runs the binary. Returns the exit code and the standard error.
 fn run(words: &[&str]) -> (Option<i32>, String) {
     let output = process::command().args(words).output().expect("the binary runs");
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
@@ -24,7 +24,8 @@ fn make_etcd(data_dir: &Path) {
     server.signal(rustix::process::Signal::TERM);
     kelson_testkit::eventually("the member has stopped", || {
         fs::remove_dir_all(&copy).ok();
-        let (from, to) = (member.display().to_string(), copy.display().to_string());
+        let from = member.display().to_string();
+        let to = copy.display().to_string();
         run(&["export", "--data-dir", &from, "--to", &to]).0 == Some(0)
     });
     fs::rename(copy, data_dir).expect("renames");

@@ -59,7 +59,8 @@ fn neither_hashes_nor_tokens_are_shown() {
     let token = runtime.block_on(async {
         let address = format!("http://127.0.0.1:{}", server.client_port);
         let mut auth = AuthClient::connect(address).await.expect("it connects");
-        let (name, password) = ("root".to_owned(), "secret".to_owned());
+        let name = "root".to_owned();
+        let password = "secret".to_owned();
         let add = AuthUserAddRequest { name, password, ..Default::default() };
         auth.user_add(add).await.expect("a user");
         let grant = AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };

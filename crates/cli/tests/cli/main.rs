@@ -1,4 +1,4 @@
-//! The tests that run the program `kelson` and read what it prints.
+//! The tests that run the binary `kelson` and read what it prints.
 
 mod bench;
 mod config_exit_codes;

@@ -41,11 +41,14 @@ fn run(words: &[&str]) -> (Option<i32>, String) {
 #[test]
 fn a_killed_voter_is_exported_with_a_warning() {
     let temp = tempfile::tempdir().expect("a directory");
-    let (from, to) = (temp.path().join("from"), temp.path().join("to"));
+    let from = temp.path().join("from");
+    let to = temp.path().join("to");
     make_killed_voter(&from);
-    let (from, target) = (from.display().to_string(), to.display().to_string());
+    let from = from.display().to_string();
+    let target = to.display().to_string();
     let url = "http://127.0.0.1:2380";
-    let (list, urls) = (format!("m1={url}"), format!("--initial-advertise-peer-urls={url}"));
+    let list = format!("m1={url}");
+    let urls = format!("--initial-advertise-peer-urls={url}");
     let words = ["export", "--data-dir", &from, "--to", &target, "--name=m1", &urls];
     let (code, said) = run(&[&words[..], &["--initial-cluster", &list]].concat());
     assert_eq!(code, Some(0), "{said}");
@@ -99,25 +102,6 @@ fn a_newer_state_is_left_to_the_newer_version() {
     }
 }
 
-/// Reading a large member takes minutes. Here, a file that gives no data stands for it.
-#[test]
-fn a_long_check_shows_that_it_works() {
-    let temp = tempfile::tempdir().expect("a directory");
-    make_killed_voter(temp.path());
-    let identity = temp.path().join("member/identity");
-    std::fs::remove_file(&identity).expect("removed");
-    let made = std::process::Command::new("mkfifo").arg(&identity).status().expect("mkfifo runs");
-    assert!(made.success());
-    let mut command = process::command();
-    command.arg("check").arg("--data-dir").arg(temp.path()).stderr(Stdio::piped());
-    let mut child = command.spawn().expect("the binary runs");
-    let said = BufReader::new(child.stderr.take().expect("a pipe")).lines().next();
-    child.kill().expect("it still runs");
-    child.wait().expect("a child");
-    let said = said.expect("a line").expect("text");
-    assert!(said.starts_with("after ") && said.ends_with(" written"), "{said}");
-}
-
 #[test]
 fn etcdutl_completes_its_commands() {
     let links = tempfile::tempdir().expect("a directory");
@@ -134,4 +118,28 @@ fn etcdutl_completes_its_commands() {
     }
     assert_eq!(run(&["completion"]).status.code(), Some(1));
     assert_eq!(run(&["completion", "csh"]).status.code(), Some(1));
+}
+
+mod slow {
+    use super::*;
+
+    /// Reading a large member takes minutes. Here, a file that gives no data stands for it.
+    #[test]
+    fn a_long_check_shows_that_it_works() {
+        let temp = tempfile::tempdir().expect("a directory");
+        make_killed_voter(temp.path());
+        let identity = temp.path().join("member/identity");
+        std::fs::remove_file(&identity).expect("removed");
+        let made =
+            std::process::Command::new("mkfifo").arg(&identity).status().expect("mkfifo runs");
+        assert!(made.success());
+        let mut command = process::command();
+        command.arg("check").arg("--data-dir").arg(temp.path()).stderr(Stdio::piped());
+        let mut child = command.spawn().expect("the binary runs");
+        let said = BufReader::new(child.stderr.take().expect("a pipe")).lines().next();
+        child.kill().expect("it still runs");
+        child.wait().expect("a child");
+        let said = said.expect("a line").expect("text");
+        assert!(said.starts_with("after ") && said.ends_with(" written"), "{said}");
+    }
 }

@@ -114,27 +114,33 @@ fn the_connection_to_another_member_is_logged_in_etcds_words() {
     }
 }
 
-/// Manifests listen on `0.0.0.0` also where the pods have only addresses of IPv6.
-#[test]
-fn a_listener_on_any_address_serves_both_families() {
-    std::net::TcpListener::bind("[::1]:0").expect("this test needs IPv6 on loopback");
-    let [client, http, peer, shared] = std::array::from_fn(|_| free_port());
-    let server = process::start(&[
-        "--auto-tls",
-        // A port that has a URL for each family keeps a socket for each.
-        &format!(
-            "--listen-client-urls=https://0.0.0.0:{client},http://0.0.0.0:{shared},http://[::1]:{shared}"
-        ),
-        &format!("--listen-client-http-urls=http://[::]:{http}"),
-        &format!("--listen-peer-urls=http://0.0.0.0:{peer}"),
-    ]);
-    for port in [client, http, peer, shared] {
-        for host in ["127.0.0.1", "::1"] {
-            assert!(TcpStream::connect((host, port)).is_ok(), "{host}, port {port}");
+mod slow {
+    use super::*;
+
+    /// Manifests listen on `0.0.0.0` also where the pods have only addresses of IPv6.
+    #[test]
+    fn a_listener_on_any_address_serves_both_families() {
+        std::net::TcpListener::bind("[::1]:0").expect("this test needs IPv6 on loopback");
+        let [client, http, peer, shared] = std::array::from_fn(|_| free_port());
+        let server = process::start(&[
+            "--auto-tls",
+            // A port that has a URL for each family keeps a socket for each.
+            &format!(
+                "--listen-client-urls=https://0.0.0.0:{client},http://0.0.0.0:{shared},http://[::1]:{shared}"
+            ),
+            &format!("--listen-client-http-urls=http://[::]:{http}"),
+            &format!("--listen-peer-urls=http://0.0.0.0:{peer}"),
+        ]);
+        for port in [client, http, peer, shared] {
+            for host in ["127.0.0.1", "::1"] {
+                assert!(TcpStream::connect((host, port)).is_ok(), "{host}, port {port}");
+            }
         }
+        let mut plain = TcpStream::connect(("127.0.0.1", client)).expect("connected");
+        plain.write_all(b"GET /health HTTP/1.1\r\n\r\n").expect("sent");
+        let named = format!("\"remote-addr\":\"{}\"", plain.local_addr().expect("an address"));
+        eventually("the client is logged with its address of IPv4", || {
+            server.log().contains(&named)
+        });
     }
-    let mut plain = TcpStream::connect(("127.0.0.1", client)).expect("connected");
-    plain.write_all(b"GET /health HTTP/1.1\r\n\r\n").expect("sent");
-    let named = format!("\"remote-addr\":\"{}\"", plain.local_addr().expect("an address"));
-    eventually("the client is logged with its address of IPv4", || server.log().contains(&named));
 }

@@ -1,4 +1,4 @@
-//! The connection of one apiserver for one kind. A task owns the socket, and all requests of a turn
+//! The connection of one apiserver for one kind. A task owns the socket, and all requests of a round
 //! leave in one write.
 
 use std::future::poll_fn;
@@ -19,7 +19,7 @@ use crate::bench::refusal::Refusal;
 
 /// Most calls at a time on a connection. Further ones wait.
 const LANES: usize = 1024;
-/// Most bytes that are read in one turn.
+/// Most bytes that are read in one round.
 const BUFFER_LEN: usize = 64 << 10;
 
 /// Sends a message on a lane.
@@ -75,7 +75,8 @@ impl Channel {
 
     pub(super) fn open(&self, head: Head, message: impl Message + 'static) -> Responses {
         let (sender, parts) = unbounded_channel();
-        let (commands, name) = (self.connection(), sender.downgrade());
+        let commands = self.connection();
+        let name = sender.downgrade();
         let request = request(message, !head.is_watch);
         // If the connection has ended, `next` says so.
         let _ = commands.send(Command { head: Some(head), request, parts: sender });
@@ -139,7 +140,7 @@ async fn serve(endpoints: &Endpoints, number: usize, commands: UnboundedReceiver
         kept: 0,
         output,
     };
-    if let Err(why) = poll_fn(|context| connection.turn(context)).await {
+    if let Err(why) = poll_fn(|context| connection.poll_round(context)).await {
         for (parts, _) in connection.calls.into_iter().flatten() {
             let _given_up = parts.send(Err(Refusal::broken(&why)));
         }
@@ -161,7 +162,7 @@ struct Connection {
 }
 
 impl Connection {
-    fn turn(&mut self, context: &mut Context<'_>) -> Poll<Result<(), String>> {
+    fn poll_round(&mut self, context: &mut Context<'_>) -> Poll<Result<(), String>> {
         let may_have_more = self.read(context)?;
         if self.http2.is_closing {
             self.commands.close();
@@ -216,7 +217,8 @@ impl Connection {
                 return Err("the server closed the connection".to_owned());
             }
             total += len;
-            let (mut input, end) = (std::mem::take(&mut self.input), self.kept + len);
+            let mut input = std::mem::take(&mut self.input);
+            let end = self.kept + len;
             let mut rest = &input[..end];
             while let Some(event) = self.http2.receive(&mut rest, &mut self.output.bytes)? {
                 self.deliver(event)?;

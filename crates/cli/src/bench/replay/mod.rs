@@ -42,7 +42,7 @@ const DURATION: Duration = Duration::from_secs(660);
 /// Most nodes: ten times the largest cluster of the model.
 const NODES_MAX: u64 = 1_000_000;
 /// Time between two looks at the progress and at the memory of the servers.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The client says so if one in a hundred writes leaves this much after its planned time.
 const LATE: Duration = Duration::from_millis(10);
@@ -62,13 +62,15 @@ pub(super) async fn run(flags: Flags<'_>, pids: &[i32]) -> Result<Played, Failur
     }
     let cycle = flags.time("cycle").filter(|cycle| *cycle >= Duration::from_secs(1));
     let cycle = cycle.ok_or_else(|| Failure::error("--cycle is at least 1s"))?;
-    let (prefix, duration) = (flags.text("prefix"), flags.time("duration").unwrap_or(DURATION));
+    let prefix = flags.text("prefix");
+    let duration = flags.time("duration").unwrap_or(DURATION);
     engine::cpu_of_all(pids).map_err(Failure::error)?;
     let model = Model::new(nodes, &prefix, flags.text("values") == "random");
     // The process plays once, and all its tasks share this.
     let replay: &'static Replay = Box::leak(Box::new(open(flags, model).await?));
     let mut signals = StopSignals::listen()?;
-    let (filled, mut memory) = (AtomicU64::new(0), 0);
+    let filled = AtomicU64::new(0);
+    let mut memory = 0;
     let objects = replay.model.kinds.iter().map(|kind| kind.count).sum();
     let rate = replay.model.write_rate();
     let writes = || replay.tally.lock().times.get(WRITE).map_or(0, |all| all.count());
@@ -78,21 +80,23 @@ pub(super) async fn run(flags: Flags<'_>, pids: &[i32]) -> Result<Played, Failur
         let filling = follow(
             ("writing the objects", Unit::Keys),
             done,
-            (pids, &mut memory),
+            pids,
+            &mut memory,
             replay.fill(&filled),
         );
         filling.await.map_err(|refusal| Failure::error(refusal.text))?;
         let fill_seconds = start.elapsed().as_secs_f64();
         let starting = ("the apiservers list them", Unit::Keys);
         let listed =
-            follow(starting, || (0, 0), (pids, &mut memory), replay.start_apiservers()).await;
-        let (start, cpu) = (Instant::now(), engine::cpu_of_all(pids).unwrap_or(0.0));
+            follow(starting, || (0, 0), pids, &mut memory, replay.start_apiservers()).await;
+        let start = Instant::now();
+        let cpu = engine::cpu_of_all(pids).unwrap_or(0.0);
         let own_cpu = engine::own_cpu();
         replay.tally.lock().timeline = Some(Timeline::new(start, duration));
         let times = Times { start, end: start + duration, cycle };
         let playing = tokio::spawn(replay.play(listed, times, prefix));
         let done = || (writes(), (rate * duration.as_secs_f64()) as u64);
-        follow(("playing", Unit::Calls), done, (pids, &mut memory), playing)
+        follow(("playing", Unit::Calls), done, pids, &mut memory, playing)
             .await
             .map_err(Failure::error)?;
         let cpu = engine::cpu_of_all(pids).ok().filter(|_| !pids.is_empty()).map(|now| now - cpu);
@@ -146,7 +150,8 @@ async fn open(flags: Flags<'_>, model: Model) -> Result<Replay, Failure> {
     let behind = |_| model.kinds.iter().map(|_| Notify::new()).collect();
     let client = settings.client(Some(Instant::now() + CALL_MAX)).await?;
     for kind in &model.kinds {
-        let (key, range_end) = (kind.prefix.clone().into(), kind.end().into());
+        let key = kind.prefix.clone().into();
+        let range_end = kind.end().into();
         let count = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
         if client.call(count).await.map_err(Failure::error)?.count > 0 {
             let prefix = &kind.prefix;
@@ -155,18 +160,17 @@ async fn open(flags: Flags<'_>, model: Model) -> Result<Replay, Failure> {
             )));
         }
     }
-    let (event_leases, values_read, known, unseen, tally) = Default::default();
     Ok(Replay {
         channels: (0..APISERVERS).map(channels).collect(),
         behind: (0..APISERVERS).map(behind).collect(),
         endpoints: endpoints.list.len(),
         client: client.until(None),
         model,
-        event_leases,
-        values_read,
-        known,
-        unseen,
-        tally,
+        event_leases: Default::default(),
+        values_read: Default::default(),
+        known: Default::default(),
+        unseen: Default::default(),
+        tally: Default::default(),
     })
 }
 
@@ -174,15 +178,17 @@ async fn open(flags: Flags<'_>, model: Model) -> Result<Replay, Failure> {
 async fn follow<T>(
     (title, unit): (&str, Unit),
     done: impl Fn() -> (u64, u64),
-    (pids, memory): (&[i32], &mut u64),
+    pids: &[i32],
+    memory: &mut u64,
     work: impl Future<Output = T>,
 ) -> T {
     let mut progress = Progress::new(title, unit);
-    let (mut work, mut looks) = (std::pin::pin!(work), tokio::time::interval(LOOK));
+    let mut work = std::pin::pin!(work);
+    let mut polls = tokio::time::interval(POLL_INTERVAL);
     loop {
         tokio::select! {
             result = &mut work => return result,
-            _ = looks.tick() => {}
+            _ = polls.tick() => {}
         }
         let (done, total) = done();
         progress.set(done, total);
@@ -220,7 +226,8 @@ fn finish(mut json: Value, tally: &Tally, duration: Duration) -> Played {
     let kinds = tally.times.iter().map(|(name, all)| (*name, all));
     json["kinds"] = report::times(kinds, duration.as_secs_f64());
     json["timeline"] = tally.timeline.as_ref().map(Timeline::json).into();
-    (json["errors"], json["wrong"]) = (json!(tally.errors), json!(tally.wrong));
+    json["errors"] = json!(tally.errors);
+    json["wrong"] = json!(tally.wrong);
     let text = table(&["what", "count", "median ms", "p99 ms", "slowest ms"], &rows);
     Played { json, text, has_failed: !tally.errors.is_empty() || !tally.wrong.is_empty() }
 }

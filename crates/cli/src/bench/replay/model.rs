@@ -48,7 +48,8 @@ impl Model {
     pub(super) fn new(nodes: u64, prefix: &str, is_random: bool) -> Model {
         let size = nodes as f64;
         let above = SIZES.iter().position(|row| row[0] >= size).unwrap_or(SIZES.len() - 1).max(1);
-        let (low, high) = (SIZES[above - 1], SIZES[above]);
+        let low = SIZES[above - 1];
+        let high = SIZES[above];
         let part = (size - low[0]) / (high[0] - low[0]);
         let [_, pods, others, replaced] =
             [0, 1, 2, 3].map(|at| low[at] + part * (high[at] - low[at]));

@@ -29,7 +29,7 @@ const PAGE: i64 = 10_000;
 
 /// How far a list has come.
 #[derive(Clone, Default)]
-struct Listed {
+struct ListProgress {
     last: Bytes,
     count: i64,
     /// What the store says that the list has.
@@ -41,11 +41,12 @@ struct Listed {
 impl Replay {
     fn all(&self, kind: usize) -> RangeRequest {
         let kind = &self.model.kinds[kind];
-        let (key, range_end) = (kind.prefix.clone().into(), kind.end().into());
+        let key = kind.prefix.clone().into();
+        let range_end = kind.end().into();
         RangeRequest { key, range_end, ..RangeRequest::default() }
     }
 
-    fn take(&self, kind: usize, part: &RangeResponse, listed: &mut Listed) {
+    fn take(&self, kind: usize, part: &RangeResponse, listed: &mut ListProgress) {
         for kv in &part.kvs {
             self.expect(kv.key > listed.last, "a list is out of order");
             self.check(kind, kv);
@@ -59,7 +60,7 @@ impl Replay {
         }
     }
 
-    fn end_list(&self, kind: usize, listed: &Listed, name: &'static str, planned: Instant) {
+    fn end_list(&self, kind: usize, listed: &ListProgress, name: &'static str, planned: Instant) {
         self.expect(listed.count == listed.announced, "a list lacks objects");
         if kind == PODS {
             self.time(name, planned);
@@ -68,7 +69,8 @@ impl Replay {
 
     /// Lists a kind in pages, as the check of an apiserver's cache does. Returns the revision.
     pub(super) async fn list_pages(&self, channel: &Channel, kind: usize) -> Option<i64> {
-        let (planned, mut listed) = (Instant::now(), Listed::default());
+        let planned = Instant::now();
+        let mut listed = ListProgress::default();
         let mut request = RangeRequest { limit: PAGE, ..self.all(kind) };
         loop {
             let page = timeout(CALL_MAX, self.page(channel, kind, &request, &listed)).await;
@@ -89,11 +91,12 @@ impl Replay {
         channel: &Channel,
         kind: usize,
         request: &RangeRequest,
-        before: &Listed,
-    ) -> Result<Listed, Refusal> {
+        before: &ListProgress,
+    ) -> Result<ListProgress, Refusal> {
         loop {
             let head = Head { items: Some(KVS), ..self.head(RangeRequest::PATH) };
-            let (mut responses, mut listed) = (channel.open(head, request.clone()), before.clone());
+            let mut responses = channel.open(head, request.clone());
+            let mut listed = before.clone();
             let failure = loop {
                 match responses.next().await {
                     Ok(Some(part)) => self.take(kind, &part, &mut listed),
@@ -125,11 +128,11 @@ impl Replay {
         }
     }
 
-    async fn stream(&self, channel: &Channel, kind: usize) -> Result<Listed, Refusal> {
+    async fn stream(&self, channel: &Channel, kind: usize) -> Result<ListProgress, Refusal> {
         let given_up = Instant::now() + CALL_MAX;
         while Instant::now() < given_up {
             let mut responses = channel.open(self.head(RANGE_STREAM), self.all(kind));
-            let mut listed = Listed::default();
+            let mut listed = ListProgress::default();
             let failure = loop {
                 match timeout(CALL_MAX, responses.next()).await.map_err(|_| timed_out())? {
                     Ok(Some(RangeStreamResponse { range_response })) => {

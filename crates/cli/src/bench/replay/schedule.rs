@@ -1,4 +1,4 @@
-//! When a replay does what. The moments are fixed beforehand, whatever the store answers.
+//! When a replay does what. The times are fixed beforehand, whatever the store answers.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ const WAITING_MAX: usize = 10_000;
 const READ_RATE: f64 = 10.0;
 const PROBE_RATE: f64 = 1.0 / 30.0;
 /// Time between two looks at whether the watchers have seen all writes.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The times of a run.
 #[derive(Clone, Copy)]
@@ -74,7 +74,7 @@ impl Replay {
         }
     }
 
-    /// Starts `call` at a fixed rate with its number and its moment, and waits for the last one.
+    /// Starts `call` at a fixed rate with its number and its time, and waits for the last one.
     async fn every<F>(&self, rate: f64, times: Times, call: impl Fn(u64, Instant) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -101,7 +101,8 @@ impl Replay {
 
     async fn write_all(&'static self, times: Times) {
         let count = |kind: usize| self.model.kinds[kind].count;
-        let (nodes, replaced) = (count(NODES), self.model.replaced);
+        let nodes = count(NODES);
+        let replaced = self.model.replaced;
         let update =
             |kind| move |number, planned| self.change((kind, number % nodes), false, planned);
         let event = |number, planned| self.add_event(count(EVENTS) + number, planned);
@@ -116,7 +117,8 @@ impl Replay {
 
     async fn read_all(&'static self, times: Times) {
         let read = |number: u64, planned| async move {
-            let (server, kind) = (number as usize % APISERVERS, [PODS, QUIET][number as usize % 2]);
+            let server = number as usize % APISERVERS;
+            let kind = [PODS, QUIET][number as usize % 2];
             if self.read_revision(&self.channels[server][kind], kind).await.is_some() {
                 self.time("read of the revision", planned);
                 self.behind[server][kind].notify_one();
@@ -136,7 +138,7 @@ impl Replay {
 
     async fn compact_all(&self, times: Times, prefix: &str, mut revision: i64) {
         let key = format!("{prefix}compact_rev_key");
-        for planned in moments(times, times.cycle) {
+        for planned in planned_times(times, times.cycle) {
             sleep_until(planned).await;
             revision = self.compact(&key, revision, planned).await.unwrap_or(revision);
         }
@@ -144,7 +146,7 @@ impl Replay {
 
     /// The apiservers check their caches after one, one and a quarter, and one and a half cycles.
     async fn check_cache(&self, server: usize, times: Times) {
-        for planned in moments(times, times.cycle + times.cycle / 4 * server as u32) {
+        for planned in planned_times(times, times.cycle + times.cycle / 4 * server as u32) {
             sleep_until(planned).await;
             for (kind, channel) in self.watched(server) {
                 self.list_pages(channel, kind).await;
@@ -153,17 +155,19 @@ impl Replay {
     }
 }
 
-fn moments(times: Times, interval: Duration) -> impl Iterator<Item = Instant> {
+fn planned_times(times: Times, interval: Duration) -> impl Iterator<Item = Instant> {
     (1..).map(move |number| times.start + interval * number).take_while(move |at| *at < times.end)
 }
 
 /// Gives up when `left` has not fallen for [`CALL_MAX`].
 async fn wait_for_zero(left: impl Fn() -> usize) {
-    let (mut lowest, mut since) = (left(), Instant::now());
+    let mut lowest = left();
+    let mut since = Instant::now();
     while lowest > 0 && since.elapsed() < CALL_MAX {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         if left() < lowest {
-            (lowest, since) = (left(), Instant::now());
+            lowest = left();
+            since = Instant::now();
         }
     }
 }

@@ -70,10 +70,11 @@ impl Replay {
         *self.tally.lock().errors.entry(reason.to_string()).or_default() += 1;
     }
 
-    /// Notes something that has ended now. It counts from its planned moment, so that a store that
+    /// Notes something that has ended now. It counts from its planned time, so that a store that
     /// falls behind gets no less load.
     pub(super) fn time(&self, name: &'static str, planned: Instant) {
-        let (mut tally, took) = (self.tally.lock(), planned.elapsed());
+        let mut tally = self.tally.lock();
+        let took = planned.elapsed();
         tally.times.entry(name).or_default().add(took);
         if let Some(timeline) = &mut tally.timeline {
             timeline.add(name, planned, took);

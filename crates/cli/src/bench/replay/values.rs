@@ -1,19 +1,19 @@
-//! Objects that pack as those of Kubernetes do. Each is made of pieces of text: some are the same in
+//! Objects that compress as those of Kubernetes do. Each is made of fragments of text: some are the same in
 //! all objects of a kind, some in its siblings, and a few change with each update. A value depends
 //! only on its kind, number and version, so a reader can check it.
 
-/// Length of a piece. Unit: bytes.
-const PIECE: usize = 32;
+/// Length of a fragment. Unit: bytes.
+const FRAGMENT: usize = 32;
 /// Number of objects that are siblings, like the pods of a deployment.
 pub(super) const SIBLINGS: u64 = 15;
-/// Number of pieces that objects choose from, as nodes do among images.
+/// Number of fragments that objects choose from, as nodes do among images.
 const POOL: u64 = 320;
 
-/// How many pieces an object has, and how many of them have which origin. All others repeat the
+/// How many fragments an object has, and how many of them have which origin. All others repeat the
 /// common ones.
 #[derive(Clone, Copy)]
 pub(super) struct Shape {
-    pieces: usize,
+    fragments: usize,
     common: usize,
     pooled: usize,
     of_siblings: usize,
@@ -21,8 +21,11 @@ pub(super) struct Shape {
     changing: usize,
 }
 
-const fn shape(pieces: usize, [common, pooled, of_siblings, own, changing]: [usize; 5]) -> Shape {
-    Shape { pieces, common, pooled, of_siblings, own, changing }
+const fn shape(
+    fragments: usize,
+    [common, pooled, of_siblings, own, changing]: [usize; 5],
+) -> Shape {
+    Shape { fragments, common, pooled, of_siblings, own, changing }
 }
 
 pub(super) const POD: Shape = shape(320, [50, 0, 52, 2, 10]);
@@ -35,28 +38,29 @@ pub(super) const OTHER: Shape = shape(64, [10, 0, 0, 10, 1]);
 pub(super) struct Values {
     shape: Shape,
     seed: u64,
-    /// The common pieces and their repetitions; `None` if all bytes are random.
+    /// The common fragments and their repetitions; `None` if all bytes are random.
     template: Option<Vec<u8>>,
 }
 
 impl Values {
     /// `seed` tells the kinds apart.
     pub(super) fn new(shape: Shape, seed: u64, is_random: bool) -> Values {
-        let mut template = vec![0; shape.pieces * PIECE];
+        let mut template = vec![0; shape.fragments * FRAGMENT];
         let repeated = |at: usize| mix([seed, at as u64]) as usize % shape.common;
-        for (at, piece) in template.chunks_mut(PIECE).enumerate() {
+        for (at, fragment) in template.chunks_mut(FRAGMENT).enumerate() {
             let number = if at < shape.common { at } else { repeated(at) };
-            fill_text(piece, mix([seed, 0, number as u64]));
+            fill_text(fragment, mix([seed, 0, number as u64]));
         }
         Values { shape, seed, template: Some(template).filter(|_| !is_random) }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.shape.pieces * PIECE
+        self.shape.fragments * FRAGMENT
     }
 
     pub(super) fn make(&self, object: u64, version: i64) -> Vec<u8> {
-        let (seed, version) = (self.seed, version.cast_unsigned());
+        let seed = self.seed;
+        let version = version.cast_unsigned();
         let Some(mut value) = self.template.clone() else {
             let mut value = vec![0; self.len()];
             fill(&mut value, mix([seed, object, version]), u64::MAX);
@@ -68,7 +72,11 @@ impl Values {
         let own = (0..own as u64).map(|at| mix([seed, 3, object, at]));
         let changing = (0..changing as u64).map(|at| mix([seed, 4, object, version, at]));
         let seeds = changing.chain(own).chain(of_siblings).chain(pooled);
-        value.chunks_mut(PIECE).rev().zip(seeds).for_each(|(piece, seed)| fill_text(piece, seed));
+        value
+            .chunks_mut(FRAGMENT)
+            .rev()
+            .zip(seeds)
+            .for_each(|(fragment, seed)| fill_text(fragment, seed));
         value
     }
 }
@@ -83,8 +91,8 @@ pub(super) fn mix<const N: usize>(numbers: [u64; N]) -> u64 {
     })
 }
 
-fn fill_text(piece: &mut [u8], seed: u64) {
-    fill(piece, seed, 0x7f7f_7f7f_7f7f_7f7f);
+fn fill_text(fragment: &mut [u8], seed: u64) {
+    fill(fragment, seed, 0x7f7f_7f7f_7f7f_7f7f);
 }
 
 fn fill(bytes: &mut [u8], seed: u64, mask: u64) {
@@ -101,16 +109,16 @@ mod tests {
 
     /// The share of its bytes that a value keeps: alone, with a dictionary of 32 KiB, beside the
     /// object before it, and beside its former version.
-    fn packing(values: &Values) -> [f64; 4] {
+    fn compression(values: &Values) -> [f64; 4] {
         let samples: Vec<_> = (0..450).map(|object| values.make(object, 1)).collect();
         let learned = zstd::dict::from_samples(&samples, 32 << 10).expect("there are enough");
         let share = |dictionary: &dyn Fn(u64) -> Vec<u8>| {
-            let packed = (450..900).map(|object| {
-                let mut packer =
+            let compressed = (450..900).map(|object| {
+                let mut compressor =
                     Compressor::with_dictionary(1, &dictionary(object)).expect("valid");
-                packer.compress(&values.make(object, 2)).expect("it packs").len()
+                compressor.compress(&values.make(object, 2)).expect("it packs").len()
             });
-            packed.sum::<usize>() as f64 / (450 * values.len()) as f64
+            compressed.sum::<usize>() as f64 / (450 * values.len()) as f64
         };
         // The figures of real pods are those of one deployment.
         let neighbor = |object| if object % SIBLINGS == 0 { object + 1 } else { object - 1 };
@@ -122,26 +130,30 @@ mod tests {
         ]
     }
 
-    /// The real figures are mean bytes of what Kubernetes 1.37.3 has stored, raw and then as above.
-    #[test]
-    fn values_pack_as_real_ones_within_a_fifth() {
-        let mut missed = Vec::new();
-        for (name, shape, raw, real) in [
-            ("pod", POD, 7096.0, [2698.0, 1400.0, 291.0, 233.0].as_slice()),
-            ("node", NODE, 7709.0, &[3336.0, 513.0, 1839.0, 64.0]),
-            ("lease", LEASE, 319.0, &[269.0, 101.0, 89.0, 35.0]),
-            ("event", EVENT, 634.0, &[442.0, 117.0, 132.0, 28.0]),
-            // The replay does not update these.
-            ("replica set", OTHER, 6002.0, &[2104.0, 1094.0, 1156.0]),
-        ] {
-            let made = packing(&Values::new(shape, 1, false));
-            let ratios: Vec<f64> =
-                made.iter().zip(real).map(|(it, real)| it * raw / real).collect();
-            if !ratios.iter().all(|ratio| (0.8..=1.2).contains(ratio)) {
-                missed.push(format!("{name}: {ratios:.2?}"));
+    mod nightly {
+        use super::*;
+
+        /// The real figures are mean bytes of what Kubernetes 1.37.3 has stored, raw and then as above.
+        #[test]
+        fn values_compress_as_real_ones_within_a_fifth() {
+            let mut missed = Vec::new();
+            for (name, shape, raw, real) in [
+                ("pod", POD, 7096.0, [2698.0, 1400.0, 291.0, 233.0].as_slice()),
+                ("node", NODE, 7709.0, &[3336.0, 513.0, 1839.0, 64.0]),
+                ("lease", LEASE, 319.0, &[269.0, 101.0, 89.0, 35.0]),
+                ("event", EVENT, 634.0, &[442.0, 117.0, 132.0, 28.0]),
+                // The replay does not update these.
+                ("replica set", OTHER, 6002.0, &[2104.0, 1094.0, 1156.0]),
+            ] {
+                let made = compression(&Values::new(shape, 1, false));
+                let ratios: Vec<f64> =
+                    made.iter().zip(real).map(|(it, real)| it * raw / real).collect();
+                if !ratios.iter().all(|ratio| (0.8..=1.2).contains(ratio)) {
+                    missed.push(format!("{name}: {ratios:.2?}"));
+                }
             }
+            assert!(missed.is_empty(), "{missed:#?}");
+            assert!(compression(&Values::new(POD, 1, true)).iter().all(|share| *share >= 1.0));
         }
-        assert!(missed.is_empty(), "{missed:#?}");
-        assert!(packing(&Values::new(POD, 1, true)).iter().all(|share| *share >= 1.0));
     }
 }

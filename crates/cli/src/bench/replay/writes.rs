@@ -35,7 +35,8 @@ fn operation(request: Request) -> RequestOp {
 impl Replay {
     fn put(&self, kind: usize, object: u64, version: i64, lease: i64) -> RequestOp {
         let kind = &self.model.kinds[kind];
-        let (key, value) = (kind.key(object).into(), kind.values.make(object, version).into());
+        let key = kind.key(object).into();
+        let value = kind.values.make(object, version).into();
         operation(Request::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() }))
     }
 
@@ -56,7 +57,8 @@ impl Replay {
         done: &AtomicU64,
     ) -> Result<(), Refusal> {
         let channel = self.channel(kind, objects.start);
-        let (of, mut lease) = (&self.model.kinds[kind], 0);
+        let of = &self.model.kinds[kind];
+        let mut lease = 0;
         if kind == EVENTS {
             // They expire as fast as new ones come.
             let ttl = 60 + EVENT_TTL * objects.start.cast_signed() / of.count.cast_signed();
@@ -81,7 +83,8 @@ impl Replay {
     async fn write(
         &self,
         (kind, object): (usize, u64),
-        (revision, version): (i64, i64),
+        revision: i64,
+        version: i64,
         lease: i64,
         planned: Instant,
     ) -> Option<i64> {
@@ -128,7 +131,7 @@ impl Replay {
             return self.fail("not sent: the write before it has failed or is not answered");
         };
         let version = if deletes { 0 } else { version + 1 };
-        if let Some(revision) = self.write(object, (revision, version), 0, planned).await
+        if let Some(revision) = self.write(object, revision, version, 0, planned).await
             && !deletes
         {
             self.known.lock().insert(object, (revision, version));
@@ -143,7 +146,7 @@ impl Replay {
             tokio::time::sleep_until(planned).await;
             self.time(CLIENT_DELAY, planned);
             let version = known.1 + 1;
-            let written = self.write((PODS, object), (known.0, version), 0, planned).await;
+            let written = self.write((PODS, object), known.0, version, 0, planned).await;
             let Some(revision) = written else { return };
             known = (revision, version);
         }
@@ -167,12 +170,13 @@ impl Replay {
         };
         *lease = Some((id, since, uses + 1));
         drop(lease);
-        self.write((EVENTS, object), (0, 1), id, planned).await;
+        self.write((EVENTS, object), 0, 1, id, planned).await;
     }
 
     /// Compacts at `revision`, after it has noted that in `key`. Returns the revision for the next time.
     pub(super) async fn compact(&self, key: &str, revision: i64, planned: Instant) -> Option<i64> {
-        let (key, value) = (key.to_owned().into(), revision.to_string().into());
+        let key = key.to_owned().into();
+        let value = revision.to_string().into();
         let channel = &self.channels[0][PODS];
         let noted = self.call(channel, PutRequest { key, value, ..PutRequest::default() }).await?;
         self.call(channel, CompactionRequest { revision, physical: false }).await?;

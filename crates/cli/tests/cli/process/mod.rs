@@ -20,7 +20,8 @@ pub(crate) fn start(flags: &[&str]) -> Member {
 /// ready.
 pub(crate) fn start_with(flags: &[&str], environment: &[(&'static str, &str)]) -> Member {
     let mut member = Member::new(Path::new(BINARY), &[]);
-    (member.name, member.initial) = ("default".to_owned(), Some(Vec::new()));
+    member.name = "default".to_owned();
+    member.initial = Some(Vec::new());
     member.metrics_port = free_port();
     member.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     member.env = environment.iter().map(|(name, value)| (*name, value.into())).collect();

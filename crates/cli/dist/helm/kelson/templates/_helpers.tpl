@@ -1,0 +1,145 @@
+{{- define "kelson.serverSecret" -}}
+{{ .Values.tls.serverSecret | default (print .Release.Name "-server") }}
+{{- end }}
+
+{{- define "kelson.peerSecret" -}}
+{{ .Values.tls.peerSecret | default (print .Release.Name "-peer") }}
+{{- end }}
+
+{{- define "kelson.initialCluster" -}}
+{{- $members := list }}
+{{- range until (int .Values.replicas) }}
+{{- $name := printf "%s-%d" $.Release.Name . }}
+{{- $members = append $members (printf "%s=https://%s.%s-members:2380" $name $name $.Release.Name) }}
+{{- end }}
+{{- join "," $members }}
+{{- end }}
+
+{{/* Empty without backups. */}}
+{{- define "kelson.repository" -}}
+{{ if .Values.backup.existingClaim }}/backups{{ else }}{{ .Values.backup.s3.url }}{{ end }}
+{{- end }}
+
+{{/* The flags that a member shares with `kelson backup`. */}}
+{{- define "kelson.repositoryFlags" -}}
+{{- with .Values.backup.s3.endpoint }}
+- {{ print "--backup-s3-endpoint=" . | quote }}
+{{- end }}
+{{- with .Values.backup.s3.region }}
+- {{ print "--backup-s3-region=" . | quote }}
+{{- end }}
+{{- if .Values.backup.s3.caSecret }}
+- --backup-s3-ca-file=/tls/s3/ca.crt
+{{- end }}
+{{- if .Values.backup.keySecret }}
+- --backup-key-file=/backup-key/backup.key
+{{- end }}
+{{- end }}
+
+{{/* The flags of a member without extraArgs, as a YAML list. */}}
+{{- define "kelson.flags" -}}
+- --name=$(NAME)
+- --data-dir=/var/lib/etcd/{{ .Values.storage.directory }}
+- --listen-client-urls=https://0.0.0.0:2379
+- --advertise-client-urls=https://$(NAME).{{ .Release.Name }}-members:2379
+- --listen-peer-urls=https://0.0.0.0:2380
+- --initial-advertise-peer-urls=https://$(NAME).{{ .Release.Name }}-members:2380
+- --initial-cluster={{ include "kelson.initialCluster" . }}
+{{- if eq .Values.initialClusterState "existing" }}
+- --initial-cluster-state=existing
+{{- end }}
+- --listen-metrics-urls=http://0.0.0.0:2381
+- --cert-file=/tls/server/tls.crt
+- --key-file=/tls/server/tls.key
+- --trusted-ca-file=/tls/server/ca.crt
+- --client-cert-auth
+- --peer-cert-file=/tls/peer/tls.crt
+- --peer-key-file=/tls/peer/tls.key
+- --peer-trusted-ca-file=/tls/peer/ca.crt
+- --peer-client-cert-auth
+# The address of a pod changes, and only members have a certificate of this CA.
+- --peer-skip-client-san-verification
+{{- if .Values.autoHeal }}
+- --auto-heal
+{{- end }}
+{{- with include "kelson.repository" . }}
+- {{ print "--backup-to=" . | quote }}
+{{- end }}
+{{- with .Values.backup.interval }}
+- {{ print "--backup-interval=" . | quote }}
+{{- end }}
+{{- with .Values.backup.keep }}
+- --backup-keep={{ int . }}
+{{- end }}
+{{- include "kelson.repositoryFlags" . }}
+{{- end }}
+
+{{/* What the pods of members and of a restore share. */}}
+{{- define "kelson.pod" -}}
+# The variables of a Service named etcd would look like settings.
+enableServiceLinks: false
+securityContext:
+  {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{- with .Values.imagePullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- range $field := list "serviceAccountName" "priorityClassName" "nodeSelector" "tolerations" }}
+{{- with get $.Values $field }}
+{{ toYaml (dict $field .) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "kelson.container" -}}
+image: {{ quote .Values.image }}
+imagePullPolicy: {{ .Values.imagePullPolicy }}
+{{- with .Values.backup.s3.credentialsSecret }}
+envFrom:
+  - secretRef: { name: {{ quote . }} }
+{{- end }}
+resources:
+  {{- toYaml .Values.resources | nindent 2 }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+{{- end }}
+
+{{- define "kelson.backupMounts" -}}
+{{- if include "kelson.repository" . }}
+# `kelson backup` decompresses there.
+- { name: tmp, mountPath: /tmp }
+{{- end }}
+{{- if .Values.backup.existingClaim }}
+- { name: backups, mountPath: /backups }
+{{- end }}
+{{- if .Values.backup.s3.caSecret }}
+- { name: s3-tls, mountPath: /tls/s3, readOnly: true }
+{{- end }}
+{{- if .Values.backup.keySecret }}
+- { name: backup-key, mountPath: /backup-key, readOnly: true }
+{{- end }}
+{{- end }}
+
+{{- define "kelson.backupVolumes" -}}
+{{- if include "kelson.repository" . }}
+- { name: tmp, emptyDir: {} }
+{{- end }}
+{{- with .Values.backup.existingClaim }}
+- { name: backups, persistentVolumeClaim: { claimName: {{ quote . }} } }
+{{- end }}
+{{- with .Values.backup.s3.caSecret }}
+- { name: s3-tls, secret: { secretName: {{ quote . }} } }
+{{- end }}
+{{- with .Values.backup.keySecret }}
+- { name: backup-key, secret: { secretName: {{ quote . }} } }
+{{- end }}
+{{- end }}
+
+{{/* The alert rules select it. Those of etcd need a name with "etcd". */}}
+{{- define "kelson.job" -}}
+etcd/{{ .Release.Namespace }}/{{ .Release.Name }}
+{{- end }}

@@ -1,0 +1,99 @@
+{{- include "kelson.check" . }}
+{{- $name := .Release.Name }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: { app: {{ $name }} }
+spec:
+  serviceName: {{ $name }}-members
+  # More members need `etcdctl member add` first, and a longer --initial-cluster.
+  replicas: {{ if .Values.stopped }}0{{ else }}{{ .Values.replicas }}{{ end }}
+  # One after the other, the first member would wait for a quorum for ever.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: { app: {{ $name }} }
+  template:
+    metadata:
+      labels: { app: {{ $name }} }
+      {{- with .Values.podAnnotations }}
+      annotations:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      {{- include "kelson.pod" . | nindent 6 }}
+      # Only the affinity has an effect on nodes without a zone.
+      affinity:
+        podAntiAffinity:
+          {{- if eq .Values.spread.nodes "DoNotSchedule" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: { app: {{ $name }} }
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: { app: {{ $name }} }
+          {{- end }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: {{ .Values.spread.zones }}
+          labelSelector:
+            matchLabels: { app: {{ $name }} }
+      containers:
+        - name: etcd
+          {{- include "kelson.container" . | nindent 10 }}
+          env:
+            - name: NAME
+              valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            {{- if .Values.clientEnvironment }}
+            - { name: ETCDCTL_ENDPOINTS, value: "https://$(NAME).{{ $name }}-members:2379" }
+            - { name: ETCDCTL_CACERT, value: /tls/server/ca.crt }
+            - { name: ETCDCTL_CERT, value: /tls/server/tls.crt }
+            - { name: ETCDCTL_KEY, value: /tls/server/tls.key }
+            {{- end }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          command:
+            - /usr/local/bin/etcd
+            {{- include "kelson.flags" . | nindent 12 }}
+            {{- with .Values.extraArgs }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            - { name: client, containerPort: 2379 }
+            - { name: peer, containerPort: 2380 }
+            - { name: metrics, containerPort: 2381 }
+          startupProbe:
+            httpGet: { path: /readyz, port: metrics }
+            {{- toYaml .Values.probes.startup | nindent 12 }}
+          livenessProbe:
+            httpGet: { path: /livez, port: metrics }
+            {{- toYaml .Values.probes.liveness | nindent 12 }}
+          readinessProbe:
+            httpGet: { path: /readyz, port: metrics }
+            {{- toYaml .Values.probes.readiness | nindent 12 }}
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/etcd }
+            - { name: server-tls, mountPath: /tls/server, readOnly: true }
+            - { name: peer-tls, mountPath: /tls/peer, readOnly: true }
+            {{- with include "kelson.backupMounts" . }}{{ trim . | nindent 12 }}{{ end }}
+      volumes:
+        - { name: server-tls, secret: { secretName: {{ include "kelson.serverSecret" . | quote }} } }
+        - { name: peer-tls, secret: { secretName: {{ include "kelson.peerSecret" . | quote }} } }
+        {{- with include "kelson.backupVolumes" . }}{{ trim . | nindent 8 }}{{ end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: { storage: {{ .Values.storage.size }} }
