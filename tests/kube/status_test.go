@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync"
 	"syscall"
@@ -53,6 +54,7 @@ func TestStatusPage(t *testing.T) {
 	c.plantDiskFaults()
 	c.plantOtherCauses()
 	eventually(t, "a trace goes on into the store", traces.reachesStore)
+	c.loseQuorum()
 	c.logIn()
 }
 
@@ -62,7 +64,7 @@ func (c *clinic) prepare(w *world) {
 	for i, port := range freePorts(c.t, 3) {
 		url := fmt.Sprintf("http://127.0.0.1:%d", port)
 		c.pages = append(c.pages, url+"/status")
-		w.members[i].flags = []string{"--listen-metrics-urls=" + url, fmt.Sprint("--status-public=", i == 0)}
+		w.members[i].flags = []string{"--listen-metrics-urls=" + url, fmt.Sprint("--status-public=", i == 0), "--quota-backend-bytes=2147483648"}
 	}
 	patient := w.members[2]
 	c.disk = filepath.Join(w.dir, patient.name)
@@ -119,10 +121,10 @@ func (c *clinic) clickThrough() {
 		c.t.Fatal("keys are shown without a client certificate")
 	}
 	b.open(c.pages[0])
-	b.click("What slows it")
+	b.click("Requests")
 	b.waitFor("apiserver-etcd-client at 127.0.0.1")
 	b.look("load")
-	b.click("What fills it")
+	b.click("Storage")
 	b.waitFor(oddShown)
 	b.look("fill")
 	b.click("Show all")
@@ -154,6 +156,10 @@ func (c *clinic) clickThrough() {
 	b.click("Overview")
 	b.waitFor("No problem found")
 	b.waitFor("Uncompressed")
+	eventually(c.t, "a member tells the p99 of its writes", func(context.Context) error {
+		chart := regexp.MustCompile(`(?s)Write latency, p99.*?now\s+(kube-test-\d: [\d.]+ ms\s*)+`)
+		return contains(chart.FindString(b.text()), " ms")
+	})
 	b.look("overview")
 	eventually(c.t, "a chart shows the values under the pointer", func(context.Context) error {
 		b.pointAt(".chart")
@@ -172,6 +178,7 @@ func (c *clinic) plantDiskFaults() {
 	filler := filepath.Join(c.disk, "filler")
 	output(c.t, "fallocate", "-l", fmt.Sprint(int64(space.Bavail)*space.Bsize-40<<20), filler)
 	c.expect("The disk of kube-test-2 is full")
+	c.hasOne("td.fault[data-column='Disk free']")
 	c.browser.look("full-disk")
 	must(c.t, os.Remove(filler), "free the disk")
 
@@ -214,6 +221,36 @@ func (c *clinic) plantOtherCauses() {
 	c.pki.life = 3 * 24 * time.Hour
 	c.pki.issue(c.t, 5, "store")
 	c.expect("It has 3 days left")
+}
+
+func (c *clinic) hasOne(selector string) {
+	c.t.Helper()
+	eventually(c.t, "the page has one "+selector, func(context.Context) error {
+		if count := c.browser.run("document.querySelectorAll(%q).length", selector); count != 1.0 {
+			return fmt.Errorf("it has %v", count)
+		}
+		return nil
+	})
+}
+
+// loseQuorum kills one member after the other, last the one that serves the page.
+func (c *clinic) loseQuorum() {
+	b := c.browser
+	c.hasOne("#health [data-role=leader]")
+	c.members[2].process.kill()
+	c.hasOne("tr.silent")
+	c.members[1].process.kill()
+	for _, tab := range []string{"Events", "Storage", "Requests", "Keys", "Leases", "Overview"} {
+		b.click(tab)
+		b.waitFor("No quorum: kube-test-0 cannot serve writes")
+		b.waitFor("· member kube-test-0")
+	}
+	b.waitFor("kube-test-2: unknown")
+	b.look("quorum-loss")
+	// The browser logs each request that fails, but none that is still under way.
+	must(c.t, c.members[0].process.command.Process.Signal(syscall.SIGSTOP), "freeze the member")
+	b.waitFor("Health unknown: kube-test-0 gives no report")
+	c.hasOne("main.stale")
 }
 
 // logIn uses a member of its own, because the apiserver has no user.

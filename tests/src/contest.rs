@@ -25,7 +25,8 @@ fn leader_key(words: &mut Words) -> Option<election::LeaderKey> {
     if name == "none" {
         return None;
     }
-    let (lease, rev) = (words.number(), words.number());
+    let lease = words.number();
+    let rev = words.number();
     let key = Bytes::from(format!("{}/{lease:x}", String::from_utf8_lossy(&name)));
     Some(election::LeaderKey { name, key, rev, lease })
 }
@@ -50,7 +51,8 @@ pub async fn run(channel: &Channel, name: &str, words: &mut Words) -> Result<Vec
             vec![format::header(answer.get_ref().header.as_ref())]
         }
         "campaign" => {
-            let (name, lease) = (words.bytes(), words.number());
+            let name = words.bytes();
+            let lease = words.number();
             let request = election::CampaignRequest { name, lease, value: words.bytes() };
             let answer = elections.campaign(request).await?.into_inner();
             let leader = answer.leader.unwrap_or_default();

@@ -12,7 +12,7 @@ use kelson_http2::hpack::Encoder;
 use kelson_testkit::member::Member;
 
 /// Longest wait for the server.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A frame: its header and payload.
 pub type Frame = (FrameHeader, Vec<u8>);
@@ -30,8 +30,8 @@ impl RawClient {
     /// If the member does not accept the connection.
     pub fn connect(server: &Member, settings: &[(u16, u32)]) -> Self {
         let stream = TcpStream::connect(("127.0.0.1", server.client_port)).expect("a connection");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
-        stream.set_write_timeout(Some(PATIENCE)).expect("a timeout");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+        stream.set_write_timeout(Some(TIMEOUT)).expect("a timeout");
         let mut beginning = PREFACE.to_vec();
         put_settings(&mut beginning, settings);
         let mut client = Self { stream };

@@ -96,15 +96,15 @@ pub async fn ask(authority: &str, ask: &Ask<'_>) -> Result<Answer, String> {
             (Some(answer), Some(lines)) => count_lines(&answer.body) >= lines,
             _ => false,
         };
-        let mut piece = [0; 4096];
+        let mut chunk = [0; 4096];
         let read = if enough {
             Ok(Ok(0))
         } else {
-            tokio::time::timeout(WAIT, stream.read(&mut piece)).await
+            tokio::time::timeout(WAIT, stream.read(&mut chunk)).await
         };
         match read {
             Ok(Ok(0)) | Err(_) => return found.ok_or_else(|| "no answer".to_owned()),
-            Ok(Ok(len)) => bytes.extend_from_slice(&piece[..len]),
+            Ok(Ok(len)) => bytes.extend_from_slice(&chunk[..len]),
             Ok(Err(error)) => return Err(explain(error)),
         }
     }

@@ -4,18 +4,20 @@
 //! Each module uses only those above it in this list:
 //!
 //! - `runtime`: runs asynchronous tests.
-//! - `programs`: finds the programs that tests start.
+//! - `binaries`: finds the binaries that tests start.
+//! - `start`: starts members of the binary under test.
+//! - `request`: makes requests.
+//! - `calls`: the calls that most tests need.
 //! - `tls`: certificates, and a port that adds TLS.
-//! - `tools`: runs command-line programs.
+//! - `tools`: runs command-line tools.
 //! - `users`: sets up users.
 //! - `metrics`: reads the metrics of a member.
 //! - `frames`: HTTP/2 frames as bytes.
 //! - `pings`: pings of a client.
-//! - `door`: a proxy before a peer port.
 //! - `image`: disks whose power can be cut.
 //! - `forge`: changes files of etcd.
 //! - `watch`: a watcher that records what it gets.
-//! - `pasts`: clusters of etcd with a past.
+//! - `migration`: migrates clusters of etcd of each origin.
 //! - `parse`: the commands of golden scripts.
 //! - `format`: their answers.
 //! - `json`: the same through the gateway.
@@ -23,21 +25,23 @@
 //! - `client`: carries the commands out.
 //! - `script`: runs golden scripts.
 
+pub mod binaries;
+pub mod calls;
 pub mod client;
 pub mod contest;
-pub mod door;
 pub mod forge;
 pub mod format;
 pub mod frames;
 pub mod image;
 pub mod json;
 pub mod metrics;
+pub mod migration;
 pub mod parse;
-pub mod pasts;
 pub mod pings;
-pub mod programs;
+pub mod request;
 mod runtime;
 pub mod script;
+pub mod start;
 pub mod tls;
 pub mod tools;
 pub mod users;

@@ -20,8 +20,8 @@ use std::sync::Mutex;
 
 use kelson_testkit::member::Member;
 
+use crate::binaries::root;
 use crate::client::Session;
-use crate::programs::root;
 
 /// Number of scripts that run at the same time. Many of them wait for most of their time.
 const AT_ONCE: usize = 4;
@@ -169,7 +169,7 @@ impl Script {
                 let port = server.client_port;
                 (server, port)
             }
-            Transport::Tls => crate::tls::start_behind_door(binary, &flags),
+            Transport::Tls => crate::tls::start_behind_proxy(binary, &flags),
         };
         let endpoint = format!("http://127.0.0.1:{port}");
         let mut text = String::new();

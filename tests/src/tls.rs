@@ -1,4 +1,4 @@
-//! A door to a server with TLS for clients that have none: it takes plain connections on a port of
+//! A proxy to a server with TLS for clients that have none: it takes plain connections on a port of
 //! its own and passes each on over TLS. So every client of the tests can use a server with TLS.
 
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::programs::root;
+use crate::binaries::root;
 
 /// How a client of HTTP/2 begins. All others use HTTP/1.1.
 const PREFACE: &[u8] = b"PRI";
@@ -24,23 +24,24 @@ pub fn certificate(name: &str) -> PathBuf {
     root().join("crates/server/tests/keys/tls").join(name)
 }
 
-/// Starts a member with TLS on one more port. Returns the port of a door to that one, too.
-pub fn start_behind_door(binary: &Path, flags: &[String]) -> (Member, u16) {
-    let (mut member, port) = (Member::new(binary, flags), free_port());
+/// Starts a member with TLS on one more port. Returns the port of a proxy to that one, too.
+pub fn start_behind_proxy(binary: &Path, flags: &[String]) -> (Member, u16) {
+    let mut member = Member::new(binary, flags);
+    let port = free_port();
     member.add_tls(port, &certificate("usual.pem"));
     member.spawn();
-    (member, open_door(port))
+    (member, open_proxy(port))
 }
 
-/// Opens a door to the TLS port of a server on loopback, and returns the door's port. It stays open
+/// Opens a proxy to the TLS port of a server on loopback, and returns the proxy's port. It stays open
 /// until the process ends.
 ///
 /// # Panics
 ///
 /// If the port or the certificate cannot be used.
-pub fn open_door(server_port: u16) -> u16 {
-    let door_port = free_port();
-    let listener = std::net::TcpListener::bind(("127.0.0.1", door_port)).expect("a free port");
+pub fn open_proxy(server_port: u16) -> u16 {
+    let proxy_port = free_port();
+    let listener = std::net::TcpListener::bind(("127.0.0.1", proxy_port)).expect("a free port");
     listener.set_nonblocking(true).expect("a socket");
     let mut roots = RootCertStore::empty();
     let authority = CertificateDer::from_pem_file(certificate("ca.crt")).expect("a certificate");
@@ -52,12 +53,12 @@ pub fn open_door(server_port: u16) -> u16 {
         runtime.expect("a runtime").block_on(async {
             let listener = TcpListener::from_std(listener).expect("a listener");
             while let Ok((client, _)) = listener.accept().await {
-                // A server that is away closes the connection, as it would without the door.
+                // A server that is away closes the connection, as it would without the proxy.
                 tokio::spawn(pass_on(client, server_port, config.clone()));
             }
         });
     });
-    door_port
+    proxy_port
 }
 
 async fn pass_on(

@@ -1,16 +1,18 @@
-//! Runs command-line programs to completion: tools of Kelson, and those of etcd that are built by
+//! Runs command-line tools to completion: those of Kelson, and those of etcd that are built by
 //! `cargo xtask peers`. The callers decide which output is right.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::programs::root;
+use kelson_testkit::cluster::Cluster;
 
-/// Exit code and output of a program.
+use crate::binaries::{kelson_binary, root};
+
+/// Exit code and output of a binary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Said {
-    /// Exit code; `None` if a signal killed the program.
+    /// Exit code; `None` if a signal killed the binary.
     pub code: Option<i32>,
     /// Standard output.
     pub out: String,
@@ -19,13 +21,18 @@ pub struct Said {
 }
 
 impl Said {
-    /// Asserts that the program succeeded and returns its standard output.
+    /// Asserts that the binary succeeded and returns its standard output.
     pub fn ok(self) -> String {
         assert_eq!(self.code, Some(0), "{self:?}");
         self.out
     }
 
-    /// Asserts that the program exited with `code` and did not panic, and returns its standard
+    /// The standard output, or all of it as an error if the binary failed.
+    pub fn result(self) -> Result<String, String> {
+        if self.code == Some(0) { Ok(self.out) } else { Err(format!("{self:?}")) }
+    }
+
+    /// Asserts that the binary exited with `code` and did not panic, and returns its standard
     /// error.
     pub fn failure(self, code: i32) -> String {
         assert_eq!(self.code, Some(code), "{self:?}");
@@ -34,20 +41,82 @@ impl Said {
     }
 }
 
-/// Path of a program that `cargo xtask peers` built.
+/// Path of a binary that `cargo xtask peers` built.
 pub fn peer(name: &str) -> PathBuf {
     let path = root().join("target/peers/bin").join(name);
     assert!(path.exists(), "{name} is missing: run `cargo xtask peers`");
     path
 }
 
-/// Runs a program to completion.
-pub fn run<S: AsRef<OsStr>>(program: &Path, arguments: impl IntoIterator<Item = S>) -> Said {
-    let mut command = Command::new(program);
+/// Runs a binary to completion.
+pub fn run<S: AsRef<OsStr>>(binary: &Path, arguments: impl IntoIterator<Item = S>) -> Said {
+    let mut command = Command::new(binary);
     let done = command.args(arguments).output();
-    let done = done.unwrap_or_else(|error| panic!("start {}: {error}", program.display()));
+    let done = done.unwrap_or_else(|error| panic!("start {}: {error}", binary.display()));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Said { code: done.status.code(), out: text(&done.stdout), err: text(&done.stderr) }
+}
+
+/// Runs the binary under test to completion.
+pub fn kelson<S: AsRef<OsStr>>(arguments: impl IntoIterator<Item = S>) -> Said {
+    run(&kelson_binary(), arguments)
+}
+
+/// Runs a command of the binary under test against endpoints. Spaces separate its words.
+pub fn kelson_at(endpoints: &str, line: &str) -> Said {
+    let endpoints = format!("--endpoints={endpoints}");
+    kelson(line.split(' ').chain([&endpoints, "--dial-timeout=1m", "--command-timeout=1m"]))
+}
+
+/// Like [`kelson_at`], for commands that must succeed, with `; ` between them.
+pub fn kelson_script(endpoints: &str, lines: &str) {
+    lines.split("; ").for_each(|line| drop(kelson_at(endpoints, line).ok()));
+}
+
+/// Restores a snapshot as a member of a cluster, with Kelson or etcdutl.
+pub fn restore_member(
+    tool: &Path,
+    snapshot: &Path,
+    cluster: &Cluster,
+    index: usize,
+    flags: &[&str],
+) {
+    let mut words = vec![snapshot.display().to_string(), cluster.data_flag(index)];
+    words.extend(cluster.identity_flags(index));
+    run(
+        tool,
+        ["snapshot", "restore"]
+            .into_iter()
+            .chain(words.iter().map(String::as_str))
+            .chain(flags.iter().copied()),
+    )
+    .ok();
+}
+
+/// The last index that a member has purged from its log.
+pub fn last_purged(cluster: &Cluster, member: usize) -> u64 {
+    let log = kelson([Path::new("log"), Path::new("--json"), &cluster.data_dir(member)]).out;
+    let purges = log.lines().filter(|line| line.contains(r#""kind":"purged""#));
+    let index = |line| serde_json::from_str::<serde_json::Value>(line).ok()?["index"].as_u64();
+    purges.filter_map(index).max().unwrap_or(0)
+}
+
+/// Asserts that a text has a part, and shows the text if not.
+#[track_caller]
+pub fn assert_contains(text: impl AsRef<str>, part: impl AsRef<str>) {
+    let text = text.as_ref();
+    assert!(text.contains(part.as_ref()), "{:?} is not in:\n{text}", part.as_ref());
+}
+
+/// The number in an environment variable, if it is set.
+pub fn env_number<T: std::str::FromStr>(name: &str) -> Option<T> {
+    let number = std::env::var(name).ok()?.parse();
+    Some(number.unwrap_or_else(|_| panic!("{name} is no number")))
+}
+
+/// A directory that is removed when it is dropped.
+pub fn temp_dir() -> tempfile::TempDir {
+    tempfile::tempdir().expect("a temporary directory")
 }
 
 /// Runs etcdctl against an endpoint. Its own time limits are too short for a busy machine.
@@ -81,29 +150,31 @@ pub fn hash_kv_for(endpoint: &str, revision: i64, flags: &[&str]) -> (u64, i64) 
     (number("hash").unsigned_abs(), number("compact_revision"))
 }
 
-/// All files in a directory tree with their contents, sorted by path.
-pub fn files(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-    let mut found = Vec::new();
-    let mut waiting = vec![dir.to_path_buf()];
-    while let Some(dir) = waiting.pop() {
-        for entry in std::fs::read_dir(&dir).expect("list a directory").flatten() {
-            let path = entry.path();
-            if path.is_dir() {
-                waiting.push(path);
-            } else {
-                found.push((path.clone(), std::fs::read(&path).expect("read a file")));
-            }
-        }
-    }
+/// The paths of all files in a directory tree, sorted.
+pub fn files_below(dir: &Path) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(dir).expect("list a directory").flatten().map(|it| it.path());
+    let below = |path: PathBuf| if path.is_dir() { files_below(&path) } else { vec![path] };
+    let mut found = Vec::from_iter(paths.flat_map(below));
     found.sort();
     found
 }
 
-/// Copies a directory tree.
-pub fn copy_dir(from: &Path, to: &Path) {
-    for (path, bytes) in files(from) {
-        let path = to.join(path.strip_prefix(from).expect("it is below"));
-        std::fs::create_dir_all(path.parent().expect("it has one")).expect("make a directory");
-        std::fs::write(path, bytes).expect("write a file");
+/// All files in a directory tree with their contents, sorted by path.
+pub fn files(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    let read = |path: PathBuf| (path.clone(), std::fs::read(path).expect("read a file"));
+    files_below(dir).into_iter().map(read).collect()
+}
+
+/// The size of a directory tree, whose files may come and go meanwhile.
+pub fn bytes_below(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| bytes_below(&entry.path())).sum(),
+        Err(_) => path.metadata().map_or(0, |file| file.len()),
     }
+}
+
+/// Copies a directory tree, with its empty directories and its modes.
+pub fn copy_dir(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).expect("make a directory");
+    run(Path::new("cp"), [Path::new("-a"), &from.join("."), to]).ok();
 }

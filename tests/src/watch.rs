@@ -60,11 +60,19 @@ impl Watcher {
 
     /// Returns the next response. `Err`: none came in time, or the stream or the watcher ended.
     pub async fn next(&mut self, within: Duration) -> Result<pb::WatchResponse, String> {
+        let response = self.next_or_cancellation(within).await?;
+        if response.canceled { Err(format!("canceled: {response:?}")) } else { Ok(response) }
+    }
+
+    /// Like [`Watcher::next`], but the response that ends the watcher is no error.
+    pub async fn next_or_cancellation(
+        &mut self,
+        within: Duration,
+    ) -> Result<pb::WatchResponse, String> {
         let message = tokio::time::timeout(within, self.responses.message()).await;
         let message = message.map_err(|_| "no response in time")?;
         let message = message.map_err(|status| format!("watch: {status}"))?;
-        let response = message.ok_or("the stream ended")?;
-        if response.canceled { Err(format!("canceled: {response:?}")) } else { Ok(response) }
+        message.ok_or_else(|| "the stream ended".to_owned())
     }
 
     /// Returns all responses up to the events of `revision`. `Err`: the events did not arrive in
@@ -100,7 +108,11 @@ fn revision_of(event: &Event) -> i64 {
 
 /// Compares the responses to a watcher that started at `from` with the writes. `Err` describes the
 /// first difference.
-pub fn judge(responses: &[pb::WatchResponse], written: &Written, from: i64) -> Result<(), String> {
+pub fn check_events(
+    responses: &[pb::WatchResponse],
+    written: &Written,
+    from: i64,
+) -> Result<(), String> {
     let mut told = 0;
     let mut last = 0;
     let mut events = Vec::new();

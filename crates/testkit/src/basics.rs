@@ -1,5 +1,6 @@
 //! Free ports, waits, and bytes as text.
 
+use std::fmt::Display;
 use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::os::linux::net::SocketAddrExt;
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 const PORTS: std::ops::Range<u32> = 12_000..32_000;
 
 /// Time limit for anything that must happen, generous enough for a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a loopback port that nothing listens on, and a different one on each call. No other test process
 /// gets it as long as this one runs.
@@ -35,17 +36,84 @@ pub fn free_port() -> u16 {
     }
 }
 
+/// What a wait sees: `true`, `Some` and `Ok` end it.
+pub trait Observation {
+    /// What the wait returns.
+    type Value;
+
+    /// The value, or what the wait shows if this is still so at its end.
+    fn value(self) -> Result<Self::Value, String>;
+}
+
+impl Observation for bool {
+    type Value = ();
+
+    fn value(self) -> Result<(), String> {
+        self.then_some(()).value()
+    }
+}
+
+impl<T> Observation for Option<T> {
+    type Value = T;
+
+    fn value(self) -> Result<T, String> {
+        self.ok_or_else(String::new)
+    }
+}
+
+impl<T, E: Display> Observation for Result<T, E> {
+    type Value = T;
+
+    fn value(self) -> Result<T, String> {
+        self.map_err(|error| error.to_string())
+    }
+}
+
 /// Waits until a condition holds.
 ///
 /// # Panics
 ///
 /// If it does not hold within a minute. The message contains `what`.
-pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
-        std::thread::sleep(Duration::from_millis(2));
+#[track_caller]
+pub fn eventually<O: Observation>(what: &str, mut observe: impl FnMut() -> O) -> O::Value {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let begun = Instant::now();
+        match observe().value() {
+            Ok(value) => return value,
+            Err(seen) => {
+                assert!(Instant::now() < deadline, "not within {TIMEOUT:?}: {what}\n{seen}")
+            }
+        }
+        // A check that starts a process must leave the members some CPU.
+        std::thread::sleep(
+            begun.elapsed().clamp(Duration::from_millis(2), Duration::from_millis(100)),
+        );
     }
+}
+
+/// Like [`eventually`], for a condition that calls a member.
+#[cfg(feature = "grpc")]
+pub async fn eventually_async<O: Observation>(
+    what: &str,
+    mut observe: impl AsyncFnMut() -> O,
+) -> O::Value {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match observe().await.value() {
+            Ok(value) => return value,
+            Err(seen) => {
+                assert!(Instant::now() < deadline, "not within {TIMEOUT:?}: {what}\n{seen}")
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Like [`eventually`], for a step whose error says enough.
+#[track_caller]
+pub fn retry<T>(step: impl FnMut() -> Result<T, String>) -> T {
+    eventually("a step succeeds", step)
 }
 
 /// Writes each byte as two hexadecimal digits.

@@ -9,7 +9,8 @@ use pb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::basics::{PATIENCE, free_port};
+use crate::basics::{TIMEOUT, eventually, free_port};
+use crate::http::http_get;
 use crate::member::{HEALTH, Member};
 
 /// A flag for tests without elections: members then keep their leader even if the machine stalls
@@ -21,12 +22,12 @@ pub const CALM: &str = "--election-timeout=10000";
 /// one can be added or removed.
 ///
 /// # Errors
-/// Any other refusal, or the last answer after [`PATIENCE`].
+/// Any other refusal, or the last answer after [`TIMEOUT`].
 pub async fn once_healthy<T, F>(ask: impl Fn() -> F) -> Result<T, Status>
 where
     F: Future<Output = Result<tonic::Response<T>, Status>>,
 {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match ask().await {
             Err(status)
@@ -41,6 +42,11 @@ where
     }
 }
 
+/// The other two members of a cluster of three.
+pub fn followers_of(leader: usize) -> [usize; 2] {
+    [(leader + 1) % 3, (leader + 2) % 3]
+}
+
 /// A cluster and its temporary directory.
 pub struct Cluster {
     /// They come first, so that they are killed before their directory is removed.
@@ -53,31 +59,32 @@ pub struct Cluster {
 
 /// Data directory and environment of one member.
 #[derive(Clone, Default)]
-pub struct Place {
+pub struct MemberSetup {
     /// Data directory; `None` uses one in the cluster's temporary directory.
     pub data_dir: Option<PathBuf>,
     /// Additional environment variables.
     pub env: Vec<(&'static str, PathBuf)>,
 }
 
+#[doc(hidden)]
+pub use MemberSetup as Place;
+
 impl Cluster {
     /// Starts a cluster of `size` members and waits until all of them serve requests. `scheme` is
     /// the scheme of the peer URLs.
     pub fn start(binary: &Path, size: usize, scheme: &'static str, extra: &[String]) -> Cluster {
         let mut cluster = Cluster::of(binary, size, scheme, extra);
-        let list = cluster.list(&(0..size).collect::<Vec<_>>());
-        cluster.found(&[format!("--initial-cluster={list}")]);
+        cluster.bootstrap(&[]);
         cluster
     }
 
-    /// Like [`Cluster::start`], with one member for each of `places`.
-    pub fn start_at(binary: &Path, places: Vec<Place>, extra: &[String]) -> Cluster {
-        let mut cluster = Cluster::of(binary, places.len(), "http", extra);
-        for (index, place) in places.into_iter().enumerate() {
-            cluster.set_place(index, place);
+    /// Like [`Cluster::start`], with one member for each of `setups`.
+    pub fn start_at(binary: &Path, setups: Vec<MemberSetup>, extra: &[String]) -> Cluster {
+        let mut cluster = Cluster::of(binary, setups.len(), "http", extra);
+        for (index, setup) in setups.into_iter().enumerate() {
+            cluster.set_setup(index, setup);
         }
-        let list = cluster.list(&(0..cluster.members.len()).collect::<Vec<_>>());
-        cluster.found(&[format!("--initial-cluster={list}")]);
+        cluster.bootstrap(&[]);
         cluster
     }
 
@@ -89,12 +96,12 @@ impl Cluster {
     }
 
     /// Reserves ports and names for `size` members without starting them. The test prepares their
-    /// data and then calls [`Cluster::spawn_finding`].
+    /// data and then calls [`Cluster::bootstrap`].
     pub fn reserved(binary: &Path, size: usize) -> Cluster {
         Cluster::of(binary, size, "http", &[])
     }
 
-    /// Uses another program for every member that is started from now on.
+    /// Uses another binary for every member that is started from now on.
     pub fn become_of(&mut self, binary: &Path) {
         self.binary = binary.to_path_buf();
         self.members.iter_mut().for_each(|member| member.binary = binary.to_path_buf());
@@ -121,22 +128,41 @@ impl Cluster {
     }
 
     fn found(&mut self, flags: &[String]) {
-        for index in 0..self.members.len() {
-            self.members[index].initial = Some(flags.to_vec());
-            self.spawn(index);
-        }
-        (0..self.members.len()).for_each(|index| self.wait_ready(index));
+        self.members.iter_mut().for_each(|member| member.initial = Some(flags.to_vec()));
+        self.start_all();
+    }
+
+    /// Starts all reserved members as a new cluster, and waits until they serve requests.
+    pub fn bootstrap(&mut self, flags: &[&str]) {
+        let list = format!("--initial-cluster={}", self.initial_cluster());
+        self.found(&Vec::from_iter([&list[..]].iter().chain(flags).map(|flag| (*flag).to_owned())));
+    }
+
+    /// The flags with which a restore or an export makes a member of this cluster.
+    pub fn identity_flags(&self, index: usize) -> [String; 3] {
+        [
+            format!("--name=m{index}"),
+            format!("--initial-cluster={}", self.initial_cluster()),
+            format!("--initial-advertise-peer-urls={}", self.peer_url(index)),
+        ]
+    }
+
+    /// `--data-dir` with the directory of a member.
+    pub fn data_flag(&self, index: usize) -> String {
+        format!("--data-dir={}", self.data_dir(index).display())
     }
 
     /// Reserves ports and a name for one more member without starting it. Returns its index.
     pub fn reserve(&mut self) -> usize {
         let index = self.members.len();
         let mut member = Member::in_dir(&self.binary, self.dir.path());
-        (member.name, member.peer_scheme) = (format!("m{index}"), self.scheme);
-        (member.initial, member.flags) = (Some(Vec::new()), self.extra.clone());
+        member.name = format!("m{index}");
+        member.peer_scheme = self.scheme;
+        member.initial = Some(Vec::new());
+        member.flags = self.extra.clone();
         member.log_path = self.dir.path().join(format!("log{index}"));
         self.members.push(member);
-        self.set_place(index, Place::default());
+        self.set_setup(index, MemberSetup::default());
         index
     }
 
@@ -187,7 +213,7 @@ impl Cluster {
 
     /// A channel to a member, which reconnects automatically.
     pub fn channel(&self, index: usize) -> Channel {
-        Channel::from_shared(self.endpoint(index)).expect("a URL").connect_lazy()
+        self.members[index].channel()
     }
 
     /// The port on which a member serves clients.
@@ -206,10 +232,10 @@ impl Cluster {
     }
 
     /// Sets the data directory and environment for a member's next start.
-    pub fn set_place(&mut self, index: usize, place: Place) {
+    pub fn set_setup(&mut self, index: usize, setup: MemberSetup) {
         let own = || self.dir.path().join(format!("data{index}"));
-        self.members[index].data_dir = place.data_dir.unwrap_or_else(own);
-        self.members[index].env = place.env;
+        self.members[index].data_dir = setup.data_dir.unwrap_or_else(own);
+        self.members[index].env = setup.env;
     }
 
     /// The directory with the data and logs of all members.
@@ -227,7 +253,7 @@ impl Cluster {
         self.members[index].pid()
     }
 
-    /// The exit status of a member that has ended since the last look. Does not wait.
+    /// The exit status of a member that has ended since the last call. Does not wait.
     pub fn ended(&mut self, index: usize) -> Option<std::process::ExitStatus> {
         self.members[index].ended()
     }
@@ -242,6 +268,30 @@ impl Cluster {
         self.members[index].launch(flags);
     }
 
+    /// Like [`Cluster::spawn`], with another binary for this and all later starts.
+    pub fn spawn_as(&mut self, index: usize, binary: &Path) {
+        self.become_of(binary);
+        self.spawn(index);
+    }
+
+    /// Starts a member and waits until it serves requests.
+    pub fn start_member(&mut self, index: usize) {
+        self.spawn(index);
+        self.wait_ready(index);
+    }
+
+    /// Starts all members and waits until they serve requests.
+    pub fn start_all(&mut self) {
+        (0..self.members.len()).for_each(|index| self.spawn(index));
+        (0..self.members.len()).for_each(|index| self.wait_ready(index));
+    }
+
+    /// Stops a member, starts it again and waits until it serves requests.
+    pub fn restart(&mut self, index: usize) {
+        self.stop(index);
+        self.start_member(index);
+    }
+
     /// Waits until a member serves linearizable reads.
     pub fn wait_ready(&mut self, index: usize) {
         self.try_ready(index).unwrap_or_else(|log| panic!("member {index}: {log}"));
@@ -249,12 +299,24 @@ impl Cluster {
 
     /// Waits until each member has applied the cluster version, the last step of a first start.
     pub fn wait_for_version(&self) {
-        for member in 0..self.members.len() {
-            crate::basics::eventually("a cluster version", || {
-                let response = crate::http::get(self.client_port(member), "/version");
-                response.is_ok_and(|response| response.body.contains(r#""etcdcluster":"3."#))
-            });
-        }
+        (0..self.members.len()).for_each(|index| self.wait_for_release(index, "3"));
+    }
+
+    /// Waits until a member reports a cluster version of this release, such as `3.6`.
+    pub fn wait_for_release(&self, index: usize, release: &str) {
+        let wanted = format!(r#""etcdcluster":"{release}."#);
+        eventually(&wanted, || {
+            let (_, text) = http_get(self.client_port(index), "/version").unwrap_or_default();
+            if text.contains(&wanted) { Ok(()) } else { Err(text) }
+        });
+    }
+
+    /// Waits until a member has logged a text.
+    #[track_caller]
+    pub fn wait_for_log(&self, index: usize, text: &str) {
+        eventually(text, || {
+            self.log(index).contains(text).then_some(()).ok_or_else(|| self.log_tail(index))
+        });
     }
 
     /// Waits until a GET of `path` on the member's client port returns status 200.
@@ -271,7 +333,7 @@ impl Cluster {
     /// Like [`Cluster::wait_for`]; `Err` holds the end of the log if the member exited or took too
     /// long.
     pub fn try_wait_for(&mut self, index: usize, path: &str) -> Result<(), String> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.members[index].try_wait_for(path) {
                 // A joining member exits if no other member answers it within two seconds.
@@ -316,9 +378,16 @@ impl Cluster {
         self.members[index].wait_end()
     }
 
+    /// Waits until a member exits with this code, and returns the end of its log.
+    #[track_caller]
+    pub fn expect_exit(&mut self, index: usize, code: i32) -> String {
+        assert_eq!(self.wait_end(index).code(), Some(code), "{}", self.log_tail(index));
+        self.log_tail(index)
+    }
+
     /// Waits until a running member reports itself as the leader and returns its index.
     pub async fn leader(&self) -> usize {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             for index in 0..self.members.len() {
                 let asked = async {
@@ -337,7 +406,7 @@ impl Cluster {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        panic!("no leader within {PATIENCE:?}");
+        panic!("no leader within {TIMEOUT:?}");
     }
 
     /// The member id that a member reports.
@@ -345,6 +414,17 @@ impl Cluster {
         let mut client = MaintenanceClient::new(self.channel(index));
         let status = client.status(pb::StatusRequest {}).await.expect("a status").into_inner();
         status.header.expect("a header").member_id
+    }
+
+    /// Moves leadership from one member to another.
+    pub async fn move_leader(&self, from: usize, to: usize) -> Result<(), Status> {
+        let request = pb::MoveLeaderRequest { target_id: self.id(to).await };
+        MaintenanceClient::new(self.channel(from)).move_leader(request).await.map(drop)
+    }
+
+    /// All that a member has logged.
+    pub fn log(&self, index: usize) -> String {
+        self.members[index].log()
     }
 
     /// The last 30 lines of a member's log, for failure messages.

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use crate::basics::PATIENCE;
+use crate::basics::TIMEOUT;
 
 /// A response.
 pub struct Answer {
@@ -33,7 +33,7 @@ pub fn ask(port: u16, method: &str, path: &str, headers: &str) -> io::Result<Ans
 /// Like [`ask`], for a member on another loopback address.
 pub fn ask_at(address: SocketAddr, method: &str, path: &str, headers: &str) -> io::Result<Answer> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(PATIENCE / 3))?;
+    stream.set_read_timeout(Some(TIMEOUT / 3))?;
     let host = if headers.contains("Host:") { "" } else { "Host: 127.0.0.1\r\n" };
     let request = format!("{method} {path} HTTP/1.1\r\n{host}Connection: close\r\n{headers}\r\n");
     stream.write_all(request.as_bytes())?;

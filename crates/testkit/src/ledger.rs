@@ -18,7 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::basics::PATIENCE;
+use crate::basics::TIMEOUT;
 
 /// Pause of a steady writer after each attempt.
 const STEADY_PAUSE: Duration = Duration::from_millis(150);
@@ -85,7 +85,7 @@ impl Ledger {
             .map(|writer| {
                 let counter = self.counter.clone();
                 let size_of = if self.has_real_sizes { real_size } else { small_size };
-                tokio::spawn(write(endpoint.to_string(), writer, (counter, size_of), stop.clone()))
+                tokio::spawn(write(endpoint.to_string(), writer, counter, size_of, stop.clone()))
             })
             .collect();
         Load { stop, tasks }
@@ -95,7 +95,9 @@ impl Ledger {
     /// of its values are small, some have 7 kB, and a few 1 MiB.
     pub fn start_steady(&self, endpoint: &str, writer: usize) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
-        let (mut kv, counter, is_over) = (client(endpoint), self.counter.clone(), stop.clone());
+        let mut kv = client(endpoint);
+        let counter = self.counter.clone();
+        let is_over = stop.clone();
         let task = tokio::spawn(async move {
             let mut attempts = Vec::new();
             while !is_over.load(Ordering::Relaxed) {
@@ -164,7 +166,7 @@ impl Ledger {
     }
 
     /// Compares a running server with the ledger. `Err` describes the first violation.
-    pub async fn judge(&mut self, endpoint: &str) -> Result<(), String> {
+    pub async fn check(&mut self, endpoint: &str) -> Result<(), String> {
         let (channel, revision) = connect(endpoint).await?;
         let events = history(&channel, revision).await?;
         if revision < self.highest {
@@ -200,7 +202,7 @@ impl Ledger {
             }
         }
         self.highest = last.max(revision);
-        judge_hash(&channel, &events).await
+        check_hash(&channel, &events).await
     }
 }
 
@@ -218,10 +220,10 @@ impl Load {
 }
 
 /// Connects to a server, waits until it answers and returns its revision. `Err`: it did not answer
-/// within [`PATIENCE`].
+/// within [`TIMEOUT`].
 async fn connect(endpoint: &str) -> Result<(Channel, i64), String> {
     let channel = Channel::from_shared(endpoint.to_string()).expect("a URL").connect_lazy();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let mut kv = KvClient::new(channel.clone());
         let request = pb::RangeRequest { key: "ready".into(), ..Default::default() };
@@ -254,7 +256,8 @@ fn real_size(number: u64) -> u64 {
 async fn write(
     endpoint: String,
     writer: usize,
-    (counter, size_of): (Arc<AtomicU64>, fn(u64) -> u64),
+    counter: Arc<AtomicU64>,
+    size_of: fn(u64) -> u64,
     stop: Arc<AtomicBool>,
 ) -> Vec<Attempt> {
     let mut kv = client(&endpoint);
@@ -277,7 +280,8 @@ async fn write_retrying(
     counter: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
 ) -> Vec<Attempt> {
-    let (mut attempts, mut at) = (Vec::new(), writer);
+    let mut attempts = Vec::new();
+    let mut at = writer;
     while !stop.load(Ordering::Relaxed) {
         let (key, value, put) = put_of(writer, counter.fetch_add(1, Ordering::Relaxed), 20);
         let answer = loop {
@@ -333,7 +337,7 @@ fn fate_of(answer: Result<tonic::Response<pb::PutResponse>, Status>) -> Fate {
 fn put_of(writer: usize, number: u64, size: u64) -> (String, String, pb::PutRequest) {
     // Few keys, so that each gets many versions.
     let key = format!("w{writer}/{}", number % 7);
-    // The beginning of a long value does not pack, so that the files of values fill.
+    // The beginning of a long value does not compress, so that the files of values fill.
     let digest = |part| format!("{:08x}", crc32c::crc32c(format!("{part} {number}").as_bytes()));
     let own: String = (0..size.min(7000) / 1000 * 32).map(digest).collect();
     let value = format!("{number}:{own}{}", "v".repeat(size as usize - own.len()));
@@ -387,7 +391,7 @@ async fn history(channel: &Channel, revision: i64) -> Result<Vec<Event>, String>
 }
 
 /// Compares HashKV with the hash of the events, computed as etcd does without compaction.
-async fn judge_hash(channel: &Channel, events: &[Event]) -> Result<(), String> {
+async fn check_hash(channel: &Channel, events: &[Event]) -> Result<(), String> {
     let mut sub = 0;
     let mut last = 0;
     let mut hash = crc32c::crc32c(b"key");

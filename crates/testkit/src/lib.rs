@@ -6,19 +6,28 @@
 //! - `basics`: free ports and waits.
 //! - `certs`: certificates.
 //! - `http`: plain HTTP requests.
-//! - `page`: orders for the library that hurts system calls.
+//! - `page`: orders for the library that injects faults into system calls.
 //! - `member`: one member as a process.
 //! - `cluster`: several members.
+//! - `proxy`: a TCP proxy that holds bytes back.
 //! - `ledger`: writes, and finds out whether an acknowledged write is lost.
+//! - `former_paths`: the former names of items.
 
 mod basics;
 pub mod certs;
 #[cfg(feature = "grpc")]
 pub mod cluster;
+mod former_paths;
 pub mod http;
 #[cfg(feature = "grpc")]
 pub mod ledger;
 pub mod member;
 pub mod page;
+#[cfg(feature = "grpc")]
+pub mod proxy;
 
-pub use basics::{PATIENCE, eventually, free_port, hex};
+#[cfg(feature = "grpc")]
+pub use basics::eventually_async;
+pub use basics::{Observation, TIMEOUT, eventually, free_port, hex, retry};
+#[doc(hidden)]
+pub use former_paths::PATIENCE;

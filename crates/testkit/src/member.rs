@@ -8,18 +8,18 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
-use crate::basics::{PATIENCE, free_port};
+use crate::basics::{TIMEOUT, free_port};
 use crate::http::http_ok;
 
 /// Returns 200 once a member serves requests, even while an alarm is active.
 pub(crate) const HEALTH: &str = "/health?exclude=NOSPACE&exclude=CORRUPT";
 
-/// Pause between two looks at a process. It is the precision with which a start is timed.
+/// Pause between two polls of a process. It is the precision with which a start is timed.
 const POLL: Duration = Duration::from_millis(10);
 
 /// A member. A change of its fields takes effect at its next start.
 pub struct Member {
-    /// The program.
+    /// The binary.
     pub binary: PathBuf,
     /// `--name`.
     pub name: String,
@@ -47,7 +47,7 @@ pub struct Member {
     dir: Option<tempfile::TempDir>,
 }
 
-/// A program, without the variables by which the caller's environment would set up a member.
+/// A binary, without the variables by which the caller's environment would set up a member.
 pub fn command(binary: &Path) -> Command {
     let mut command = Command::new(binary);
     for (name, _) in std::env::vars_os() {
@@ -73,7 +73,7 @@ impl Member {
             initial: None,
             flags: Vec::new(),
             env: Vec::new(),
-            patience: PATIENCE,
+            patience: TIMEOUT,
             child: None,
             dir: None,
         }
@@ -120,6 +120,12 @@ impl Member {
         format!("http://127.0.0.1:{}", self.client_port)
     }
 
+    /// A channel to it, which reconnects automatically.
+    #[cfg(feature = "grpc")]
+    pub fn channel(&self) -> tonic::transport::Channel {
+        tonic::transport::Channel::from_shared(self.endpoint()).expect("a URL").connect_lazy()
+    }
+
     /// The peer URL.
     pub fn peer_url(&self) -> String {
         format!("{}://127.0.0.1:{}", self.peer_scheme, self.peer_port)
@@ -133,7 +139,9 @@ impl Member {
     /// Starts the process with further flags for this run, and does not wait for it.
     pub fn launch(&mut self, flags: &[String]) {
         let log = OpenOptions::new().create(true).append(true).open(&self.log_path);
-        let (name, client, peer) = (&self.name, self.endpoint(), self.peer_url());
+        let name = &self.name;
+        let client = self.endpoint();
+        let peer = self.peer_url();
         let alone = || vec![format!("--initial-cluster={name}={peer}")];
         let metrics = format!("--listen-metrics-urls=http://127.0.0.1:{}", self.metrics_port);
         let child = command(&self.binary)
@@ -214,7 +222,13 @@ impl Member {
         }
     }
 
-    /// The exit status, if the process has ended since the last look. Does not wait.
+    /// Stops the process, starts it again and waits until it serves requests.
+    pub fn restart(&mut self) {
+        self.stop();
+        self.spawn();
+    }
+
+    /// The exit status, if the process has ended since the last call. Does not wait.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         let status = self.child.as_mut()?.try_wait().expect("wait for the member")?;
         self.child = None;

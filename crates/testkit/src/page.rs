@@ -57,7 +57,7 @@ const LAYOUT_WORD: u64 = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Count {
     /// Syncs that were blocked, delayed or failed.
-    SyncsHurt = 10,
+    SyncsInjected = 10,
     /// Writes that failed.
     WritesFailed = 11,
     /// Reads of the wall clock while it was shifted.
@@ -134,23 +134,23 @@ impl Page {
     }
 }
 
-/// Path of the built library. Cargo puts it next to this program.
+/// Path of the built library. Cargo puts it next to this binary.
 pub fn library() -> Result<PathBuf, String> {
-    let program = std::env::current_exe().map_err(|error| error.to_string())?;
-    let beside = program.with_file_name("libkelson_shim.so");
+    let binary = std::env::current_exe().map_err(|error| error.to_string())?;
+    let beside = binary.with_file_name("libkelson_shim.so");
     if beside.exists() {
         return Ok(beside);
     }
-    let is_used = |profile: &&str| program.iter().any(|part| part == *profile);
+    let is_used = |profile: &&str| binary.iter().any(|part| part == *profile);
     let profile = ["release", "fast"].into_iter().find(is_used).unwrap_or("dev");
     let hint = format!("build it with `cargo build --profile={profile} -p kelson-shim`");
     Err(format!("{} is missing; {hint}", beside.display()))
 }
 
-/// False for a static program, which names no dynamic linker in its first page.
-pub fn can_load(program: &Path) -> bool {
+/// False for a static binary, which names no dynamic linker in its first page.
+pub fn can_load(binary: &Path) -> bool {
     let mut start = [0; 4096];
-    let read = File::open(program).and_then(|file| file.read_exact_at(&mut start, 0));
+    let read = File::open(binary).and_then(|file| file.read_exact_at(&mut start, 0));
     read.is_err() || !start.starts_with(b"\x7fELF") || start.windows(4).any(|part| part == b"/ld-")
 }
 

@@ -312,7 +312,8 @@ fn sync_dir(dir: &mut DirState) {
 fn carry_out(bytes: &mut Vec<u8>, change: &Change) {
     match change {
         Change::Write(offset, written) if !written.is_empty() => {
-            let (start, end) = (*offset as usize, *offset as usize + written.len());
+            let start = *offset as usize;
+            let end = *offset as usize + written.len();
             if bytes.len() < end {
                 bytes.resize(end, 0);
             }
@@ -356,10 +357,10 @@ fn surviving(file: &FileState, rng: &mut Rng) -> Vec<u8> {
         match change {
             Change::Write(offset, written) => {
                 len = len.max(offset + written.len() as u64);
-                for (start, piece) in sectors(*offset, written) {
+                for (start, chunk) in sectors(*offset, written) {
                     let before: &mut u64 = seen.entry(start / SECTOR).or_default();
                     if mood.keeps(start / SECTOR, *before, file.pending.len() as u64) {
-                        carry_out(&mut bytes, &Change::Write(start, Arc::new(piece.to_vec())));
+                        carry_out(&mut bytes, &Change::Write(start, Arc::new(chunk.to_vec())));
                     }
                     *before += 1;
                 }
@@ -409,14 +410,15 @@ impl Mood {
 
 /// Splits a write at sector boundaries.
 fn sectors(offset: u64, mut bytes: &[u8]) -> Vec<(u64, &[u8])> {
-    let (mut at, mut pieces) = (offset, Vec::new());
+    let mut at = offset;
+    let mut chunks = Vec::new();
     while !bytes.is_empty() {
         let step = ((SECTOR - at % SECTOR) as usize).min(bytes.len());
-        pieces.push((at, &bytes[..step]));
+        chunks.push((at, &bytes[..step]));
         bytes = &bytes[step..];
         at += step as u64;
     }
-    pieces
+    chunks
 }
 
 #[cfg(test)]

@@ -85,16 +85,17 @@ impl Extent {
     }
 }
 
-/// Records the run of a plan and checks that the recording is complete. `program` is the path of
+/// Records the run of a plan and checks that the recording is complete. `binary` is the path of
 /// this binary.
-pub fn record(program: &Path, scale: Scale) -> Result<Vec<Call>, String> {
+pub fn record(binary: &Path, scale: Scale) -> Result<Vec<Call>, String> {
     let home = tempfile::tempdir_in(fast_dir()).map_err(|error| error.to_string())?;
-    let (root, marks) = (home.path().join("disk"), home.path().join("marks"));
+    let root = home.path().join("disk");
+    let marks = home.path().join("marks");
     std::fs::create_dir(&root).map_err(|error| error.to_string())?;
     let mut recorder = Recorder::new(&root, &marks).map_err(|error| error.to_string())?;
     let mut step = 0;
     loop {
-        let mut command = Command::new(program);
+        let mut command = Command::new(binary);
         command.arg("member").arg(root.join("data")).arg(&marks).arg(step.to_string());
         command.args([scale.seed.to_string(), scale.operations.to_string()]);
         without_sync(&mut command);
@@ -110,7 +111,7 @@ pub fn record(program: &Path, scale: Scale) -> Result<Vec<Call>, String> {
     Ok(calls)
 }
 
-/// Hides the program `sync`, which sled runs whenever it opens a database. It would hide missing
+/// Hides the binary `sync`, which sled runs whenever it opens a database. It would hide missing
 /// syncs in Kelson, and the machine of a user may not have it.
 pub(crate) fn without_sync(command: &mut Command) {
     command.env("PATH", "/nonexistent");
@@ -165,7 +166,7 @@ impl Work {
 /// Tries all crashes of a prepared task. Calls `progress` after each range with the number of
 /// positions that are left.
 pub fn enumerate(
-    program: &Path,
+    binary: &Path,
     task: &Task,
     extent: Extent,
     progress: &(dyn Fn(usize) + Sync),
@@ -174,7 +175,7 @@ pub fn enumerate(
     let violations_max = extent.violations_max;
     let work = Mutex::new(Work { next, last, violations_max, report: Report::default() });
     let serve = |number| {
-        let served = serve_ranges(program, task, number, &work, progress);
+        let served = serve_ranges(binary, task, number, &work, progress);
         if served.is_err() {
             // The other workers finish their ranges and get no more.
             let mut work = lock(&work);
@@ -208,13 +209,13 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 
 /// Passes ranges to one worker process, and replaces the process if it dies.
 fn serve_ranges(
-    program: &Path,
+    binary: &Path,
     task: &Task,
     number: usize,
     work: &Mutex<Work>,
     progress: &(dyn Fn(usize) + Sync),
 ) -> Result<(), String> {
-    let mut worker = WorkerProcess::start(program, task, number)?;
+    let mut worker = WorkerProcess::start(binary, task, number)?;
     loop {
         let Some((mut from, to)) = lock(work).take() else { return worker.stop() };
         while from <= to {
@@ -223,7 +224,7 @@ fn serve_ranges(
             let Some(place) = died_at else { break };
             // The other crashes at this position are not tried.
             from = place + 1;
-            worker = WorkerProcess::start(program, task, number)?;
+            worker = WorkerProcess::start(binary, task, number)?;
         }
         let left = lock(work).left();
         progress(left);
@@ -238,11 +239,11 @@ struct WorkerProcess {
 }
 
 impl WorkerProcess {
-    fn start(program: &Path, task: &Task, number: usize) -> Result<Self, String> {
+    fn start(binary: &Path, task: &Task, number: usize) -> Result<Self, String> {
         let log = task.home.join(format!("worker-{number}.log"));
         let errors = File::options().create(true).append(true).open(&log);
         let errors = errors.map_err(|error| format!("{}: {error}", log.display()))?;
-        let mut command = Command::new(program);
+        let mut command = Command::new(binary);
         command.arg("worker").args(task.to_words());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors);
         without_sync(&mut command);
@@ -264,7 +265,8 @@ impl WorkerProcess {
         let input = self.input.as_mut().expect("only stopping takes it");
         let asked = writeln!(input, "{from} {to}").and_then(|()| input.flush());
         asked.map_err(|error| format!("ask a worker: {error}; see {}", self.log.display()))?;
-        let (mut at, mut report) = (None, Report::default());
+        let mut at = None;
+        let mut report = Report::default();
         loop {
             let line = match self.lines.recv_timeout(CUT_MAX) {
                 Ok(line) => line,
@@ -278,7 +280,8 @@ impl WorkerProcess {
             let mut words = line.splitn(4, ' ');
             let word = words.next().unwrap_or_default();
             let first = words.next().and_then(|word| word.parse::<u64>().ok());
-            let (second, rest) = (words.next().unwrap_or_default(), words.next());
+            let second = words.next().unwrap_or_default();
+            let rest = words.next();
             match (word, first) {
                 // No member is started for a crash that leaves the same image as an earlier one.
                 ("at" | "same", Some(place)) => {

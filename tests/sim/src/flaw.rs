@@ -1,4 +1,4 @@
-//! Plants deliberate errors in a trace, as if the program or its disk had misbehaved. The tests use
+//! Plants deliberate errors in a trace, as if the binary or its disk had misbehaved. The tests use
 //! them to check that the simulation finds such errors.
 
 use crate::trace::Call;
@@ -122,7 +122,8 @@ fn told_first(calls: &mut Vec<Call>, homes: &Homes) {
 /// Delays syncs of the log, and the acknowledgments that depend on them, until the next checkpoint
 /// ends.
 fn checkpoint_first(calls: Vec<Call>, homes: &Homes) -> Vec<Call> {
-    let (mut changed, mut held) = (Vec::new(), Vec::new());
+    let mut changed = Vec::new();
+    let mut held = Vec::new();
     let mut is_open = false;
     for call in calls {
         is_open |= is_mark(&call, "propose");
@@ -132,8 +133,9 @@ fn checkpoint_first(calls: Vec<Call>, homes: &Homes) -> Vec<Call> {
             continue;
         }
         let ends = matches!(&call, Call::SyncDir(path) if path.ends_with("metadata"));
-        // Any other mark means that the run went on to another step.
-        let gives_up = matches!(&call, Call::Mark(_)) && !is_mark(&call, "propose");
+        // Any other mark begins work that needs the log on disk.
+        let gives_up =
+            matches!(&call, Call::Mark(_)) && !is_mark(&call, "propose") && !is_mark(&call, "step");
         if gives_up {
             changed.append(&mut held);
         }

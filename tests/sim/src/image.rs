@@ -11,7 +11,7 @@ use crate::trace::Call;
 
 /// Size of the blocks that `write_sparse` skips if they are all zeros, which keeps files sparse and
 /// fast to write. Unit: bytes.
-const PIECE: usize = 4096;
+const CHUNK: usize = 4096;
 
 /// The directory for temporary images: in memory if the machine has `/dev/shm`.
 pub fn fast_dir() -> PathBuf {
@@ -36,10 +36,10 @@ impl Image {
 fn write_sparse(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let file = File::create_new(path)?;
     file.set_len(bytes.len() as u64)?;
-    let zeros = [0; PIECE];
-    for (at, piece) in bytes.chunks(PIECE).enumerate() {
-        if piece != &zeros[..piece.len()] {
-            file.write_all_at(piece, (at * PIECE) as u64)?;
+    let zeros = [0; CHUNK];
+    for (at, chunk) in bytes.chunks(CHUNK).enumerate() {
+        if chunk != &zeros[..chunk.len()] {
+            file.write_all_at(chunk, (at * CHUNK) as u64)?;
         }
     }
     Ok(())
@@ -101,7 +101,7 @@ mod tests {
     fn a_call_that_was_not_recorded_is_noticed() {
         let home = tempfile::tempdir().expect("a directory");
         let root = home.path().join("disk");
-        let mut bytes = vec![0; 3 * PIECE];
+        let mut bytes = vec![0; 3 * CHUNK];
         bytes[5000] = 1;
         let calls = vec![
             Call::MakeDir("a".into()),

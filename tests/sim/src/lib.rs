@@ -25,10 +25,10 @@
 //! - `member`: one member on real files.
 //! - `run`: carries a plan out.
 //! - `promise`: what the member has promised at each call.
-//! - `recover`: starts a member on an image, and judges it.
+//! - `recover`: starts a member on an image, and checks it.
 //! - `worker`: a process that does this for many cuts.
 //! - `enumerate`: all crash points of a run.
-//! - `moments`: files from an earlier moment.
+//! - `old_files`: files from an earlier moment.
 //! - `calls`: failed calls.
 //! - `cluster`: simulated clusters.
 
@@ -43,7 +43,7 @@ pub mod flaw;
 pub mod image;
 pub mod member;
 pub mod model;
-pub mod moments;
+pub mod old_files;
 pub mod plan;
 pub mod promise;
 pub mod record;

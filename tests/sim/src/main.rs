@@ -12,7 +12,7 @@ use kelson_sim::calls::command as calls;
 use kelson_sim::cluster::command;
 use kelson_sim::cuts::{Choice, Only};
 use kelson_sim::enumerate::{self, Extent, Report, Violation};
-use kelson_sim::moments::{old_file, old_files};
+use kelson_sim::old_files::{old_file, old_files};
 use kelson_sim::plan::Scale;
 use kelson_sim::recover::RecoveryFlaw;
 use kelson_sim::trace::{self, Call};
@@ -25,10 +25,10 @@ use kelson_sim::{image, run};
 #[command(name = "kelson-sim")]
 enum Command {
     /// Records a run of one member, cuts it after every storage call, starts a member on what is left,
-    /// and judges it
+    /// and checks it
     CrashPoints(CrashPoints),
     /// Lets one system call that concerns files fail in each run of a member, starts it again, and
-    /// judges it
+    /// checks it
     FailedCalls(calls::Args),
     /// Starts a member whose files are not all of one moment: each of them is missing once, or is an
     /// older one
@@ -76,7 +76,7 @@ struct CrashPoints {
 
 #[allow(unsafe_code, reason = "the variable of this process has no safe form")]
 fn main() -> ExitCode {
-    // Keeps sled from running the program `sync`. That would also sync the files of other tests on
+    // Keeps sled from running the binary `sync`. That would also sync the files of other tests on
     // this machine, which rely on unsynced data.
     // SAFETY: no other thread exists yet that could read the environment.
     unsafe { std::env::set_var("PATH", "/dev/null") };
@@ -131,7 +131,7 @@ fn work(words: &[String]) -> Result<ExitCode, String> {
 }
 
 /// The options of `crash-points`.
-struct Wish {
+struct Options {
     scale: Scale,
     choice: Choice,
     from: Option<u64>,
@@ -141,13 +141,13 @@ struct Wish {
     keep: PathBuf,
 }
 
-fn wish(args: CrashPoints) -> Result<Wish, String> {
+fn options(args: CrashPoints) -> Result<Options, String> {
     let only = match args.only.as_deref() {
         None => Only::All,
         Some("kill") => Only::Kill,
         Some(_) => Only::Power,
     };
-    let wish = Wish {
+    let options = Options {
         scale: Scale { seed: args.seed, operations: args.operations },
         choice: Choice { only, subsets: args.subsets, one: args.cut },
         from: args.from,
@@ -156,31 +156,31 @@ fn wish(args: CrashPoints) -> Result<Wish, String> {
         workers: args.workers.count(),
         keep: args.keep,
     };
-    if wish.choice.at(0, 0).is_empty() {
+    if options.choice.at(0, 0).is_empty() {
         let known = "kill, kill-within, power-none, power-all, power-some-0 and so on";
         return Err(format!("--cut: there is no such cut; known are {known}"));
     }
-    Ok(wish)
+    Ok(options)
 }
 
 fn crash_points(args: CrashPoints) -> Result<ExitCode, String> {
-    let wish = wish(args)?;
-    let program = std::env::current_exe().map_err(|error| format!("find myself: {error}"))?;
+    let options = options(args)?;
+    let binary = std::env::current_exe().map_err(|error| format!("find myself: {error}"))?;
     let begun = Instant::now();
-    let calls = match &wish.trace {
+    let calls = match &options.trace {
         Some(path) => trace::load(path)?,
-        None => enumerate::record(&program, wish.scale)?,
+        None => enumerate::record(&binary, options.scale)?,
     };
     let recorded = begun.elapsed().as_secs_f64();
     let home = tempfile::tempdir_in(image::fast_dir()).map_err(|error| error.to_string())?;
     let task = Task {
         home: home.path().to_owned(),
-        scale: wish.scale,
-        choice: wish.choice.clone(),
+        scale: options.scale,
+        choice: options.choice.clone(),
         flaw: RecoveryFlaw::default(),
     };
     enumerate::prepare(&task, &calls)?;
-    let extent = extent(&wish, &calls)?;
+    let extent = extent(&options, &calls)?;
     let told = AtomicUsize::new(usize::MAX);
     let progress = |left: usize| {
         // `left` falls by a whole range at a time, so it may skip any given number.
@@ -190,32 +190,33 @@ fn crash_points(args: CrashPoints) -> Result<ExitCode, String> {
         }
     };
     let begun_cuts = Instant::now();
-    let report = enumerate::enumerate(&program, &task, extent, &progress)?;
+    let report = enumerate::enumerate(&binary, &task, extent, &progress)?;
     if report.cuts.is_empty() {
         return Err("no cut was made: nothing of this kind can be cut off at these places".into());
     }
-    print_calls(&wish, &calls, recorded);
+    print_calls(&options, &calls, recorded);
     let took = begun_cuts.elapsed().as_secs_f64();
     let cuts: Vec<String> =
         report.cuts.iter().map(|(name, count)| format!("{name} {count}")).collect();
-    let (count, images) = (report.cut_count(), report.images);
+    let count = report.cut_count();
+    let images = report.images;
     println!("cuts {count} ({}), different images {images}, {took:.1} s", cuts.join(", "));
-    keep_violations(&wish, &task, &calls, &report)?;
+    keep_violations(&options, &task, &calls, &report)?;
     Ok(if report.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn extent(wish: &Wish, calls: &[Call]) -> Result<Extent, String> {
-    let all = Extent::all(calls, wish.workers);
-    let from = wish.from.map_or(all.places.0, |from| from as usize);
-    let to = wish.to.map_or(all.places.1, |to| to as usize);
+fn extent(options: &Options, calls: &[Call]) -> Result<Extent, String> {
+    let all = Extent::all(calls, options.workers);
+    let from = options.from.map_or(all.places.0, |from| from as usize);
+    let to = options.to.map_or(all.places.1, |to| to as usize);
     if from > to || to > all.places.1 {
         return Err(format!("--from {from} --to {to}: the run has {} calls", all.places.1));
     }
     Ok(Extent { places: (from, to), ..all })
 }
 
-fn print_calls(wish: &Wish, calls: &[Call], recorded: f64) {
-    let Scale { seed, operations } = wish.scale;
+fn print_calls(options: &Options, calls: &[Call], recorded: f64) {
+    let Scale { seed, operations } = options.scale;
     println!("seed {seed}, {operations} operations, recorded in {recorded:.1} s");
     for (kind, count) in enumerate::kinds(calls) {
         println!("{count:>8}  {kind}");
@@ -225,7 +226,7 @@ fn print_calls(wish: &Wish, calls: &[Call], recorded: f64) {
 
 /// Prints all violations, and saves what is needed to reproduce them.
 fn keep_violations(
-    wish: &Wish,
+    options: &Options,
     task: &Task,
     calls: &[Call],
     report: &Report,
@@ -235,12 +236,13 @@ fn keep_violations(
         return Ok(());
     }
     let io = |error: std::io::Error| format!("keep what was found: {error}");
-    std::fs::create_dir_all(&wish.keep).map_err(io)?;
-    let home = tempfile::Builder::new().prefix("run-").tempdir_in(&wish.keep).map_err(io)?.keep();
+    std::fs::create_dir_all(&options.keep).map_err(io)?;
+    let home =
+        tempfile::Builder::new().prefix("run-").tempdir_in(&options.keep).map_err(io)?.keep();
     let kept_trace = home.join("trace");
     trace::save(&kept_trace, calls).map_err(io)?;
     for violation in &report.violations {
-        print_violation(wish, calls, violation, &kept_trace);
+        print_violation(options, calls, violation, &kept_trace);
         let dir = home.join(format!("{}-{}", violation.place, violation.cut));
         enumerate::keep(task, calls, violation, &dir)?;
         println!("  files as the cut left them: {}", dir.display());
@@ -250,14 +252,14 @@ fn keep_violations(
     Ok(())
 }
 
-fn print_violation(wish: &Wish, calls: &[Call], violation: &Violation, trace: &Path) {
+fn print_violation(options: &Options, calls: &[Call], violation: &Violation, trace: &Path) {
     let Violation { place, cut, text } = violation;
-    let Scale { seed, operations } = wish.scale;
+    let Scale { seed, operations } = options.scale;
     let call = |place: usize| calls.get(place).map_or("the end".to_owned(), Call::summary);
     println!("VIOLATION seed {seed} call {place} {cut}: {text}");
     let before = place.checked_sub(1).map_or("the beginning".to_owned(), call);
     println!("  between {before} and {}", call(*place));
-    let subsets = wish.choice.subsets;
+    let subsets = options.choice.subsets;
     println!(
         "  again: kelson-sim crash-points --trace {} --seed {seed} --operations {operations} \
          --subsets {subsets} --from {place} --to {place} --cut {cut}",

@@ -22,7 +22,7 @@ const CHECKPOINT_BYTES: u64 = 24 << 10;
 /// Longest time between a change and the checkpoint that includes it.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
 /// Time limit for each wait.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Cluster and member id in all data directories.
 const IDENTITY: Identity = Identity { cluster_id: 0x51, member_id: 0x52 };
@@ -81,7 +81,8 @@ impl Member {
         let options = options(dir, opened.purged);
         let (store, reader) = kelson_storage::open(&options, opened.log.durable())
             .map_err(|error| error.to_string())?;
-        let (state, purged) = (store.applied(), opened.purged.index);
+        let state = store.applied();
+        let purged = opened.purged.index;
         let last = opened.last.index.max(purged);
         if state.index > last {
             if reader.installed() != state {
@@ -139,8 +140,9 @@ impl Member {
 
     /// Waits until everything that was applied is on disk.
     pub fn settle(&self) -> Result<(), String> {
-        let (applied, durable) = (self.store.applied(), self.store.durable_applied());
-        let until = Instant::now() + PATIENCE;
+        let applied = self.store.applied();
+        let durable = self.store.durable_applied();
+        let until = Instant::now() + TIMEOUT;
         while durable.borrow().index < applied.index {
             if Instant::now() > until {
                 return Err(format!("no checkpoint covers entry {}", applied.index));
@@ -202,7 +204,7 @@ fn term_of(vote: &[u8]) -> Result<u64, String> {
 pub fn settled(start: impl FnOnce(DoneCallback)) -> Result<(), String> {
     let (sender, receiver) = channel::<Result<(), LogError>>();
     start(Box::new(move |result| drop(sender.send(result))));
-    match receiver.recv_timeout(PATIENCE) {
+    match receiver.recv_timeout(TIMEOUT) {
         Ok(result) => result.map_err(|error| error.to_string()),
         Err(_) => Err("the log does not answer".to_owned()),
     }

@@ -161,7 +161,8 @@ fn put(rng: &mut Rng, number: usize, lease: i64) -> PutRequest {
         0 => 3_000 + rng.below(12_000),
         _ => 4 + rng.below(200),
     };
-    let (key, value) = (key(rng.draw()), value(rng, number, len as usize));
+    let key = key(rng.draw());
+    let value = value(rng, number, len as usize);
     PutRequest { key, value, lease, ..PutRequest::default() }
 }
 
@@ -279,7 +280,8 @@ mod tests {
     #[test]
     fn a_seed_gives_the_same_plan_and_each_operation_once() {
         let scale = Scale { seed: 3, operations: 700 };
-        let (plan, again) = (Plan::new(scale), Plan::new(scale));
+        let plan = Plan::new(scale);
+        let again = Plan::new(scale);
         assert_eq!(plan.operations, again.operations);
         assert_eq!(plan.steps, again.steps);
         let mut next = 1;

@@ -55,7 +55,8 @@ impl Promise {
             ("propose", [to]) => (self.proposed, self.jump) = (*to, None),
             ("told", [to]) => self.told = *to,
             ("install", [from, to]) => {
-                (self.proposed, self.purge) = (*to, *to);
+                self.proposed = *to;
+                self.purge = *to;
                 self.jump = Some((*from, *to));
             }
             ("vote", [term]) => self.vote = *term,
@@ -73,7 +74,7 @@ impl Promise {
     ///
     /// # Errors
     /// The member lost something that was acknowledged, or has something that was never requested.
-    pub fn judge(&self, found: &Found) -> Result<(), String> {
+    pub fn check(&self, found: &Found) -> Result<(), String> {
         let Found { last, vote, purged, strangers } = *found;
         if last < self.told {
             return Err(format!(
@@ -93,11 +94,13 @@ impl Promise {
             ));
         }
         if !(self.voted..=self.vote).contains(&vote) {
-            let (voted, asked) = (self.voted, self.vote);
+            let voted = self.voted;
+            let asked = self.vote;
             return Err(format!("the vote is {vote}, {voted} was given and {asked} asked for"));
         }
         if !(self.purged..=self.purge).contains(&purged) {
-            let (upto, asked) = (self.purged, self.purge);
+            let upto = self.purged;
+            let asked = self.purge;
             return Err(format!(
                 "the log begins after {purged}; purged to {upto}, asked to {asked}"
             ));
@@ -125,7 +128,7 @@ mod tests {
         let promise =
             promise(&["vote 2", "voted 2", "propose 5", "told 3", "purge 2", "purged 2", "vote 3"]);
         let good = Found { last: 4, vote: 2, purged: 2, strangers: 0 };
-        assert_eq!(promise.judge(&good), Ok(()));
+        assert_eq!(promise.check(&good), Ok(()));
         for bad in [
             Found { last: 2, ..good.clone() },
             Found { last: 6, ..good.clone() },
@@ -135,7 +138,7 @@ mod tests {
             Found { purged: 3, ..good.clone() },
             Found { strangers: 1, ..good },
         ] {
-            assert!(promise.judge(&bad).is_err(), "{bad:?}");
+            assert!(promise.check(&bad).is_err(), "{bad:?}");
         }
     }
 
@@ -143,7 +146,7 @@ mod tests {
     fn a_received_state_is_there_wholly_or_not_at_all() {
         let promise = promise(&["propose 5", "told 5", "install 6 9"]);
         let found = |last| Found { last, ..Found::default() };
-        let verdicts: Vec<_> = (4..11).map(|last| promise.judge(&found(last)).is_ok()).collect();
+        let verdicts: Vec<_> = (4..11).map(|last| promise.check(&found(last)).is_ok()).collect();
         assert_eq!(verdicts, [false, true, false, false, false, true, false]);
     }
 

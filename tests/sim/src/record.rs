@@ -1,4 +1,4 @@
-//! Runs a program under `ptrace` and records every file system call that it, its threads and its
+//! Runs a binary under `ptrace` and records every file system call that it, its threads and its
 //! children make below one directory. The calls are recorded in the order in which the kernel
 //! carried them out, because the recorder lets only one of them run at a time. The recording fails
 //! if a call could change files in a way that the recorder does not understand, so a finished
@@ -18,7 +18,7 @@ use crate::sys::{self, At, Stop};
 use crate::trace::Call;
 use crate::traced::{self, Event, Thread, relative};
 
-/// Records the calls of one program, or of several that run one after the other.
+/// Records the calls of one binary, or of several that run one after the other.
 pub struct Recorder {
     /// Canonical paths of the recorded directory and of the marks file.
     root: PathBuf,
@@ -81,17 +81,18 @@ impl Recorder {
         self.calls
     }
 
-    /// Runs a program to its end and returns its exit code.
+    /// Runs a binary to its end and returns its exit code.
     ///
     /// # Errors
-    /// The program cannot be started or traced, a signal ended it, or it made a call that the
-    /// recorder does not understand. In the last case the program is killed.
+    /// The binary cannot be started or traced, a signal ended it, or it made a call that the
+    /// recorder does not understand. In the last case the binary is killed.
     pub fn run(&mut self, command: &mut Command) -> Result<i32, String> {
         let ended = traced::run(command, &mut |event| match event {
             Event::Call(pid) => self.step(pid),
             Event::Ended(pid) => self.forget(pid),
         });
-        (self.busy, self.waiting) = (None, VecDeque::new());
+        self.busy = None;
+        self.waiting = VecDeque::new();
         match ended? {
             Stop::Exited(code) => Ok(code),
             Stop::Killed(signal) => Err(format!("the member was ended by signal {signal}")),
@@ -350,7 +351,8 @@ impl Seen<'_> {
 
     fn allocate(&self, fd: u64, mode: u64, offset: u64, len: u64) -> Prepared {
         let Some(file) = self.file(fd)? else { return Ok(None) };
-        let (keeps, punches) = (libc::FALLOC_FL_KEEP_SIZE, libc::FALLOC_FL_PUNCH_HOLE);
+        let keeps = libc::FALLOC_FL_KEEP_SIZE;
+        let punches = libc::FALLOC_FL_PUNCH_HOLE;
         match mode as i32 {
             0 => {
                 let path = self.thread.open_file(fd);

@@ -19,7 +19,7 @@ use crate::promise::Found;
 /// The key that a member puts after the crash.
 const AFTER: &str = "written after the cut";
 /// Most revisions and bytes to read from the history at a time.
-const PIECE: (usize, usize) = (1_000, 8 << 20);
+const CHUNK: (usize, usize) = (1_000, 8 << 20);
 
 /// The expected log and state of a member after each operation.
 pub struct Expected {
@@ -107,8 +107,10 @@ fn look(member: &mut Member, expected: &Expected, flaw: RecoveryFlaw) -> Result<
 
 /// The last operation in the log, and the number of entries after it that should be truncated.
 fn entries(log: &Log, plan: &Plan) -> Result<(u64, u64), String> {
-    let (first, end) = (log.first_index(), log.last_id().index);
-    let (mut last, mut strangers) = (log.purged().index, 0);
+    let first = log.first_index();
+    let end = log.last_id().index;
+    let mut last = log.purged().index;
+    let mut strangers = 0;
     let mut next = first;
     while next <= end {
         let entries = log.read(next, end + 1, 1 << 20).map_err(|error| error.to_string())?;
@@ -166,7 +168,8 @@ fn same<T: PartialEq + std::fmt::Debug>(what: &str, found: &T, wanted: &T) -> Re
 /// newest.
 fn compare_keys(reader: &Reader, plan: &Plan, asked: i64, revision: i64) -> Result<(), String> {
     let everything = Bytes::from_static(&[0]);
-    let (key, range_end) = (everything.clone(), everything);
+    let key = everything.clone();
+    let range_end = everything;
     let request = RangeRequest { key, range_end, revision: asked, ..RangeRequest::default() };
     let (response, _) = reader.range(&request).map_err(|error| format!("range: {error}"))?;
     let wanted = plan.model.at.get(&revision).ok_or("a revision that nobody planned")?;
@@ -182,7 +185,7 @@ fn compare_history(reader: &Reader, plan: &Plan, from: i64, to: i64) -> Result<(
     let mut next = from;
     while next <= to {
         let changes =
-            reader.changes(next, PIECE.0, PIECE.1).map_err(|e| format!("history: {e}"))?;
+            reader.changes(next, CHUNK.0, CHUNK.1).map_err(|e| format!("history: {e}"))?;
         for revised in changes.batches.iter().take_while(|revised| revised.revision <= to) {
             same("revision of history", &revised.revision, &next)?;
             let event = |event: &kelson_storage::FeedEvent| Event {

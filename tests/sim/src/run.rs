@@ -8,7 +8,7 @@ use std::io::Write;
 use std::path::Path;
 
 use kelson_api::command::Command;
-use kelson_storage::{DefragmentError, LogId, StateSender, Upkeep};
+use kelson_storage::{DefragmentError, LogId, StateSender, StoreMaintenance};
 
 use crate::member::{Member, OPERATION, STRANGER, Scratch, settled};
 use crate::plan::{Plan, Scale, Step, command};
@@ -54,7 +54,8 @@ pub fn run(dir: &Path, marks: &Path, scale: Scale, from: usize) -> Result<u8, St
             other => carry_out(&plan, &mut member, &mut marks, other)?,
         }
     }
-    let (found, wanted) = (member.reader.revision(), plan.model.state().revision);
+    let found = member.reader.revision();
+    let wanted = plan.model.state().revision;
     if found != wanted {
         return Err(format!("the run ended at revision {found}, its plan at {wanted}"));
     }
@@ -100,12 +101,12 @@ pub(crate) fn carry_out(
                 marks.say(&format!("purged {}", upto.index))?;
             }
         }
-        Step::Rewrite => match Upkeep::of(&member.reader).defragment() {
+        Step::Rewrite => match StoreMaintenance::of(&member.reader).defragment() {
             // The member goes on after a failed call that only prevents the copy.
             Ok(_) | Err(DefragmentError::NoDirectory(_)) => {}
             Err(error) => return Err(error.to_string()),
         },
-        Step::Install(from, to) => install(plan, member, marks, (*from, *to))?,
+        Step::Install(from, to) => install(plan, member, marks, *from, *to)?,
         Step::Restart | Step::Die => unreachable!("the caller carries these out"),
     }
     Ok(())
@@ -116,10 +117,12 @@ fn install(
     plan: &Plan,
     member: &mut Member,
     marks: &mut Marks,
-    (from, to): (usize, usize),
+    from: usize,
+    to: usize,
 ) -> Result<(), String> {
     let mut transfer = sender(plan, member.vote, to)?;
-    let mut receiver = Upkeep::of(&member.reader).receive().map_err(|error| error.to_string())?;
+    let mut receiver =
+        StoreMaintenance::of(&member.reader).receive().map_err(|error| error.to_string())?;
     while let Some(chunk) = transfer.next_chunk().map_err(|error| error.to_string())? {
         receiver.take(chunk).map_err(|error| error.to_string())?;
     }

@@ -1,4 +1,4 @@
-//! Runs a program under `ptrace`, follows all its threads and children until they end, and reads
+//! Runs a binary under `ptrace`, follows all its threads and children until they end, and reads
 //! memory, paths and open files of a thread that is stopped at a system call. What to do at each
 //! call is up to the caller.
 
@@ -26,11 +26,11 @@ pub(crate) enum Event {
     Ended(i32),
 }
 
-/// Runs a program until all its threads and children have ended. Returns how its first thread
+/// Runs a binary until all its threads and children have ended. Returns how its first thread
 /// ended.
 ///
 /// # Errors
-/// The program cannot be started or traced, or `on` fails. The program is killed in that case.
+/// The binary cannot be started or traced, or `on` fails. The binary is killed in that case.
 pub(crate) fn run(
     command: &mut Command,
     on: &mut dyn FnMut(Event) -> Result<(), String>,
@@ -52,7 +52,8 @@ fn attend(
     on: &mut dyn FnMut(Event) -> Result<(), String>,
 ) -> Result<Stop, String> {
     let failed = |error: io::Error| format!("trace the member: {error}");
-    let (mut last, mut is_followed) = (None, false);
+    let mut last = None;
+    let mut is_followed = false;
     loop {
         let (pid, stop) = match sys::wait() {
             Err(error) if error.raw_os_error() == Some(libc::ECHILD) => break,

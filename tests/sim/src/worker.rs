@@ -86,13 +86,13 @@ pub(crate) fn read_hashes(path: &Path) -> Result<Vec<u32>, String> {
 }
 
 /// The disk and the promises after the first `calls` calls.
-struct Place {
+struct CrashPoint {
     disk: Disk,
     promise: Promise,
     calls: usize,
 }
 
-impl Place {
+impl CrashPoint {
     fn start() -> Self {
         Self { disk: Disk::default(), promise: Promise::default(), calls: 0 }
     }
@@ -112,7 +112,7 @@ impl Place {
 
 /// The disk after the first `upto` calls.
 pub fn disk_after(calls: &[Call], upto: usize) -> Result<Disk, String> {
-    let mut place = Place::start();
+    let mut place = CrashPoint::start();
     place.advance(calls, upto)?;
     Ok(place.disk)
 }
@@ -124,7 +124,7 @@ struct Worker {
     task: Task,
     calls: Vec<Call>,
     expected: Expected,
-    place: Place,
+    place: CrashPoint,
     /// Directory for the disk images, removed when the worker ends.
     scratch: tempfile::TempDir,
     images: u64,
@@ -137,7 +137,8 @@ pub fn serve(task: Task) -> Result<(), String> {
         Expected { plan: Plan::new(task.scale), hashes: read_hashes(&task.home.join("hashes"))? };
     let scratch = tempfile::tempdir_in(&task.home).map_err(|error| error.to_string())?;
     let calls = task.trace()?;
-    let (place, results) = (Place::start(), VecDeque::new());
+    let place = CrashPoint::start();
+    let results = VecDeque::new();
     let mut worker = Worker { task, calls, expected, place, scratch, images: 0, results };
     for line in std::io::stdin().lock().lines() {
         let line = line.map_err(|error| error.to_string())?;
@@ -164,7 +165,7 @@ impl Worker {
                     continue;
                 };
                 let found = self.found(place, &name, &image)?;
-                let verdict = found.and_then(|found| self.place.promise.judge(&found));
+                let verdict = found.and_then(|found| self.place.promise.check(&found));
                 if let Err(text) = verdict {
                     say(&format!("bad {place} {name} {}", text.replace('\n', " ")))?;
                 }

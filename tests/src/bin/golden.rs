@@ -1,4 +1,4 @@
-//! Runs golden scripts against a binary. `cargo xtask golden` builds and starts this program.
+//! Runs golden scripts against a binary. `cargo xtask golden` builds and starts it.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -26,7 +26,9 @@ fn main() -> ExitCode {
         let name = path.display().to_string();
         filters.is_empty() || filters.iter().any(|filter| name.contains(filter))
     });
-    let (mut passed, mut failed, mut pairs) = (0, 0, 0);
+    let mut passed = 0;
+    let mut failed = 0;
+    let mut pairs = 0;
     for outcome in script::run_all(paths, &binary, transport) {
         pairs += outcome.pairs;
         match outcome.verdict {

@@ -28,7 +28,7 @@ impl Interceptor for Credentials {
 }
 
 /// A channel that sends credentials with every call.
-pub(super) type Door = InterceptedService<Channel, Credentials>;
+pub(super) type AuthChannel = InterceptedService<Channel, Credentials>;
 
 /// The next word, or an empty string if there is none.
 pub(super) fn text(words: &mut Words) -> String {
@@ -36,14 +36,15 @@ pub(super) fn text(words: &mut Words) -> String {
 }
 
 /// `auth enable|disable|status`.
-pub(super) async fn switch(auth: &mut AuthClient<Door>, words: &mut Words) -> Lines {
+pub(super) async fn switch(auth: &mut AuthClient<AuthChannel>, words: &mut Words) -> Lines {
     let header = match text(words).as_str() {
         "enable" => auth.auth_enable(pb::AuthEnableRequest {}).await?.into_inner().header,
         "disable" => auth.auth_disable(pb::AuthDisableRequest {}).await?.into_inner().header,
         "status" => {
             let answer = auth.auth_status(pb::AuthStatusRequest {}).await?.into_inner();
             let header = format::header(answer.header.as_ref());
-            let (enabled, revision) = (answer.enabled, answer.auth_revision);
+            let enabled = answer.enabled;
+            let revision = answer.auth_revision;
             return Ok(vec![format!("{header} enabled={enabled} auth_revision={revision}")]);
         }
         other => panic!("auth enable|disable|status, not {other:?}"),
@@ -56,7 +57,7 @@ pub(super) async fn switch(auth: &mut AuthClient<Door>, words: &mut Words) -> Li
 /// - `user passwd NAME [PASSWORD] [hashed=TEXT]`
 /// - `user delete|get NAME`, `user list`
 /// - `user grant|revoke NAME ROLE`
-pub(super) async fn user_command(auth: &mut AuthClient<Door>, words: &mut Words) -> Lines {
+pub(super) async fn user_command(auth: &mut AuthClient<AuthChannel>, words: &mut Words) -> Lines {
     let action = text(words);
     if action == "list" {
         let answer = auth.user_list(pb::AuthUserListRequest {}).await?.into_inner();
@@ -110,7 +111,7 @@ pub(super) async fn user_command(auth: &mut AuthClient<Door>, words: &mut Words)
 /// - `role add|delete|get NAME`, `role list`
 /// - `role grant NAME read|write|readwrite|nothing [KEY [END]]`
 /// - `role revoke NAME [KEY [END]]`
-pub(super) async fn role_command(auth: &mut AuthClient<Door>, words: &mut Words) -> Lines {
+pub(super) async fn role_command(auth: &mut AuthClient<AuthChannel>, words: &mut Words) -> Lines {
     let action = text(words);
     if action == "list" {
         let answer = auth.role_list(pb::AuthRoleListRequest {}).await?.into_inner();
@@ -124,7 +125,8 @@ pub(super) async fn role_command(auth: &mut AuthClient<Door>, words: &mut Words)
             let answer = auth.role_get(pb::AuthRoleGetRequest { role }).await?.into_inner();
             let mut lines = vec![format::header(answer.header.as_ref())];
             lines.extend(answer.perm.iter().map(|perm| {
-                let (key, end) = (format::text(&perm.key), format::text(&perm.range_end));
+                let key = format::text(&perm.key);
+                let end = format::text(&perm.range_end);
                 format!("  {} {key} {end}", perm.perm_type().as_str_name())
             }));
             return Ok(lines);
@@ -137,13 +139,15 @@ pub(super) async fn role_command(auth: &mut AuthClient<Door>, words: &mut Words)
                 "nothing" => None,
                 other => panic!("role grant knows no kind {other:?}"),
             };
-            let (key, range_end) = (words.bytes(), words.bytes());
+            let key = words.bytes();
+            let range_end = words.bytes();
             let perm = kind.map(|perm_type| authpb::Permission { perm_type, key, range_end });
             let request = pb::AuthRoleGrantPermissionRequest { name: role, perm };
             auth.role_grant_permission(request).await?.into_inner().header
         }
         "revoke" => {
-            let (key, range_end) = (words.bytes(), words.bytes());
+            let key = words.bytes();
+            let range_end = words.bytes();
             let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
             auth.role_revoke_permission(request).await?.into_inner().header
         }

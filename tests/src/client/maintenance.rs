@@ -9,14 +9,14 @@ use pb::maintenance_client::MaintenanceClient;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::auth::Door;
+use super::auth::AuthChannel;
 use super::{Lines, Session};
 use crate::format;
 use crate::parse::{self, Words};
 
 impl Session {
     pub(super) async fn other_command(&mut self, name: &str, words: &mut Words) -> Lines {
-        let mut maintenance = MaintenanceClient::new(self.door());
+        let mut maintenance = MaintenanceClient::new(self.auth_channel());
         Ok(match name {
             "status" => {
                 let answer = maintenance.status(pb::StatusRequest {}).await?.into_inner();
@@ -81,21 +81,21 @@ impl Session {
             "snapshot" => snapshot(&mut maintenance).await?,
             "health" => {
                 let service = words.string().unwrap_or_default();
-                let mut health = HealthClient::new(self.door());
+                let mut health = HealthClient::new(self.auth_channel());
                 let answer = health.check(HealthCheckRequest { service }).await?.into_inner();
                 vec![format!("{:?}", answer.status())]
             }
             "members" => {
                 let linearizable = words.is_empty();
                 let request = pb::MemberListRequest { linearizable };
-                let mut cluster = ClusterClient::new(self.door());
+                let mut cluster = ClusterClient::new(self.auth_channel());
                 let answer = cluster.member_list(request).await?.into_inner();
                 let mut lines = vec![format::header(answer.header.as_ref())];
                 lines.extend(format::members(&answer.members));
                 lines
             }
             "memberadd" | "memberremove" | "memberpromote" | "memberupdate" => {
-                member_change(&mut ClusterClient::new(self.door()), name, words).await?
+                member_change(&mut ClusterClient::new(self.auth_channel()), name, words).await?
             }
             "sleep" => {
                 tokio::time::sleep(Duration::from_millis(words.number() as u64)).await;
@@ -121,7 +121,7 @@ fn strip_ids(text: &str) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-async fn alarm(client: &mut MaintenanceClient<Door>, words: &mut Words) -> Lines {
+async fn alarm(client: &mut MaintenanceClient<AuthChannel>, words: &mut Words) -> Lines {
     let action = match words.string().as_deref() {
         Some("get") => 0,
         Some("activate") => 1,
@@ -151,9 +151,12 @@ async fn alarm(client: &mut MaintenanceClient<Door>, words: &mut Words) -> Lines
     Ok(lines)
 }
 
-async fn snapshot(client: &mut MaintenanceClient<Door>) -> Lines {
+async fn snapshot(client: &mut MaintenanceClient<AuthChannel>) -> Lines {
     let mut stream = client.snapshot(pb::SnapshotRequest {}).await?.into_inner();
-    let (mut total, mut last, mut remaining, mut largest) = (0, 0, 0, 0);
+    let mut total = 0;
+    let mut last = 0;
+    let mut remaining = 0;
+    let mut largest = 0;
     while let Some(part) = stream.message().await? {
         total += part.blob.len();
         last = part.blob.len();
@@ -170,7 +173,11 @@ async fn snapshot(client: &mut MaintenanceClient<Door>) -> Lines {
     )])
 }
 
-async fn member_change(client: &mut ClusterClient<Door>, name: &str, words: &mut Words) -> Lines {
+async fn member_change(
+    client: &mut ClusterClient<AuthChannel>,
+    name: &str,
+    words: &mut Words,
+) -> Lines {
     let header = match name {
         "memberadd" => {
             let mut request = pb::MemberAddRequest::default();

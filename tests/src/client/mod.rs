@@ -22,7 +22,7 @@ use tonic::Status;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
-use self::auth::{Credentials, Door, role_command, switch, text, user_command};
+use self::auth::{AuthChannel, Credentials, role_command, switch, text, user_command};
 use self::watch::WatchStream;
 use crate::parse::{self, Words};
 use crate::{contest, format, json};
@@ -77,7 +77,7 @@ impl Session {
         *self = Session { tokens, credentials, ..fresh };
     }
 
-    fn door(&self) -> Door {
+    fn auth_channel(&self) -> AuthChannel {
         InterceptedService::new(self.channel.clone(), self.credentials.clone())
     }
 
@@ -160,7 +160,8 @@ impl Session {
     async fn observe_command(&mut self, name: &str, words: &mut Words) -> Lines {
         let observer = words.string().expect("the observer is named");
         if name == "observe" {
-            let (channel, election) = (self.channel.clone(), words.bytes());
+            let channel = self.channel.clone();
+            let election = words.bytes();
             let (told, seen) = mpsc::channel(64);
             tokio::spawn(async move {
                 // The server sends the response headers only with the first leader, so the call
@@ -183,8 +184,8 @@ impl Session {
         })
     }
 
-    fn kv(&self) -> KvClient<Door> {
-        KvClient::new(self.door()).max_decoding_message_size(MESSAGE_MAX)
+    fn kv(&self) -> KvClient<AuthChannel> {
+        KvClient::new(self.auth_channel()).max_decoding_message_size(MESSAGE_MAX)
     }
 
     async fn kv_command(&mut self, name: &str, words: &mut Words) -> Lines {
@@ -199,7 +200,9 @@ impl Session {
                     let part = chunk.range_response.unwrap_or_default();
                     whole.kvs.extend(part.kvs);
                     headers += usize::from(part.header.is_some());
-                    (whole.header, whole.more, whole.count) = (part.header, part.more, part.count);
+                    whole.header = part.header;
+                    whole.more = part.more;
+                    whole.count = part.count;
                 }
                 let mut lines = format::range(&whole);
                 // Only the last message may carry a header.
@@ -212,7 +215,8 @@ impl Session {
             "del" => format::delete(kv.delete_range(parse::delete(words)).await?.get_ref()),
             "txn" => format::txn(kv.txn(parse::txn(words)).await?.get_ref()),
             "fill" => {
-                let (keys, prefix) = (words.number(), words.string().unwrap_or_default());
+                let keys = words.number();
+                let prefix = words.string().unwrap_or_default();
                 // Up to 100 keys are written in order. More are written concurrently, to save time
                 // on slow machines.
                 let at_once = if keys > 100 { 100 } else { 1 };
@@ -237,7 +241,7 @@ impl Session {
     }
 
     async fn lease_command(&mut self, name: &str, words: &mut Words) -> Lines {
-        let mut lease = LeaseClient::new(self.door());
+        let mut lease = LeaseClient::new(self.auth_channel());
         Ok(match name {
             "grant" => {
                 let ttl = words.number();
@@ -308,13 +312,14 @@ impl Session {
     }
 
     async fn auth_command(&mut self, name: &str, words: &mut Words) -> Lines {
-        let mut auth = AuthClient::new(self.door());
+        let mut auth = AuthClient::new(self.auth_channel());
         match name {
             "auth" => switch(&mut auth, words).await,
             "user" => user_command(&mut auth, words).await,
             "role" => role_command(&mut auth, words).await,
             "login" => {
-                let (name, password) = (text(words), text(words));
+                let name = text(words);
+                let password = text(words);
                 let request = pb::AuthenticateRequest { name: name.clone(), password };
                 let answer = auth.authenticate(request).await?.into_inner();
                 let shape = answer.token.split_once('.').is_some_and(|(word, index)| {
@@ -357,14 +362,14 @@ fn alone(mut session: Session, command: String) -> BoxFuture<'static, Vec<String
 }
 
 /// The store's current revision.
-async fn revision(kv: &mut KvClient<Door>) -> i64 {
+async fn revision(kv: &mut KvClient<AuthChannel>) -> i64 {
     let request = pb::RangeRequest { key: "any".into(), ..Default::default() };
     let answer = kv.range(request).await.expect("the server answers");
     answer.into_inner().header.map_or(0, |header| header.revision)
 }
 
 /// Waits for a write after revision `before`.
-async fn written_after(before: i64, kv: &mut KvClient<Door>) {
+async fn written_after(before: i64, kv: &mut KvClient<AuthChannel>) {
     while revision(kv).await == before {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

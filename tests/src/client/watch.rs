@@ -45,7 +45,8 @@ impl Session {
         // response.
         let (requests, outgoing) = mpsc::channel(64);
         requests.send(request).await.expect("the receiver is at hand");
-        let mut client = WatchClient::new(self.door()).max_decoding_message_size(MESSAGE_MAX);
+        let mut client =
+            WatchClient::new(self.auth_channel()).max_decoding_message_size(MESSAGE_MAX);
         let opening = client.watch(ReceiverStream::new(outgoing));
         let pending = tokio::time::timeout(HEADERS_TIMEOUT, opening).await;
         let Ok(opened) = pending else { return Ok(vec!["no headers".into()]) };
@@ -96,7 +97,11 @@ impl Session {
 /// number, the first and last revision, whether they are in order, and whether every response
 /// covers at most 1000 revisions.
 async fn sum(responses: &mut Streaming<pb::WatchResponse>, wanted: i64) -> Result<String, Status> {
-    let (mut events, mut first, mut last, mut ordered, mut largest) = (0, 0, 0, true, 0);
+    let mut events = 0;
+    let mut first = 0;
+    let mut last = 0;
+    let mut ordered = true;
+    let mut largest = 0;
     while events < wanted {
         let message = tokio::time::timeout(RECV_TIMEOUT, responses.message()).await;
         let Ok(Some(response)) = message.unwrap_or(Ok(None)) else { break };

@@ -5,18 +5,15 @@
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-use kelson_api::etcdserverpb as pb;
-use kelson_testkit::cluster::{Cluster, Place, once_healthy};
-use kelson_testkit::{PATIENCE, free_port};
-use kelson_tests::programs::kelson_binary;
-use kelson_tests::tools::{Said, peer, run};
-use pb::kv_client::KvClient;
-use pb::maintenance_client::MaintenanceClient;
+use kelson_testkit::cluster::{Cluster, MemberSetup};
+use kelson_testkit::{eventually, free_port};
+use kelson_tests::binaries::kelson_binary;
+use kelson_tests::request::random_value;
+use kelson_tests::tools::{Said, env_number, kelson, peer, run, temp_dir};
+use kelson_tests::{calls, request};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
-use tonic::transport::Channel;
 
 const KEY_ID: &str = "tester";
 const SECRET: &str = "secret of the tester";
@@ -32,41 +29,30 @@ struct Gateway {
 }
 
 impl Gateway {
-    async fn start() -> Gateway {
-        let dir = tempfile::tempdir().expect("a directory");
+    fn start() -> Gateway {
+        let dir = temp_dir();
         std::fs::create_dir(dir.path().join("backups")).expect("make the bucket");
         let mut gateway = Gateway { dir, port: free_port(), process: None };
-        gateway.spawn().await;
+        gateway.spawn();
         gateway
     }
 
-    async fn spawn(&mut self) {
-        let port = format!("127.0.0.1:{}", self.port);
-        let mut command = Command::new(peer("versitygw"));
-        command.args(["--quiet", "--port", &port, "--access", KEY_ID, "--secret", SECRET]);
-        command.arg("posix").arg(self.dir.path()).stdout(Stdio::null());
+    fn spawn(&mut self) {
+        let mut command = versitygw(self.port);
+        command.arg(self.dir.path()).stdout(Stdio::null());
         self.process = Some(command.spawn().expect("start versitygw"));
-        wait("versitygw does not listen", || TcpStream::connect(&port).ok()).await;
+        eventually("versitygw listens", || TcpStream::connect(("127.0.0.1", self.port)));
     }
 
     /// Starts either gateway with a bucket that has versions, and locks each of them for a day.
-    async fn locked(program: &str) -> Gateway {
-        let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
-        let mut command = Command::new(peer(program));
-        if program == "weed" {
-            command.args([
-                "server",
-                "-s3",
-                "-dir=.",
-                "-ip=127.0.0.1",
-                "-ip.bind=127.0.0.1",
-                "-master.telemetry=false",
-            ]);
-            command.args([
-                "-master.volumeSizeLimitMB=64",
-                "-s3.port.iceberg=0",
-                &format!("-s3.port={port}"),
-            ]);
+    fn locked(binary: &str) -> Gateway {
+        let dir = temp_dir();
+        let port = free_port();
+        let mut command = Command::new(peer(binary));
+        if binary == "weed" {
+            command.args("server -s3 -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1".split(' '));
+            command.args(["-master.telemetry=false", "-master.volumeSizeLimitMB=64"]);
+            command.args(["-s3.port.iceberg=0", &format!("-s3.port={port}")]);
             let ports = ["master.port", "volume.port", "filer.port"]
                 .map(|name| [name.to_owned(), format!("{name}.grpc")]);
             let ports = ports.into_iter().flatten().chain(["s3.port.grpc".to_owned()]);
@@ -78,23 +64,15 @@ impl Gateway {
                 .map(std::fs::create_dir)
                 .into_iter()
                 .for_each(|made| made.expect("a directory"));
-            command.args([
-                "--quiet",
-                "--port",
-                &format!("127.0.0.1:{port}"),
-                "--access",
-                KEY_ID,
-                "--secret",
-                SECRET,
-            ]);
-            command.args(["posix", "--versioning-dir"]).args([versions, data]);
+            command = versitygw(port);
+            command.arg("--versioning-dir").args([versions, data]);
         }
         let process =
             command.current_dir(dir.path()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let gateway = Gateway { dir, port, process: Some(process.expect("start the gateway")) };
-        wait("the gateway does not listen", || TcpStream::connect(("127.0.0.1", port)).ok()).await;
+        eventually("the gateway listens", || TcpStream::connect(("127.0.0.1", port)));
         let lock = "x-amz-bucket-object-lock-enabled: true";
-        wait("no bucket", || gateway.request("PUT", "", "", lock)).await;
+        eventually("a bucket", || gateway.request("PUT", "", "", lock));
         let rule = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
                     <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
         // That of `rule`.
@@ -108,32 +86,13 @@ impl Gateway {
     fn request(&self, method: &str, query: &str, body: &str, header: &str) -> Option<String> {
         let digest =
             format!("x-amz-content-sha256: {}", kelson_testkit::hex(&Sha256::digest(body)));
-        let (url, user) = (
-            format!("http://127.0.0.1:{}/backups{query}", self.port),
-            format!("{KEY_ID}:{SECRET}"),
-        );
-        let words = [
-            "-sS",
-            "--fail-with-body",
-            "--noproxy",
-            "*",
-            "--aws-sigv4",
-            "aws:amz:us-east-1:s3",
-            "-u",
-            &user,
-        ];
-        let words = words.into_iter().chain([
-            "-X",
-            method,
-            "-H",
-            &digest,
-            "-H",
-            header,
-            "--data-binary",
-            body,
-            &url,
-        ]);
-        let output = Command::new("curl").args(words).output().expect("run curl");
+        let url = format!("http://127.0.0.1:{}/backups{query}", self.port);
+        let user = format!("{KEY_ID}:{SECRET}");
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--fail-with-body", "--noproxy", "*", "-X", method, &url]);
+        curl.args(["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", &user]);
+        curl.args(["-H", &digest, "-H", header, "--data-binary", body]);
+        let output = curl.output().expect("run curl");
         let answer = String::from_utf8_lossy(&output.stdout).into_owned();
         if !output.status.success() {
             println!("{method} {url}: {answer}");
@@ -159,23 +118,23 @@ impl Gateway {
             vec![("AWS_ACCESS_KEY_ID", KEY_ID.into()), ("AWS_SECRET_ACCESS_KEY", SECRET.into())];
         let mut all = vec!["--backup-to=s3://backups/etcd".to_owned(), self.endpoint()];
         all.extend(flags.iter().map(|flag| (*flag).to_owned()));
-        Cluster::start_at(&kelson_binary(), vec![Place { data_dir: None, env }; 3], &all)
+        Cluster::start_at(&kelson_binary(), vec![MemberSetup { data_dir: None, env }; 3], &all)
     }
 
     /// Names of the objects with the prefix of the cluster.
     fn objects(&self) -> Vec<String> {
-        let Ok(entries) = std::fs::read_dir(self.folder()) else { return Vec::new() };
+        let Ok(entries) = std::fs::read_dir(self.repo()) else { return Vec::new() };
         entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
     }
 
-    fn folder(&self) -> PathBuf {
+    fn repo(&self) -> PathBuf {
         self.dir.path().join("backups/etcd")
     }
 
     /// The object that stands for an unfinished upload, and the id in it.
     fn unfinished(&self) -> Option<(PathBuf, String)> {
         let name = self.objects().into_iter().find(|name| name.ends_with(".part"))?;
-        let path = self.folder().join(name);
+        let path = self.repo().join(name);
         let id = std::fs::read_to_string(&path).ok()?;
         Some((path, id))
     }
@@ -190,7 +149,7 @@ impl Gateway {
     /// A verified backup of a revision or a later one.
     fn backup_of(&self, wanted: i64) -> Option<Value> {
         let objects = self.objects().into_iter().filter(|name| name.ends_with(".json"));
-        let texts = objects.filter_map(|name| std::fs::read(self.folder().join(name)).ok());
+        let texts = objects.filter_map(|name| std::fs::read(self.repo().join(name)).ok());
         let mut records = texts.filter_map(|text| serde_json::from_slice::<Value>(&text).ok());
         records.find(|record| {
             record["verified"] == true && record["revision"].as_i64() >= Some(wanted)
@@ -210,62 +169,45 @@ impl Gateway {
     }
 }
 
+fn versitygw(port: u16) -> Command {
+    let mut command = Command::new(peer("versitygw"));
+    command.args(["--quiet", "--port", &format!("127.0.0.1:{port}")]);
+    command.args(["--access", KEY_ID, "--secret", SECRET, "posix"]);
+    command
+}
+
 impl Drop for Gateway {
     fn drop(&mut self) {
         self.kill();
     }
 }
 
-async fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let until = std::time::Instant::now() + PATIENCE;
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(std::time::Instant::now() < until, "{what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
-/// Writes a key and returns the revision.
-async fn put(channel: Channel, key: &str, value: Vec<u8>) -> i64 {
-    let ask = || async {
-        let (key, value) = (key.to_owned().into(), value.clone().into());
-        KvClient::new(channel.clone())
-            .put(pb::PutRequest { key, value, ..Default::default() })
-            .await
-    };
-    once_healthy(ask).await.expect("a put").header.expect("a header").revision
-}
-
 #[tokio::test]
 async fn backups_in_a_bucket_survive_the_leader_and_the_gateway() {
-    let mut gateway = Gateway::start().await;
+    let mut gateway = Gateway::start();
     let mut cluster = gateway.cluster(&["--backup-interval=1s", "--backup-keep=2"]);
     for index in 0..VALUES {
         // It cannot be compressed.
-        let value = std::iter::repeat_with(|| fastrand::u8(..)).take(VALUE_LEN).collect();
-        put(cluster.channel(index % 3), &format!("key{index}"), value).await;
+        let value = random_value(index as u64, VALUE_LEN);
+        calls::put(&cluster.channel(index % 3), request::put(format!("key{index}"), value)).await;
     }
 
     // An upload that ends at this very moment is none to interrupt.
     let (unfinished, id) = loop {
-        wait("no upload begins", || gateway.unfinished()).await;
+        eventually("an upload begins", || gateway.unfinished());
         gateway.kill();
         if let Some(found) = gateway.unfinished().filter(|(_, id)| gateway.has_parts(id)) {
             break found;
         }
-        gateway.spawn().await;
+        gateway.spawn();
     };
     let leader = cluster.leader().await;
     cluster.kill(leader);
     let other = (leader + 1) % 3;
-    let last = put(cluster.channel(other), "last", b"v".to_vec()).await;
-    gateway.spawn().await;
-    let record = wait("no backup after the faults", || gateway.backup_of(last)).await;
-    let request = pb::HashKvRequest { revision: last };
-    let hash = MaintenanceClient::new(cluster.channel(other)).hash_kv(request).await;
-    let hash = hash.expect("a hash").into_inner().hash;
+    let last = calls::put(&cluster.channel(other), request::put("last", "v")).await;
+    gateway.spawn();
+    let record = eventually("a backup after the faults", || gateway.backup_of(last));
+    let hash = calls::hash(&cluster.channel(other), last).await.hash;
     assert_eq!(record["hash_kv"], hash);
     assert!(!unfinished.exists() && !gateway.has_parts(&id), "the interrupted upload is left");
     (0..3).for_each(|index| cluster.kill(index));
@@ -275,12 +217,12 @@ async fn backups_in_a_bucket_survive_the_leader_and_the_gateway() {
     assert!(list.contains(&last.to_string()) && list.contains("  yes  "), "{list}");
     let wanted = format!("--revision={last}");
     gateway.kelson(SECRET, &["verify", from, &wanted]).ok();
-    let target = tempfile::tempdir().expect("a directory");
+    let target = temp_dir();
     let data_dir = format!("--data-dir={}", target.path().join("data").display());
     let restore = ["restore", from, &wanted, &data_dir, "--keep-revisions"];
     let restored = gateway.kelson(SECRET, &restore).ok();
     assert!(restored.contains("--backup-to=s3://backups/etcd --backup-s3-endpoint="), "{restored}");
-    let found = run(&kelson_binary(), ["hashkv", &data_dir]).ok();
+    let found = kelson(["hashkv", &data_dir]).ok();
     assert!(found.contains(&format!("{hash}, {last}, ")), "{found} instead of {hash}");
 
     let refused = gateway.kelson("another secret", &["list", from]).failure(1);
@@ -289,22 +231,22 @@ async fn backups_in_a_bucket_survive_the_leader_and_the_gateway() {
     assert!(refused.contains("cannot read s3://nowhere: NoSuchBucket"), "{refused}");
 }
 
-/// `KELSON_BACKUP_MOMENTS` sets the number of moments before the crashes, and of those after them.
+/// `KELSON_BACKUP_MOMENTS` sets the number of recovery points before the crashes, and of those after them.
 #[tokio::test]
-async fn any_moment_comes_back_from_the_bucket() {
-    let count =
-        std::env::var("KELSON_BACKUP_MOMENTS").map_or(2, |text| text.parse().expect("a number"));
-    let mut gateway = Gateway::start().await;
+async fn any_recovery_point_comes_back_from_the_bucket() {
+    let count = env_number("KELSON_BACKUP_MOMENTS").unwrap_or(2);
+    let mut gateway = Gateway::start();
     let mut cluster =
         gateway.cluster(&["--backup-interval=3s", "--backup-keep=1000", "--backup-lag=1s"]);
-    wait("no first backup", || gateway.backup_of(1)).await;
+    eventually("a first backup", || gateway.backup_of(1));
     let leader = cluster.leader().await;
     let channel = cluster.channel((leader + 1) % 3);
     let write = async || {
         let mut last = 0;
         for _ in 0..5 * count {
             let value = vec![fastrand::u8(..); fastrand::usize(..2000)];
-            last = put(channel.clone(), &format!("key{}", fastrand::u8(..30)), value).await;
+            last = calls::put(&channel, request::put(format!("key{}", fastrand::u8(..30)), value))
+                .await;
         }
         last
     };
@@ -315,24 +257,19 @@ async fn any_moment_comes_back_from_the_bucket() {
             gateway.kill();
             cluster.kill(leader);
             write().await;
-            gateway.spawn().await;
+            gateway.spawn();
         }
         let last = write().await;
         let is_saved =
             || gateway.kelson(SECRET, &["list", from]).out.contains(&format!(" 1 to {last}, "));
-        wait("the changes are not saved", || is_saved().then_some(())).await;
+        eventually("the changes are saved", is_saved);
         for revision in fastrand::choose_multiple(2..=last, count) {
-            let ask = || async {
-                MaintenanceClient::new(channel.clone())
-                    .hash_kv(pb::HashKvRequest { revision })
-                    .await
-            };
-            let hash = once_healthy(ask).await.expect("a hash").hash;
-            let target = tempfile::tempdir().expect("a directory");
+            let hash = calls::hash(&channel, revision).await.hash;
+            let target = temp_dir();
             let data_dir = format!("--data-dir={}", target.path().join("data").display());
-            let moment = format!("--to-revision={revision}");
-            gateway.kelson(SECRET, &["restore", from, &moment, &data_dir, "--keep-revisions"]).ok();
-            let found = run(&kelson_binary(), ["hashkv", &data_dir]).ok();
+            let point = format!("--to-revision={revision}");
+            gateway.kelson(SECRET, &["restore", from, &point, &data_dir, "--keep-revisions"]).ok();
+            let found = kelson(["hashkv", &data_dir]).ok();
             assert!(
                 found.contains(&format!("{hash}, {revision}, ")),
                 "{found} instead of {hash} at {revision}"
@@ -343,32 +280,32 @@ async fn any_moment_comes_back_from_the_bucket() {
 
 #[tokio::test]
 async fn a_bucket_with_object_lock_takes_backups_and_lets_old_ones_go() {
-    for program in ["versitygw", "weed"] {
-        let gateway = Gateway::locked(program).await;
+    for binary in ["versitygw", "weed"] {
+        let gateway = Gateway::locked(binary);
         let mut cluster = gateway.cluster(&["--backup-keep=1", "--backup-lag=1s"]);
         let mut last = 0;
         for index in 0..VALUES {
-            let value = std::iter::repeat_with(|| fastrand::u8(..)).take(VALUE_LEN).collect();
-            last = put(cluster.channel(0), &format!("key{index}"), value).await;
+            let value = random_value(index as u64, VALUE_LEN);
+            last =
+                calls::put(&cluster.channel(0), request::put(format!("key{index}"), value)).await;
         }
         let endpoint = format!("--endpoints=127.0.0.1:{}", cluster.client_port(0));
-        run(&kelson_binary(), ["backup", "now", &endpoint]).ok();
-        let later = put(cluster.channel(0), "later", b"v".to_vec()).await;
+        kelson(["backup", "now", &endpoint]).ok();
+        let later = calls::put(&cluster.channel(0), request::put("later", "v")).await;
         let from = "--from=s3://backups/etcd";
         let list = || gateway.kelson(SECRET, &["list", from]).ok();
-        let list = wait("no changes", || {
+        let list = eventually("saved changes", || {
             Some(list()).filter(|it| it.contains(&format!(" {last} to {later},")))
-        })
-        .await;
-        assert_eq!(list.matches("  yes  ").count(), 1, "{program}: {list}");
+        });
+        assert_eq!(list.matches("  yes  ").count(), 1, "{binary}: {list}");
         (0..3).for_each(|index| cluster.kill(index));
         let versions =
             gateway.request("GET", "?versions=", "", "Accept: */*").expect("the versions");
-        assert!(versions.contains("<DeleteMarker>"), "{program}: {versions}");
-        let target = tempfile::tempdir().expect("a directory");
+        assert!(versions.contains("<DeleteMarker>"), "{binary}: {versions}");
+        let target = temp_dir();
         let data_dir = format!("--data-dir={}", target.path().join("data").display());
         let said = gateway.kelson(SECRET, &["restore", from, "--latest", &data_dir]);
-        assert!(said.err.contains(&format!("restoring revision {later}:")), "{program}: {said:?}");
+        assert!(said.err.contains(&format!("restoring revision {later}:")), "{binary}: {said:?}");
         said.ok();
     }
 }

@@ -1,14 +1,18 @@
-//! The tests of real members that also need programs of etcd, which `cargo xtask peers` builds.
+//! The tests of real members that also need binaries of etcd, which `cargo xtask peers` builds.
 
 mod bucket;
+mod chart;
 mod export;
 mod manual;
-mod meanings;
 mod mirror;
 mod mixed;
 mod replace;
 mod restore;
+mod rollback;
 mod round_trip;
 mod rules;
 mod takeover;
-mod way_back;
+
+mod slow {
+    mod meanings;
+}

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use kelson_tests::programs::{kelson_binary, root};
-use kelson_tests::tools::peer;
+use kelson_tests::binaries::{kelson_binary, root};
+use kelson_tests::tools::{peer, temp_dir};
 
 /// Below a block, this has it run for the other machines too.
 const REPEAT: &str = "Repeat this on m2 and m3";
@@ -14,7 +14,8 @@ fn quoted(text: &str) -> String {
 }
 
 fn steps(block: &str) -> String {
-    let (mut script, mut lines) = (String::new(), block.lines());
+    let mut script = String::new();
+    let mut lines = block.lines().map(str::trim_start);
     while let Some(line) = lines.next() {
         let (prompt, command) = line.split_once(' ').unwrap_or_default();
         let machines = match prompt {
@@ -38,8 +39,8 @@ fn steps(block: &str) -> String {
 fn follow(pages: &[&str], server: &Path) {
     let mut script = include_str!("../../manual/machines.sh").to_owned();
     for page in pages {
-        let (text, before) =
-            (std::fs::read_to_string(root().join("docs").join(page)).expect(page), script.len());
+        let text = std::fs::read_to_string(root().join("docs").join(page)).expect(page);
+        let before = script.len();
         for rest in
             text.split("```console\n").skip(1).filter(|rest| !rest.trim_start().starts_with('$'))
         {
@@ -51,7 +52,7 @@ fn follow(pages: &[&str], server: &Path) {
         }
         assert!(script.len() > before, "{page} has no commands");
     }
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let status = Command::new("unshare")
         .args(["--net", "--mount", "--pid", "--kill-child", "--mount-proc", "bash", "-c", &script])
         .env_clear()
@@ -63,8 +64,13 @@ fn follow(pages: &[&str], server: &Path) {
 }
 
 #[test]
-fn a_tls_cluster_is_set_up_replaces_a_member_and_is_restored_to_a_point_in_time() {
-    follow(&["INSTALL.md", "OPERATING.md", "BACKUP.md"], &kelson_binary());
+fn a_tls_cluster_is_set_up_and_is_restored_to_a_point_in_time() {
+    follow(&["INSTALL.md", "BACKUP.md"], &kelson_binary());
+}
+
+#[test]
+fn a_cluster_gets_through_each_emergency() {
+    follow(&["INSTALL.md", "EMERGENCIES.md"], &kelson_binary());
 }
 
 #[test]

@@ -17,18 +17,16 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_testkit::free_port;
 use kelson_testkit::member::Member;
-use kelson_tests::programs::{etcd_binary, kelson_binary};
-use kelson_tests::tools::{etcdctl, peer};
-use kelson_tests::users;
+use kelson_testkit::{eventually_async, free_port};
+use kelson_tests::binaries::{etcd_binary, kelson_binary};
+use kelson_tests::tools::{assert_contains, etcdctl, peer};
+use kelson_tests::{calls, request, start, users};
 use meddler::Change;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
-use pb::maintenance_client::MaintenanceClient;
-use pb::request_op::Request as Op;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::transport::Channel;
@@ -42,34 +40,26 @@ const SHORT: i64 = 79;
 /// Id of a lease that is granted just before the mirror is stopped.
 const LATE: i64 = 80;
 
-fn channel(server: &Member) -> Channel {
-    Channel::from_shared(server.endpoint()).unwrap().connect_lazy()
-}
-
 fn kv(server: &Member) -> KvClient<Channel> {
-    KvClient::new(channel(server))
+    KvClient::new(server.channel())
 }
 
 async fn put(server: &Member, key: String, lease: i64) {
-    let value = format!("value of {key}").into();
-    let request = pb::PutRequest { key: key.into(), value, lease, ..Default::default() };
-    kv(server).put(request).await.unwrap();
+    kv(server).put(request::leased(&key, format!("value of {key}"), lease)).await.unwrap();
 }
 
 async fn delete(server: &Member, key: &str, range_end: &str) {
-    let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
-    let request = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
-    kv(server).delete_range(request).await.unwrap();
+    kv(server).delete_range(request::delete(key, range_end)).await.unwrap();
 }
 
 async fn grant(server: &Member, id: i64, ttl: i64) {
     let request = pb::LeaseGrantRequest { id, ttl };
-    LeaseClient::new(channel(server)).lease_grant(request).await.unwrap();
+    LeaseClient::new(server.channel()).lease_grant(request).await.unwrap();
 }
 
 /// Renews the short lease in the source until the task is aborted.
 fn renew(server: &Member) -> tokio::task::JoinHandle<()> {
-    let mut client = LeaseClient::new(channel(server));
+    let mut client = LeaseClient::new(server.channel());
     tokio::spawn(async move {
         loop {
             let request = pb::LeaseKeepAliveRequest { id: SHORT };
@@ -84,12 +74,11 @@ fn renew(server: &Member) -> tokio::task::JoinHandle<()> {
 /// Returns the remaining TTL of a lease in seconds, rounded down, or -1 if it does not exist.
 async fn left(server: &Member, id: i64) -> i64 {
     let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-    LeaseClient::new(channel(server)).lease_time_to_live(request).await.unwrap().into_inner().ttl
+    LeaseClient::new(server.channel()).lease_time_to_live(request).await.unwrap().into_inner().ttl
 }
 
 async fn has(server: &Member, key: &str) -> bool {
-    let request = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
-    kv(server).range(request).await.unwrap().into_inner().count == 1
+    kv(server).range(request::get(key)).await.unwrap().into_inner().count == 1
 }
 
 async fn compact(server: &Member, revision: i64) {
@@ -99,8 +88,7 @@ async fn compact(server: &Member, revision: i64) {
 
 /// Returns the hash, the compact revision and the current revision.
 async fn hash(server: &Member) -> (u32, i64, i64) {
-    let mut client = MaintenanceClient::new(channel(server));
-    let reply = client.hash_kv(pb::HashKvRequest { revision: 0 }).await.unwrap().into_inner();
+    let reply = calls::try_hash(&server.channel(), 0).await.unwrap();
     (reply.hash, reply.compact_revision, reply.header.unwrap().revision)
 }
 
@@ -110,21 +98,11 @@ async fn live(server: &Member, round: usize) {
     for i in 0..200 {
         put(server, format!("{round}/{i:03}"), 0).await;
     }
-    let put_op = |key: &str| pb::RequestOp {
-        request: Some(Op::RequestPut(pb::PutRequest {
-            key: format!("{round}/{key}").into(),
-            ..Default::default()
-        })),
-    };
-    let delete_op = |key: &str| pb::RequestOp {
-        request: Some(Op::RequestDeleteRange(pb::DeleteRangeRequest {
-            key: format!("{round}/{key}").into(),
-            ..Default::default()
-        })),
-    };
+    let put_op = |key| request::put_op(format!("{round}/{key}"), "");
+    let delete_op = |key| request::delete_op(format!("{round}/{key}"), "");
     // The operations are deliberately not in key order.
-    let success = vec![put_op("z"), delete_op("005"), put_op("a"), delete_op("003")];
-    kv(server).txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
+    let operations = [put_op("z"), delete_op("005"), put_op("a"), delete_op("003")];
+    kv(server).txn(request::txn(operations)).await.unwrap();
     // Delete more keys in one revision than a transaction may have operations: first a whole range,
     // and then the keys of a lease, which have other keys between them.
     delete(server, &format!("{round}/000"), &format!("{round}/190")).await;
@@ -134,7 +112,7 @@ async fn live(server: &Member, round: usize) {
         put(server, format!("{round}/leased{i:03}"), lease).await;
     }
     let request = pb::LeaseRevokeRequest { id: REVOKED };
-    LeaseClient::new(channel(server)).lease_revoke(request).await.unwrap();
+    LeaseClient::new(server.channel()).lease_revoke(request).await.unwrap();
 }
 
 /// A running process.
@@ -195,15 +173,17 @@ fn a_process_may_print_more_than_a_pipe_holds() {
 }
 
 async fn level(source: &Member, target: &Member) {
-    let until = Instant::now() + Duration::from_secs(60);
-    while hash(target).await.2 < hash(source).await.2 {
-        assert!(Instant::now() < until, "{:?} {:?}", hash(source).await, hash(target).await);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually_async("the target has caught up", async || {
+        let hashes = [hash(target).await, hash(source).await];
+        (hashes[0].2 >= hashes[1].2).then_some(()).ok_or(format!("{hashes:?}"))
+    })
+    .await;
 }
 
-fn terminate(process: &Running) {
+/// Sends SIGTERM, and waits for the end.
+fn terminate(process: Running) -> Output {
     kill_process(process.pid, Signal::TERM).unwrap();
+    ended(process)
 }
 
 async fn follow(source: &Member, target: &mut Member) {
@@ -214,7 +194,7 @@ async fn follow(source: &Member, target: &mut Member) {
     assert!(right(&once).contains("clients can move"));
     assert_eq!(hash(source).await, hash(target).await);
     let request = pb::LeaseTimeToLiveRequest { id: LEASE, keys: true };
-    let lease = LeaseClient::new(channel(target)).lease_time_to_live(request).await.unwrap();
+    let lease = LeaseClient::new(target.channel()).lease_time_to_live(request).await.unwrap();
     let lease = lease.into_inner();
     assert_eq!((lease.granted_ttl, lease.keys), (600, vec!["held".into()]));
     assert_eq!(left(target, REVOKED).await, -1);
@@ -235,8 +215,7 @@ async fn follow(source: &Member, target: &mut Member) {
     // In the target, only the mirror renews the short lease.
     tokio::time::sleep(Duration::from_secs(15)).await;
     level(source, target).await;
-    terminate(&following);
-    assert!(right(&ended(following)).contains("clients can move"));
+    assert!(right(&terminate(following)).contains("clients can move"));
     assert_eq!(hash(source).await, hash(target).await);
     assert!(has(target, "short").await);
     renewing.abort();
@@ -245,21 +224,21 @@ async fn follow(source: &Member, target: &mut Member) {
 #[tokio::test(flavor = "multi_thread")]
 async fn kelson_follows_etcd() {
     let source = Member::start(&etcd_binary(), &[]);
-    let mut target = Member::start(&kelson_binary(), &[]);
+    let mut target = start::member(&[]);
     follow(&source, &mut target).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_follows_kelson() {
-    let source = Member::start(&kelson_binary(), &[]);
+    let source = start::member(&[]);
     let mut target = Member::start(&etcd_binary(), &[]);
     follow(&source, &mut target).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_that_ends_while_leases_are_listed_is_not_revoked_early() {
-    let source = Member::start(&kelson_binary(), &[]);
-    let target = Member::start(&kelson_binary(), &[]);
+    let source = start::member(&[]);
+    let target = start::member(&[]);
     grant(&source, LEASE, 600).await;
     put(&source, "held".into(), LEASE).await;
     right(&ended(mirror(&source, &target, &["--until-caught-up"])));
@@ -267,14 +246,9 @@ async fn a_lease_that_ends_while_leases_are_listed_is_not_revoked_early() {
     let changes = &[Change::Put("new"), Change::Revoke(LEASE)];
     let changing = meddler::before("LeaseLeases", changes, &source);
     let following = mirror_between(&changing, &target.endpoint(), &[]);
-    let until = Instant::now() + Duration::from_secs(60);
-    while !has(&target, "new").await {
-        assert!(Instant::now() < until, "the mirror does not follow");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually_async("the mirror follows", async || has(&target, "new").await).await;
     level(&source, &target).await;
-    terminate(&following);
-    right(&ended(following));
+    right(&terminate(following));
     assert_eq!(hash(&source).await, hash(&target).await);
 }
 
@@ -282,8 +256,8 @@ async fn a_lease_that_ends_while_leases_are_listed_is_not_revoked_early() {
 /// would delete their keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_outlast_an_absence_of_the_source() {
-    let mut source = Member::start(&kelson_binary(), &[]);
-    let target = Member::start(&kelson_binary(), &[]);
+    let mut source = start::member(&[]);
+    let target = start::member(&[]);
     grant(&source, SHORT, 10).await;
     put(&source, "short".into(), SHORT).await;
     let renewing = renew(&source);
@@ -299,8 +273,7 @@ async fn leases_outlast_an_absence_of_the_source() {
     let renewing = renew(&source);
     put(&source, "later".into(), 0).await;
     level(&source, &target).await;
-    terminate(&following);
-    right(&ended(following));
+    right(&terminate(following));
     assert_eq!(hash(&source).await, hash(&target).await);
     renewing.abort();
 }
@@ -308,17 +281,14 @@ async fn leases_outlast_an_absence_of_the_source() {
 /// Waits until the lease in the target has at least 590 of its 600 seconds left if `is_fresh` is
 /// set, else until it has less.
 async fn wait_for_lease(target: &Member, is_fresh: bool) {
-    let until = Instant::now() + Duration::from_secs(60);
-    while (left(target, LEASE).await >= 590) != is_fresh {
-        assert!(Instant::now() < until, "{} s are left", left(target, LEASE).await);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let holds = async || (left(target, LEASE).await >= 590) == is_fresh;
+    eventually_async(&format!("the lease is fresh: {is_fresh}"), holds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_are_renewed_at_the_start_and_at_the_end() {
-    let source = Member::start(&kelson_binary(), &[]);
-    let target = Member::start(&kelson_binary(), &[]);
+    let source = start::member(&[]);
+    let target = start::member(&[]);
     grant(&source, LEASE, 600).await;
     put(&source, "held".into(), LEASE).await;
     right(&ended(mirror(&source, &target, &["--until-caught-up"])));
@@ -329,27 +299,20 @@ async fn leases_are_renewed_at_the_start_and_at_the_end() {
     wait_for_lease(&target, false).await;
     let before = left(&target, LEASE).await;
     grant(&source, LATE, 500).await;
-    terminate(&following);
-    right(&ended(following));
+    right(&terminate(following));
     assert!(left(&target, LEASE).await > before);
     assert!(left(&target, LATE).await > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_key_among_many_deleted_ones_is_followed() {
-    let source = Member::start(&kelson_binary(), &[]);
-    let target = Member::start(&kelson_binary(), &[]);
+    let source = start::member(&[]);
+    let target = start::member(&[]);
     for i in (0..100).filter(|i| *i != 50) {
         put(&source, format!("{i:03}"), 0).await;
     }
-    let delete_op = |key: &str, range_end: &str| {
-        let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
-        Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, ..Default::default() })
-    };
-    let put_op = Op::RequestPut(pb::PutRequest { key: "050".into(), ..Default::default() });
-    let success = [delete_op("000", "050"), delete_op("051", "100"), put_op]
-        .map(|op| pb::RequestOp { request: Some(op) });
-    let txn = pb::TxnRequest { success: success.to_vec(), ..Default::default() };
+    let deletions = [request::delete_op("000", "050"), request::delete_op("051", "100")];
+    let txn = request::txn(deletions.into_iter().chain([request::put_op("050", "")]));
     kv(&source).txn(txn).await.unwrap();
     right(&ended(mirror(&source, &target, &["--until-caught-up"])));
     assert_eq!(hash(&source).await, hash(&target).await);
@@ -375,20 +338,21 @@ impl Service<http::Request<Body>> for Leaderless {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_distant_endpoint_is_reached_behind_two_near_ones_without_a_leader() {
-    let source = Member::start(&kelson_binary(), &[]);
-    let target = Member::start(&kelson_binary(), &[]);
+    let source = start::member(&[]);
+    let target = start::member(&[]);
     put(&source, "key".into(), 0).await;
     let addresses = [(); 3].map(|()| SocketAddr::from(([127, 0, 0, 1], free_port())));
     for near in &addresses[..2] {
         tokio::spawn(tonic::transport::Server::builder().serve(*near, Leaderless));
     }
-    let (distant, port) = (TcpListener::bind(addresses[2]).await.unwrap(), source.client_port);
+    let distant = TcpListener::bind(addresses[2]).await.unwrap();
+    let port = source.client_port;
     tokio::spawn(async move {
-        while let Ok((mut client, _)) = distant.accept().await {
+        while let Ok((client, _)) = distant.accept().await {
             tokio::spawn(async move {
                 tokio::time::sleep(Duration::from_millis(150)).await;
-                let mut member = TcpStream::connect(("127.0.0.1", port)).await?;
-                tokio::io::copy_bidirectional(&mut client, &mut member).await
+                kelson_testkit::proxy::relay(client, ([127, 0, 0, 1], port).into(), async |_| {})
+                    .await
             });
         }
     });
@@ -401,32 +365,27 @@ async fn a_distant_endpoint_is_reached_behind_two_near_ones_without_a_leader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_mirror_logs_in_again_at_etcd_3_4() {
     let mut source = Member::start(&peer("etcd-3.4"), &[users::CHEAP.to_owned()]);
-    let target = Member::start(&kelson_binary(), &[]);
+    let target = start::member(&[]);
     users::make(&source.endpoint());
     users::enable(&source.endpoint());
     let following = mirror(&source, &target, &["--source-user=root:r00t"]);
     for key in ["before", "after"] {
         etcdctl(&source.endpoint(), &["--user=root:r00t", "put", key, "1"]);
-        let until = Instant::now() + Duration::from_secs(60);
-        while !has(&target, key).await {
-            assert!(following.output.try_recv().is_err() && Instant::now() < until, "no key {key}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        eventually_async(key, async || has(&target, key).await).await;
         source.kill();
         source.launch(&[]);
         source.try_wait_for("/version").unwrap();
     }
-    terminate(&following);
-    right(&ended(following));
+    right(&terminate(following));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_be_followed_is_refused() {
-    let source = Member::start(&kelson_binary(), &[]);
+    let source = start::member(&[]);
     for i in 0..20 {
         put(&source, format!("{i}"), 0).await;
     }
-    let other = Member::start(&kelson_binary(), &[]);
+    let other = start::member(&[]);
     let text = refused(&ended(mirror(&source, &other, &["--target-user=root:x"])));
     assert!(text.contains("authentication is not enabled"), "{text}");
     let text = refused(&ended(mirror_between(
@@ -436,46 +395,38 @@ async fn what_cannot_be_followed_is_refused() {
     )));
     assert!(text.contains("is not HOST:PORT"), "{text}");
     put(&other, "of somebody else".into(), 0).await;
-    let text = refused(&ended(mirror(&source, &other, &[])));
-    assert!(text.contains("differ at revision 2"), "{text}");
+    assert_contains(refused(&ended(mirror(&source, &other, &[]))), "differ at revision 2");
 
     // Another client writes to the target while the mirror runs.
-    let target = Member::start(&kelson_binary(), &[]);
+    let target = start::member(&[]);
     let following = mirror(&source, &target, &[]);
     level(&source, &target).await;
     put(&target, "of somebody else".into(), 0).await;
     put(&source, "one more".into(), 0).await;
-    let text = refused(&ended(following));
-    assert!(text.contains("somebody else writes to the target"), "{text}");
+    assert_contains(refused(&ended(following)), "somebody else writes to the target");
 
-    let empty = Member::start(&kelson_binary(), &[]);
+    let empty = start::member(&[]);
     compact(&source, 10).await;
-    let text = refused(&ended(mirror(&source, &empty, &[])));
-    assert!(text.contains("restore a newer snapshot"), "{text}");
+    assert_contains(refused(&ended(mirror(&source, &empty, &[]))), "restore a newer snapshot");
 
     // The source has a transaction with more operations than the target allows.
-    let late = Member::start(&kelson_binary(), &["--max-txn-ops=1".to_owned()]);
-    let fresh = Member::start(&kelson_binary(), &[]);
+    let late = start::member(&["--max-txn-ops=1"]);
+    let fresh = start::member(&[]);
     put(&fresh, "a".into(), 0).await;
     put(&fresh, "b".into(), 0).await;
-    let success = ["a", "b"].map(|key| pb::RequestOp {
-        request: Some(Op::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() })),
-    });
-    let txn = pb::TxnRequest { success: success.to_vec(), ..Default::default() };
-    kv(&fresh).txn(txn).await.unwrap();
-    let text = refused(&ended(mirror(&fresh, &late, &[])));
-    assert!(text.contains("larger --max-txn-ops"), "{text}");
+    kv(&fresh).txn(request::txn(["a", "b"].map(|key| request::put_op(key, "")))).await.unwrap();
+    assert_contains(refused(&ended(mirror(&fresh, &late, &[]))), "larger --max-txn-ops");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_compactions_of_a_busy_source_are_followed() {
-    let (source, target) =
-        (Member::start(&etcd_binary(), &[]), Member::start(&kelson_binary(), &[]));
+    let source = Member::start(&etcd_binary(), &[]);
+    let target = start::member(&[]);
     let mut writers = tokio::task::JoinSet::new();
     for _ in 0..4 {
         let mut client = kv(&source);
         writers.spawn(async move {
-            let request = pb::PutRequest { key: "busy".into(), ..Default::default() };
+            let request = request::put("busy", "");
             while client.put(request.clone()).await.is_ok() {}
         });
     }
@@ -489,8 +440,7 @@ async fn the_compactions_of_a_busy_source_are_followed() {
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    terminate(&following);
-    let said = ended(following);
+    let said = terminate(following);
     assert!(Instant::now() < until, "{said:?}");
 }
 

@@ -5,12 +5,15 @@
 use std::path::{Path, PathBuf};
 
 use kelson_api::etcdserverpb as pb;
+use kelson_testkit::TIMEOUT;
 use kelson_testkit::cluster::{CALM, Cluster};
-use kelson_tests::programs::{etcd_binary, kelson_binary};
-use kelson_tests::tools::{Said, copy_dir, etcdctl, files, hash_kv, hash_kv_for, peer, run};
+use kelson_tests::binaries::{etcd_binary, kelson_binary};
+use kelson_tests::tools::{
+    copy_dir, etcdctl, files, hash_kv, hash_kv_for, kelson, peer, restore_member, run, temp_dir,
+};
 use kelson_tests::users::{self, ROOT};
-use pb::kv_client::KvClient;
-use pb::watch_client::WatchClient;
+use kelson_tests::watch::Watcher;
+use kelson_tests::{calls, request, start};
 
 /// A snapshot of a real etcd with several kinds of data, and what the etcd reported about it.
 struct Source {
@@ -47,7 +50,7 @@ fn source() -> Source {
     ctl(&["compact", "150", "--physical"]);
     let past = ctl(&["get", "", "--from-key", PAST, "-w", "fields"]);
     let past = keys_only(&past);
-    let dir = tempfile::tempdir().expect("temporary directory");
+    let dir = temp_dir();
     let snapshot = dir.path().join("snapshot.db");
     ctl(&["snapshot", "save", &snapshot.display().to_string()]);
     let revision = revision_of(&ctl(&["get", "large", "-w", "fields"]));
@@ -70,10 +73,6 @@ fn keys_only(fields: &str) -> String {
     fields.lines().filter(|line| !is_header(line)).collect::<Vec<_>>().join("\n")
 }
 
-fn kelson(arguments: &[&str]) -> Said {
-    run(&kelson_binary(), arguments)
-}
-
 fn text(path: &Path) -> String {
     path.display().to_string()
 }
@@ -81,38 +80,30 @@ fn text(path: &Path) -> String {
 /// Restores a snapshot to a cluster of one member and starts it.
 fn restored(snapshot: &Path, flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::reserved(&kelson_binary(), 1);
-    restore(&cluster, snapshot, flags);
-    cluster.spawn_finding(0, &[format!("--initial-cluster={}", cluster.initial_cluster())]);
-    cluster.wait_ready(0);
+    restore_member(&kelson_binary(), snapshot, &cluster, 0, flags);
+    cluster.bootstrap(&[]);
     cluster
-}
-
-fn restore(cluster: &Cluster, snapshot: &Path, flags: &[&str]) {
-    let (file, dir) = (text(snapshot), text(&cluster.data_dir(0)));
-    let (list, url) = (cluster.initial_cluster(), cluster.peer_url(0));
-    let mut words = vec!["snapshot", "restore", &file, "--name=m0", "--data-dir", &dir];
-    words.extend(["--initial-cluster", &list, "--initial-advertise-peer-urls", &url]);
-    words.extend(flags);
-    kelson(&words).ok();
 }
 
 #[test]
 fn three_members_come_back_from_a_snapshot_of_etcd() {
     let source = source();
     let mut cluster = Cluster::reserved(&kelson_binary(), 3);
-    let (file, list) = (text(&source.snapshot), cluster.initial_cluster());
+    let file = text(&source.snapshot);
+    let list = cluster.initial_cluster();
     // Call the tool as `kelson`, as `etcdutl` and as an old `etcdctl`, with flags in different
     // positions.
-    let links = tempfile::tempdir().expect("temporary directory");
+    let links = temp_dir();
     for name in ["etcdutl", "etcdctl"] {
         std::os::unix::fs::symlink(kelson_binary(), links.path().join(name)).expect("a link");
     }
     for index in 0..3 {
-        let (dir, url) = (text(&cluster.data_dir(index)), cluster.peer_url(index));
+        let dir = text(&cluster.data_dir(index));
+        let url = cluster.peer_url(index);
         let dir = format!("--data-dir={dir}");
         let common =
             ["--initial-cluster", &list, "--initial-advertise-peer-urls", &url, dir.as_str()];
-        let (program, before, after): (_, Vec<&str>, Vec<&str>) = match index {
+        let (binary, before, after): (_, Vec<&str>, Vec<&str>) = match index {
             0 => (kelson_binary(), vec!["-w", "json", "snapshot", "restore"], vec!["--name", "m0"]),
             1 => {
                 let before = vec!["--write-out=table", "snapshot", "--timeout", "3s", "restore"];
@@ -124,14 +115,12 @@ fn three_members_come_back_from_a_snapshot_of_etcd() {
             }
         };
         let words = before.into_iter().chain(common).chain([file.as_str()]).chain(after);
-        let said = run(&program, words);
+        let said = run(&binary, words);
         assert_eq!(said.code, Some(0), "{said:?}");
         let is_inferred = said.err.contains("--name is not given: taking \"m1\"");
         assert_eq!(is_inferred, index == 1, "{said:?}");
     }
-    let flags = [format!("--initial-cluster={list}"), CALM.to_owned()];
-    (0..3).for_each(|index| cluster.spawn_finding(index, &flags));
-    (0..3).for_each(|index| cluster.wait_ready(index));
+    cluster.bootstrap(&[CALM]);
     for index in 0..3 {
         let endpoint = cluster.endpoint(index);
         assert_eq!(hash_kv(&endpoint, source.revision), source.hash, "member {index}");
@@ -184,7 +173,7 @@ fn users_come_back(etcd: &Path, describe: fn(&str) -> String) {
     etcdctl(&endpoint, &["--user=ann:ann's", "put", "ann/x", "hers"]);
     etcdctl(&endpoint, &[ROOT, "user", "add", "late:late's"]);
     etcdctl(&endpoint, &[ROOT, "user", "grant-role", "late", "plain"]);
-    let dir = tempfile::tempdir().expect("temporary directory");
+    let dir = temp_dir();
     let save = |endpoint: &str, name: &str| {
         let file = dir.path().join(name);
         etcdctl(endpoint, &[ROOT, "snapshot", "save", &text(&file)]);
@@ -231,13 +220,15 @@ fn users_come_back(etcd: &Path, describe: fn(&str) -> String) {
 #[test]
 fn what_is_printed_is_what_etcdutl_prints() {
     let source = source();
-    let dir = tempfile::tempdir().expect("temporary directory");
+    let dir = temp_dir();
     // etcdutl modifies the file that it hashes.
     let copy = dir.path().join("copy.db");
     std::fs::copy(&source.snapshot, &copy).expect("copy the snapshot");
-    let (file, copy) = (text(&source.snapshot), text(&copy));
+    let file = text(&source.snapshot);
+    let copy = text(&copy);
     let both = |words: &[&str]| {
-        let (theirs, ours) = (run(&peer("etcdutl"), words), kelson(words));
+        let theirs = run(&peer("etcdutl"), words);
+        let ours = kelson(words);
         (theirs, ours)
     };
     for format in ["simple", "table", "json", "fields", "protobuf"] {
@@ -247,13 +238,13 @@ fn what_is_printed_is_what_etcdutl_prints() {
         assert_eq!(ours, theirs, "{format}");
     }
     for format in ["simple", "table", "json", "fields"] {
-        let ours = kelson(&["hashkv", &file, "-w", format]);
+        let ours = kelson(["hashkv", &file, "-w", format]);
         assert_eq!(ours.out, run(&peer("etcdutl"), ["hashkv", &copy, "-w", format]).out);
     }
     for revision in [160, 250, source.revision] {
         let revision = format!("--rev={revision}");
         let theirs = run(&peer("etcdutl"), ["hashkv", &copy, &revision]);
-        assert_eq!(kelson(&["hashkv", &file, &revision]).ok(), theirs.ok(), "{revision}");
+        assert_eq!(kelson(["hashkv", &file, &revision]).ok(), theirs.ok(), "{revision}");
     }
     for words in [
         &["snapshot", "status"][..],
@@ -281,41 +272,29 @@ async fn a_raised_revision_compacts_all_before_it() {
     let raised = source.revision + 1000;
     // For comparison, restore the same snapshot with etcdutl and start a real etcd.
     let mut etcd = Cluster::reserved(&etcd_binary(), 1);
-    let (file, dir) = (text(&source.snapshot), text(&etcd.data_dir(0)));
-    let (list, url) = (etcd.initial_cluster(), etcd.peer_url(0));
-    let words = ["snapshot", "restore", &file, "--name=m0", "--data-dir", &dir];
-    let words = words.into_iter().chain(["--initial-cluster", &list]);
-    let words = words.chain(["--initial-advertise-peer-urls", &url]).chain(flags);
-    run(&peer("etcdutl"), words).ok();
-    etcd.spawn_finding(0, &[format!("--initial-cluster={list}")]);
-    etcd.wait_ready(0);
+    restore_member(&peer("etcdutl"), &source.snapshot, &etcd, 0, &flags);
+    etcd.bootstrap(&[]);
     for member in [&cluster, &etcd] {
-        let mut watch = WatchClient::new(member.channel(0));
         let create = pb::WatchCreateRequest {
-            key: "key/000".into(),
             start_revision: source.revision,
-            ..Default::default()
+            ..request::watcher("key/000", "")
         };
-        let union = pb::watch_request::RequestUnion::CreateRequest(create);
-        let asked = tokio_stream::iter([pb::WatchRequest { request_union: Some(union) }]);
-        let asked = tokio_stream::StreamExt::chain(asked, tokio_stream::pending());
-        let mut answers = watch.watch(asked).await.expect("a stream").into_inner();
+        let mut watcher = Watcher::open_with(&member.channel(0), request::watch(create)).await;
         let compacted = loop {
-            let answer = answers.message().await.expect("an answer").expect("no end");
+            let answer = watcher.next_or_cancellation(TIMEOUT).await.expect("an answer");
             if answer.canceled {
                 break answer.compact_revision;
             }
             assert!(answer.created && answer.events.is_empty(), "{answer:?}");
         };
         assert_eq!(compacted, raised);
-        let put = pb::PutRequest { key: "new".into(), value: "x".into(), ..Default::default() };
-        let done = KvClient::new(member.channel(0)).put(put).await.expect("a put").into_inner();
-        assert_eq!(done.header.expect("a header").revision, raised + 1);
+        let done = calls::try_put(&member.channel(0), request::put("new", "x")).await;
+        assert_eq!(done.expect("a put"), raised + 1);
     }
     // At the raised revision etcd also keeps an empty key, which only its own HashKV covers.
     for words in [&["get", "key", "--prefix"][..], &["get", "l", "--prefix"], &["lease", "list"]] {
-        let (ours, theirs) =
-            (etcdctl(&cluster.endpoint(0), words), etcdctl(&etcd.endpoint(0), words));
+        let ours = etcdctl(&cluster.endpoint(0), words);
+        let theirs = etcdctl(&etcd.endpoint(0), words);
         assert_eq!(ours, theirs, "{words:?}");
         assert!(ours.lines().count() > 1, "{words:?}");
     }
@@ -324,26 +303,26 @@ async fn a_raised_revision_compacts_all_before_it() {
     let copy = raised_by_etcd.with_extension("copy");
     std::fs::copy(&raised_by_etcd, &copy).expect("copy the database");
     let theirs = run(&peer("etcdutl"), ["hashkv", &text(&copy)]).ok();
-    assert_eq!(kelson(&["hashkv", &text(&raised_by_etcd)]).ok(), theirs);
+    assert_eq!(kelson(["hashkv", &text(&raised_by_etcd)]).ok(), theirs);
     // A database whose revision etcdutl has raised can be restored and keeps that revision.
     let again = restored(&raised_by_etcd, &["--skip-hash-check"]);
-    let put = pb::PutRequest { key: "new".into(), value: "x".into(), ..Default::default() };
-    let done = KvClient::new(again.channel(0)).put(put).await.expect("a put").into_inner();
-    assert_eq!(done.header.expect("a header").revision, raised + 2);
+    let done = calls::try_put(&again.channel(0), request::put("new", "x")).await;
+    assert_eq!(done.expect("a put"), raised + 2);
 }
 
 #[test]
 fn damaged_snapshots_are_refused_and_leave_nothing() {
     let source = source();
-    let dir = tempfile::tempdir().expect("temporary directory");
+    let dir = temp_dir();
     let good = std::fs::read(&source.snapshot).expect("read the snapshot");
     let bad = dir.path().join("bad.db");
     let target = dir.path().join("target");
     let restore = |bytes: &[u8], flags: &[&str]| {
         std::fs::write(&bad, bytes).expect("write a snapshot");
-        let (file, dir) = (text(&bad), text(&target));
+        let file = text(&bad);
+        let dir = text(&target);
         let words = ["snapshot", "restore", &file, "--data-dir", &dir];
-        kelson(&words.into_iter().chain(flags.iter().copied()).collect::<Vec<_>>())
+        kelson(words.into_iter().chain(flags.iter().copied()).collect::<Vec<_>>())
     };
     let is_left = || target.exists() && std::fs::read_dir(&target).expect("lists").count() > 0;
     for place in (0..good.len()).step_by(good.len() / 23) {
@@ -352,7 +331,7 @@ fn damaged_snapshots_are_refused_and_leave_nothing() {
         let error = restore(&bytes, &[]).failure(1);
         assert!(error.contains("sha256"), "byte {place}: {error}");
         assert!(!is_left(), "byte {place}");
-        let error = kelson(&["snapshot", "status", &text(&bad)]).failure(1);
+        let error = kelson(["snapshot", "status", &text(&bad)]).failure(1);
         assert!(error.contains("bad.db"), "byte {place}: {error}");
     }
     let without = &good[..good.len() - 32];
@@ -362,7 +341,8 @@ fn damaged_snapshots_are_refused_and_leave_nothing() {
         Some("Error: snapshot missing hash but --skip-hash-check=false")
     );
     // Flip bits in page headers, where the result cannot pass for valid data.
-    let (mut refused, mut flipped) = (0, 0);
+    let mut refused = 0;
+    let mut flipped = 0;
     let pages = without.len() / 4096;
     for page in (0..pages).step_by((pages / 12).max(1)).map(|page| page * 4096) {
         for offset in [0, 8, 10, 17, 21, 25] {
@@ -393,26 +373,26 @@ fn damaged_snapshots_are_refused_and_leave_nothing() {
 fn a_directory_that_holds_something_is_left_alone() {
     let source = source();
     let mut cluster = restored(&source.snapshot, &[]);
-    let (file, dir) = (text(&source.snapshot), text(&cluster.data_dir(0)));
-    let error = kelson(&["snapshot", "restore", &file, "--data-dir", &dir]).failure(1);
+    let file = text(&source.snapshot);
+    let dir = text(&cluster.data_dir(0));
+    let error = kelson(["snapshot", "restore", &file, "--data-dir", &dir]).failure(1);
     assert!(error.contains("in use by another process"), "{error}");
     for tool in ["check", "hashkv", "defrag"] {
-        let error = kelson(&[tool, "--data-dir", &dir]).failure(1);
+        let error = kelson([tool, "--data-dir", &dir]).failure(1);
         assert!(error.contains("in use by another process"), "{tool}: {error}");
     }
     cluster.stop(0);
     let before = files(&cluster.data_dir(0));
-    let error = kelson(&["snapshot", "restore", &file, "--data-dir", &dir]).failure(1);
+    let error = kelson(["snapshot", "restore", &file, "--data-dir", &dir]).failure(1);
     let last = error.lines().last().expect("a line");
     assert_eq!(last, format!("Error: data-dir {dir:?} not empty or could not be read"));
     assert!(before == files(&cluster.data_dir(0)), "nothing was changed");
-    cluster.spawn(0);
-    cluster.wait_ready(0);
+    cluster.start_member(0);
 }
 
 /// Returns a stopped member with some history, and the output that `hashkv` must print for it.
 fn stopped_member() -> (Cluster, String) {
-    let mut cluster = Cluster::start(&kelson_binary(), 1, "http", &[]);
+    let mut cluster = start::cluster(1, &[]);
     let endpoint = cluster.endpoint(0);
     for key in 0..40 {
         etcdctl(&endpoint, &["put", &format!("k{}", key % 7), &"v".repeat(key * 50)]);
@@ -428,22 +408,21 @@ fn stopped_member() -> (Cluster, String) {
 fn a_stopped_member_is_hashed_and_rewritten() {
     let (mut cluster, hash) = stopped_member();
     let dir = text(&cluster.data_dir(0));
-    assert_eq!(kelson(&["hashkv", "--data-dir", &dir]).ok(), hash);
-    kelson(&["defrag", "--data-dir", &dir]).ok();
-    assert_eq!(kelson(&["hashkv", "--data-dir", &dir]).ok(), hash);
-    let error = kelson(&["hashkv", "--data-dir", &dir, "--rev=3"]).failure(1);
+    assert_eq!(kelson(["hashkv", "--data-dir", &dir]).ok(), hash);
+    kelson(["defrag", "--data-dir", &dir]).ok();
+    assert_eq!(kelson(["hashkv", "--data-dir", &dir]).ok(), hash);
+    let error = kelson(["hashkv", "--data-dir", &dir, "--rev=3"]).failure(1);
     assert!(error.contains("required revision has been compacted"), "{error}");
-    let error = kelson(&["hashkv", "--data-dir", "/nowhere"]).failure(1);
+    let error = kelson(["hashkv", "--data-dir", "/nowhere"]).failure(1);
     assert_eq!(error, "Error: stat /nowhere: no such file or directory\n");
-    cluster.spawn(0);
-    cluster.wait_ready(0);
+    cluster.start_member(0);
 }
 
 #[test]
 fn check_names_the_damaged_file() {
     let (cluster, _) = stopped_member();
     let good = cluster.data_dir(0);
-    let said = kelson(&["check", "--data-dir", &text(&good)]).ok();
+    let said = kelson(["check", "--data-dir", &text(&good)]).ok();
     assert!(said.contains("revision 42, compacted 20"), "{said}");
     assert!(said.ends_with("all files are sound\n"), "{said}");
     let largest = |dir: &Path, name: &str| {
@@ -493,19 +472,19 @@ fn check_names_the_damaged_file() {
         ),
     ];
     for (name, damage) in &damages {
-        let temp = tempfile::tempdir().expect("temporary directory");
+        let temp = temp_dir();
         let dir = temp.path().join("data");
         copy_dir(&good, &dir);
         let path = damage(&dir);
         let log =
             |dir: &Path| dir.join("member/wal").exists().then(|| files(&dir.join("member/wal")));
         let before = log(&dir);
-        let error = kelson(&["check", "--data-dir", &text(&dir)]).failure(1);
+        let error = kelson(["check", "--data-dir", &text(&dir)]).failure(1);
         assert!(error.contains(&text(&path)), "{name}: {error}");
         let advises = ["replace", "restore", "remove this member", "start the newer"];
         assert!(advises.iter().any(|word| error.contains(word)), "{name}: {error}");
         assert!(before == log(&dir), "{name}: the log was changed");
     }
-    let error = kelson(&["check", "--data-dir", "/nowhere"]).failure(1);
+    let error = kelson(["check", "--data-dir", "/nowhere"]).failure(1);
     assert_eq!(error, "Error: /nowhere holds no member of Kelson\n");
 }

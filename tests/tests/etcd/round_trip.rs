@@ -12,17 +12,20 @@ use futures::{StreamExt, TryStreamExt};
 use kelson_api::mvccpb::Event;
 use kelson_api::{Message, etcdserverpb as pb};
 use kelson_testkit::cluster::Cluster;
-use kelson_tests::programs::{etcd_binary, kelson_binary};
-use kelson_tests::tools::{etcdctl, hash_kv_for, peer, run};
+use kelson_tests::binaries::{etcd_binary, kelson_binary};
+use kelson_tests::request::with_token;
+use kelson_tests::tools::{etcdctl, hash_kv_for, peer, restore_member, temp_dir};
 use kelson_tests::users::{self, ROOT};
 use kelson_tests::watch::all_from;
-use pb::auth_client::AuthClient;
+use kelson_tests::{calls, request};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::request_op::Request as Op;
 use pb::watch_client::WatchClient;
 use tonic::Request;
 use tonic::transport::Channel;
+
+use crate::export::export_member;
 
 /// Operations per transaction.
 const TXN_OPS: u64 = 100;
@@ -80,40 +83,34 @@ impl Picture {
 }
 
 /// A client connection to a member. It acts as root if auth is enabled.
-struct Door {
+struct Session {
     endpoint: String,
     channel: Channel,
     token: Option<String>,
 }
 
-impl Door {
+impl Session {
     /// `users` tells whether auth is enabled.
-    async fn open(cluster: &Cluster, users: bool) -> Door {
+    async fn open(cluster: &Cluster, users: bool) -> Session {
         let channel = cluster.channel(0);
-        let (name, password) = ("root".to_owned(), "r00t".to_owned());
-        let request = pb::AuthenticateRequest { name, password };
         let mut token = None;
         if users {
-            let answer = AuthClient::new(channel.clone()).authenticate(request).await;
-            token = Some(answer.expect("root's password").into_inner().token);
+            token = Some(calls::log_in(&channel, "root", "r00t").await.expect("a token"));
         }
-        Door { endpoint: cluster.endpoint(0), channel, token }
+        Session { endpoint: cluster.endpoint(0), channel, token }
     }
 
     fn with<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        if let Some(token) = &self.token {
-            request.metadata_mut().insert("token", token.parse().expect("ASCII"));
+        match &self.token {
+            Some(token) => with_token(token, message),
+            None => Request::new(message),
         }
-        request
     }
 
     /// Runs transactions concurrently.
     async fn run(&self, transactions: impl Iterator<Item = Vec<Op>>) {
         let calls = transactions.map(|operations| async {
-            let operation = |request| pb::RequestOp { request: Some(request) };
-            let success = operations.into_iter().map(operation).collect();
-            let request = pb::TxnRequest { success, ..Default::default() };
+            let request = request::txn(operations);
             KvClient::new(self.channel.clone()).txn(self.with(request)).await.map(drop)
         });
         let done = futures::stream::iter(calls).buffer_unordered(IN_FLIGHT);
@@ -122,8 +119,7 @@ impl Door {
 
     /// Returns the store revision and the number of keys.
     async fn extent(&self) -> (i64, i64) {
-        let (key, range_end, count_only) = ("\0".into(), "\0".into(), true);
-        let request = pb::RangeRequest { key, range_end, count_only, ..Default::default() };
+        let request = pb::RangeRequest { count_only: true, ..request::range("\0", "\0") };
         let answer = KvClient::new(self.channel.clone()).range(self.with(request)).await;
         let answer = answer.expect("a count").into_inner();
         (answer.header.expect("a header").revision, answer.count)
@@ -211,12 +207,7 @@ fn revision_of(event: &Event) -> i64 {
 }
 
 fn put(key: String, value: String, lease: i64) -> Op {
-    let (key, value) = (key.into(), value.into());
-    Op::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
-}
-
-fn delete(key: String) -> Op {
-    Op::RequestDeleteRange(pb::DeleteRangeRequest { key: key.into(), ..Default::default() })
+    Op::RequestPut(request::leased(key, value, lease))
 }
 
 fn key(number: u64) -> String {
@@ -236,7 +227,7 @@ fn all(keys: u64) -> impl Iterator<Item = Vec<Op>> {
 /// deletes different keys, so it creates keys again that an earlier round deleted.
 fn changed(keys: u64, round: u64) -> impl Iterator<Item = Vec<Op>> {
     let one = move |place: u64| match place % 5 {
-        ending if ending == round => delete(key(place * 5)),
+        ending if ending == round => request::delete_op(key(place * 5), ""),
         _ => put(key(place * 5), format!("{round} {place}"), 0),
     };
     (0..keys / 5 / TXN_OPS).map(move |batch| {
@@ -247,40 +238,30 @@ fn changed(keys: u64, round: u64) -> impl Iterator<Item = Vec<Op>> {
 
 /// Fills a new member and compacts it in the middle of its history.
 async fn fill(cluster: &Cluster, keys: u64) {
-    let door = Door::open(cluster, false).await;
-    door.run(all(keys)).await;
-    door.lease("first", 5).await;
-    users::make(&door.endpoint);
-    users::enable(&door.endpoint);
-    let door = Door::open(cluster, true).await;
-    let (from, _) = door.extent().await;
-    door.run(changed(keys, 0)).await;
-    let (to, _) = door.extent().await;
-    door.lease("second", 5).await;
+    let session = Session::open(cluster, false).await;
+    session.run(all(keys)).await;
+    session.lease("first", 5).await;
+    users::make(&session.endpoint);
+    users::enable(&session.endpoint);
+    let session = Session::open(cluster, true).await;
+    let (from, _) = session.extent().await;
+    session.run(changed(keys, 0)).await;
+    let (to, _) = session.extent().await;
+    session.lease("second", 5).await;
     // Compact away half of the versions that this round replaced or deleted.
-    door.compact(from + (to - from) / 2).await;
-    door.run(changed(keys / 2, 1)).await;
-    etcdctl(&door.endpoint, &[ROOT, "user", "add", "late:late's"]);
-    etcdctl(&door.endpoint, &[ROOT, "user", "grant-role", "late", "plain"]);
-    etcdctl(&door.endpoint, &["--user=late:late's", "put", "ann/late", "x"]);
+    session.compact(from + (to - from) / 2).await;
+    session.run(changed(keys / 2, 1)).await;
+    etcdctl(&session.endpoint, &[ROOT, "user", "add", "late:late's"]);
+    etcdctl(&session.endpoint, &[ROOT, "user", "grant-role", "late", "plain"]);
+    etcdctl(&session.endpoint, &["--user=late:late's", "put", "ann/late", "x"]);
 }
 
 /// Restores a snapshot to a new single-member cluster, with Kelson or with etcd's tool.
 fn restored(server: &Path, tool: &Path, snapshot: &Path) -> Cluster {
     let mut cluster = Cluster::reserved(server, 1);
-    let (file, dir) = (snapshot.display().to_string(), cluster.data_dir(0).display().to_string());
-    let (list, url) = (cluster.initial_cluster(), cluster.peer_url(0));
-    let words = ["snapshot", "restore", &file, "--name=m0", "--data-dir", &dir];
-    let words = words.into_iter().chain(["--initial-cluster", &list]);
-    run(tool, words.chain(["--initial-advertise-peer-urls", &url])).ok();
-    start(&mut cluster);
+    restore_member(tool, snapshot, &cluster, 0, &[]);
+    cluster.bootstrap(&[users::CHEAP]);
     cluster
-}
-
-fn start(cluster: &mut Cluster) {
-    let list = format!("--initial-cluster={}", cluster.initial_cluster());
-    cluster.spawn_finding(0, &[list, users::CHEAP.to_owned()]);
-    cluster.wait_ready(0);
 }
 
 fn save(endpoint: &str, file: &Path) {
@@ -290,12 +271,11 @@ fn save(endpoint: &str, file: &Path) {
 /// Moves a store from etcd to Kelson and back. With `by_snapshot`, snapshots are tested as well, in
 /// both directions.
 fn there_and_back(etcd: &Path, version: &str, keys: u64, by_snapshot: bool) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.expect("a runtime can be built");
-    let temp = tempfile::tempdir().expect("temporary directory");
+    let runtime = kelson_tests::runtime();
+    let temp = temp_dir();
     let users = if version == "3.4" { users::rights } else { users::describe };
     let picture = |cluster: &Cluster| {
-        runtime.block_on(async { Door::open(cluster, true).await.picture(users).await })
+        runtime.block_on(async { Session::open(cluster, true).await.picture(users).await })
     };
     let mut begun = Instant::now();
     let mut told = |stop: &str| {
@@ -325,16 +305,15 @@ fn there_and_back(etcd: &Path, version: &str, keys: u64, by_snapshot: bool) {
     }
 
     cluster.become_of(&kelson_binary());
-    cluster.spawn(0);
-    cluster.wait_ready(0);
+    cluster.start_member(0);
     told("Kelson takes the directory over");
     origin.assert_same(&picture(&cluster), "Kelson, from a directory");
     told("Kelson, from a directory");
     let endpoint = cluster.endpoint(0);
     runtime.block_on(async {
-        let door = Door::open(&cluster, true).await;
-        door.run(changed(keys / 4, 2)).await;
-        door.lease("ours", 3).await;
+        let session = Session::open(&cluster, true).await;
+        session.run(changed(keys / 4, 2)).await;
+        session.lease("ours", 3).await;
     });
     etcdctl(&endpoint, &[ROOT, "user", "revoke-role", "late", "plain"]);
     etcdctl(&endpoint, &[ROOT, "user", "add", "ours:ours'"]);
@@ -349,8 +328,8 @@ fn there_and_back(etcd: &Path, version: &str, keys: u64, by_snapshot: bool) {
     cluster.stop(0);
 
     let mut back = Cluster::reserved(etcd, 1);
-    export(&cluster.data_dir(0), &back, version);
-    start(&mut back);
+    export_member(&cluster.data_dir(0), &back, 0, &["--etcd-version", version]);
+    back.bootstrap(&[users::CHEAP]);
     written.assert_same(&picture(&back), "etcd, from an exported directory");
     serves(&back);
     told("etcd, from an exported directory");
@@ -360,14 +339,6 @@ fn there_and_back(etcd: &Path, version: &str, keys: u64, by_snapshot: bool) {
         serves(&theirs);
         told("etcd, from a snapshot of Kelson");
     }
-}
-
-fn export(from: &Path, to: &Cluster, version: &str) {
-    let (from, target) = (from.display().to_string(), to.data_dir(0).display().to_string());
-    let (list, url) = (to.initial_cluster(), to.peer_url(0));
-    let words = ["export", "--data-dir", &from, "--to", &target, "--name=m0"];
-    let words = words.into_iter().chain(["--etcd-version", version, "--initial-cluster", &list]);
-    run(&kelson_binary(), words.chain(["--initial-advertise-peer-urls", &url])).ok();
 }
 
 /// Asserts that the member accepts logins, writes and changes of users.

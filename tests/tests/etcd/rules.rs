@@ -1,4 +1,4 @@
-//! What etcd has from Go and its libraries: the tables in tests/rules, each on etcd's programs and on Kelson.
+//! What etcd has from Go and its libraries: the tables in tests/rules, each on etcd's binaries and on Kelson.
 //!
 //! A rule is a title after `# `, a script for bash in lines after `$ `, and the words that it prints after
 //! `= `. `Kelson = WORDS | TEXT` has other words for Kelson, and a part of the row in docs/reference/DIFFERENCES.md
@@ -8,17 +8,18 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use kelson_tests::programs::{kelson_binary, root};
-use kelson_tests::tools::peer;
+use kelson_tests::binaries::{kelson_binary, root};
+use kelson_tests::tools::{peer, temp_dir};
 
-const PROGRAMS: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
+const BINARIES: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
 
 /// The words that a script prints, and its errors. Its processes end with it.
-fn play(script: &str, program: impl Fn(&str) -> PathBuf) -> (String, String) {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (bin, rules) = (dir.path().join("bin"), root().join("tests/rules"));
+fn play(script: &str, binary: impl Fn(&str) -> PathBuf) -> (String, String) {
+    let dir = temp_dir();
+    let bin = dir.path().join("bin");
+    let rules = root().join("tests/rules");
     std::fs::create_dir(&bin).expect("a directory");
-    PROGRAMS.iter().for_each(|name| symlink(program(name), bin.join(name)).expect("a link"));
+    BINARIES.iter().for_each(|name| symlink(binary(name), bin.join(name)).expect("a link"));
     let done = Command::new("unshare")
         .args(["--map-root-user", "--net", "--mount", "--pid", "--kill-child", "--mount-proc"])
         .args(["timeout", "5m", "bash", "-c", &format!(". \"$RULES/prelude.sh\"\n{script}")])
@@ -35,13 +36,14 @@ fn play(script: &str, program: impl Fn(&str) -> PathBuf) -> (String, String) {
 
 fn check(table: &str) {
     let read = |path: &str| std::fs::read_to_string(root().join(path)).expect(path);
-    let (text, differences) =
-        (read(&format!("tests/rules/{table}.txt")), read("docs/reference/DIFFERENCES.md"));
-    let (rules, mut wrong) = (text.split("\n# ").skip(1).collect::<Vec<_>>(), Vec::new());
+    let text = read(&format!("tests/rules/{table}.txt"));
+    let differences = read("docs/reference/DIFFERENCES.md");
+    let rules = text.split("\n# ").skip(1).collect::<Vec<_>>();
+    let mut wrong = Vec::new();
     for rule in &rules {
         let after = |mark| rule.lines().filter_map(move |line| line.strip_prefix(mark));
-        let (title, script) =
-            (rule.lines().next().expect("a title"), after("$ ").collect::<Vec<_>>().join("\n"));
+        let title = rule.lines().next().expect("a title");
+        let script = after("$ ").collect::<Vec<_>>().join("\n");
         let of_etcd = after("= ").next().expect(title);
         let difference = after("Kelson = ").next().map(|line| line.split_once(" | ").expect(title));
         let (of_kelson, row) = difference.unwrap_or((of_etcd, ""));
@@ -50,9 +52,9 @@ fn check(table: &str) {
             ("etcd", of_etcd, play(&script, peer)),
             ("Kelson", of_kelson, play(&script, |_| kelson_binary())),
         ];
-        for (program, wanted, (words, errors)) in results {
+        for (binary, wanted, (words, errors)) in results {
             if words != wanted {
-                wrong.push(format!("{title}\n  wanted: {wanted}\n  {program}: {words}\n{errors}"));
+                wrong.push(format!("{title}\n  wanted: {wanted}\n  {binary}: {words}\n{errors}"));
             }
         }
     }

@@ -4,14 +4,17 @@
 //! untouched. `KELSON_BIN` selects another binary.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_testkit::PATIENCE;
 use kelson_testkit::cluster::{CALM, Cluster};
-use kelson_tests::programs::{etcd_binary, kelson_binary};
-use kelson_tests::tools::{copy_dir, etcdctl, files, hash_kv, hash_kv_for, peer, run, try_etcdctl};
+use kelson_testkit::retry;
+use kelson_tests::binaries::{etcd_binary, kelson_binary};
+use kelson_tests::request::with_token;
+use kelson_tests::tools::{
+    copy_dir, etcdctl, files, hash_kv, hash_kv_for, kelson, peer, temp_dir, try_etcdctl,
+};
 use kelson_tests::users::{self, ROOT};
+use kelson_tests::{calls, request};
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::watch_client::WatchClient;
@@ -41,7 +44,11 @@ pub(crate) fn turn_window_off(cluster: &mut Cluster) {
 }
 
 pub(crate) fn revision(endpoint: &str) -> i64 {
-    let fields = etcdctl(endpoint, &["get", "last", "-w", "fields"]);
+    revision_as(endpoint, &[])
+}
+
+fn revision_as(endpoint: &str, user: &[&str]) -> i64 {
+    let fields = etcdctl(endpoint, &[user, &["get", "last", "-w", "fields"]].concat());
     let line = fields.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
     line.expect("a revision").parse().expect("a number")
 }
@@ -59,8 +66,7 @@ fn etcds_own(etcd: &Path, data_dir: &Path) -> Cluster {
     copy_dir(data_dir, &etcd.data_dir(0));
     // Do not use --force-new-cluster: it drops entries that etcd's log does not yet mark as
     // committed.
-    etcd.spawn_finding(0, &[format!("--initial-cluster={}", etcd.initial_cluster())]);
-    etcd.wait_ready(0);
+    etcd.bootstrap(&[]);
     etcd
 }
 
@@ -94,13 +100,12 @@ fn goes_on_as_ours(etcd: &Path, version: &str) {
     let members = member_ids(&cluster.endpoint(0));
     let acknowledged = revision(&cluster.endpoint(0));
     cluster.kill(0);
-    let temp = tempfile::tempdir().expect("temporary directory");
+    let temp = temp_dir();
     let before = temp.path().join("before");
     copy_dir(&cluster.data_dir(0), &before);
 
     cluster.become_of(&kelson_binary());
-    cluster.spawn(0);
-    cluster.wait_ready(0);
+    cluster.start_member(0);
     let endpoint = cluster.endpoint(0);
     assert_eq!(etcdctl(&endpoint, &["get", "last"]), "last\nacknowledged\n");
     assert_eq!(member_ids(&endpoint), members);
@@ -123,12 +128,10 @@ fn goes_on_as_ours(etcd: &Path, version: &str) {
 
     // An etcd that is started on this directory by mistake refuses to run and does no damage.
     cluster.stop(0);
-    cluster.become_of(etcd);
-    cluster.spawn(0);
+    cluster.spawn_as(0, etcd);
     assert!(!cluster.wait_end(0).success(), "etcd must not run on our directory");
     cluster.become_of(&kelson_binary());
-    cluster.spawn(0);
-    cluster.wait_ready(0);
+    cluster.start_member(0);
     assert_eq!(etcdctl(&endpoint, &["get", "new"]), "new\nours\n");
 
     // Export the data back to the etcd release that it came from.
@@ -136,47 +139,31 @@ fn goes_on_as_ours(etcd: &Path, version: &str) {
     cluster.stop(0);
     let mut back = Cluster::reserved(etcd, 1);
     export(&cluster.data_dir(0), &back, 0, &["--etcd-version", version]);
-    back.spawn_finding(0, &[format!("--initial-cluster={}", back.initial_cluster())]);
-    back.wait_ready(0);
+    back.bootstrap(&[]);
     assert_eq!(hash_kv(&back.endpoint(0), 0), hash);
     etcdctl(&back.endpoint(0), &["put", "new", "etcds"]);
 }
 
 /// Starts an etcd that writes to its database only when it must, so that other changes are only in
 /// its log.
-fn late(etcd: &Path, flags: &[String]) -> Cluster {
+fn late(etcd: &Path, flags: &[&str]) -> Cluster {
     let late = ["--backend-batch-interval=1h", "--backend-batch-limit=1000000", users::CHEAP];
     let mut cluster = Cluster::reserved(etcd, 1);
-    let list = format!("--initial-cluster={}", cluster.initial_cluster());
-    let all = late.map(str::to_owned).into_iter().chain([list]).chain(flags.iter().cloned());
-    cluster.spawn_finding(0, &all.collect::<Vec<_>>());
-    cluster.wait_ready(0);
+    cluster.bootstrap(&[&late, flags].concat());
     cluster
 }
 
-/// Runs a gRPC call, for requests that etcdctl cannot send.
-fn call<T>(asked: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("a runtime can be built").block_on(asked)
-}
-
-fn with<T>(token: &str, message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert("token", token.parse().expect("ASCII"));
-    request
-}
-
 fn log_in(cluster: &Cluster, name: &str, password: &str) -> String {
-    let request = pb::AuthenticateRequest { name: name.into(), password: password.into() };
-    call(async {
-        let answer = AuthClient::new(cluster.channel(0)).authenticate(request).await;
-        answer.expect("the password is right").into_inner().token
-    })
+    let token =
+        kelson_tests::run(async { calls::log_in(&cluster.channel(0), name, password).await });
+    token.expect("the password is right")
 }
 
 fn put(cluster: &Cluster, token: &str, key: &str) -> Result<(), Status> {
-    let request = pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
-    call(async { KvClient::new(cluster.channel(0)).put(with(token, request)).await.map(drop) })
+    let request = request::put(key, "");
+    kelson_tests::run(async {
+        KvClient::new(cluster.channel(0)).put(with_token(token, request)).await.map(drop)
+    })
 }
 
 #[test]
@@ -208,9 +195,9 @@ fn users_come_over(etcd: &Path, version: &str) {
     users::enable(&endpoint);
     change_users(&cluster);
     let (token, last) = only_in_log(&cluster, |last| write_keys(&cluster, last));
-    let acknowledged = revision_for(&endpoint);
+    let acknowledged = revision_as(&endpoint, &[ROOT]);
     cluster.kill(0);
-    let temp = tempfile::tempdir().expect("temporary directory");
+    let temp = temp_dir();
     let before = temp.path().join("before");
     copy_dir(&cluster.data_dir(0), &before);
     assert!(!is_in_database(&cluster, &last), "it must be in the log alone");
@@ -219,8 +206,7 @@ fn users_come_over(etcd: &Path, version: &str) {
     let theirs = etcds_own(etcd, &before);
 
     cluster.become_of(&kelson_binary());
-    cluster.spawn(0);
-    cluster.wait_ready(0);
+    cluster.start_member(0);
     // A restart discards tokens, as in etcd. Clients log in again automatically.
     let refused = put(&cluster, &token, "ann/by-token").expect_err("a token from before");
     assert_eq!(refused.message(), "etcdserver: invalid auth token");
@@ -238,15 +224,13 @@ fn users_come_over(etcd: &Path, version: &str) {
     etcdctl(&endpoint, &[ROOT, "user", "grant-role", "gus", "reader"]);
     let told = describe(&endpoint);
     cluster.kill(0);
-    cluster.spawn(0);
-    cluster.wait_ready(0);
+    cluster.start_member(0);
     assert_eq!(describe(&endpoint), told);
     let hash = hash_kv_for(&endpoint, 0, &[ROOT]);
     cluster.stop(0);
     let mut back = Cluster::reserved(etcd, 1);
     export(&cluster.data_dir(0), &back, 0, &["--etcd-version", version]);
-    back.spawn_finding(0, &[format!("--initial-cluster={}", back.initial_cluster())]);
-    back.wait_ready(0);
+    back.bootstrap(&[]);
     let endpoint = back.endpoint(0);
     assert_eq!(describe(&endpoint), told);
     assert_eq!(hash_kv_for(&endpoint, 0, &[ROOT]), hash);
@@ -299,11 +283,12 @@ fn change_users(cluster: &Cluster) {
         root(words);
     }
     let token = log_in(cluster, "root", "r00t");
-    let (name, password) = ("fay".to_owned(), "new".to_owned());
+    let name = "fay".to_owned();
+    let password = "new".to_owned();
     let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-    call(async {
+    kelson_tests::run(async {
         let mut auth = AuthClient::new(cluster.channel(0));
-        auth.user_change_password(with(&token, change)).await.expect("a new password");
+        auth.user_change_password(with_token(&token, change)).await.expect("a new password");
     });
 }
 
@@ -334,20 +319,13 @@ fn write_keys(cluster: &Cluster, last: &str) -> String {
     log_in(cluster, "ann", "ann's")
 }
 
-/// The store revision, read as root.
-fn revision_for(endpoint: &str) -> i64 {
-    let fields = etcdctl(endpoint, &[ROOT, "get", "last", "-w", "fields"]);
-    let line = fields.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
-    line.expect("a revision").parse().expect("a number")
-}
-
 #[test]
 fn a_request_whose_token_was_too_old_is_refused_here_too() {
-    let temp = tempfile::tempdir().expect("temporary directory");
+    let temp = temp_dir();
     let secret = temp.path().join("secret");
     std::fs::write(&secret, "a secret of some length, for a test").expect("write the secret");
     let jwt = format!("--auth-token=jwt,sign-method=HS256,ttl=1h,priv-key={}", secret.display());
-    let mut cluster = late(&etcd_binary(), std::slice::from_ref(&jwt));
+    let mut cluster = late(&etcd_binary(), &[&jwt]);
     let endpoint = cluster.endpoint(0);
     users::make(&endpoint);
     users::enable(&endpoint);
@@ -366,12 +344,12 @@ fn a_request_whose_token_was_too_old_is_refused_here_too() {
     copy_dir(&cluster.data_dir(0), &before);
     let etcd = etcds_own(&etcd_binary(), &before);
     let theirs = etcd.endpoint(0);
-    let (hash, told) = (hash_kv_for(&theirs, 0, &[ROOT]), users::describe(&theirs));
-    let acknowledged = revision_for(&theirs);
+    let hash = hash_kv_for(&theirs, 0, &[ROOT]);
+    let told = users::describe(&theirs);
+    let acknowledged = revision_as(&theirs, &[ROOT]);
     cluster.become_of(&kelson_binary());
-    cluster.spawn(0);
-    cluster.wait_ready(0);
-    assert_eq!(revision_for(&endpoint), acknowledged);
+    cluster.start_member(0);
+    assert_eq!(revision_as(&endpoint, &[ROOT]), acknowledged);
     assert_eq!(hash_kv_for(&endpoint, 0, &[ROOT]), hash);
     assert_eq!(users::describe(&endpoint), told);
     let refused = put(&cluster, &token, "ann/x").expect_err("the token is too old");
@@ -384,18 +362,15 @@ fn a_request_whose_token_was_too_old_is_refused_here_too() {
 fn a_member_that_waits_for_the_others_ends_no_watch() {
     let mut cluster = Cluster::start(&etcd_binary(), 2, "http", &[]);
     (0..2).for_each(|index| cluster.kill(index));
-    cluster.become_of(&kelson_binary());
-    cluster.spawn(0);
-    let deadline = Instant::now() + PATIENCE;
-    while !cluster.log_tail(0).contains("when it finds a majority") {
-        assert!(Instant::now() < deadline, "{}", cluster.log_tail(0));
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    cluster.spawn_as(0, &kelson_binary());
+    cluster.wait_for_log(0, "when it finds a majority");
     let refusal = |requires_leader: &'static str| {
         let mut request = Request::new(tokio_stream::pending::<pb::WatchRequest>());
         request.metadata_mut().insert("hasleader", requires_leader.parse().expect("ASCII"));
-        call(async { WatchClient::new(cluster.channel(0)).watch(request).await.map(drop) })
-            .expect_err("the member does not serve")
+        kelson_tests::run(async {
+            WatchClient::new(cluster.channel(0)).watch(request).await.map(drop)
+        })
+        .expect_err("the member does not serve")
     };
     let resumed = refusal("false");
     assert_eq!(resumed.code(), Code::Unavailable);
@@ -409,10 +384,7 @@ fn three_members_are_taken_over_at_different_places() {
     etcdctl(&cluster.endpoint(0), &["put", "first", "x"]);
     // Member 2 misses the following writes. It may have been the leader, so wait for a new one.
     cluster.kill(2);
-    let deadline = Instant::now() + PATIENCE;
-    while try_etcdctl(&cluster.endpoint(0), &["put", "again", "x"]).code != Some(0) {
-        assert!(Instant::now() < deadline, "no leader");
-    }
+    retry(|| try_etcdctl(&cluster.endpoint(0), &["put", "again", "x"]).result());
     fill(&cluster.endpoint(0));
     let at = revision(&cluster.endpoint(0));
     let hash = hash_kv(&cluster.endpoint(0), at);
@@ -420,8 +392,7 @@ fn three_members_are_taken_over_at_different_places() {
     cluster.kill(1);
     cluster.kill(0);
     cluster.become_of(&kelson_binary());
-    (0..3).for_each(|index| cluster.spawn(index));
-    (0..3).for_each(|index| cluster.wait_ready(index));
+    cluster.start_all();
     for index in 0..3 {
         let endpoint = cluster.endpoint(index);
         assert_eq!(etcdctl(&endpoint, &["get", "last"]), "last\nacknowledged\n");
@@ -440,7 +411,7 @@ fn three_members_are_taken_over_at_different_places() {
 }
 
 #[test]
-fn a_take_over_that_was_cut_off_is_finished_or_begun_anew() {
+fn a_take_over_that_was_cut_off_is_finished_or_begun_again() {
     let mut cluster = Cluster::start(&etcd_binary(), 1, "http", &[]);
     fill(&cluster.endpoint(0));
     cluster.stop(0);
@@ -451,16 +422,14 @@ fn a_take_over_that_was_cut_off_is_finished_or_begun_anew() {
     std::fs::create_dir_all(part.join("state")).expect("make a part");
     std::fs::write(part.join("state/CURRENT"), "half").expect("write");
     cluster.become_of(&kelson_binary());
-    cluster.spawn(0);
-    cluster.wait_ready(0);
+    cluster.start_member(0);
     assert!(!dir.join("import.part").exists());
     etcdctl(&cluster.endpoint(0), &["put", "new", "x"]);
     cluster.stop(0);
     // Interrupted between the two renames: the start completes the import.
     std::fs::create_dir(dir.join("import.part")).expect("make a part");
     std::fs::rename(dir.join("member"), &part).expect("rename");
-    cluster.spawn(0);
-    cluster.wait_ready(0);
+    cluster.start_member(0);
     assert_eq!(etcdctl(&cluster.endpoint(0), &["get", "new"]), "new\nx\n");
     assert!(!dir.join("import.part").exists());
 }
@@ -471,8 +440,7 @@ fn refusal(cluster: &mut Cluster) -> String {
     let dir = cluster.data_dir(0);
     let before = files(&dir);
     cluster.spawn(0);
-    let status = cluster.wait_end(0);
-    assert_eq!(status.code(), Some(1), "{}", cluster.log_tail(0));
+    cluster.expect_exit(0, 1);
     assert!(before == files(&dir), "files have changed");
     cluster.log_tail(0)
 }
@@ -483,7 +451,7 @@ fn what_cannot_be_taken_over_is_refused_and_left_as_it_is() {
     fill(&cluster.endpoint(0));
     // A running etcd is refused.
     let dir = cluster.data_dir(0).display().to_string();
-    let said = run(&kelson_binary(), ["--data-dir", dir.as_str(), "--log-format=json"]);
+    let said = kelson(["--data-dir", dir.as_str(), "--log-format=json"]);
     assert!(said.failure(1).contains("in use by another process"));
     cluster.kill(0);
     cluster.become_of(&kelson_binary());
@@ -522,7 +490,6 @@ fn what_cannot_be_taken_over_is_refused_and_left_as_it_is() {
     // A record of 2 KiB, of which only the first sector was written.
     torn[behind..behind + 8].copy_from_slice(b"\x00\x08\x00\x00\x00\x00\x00\x00");
     std::fs::write(&wal, &torn).expect("write the log");
-    cluster.spawn(0);
-    cluster.wait_ready(0);
+    cluster.start_member(0);
     assert_eq!(etcdctl(&cluster.endpoint(0), &["get", "last"]), "last\nacknowledged\n");
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use kelson_api::ETCD_DESCRIPTORS;
-use kelson_tests::programs::root;
+use kelson_tests::binaries::root;
 use prost_reflect::DescriptorPool;
 
 fn page() -> String {
@@ -94,6 +94,7 @@ fn every_test_exists() {
         .collect();
     let packages = [
         ("server:", sources(&root().join("crates/server"))),
+        ("net:", sources(&root().join("crates/net"))),
         ("storage:", sources(&root().join("crates/storage"))),
         ("tests:", sources(&root().join("tests/tests"))),
     ];

@@ -1,7 +1,7 @@
 //! Every golden script was recorded from a real etcd, and Kelson must give the same answers, with
 //! TLS and without.
 
-use kelson_tests::programs::kelson_binary;
+use kelson_tests::binaries::kelson_binary;
 use kelson_tests::script::{self, Transport};
 
 fn scripts_equal_the_recorded_answers(transport: Transport) {
@@ -23,7 +23,11 @@ fn scripts_equal_the_recorded_answers_without_tls() {
     scripts_equal_the_recorded_answers(Transport::Plain);
 }
 
-#[test]
-fn scripts_equal_the_recorded_answers_with_tls() {
-    scripts_equal_the_recorded_answers(Transport::Tls);
+mod nightly {
+    use super::*;
+
+    #[test]
+    fn scripts_equal_the_recorded_answers_with_tls() {
+        scripts_equal_the_recorded_answers(Transport::Tls);
+    }
 }

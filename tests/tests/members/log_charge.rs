@@ -4,8 +4,8 @@ use std::path::Path;
 
 use kelson_api::etcdserverpb as pb;
 use kelson_testkit::member::Member;
-use kelson_tests::programs::kelson_binary;
-use kelson_tests::run;
+use kelson_tests::binaries::kelson_binary;
+use kelson_tests::request;
 use pb::kv_client::KvClient;
 
 /// The bytes that the writer of the log has read from disks and written to them.
@@ -27,9 +27,7 @@ async fn charged_for_puts(member: &Member, count: usize, bytes: usize) -> [u64; 
     let mut samples = Vec::new();
     for _ in 0..count {
         let before = charged(member);
-        let value = vec![b'v'; bytes].into();
-        let put = pb::PutRequest { key: "key".into(), value, ..Default::default() };
-        kv.put(put).await.expect("a put");
+        kv.put(request::put("key", vec![b'v'; bytes])).await.expect("a put");
         let after = charged(member);
         samples.push([after[0] - before[0], after[1] - before[1]]);
     }
@@ -47,17 +45,15 @@ async fn assert_fair(member: &Member, when: &str) {
     assert_eq!(read, 0, "{when}: a put reads from the disk");
 }
 
-#[test]
-fn a_put_is_charged_the_pages_that_it_changes() {
-    run(async {
-        // The usual temporary directory may be in memory, where nothing is charged.
-        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
-        let mut member = Member::start_on(&kelson_binary(), &[], dir.path().join("data"));
-        assert_fair(&member, "in the first segment").await;
-        charged_for_puts(&member, 5, 1 << 20).await;
-        assert_fair(&member, "in a former spare").await;
-        member.kill();
-        member.spawn();
-        assert_fair(&member, "after a restart").await;
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_put_is_charged_the_pages_that_it_changes() {
+    // The usual temporary directory may be in memory, where nothing is charged.
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+    let mut member = Member::start_on(&kelson_binary(), &[], dir.path().join("data"));
+    assert_fair(&member, "in the first segment").await;
+    charged_for_puts(&member, 5, 1 << 20).await;
+    assert_fair(&member, "in a former spare").await;
+    member.kill();
+    member.spawn();
+    assert_fair(&member, "after a restart").await;
 }

@@ -1,45 +1,53 @@
 //! The tests of real members and clusters. docs/internals/TESTING.md says what each module proves.
 
-mod admission;
-mod ageing;
-mod auth_matrix;
-mod auth_tokens;
-mod backup;
-mod bad_disk;
-mod changes;
-mod clock;
-mod cluster;
-mod cluster_disk;
 mod compatibility;
-mod contests;
-mod crash;
-mod data_dir;
-mod docs;
-mod events;
-mod exhaustion;
-mod failover;
-mod full_disk;
 mod golden;
-mod heavy_clients;
-mod histories;
-mod hostile_clients;
-mod huge_revisions;
-mod insight;
-mod lab;
-mod leases;
 mod log_charge;
-mod many_calls;
-mod memory;
-mod moments;
-mod one_way;
-mod plain_http;
-mod power_loss;
 mod promises;
 mod read_progress;
-mod recover;
-mod repair;
-mod restores;
-mod space;
-mod ten_times;
-mod undelete;
-mod watch_rules;
+
+mod slow {
+    pub(crate) mod admission;
+    mod cluster;
+    mod data_dir;
+    mod docs;
+    mod failover;
+    mod huge_revisions;
+    mod plain_http;
+    mod recover;
+    mod repair;
+    mod restores;
+    mod space;
+    pub(crate) mod timelines;
+    mod undelete;
+    mod wording;
+}
+
+mod nightly {
+    mod ageing;
+    mod auth_matrix;
+    mod auth_tokens;
+    pub(crate) mod backup;
+    mod bad_disk;
+    pub(crate) mod changes;
+    mod clock;
+    mod cluster_disk;
+    mod contests;
+    mod crash;
+    mod events;
+    mod exhaustion;
+    mod full_disk;
+    mod heavy_clients;
+    mod hostile_clients;
+    mod insight;
+    mod lab;
+    mod leases;
+    mod long_apply;
+    mod many_calls;
+    mod memory;
+    mod one_way;
+    mod power_loss;
+    mod ten_times;
+    mod transitions;
+    mod watch_rules;
+}

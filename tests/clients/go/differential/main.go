@@ -36,6 +36,11 @@ func compare(seed uint64, etcd, kelson string) error {
 		runs.Go(func() { transcripts[i], errs[i] = play(seed, program, etcd) })
 	}
 	runs.Wait()
+	// etcd times out on a busy machine. Kelson gets no second run.
+	for try := 0; errs[0] != nil && errs[1] == nil && try < 2; try++ {
+		fmt.Printf("seed %d: etcd runs again after %v\n", seed, errs[0])
+		transcripts[0], errs[0] = play(seed, etcd, etcd)
+	}
 	if errs[0] != nil || errs[1] != nil {
 		return fmt.Errorf("etcd: %v; Kelson: %v", errs[0], errs[1])
 	}
@@ -43,7 +48,7 @@ func compare(seed uint64, etcd, kelson string) error {
 	if err == nil {
 		return nil
 	}
-	// etcd behind its proxy does not always answer the same. Kelson gets no second run.
+	// etcd behind its proxy does not always answer the same.
 	if again, failure := play(seed, etcd, etcd); failure == nil && difference(again, transcripts[1]) == nil {
 		fmt.Printf("seed %d: only etcd's second run agrees; in its first, %v\n", seed, err)
 		return nil

@@ -69,7 +69,7 @@ type reached struct {
 
 func play(seed uint64, program, etcd string) (transcript []string, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
-	s := &scenario{site: site{program: program}, ctx: ctx, random: rand.New(rand.NewPCG(seed, 0)), compacted: 1}
+	s := &scenario{site: site{program: program, isEtcd: program == etcd}, ctx: ctx, random: rand.New(rand.NewPCG(seed, 0)), compacted: 1}
 	step := 0
 	defer func() {
 		if failure := recover(); failure != nil {
@@ -229,11 +229,16 @@ func (s *scenario) watch() {
 	s.watchers = append(s.watchers, w)
 	go func() {
 		var events digest
+		streams := client.Watcher
 		for s.ctx.Err() == nil {
 			ctx, cancel := context.WithCancel(s.ctx)
-			for response := range client.Watch(ctx, key, append(options, clientv3.WithRev(from))...) {
+			for response := range streams.Watch(ctx, key, append(options, clientv3.WithRev(from))...) {
 				// The proxy refuses a new watch while its server restarts.
 				if err := response.Err(); err != nil && client == s.second && !s.hasUsers && strings.Contains(err.Error(), "Unavailable") {
+					break
+				} else if err != nil && s.isEtcd && strings.Contains(err.Error(), "invalid auth token") {
+					// etcd forgets its tokens with a snapshot. A new stream logs in again.
+					streams = clientv3.NewWatcher(client)
 					break
 				} else if err != nil {
 					w.markers <- reached{err: response.Err()}

@@ -31,6 +31,7 @@ type site struct {
 	proxyAddress string
 	proxy        *exec.Cmd
 	hasUsers     bool
+	isEtcd       bool
 	clients      []*clientv3.Client
 }
 
@@ -68,7 +69,7 @@ func (s *site) open(ctx context.Context, etcd string, size int, withUsers bool, 
 	if size > 1 {
 		s.flags = append(s.flags, "--heartbeat-interval=100", "--election-timeout=4000", "--snapshot-count=50", "--snapshot-catchup-entries=50")
 	}
-	if s.program != etcd {
+	if !s.isEtcd {
 		s.flags = append(s.flags, kelsonFlags...)
 	}
 	for i := range size {

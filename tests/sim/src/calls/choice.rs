@@ -46,7 +46,8 @@ pub fn failures(seen: &BTreeMap<Phase, BTreeMap<Site, u32>>, choice: &Choice) ->
             let single =
                 aims.iter().map(|aim| Failure { phase: *phase, aim: aim.clone(), then: None });
             failures.extend(single);
-            let (first, then) = (aims.into_iter().next(), starts.next());
+            let first = aims.into_iter().next();
+            let then = starts.next();
             if let (Some(aim), Some(then), false) = (first, then, *phase == Phase::Restore) {
                 failures.push(Failure { phase: *phase, aim, then: Some(then.clone()) });
             }

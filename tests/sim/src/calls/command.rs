@@ -7,15 +7,15 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
+use super::check::check;
 use super::choice::{Choice, Extent, failures};
 use super::course::{BASES, Home, PHASES, Phase, pass, plan, prepare};
-use super::judge::judge;
 use super::names::without_numbers;
 use super::trial::{Bench, Failure, Outcome, Tried, Wrong};
 use crate::args::{Workers, keep_dir};
 use crate::crew::exit_code;
 use crate::image::fast_dir;
-use crate::moments::copy;
+use crate::old_files::copy;
 use crate::plan::Scale;
 use crate::recover::{Expected, hashes};
 use crate::worker::read_hashes;
@@ -52,7 +52,7 @@ pub struct Args {
 }
 
 /// The options of `failed-calls`.
-struct Wish {
+struct Options {
     scale: Scale,
     phases: Vec<Phase>,
     choice: Choice,
@@ -63,9 +63,9 @@ struct Wish {
     keep: PathBuf,
 }
 
-fn wish(args: Args) -> Result<Wish, String> {
+fn options(args: Args) -> Result<Options, String> {
     let extent = if args.all { Extent::All } else { Extent::Some };
-    Ok(Wish {
+    Ok(Options {
         scale: Scale { seed: args.seed, operations: args.operations },
         phases: if args.only.is_empty() { PHASES.to_vec() } else { args.only },
         choice: Choice { extent, call: args.call },
@@ -79,24 +79,24 @@ fn wish(args: Args) -> Result<Wish, String> {
 
 /// Tries all chosen failures, one per run of a member, and prints what went wrong.
 pub fn failed_calls(args: Args) -> Result<ExitCode, String> {
-    let wish = wish(args)?;
-    let program = std::env::current_exe().map_err(|error| format!("find myself: {error}"))?;
+    let options = options(args)?;
+    let binary = std::env::current_exe().map_err(|error| format!("find myself: {error}"))?;
     let home = tempfile::tempdir_in(fast_dir()).map_err(|error| error.to_string())?;
     let begun = Instant::now();
-    let bench = Bench::new(&program, &home.path().join("bases"), wish.scale)?;
-    let wanted = match &wish.one {
+    let bench = Bench::new(&binary, &home.path().join("bases"), options.scale)?;
+    let wanted = match &options.one {
         Some(one) => vec![one.clone()],
-        None => failures(&bench.all_calls(&wish.phases)?, &wish.choice),
+        None => failures(&bench.all_calls(&options.phases)?, &options.choice),
     };
     let wanted: Vec<(usize, Failure)> = (1..).zip(wanted).collect();
-    let is_wanted = |(number, _): &(usize, Failure)| (wish.from..=wish.to).contains(number);
+    let is_wanted = |(number, _): &(usize, Failure)| (options.from..=options.to).contains(number);
     let wanted: Vec<_> = wanted.into_iter().filter(is_wanted).collect();
     if wanted.is_empty() {
         return Err("no call was made to fail: there is none like that".to_owned());
     }
     println!("{} failures, prepared in {:.1} s", wanted.len(), begun.elapsed().as_secs_f64());
     let tally = Mutex::new(Tally::default());
-    let done = bench.try_all(&wanted, wish.workers, &|tried| {
+    let done = bench.try_all(&wanted, options.workers, &|tried| {
         let Tried { number, failure, verdict, .. } = tried;
         let mut tally = tally.lock();
         *tally.outcomes.entry((failure.phase, verdict.outcome)).or_default() += 1;
@@ -111,7 +111,7 @@ pub fn failed_calls(args: Args) -> Result<ExitCode, String> {
                 let known = tally.broken.entry(without_numbers(text)).or_default();
                 *known += 1;
                 // Keep the files of only the first violation with this text.
-                if *known == 1 { keep(&wish, tried) } else { Ok(()) }
+                if *known == 1 { keep(&options, tried) } else { Ok(()) }
             }
         }
     });
@@ -136,7 +136,8 @@ struct Tally {
 
 fn print_tally(tally: &Tally) {
     for (text, failures) in &tally.unclear {
-        let (count, first) = (failures.len(), &failures[0]);
+        let count = failures.len();
+        let first = &failures[0];
         println!("UNCLEAR {count} times, as at {first}: no file or no reason in: {text}");
     }
     println!("{:>18} {:>8} {:>8} {:>8} {:>8}", "", "went on", "refused", "ended", "missed");
@@ -151,16 +152,16 @@ fn print_tally(tally: &Tally) {
 }
 
 /// Saves the files that a failure left, and the output of the member.
-fn keep(wish: &Wish, tried: Tried<'_>) -> Result<(), String> {
+fn keep(options: &Options, tried: Tried<'_>) -> Result<(), String> {
     let Tried { failure, verdict, left, .. } = tried;
     let io = |error: std::io::Error| format!("keep what was found: {error}");
-    let dir = wish.keep.join(failure.to_string().replace('/', "_"));
+    let dir = options.keep.join(failure.to_string().replace('/', "_"));
     if dir.exists() {
         std::fs::remove_dir_all(&dir).map_err(io)?;
     }
     copy(left, &dir).map_err(io)?;
     std::fs::write(dir.join("said"), &verdict.said).map_err(io)?;
-    let Scale { seed, operations } = wish.scale;
+    let Scale { seed, operations } = options.scale;
     println!(
         "  again: kelson-sim failed-calls --seed {seed} --operations {operations} --failure '{failure}'"
     );
@@ -176,7 +177,9 @@ pub fn failed_call(words: &[String]) -> Result<ExitCode, String> {
     };
     let number = |text: &String| text.parse::<u64>().map_err(|_| format!("{text:?} is no number"));
     let scale = Scale { seed: number(seed)?, operations: number(operations)? as usize };
-    let (home, hashed, plan) = (Home(Path::new(dir)), Path::new(hashed), plan(scale));
+    let home = Home(Path::new(dir));
+    let hashed = Path::new(hashed);
+    let plan = plan(scale);
     if what == "hash" {
         let lines: String = hashes(&plan)?.iter().map(|hash| format!("{hash}\n")).collect();
         let written = std::fs::write(hashed, lines);
@@ -189,7 +192,7 @@ pub fn failed_call(words: &[String]) -> Result<ExitCode, String> {
             prepare(base.ok_or("there is no such base")?, &home, scale, expected)?
         }
         "pass" => pass(Phase::of(name)?, &home, scale, expected).map(|()| 0)?,
-        "judge" => judge(Phase::of(name)?, &home, &expected).map(|()| 0)?,
+        "check" => check(Phase::of(name)?, &home, &expected).map(|()| 0)?,
         other => return Err(format!("there is no {other:?} to do")),
     };
     Ok(ExitCode::from(code))

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kelson_raft::{Restore, restore};
-use kelson_storage::{ReceivedState, StateSender, Upkeep};
+use kelson_storage::{ReceivedState, StateSender, StoreMaintenance};
 
 use super::inject::{BEGIN, END};
 use crate::member::{Member, settled};
@@ -29,7 +29,7 @@ const JUMP: usize = 12;
 /// Number of operations after the phase.
 const GO_ON: usize = 4;
 /// Longest wait for the end of a compaction.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for the thread whose call has failed to log the reason and end the process.
 const LAST_WORDS: Duration = Duration::from_millis(500);
 /// Name and peer URL of the only member of the cluster that is restored from a snapshot.
@@ -243,7 +243,7 @@ impl Course {
     }
 
     fn end_compaction(&self) -> Result<(), String> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while !self.member.reader.compaction_ticket().is_finished() {
             if Instant::now() > until {
                 return Err("WRONG: the compaction does not end".to_owned());
@@ -254,8 +254,9 @@ impl Course {
     }
 
     fn receive(&self, mut transfer: StateSender) -> Result<ReceivedState, String> {
-        let mut receiver =
-            Upkeep::of(&self.member.reader).receive().map_err(|error| error.to_string())?;
+        let mut receiver = StoreMaintenance::of(&self.member.reader)
+            .receive()
+            .map_err(|error| error.to_string())?;
         while let Some(chunk) = transfer.next_chunk().map_err(|error| error.to_string())? {
             receiver.take(chunk).map_err(|error| error.to_string())?;
         }
@@ -286,7 +287,8 @@ impl Course {
                 self.receive(self.sender()?).map_err(|text| format!("the second time: {text}"))?
             }
         };
-        let (upto, member) = (received.applied(), &mut self.member);
+        let upto = received.applied();
+        let member = &mut self.member;
         self.marks.say(&format!("install {from} {}", upto.index))?;
         if phase == Phase::Install {
             self.marks.say(BEGIN)?;
@@ -330,8 +332,9 @@ pub(super) fn prepare(
         }
         Base::Killed => {
             let mut transfer = course.sender()?;
-            let mut receiver =
-                Upkeep::of(&course.member.reader).receive().map_err(|error| error.to_string())?;
+            let mut receiver = StoreMaintenance::of(&course.member.reader)
+                .receive()
+                .map_err(|error| error.to_string())?;
             while let Some(chunk) = transfer.next_chunk().map_err(|error| error.to_string())? {
                 receiver.take(chunk).map_err(|error| error.to_string())?;
             }

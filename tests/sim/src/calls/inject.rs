@@ -1,4 +1,4 @@
-//! Runs a program under `ptrace`, counts its file system calls while its marks ask for that, and
+//! Runs a binary under `ptrace`, counts its file system calls while its marks ask for that, and
 //! makes one of them fail: the kernel does not carry out the call, and the thread gets an error.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use super::names;
 use crate::sys::{self, At, Stop};
 use crate::traced::{self, Event, Thread};
 
-/// The marks with which a program starts and stops the counting.
+/// The marks with which a binary starts and stops the counting.
 pub(super) const BEGIN: &str = "calls 1";
 pub(super) const END: &str = "calls 0";
 
@@ -63,7 +63,7 @@ pub(super) struct Seen {
     pub(super) calls: BTreeMap<Site, u32>,
     /// Whether the run reached the call that should fail.
     pub(super) has_failed: bool,
-    /// How the program ended.
+    /// How the binary ended.
     pub(super) end: Stop,
 }
 
@@ -88,15 +88,17 @@ struct Injector<'a> {
     read: BTreeMap<PathBuf, u64>,
 }
 
-/// Runs a program to its end. Only calls on files below `root` are counted.
+/// Runs a binary to its end. Only calls on files below `root` are counted.
 pub(super) fn run(
     command: &mut Command,
-    (root, marks): (&Path, &Path),
+    root: &Path,
+    marks: &Path,
     aim: Option<&Aim>,
 ) -> Result<Seen, String> {
     let found =
         |path: &Path| fs::canonicalize(path).map_err(|e| format!("{}: {e}", path.display()));
-    let (root, marks) = (found(root)?, found(marks)?);
+    let root = found(root)?;
+    let marks = found(marks)?;
     let mut injector = Injector {
         root: &root,
         marks: &marks,
@@ -154,7 +156,7 @@ impl Injector<'_> {
         }
     }
 
-    /// Starts or stops the counting if the program writes such a mark.
+    /// Starts or stops the counting if the binary writes such a mark.
     fn listen(&mut self, thread: Thread, number: u64, [fd, from, len, ..]: [u64; 6]) {
         if number as i64 != libc::SYS_write || thread.path_of(fd).as_deref() != Some(self.marks) {
             return;

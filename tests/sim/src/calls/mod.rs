@@ -6,16 +6,16 @@
 //! - `names`: the calls and their possible errors
 //! - `inject`: makes one call fail
 //! - `course`: what the member does in each phase
-//! - `judge`: the checks afterwards
+//! - `check`: the checks afterwards
 //! - `trial`: runs one failure from beginning to end
 //! - `choice`: which failures to try
 //! - `command`: the command line
 
+mod check;
 mod choice;
 pub mod command;
 mod course;
 mod inject;
-mod judge;
 mod names;
 mod trial;
 

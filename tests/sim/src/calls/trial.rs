@@ -9,12 +9,12 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use super::check::check_files;
 use super::course::{BASES, Base, Home, Phase};
 use super::inject::{self, Aim, Seen, Site};
-use super::judge::check_files;
 use crate::crew::share_out;
 use crate::enumerate::without_sync;
-use crate::moments::copy;
+use crate::old_files::copy;
 use crate::plan::Scale;
 use crate::run::DIED;
 use crate::sys::{self, Stop};
@@ -103,16 +103,16 @@ pub struct Tried<'a> {
 
 /// Holds the prepared directories and runs child processes on copies of them.
 pub struct Bench {
-    program: PathBuf,
+    binary: PathBuf,
     home: PathBuf,
     scale: Scale,
 }
 
 impl Bench {
-    /// Prepares all directories below `home`. `program` is the path of this binary.
-    pub fn new(program: &Path, home: &Path, scale: Scale) -> Result<Self, String> {
+    /// Prepares all directories below `home`. `binary` is the path of this binary.
+    pub fn new(binary: &Path, home: &Path, scale: Scale) -> Result<Self, String> {
         fs::create_dir_all(home).map_err(|error| format!("{}: {error}", home.display()))?;
-        let bench = Self { program: program.to_owned(), home: home.to_owned(), scale };
+        let bench = Self { binary: binary.to_owned(), home: home.to_owned(), scale };
         let hashed = bench.child("hash", "-", home).output();
         let hashed = hashed.map_err(|error| error.to_string())?;
         if !hashed.status.success() {
@@ -153,7 +153,7 @@ impl Bench {
     }
 
     fn child(&self, what: &str, name: &str, dir: &Path) -> Command {
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(&self.binary);
         command.arg("failed-call").args([what, name]).arg(dir).arg(self.home.join("hashes"));
         command.args([self.scale.seed.to_string(), self.scale.operations.to_string()]);
         without_sync(&mut command);
@@ -178,8 +178,8 @@ impl Bench {
         if seen.end != Stop::Exited(0) {
             return Err(format!("{} without a failure: {:?}: {said}", phase.name(), seen.end));
         }
-        let judged = self.judge(phase, &scratch);
-        judged.map_err(|text| format!("{} without a failure: {text}", phase.name()))?;
+        let checked = self.check(phase, &scratch);
+        checked.map_err(|text| format!("{} without a failure: {text}", phase.name()))?;
         fs::remove_dir_all(&scratch).map_err(io)?;
         Ok(seen.calls)
     }
@@ -206,7 +206,7 @@ impl Bench {
         let mut command = self.child("pass", phase.name(), dir);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors);
         let home = Home(dir);
-        let seen = inject::run(&mut command, (&home.disk(), &home.marks()), aim)?;
+        let seen = inject::run(&mut command, &home.disk(), &home.marks(), aim)?;
         let said = fs::read(&log).map_err(|error| format!("{}: {error}", log.display()))?;
         Ok((seen, String::from_utf8_lossy(&said).into_owned()))
     }
@@ -239,19 +239,19 @@ impl Bench {
             _ => true,
         };
         let files = if has_state { check_files(&Home(&left).data()) } else { Ok(()) };
-        let judged = scratch.join("judged");
-        copy(&left, &judged).map_err(failed)?;
-        let judged = self.judge(failure.phase, &judged);
+        let checked = scratch.join("checked");
+        copy(&left, &checked).map_err(failed)?;
+        let checked = self.check(failure.phase, &checked);
         // In this order, because a member that no longer starts is worse than the way the phase
         // ended.
-        let broken = judged.and(files).and(end).map_err(Wrong::Broken);
+        let broken = checked.and(files).and(end).map_err(Wrong::Broken);
         let wrong = broken.and(words.map_err(Wrong::Unclear)).err();
         Ok(Verdict { outcome, wrong, said: all_said })
     }
 
-    fn judge(&self, phase: Phase, dir: &Path) -> Result<(), String> {
-        let output = self.child("judge", phase.name(), dir).output();
-        let output = output.map_err(|error| format!("start the judge: {error}"))?;
+    fn check(&self, phase: Phase, dir: &Path) -> Result<(), String> {
+        let output = self.child("check", phase.name(), dir).output();
+        let output = output.map_err(|error| format!("start the check: {error}"))?;
         let said = String::from_utf8_lossy(&output.stderr);
         let last = said.lines().last().unwrap_or_default();
         match (output.status.code(), output.status.signal()) {

@@ -26,9 +26,9 @@ const KEYS: u64 = 6;
 /// Pause before a retry of a request that must succeed.
 const AGAIN: Duration = Duration::from_millis(50);
 /// Longest wait for an answer.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Number of reads per simulated millisecond in `look_between`.
-const LOOKS: usize = 12;
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of reads per simulated millisecond in `probe_between`.
+const PROBES: usize = 12;
 /// Number of revisions that a compaction keeps.
 const KEPT_REVISIONS: i64 = 30;
 
@@ -91,14 +91,14 @@ impl Client {
     ///
     /// A stale value would not show here: applying takes no simulated time, so no other member can
     /// learn of an entry before its leader has applied it. On a busy machine that can happen.
-    pub(super) async fn look_between(self) {
+    pub(super) async fn probe_between(self) {
         loop {
             tokio::time::sleep(Duration::from_millis(1)).await;
             let is_sole = self.node.voters() == [self.node.status().member_id];
             if !is_sole || self.reader.members().len() < 2 {
                 continue;
             }
-            for _ in 0..LOOKS {
+            for _ in 0..PROBES {
                 let committed = self.node.status().committed_index;
                 let barrier = self.node.read_barrier().now_or_never();
                 if let Some(Ok(covered)) = barrier
@@ -129,7 +129,8 @@ impl Client {
     }
 
     async fn put(&mut self) {
-        let (id, key) = (self.next_id(), key(self.rng.below(KEYS)));
+        let id = self.next_id();
+        let key = key(self.rng.below(KEYS));
         let value = self.value(id);
         let changes = vec![(key.clone(), Some(value.clone()))];
         let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
@@ -137,14 +138,16 @@ impl Client {
     }
 
     async fn put_two(&mut self) {
-        let (id, first) = (self.next_id(), self.rng.below(KEYS));
+        let id = self.next_id();
+        let first = self.rng.below(KEYS);
         let mut changes = Vec::new();
         let mut success = Vec::new();
         for (part, number) in [first, (first + 1) % KEYS].into_iter().enumerate() {
             let mut value = self.value(id);
             value.extend(format!("/{part}").bytes());
             changes.push((key(number), Some(value.clone())));
-            let (key, value) = (key(number).into(), value.into());
+            let key = key(number).into();
+            let value = value.into();
             let put = PutRequest { key, value, ..PutRequest::default() };
             success.push(RequestOp { request: Some(Request::RequestPut(put)) });
         }
@@ -154,7 +157,8 @@ impl Client {
 
     /// Puts a value only if the key is unchanged since this member's current state.
     async fn swap(&mut self) {
-        let (id, key) = (self.next_id(), key(self.rng.below(KEYS)));
+        let id = self.next_id();
+        let key = key(self.rng.below(KEYS));
         let value = self.value(id);
         let range = RangeRequest { key: key.clone().into(), ..RangeRequest::default() };
         let Ok((found, _)) = self.reader.range(&range) else { return };
@@ -174,7 +178,8 @@ impl Client {
     }
 
     async fn delete(&mut self) {
-        let (id, key) = (self.next_id(), key(self.rng.below(KEYS)));
+        let id = self.next_id();
+        let key = key(self.rng.below(KEYS));
         let changes = vec![(key.clone(), None)];
         let delete = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
         self.write(id, "delete", changes, Op::DeleteRange(delete)).await;
@@ -200,7 +205,8 @@ impl Client {
             return;
         }
         self.lease = Some(lease);
-        let (id, key) = (self.next_id(), key(self.rng.below(KEYS)));
+        let id = self.next_id();
+        let key = key(self.rng.below(KEYS));
         let value = self.value(id);
         let changes = vec![(key.clone(), Some(value.clone()))];
         let put =
@@ -272,7 +278,7 @@ impl Client {
     /// Proposes an operation. Returns `None` if the outcome is unknown, and an error if the
     /// operation certainly had no effect.
     async fn propose(&mut self, id: u64, what: &str, op: Op) -> Option<Result<(Reply, i64), ()>> {
-        let answer = tokio::time::timeout(PATIENCE, self.node.propose(op)).await;
+        let answer = tokio::time::timeout(TIMEOUT, self.node.propose(op)).await;
         let (text, result) = match answer {
             Err(_) => ("unknown".to_owned(), None),
             Ok(Err(ProposeError::Unknown(error))) => (format!("unknown: {error}"), None),
@@ -306,7 +312,7 @@ impl Client {
         let id = self.next_id();
         let floor = self.history.lock().told;
         if !self.reads_locally {
-            let barrier = tokio::time::timeout(PATIENCE, self.node.read_barrier()).await;
+            let barrier = tokio::time::timeout(TIMEOUT, self.node.read_barrier()).await;
             if !matches!(barrier, Ok(Ok(_))) {
                 self.history.lock().say(&format!("{} read {id} failed", self.name));
                 return false;

@@ -23,7 +23,7 @@ use crate::image::fast_dir;
 
 /// Longest real time without progress of the simulated time. On a busy machine a seed may take many
 /// minutes in total.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Default log filter for the members.
 const LOG: &str = "error,kelson_raft=warn,kelson_storage=warn";
 /// Default simulated time under faults. Unit: seconds.
@@ -37,7 +37,7 @@ const NOT_TESTED: i32 = 2;
 const RULE_WORDS: usize = 4;
 
 /// The options of the command.
-struct Wish {
+struct Options {
     seeds: std::ops::Range<u64>,
     run: Run,
     workers: usize,
@@ -51,7 +51,7 @@ struct Wish {
 #[derive(clap::Subcommand)]
 pub enum Simulation {
     /// Runs clusters of whole members on a simulated network, disk and clock under faults that the seed
-    /// draws, heals them, and judges what clients and members showed
+    /// draws, heals them, and checks what clients and members showed
     Turmoil {
         /// Members, 3 or 5
         #[arg(long, default_value_t = 3)]
@@ -64,7 +64,7 @@ pub enum Simulation {
         args: Args,
     },
     /// Leads such clusters from one state to the next: members are added, promoted, removed, restarted,
-    /// put back to older data and replaced, while the seed draws what hurts each step
+    /// put back to older data and replaced, while the seed draws the faults of each step
     Walk {
         /// Take these transitions
         #[arg(long, value_name = "TRANSITION,...")]
@@ -128,7 +128,10 @@ pub struct Args {
 
 /// What a simulation runs, but for the options of all, which it returns too.
 fn shape(simulation: Simulation) -> Result<(Run, Args), String> {
-    let (walk, links, without, flaw) = (None, None, Vec::new(), None);
+    let walk = None;
+    let links = None;
+    let without = Vec::new();
+    let flaw = None;
     let usual =
         Run { seed: 0, members: 3, seconds: SECONDS, walk, links, is_mixed: false, without, flaw };
     match simulation {
@@ -141,7 +144,8 @@ fn shape(simulation: Simulation) -> Result<(Run, Args), String> {
         }
         Simulation::Mixed(args) => Ok((Run { seconds: 8, is_mixed: true, ..usual }, args)),
         Simulation::Links { members: members @ 3..=5, round_trip, sync, args } => {
-            let (far, slow) = (links::ELECTION, 2 * links::ELECTION);
+            let far = links::ELECTION;
+            let slow = 2 * links::ELECTION;
             if round_trip > far || sync > slow {
                 return Err(format!("--round-trip is at most {far}, --sync {slow} milliseconds"));
             }
@@ -151,7 +155,7 @@ fn shape(simulation: Simulation) -> Result<(Run, Args), String> {
     }
 }
 
-fn wish(simulation: Simulation) -> Result<Wish, String> {
+fn options(simulation: Simulation) -> Result<Options, String> {
     let (run, args) = shape(simulation)?;
     let seeds = match (args.seeds, args.seed) {
         (Some(seeds), _) => seeds,
@@ -165,7 +169,7 @@ fn wish(simulation: Simulation) -> Result<Wish, String> {
         return Err("--trace keeps what was seen of one seed: choose it with --seed".into());
     }
     let without = numbers(&args.without.unwrap_or_default())?;
-    Ok(Wish {
+    Ok(Options {
         run: Run { seed: seeds.start, without, flaw: args.flaw, ..run },
         seeds,
         workers: args.workers.count(),
@@ -225,21 +229,21 @@ fn list(numbers: &[usize]) -> String {
 /// # Errors
 /// The options are invalid, or a simulation could not run.
 pub fn run(simulation: Simulation) -> Result<ExitCode, String> {
-    run_seeds(&wish(simulation)?)
+    run_seeds(&options(simulation)?)
 }
 
-fn run_seeds(wish: &Wish) -> Result<ExitCode, String> {
-    let program = std::env::current_exe().map_err(|error| format!("find myself: {error}"))?;
+fn run_seeds(options: &Options) -> Result<ExitCode, String> {
+    let binary = std::env::current_exe().map_err(|error| format!("find myself: {error}"))?;
     let begun = Instant::now();
     let total = Mutex::new(Total::default());
-    let done = share_out(wish.seeds.clone(), wish.workers, &|_, seed| {
-        let run = Run { seed, ..wish.run.clone() };
-        let report = in_a_process(&program, &run, wish.trace.as_deref(), &wish.log)?;
+    let done = share_out(options.seeds.clone(), options.workers, &|_, seed| {
+        let run = Run { seed, ..options.run.clone() };
+        let report = in_a_process(&binary, &run, options.trace.as_deref(), &options.log)?;
         total.lock().add(&report);
         if report.violation.is_some() {
-            print_violation(wish, &run, &report)?;
-            if wish.is_to_shrink {
-                shrink(&program, &run, wish, &report)?;
+            print_violation(options, &run, &report)?;
+            if options.is_to_shrink {
+                shrink(&binary, &run, options, &report)?;
             }
         }
         Ok(())
@@ -316,7 +320,7 @@ fn again(run: &Run) -> String {
     text
 }
 
-fn print_violation(wish: &Wish, run: &Run, report: &Report) -> Result<(), String> {
+fn print_violation(options: &Options, run: &Run, report: &Report) -> Result<(), String> {
     let mut text = String::new();
     let violation = report.violation.as_deref().unwrap_or_default();
     // Writing to a string does not fail.
@@ -327,8 +331,8 @@ fn print_violation(wish: &Wish, run: &Run, report: &Report) -> Result<(), String
     let _ = write!(text, "  again: {}", again(run));
     println!("{text}");
     let io = |error: std::io::Error| format!("keep what was found: {error}");
-    fs::create_dir_all(&wish.keep).map_err(io)?;
-    let path = wish.keep.join(format!("seed-{}", run.seed));
+    fs::create_dir_all(&options.keep).map_err(io)?;
+    let path = options.keep.join(format!("seed-{}", run.seed));
     let steps: String = run.steps().iter().map(|step| format!("{step}\n")).collect();
     fs::write(&path, format!("{text}\n\n{steps}\n{}", report.trace)).map_err(io)?;
     println!("  trace: {}", path.display());
@@ -345,10 +349,11 @@ fn rule(report: &Report) -> Vec<&str> {
 
 /// Removes faults from the schedule as long as the rest still breaks the same rule: first halves of
 /// it, then smaller parts.
-fn shrink(program: &Path, run: &Run, wish: &Wish, found: &Report) -> Result<(), String> {
+fn shrink(binary: &Path, run: &Run, options: &Options, found: &Report) -> Result<(), String> {
     let count = Run { without: Vec::new(), ..run.clone() }.steps().len();
     let mut kept: Vec<usize> = (0..count).filter(|at| !run.without.contains(at)).collect();
-    let (mut parts, mut runs) = (2, 0);
+    let mut parts = 2;
+    let mut runs = 0;
     let without = |kept: &[usize]| (0..count).filter(|at| !kept.contains(at)).collect();
     while kept.len() > 1 && runs < SHRINK_RUNS {
         let size = kept.len().div_ceil(parts);
@@ -358,7 +363,7 @@ fn shrink(program: &Path, run: &Run, wish: &Wish, found: &Report) -> Result<(), 
                 kept[..at].iter().chain(&kept[(at + size).min(kept.len())..]).copied().collect();
             let tried = Run { without: without(&rest), ..run.clone() };
             runs += 1;
-            if rule(&in_a_process(program, &tried, None, &wish.log)?) == rule(found) {
+            if rule(&in_a_process(binary, &tried, None, &options.log)?) == rule(found) {
                 smaller = Some(rest);
                 break;
             }
@@ -380,7 +385,7 @@ fn shrink(program: &Path, run: &Run, wish: &Wish, found: &Report) -> Result<(), 
 
 /// Runs a seed in a child process.
 fn in_a_process(
-    program: &Path,
+    binary: &Path,
     run: &Run,
     trace: Option<&Path>,
     log: &str,
@@ -389,7 +394,7 @@ fn in_a_process(
     let home = tempfile::tempdir_in(fast_dir()).map_err(io)?;
     let own_trace = home.path().join("trace");
     let errors = home.path().join("errors");
-    let mut child = Command::new(program)
+    let mut child = Command::new(binary)
         .arg("cluster")
         .args([run.seed, run.members as u64, run.seconds].map(|number| number.to_string()))
         .arg(match &run.walk {
@@ -410,19 +415,21 @@ fn in_a_process(
         .stderr(File::create(&errors).map_err(io)?)
         .spawn()
         .map_err(io)?;
-    let (mut moved, mut stands) = (Instant::now(), String::new());
+    let mut moved = Instant::now();
+    let mut stands = String::new();
     let ended = loop {
         if let Some(status) = child.try_wait().map_err(io)? {
             break Some(status);
         }
-        if moved.elapsed() > PATIENCE {
+        if moved.elapsed() > TIMEOUT {
             // The file may not exist yet.
             let now = fs::read_to_string(home.path().join(TIME_FILE)).unwrap_or_default();
             if now == stands {
                 child.kill().and_then(|()| child.wait()).map_err(io)?;
                 break None;
             }
-            (moved, stands) = (Instant::now(), now);
+            moved = Instant::now();
+            stands = now;
         }
         std::thread::sleep(Duration::from_millis(5));
     };
@@ -436,7 +443,7 @@ fn in_a_process(
         return Err(format!("seed {} could not be run: {last}", run.seed));
     }
     let broken = match ended {
-        None => Some(format!("it stood still for {} s", PATIENCE.as_secs())),
+        None => Some(format!("it stood still for {} s", TIMEOUT.as_secs())),
         Some(status) if !status.success() => Some(format!("the process ended: {status}")),
         Some(_) if !has_reported => Some("the process ended without a report".to_owned()),
         Some(_) => None,
@@ -569,13 +576,13 @@ mod tests {
             without: Vec::new(),
             flaw: None,
         };
-        let run = |program: &str| in_a_process(Path::new(program), &run, None, LOG);
-        // The program `test` exits with 2 on these arguments, as a child does that could not run.
+        let run = |binary: &str| in_a_process(Path::new(binary), &run, None, LOG);
+        // The binary `test` exits with 2 on these arguments, as a child does that could not run.
         let refused = run("test").expect_err("it tested nothing");
         assert!(refused.contains("seed 1 could not be run: "), "{refused}");
-        for (program, text) in [("false", "ended: exit status: 1"), ("true", "without a report")] {
-            let ended = run(program).expect("it ran").violation.expect("it reported nothing");
-            assert!(ended.contains(text), "{program}: {ended}");
+        for (binary, text) in [("false", "ended: exit status: 1"), ("true", "without a report")] {
+            let ended = run(binary).expect("it ran").violation.expect("it reported nothing");
+            assert!(ended.contains(text), "{binary}: {ended}");
         }
     }
 }

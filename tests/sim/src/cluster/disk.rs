@@ -78,7 +78,8 @@ impl LogDisk {
     /// Lets each operation take this time. Unit: milliseconds.
     pub(super) fn set_duration(&self, duration: u64) {
         let mut operations = self.inner.operations.lock();
-        (operations.slowness, operations.is_steady) = (duration, true);
+        operations.slowness = duration;
+        operations.is_steady = true;
     }
 
     /// Whether the completion of every operation was delivered.
@@ -92,7 +93,8 @@ impl LogDisk {
     pub(super) fn for_a_life(&self, mut rng: Rng) -> Simulated {
         let (flights, landing_flights) = mpsc::unbounded_channel();
         tokio::spawn(land(self.clone(), landing_flights));
-        let (this, groups) = (self.clone(), Mutex::new(Groups::new()));
+        let this = self.clone();
+        let groups = Mutex::new(Groups::new());
         let rng = Mutex::new(move |bound: u64| rng.below(bound));
         let completion_hook: CompletionHook = Arc::new(move |log: &Log, done: DoneCallback| {
             let (number, slowness, is_steady) = this.ask(log);
@@ -167,7 +169,8 @@ impl LogDisk {
             note.map_or(operations.opening, |at| at + 1)
         };
         // The crash happens at a random call of the next operation.
-        let (from, to) = (place(kept), if kept < operations.asked { place(kept + 1) } else { 0 });
+        let from = place(kept);
+        let to = if kept < operations.asked { place(kept + 1) } else { 0 };
         let (from, to) =
             if kept == operations.asked { (calls.len(), calls.len()) } else { (from, to) };
         let at = from + rng.below((to.saturating_sub(from)) as u64 + 1) as usize;

@@ -25,7 +25,7 @@ use super::{Flaw, Report, Run, TIME_FILE};
 pub(super) const NORMAL: u64 = 4;
 
 /// Interval between two checks of all members. Unit: milliseconds.
-const LOOK_EVERY: u64 = 10;
+const POLL_EVERY: u64 = 10;
 /// Interval at which the simulated time is written to the time file. Unit: milliseconds.
 const TELL_EVERY: u64 = 200;
 /// Longest simulated time that a healed cluster may need to recover. Unit: milliseconds.
@@ -144,16 +144,16 @@ impl Driver {
             return;
         }
         for member in 0..self.world.slots.len() {
-            self.look(member);
+            self.poll(member);
         }
         self.compare_states();
-        self.world.history.lock().judge();
+        self.world.history.lock().check();
     }
 
     /// Advances the time by one millisecond and carries out what the schedule has for it.
     fn tick(&mut self) {
         self.step();
-        if self.now.is_multiple_of(LOOK_EVERY) {
+        if self.now.is_multiple_of(POLL_EVERY) {
             self.admit_spare();
         }
         self.end_faults();
@@ -177,14 +177,14 @@ impl Driver {
             // changes.
             drop(fs::write(&self.time_file, self.now.to_string()));
         }
-        if self.now.is_multiple_of(LOOK_EVERY) {
+        if self.now.is_multiple_of(POLL_EVERY) {
             for member in 0..self.world.slots.len() {
-                self.look(member);
+                self.poll(member);
             }
         }
     }
 
-    pub(super) fn look(&self, member: usize) {
+    pub(super) fn poll(&self, member: usize) {
         let mut slot = self.world.slots[member].lock();
         let Some(running) = &mut slot.running else { return };
         let status = running.node.status();
@@ -200,7 +200,8 @@ impl Driver {
         if let Some(cluster) = joined {
             let mut slot = self.world.slots[spare].lock();
             if !slot.is_wanted {
-                (slot.cluster, slot.is_wanted) = (cluster, true);
+                slot.cluster = cluster;
+                slot.is_wanted = true;
                 drop(slot);
                 self.start(spare);
             }
@@ -228,7 +229,7 @@ impl Driver {
 
     /// Stops a member like a kill of its process, or like a power cut.
     pub(super) fn stop(&mut self, member: usize, is_power: bool) {
-        self.look(member);
+        self.poll(member);
         if is_power {
             // Nothing may leave a machine without power.
             self.cut_sides(&[member], true);
@@ -238,7 +239,8 @@ impl Driver {
         let disk = self.copy(member, is_power, &copy);
         {
             let mut slot = self.world.slots[member].lock();
-            (slot.running, slot.is_up) = (None, false);
+            slot.running = None;
+            slot.is_up = false;
         }
         self.say(&format!("m{member} is down"));
         self.sim.crash(name(member));
@@ -265,7 +267,9 @@ impl Driver {
         if slot.is_up || !slot.is_wanted {
             return;
         }
-        (slot.is_up, slot.life, slot.refusal) = (true, slot.life + 1, None);
+        slot.is_up = true;
+        slot.life += 1;
+        slot.refusal = None;
         drop(slot);
         self.say(&format!("m{member} starts"));
         self.sim.bounce(name(member));
@@ -481,7 +485,8 @@ pub(super) fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from).into_iter().flatten() {
         let entry = entry?;
-        let (path, target) = (entry.path(), to.join(entry.file_name()));
+        let path = entry.path();
+        let target = to.join(entry.file_name());
         if path.is_dir() {
             copy_tree(&path, &target)?;
         } else {

@@ -66,7 +66,8 @@ pub(super) struct Shown {
 impl Default for Shown {
     fn default() -> Self {
         // An empty store has revision 1.
-        let (line, seen) = (String::new(), 1);
+        let line = String::new();
+        let seen = 1;
         Self { applied: 0, revision: 0, term: 0, committed: 0, seen, line }
     }
 }
@@ -163,7 +164,9 @@ impl History {
             (_, true) => 'l',
             _ => 'f',
         };
-        let (term, committed, applied) = (status.term, shown.committed, shown.applied);
+        let term = status.term;
+        let committed = shown.committed;
+        let applied = shown.applied;
         let line = format!("m{member} {role}{term} c{committed} a{applied} r{}", shown.revision);
         if line != shown.line {
             self.say(&line);
@@ -185,7 +188,8 @@ impl History {
             }
             self.led.insert(member, status.term);
         }
-        let (applied, revision) = (reader.applied().index, reader.revision());
+        let applied = reader.applied().index;
+        let revision = reader.revision();
         if (status.term, status.committed_index) < (shown.term, shown.committed)
             || status.committed_index < shown.committed
             || applied < shown.applied
@@ -195,8 +199,10 @@ impl History {
                 "member {member} went back: {shown:?}, then {status:?} at revision {revision}"
             ));
         }
-        (shown.term, shown.committed) = (status.term, status.committed_index);
-        (shown.applied, shown.revision) = (applied, revision);
+        shown.term = status.term;
+        shown.committed = status.committed_index;
+        shown.applied = applied;
+        shown.revision = revision;
         if let Some(chain) = reader.chain_at(applied) {
             let known = *self.chains.entry(applied).or_insert((chain, revision));
             if known != (chain, revision) {
@@ -240,7 +246,8 @@ impl History {
         shown: &mut Shown,
         revised: &RevisionEvents,
     ) -> Result<(), String> {
-        let (revision, due) = (revised.revision, shown.seen + 1);
+        let revision = revised.revision;
+        let due = shown.seen + 1;
         if revision != due {
             return Err(format!(
                 "member {member} shows revision {revision} where {due} was to come"
@@ -253,7 +260,8 @@ impl History {
         let changes: Changes = revised.events.iter().map(change).collect();
         let known = self.events.entry(revision).or_insert_with(|| changes.clone());
         if *known != changes {
-            let (known, changes) = (text_of(known), text_of(&changes));
+            let known = text_of(known);
+            let changes = text_of(&changes);
             return Err(format!("revision {revision} was {known} and is {changes} on m{member}"));
         }
         shown.seen = revision;
@@ -261,8 +269,8 @@ impl History {
     }
 
     /// Checks writes and reads at the end of a run, when all members have shown all revisions.
-    pub(super) fn judge(&mut self) {
-        let found = self.holes().or_else(|| self.judge_writes()).or_else(|| self.judge_reads());
+    pub(super) fn check(&mut self) {
+        let found = self.holes().or_else(|| self.check_writes()).or_else(|| self.check_reads());
         if let Some(text) = found {
             self.violate(text);
         }
@@ -274,7 +282,7 @@ impl History {
         Some(format!("revision {hole} was never seen, and the newest is {newest}"))
     }
 
-    fn judge_writes(&self) -> Option<String> {
+    fn check_writes(&self) -> Option<String> {
         let mut values: BTreeMap<&[u8], i64> = BTreeMap::new();
         for (revision, changes) in &self.events {
             for value in changes.iter().filter_map(|(_, value)| value.as_deref()) {
@@ -286,11 +294,11 @@ impl History {
                 }
             }
         }
-        self.judge_outcomes(&values).or_else(|| self.judge_authors())
+        self.check_outcomes(&values).or_else(|| self.check_authors())
     }
 
     /// Checks that acknowledged writes exist as requested, and that failed ones do not exist.
-    fn judge_outcomes(&self, values: &BTreeMap<&[u8], i64>) -> Option<String> {
+    fn check_outcomes(&self, values: &BTreeMap<&[u8], i64>) -> Option<String> {
         let mut revisions = BTreeSet::new();
         for (id, write) in &self.writes {
             match write.outcome {
@@ -323,7 +331,7 @@ impl History {
     /// Checks that each revision is exactly one requested write. A put is matched by its unique
     /// value. A deletion must be acknowledged, have an unknown outcome, or come from a revoked
     /// lease.
-    fn judge_authors(&self) -> Option<String> {
+    fn check_authors(&self) -> Option<String> {
         let mut authors: BTreeMap<&[u8], &Write> = BTreeMap::new();
         let mut acknowledged = BTreeSet::new();
         let mut deletions: BTreeMap<&Changes, u64> = BTreeMap::new();
@@ -370,7 +378,7 @@ impl History {
         author.and_then(|author| author.lease).is_some_and(|lease| self.revoked.contains(&lease))
     }
 
-    fn judge_reads(&self) -> Option<String> {
+    fn check_reads(&self) -> Option<String> {
         let mut keys: BTreeMap<&[u8], BTreeMap<i64, Option<&[u8]>>> = BTreeMap::new();
         for (revision, changes) in &self.events {
             for (key, value) in changes {
@@ -454,7 +462,8 @@ mod tests {
     }
 
     fn read(floor: i64, revision: i64, value: &str) -> Read {
-        let (key, value) = (b"k".to_vec(), Some(value.as_bytes().to_vec()));
+        let key = b"k".to_vec();
+        let value = Some(value.as_bytes().to_vec());
         Read { floor, revision, key, value }
     }
 
@@ -476,19 +485,21 @@ mod tests {
         history.revoked.insert(9);
         history.events.insert(8, vec![deletion("l")]);
         history.writes.insert(8, write(&[put("l", "8")], Some(Outcome::Failed)));
-        history.judge();
+        history.check();
         assert_eq!(history.violation(), None);
     }
 
     #[test]
     fn a_member_shows_every_revision_once_and_in_order() {
         let shows = |revision, value: &str| {
-            let (key, value) = (b"k".as_slice().into(), value.as_bytes().to_vec().into());
+            let key = b"k".as_slice().into();
+            let value = value.as_bytes().to_vec().into();
             let kv = KeyValue { key, value, ..KeyValue::default() };
             let events = vec![FeedEvent { kind: EventType::Put, kv, prev_kv: None }];
             RevisionEvents { revision, events }
         };
-        let (mut history, mut shown) = (history(), Shown::default());
+        let mut history = history();
+        let mut shown = Shown::default();
         let mut compare = |revised: &RevisionEvents| history.compare(0, &mut shown, revised);
         assert_eq!(compare(&shows(2, "1")), Ok(()));
         let skipped = compare(&shows(4, "3")).expect_err("3 is missing");
@@ -508,7 +519,7 @@ mod tests {
         }
         history.answer(read(history.told, 3, "2"));
         history.answer(read(history.told, 2, "1"));
-        history.judge();
+        history.check();
         let found = history.violation().unwrap_or("nothing");
         assert!(found.contains("a read was stale"), "{found}");
     }
@@ -563,7 +574,7 @@ mod tests {
         for (at, (text, break_it)) in breaks.into_iter().enumerate() {
             let mut history = history();
             break_it(&mut history);
-            history.judge();
+            history.check();
             let found = history.violation().unwrap_or("nothing");
             assert!(found.contains(text), "{at}: {text}: {found}");
         }

@@ -33,7 +33,7 @@ const ROUND_TRIPS: u64 = 5;
 const REST: u64 = 6 * ELECTION;
 /// Longest time until a healthy cluster has a leader and all members have caught up. Unit:
 /// milliseconds.
-const PATIENCE: u64 = 10_000;
+const TIMEOUT: u64 = 10_000;
 
 /// Which members run, and which of them can reach each other. Member 0 was the leader before.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,7 +57,8 @@ impl Shape {
     /// The same shape with the members renumbered.
     fn renamed(&self, names: &[usize]) -> Shape {
         let link = |(a, b): &(usize, usize)| {
-            let (a, b) = (names[*a], names[*b]);
+            let a = names[*a];
+            let b = names[*b];
             (a.min(b), a.max(b))
         };
         Shape {
@@ -144,8 +145,8 @@ struct Case {
 impl Case {
     fn play(&mut self) {
         self.driver.say(&self.shape.to_string());
-        self.must("the cluster is whole", PATIENCE, |case| case.driver.is_whole());
-        self.must("the first member leads", PATIENCE, Case::first_leads);
+        self.must("the cluster is whole", TIMEOUT, |case| case.driver.is_whole());
+        self.must("the first member leads", TIMEOUT, Case::first_leads);
         let is_slow = self.slow != Slow::default();
         if is_slow {
             self.driver.slow_down(self.slow);
@@ -171,7 +172,7 @@ impl Case {
         if is_slow {
             self.driver.slow_down(Slow::default());
         }
-        self.must("the healed cluster is whole", PATIENCE, |case| case.driver.is_whole());
+        self.must("the healed cluster is whole", TIMEOUT, |case| case.driver.is_whole());
         if !self.driver.is_over() {
             self.driver.compare_states();
             self.driver.world.count("links");

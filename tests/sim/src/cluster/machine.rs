@@ -72,7 +72,8 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, into: *mut libc::
         return system_clock(clock, into);
     }
     let now = base + NOW.load(Ordering::Relaxed);
-    let (tv_sec, tv_nsec) = ((now / 1_000_000_000) as i64, (now % 1_000_000_000) as i64);
+    let tv_sec = (now / 1_000_000_000) as i64;
+    let tv_nsec = (now % 1_000_000_000) as i64;
     // SAFETY: the caller promises that `into` is valid for a write, and it is not null.
     unsafe { into.write(libc::timespec { tv_sec, tv_nsec }) };
     0

@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse, FusedFuture};
+use futures::{FutureExt, TryFutureExt};
 use http::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
@@ -16,8 +16,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::service::Routes;
-use tonic::transport::Server;
-use tonic::transport::server::Connected;
 use tower::ServiceExt;
 use turmoil::net::{TcpListener, TcpStream};
 
@@ -94,20 +92,17 @@ impl AsyncWrite for Resettable {
 
 /// Serves the member that runs on this host until the host stops.
 pub(super) async fn serve(routes: Routes, port: u16) -> turmoil::Result {
-    let listener = TcpListener::bind(("0.0.0.0", port)).await?;
-    let incoming = futures::stream::unfold(listener, |listener| async {
-        let accepted = listener.accept().await.map(|(stream, _)| Io(stream));
-        Some((accepted, listener))
-    });
-    Server::builder().add_routes(routes).serve_with_incoming(incoming).await?;
-    Ok(())
+    let routes = routes.prepare();
+    let answer = move |request| routes.clone().oneshot(request);
+    serve_http(port, move |request| answer(request).unwrap_or_else(|never| match never {})).await
 }
 
 /// Serves the members that run Kelson and those that run etcd on one port.
 pub(super) async fn serve_with_etcd(node: Node) -> turmoil::Result {
     let routes = node.peer_routes().prepare();
-    serve_http(move |request| {
-        let (node, routes) = (node.clone(), routes.clone());
+    serve_http(PORT, move |request| {
+        let node = node.clone();
+        let routes = routes.clone();
         async move {
             if request.uri().path().starts_with("/raft") {
                 return node.answer_etcd(request).await;
@@ -120,53 +115,19 @@ pub(super) async fn serve_with_etcd(node: Node) -> turmoil::Result {
 
 /// Serves HTTP/1 and HTTP/2.
 pub(super) async fn serve_http<F: Future<Output = Response<Body>> + Send + 'static>(
+    port: u16,
     answer: impl Fn(Request<Body>) -> F + Clone + Send + 'static,
 ) -> turmoil::Result {
-    let listener = TcpListener::bind(("0.0.0.0", PORT)).await?;
+    let listener = TcpListener::bind(("0.0.0.0", port)).await?;
     loop {
-        let (stream, answer) = (TokioIo::new(listener.accept().await?.0), answer.clone());
+        let stream = TokioIo::new(listener.accept().await?.0);
+        let answer = answer.clone();
         let service = hyper::service::service_fn(move |request: Request<_>| {
             let response = answer(request.map(Body::new));
             async { Ok::<_, io::Error>(response.await) }
         });
         tokio::spawn(async {
-            Builder::new(TokioExecutor::new()).serve_connection(stream, service).await
+            Builder::new(TokioExecutor::new()).serve_connection_with_upgrades(stream, service).await
         });
-    }
-}
-
-struct Io(TcpStream);
-
-impl Connected for Io {
-    type ConnectInfo = ();
-
-    fn connect_info(&self) {}
-}
-
-impl AsyncRead for Io {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for Io {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(context, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(context)
     }
 }

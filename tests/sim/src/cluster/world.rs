@@ -108,7 +108,8 @@ pub(super) async fn live(world: Arc<World>, member: usize) -> turmoil::Result {
     let life = {
         let mut slot = world.slots[member].lock();
         let shown = Shown::default();
-        let (node, reader) = (node.clone(), reader.clone());
+        let node = node.clone();
+        let reader = reader.clone();
         slot.running = Some(Running { node, reader, shown, tasks });
         slot.life
     };
@@ -130,7 +131,7 @@ pub(super) async fn live(world: Arc<World>, member: usize) -> turmoil::Result {
         tokio::spawn(client(number).run(world.run.seconds * 1_000));
     }
     if world.run.walk.is_some() {
-        tokio::spawn(client(CLIENTS + 1).look_between());
+        tokio::spawn(client(CLIENTS + 1).probe_between());
         // A member whose peer URL changes can be reached at both addresses.
         let moved = net::serve(node.peer_routes(), net::MOVED_PORT);
         tokio::task::spawn_local(async { moved.await.map_err(|error| error.to_string()) });

@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use crate::locks::lock;
-use crate::site::{Program, Row, Site};
+use crate::site::{Binary, Row, Site};
 
 const ANSWER_TIME: Duration = Duration::from_secs(3);
 const HASH_TIME: Duration = Duration::from_secs(60);
@@ -54,7 +54,8 @@ impl Site {
             let url = member.peer_ur_ls.concat();
             let address: SocketAddrV4 = url["http://".len()..].parse().expect("one peer URL");
             let machine = usize::from(address.ip().octets()[3]) - 1;
-            let (id, is_learner) = (member.id, member.is_learner);
+            let id = member.id;
+            let is_learner = member.is_learner;
             Row { id, machine, url, is_learner, has_name: !member.client_ur_ls.is_empty() }
         };
         let mut rows: Vec<Row> = answer.members.iter().map(row).collect();
@@ -93,7 +94,7 @@ impl Site {
     }
 
     pub(crate) fn is_etcd(&self, machine: usize) -> bool {
-        self.state(machine).program == Program::Etcd
+        self.state(machine).binary == Binary::Etcd
     }
 
     pub(crate) fn etcd_voters(&self) -> usize {
@@ -130,7 +131,8 @@ impl Site {
     /// All keys of a member at a revision. A learner tells them too, but no hash.
     pub(crate) fn keys(&self, machine: usize, revision: i64) -> Result<Vec<KeyValue>, String> {
         let mut client = KvClient::new(self.channel(machine)).max_decoding_message_size(usize::MAX);
-        let (key, range_end) = ("\0".into(), "\0".into());
+        let key = "\0".into();
+        let range_end = "\0".into();
         let all =
             pb::RangeRequest { key, range_end, revision, serializable: true, ..Default::default() };
         let answer = self.runtime.block_on(within(HASH_TIME, client.range(all)));

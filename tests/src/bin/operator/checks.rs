@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::journal::say;
-use crate::site::{PATIENCE, Row, Site};
+use crate::site::{Row, Site, TIMEOUT};
 
 /// Pause between two attempts.
 pub(crate) const PAUSE: Duration = Duration::from_millis(400);
@@ -14,12 +14,12 @@ pub(crate) fn must<T>(
     what: &str,
     mut holds: impl FnMut() -> Result<T, String>,
 ) -> Option<T> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !site.is_broken() {
         match holds() {
             Ok(found) => return Some(found),
             Err(why) if Instant::now() > deadline => {
-                site.violate(format!("not within {PATIENCE:?}: {what}: {why}"));
+                site.violate(format!("not within {TIMEOUT:?}: {what}: {why}"));
             }
             Err(_) => std::thread::sleep(PAUSE),
         }
@@ -47,10 +47,10 @@ pub(crate) fn nothing_is_lost(site: &Site) -> Option<()> {
     // A removal without an answer may still take effect.
     let stays = |row: &&Row| !site.state(row.machine).is_leaving;
     let voter = members.iter().filter(stays).find(|row| !row.is_learner)?.machine;
-    let (judged, writes) = site.with_ledger(|ledger| {
-        (site.runtime.block_on(ledger.judge(&site.endpoint(voter))), ledger.acknowledged())
+    let (checked, writes) = site.with_ledger(|ledger| {
+        (site.runtime.block_on(ledger.check(&site.endpoint(voter))), ledger.acknowledged())
     });
-    if let Err(violation) = judged {
+    if let Err(violation) = checked {
         site.violate(format!("the history of m{voter}: {violation}"));
     }
     let revision = must(site, "a revision", || site.revision(voter))?;

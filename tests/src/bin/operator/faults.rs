@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use crate::checks::{a_majority_serves, nothing_is_lost};
 use crate::journal::{FAULTS, count, say};
 use crate::locks::lock;
-use crate::site::{PATIENCE, Site};
+use crate::site::{Site, TIMEOUT};
 
 pub(crate) fn sleep(rng: &mut Rng, millis: std::ops::Range<u64>) {
     std::thread::sleep(Duration::from_millis(rng.u64(millis)));
@@ -61,7 +61,7 @@ pub(crate) fn blackout(site: &Site, rng: &mut Rng) -> Option<()> {
     let hands = site.all_hands();
     let machines = site.wanted();
     for &machine in &machines {
-        site.set(machine, |it| it.down_until = Some(Instant::now() + 2 * PATIENCE));
+        site.set(machine, |it| it.down_until = Some(Instant::now() + 2 * TIMEOUT));
         site.signal(machine, Signal::KILL);
     }
     machines.iter().for_each(|machine| _ = site.kill(*machine));
@@ -80,7 +80,8 @@ pub(crate) fn blackout(site: &Site, rng: &mut Rng) -> Option<()> {
 fn victims(site: &Site, rng: &mut Rng, most: usize) -> (Vec<usize>, &'static str) {
     let mut machines = site.wanted();
     rng.shuffle(&mut machines);
-    let (all, kind) = (machines.len(), rng.u8(..5));
+    let all = machines.len();
+    let kind = rng.u8(..5);
     if kind < 2
         && let Some(leader) = machines.iter().find(|machine| site.leads(**machine))
     {
@@ -154,9 +155,9 @@ fn hang(site: &Site, rng: &mut Rng) {
     let hold = |is_held: bool| {
         pages.iter().for_each(|page| page.set(Order::HoldSyncs, is_held.into()).expect("an order"));
     };
-    let hurt =
-        || pages.iter().map(|page| page.count(Count::SyncsHurt).expect("a word")).sum::<u64>();
-    let before = hurt();
+    let affected =
+        || pages.iter().map(|page| page.count(Count::SyncsInjected).expect("a word")).sum::<u64>();
+    let before = affected();
     hold(true);
     let pause = |at: &&usize| site.is_etcd(**at) && site.signal(**at, Signal::STOP);
     let paused: Vec<&usize> = machines.iter().filter(pause).collect();
@@ -166,7 +167,7 @@ fn hang(site: &Site, rng: &mut Rng) {
         site.signal(*machine, Signal::CONT);
         count(FAULTS, "pause of an etcd", 1);
     }
-    if hurt() > before {
+    if affected() > before {
         count(FAULTS, format!("hung disk of {name}"), 1);
     }
     say("  fault ends: disks");

@@ -6,7 +6,7 @@ use std::sync::{OnceLock, PoisonError};
 use std::time::Instant;
 
 use fastrand::Rng;
-use kelson_tests::programs::kelson_binary;
+use kelson_tests::binaries::kelson_binary;
 use kelson_tests::tools::{Said, run, try_etcdctl};
 
 use crate::checks::PAUSE;
@@ -159,14 +159,14 @@ impl<'a> Job<'a> {
         self.tool(&kelson_binary(), words)
     }
 
-    pub(crate) fn tool(&self, program: &Path, words: &[&str]) -> Result<String, String> {
-        let name = program.file_name().unwrap_or_default().to_string_lossy();
-        self.outcome(&name, words, run(program, words))
+    pub(crate) fn tool(&self, binary: &Path, words: &[&str]) -> Result<String, String> {
+        let name = binary.file_name().unwrap_or_default().to_string_lossy();
+        self.outcome(&name, words, run(binary, words))
     }
 
     /// A command may fail, but only with a reason.
-    fn outcome(&self, program: &str, words: &[&str], said: Said) -> Result<String, String> {
-        let command = format!("{program} {}", words.join(" "));
+    fn outcome(&self, binary: &str, words: &[&str], said: Said) -> Result<String, String> {
+        let command = format!("{binary} {}", words.join(" "));
         let command = command.replace(&format!("{}/", self.site.dir.display()), "");
         if said.code == Some(0) {
             self.site.commands.fetch_add(1, Ordering::Relaxed);

@@ -16,8 +16,11 @@ static STEPS: Mutex<String> = Mutex::new(String::new());
 /// Prints a step with the time of day in UTC, as the logs of the members have it.
 pub(crate) fn say(text: impl AsRef<str>) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let (seconds, millis) = (now.as_secs(), now.subsec_millis());
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+    let seconds = now.as_secs();
+    let millis = now.subsec_millis();
+    let hour = seconds / 3600 % 24;
+    let minute = seconds / 60 % 60;
+    let second = seconds % 60;
     let line = format!("{hour:02}:{minute:02}:{second:02}.{millis:03} {}\n", text.as_ref());
     print!("{line}");
     lock(&STEPS).push_str(&line);
@@ -38,7 +41,7 @@ pub(crate) fn print_counts() {
     }
 }
 
-/// The end of a program's output, on one line.
+/// The end of a binary's output, on one line.
 pub(crate) fn last_line(text: &str) -> String {
     format!("{:.400}", text.trim().lines().last().unwrap_or_default())
 }

@@ -6,8 +6,6 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OnceCell, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -89,13 +87,14 @@ impl Links {
         loop {
             let Ok((stream, caller)) = listener.accept().await else { continue };
             while connections.try_join_next().is_some() {}
-            let (links, from) = (self.clone(), OnceCell::new());
+            let links = self.clone();
+            let from = OnceCell::new();
             connections.spawn(Connection { links, caller, relay, to, from }.relay(stream, target));
         }
     }
 }
 
-/// A program that another thread is starting holds a copy of a closed listener for a moment.
+/// A process that another thread is starting holds a copy of a closed listener for a moment.
 async fn listen(address: SocketAddr) -> TcpListener {
     for _ in 0..1000 {
         if let Ok(listener) = TcpListener::bind(address).await {
@@ -108,24 +107,7 @@ async fn listen(address: SocketAddr) -> TcpListener {
 
 impl Connection {
     async fn relay(self, outside: TcpStream, target: SocketAddr) -> std::io::Result<()> {
-        let inside = TcpStream::connect(target).await?;
-        outside.set_nodelay(true).and(inside.set_nodelay(true))?;
-        let (from_caller, to_caller) = outside.into_split();
-        let (from_member, to_member) = inside.into_split();
-        tokio::try_join!(self.pass(from_caller, to_member), self.pass(from_member, to_caller))?;
-        Ok(())
-    }
-
-    async fn pass(&self, mut from: OwnedReadHalf, mut to: OwnedWriteHalf) -> std::io::Result<()> {
-        let mut buffer = vec![0; 64 << 10];
-        loop {
-            let read = from.read(&mut buffer).await?;
-            self.until_connected().await;
-            if read == 0 {
-                return to.shutdown().await;
-            }
-            to.write_all(&buffer[..read]).await?;
-        }
+        kelson_testkit::proxy::relay(outside, target, |_| self.until_connected()).await
     }
 
     async fn until_connected(&self) {
@@ -148,8 +130,9 @@ impl Connection {
     async fn find_caller(&self) -> Option<usize> {
         let pids: Vec<(u16, u32)> =
             lock(&self.links.relays).iter().map(|(at, relay)| (*at as u16, relay.pid)).collect();
-        let (caller, relay) = (self.caller, self.relay);
-        let found = tokio::task::spawn_blocking(move || sockets::holder(caller, relay, &pids));
+        let caller = self.caller;
+        let relay = self.relay;
+        let found = tokio::task::spawn_blocking(move || sockets::owner(caller, relay, &pids));
         found.await.ok()?.map(usize::from)
     }
 }

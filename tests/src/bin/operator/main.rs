@@ -1,5 +1,5 @@
 //! Long runs in which an operator works on a real cluster under a checking load. `cargo xtask operator`
-//! and `cargo xtask upgrade` build and start this program; docs/internals/TESTING.md describes both.
+//! and `cargo xtask upgrade` build and start this binary; docs/internals/TESTING.md describes both.
 //!
 //! Each module uses only those above it in this list:
 //!
@@ -14,7 +14,7 @@
 //! - `job`: one thing that the operator does.
 //! - `members`: what the operator does to one member.
 //! - `whole`: what the operator does to all at once.
-//! - `tired`: two actions at a time, under faults.
+//! - `randomized`: two actions at a time, under faults.
 //! - `upgrade`: from the earlier version and back.
 
 mod ask;
@@ -25,11 +25,11 @@ mod journal;
 mod links;
 mod locks;
 mod members;
+mod randomized;
 mod site;
-/// The lab has the same task. It is part of a program, so it cannot be a dependency.
+/// The lab has the same task. It is part of a binary, so it cannot be a dependency.
 #[path = "../../../../crates/lab/src/sockets.rs"]
 mod sockets;
-mod tired;
 mod upgrade;
 mod whole;
 
@@ -43,7 +43,8 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 #[derive(Parser)]
 enum Command {
     /// Two tasks of an operator at a time, under faults
-    Tired {
+    #[command(alias = "tired")]
+    Randomized {
         /// Without it, a random one
         #[arg(long)]
         seed: Option<u64>,
@@ -59,13 +60,13 @@ enum Command {
 
 fn main() -> ExitCode {
     let violations = match Command::parse() {
-        Command::Tired { seed, minutes, members } => {
+        Command::Randomized { seed, minutes, members } => {
             let seed = seed.unwrap_or_else(|| fastrand::u32(..).into());
-            tired::run(seed, Duration::from_secs(60 * minutes), members)
+            randomized::run(seed, Duration::from_secs(60 * minutes), members)
         }
         Command::Upgrade { old } if old.is_file() => upgrade::run(&old),
         Command::Upgrade { old } => {
-            eprintln!("{} is no program", old.display());
+            eprintln!("{} is no binary", old.display());
             return ExitCode::from(2);
         }
     };

@@ -10,11 +10,11 @@ use crate::checks::must;
 use crate::job::{Halt, Job, Outcome};
 use crate::journal::{FAULTS, count};
 use crate::locks::lock;
-use crate::site::{PATIENCE, Program, Row, Site};
+use crate::site::{Binary, Row, Site, TIMEOUT};
 
 /// Starts the first members of a cluster.
-pub(crate) fn found(site: &Site, program: Program) -> Option<()> {
-    let machines: Vec<usize> = (0..site.setup.size).map(|_| site.new_machine(program)).collect();
+pub(crate) fn found(site: &Site, binary: Binary) -> Option<()> {
+    let machines: Vec<usize> = (0..site.setup.size).map(|_| site.new_machine(binary)).collect();
     let hands = site.all_hands();
     start_as_founders(site, &machines);
     drop(hands);
@@ -31,8 +31,10 @@ pub(crate) fn start_as_founders(site: &Site, machines: &[usize]) {
     *lock(&site.roster) = machines.iter().map(row).collect();
     for &machine in machines {
         site.set(machine, |it| {
-            (it.is_founder, it.is_joining) = (true, false);
-            (it.is_leaving, it.is_damaged) = (false, false);
+            it.is_founder = true;
+            it.is_joining = false;
+            it.is_leaving = false;
+            it.is_damaged = false;
         });
         site.start(machine);
     }
@@ -45,26 +47,26 @@ pub(crate) fn calmly<T>(
     rng: &mut Rng,
     work: impl FnOnce(&mut Job) -> Outcome<T>,
 ) -> Option<T> {
-    let deadline = OnceLock::from(Instant::now() + 2 * PATIENCE);
+    let deadline = OnceLock::from(Instant::now() + 2 * TIMEOUT);
     let outcome = work(&mut Job::new(site, name, rng.fork(), &deadline));
     outcome.inspect_err(|halt| site.violate(format!("{name} fails without faults: {halt}"))).ok()
 }
 
 /// Stops a member, and starts a Kelson on its files.
-pub(crate) fn swap(job: &mut Job, machine: usize, program: Program) -> Outcome {
+pub(crate) fn migrate(job: &mut Job, machine: usize, binary: Binary) -> Outcome {
     let site = job.site;
     job.retry(|job| {
-        if site.state(machine).program != program {
+        if site.state(machine).binary != binary {
             job.on(machine, || {
                 site.stop(&[machine]);
-                site.set(machine, |it| it.program = program);
+                site.set(machine, |it| it.binary = binary);
                 site.start(machine);
                 Ok(())
             })?;
         }
         site.healthy(machine)?;
         // After a refusal, the supervisor has put etcd back.
-        if site.state(machine).program == program { Ok(()) } else { Err("refused".to_owned()) }
+        if site.state(machine).binary == binary { Ok(()) } else { Err("refused".to_owned()) }
     })
 }
 
@@ -90,7 +92,7 @@ pub(crate) fn hand_back(job: &mut Job, machine: usize, mut announces: bool) -> O
             site.stop(&[machine]);
             let done = job.kelson(&["export", "--in-place", &release, &site.data_flag(machine)]);
             if done.is_ok() {
-                site.set(machine, |it| it.program = Program::Etcd);
+                site.set(machine, |it| it.binary = Binary::Etcd);
             }
             site.start(machine);
             done
@@ -100,10 +102,11 @@ pub(crate) fn hand_back(job: &mut Job, machine: usize, mut announces: bool) -> O
 }
 
 /// Adds a member on a new machine, and starts it.
-pub(crate) fn add(job: &mut Job, program: Program, is_learner: bool) -> Outcome<usize> {
+pub(crate) fn add(job: &mut Job, binary: Binary, is_learner: bool) -> Outcome<usize> {
     let site = job.site;
-    let machine = site.new_machine(program);
-    let (name, url) = (format!("m{machine}"), site.peer_url(machine));
+    let machine = site.new_machine(binary);
+    let name = format!("m{machine}");
+    let url = site.peer_url(machine);
     let learner = format!("--learner={is_learner}");
     job.retry(|job| {
         // A command without an answer may have had its effect.
@@ -149,18 +152,34 @@ fn forgotten(job: &Job, change: &str, machine: usize) -> String {
 }
 
 /// Adds a learner and promotes it.
-pub(crate) fn grow(job: &mut Job, program: Program) -> Outcome<usize> {
-    let machine = add(job, program, true)?;
+pub(crate) fn grow(job: &mut Job, binary: Binary) -> Outcome<usize> {
+    let machine = add(job, binary, true)?;
     promote(job, machine).map(|()| machine)
+}
+
+/// After `kelson readdress`, the members with etcd need Kelson until the log has all new addresses.
+fn may_leave(site: &Site, machine: usize) -> Result<(), String> {
+    let is_former = |row: &Row| {
+        let ports = site.state(row.machine).ports;
+        site.wanted().contains(&row.machine)
+            && !ports.iter().any(|port| site.url_at(row.machine, *port) == row.url)
+    };
+    if site.runs(machine) && !site.is_etcd(machine) && site.list()?.iter().any(is_former) {
+        return Err("a member is listed with its former address".to_owned());
+    }
+    Ok(())
 }
 
 /// Removes a member, and switches its machine off.
 pub(crate) fn remove(job: &mut Job, row: &Row) -> Outcome {
-    let (site, machine, id) = (job.site, row.machine, format!("{:x}", row.id));
+    let site = job.site;
+    let machine = row.machine;
+    let id = format!("{:x}", row.id);
     job.retry(|job| {
         // The member itself may be asked, too.
         let asked = job.any_voter(|_| true)?;
         let said = job.step(|| {
+            may_leave(site, machine)?;
             site.set(machine, |it| it.is_leaving = true);
             job.ctl_at(asked, &["member", "remove", &id])
         });
@@ -184,18 +203,21 @@ pub(crate) fn replace(job: &mut Job, row: &Row) -> Outcome {
     let site = job.site;
     job.retry(|job| {
         job.on(row.machine, || {
+            may_leave(site, row.machine)?;
             job.say(format!("m{} dies", row.machine));
             site.retire(row.machine);
             Ok(())
         })
     })?;
     remove(job, row)?;
-    grow(job, Program::Kelson).map(drop)
+    grow(job, Binary::Kelson).map(drop)
 }
 
 /// Gives a member of a running cluster another peer URL.
 pub(crate) fn update(job: &mut Job, row: &Row) -> Outcome {
-    let (site, machine, id) = (job.site, row.machine, format!("{:x}", row.id));
+    let site = job.site;
+    let machine = row.machine;
+    let id = format!("{:x}", row.id);
     let port = job.retry(|job| {
         job.on(machine, || {
             // The machine has both addresses until the cluster knows the new one.
@@ -252,8 +274,10 @@ pub(crate) fn defragment(job: &mut Job, machine: usize) -> Outcome {
 
 /// Damages the files of a Kelson member, which `--auto-heal` then replaces.
 pub(crate) fn heal(job: &mut Job, row: &Row) -> Outcome {
-    let (site, machine) = (job.site, row.machine);
-    let (data, damage) = (site.data_dir(machine), job.rng.u8(..3));
+    let site = job.site;
+    let machine = row.machine;
+    let data = site.data_dir(machine);
+    let damage = job.rng.u8(..3);
     let member = data.join("member");
     job.retry(|job| {
         job.on(machine, || {
@@ -285,7 +309,8 @@ pub(crate) fn revert(job: &mut Job) -> Outcome {
     }
     let row =
         job.claim(|row| !row.is_learner && !site.is_etcd(row.machine) && !site.leads(row.machine))?;
-    let (machine, member) = (row.machine, site.data_dir(row.machine).join("member"));
+    let machine = row.machine;
+    let member = site.data_dir(row.machine).join("member");
     let copy = site.data_dir(machine).with_extension("copy");
     let hand = site.hand(machine);
     site.kill(machine);
@@ -317,7 +342,8 @@ fn start_damaged(site: &Site, machine: usize) {
 }
 
 fn until_healed(job: &mut Job, row: &Row, is_witnessed: impl Fn() -> bool) -> Outcome {
-    let (site, machine) = (job.site, row.machine);
+    let site = job.site;
+    let machine = row.machine;
     job.until_healthy(machine)?;
     let id = job.retry(|_| site.status(machine))?.header.unwrap_or_default().member_id;
     if id == row.id && is_witnessed() {

@@ -1,5 +1,5 @@
-//! The machines of one cluster. Each has a loopback address, a data directory and a program, which a
-//! supervisor keeps running as systemd would. The supervisor also judges each end of a process.
+//! The machines of one cluster. Each has a loopback address, a data directory and a binary, which a
+//! supervisor keeps running as systemd would. The supervisor also checks each end of a process.
 
 use std::io::{Read, Seek, SeekFrom};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 
-use kelson_testkit::cluster::{Cluster, Place};
+use kelson_testkit::cluster::{Cluster, MemberSetup};
 use kelson_testkit::ledger::{Ledger, Load};
 use kelson_testkit::page::Page;
-use kelson_tests::programs::{kelson_binary, shim};
+use kelson_tests::binaries::{kelson_binary, shim};
 use kelson_tests::tools::peer;
 use rustix::process::Signal;
 
@@ -22,7 +22,7 @@ use crate::links::Links;
 use crate::locks::lock;
 
 /// Time limit for anything that must happen, generous enough for a very busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Most machines of a cluster, with those that have left it.
 const MACHINES: usize = 100;
@@ -33,7 +33,7 @@ const LISTEN_PORT: u16 = 11_380;
 const FIRST_PEER_PORT: u16 = 11_400;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Program {
+pub(crate) enum Binary {
     #[default]
     Kelson,
     /// The earlier version of Kelson.
@@ -44,7 +44,7 @@ pub(crate) enum Program {
 /// What the operator knows about a machine.
 #[derive(Clone, Default)]
 pub(crate) struct State {
-    pub(crate) program: Program,
+    pub(crate) binary: Binary,
     /// The supervisor keeps its member running.
     pub(crate) is_wanted: bool,
     /// The supervisor waits until then.
@@ -202,12 +202,12 @@ impl Site {
         self.machines().filter(|machine| self.state(*machine).is_wanted).collect()
     }
 
-    pub(crate) fn new_machine(&self, program: Program) -> usize {
+    pub(crate) fn new_machine(&self, binary: Binary) -> usize {
         let machine = self.used.fetch_add(1, Ordering::SeqCst);
-        self.set(machine, |it| (it.program, it.ports) = (program, vec![FIRST_PEER_PORT]));
+        self.set(machine, |it| (it.binary, it.ports) = (binary, vec![FIRST_PEER_PORT]));
         Page::create(&self.page(machine)).expect("make the page");
         let env = vec![("LD_PRELOAD", shim()), ("KELSON_FAULT_PAGE", self.page(machine))];
-        lock(&self.cluster).set_place(machine, Place { data_dir: None, env });
+        lock(&self.cluster).set_setup(machine, MemberSetup { data_dir: None, env });
         machine
     }
 
@@ -300,8 +300,9 @@ impl Site {
 
     /// Starts a member. The caller holds its hand, as for [`Site::kill`] and [`Site::stop`].
     pub(crate) fn start(&self, machine: usize) {
-        let State { program, is_founder, is_wanted, .. } = self.state(machine);
-        let (client, url) = (self.endpoint(machine), self.peer_url(machine));
+        let State { binary, is_founder, is_wanted, .. } = self.state(machine);
+        let client = self.endpoint(machine);
+        let url = self.peer_url(machine);
         let roster = lock(&self.roster).clone();
         let others = roster.iter().filter(|row| row.machine != machine);
         let others: String = others.map(|row| format!("m{}={},", row.machine, row.url)).collect();
@@ -316,29 +317,32 @@ impl Site {
             self.token(),
         ];
         flags.extend(self.setup.flags());
-        if program != Program::Etcd {
+        if binary != Binary::Etcd {
             flags.push("--auto-heal".to_owned());
         }
-        let binary = match (program, self.setup.release) {
-            (Program::Kelson, _) => kelson_binary(),
-            (Program::Old, _) => self.setup.old.clone().expect("the old program"),
-            (Program::Etcd, "3.7") => peer("etcd"),
-            (Program::Etcd, release) => peer(&format!("etcd-{release}")),
+        let path = match (binary, self.setup.release) {
+            (Binary::Kelson, _) => kelson_binary(),
+            (Binary::Old, _) => self.setup.old.clone().expect("the old binary"),
+            (Binary::Etcd, "3.7") => peer("etcd"),
+            (Binary::Etcd, release) => peer(&format!("etcd-{release}")),
         };
         let mut cluster = lock(&self.cluster);
         assert!(cluster.pid(machine).is_none(), "m{machine} runs already");
         let log_from = std::fs::metadata(cluster.log_path(machine)).map_or(0, |log| log.len());
-        cluster.become_of(&binary);
+        cluster.become_of(&path);
         cluster.spawn_with(machine, &flags);
         drop(cluster);
         self.set(machine, |it| {
-            (it.is_wanted, it.down_until, it.log_from) = (true, None, log_from);
+            it.is_wanted = true;
+            it.down_until = None;
+            it.log_from = log_from;
             it.starts += 1;
         });
         self.open_ports(machine);
-        say(format!("    m{machine} starts {program:?}"));
+        say(format!("    m{machine} starts {binary:?}"));
         if !is_wanted {
-            let (_entered, mut writes) = (self.runtime.enter(), lock(&self.writes));
+            let _entered = self.runtime.enter();
+            let mut writes = lock(&self.writes);
             let load = writes.0.start_steady(&client, machine);
             writes.1.push(load);
         }
@@ -377,7 +381,7 @@ impl Site {
     }
 
     fn wait_end(&self, machine: usize, sent: Signal) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while self.runs(machine) {
             self.notice_end(machine, Some(sent));
             if Instant::now() > deadline {
@@ -408,7 +412,8 @@ impl Site {
         if sent.is_some_and(|sent| status.signal() == Some(sent.as_raw()) || status.success()) {
             return;
         }
-        let (program, last) = (self.state(machine).program, last_line(&log));
+        let binary = self.state(machine).binary;
+        let last = last_line(&log);
         match self.excuse(machine, status, &log) {
             Some(reason) => {
                 say(format!("    m{machine} ends, {reason}: {last}"));
@@ -417,7 +422,7 @@ impl Site {
                     it.down_until = Some(Instant::now() + Duration::from_secs(1))
                 });
             }
-            None => self.violate(format!("m{machine} ({program:?}) ends with {status}: {last}")),
+            None => self.violate(format!("m{machine} ({binary:?}) ends with {status}: {last}")),
         }
     }
 
@@ -425,7 +430,7 @@ impl Site {
     fn excuse(&self, machine: usize, status: ExitStatus, log: &str) -> Option<&'static str> {
         let state = self.state(machine);
         // etcd 3.5 panics if a status request arrives right after it has applied its own removal.
-        let is_gone = state.program == Program::Etcd && log.contains("failed to find local ID");
+        let is_gone = state.binary == Binary::Etcd && log.contains("failed to find local ID");
         if state.is_leaving && is_gone {
             self.set(machine, |it| it.is_wanted = false);
             return Some("removed, with a panic of etcd");
@@ -449,8 +454,8 @@ impl Site {
         let member = self.data_dir(machine).join("member");
         let is_untouched = member.join("snap/db").exists() && !member.join("identity").exists();
         let is_refused = code == 1 && is_untouched && end.contains("changes the members");
-        if state.program != Program::Etcd && is_refused {
-            self.set(machine, |it| it.program = Program::Etcd);
+        if state.binary != Binary::Etcd && is_refused {
+            self.set(machine, |it| it.binary = Binary::Etcd);
             return Some("takeover refused");
         }
         None
@@ -472,7 +477,8 @@ impl Site {
 
     /// Whether a member acknowledges a write.
     pub(crate) fn takes_write(&self, machine: usize) -> bool {
-        let (endpoint, mut writes) = (self.endpoint(machine), lock(&self.writes));
+        let endpoint = self.endpoint(machine);
+        let mut writes = lock(&self.writes);
         self.runtime.block_on(writes.0.write_once(&endpoint)).is_some()
     }
 }

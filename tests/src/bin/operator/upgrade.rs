@@ -10,7 +10,7 @@ use crate::faults::kill_for;
 use crate::job::{Job, Outcome};
 use crate::journal::{count, say};
 use crate::members::{self, calmly};
-use crate::site::{Program, Setup, Site};
+use crate::site::{Binary, Setup, Site};
 
 /// A leader compares the hash chains of the members every five seconds.
 const COMPARISON: Duration = Duration::from_secs(7);
@@ -33,20 +33,20 @@ pub(crate) fn run(old: &Path) -> Vec<String> {
 
 fn play(site: &Site, etcds: usize) -> Option<()> {
     let rng = &mut Rng::with_seed(1);
-    members::found(site, if etcds == 0 { Program::Old } else { Program::Etcd })?;
+    members::found(site, if etcds == 0 { Binary::Old } else { Binary::Etcd })?;
     let changing = etcds..site.setup.size;
     for machine in changing.clone() {
-        calmly(site, "prepare", rng, |job| members::swap(job, machine, Program::Old))?;
+        calmly(site, "prepare", rng, |job| members::migrate(job, machine, Binary::Old))?;
     }
     stage(site, rng)?;
-    for program in [Program::Kelson, Program::Old] {
+    for binary in [Binary::Kelson, Binary::Old] {
         for machine in changing.clone() {
-            if program == Program::Old {
+            if binary == Binary::Old {
                 // It cannot open the newer layout of the state, but it takes over etcd's files.
                 calmly(site, "export", rng, |job| members::hand_back(job, machine, true))?;
             }
-            calmly(site, "change", rng, |job| members::swap(job, machine, program))?;
-            count(DONE, format!("a member changes to {program:?}"), 1);
+            calmly(site, "change", rng, |job| members::migrate(job, machine, binary))?;
+            count(DONE, format!("a member changes to {binary:?}"), 1);
             stage(site, rng)?;
         }
     }
@@ -60,22 +60,22 @@ fn play(site: &Site, etcds: usize) -> Option<()> {
     Some(())
 }
 
-/// Each program leads. While both versions run, each leader also meets all kinds of work.
+/// Each binary leads. While both versions run, each leader also meets all kinds of work.
 fn stage(site: &Site, rng: &mut Rng) -> Option<()> {
-    let program = |machine: usize| site.state(machine).program;
+    let binary = |machine: usize| site.state(machine).binary;
     let machines = 0..site.setup.size;
-    say(format!("stage {:?}", machines.clone().map(program).collect::<Vec<_>>()));
-    let first = |wanted| machines.clone().find(|machine| program(*machine) == wanted);
-    let kinds = [Program::Old, Program::Kelson, Program::Etcd].map(first);
+    say(format!("stage {:?}", machines.clone().map(binary).collect::<Vec<_>>()));
+    let first = |wanted| machines.clone().find(|machine| binary(*machine) == wanted);
+    let kinds = [Binary::Old, Binary::Kelson, Binary::Etcd].map(first);
     let has_both = kinds[0].is_some() && kinds[1].is_some();
     for leader in kinds.into_iter().flatten() {
-        let own = program(leader);
+        let own = binary(leader);
         if has_both {
             for away in kinds.into_iter().flatten().filter(|machine| *machine != leader) {
                 calmly(site, "snapshot", rng, |job| send_snapshot(job, leader, away))?;
-                count(DONE, format!("a snapshot from {own:?} to {:?}", program(away)), 1);
+                count(DONE, format!("a snapshot from {own:?} to {:?}", binary(away)), 1);
             }
-            let new = if own == Program::Kelson { Program::Old } else { Program::Kelson };
+            let new = if own == Binary::Kelson { Binary::Old } else { Binary::Kelson };
             calmly(site, "members", rng, |job| come_and_go(job, leader, new))?;
             count(DONE, format!("{new:?} is added, promoted and removed under {own:?}"), 1);
             calmly(site, "lead", rng, |job| lead(job, leader))?;
@@ -149,10 +149,10 @@ fn send_snapshot(job: &mut Job, leader: usize, away: usize) -> Outcome {
 }
 
 /// A member joins while `leader` leads, votes, and leaves again.
-fn come_and_go(job: &mut Job, leader: usize, program: Program) -> Outcome {
+fn come_and_go(job: &mut Job, leader: usize, binary: Binary) -> Outcome {
     let site = job.site;
     lead(job, leader)?;
-    let machine = members::add(job, program, true)?;
+    let machine = members::add(job, binary, true)?;
     lead(job, leader)?;
     members::promote(job, machine)?;
     nothing_is_lost(site);

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kelson_testkit::ledger::Ledger;
-use kelson_tests::programs::kelson_binary;
+use kelson_tests::binaries::kelson_binary;
 use kelson_tests::tools::peer;
 use serde_json::Value;
 
@@ -16,13 +16,13 @@ use crate::job::{Halt, Job, Outcome};
 use crate::journal::{FAULTS, count};
 use crate::locks::lock;
 use crate::members::start_as_founders;
-use crate::site::{Program, Site};
+use crate::site::{Binary, Site};
 
 /// How long members stay down after the disaster, unless the operator gets to them before.
 const OUTAGE: Duration = Duration::from_secs(20);
 
 /// Works on all machines while no other command runs. Afterwards each wanted member is started,
-/// which is also the way back after a refusal.
+/// which is also the rollback after a refusal.
 fn alone<T>(job: &mut Job, work: impl FnOnce(&Job) -> Result<T, String>) -> Result<T, String> {
     let site = job.site;
     let _floor = site.floor.write().unwrap_or_else(PoisonError::into_inner);
@@ -31,7 +31,8 @@ fn alone<T>(job: &mut Job, work: impl FnOnce(&Job) -> Result<T, String>) -> Resu
     let before = site.era.load(Ordering::SeqCst);
     let done = if is_late { Err("too late".to_owned()) } else { work(job) };
     if site.era.load(Ordering::SeqCst) != before {
-        (job.era, job.has_replaced) = (before + 1, true);
+        job.era = before + 1;
+        job.has_replaced = true;
     }
     site.wanted().into_iter().filter(|at| !site.runs(*at)).for_each(|at| site.start(at));
     done
@@ -84,7 +85,7 @@ fn set_aside(site: &Site, machine: usize) {
 /// The machines for a new cluster: those that ran, and new ones if they are too few.
 fn founders(site: &Site) -> Vec<usize> {
     let mut machines = site.wanted();
-    machines.resize_with(site.setup.size, || site.new_machine(Program::Kelson));
+    machines.resize_with(site.setup.size, || site.new_machine(Binary::Kelson));
     machines
 }
 
@@ -186,7 +187,7 @@ pub(crate) fn restore(job: &mut Job) -> Outcome {
             job.say(format!("the cluster goes back to revision {revision}"));
             end_era(site, |ledger| ledger.go_back_to(revision));
             for &machine in machines.iter().filter(|machine| tool_of(**machine).is_none()) {
-                site.set(machine, |it| it.program = Program::Kelson);
+                site.set(machine, |it| it.binary = Binary::Kelson);
             }
             match late {
                 Some(late) => start_beside(site, &machines, late),
@@ -225,7 +226,7 @@ pub(crate) fn export(job: &mut Job) -> Outcome {
                 job.kelson(&[&["export", &highest.1, &release, "--to", dir], flags].concat())
             })?;
             end_era(site, |_| {});
-            machines.iter().for_each(|machine| site.set(*machine, |it| it.program = Program::Etcd));
+            machines.iter().for_each(|machine| site.set(*machine, |it| it.binary = Binary::Etcd));
             start_on_new_dirs(site, &machines);
             Ok(Some(machines))
         })
@@ -299,10 +300,12 @@ pub(crate) fn recover(job: &mut Job) -> Outcome {
                     set_aside(site, machine);
                 }
                 site.set(machine, |it| {
-                    it.program = Program::Kelson;
-                    (it.is_leaving, it.is_damaged) = (false, false);
+                    it.binary = Binary::Kelson;
+                    it.is_leaving = false;
+                    it.is_damaged = false;
                 });
-                let (dir, url) = (site.data_flag(machine), site.peer_url(machine));
+                let dir = site.data_flag(machine);
+                let url = site.peer_url(machine);
                 job.kelson(&["recover", &dir, "--rejoin", &endpoint, "--peer-urls", &url])?;
                 site.start(machine);
                 Ok(())

@@ -6,10 +6,12 @@ use kelson_api::etcdserverpb as pb;
 use kelson_testkit::cluster::Cluster;
 use kelson_testkit::free_port;
 use kelson_testkit::member::Member;
-use kelson_tests::programs::{etcd_binary, kelson_binary};
+use kelson_tests::binaries::{etcd_binary, kelson_binary};
+use kelson_tests::start;
+use kelson_tests::tools::assert_contains;
 use pb::lease_client::LeaseClient;
 
-use super::{channel, ended, hash, mirror, mirror_between, put, refused, right};
+use super::{ended, hash, mirror, mirror_between, put, refused, right};
 
 /// Starts clusters that all have the same id.
 fn with_one_id<const N: usize>(binary: &Path) -> [Member; N] {
@@ -21,7 +23,7 @@ fn with_one_id<const N: usize>(binary: &Path) -> [Member; N] {
 
 /// Returns the id of the cluster, and its leases.
 async fn leases(server: &Member) -> (u64, Vec<pb::LeaseStatus>) {
-    let mut client = LeaseClient::new(channel(server));
+    let mut client = LeaseClient::new(server.channel());
     let reply = client.lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner();
     (reply.header.unwrap().cluster_id, reply.leases)
 }
@@ -30,8 +32,8 @@ async fn leases(server: &Member) -> (u64, Vec<pb::LeaseStatus>) {
 async fn a_cluster_is_not_its_own_target() {
     for binary in [kelson_binary(), etcd_binary()] {
         let cluster = Cluster::start(&binary, 2, "http", &[]);
-        let ([one, two], other) =
-            ([0, 1].map(|it| &cluster.members[it]), Member::start(&binary, &[]));
+        let [one, two] = [0, 1].map(|it| &cluster.members[it]);
+        let other = Member::start(&binary, &[]);
         let text = refused(&ended(mirror(one, two, &["--until-caught-up"])));
         assert!(text.contains("are the same cluster"), "{text}");
         // The mirror would turn to the wrong endpoint when the right one fails.
@@ -50,8 +52,7 @@ async fn a_target_may_have_the_id_of_its_source() {
     let endpoints = format!("{},{down}", source.endpoint());
     let output = ended(mirror_between(&endpoints, &target.endpoint(), &["--until-caught-up"]));
     right(&output);
-    let text = String::from_utf8_lossy(&output.stderr);
-    assert!(text.contains(&format!("{down} is not checked")), "{text}");
+    assert_contains(String::from_utf8_lossy(&output.stderr), format!("{down} is not checked"));
     assert_eq!(hash(&source).await, hash(&target).await);
     assert_eq!(leases(&source).await, leases(&target).await);
 }
@@ -59,7 +60,8 @@ async fn a_target_may_have_the_id_of_its_source() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flag_does_not_name_two_clusters_with_one_id() {
     for binary in [kelson_binary(), etcd_binary()] {
-        let (twins, other) = (with_one_id(&binary), Member::start(&binary, &[]));
+        let twins = with_one_id(&binary);
+        let other = Member::start(&binary, &[]);
         let [one, two] = twins.each_ref().map(Member::endpoint);
         let both = format!("{one},{two}");
         let cases = [
@@ -80,7 +82,7 @@ async fn a_flag_does_not_name_two_clusters_with_one_id() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_target_is_refused_with_the_flag_of_its_quota() {
-    let source = Member::start(&kelson_binary(), &[]);
+    let source = start::member(&[]);
     let target = Member::start(&etcd_binary(), &["--quota-backend-bytes=1".to_owned()]);
     super::grant(&source, 1, 600).await;
     let text = refused(&ended(mirror(&source, &target, &["--until-caught-up"])));
@@ -96,6 +98,5 @@ async fn an_endpoint_that_answers_late_is_checked_then() {
     let following = mirror_between(&source.endpoint(), &both, &[]);
     super::level(&source, &target).await;
     other.spawn();
-    let text = refused(&ended(following));
-    assert!(text.contains("--target names two clusters"), "{text}");
+    assert_contains(refused(&ended(following)), "--target names two clusters");
 }

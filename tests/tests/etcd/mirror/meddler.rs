@@ -9,6 +9,7 @@ use std::time::Duration;
 use kelson_api::etcdserverpb as pb;
 use kelson_testkit::free_port;
 use kelson_testkit::member::Member;
+use kelson_tests::request;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use tonic::body::Body;
@@ -40,7 +41,7 @@ fn start(
     member: &Member,
 ) -> String {
     let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
-    let member = super::channel(member);
+    let member = member.channel();
     let meddler = Meddler { member, method, changes, delay, has_changed: Arc::default() };
     tokio::spawn(tonic::transport::Server::builder().serve(address, meddler));
     format!("http://{address}")
@@ -59,9 +60,7 @@ impl Change {
     pub(super) async fn make(&self, member: Channel) {
         match *self {
             Change::Put(key) => {
-                let (key, value) = (key.into(), VALUE.into());
-                let put = pb::PutRequest { key, value, ..Default::default() };
-                KvClient::new(member).put(put).await.unwrap();
+                KvClient::new(member).put(request::put(key, VALUE)).await.unwrap();
             }
             Change::Revoke(id) => {
                 LeaseClient::new(member).lease_revoke(pb::LeaseRevokeRequest { id }).await.unwrap();

@@ -2,28 +2,20 @@
 
 use std::time::Duration;
 
-use kelson_api::etcdserverpb as pb;
 use kelson_testkit::member::Member;
-use kelson_tests::programs::{etcd_binary, kelson_binary};
-use pb::request_op::Request as Op;
+use kelson_tests::binaries::etcd_binary;
+use kelson_tests::{request, start};
 
 use super::{delete, ended, hash, kv, meddler, mirror, mirror_between, put, right};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_deletion_in_etcd_is_followed() {
-    let (source, target) =
-        (Member::start(&etcd_binary(), &[]), Member::start(&kelson_binary(), &[]));
+    let source = Member::start(&etcd_binary(), &[]);
+    let target = start::member(&[]);
     for batch in 0..300 {
-        let puts = (0..128).map(|i| {
-            let key = format!("/registry/events/default/pod-{batch:03}-{i:03}").into();
-            pb::RequestOp {
-                request: Some(Op::RequestPut(pb::PutRequest { key, ..Default::default() })),
-            }
-        });
-        kv(&source)
-            .txn(pb::TxnRequest { success: puts.collect(), ..Default::default() })
-            .await
-            .unwrap();
+        let key = |i| format!("/registry/events/default/pod-{batch:03}-{i:03}");
+        let puts = (0..128).map(|i| request::put_op(key(i), ""));
+        kv(&source).txn(request::txn(puts)).await.unwrap();
     }
     delete(&source, "/registry/", "/registry0").await;
     let output = ended(mirror(&source, &target, &["--until-caught-up"]));
@@ -36,8 +28,7 @@ async fn a_large_deletion_in_etcd_is_followed() {
 async fn a_history_that_is_too_large_for_one_response_is_followed() {
     let [source, target] = [(); 2].map(|()| Member::start(&etcd_binary(), &[]));
     for i in 0..70 {
-        let (key, value) = (format!("{i}").into(), vec![i; 1 << 20].into());
-        kv(&source).put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
+        kv(&source).put(request::put(format!("{i}"), vec![i; 1 << 20])).await.unwrap();
     }
     let output = ended(mirror(&source, &target, &["--until-caught-up"]));
     right(&output);

@@ -3,14 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use kelson_api::etcdserverpb as pb;
 use kelson_testkit::member::Member;
-use kelson_tests::programs::{etcd_binary, kelson_binary};
+use kelson_tests::binaries::{etcd_binary, kelson_binary};
+use kelson_tests::tools::assert_contains;
+use kelson_tests::{request, start};
 
 use super::meddler::{self, Change};
 use super::{
-    LEASE, channel, delete, ended, grant, has, kv, left, level, mirror, mirror_between, put,
-    refused, right, terminate,
+    LEASE, delete, ended, grant, has, kv, left, level, mirror, mirror_between, put, refused, right,
+    terminate,
 };
 
 fn both() -> [PathBuf; 2] {
@@ -19,7 +20,7 @@ fn both() -> [PathBuf; 2] {
 
 /// Starts a source with a lease and a key, and an empty target. `attached` is the lease of the key.
 async fn pair(target: &Path, attached: i64) -> (Member, Member) {
-    let source = Member::start(&kelson_binary(), &[]);
+    let source = start::member(&[]);
     grant(&source, LEASE, 600).await;
     put(&source, "key".into(), attached).await;
     (source, Member::start(target, &[]))
@@ -39,7 +40,7 @@ async fn a_lease_that_ends_in_the_target_with_its_keys_ends_the_mirror() {
         let (source, target) = pair(&binary, LEASE).await;
         let following = mirror(&source, &target, &[]);
         level(&source, &target).await;
-        Change::Revoke(LEASE).make(channel(&target)).await;
+        Change::Revoke(LEASE).make(target.channel()).await;
         let text = refused(&ended(following));
         assert!(text.contains("at revision 3 instead of 2: a lease has ended there"), "{text}");
     }
@@ -51,11 +52,10 @@ async fn a_lease_without_keys_is_granted_again() {
         let (source, target) = pair(&binary, 0).await;
         let following = mirror(&source, &target, &[]);
         wait_for_grant(&target).await;
-        Change::Revoke(LEASE).make(channel(&target)).await;
+        Change::Revoke(LEASE).make(target.channel()).await;
         wait_for_grant(&target).await;
         level(&source, &target).await;
-        terminate(&following);
-        right(&ended(following));
+        right(&terminate(following));
     }
 }
 
@@ -70,8 +70,7 @@ async fn a_change_during_the_last_comparison_is_noticed() {
             let (source, target) = pair(&binary, 0).await;
             let changing = meddler::before("HashKV", changes, &target);
             let once = mirror_between(&source.endpoint(), &changing, &["--until-caught-up"]);
-            let text = refused(&ended(once));
-            assert!(text.contains(expected), "{text}");
+            assert_contains(refused(&ended(once)), expected);
         }
     }
 }
@@ -93,10 +92,8 @@ async fn the_write_of_somebody_else_is_neither_overwritten_nor_deleted() {
             }
             let changing = meddler::before("Txn", &[Change::Put("key35")], &target);
             let once = mirror_between(&source.endpoint(), &changing, &["--until-caught-up"]);
-            let text = refused(&ended(once));
-            assert!(text.contains("somebody else writes to the target"), "{text}");
-            let request = pb::RangeRequest { key: "key35".into(), ..Default::default() };
-            let found = kv(&target).range(request).await.unwrap().into_inner().kvs;
+            assert_contains(refused(&ended(once)), "somebody else writes to the target");
+            let found = kv(&target).range(request::get("key35")).await.unwrap().into_inner().kvs;
             let values = Vec::from_iter(found.iter().map(|kv| &kv.value));
             assert_eq!(values, [meddler::VALUE], "{deleted:?}");
             assert!(has(&target, "key").await);
@@ -108,7 +105,7 @@ async fn the_write_of_somebody_else_is_neither_overwritten_nor_deleted() {
 async fn a_lease_that_is_shorter_in_the_target_is_noticed() {
     let (source, target) = pair(&kelson_binary(), 0).await;
     right(&ended(mirror(&source, &target, &["--until-caught-up"])));
-    Change::Revoke(LEASE).make(channel(&source)).await;
+    Change::Revoke(LEASE).make(source.channel()).await;
     grant(&source, LEASE, 3600).await;
     let text = refused(&ended(mirror(&source, &target, &["--until-caught-up"])));
     assert!(text.contains("lasts 3600 s in the source, but 600 s in the target"), "{text}");

@@ -1,18 +1,21 @@
 //! Scheduled backups go on whichever kind leads.
 
-use kelson_tests::programs::kelson_binary;
-use kelson_tests::tools::run;
-
+use kelson_testkit::{eventually, retry};
+use kelson_tests::binaries::kelson_binary;
+use kelson_tests::tools::{kelson, temp_dir};
 use serde_json::Value;
 
-use super::{Mixed, retry};
+use super::Mixed;
 
 #[test]
 fn one_member_makes_the_backups_while_an_etcd_leads() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let place = folder.path().display().to_string();
-    let flags =
-        [format!("--backup-to={place}"), "--backup-interval=2s".into(), "--backup-lag=1s".into()];
+    let repo = temp_dir();
+    let repo_path = repo.path().display().to_string();
+    let flags = [
+        format!("--backup-to={repo_path}"),
+        "--backup-interval=2s".into(),
+        "--backup-lag=1s".into(),
+    ];
     let mut mixed = Mixed::start("3.7", 3, &[]);
     mixed.lead(2);
     mixed.cluster.become_of(&kelson_binary());
@@ -27,7 +30,7 @@ fn one_member_makes_the_backups_while_an_etcd_leads() {
         mixed.lead(leader);
         let revision = &mixed.json(2, &["put", "key", "x"])["header"]["revision"];
         let has_saved = |member| {
-            let log = mixed.log(member);
+            let log = mixed.cluster.log(member);
             let mut made = log.lines().filter(|line| line.contains("made and verified a backup"));
             made.any(|line| line.contains(&format!("\"revision\":{revision},")))
         };
@@ -36,20 +39,17 @@ fn one_member_makes_the_backups_while_an_etcd_leads() {
     }
     mixed.cluster.stop(lower);
     let revision = &mixed.json(2, &["put", "key", "y"])["header"]["revision"];
-    retry(|| match mixed.log(higher).contains(&format!("\"revision\":{revision},")) {
-        true => Ok(()),
-        false => Err(mixed.cluster.log_tail(higher)),
-    });
-    run(&kelson_binary(), ["backup", "verify", "--from", &place]).ok();
+    mixed.cluster.wait_for_log(higher, &format!("\"revision\":{revision},"));
+    kelson(["backup", "verify", "--from", &repo_path]).ok();
 }
 
 /// Each member takes the duty as it is migrated. Its log begins after the last saved change then.
 #[test]
 fn a_rolling_migration_keeps_one_timeline_without_a_gap() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let from = format!("--from={}", folder.path().display());
+    let repo = temp_dir();
+    let from = format!("--from={}", repo.path().display());
     let list = || -> Value {
-        let said = run(&kelson_binary(), ["backup", "list", &from, "-w=json"]).ok();
+        let said = kelson(["backup", "list", &from, "-w=json"]).ok();
         serde_json::from_str(&said).expect("JSON")
     };
     let mut mixed = Mixed::start("3.7", 3, &[]);
@@ -65,9 +65,7 @@ fn a_rolling_migration_keeps_one_timeline_without_a_gap() {
         mixed.ctl(other, &["put", "meanwhile", "x"]);
         mixed.cluster.spawn_with(member, &[from.replace("--from", "--backup-to")]);
         mixed.wait_healthy(member);
-        retry(|| {
-            if list()["backups"][0]["verified"] == true { Ok(()) } else { Err("no backup".into()) }
-        });
+        eventually("a backup", || list()["backups"][0]["verified"] == true);
         let revision = &mixed.json(other, &["put", "key", "x"])["header"]["revision"];
         retry(|| match list() {
             list if list["windows"][0]["until"]["revision"] == *revision => Ok(()),

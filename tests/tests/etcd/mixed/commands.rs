@@ -8,7 +8,8 @@ use bytes::Bytes;
 use fastrand::Rng;
 use kelson_api::authpb::Permission;
 use kelson_api::etcdserverpb as pb;
-use kelson_tests::users;
+use kelson_tests::tools::env_number;
+use kelson_tests::{calls, users};
 use pb::auth_client::AuthClient;
 use pb::compare::TargetUnion;
 use pb::kv_client::KvClient;
@@ -42,17 +43,16 @@ fn etcd_3_7_applies_what_kelson_applies() {
 }
 
 fn applies_the_same(release: &'static str) {
-    let number =
-        |name, default| std::env::var(name).map_or(default, |text| text.parse().expect(name));
-    let mut random = Rng::with_seed(number("KELSON_MIXED_SEED", 1));
+    let mut random = Rng::with_seed(env_number("KELSON_MIXED_SEED").unwrap_or(1));
     let mut mixed = Mixed::start(release, 3, &[]);
     let release = mixed.release;
     users::make(&mixed.cluster.endpoint(0));
-    mixed.swap_in(0);
-    mixed.swap_in(1);
+    mixed.migrate(0);
+    mixed.migrate(1);
     let runtime = kelson_tests::runtime();
-    let end = Instant::now() + Duration::from_secs(number("KELSON_MIXED_SECONDS", 3));
-    let (mut rounds, mut succeeded) = (0, 0);
+    let end = Instant::now() + Duration::from_secs(env_number("KELSON_MIXED_SECONDS").unwrap_or(3));
+    let mut rounds = 0;
+    let mut succeeded = 0;
     while rounds < 4 || Instant::now() < end {
         let has_users = rounds % 4 >= 2;
         if rounds % 4 == 2 {
@@ -65,8 +65,8 @@ fn applies_the_same(release: &'static str) {
             let member = number % 3;
             let _entered = runtime.enter();
             // The requests that docs/internals/MIGRATION.md lists must not go to an etcd, but may go to Kelson.
-            let (to_etcd, to_old_etcd) =
-                (member == ETCD, member == ETCD && chosen_etcd().is_some());
+            let to_etcd = member == ETCD;
+            let to_old_etcd = member == ETCD && chosen_etcd().is_some();
             let is_root = number < 3 || to_old_etcd;
             let client = Client {
                 random: random.fork(),
@@ -142,10 +142,7 @@ impl Client {
         let mut succeeded = 0;
         for _ in 0..COMMANDS {
             if let (Some((name, password)), None) = (user, &self.token) {
-                let login =
-                    pb::AuthenticateRequest { name: name.into(), password: password.into() };
-                let answer = AuthClient::new(self.channel.clone()).authenticate(login).await;
-                self.token = answer.ok().map(|answer| answer.into_inner().token);
+                self.token = calls::log_in(&self.channel, name, password).await.ok();
             }
             match self.command().await {
                 Ok(()) => succeeded += 1,
@@ -164,10 +161,8 @@ impl Client {
             20..28 => kv.delete_range(self.request(Self::delete)).await?.into_inner().header,
             28 => kv.txn(self.request(Self::deep_txn)).await?.into_inner().header,
             29..76 => {
-                kv.txn(self.request(|client| client.txn(client.levels_max.min(3) - 1)))
-                    .await?
-                    .into_inner()
-                    .header
+                let txn = self.request(|client| client.txn(client.levels_max.min(3) - 1));
+                kv.txn(txn).await?.into_inner().header
             }
             76..84 => {
                 // None expires, so that the lists can be compared.
@@ -181,7 +176,8 @@ impl Client {
                 leases.lease_revoke(revoke).await?.into_inner().header
             }
             88..90 => {
-                let (revision, physical) = (self.some_revision(), self.random.bool());
+                let revision = self.some_revision();
+                let physical = self.random.bool();
                 let compaction = self.request(|_| pb::CompactionRequest { revision, physical });
                 kv.compact(compaction).await?.into_inner().header
             }
@@ -220,7 +216,8 @@ impl Client {
         let role = format!("role{}", self.random.u8(..2));
         // Ann's rights change while she writes.
         let user = if self.random.bool() { "ann".to_owned() } else { name.clone() };
-        let (password, (key, range_end)) = (self.random.u8(..).to_string(), self.range());
+        let password = self.random.u8(..).to_string();
+        let (key, range_end) = self.range();
         macro_rules! call {
             ($method:ident, $request:expr) => {
                 auth.$method(self.request(|_| $request)).await.map(drop)
@@ -277,7 +274,7 @@ impl Client {
             false => 2,
         };
         let mut value = vec![self.random.u8(..3); self.random.usize(..most)];
-        // A value packs the less, the more of it is random.
+        // A value compresses the less, the more of it is random.
         let random_len = value.len() * self.random.usize(..3) / 2;
         if value.len() > 1 {
             self.random.fill(&mut value[..random_len]);
@@ -297,7 +294,8 @@ impl Client {
     }
 
     fn put(&mut self) -> pb::PutRequest {
-        let (ignore_value, ignore_lease) = (self.rarely(), self.rarely());
+        let ignore_value = self.rarely();
+        let ignore_lease = self.rarely();
         let has_lease = !ignore_lease && self.random.u8(..4) == 0;
         pb::PutRequest {
             key: self.key(),

@@ -7,35 +7,31 @@ use std::time::Duration;
 use kelson_api::etcdserverpb as pb;
 use kelson_api::nested::LEVELS_MAX;
 use kelson_testkit::cluster::Cluster;
+use kelson_testkit::{eventually, retry};
+use kelson_tests::binaries::kelson_binary;
 use kelson_tests::metrics::metrics_at;
-use kelson_tests::programs::kelson_binary;
-use kelson_tests::tools::{peer, run};
-use pb::auth_client::AuthClient;
+use kelson_tests::request::with_token;
+use kelson_tests::tools::{peer, restore_member};
+use kelson_tests::{calls, request};
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use pb::request_op::Request;
 
 use super::members::AT_ONCE;
-use super::{Mixed, etcd, nested, put_op, retry};
+use super::{Mixed, etcd, nested};
 
 #[test]
 fn the_doctor_names_the_members_that_run_etcd() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
-    for (member, programs) in
+    for (member, binaries) in
         ["m0: Kelson; m1: etcd 3.7", "m1: Kelson; m2: etcd 3.7"].iter().enumerate()
     {
-        mixed.swap_in(member);
-        retry(|| match mixed.kelson(member, &["doctor"]).out {
-            said if said.contains(programs) => Ok(()),
-            said => Err(said),
-        });
+        mixed.migrate(member);
+        eventually(binaries, || mixed.kelson(member, &["doctor"]).out.contains(binaries));
     }
-    mixed.swap_in(2);
+    mixed.migrate(2);
     mixed.kelson(0, &["finalize"]).ok();
-    retry(|| match mixed.kelson(0, &["doctor"]).out {
-        said if said.contains("etcd") => Err(said),
-        _ => Ok(()),
-    });
+    eventually("no etcd is named", || !mixed.kelson(0, &["doctor"]).out.contains("etcd"));
 }
 
 /// A cluster of etcd in which one member is stopped, and has a changed byte in a value.
@@ -62,7 +58,7 @@ fn doctor_says(mixed: &Mixed, member: usize, text: &str) -> String {
 }
 
 /// With kubeadm's flag, a member also compares with the others when it starts.
-fn swap_in_as_kubeadm(mixed: &mut Mixed, member: usize) {
+fn migrate_as_kubeadm(mixed: &mut Mixed, member: usize) {
     mixed.cluster.stop(member);
     mixed.cluster.become_of(&kelson_binary());
     mixed.cluster.spawn_with(member, &["--feature-gates=InitialCorruptCheck=true".to_owned()]);
@@ -77,10 +73,10 @@ fn a_damaged_etcd_is_named_and_stops_only_itself() {
     mixed.wait_healthy(2);
     let fix = format!("member remove {}", mixed.id(2));
     for member in 0..2 {
-        swap_in_as_kubeadm(&mut mixed, member);
+        migrate_as_kubeadm(&mut mixed, member);
         let said = doctor_says(&mixed, member, "The etcd on m2 has wrong keys");
         assert!(said.contains(&fix) && !said.contains("To go on"), "{said}");
-        retry(|| if mixed.log(member).contains(&fix) { Ok(()) } else { Err(mixed.log(member)) });
+        mixed.cluster.wait_for_log(member, &fix);
     }
     // No etcd is left, and a supervisor starts the member again.
     mixed.cluster.stop(2);
@@ -100,7 +96,7 @@ fn a_difference_without_a_majority_stops_no_member() {
     mixed.wait_healthy(1);
     mixed.cluster.stop(2);
     for member in 0..2 {
-        swap_in_as_kubeadm(&mut mixed, member);
+        migrate_as_kubeadm(&mut mixed, member);
         doctor_says(&mixed, member, "The keys of m0, m1 are not all the same");
         mixed.ctl(member, &["put", "other", "x"]);
     }
@@ -115,10 +111,9 @@ fn a_difference_without_a_majority_stops_no_member() {
 #[test]
 fn a_member_with_other_keys_than_etcd_stops() {
     let mut mixed = with_damaged(0, 3);
-    mixed.cluster.become_of(&kelson_binary());
-    mixed.cluster.spawn(0);
+    mixed.cluster.spawn_as(0, &kelson_binary());
     assert!(!mixed.cluster.wait_end(0).success());
-    let log = mixed.log(0);
+    let log = mixed.cluster.log(0);
     assert!(log.contains("differ from those of etcd"), "{}", mixed.cluster.log_tail(0));
     assert!(log.contains("\"the member stops\""), "{}", mixed.cluster.log_tail(0));
     assert_eq!(mixed.ctl(1, &["get", "key"]), "key\nthe right value\n");
@@ -129,14 +124,13 @@ fn a_member_with_other_keys_than_etcd_stops() {
 fn an_etcd_with_much_data_rests_between_hashes() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
     for number in 0..160 {
-        let (key, value) = (format!("key{number}").into(), vec![7; 1 << 20].into());
-        let put = pb::PutRequest { key, value, ..Default::default() };
-        let written = async { KvClient::new(mixed.cluster.channel(0)).put(put).await };
+        let put = request::put(format!("key{number}"), vec![7; 1 << 20]);
+        let written = async { calls::try_put(&mixed.cluster.channel(0), put).await };
         kelson_tests::run(written).expect("etcd takes it");
     }
     let port = mixed.cluster.client_port(2);
     let hashes = || metrics_at(port)["etcd_mvcc_hash_rev_duration_seconds_count"];
-    mixed.swap_in(0);
+    mixed.migrate(0);
     retry(|| {
         let before = hashes();
         std::thread::sleep(Duration::from_secs(20));
@@ -167,10 +161,7 @@ fn a_slow_compaction_of_an_empty_store_stops_no_member() {
     }
     mixed.ctl(0, &["compact", "--physical", "6"]);
     mixed.ctl(0, &["del", "key"]);
-    retry(|| match mixed.log(0).contains("the hashes of an empty key space") {
-        true => Ok(()),
-        false => Err(mixed.cluster.log_tail(0)),
-    });
+    mixed.cluster.wait_for_log(0, "the hashes of an empty key space");
     mixed.ctl(0, &["put", "key", "6"]);
     mixed.assert_same();
 }
@@ -203,7 +194,7 @@ fn put_deeply(mixed: &Mixed, levels: usize, value: &str, odd: &[u8]) {
 #[test]
 fn transactions_of_any_depth_are_applied() {
     let mut mixed = Mixed::start("3.7", 3, &["--max-txn-ops=5000"]);
-    mixed.swap_in(0);
+    mixed.migrate(0);
     for (leader, levels) in [(0, 50), (0, LEVELS_MAX), (0, 3000), (1, LEVELS_MAX + 1)] {
         mixed.lead(leader);
         put_deeply(&mixed, levels, &levels.to_string(), &[]);
@@ -222,12 +213,13 @@ fn transactions_of_any_depth_are_applied() {
 #[test]
 fn an_entry_that_kelson_cannot_apply_stops_only_kelson() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
-    mixed.swap_in(0);
+    mixed.migrate(0);
     mixed.lead(1);
     mixed.ctl(0, &["put", "key", "before"]);
     let status = &mixed.json(0, &["endpoint", "status"])[0]["Status"];
     let number = |path| status.pointer(path).and_then(serde_json::Value::as_u64).expect(path);
-    let (term, index) = (number("/raftTerm"), number("/raftIndex"));
+    let term = number("/raftTerm");
+    let index = number("/raftIndex");
     let encoded = |numbers: &[(u32, u64)], tag, inner: Vec<u8>| {
         let mut message = Vec::new();
         numbers
@@ -238,7 +230,8 @@ fn an_entry_that_kelson_cannot_apply_stops_only_kelson() {
     };
     let unknown_request = encoded(&[], 5000, Vec::new());
     let entry = encoded(&[(2, term), (3, index + 1)], 4, unknown_request);
-    let (to, from) = (number("/header/member_id"), number("/leader"));
+    let to = number("/header/member_id");
+    let from = number("/leader");
     let append = encoded(&[(1, 3), (2, to), (3, from), (4, term), (5, term), (6, index)], 7, entry);
     let head = format!(
         "POST /raft HTTP/1.1\r\nHost: peer\r\nX-Etcd-Cluster-ID: {:x}\r\nX-Server-From: {from:x}\r\n\
@@ -251,7 +244,11 @@ fn an_entry_that_kelson_cannot_apply_stops_only_kelson() {
     peer.write_all(&[head.as_bytes(), &append].concat()).expect("sent");
 
     assert!(!mixed.cluster.wait_end(0).success());
-    assert!(mixed.log(0).contains("kelson export --in-place"), "{}", mixed.cluster.log_tail(0));
+    assert!(
+        mixed.cluster.log(0).contains("kelson export --in-place"),
+        "{}",
+        mixed.cluster.log_tail(0)
+    );
     mixed.ctl(1, &["put", "key", "after"]);
     mixed.start_etcd(0);
     assert_eq!(mixed.ctl(0, &["get", "key"]), "key\nafter\n");
@@ -260,22 +257,15 @@ fn an_entry_that_kelson_cannot_apply_stops_only_kelson() {
 
 /// etcd's restore writes a marker among the keys, which is part of its hash.
 #[test]
-fn a_cluster_that_was_restored_with_a_higher_revision_is_swapped() {
+fn a_cluster_that_was_restored_with_a_higher_revision_is_migrated() {
     let source = Mixed::start("3.7", 1, &[]);
     source.ctl(0, &["put", "key", "x"]);
     let file = source.cluster.data_dir(0).with_extension("db").display().to_string();
     source.ctl(0, &["snapshot", "save", &file]);
     let mut mixed = Mixed::of(Cluster::reserved(&etcd("3.7"), 3), "3.7", 3);
-    let list = mixed.cluster.initial_cluster();
     for member in 0..3 {
-        let words = [
-            format!("--name=m{member}"),
-            format!("--data-dir={}", mixed.cluster.data_dir(member).display()),
-            format!("--initial-cluster={list}"),
-            format!("--initial-advertise-peer-urls={}", mixed.cluster.peer_url(member)),
-        ];
-        let restore = ["snapshot", "restore", &file, "--bump-revision=1000", "--mark-compacted"];
-        run(&peer("etcdutl"), restore.into_iter().chain(words.iter().map(String::as_str))).ok();
+        let bump = ["--bump-revision=1000", "--mark-compacted"];
+        restore_member(&peer("etcdutl"), file.as_ref(), &mixed.cluster, member, &bump);
         mixed.cluster.spawn_with(member, &[AT_ONCE.to_owned()]);
     }
     (0..3).for_each(|member| mixed.wait_healthy(member));
@@ -285,7 +275,7 @@ fn a_cluster_that_was_restored_with_a_higher_revision_is_swapped() {
         mixed.cluster.become_of(&kelson_binary());
         mixed.cluster.spawn_with(member, &["--log-level=debug".to_owned(), AT_ONCE.to_owned()]);
         retry(|| {
-            let log = mixed.log(member);
+            let log = mixed.cluster.log(member);
             let mut compared = log.lines().filter(|line| line.contains("compared the keys with"));
             let has_agreed = compared.any(|line| line.contains("\"members\":2"));
             if has_agreed { Ok(()) } else { Err(mixed.cluster.log_tail(member)) }
@@ -294,14 +284,12 @@ fn a_cluster_that_was_restored_with_a_higher_revision_is_swapped() {
     agrees(&mut mixed, 0);
     // A new member learns of the marker with Kelson's snapshot.
     mixed.lead(0);
-    let added = ["member", "add", "new", "--learner", "--peer-urls"];
-    let new = mixed.cluster.reserve();
-    mixed.ctl(1, &[&added[..], &[&mixed.cluster.peer_url(new)]].concat());
+    let new = mixed.add_learner(1);
     mixed.lead(0);
     mixed.cluster.join(new, &mixed.members);
     mixed.cluster.wait_ready(new);
     agrees(&mut mixed, new);
-    mixed.swap_out(0);
+    mixed.roll_back(0);
     mixed.assert_same();
 }
 
@@ -309,23 +297,16 @@ fn a_cluster_that_was_restored_with_a_higher_revision_is_swapped() {
 #[test]
 fn kelson_refuses_to_put_a_deleted_key() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
-    mixed.swap_in(0);
+    mixed.migrate(0);
     mixed.ctl(0, &["put", "k", "x"]);
     let op = |request| pb::RequestOp { request: Some(request) };
-    let delete = |key: &'static str| {
-        let (key, range_end) = (key.into(), "\0".into());
-        op(Request::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false }))
-    };
+    let delete = |key| op(request::delete_op(key, "\0"));
     let keep = |ignore_value: bool| {
-        let (key, ignore_lease) = ("k".into(), !ignore_value);
-        op(Request::RequestPut(pb::PutRequest {
-            key,
-            ignore_value,
-            ignore_lease,
-            ..Default::default()
-        }))
+        let put =
+            pb::PutRequest { ignore_value, ignore_lease: !ignore_value, ..request::put("k", "") };
+        op(Request::RequestPut(put))
     };
-    let put = op(Request::RequestPut(pb::PutRequest { key: "k".into(), ..Default::default() }));
+    let put = op(request::put_op("k", ""));
     let within = |one| op(Request::RequestTxn(nested(2, one)));
     let send = |success, failure| {
         let txn = pb::TxnRequest { compare: Vec::new(), success, failure };
@@ -350,7 +331,7 @@ fn kelson_refuses_to_put_a_deleted_key() {
 #[test]
 fn kelson_gives_etcd_nothing_that_it_applies_differently() {
     let mut mixed = Mixed::start("3.5", 3, &[]);
-    mixed.swap_in(0);
+    mixed.migrate(0);
     let alarm = pb::AlarmRequest { action: 1, member_id: 7, alarm: 3 };
     let raised = async { MaintenanceClient::new(mixed.cluster.channel(0)).alarm(alarm).await };
     let refusal = kelson_tests::run(raised).expect_err("there is no such alarm");
@@ -362,17 +343,10 @@ fn kelson_gives_etcd_nothing_that_it_applies_differently() {
         mixed.ctl(0, &["role", "grant-permission", "points", "readwrite", key]);
     }
     mixed.ctl(0, &["user", "grant-role", "ann", "points"]);
-    let (key, range_end) = ("ann/x".into(), "ann/c".into());
-    let reversed = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
-    let reversed = pb::RequestOp { request: Some(Request::RequestDeleteRange(reversed)) };
-    let txn =
-        pb::TxnRequest { success: vec![reversed, put_op("ann/a", "x")], ..Default::default() };
+    let txn = request::txn([request::delete_op("ann/x", "ann/c"), request::put_op("ann/a", "x")]);
     let written = kelson_tests::run(async {
-        let login = pb::AuthenticateRequest { name: "ann".into(), password: "ann's".into() };
-        let token = AuthClient::new(mixed.cluster.channel(0)).authenticate(login).await?;
-        let mut request = tonic::Request::new(txn);
-        request.metadata_mut().insert("token", token.into_inner().token.parse().expect("a token"));
-        KvClient::new(mixed.cluster.channel(0)).txn(request).await
+        let token = calls::log_in(&mixed.cluster.channel(0), "ann", "ann's").await?;
+        KvClient::new(mixed.cluster.channel(0)).txn(with_token(&token, txn)).await
     });
     written.expect("Ann may write there");
     assert_eq!(mixed.ctl(1, &["get", "ann/a"]), "ann/a\nx\n");
@@ -380,77 +354,74 @@ fn kelson_gives_etcd_nothing_that_it_applies_differently() {
 
 /// It can ask nobody at its start, and a new leader does not know what it had acknowledged.
 #[test]
-fn an_emptied_member_that_starts_first_ends_whichever_program_leads() {
+fn an_emptied_member_that_starts_first_ends_whichever_binary_leads() {
     for has_kelson in [false, true] {
         let mut mixed = Mixed::start("3.7", 3, &[]);
-        mixed.swap_in(0);
+        mixed.migrate(0);
         if has_kelson {
-            mixed.swap_in(1);
+            mixed.migrate(1);
         }
         mixed.assert_same();
         (0..3).for_each(|member| mixed.cluster.stop(member));
         std::fs::remove_dir_all(mixed.cluster.data_dir(0)).expect("it is removed");
         mixed.cluster.spawn(0);
         let events = mixed.cluster.data_dir(0).join("member/events");
-        retry(|| events.metadata().map_err(|error| error.to_string()));
+        eventually("it has founded a cluster", || events.exists());
         // Without the etcd, the other Kelson could only lead with the vote of the emptied member.
         if !has_kelson {
-            mixed.cluster.become_of(&etcd(mixed.release));
-            mixed.cluster.spawn(2);
+            mixed.cluster.spawn_as(2, &etcd(mixed.release));
         }
         mixed.cluster.spawn(1);
-        assert_eq!(mixed.cluster.wait_end(0).code(), Some(1), "{}", mixed.log(0));
-        assert!(mixed.log(0).contains("its data directory was lost"), "{}", mixed.log(0));
-    }
-}
-
-#[test]
-fn an_emptied_former_etcd_helps_no_lagging_member_to_lead() {
-    let mut mixed = Mixed::start("3.7", 3, &[]);
-    mixed.swap_in(1);
-    mixed.cluster.stop(1);
-    mixed.ctl(0, &["put", "acknowledged", "1"]);
-    [0, 2].into_iter().for_each(|member| mixed.cluster.kill(member));
-    std::fs::remove_dir_all(mixed.cluster.data_dir(2)).expect("it is removed");
-    mixed.cluster.spawn(2);
-    let events = mixed.cluster.data_dir(2).join("member/events");
-    retry(|| events.metadata().map_err(|error| error.to_string()));
-    mixed.cluster.spawn(1);
-    assert_eq!(mixed.cluster.wait_end(2).code(), Some(1), "{}", mixed.log(2));
-    mixed.cluster.become_of(&etcd(mixed.release));
-    mixed.cluster.spawn(0);
-    assert_eq!(mixed.ctl(1, &["get", "acknowledged"]), "acknowledged\n1\n");
-}
-
-#[test]
-fn restored_members_ignore_their_former_etcd_leader() {
-    let mut mixed = Mixed::start("3.7", 3, &[]);
-    [0, 1, 0, 2].into_iter().for_each(|member| mixed.lead(member));
-    let (file, kelson) = (
-        mixed.cluster.dir().join("snapshot").display().to_string(),
-        kelson_tests::programs::kelson_binary(),
-    );
-    mixed.ctl(2, &["snapshot", "save", &file]);
-    (0..20).for_each(|_| drop(mixed.ctl(2, &["put", "undone", "1"])));
-    let cluster = &mut mixed.cluster;
-    cluster.pause(2);
-    cluster.become_of(&kelson);
-    (0..2).for_each(|member| cluster.kill(member));
-    for member in 0..2 {
-        let (dir, all, url) =
-            (cluster.data_dir(member), cluster.initial_cluster(), cluster.peer_url(member));
-        std::fs::remove_dir_all(&dir).expect("it is removed");
-        let line = format!(
-            "snapshot restore {file} --initial-cluster={all} --initial-advertise-peer-urls={url} --data-dir={}",
-            dir.display()
+        mixed.cluster.expect_exit(0, 1);
+        assert!(
+            mixed.cluster.log(0).contains("its data directory was lost"),
+            "{}",
+            mixed.cluster.log(0)
         );
-        kelson_tests::tools::run(&kelson, line.split(' ')).ok();
-        cluster.spawn(member);
     }
-    mixed.ctl(0, &["put", "new", "1"]);
-    mixed.cluster.resume(2);
-    kelson_testkit::eventually("it is refused", || {
-        (0..2).any(|member| mixed.log(member).contains("and is ignored"))
-    });
-    assert_eq!(mixed.ctl(1, &["get", "n", "z"]), "new\n1\n");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn an_emptied_former_etcd_helps_no_lagging_member_to_lead() {
+        let mut mixed = Mixed::start("3.7", 3, &[]);
+        mixed.migrate(1);
+        mixed.cluster.stop(1);
+        mixed.ctl(0, &["put", "acknowledged", "1"]);
+        [0, 2].into_iter().for_each(|member| mixed.cluster.kill(member));
+        std::fs::remove_dir_all(mixed.cluster.data_dir(2)).expect("it is removed");
+        mixed.cluster.spawn(2);
+        let events = mixed.cluster.data_dir(2).join("member/events");
+        eventually("it has founded a cluster", || events.exists());
+        mixed.cluster.spawn(1);
+        mixed.cluster.expect_exit(2, 1);
+        mixed.cluster.spawn_as(0, &etcd(mixed.release));
+        assert_eq!(mixed.ctl(1, &["get", "acknowledged"]), "acknowledged\n1\n");
+    }
+
+    #[test]
+    fn restored_members_ignore_their_former_etcd_leader() {
+        let mut mixed = Mixed::start("3.7", 3, &[]);
+        [0, 1, 0, 2].into_iter().for_each(|member| mixed.lead(member));
+        let file = mixed.cluster.dir().join("snapshot").display().to_string();
+        mixed.ctl(2, &["snapshot", "save", &file]);
+        (0..20).for_each(|_| drop(mixed.ctl(2, &["put", "undone", "1"])));
+        let cluster = &mut mixed.cluster;
+        cluster.pause(2);
+        cluster.become_of(&kelson_binary());
+        (0..2).for_each(|member| cluster.kill(member));
+        for member in 0..2 {
+            std::fs::remove_dir_all(cluster.data_dir(member)).expect("it is removed");
+            restore_member(&kelson_binary(), file.as_ref(), cluster, member, &[]);
+            cluster.spawn(member);
+        }
+        mixed.ctl(0, &["put", "new", "1"]);
+        mixed.cluster.resume(2);
+        eventually("it is refused", || {
+            (0..2).any(|member| mixed.cluster.log(member).contains("and is ignored"))
+        });
+        assert_eq!(mixed.ctl(1, &["get", "n", "z"]), "new\n1\n");
+    }
 }

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use kelson_api::etcdserverpb as pb;
-use kelson_testkit::PATIENCE;
+use kelson_testkit::TIMEOUT;
 use kelson_testkit::cluster::Cluster;
+use kelson_tests::request;
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use tokio::time::{sleep, timeout};
@@ -15,8 +16,7 @@ use super::Mixed;
 /// writes come back. Returns whether that took an election, which shows that the hand-over had begun.
 async fn fail_a_hand_over(cluster: &Cluster) -> bool {
     let put = async |bytes| {
-        let value = vec![7; bytes].into();
-        let request = pb::PutRequest { key: "key".into(), value, ..Default::default() };
+        let request = request::put("key", vec![7; bytes]);
         let answer = KvClient::new(cluster.channel(0)).put(request).await.ok()?;
         Some(answer.into_inner().header?.raft_term)
     };
@@ -30,7 +30,7 @@ async fn fail_a_hand_over(cluster: &Cluster) -> bool {
         let mut client = KvClient::new(cluster.channel(member));
         tokio::spawn(async move {
             loop {
-                let get = pb::RangeRequest { key: "other".into(), ..Default::default() };
+                let get = request::get("other");
                 let _either = timeout(Duration::from_millis(300), client.range(get)).await;
                 sleep(Duration::from_millis(20)).await;
             }
@@ -51,7 +51,7 @@ async fn fail_a_hand_over(cluster: &Cluster) -> bool {
             }
         }
     };
-    let written = timeout(PATIENCE, writing).await;
+    let written = timeout(TIMEOUT, writing).await;
     cluster.resume(2);
     let later = written.unwrap_or_else(|_| panic!("no write succeeds: {}", cluster.log_tail(0)));
     has_failed && later > term
@@ -61,7 +61,7 @@ async fn fail_a_hand_over(cluster: &Cluster) -> bool {
 #[test]
 fn reads_prevent_no_election_after_a_failed_hand_over() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
-    mixed.swap_in(0);
+    mixed.migrate(0);
     let is_tested = (0..5).any(|_| {
         mixed.lead(0);
         kelson_tests::run(fail_a_hand_over(&mixed.cluster))

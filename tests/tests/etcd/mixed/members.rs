@@ -4,20 +4,20 @@ use std::path::Path;
 use std::time::Duration;
 
 use kelson_testkit::cluster::Cluster;
-use kelson_testkit::cluster::Place;
 use kelson_testkit::http::http_get;
-use kelson_testkit::page::{Order, Page};
-use kelson_tests::programs::kelson_binary;
-use kelson_tests::programs::shim;
-use kelson_tests::tools::{peer, run, try_etcdctl};
+use kelson_testkit::page::Order;
+use kelson_testkit::{eventually, retry};
+use kelson_tests::binaries::kelson_binary;
+use kelson_tests::start;
+use kelson_tests::tools::{kelson, peer, restore_member, temp_dir, try_etcdctl};
 
-use super::{Mixed, etcd, retry};
+use super::{Mixed, etcd};
 
 /// Without this, a cluster refuses each change for five seconds after a member has started.
 pub(crate) const AT_ONCE: &str = "--strict-reconfig-check=false";
 
 /// Adds a learner through a member, starts and promotes it.
-fn join(mixed: &mut Mixed, through: usize, program: &Path) -> usize {
+fn join(mixed: &mut Mixed, through: usize, binary: &Path) -> usize {
     let new = mixed.cluster.reserve();
     let url = mixed.cluster.peer_url(new);
     let row = |mixed: &Mixed| {
@@ -33,7 +33,7 @@ fn join(mixed: &mut Mixed, through: usize, program: &Path) -> usize {
     let id = listed.split(',').next().expect("an id");
     // A new etcd asks any member for the list.
     mixed.members.iter().for_each(|member| drop(mixed.ctl(*member, &["get", "x"])));
-    mixed.cluster.become_of(program);
+    mixed.cluster.become_of(binary);
     mixed.cluster.join(new, &mixed.members);
     retry(|| {
         let said = mixed.try_ctl(through, &["member", "promote", id]);
@@ -79,8 +79,8 @@ fn new_members_replace_those_of_etcd() {
 #[test]
 fn an_etcd_joins_and_kelson_leaves_while_kelson_leads() {
     let mut mixed = Mixed::start("3.7", 3, &[AT_ONCE]);
-    mixed.swap_in(0);
-    mixed.swap_in(1);
+    mixed.migrate(0);
+    mixed.migrate(1);
     mixed.lead(0);
     mixed.ctl(0, &["put", "before", "x"]);
     let new = join(&mut mixed, 2, &etcd("3.7"));
@@ -93,8 +93,8 @@ fn an_etcd_joins_and_kelson_leaves_while_kelson_leads() {
 #[test]
 fn the_last_etcd_is_removed_after_its_death() {
     let mut mixed = Mixed::start("3.5", 3, &[AT_ONCE]);
-    mixed.swap_in(0);
-    mixed.swap_in(1);
+    mixed.migrate(0);
+    mixed.migrate(1);
     let id = mixed.id(2);
     mixed.cluster.kill(2);
     mixed.members.pop();
@@ -105,23 +105,19 @@ fn the_last_etcd_is_removed_after_its_death() {
 
 /// etcd adds a member only while it counts its connections to the others as healthy.
 #[test]
-fn etcd_takes_swapped_members_for_connected() {
+fn etcd_takes_migrated_members_for_connected() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
-    mixed.swap_in(0);
-    mixed.swap_in(1);
-    let new = mixed.cluster.reserve();
-    mixed.ctl(
-        2,
-        &["member", "add", "new", "--learner", "--peer-urls", &mixed.cluster.peer_url(new)],
-    );
+    mixed.migrate(0);
+    mixed.migrate(1);
+    mixed.add_learner(2);
 }
 
 /// A member that has forgotten the removal would wait for three of the former four voters.
 #[test]
 fn two_of_three_elect_after_a_kill_right_behind_a_removal() {
     let mut mixed = Mixed::start("3.7", 4, &[AT_ONCE]);
-    mixed.swap_in(1);
-    mixed.swap_in(2);
+    mixed.migrate(1);
+    mixed.migrate(2);
     mixed.lead(0);
     let id = mixed.id(3);
     remove_by_id(&mixed, 0, &id);
@@ -136,8 +132,7 @@ fn two_of_three_elect_after_a_kill_right_behind_a_removal() {
 
 #[test]
 fn a_member_that_is_killed_right_behind_a_hand_back_accepts_the_etcd() {
-    let cluster = Cluster::start(&kelson_binary(), 3, "http", &[]);
-    let mut mixed = Mixed::of(cluster, "3.7", 3);
+    let mut mixed = Mixed::of_kelson("3.7", 3);
     mixed.kelson(0, &["hand-back", "m0"]).ok();
     (0..3).rev().for_each(|member| mixed.cluster.kill(member));
     mixed.cluster.spawn(2);
@@ -149,21 +144,15 @@ fn a_member_that_is_killed_right_behind_a_hand_back_accepts_the_etcd() {
 /// their flag `--initial-cluster`.
 fn restored(release: &'static str, kelsons: usize) -> (Mixed, String) {
     let source = Mixed::start("3.7", 1, &[]);
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir();
     let file = dir.path().join("backup.db").display().to_string();
     source.ctl(0, &["put", "a", "b"]);
     source.ctl(0, &["snapshot", "save", &file]);
     let mixed = Mixed::of(Cluster::reserved(&kelson_binary(), 3), release, 3);
     let list = format!("--initial-cluster={}", mixed.cluster.initial_cluster());
     for member in 0..3 {
-        let flags = [
-            format!("--name=m{member}"),
-            format!("--data-dir={}", mixed.cluster.data_dir(member).display()),
-            format!("--initial-advertise-peer-urls={}", mixed.cluster.peer_url(member)),
-        ];
-        let words = ["snapshot", "restore", &file, &list].into_iter();
         let tool = if member < kelsons { kelson_binary() } else { peer("etcdutl") };
-        run(&tool, words.chain(flags.iter().map(String::as_str))).ok();
+        restore_member(&tool, file.as_ref(), &mixed.cluster, member, &[]);
     }
     (mixed, list)
 }
@@ -175,34 +164,29 @@ fn a_member_is_handed_back_before_the_cluster_has_a_version() {
     (0..2).for_each(|member| mixed.cluster.spawn_finding(member, std::slice::from_ref(&list)));
     mixed.wait_healthy(0);
     mixed.cluster.spawn_finding(2, &[list]);
-    retry(|| match mixed.kelson(0, &["hand-back", "m0", "--etcd-version", mixed.release]) {
-        said if said.code == Some(0) => Ok(()),
-        said => Err(format!("{said:?}")),
-    });
+    retry(|| mixed.kelson(0, &["hand-back", "m0", "--etcd-version", mixed.release]).result());
     let version = retry(|| match http_get(mixed.cluster.client_port(0), "/version") {
         Some((_, text)) if !text.contains("not_decided") => Ok(text),
         other => Err(format!("{other:?}")),
     });
     assert!(version.contains(&format!("\"etcdcluster\":\"{}.", mixed.release)), "{version}");
-    mixed.swap_out(0);
+    mixed.roll_back(0);
     mixed.assert_same();
 }
 
 #[test]
 fn a_member_that_has_yet_to_publish_itself_is_not_handed_back() {
-    let mut mixed = Mixed::of(Cluster::start(&kelson_binary(), 3, "http", &[]), "3.7", 3);
+    let mut mixed = Mixed::of_kelson("3.7", 3);
     mixed.cluster.stop(2);
     mixed.ctl(0, &["put", "ahead", "x"]);
     // With these URLs it answers the others, but cannot call them.
     let nowhere = |name| format!("{name}=http://127.0.0.1:{}", kelson_testkit::free_port());
     let urls = format!("{},{},m2={}", nowhere("m0"), nowhere("m1"), mixed.cluster.peer_url(2));
     let dir = mixed.cluster.data_dir(2).display().to_string();
-    run(&kelson_binary(), ["readdress", "--data-dir", &dir, &urls]).ok();
+    kelson(["readdress", "--data-dir", &dir, &urls]).ok();
     mixed.cluster.spawn(2);
-    retry(|| match format!("{:?}", mixed.kelson(0, &["hand-back", "m2"])) {
-        said if said.contains("is still starting") => Ok(()),
-        said => Err(said),
-    });
+    let refusal = || format!("{:?}", mixed.kelson(0, &["hand-back", "m2"]));
+    eventually("it is refused", || refusal().contains("is still starting"));
 }
 
 /// No member has published itself after a restore, so nothing but the restore tells that etcd may run.
@@ -219,12 +203,10 @@ fn a_restored_cluster_has_both_kinds() {
 }
 
 #[test]
-fn a_member_that_etcd_has_added_may_start_as_etcd_after_the_last_swap() {
+fn a_member_that_etcd_has_added_may_start_as_etcd_after_the_last_migration() {
     let mut mixed = Mixed::start("3.7", 1, &[]);
-    let new = mixed.cluster.reserve();
-    let url = mixed.cluster.peer_url(new);
-    mixed.ctl(0, &["member", "add", "new", "--learner", "--peer-urls", &url]);
-    mixed.swap_in(0);
+    let new = mixed.add_learner(0);
+    mixed.migrate(0);
     mixed.ctl(0, &["put", "a", "b"]);
     mixed.cluster.become_of(&etcd("3.7"));
     mixed.cluster.join(new, &[0]);
@@ -238,12 +220,13 @@ fn a_member_that_etcd_has_added_may_start_as_etcd_after_the_last_swap() {
 #[test]
 fn a_dead_etcd_is_removed_while_the_other_is_silent() {
     let mut mixed = Mixed::start("3.7", 3, &[AT_ONCE, "--election-timeout=3000"]);
-    mixed.swap_in(0);
+    mixed.migrate(0);
     mixed.lead(0);
     let id = mixed.id(2);
     mixed.cluster.kill(2);
     mixed.members.pop();
-    let (cluster, id) = (&mixed.cluster, &id);
+    let cluster = &mixed.cluster;
+    let id = &id;
     cluster.pause(1);
     std::thread::scope(|scope| {
         scope.spawn(|| try_etcdctl(&cluster.endpoint(0), &["member", "remove", id]));
@@ -257,7 +240,7 @@ fn a_dead_etcd_is_removed_while_the_other_is_silent() {
 #[test]
 fn kelson_keeps_the_lead_through_changes_that_either_kind_asks_for() {
     let mut mixed = Mixed::start("3.6", 3, &[AT_ONCE, "--election-timeout=3000"]);
-    mixed.swap_in(0);
+    mixed.migrate(0);
     mixed.lead(0);
     let term =
         |mixed: &Mixed| mixed.json(0, &["endpoint", "status"])[0]["Status"]["raftTerm"].clone();
@@ -266,8 +249,8 @@ fn kelson_keeps_the_lead_through_changes_that_either_kind_asks_for() {
     let second = join(&mut mixed, 0, &etcd("3.6"));
     remove(&mut mixed, 0, 1);
     remove(&mut mixed, second, first);
-    let (id, urls) =
-        (mixed.id(2), format!("--peer-urls={},http://127.0.0.1:1", mixed.cluster.peer_url(2)));
+    let id = mixed.id(2);
+    let urls = format!("--peer-urls={},http://127.0.0.1:1", mixed.cluster.peer_url(2));
     mixed.ctl(second, &["member", "update", &id, &urls]);
     remove(&mut mixed, 0, 2);
     mixed.assert_same();
@@ -279,8 +262,8 @@ fn kelson_keeps_the_lead_through_changes_that_either_kind_asks_for() {
 #[test]
 fn the_last_etcd_answers_the_request_for_its_own_removal() {
     let mut mixed = Mixed::start("3.7", 3, &[AT_ONCE, "--election-timeout=3000"]);
-    mixed.swap_in(0);
-    mixed.swap_in(1);
+    mixed.migrate(0);
+    mixed.migrate(1);
     mixed.lead(0);
     assert!(mixed.try_ctl(2, &["member", "remove", &mixed.id(2)]).ok().contains("removed"));
     mixed.cluster.wait_end(2);
@@ -295,20 +278,9 @@ fn a_killed_etcd_and_a_member_that_needs_its_snapshot_are_a_majority() {
         let mut mixed =
             Mixed::start(release, 3, &["--snapshot-count=20", "--strict-reconfig-check=false"]);
         if has_learner {
-            let learner = mixed.cluster.reserve();
-            mixed.ctl(
-                1,
-                &[
-                    "member",
-                    "add",
-                    "new",
-                    "--learner",
-                    "--peer-urls",
-                    &mixed.cluster.peer_url(learner),
-                ],
-            );
+            mixed.add_learner(1);
         }
-        mixed.swap_in(0);
+        mixed.migrate(0);
         mixed.lead(1);
         mixed.cluster.kill(0);
         (0..30).for_each(|_| drop(mixed.ctl(1, &["put", "ahead", "x"])));
@@ -320,8 +292,7 @@ fn a_killed_etcd_and_a_member_that_needs_its_snapshot_are_a_majority() {
         (1..3).for_each(|member| mixed.cluster.kill(member));
         mixed.cluster.spawn(0);
         // After a start, etcd has only the entries behind its last snapshot.
-        mixed.cluster.become_of(&etcd(mixed.release));
-        mixed.cluster.spawn(1);
+        mixed.cluster.spawn_as(1, &etcd(mixed.release));
         mixed.ctl(0, &["put", "served", "x"]);
         assert_eq!(mixed.ctl(0, &["member", "list"]), mixed.ctl(1, &["member", "list"]));
         mixed.members.pop();
@@ -331,15 +302,15 @@ fn a_killed_etcd_and_a_member_that_needs_its_snapshot_are_a_majority() {
 
 /// etcd's files do not say that the dead member runs Kelson.
 #[test]
-fn the_member_that_is_swapped_last_learns_that_no_etcd_is_left() {
+fn the_member_that_is_migrated_last_learns_that_no_etcd_is_left() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
     crate::takeover::turn_window_off(&mut mixed.cluster);
-    // In this order, member 1 has heard of member 0's swap when that one is killed.
-    mixed.swap_in(1);
-    mixed.swap_in(0);
+    // In this order, member 1 has heard of member 0's migration when that one is killed.
+    mixed.migrate(1);
+    mixed.migrate(0);
     mixed.cluster.kill(0);
     mixed.ctl(2, &["put", "a", "b"]);
-    mixed.swap_in(2);
+    mixed.migrate(2);
     // Only a mixed cluster answers etcd's questions.
     let port = mixed.cluster.peer_url(2).rsplit(':').next().and_then(|port| port.parse().ok());
     retry(|| match http_get(port.expect("a port"), "/downgrade/enabled") {
@@ -351,21 +322,16 @@ fn the_member_that_is_swapped_last_learns_that_no_etcd_is_left() {
 #[test]
 fn with_users_a_learner_is_promoted_only_once_it_has_caught_up() {
     let mut mixed = Mixed::start("3.7", 2, &[AT_ONCE]);
-    mixed.swap_in(1);
+    mixed.migrate(1);
     mixed.lead(0);
     mixed.enable_users(0);
     let new = mixed.cluster.reserve();
     let url = mixed.cluster.peer_url(new);
     let added = mixed.json(0, &["member", "add", "new", "--learner", "--peer-urls", &url]);
     let id = format!("{:x}", added["member"]["ID"].as_u64().expect("an id"));
-    let page = Page::create(&mixed.cluster.dir().join("page")).expect("a page");
-    let env = vec![("LD_PRELOAD", shim()), ("KELSON_FAULT_PAGE", page.path().into())];
-    mixed.cluster.set_place(new, Place { env, ..Place::default() });
+    let page = start::preload_shim(&mut mixed.cluster, new);
     mixed.cluster.join(new, &mixed.members);
-    retry(|| {
-        let list = mixed.ctl(1, &["member", "list"]);
-        if list.contains("unstarted") { Err(list) } else { Ok(()) }
-    });
+    eventually("it has started", || !mixed.ctl(1, &["member", "list"]).contains("unstarted"));
     page.set(Order::DelaySyncs, 8_000_000).expect("an order");
     (0..5).for_each(|_| drop(mixed.ctl(1, &["put", "ahead", "x"])));
     let said = mixed.try_ctl(1, &["member", "promote", &id]);
@@ -373,6 +339,6 @@ fn with_users_a_learner_is_promoted_only_once_it_has_caught_up() {
     page.set(Order::DelaySyncs, 0).expect("an order");
     mixed.ctl(1, &["member", "promote", &id]);
     mixed.members.push(new);
-    let program = super::etcd(mixed.release);
-    join(&mut mixed, 1, &program);
+    let binary = super::etcd(mixed.release);
+    join(&mut mixed, 1, &binary);
 }

@@ -1,29 +1,33 @@
-//! Clusters in which some members run real etcd and the others Kelson. `jepsen swap` and
+//! Clusters in which some members run real etcd and the others Kelson. `jepsen migrate` and
 //! `jepsen run --etcd-members` add faults.
 
+mod applications;
 mod backups;
 mod commands;
 mod guards;
 mod leaders;
+mod matrix;
 mod members;
+mod migration;
 mod moves;
-mod pasts;
+mod origins;
 mod preflight;
-mod programs;
-mod swap;
 mod tools;
-mod window;
 mod window_random;
 
+mod slow {
+    mod window;
+}
+
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_testkit::PATIENCE;
 use kelson_testkit::cluster::Cluster;
-use kelson_tests::programs::{etcd_binary, kelson_binary};
-use kelson_tests::tools::{Said, hash_kv_for, peer, run, try_etcdctl};
+use kelson_testkit::retry;
+use kelson_tests::binaries::{etcd_binary, kelson_binary};
+use kelson_tests::tools::{Said, hash_kv_for, kelson, peer, run, try_etcdctl};
 use kelson_tests::users::{CHEAP, ROOT};
+use kelson_tests::{request, start};
 use serde_json::Value;
 
 /// A cluster, and the release of etcd that its members come from and go back to.
@@ -36,7 +40,7 @@ struct Mixed {
     user: Vec<&'static str>,
 }
 
-/// `cargo xtask releases` names a program that takes the place of each etcd.
+/// `cargo xtask releases` names a binary that takes the place of each etcd.
 fn chosen_etcd() -> Option<PathBuf> {
     std::env::var_os("KELSON_MIXED_ETCD").map(PathBuf::from)
 }
@@ -54,38 +58,20 @@ fn etcd(release: &str) -> PathBuf {
     chosen_etcd().unwrap_or_else(pinned)
 }
 
-/// Repeats a step until it succeeds.
-fn retry<T>(mut step: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        match step() {
-            Ok(done) => return done,
-            Err(error) => assert!(Instant::now() < deadline, "{error}"),
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
-
 impl Mixed {
+    /// A cluster that Kelson has founded, and the release that it goes to.
+    fn of_kelson(release: &'static str, size: usize) -> Mixed {
+        Mixed::of(start::cluster(size, &[]), release, size)
+    }
+
     /// A cluster in which all members run etcd.
     fn start(release: &'static str, size: usize, flags: &[&str]) -> Mixed {
         let release = actual(release);
         let scheme = if flags.contains(&"--peer-auto-tls") { "https" } else { "http" };
         let flags: Vec<String> = flags.iter().chain([&CHEAP]).map(|&flag| flag.into()).collect();
         let mixed = Mixed::of(Cluster::start(&etcd(release), size, scheme, &flags), release, size);
-        (0..size).for_each(|member| mixed.wait_for_release(member));
+        (0..size).for_each(|member| mixed.cluster.wait_for_release(member, release));
         mixed
-    }
-
-    /// etcd begins with 3.0, and refuses some requests until it has raised the version.
-    fn wait_for_release(&self, member: usize) {
-        let wanted = format!("\"etcdcluster\":\"{}.", self.release);
-        retry(|| {
-            match kelson_testkit::http::http_get(self.cluster.client_port(member), "/version") {
-                Some((_, text)) if text.contains(&wanted) => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        });
     }
 
     fn of(cluster: Cluster, release: &'static str, size: usize) -> Mixed {
@@ -104,10 +90,8 @@ impl Mixed {
 
     /// Runs etcdctl until it succeeds. The leader may change at any time.
     fn ctl(&self, member: usize, words: &[&str]) -> String {
-        retry(|| match self.try_ctl(member, words) {
-            said if said.code == Some(0) => Ok(said.out),
-            said => Err(format!("{words:?}: {said:?}\n{}", self.cluster.log_tail(member))),
-        })
+        let explain = |said| format!("{words:?}: {said}\n{}", self.cluster.log_tail(member));
+        retry(|| self.try_ctl(member, words).result().map_err(explain))
     }
 
     fn json(&self, member: usize, words: &[&str]) -> Value {
@@ -117,13 +101,21 @@ impl Mixed {
     /// Runs a command of Kelson against a member.
     fn kelson(&self, member: usize, words: &[&str]) -> Said {
         let endpoint = format!("--endpoints={}", self.cluster.endpoint(member));
-        run(&kelson_binary(), [words, &self.user, &[&endpoint, "--command-timeout=1m"]].concat())
+        kelson([words, &self.user, &[&endpoint, "--command-timeout=1m"]].concat())
     }
 
     /// The id of a member, as etcdctl takes it.
     fn id(&self, member: usize) -> String {
         let status = self.json(member, &["endpoint", "status"]);
         format!("{:x}", status[0]["Status"]["header"]["member_id"].as_u64().expect("an id"))
+    }
+
+    /// Adds a learner that does not run yet.
+    fn add_learner(&mut self, through: usize) -> usize {
+        let new = self.cluster.reserve();
+        let url = self.cluster.peer_url(new);
+        self.ctl(through, &["member", "add", "new", "--learner", "--peer-urls", &url]);
+        new
     }
 
     fn leads(&self, member: usize) -> bool {
@@ -146,27 +138,26 @@ impl Mixed {
         });
     }
 
-    fn swap_in(&mut self, member: usize) {
+    fn migrate(&mut self, member: usize) {
         self.cluster.stop(member);
         self.start_kelson(member);
     }
 
     fn start_kelson(&mut self, member: usize) {
-        self.cluster.become_of(&kelson_binary());
-        self.cluster.spawn(member);
+        self.cluster.spawn_as(member, &kelson_binary());
         self.wait_healthy(member);
     }
 
-    fn swap_out(&mut self, member: usize) {
+    fn roll_back(&mut self, member: usize) {
         self.cluster.stop(member);
         self.start_etcd(member);
     }
 
-    /// Converts the files of a stopped member for etcd, whichever program has run last.
+    /// Converts the files of a stopped member for etcd, whichever binary has run last.
     fn export(&self, member: usize) {
         let dir = self.cluster.data_dir(member).display().to_string();
         let words = ["export", "--in-place", "--etcd-version", self.release, "--data-dir", &dir];
-        let said = run(&kelson_binary(), words).ok();
+        let said = kelson(words).ok();
         // A log that the export has not written may be older than that in --wal-dir.
         let advises = said.contains("--wal-dir, first run this command again");
         assert_eq!(advises, !said.contains("nothing had to be changed"), "{said}");
@@ -174,8 +165,7 @@ impl Mixed {
 
     fn start_etcd(&mut self, member: usize) {
         self.export(member);
-        self.cluster.become_of(&etcd(self.release));
-        self.cluster.spawn(member);
+        self.cluster.spawn_as(member, &etcd(self.release));
         self.wait_healthy(member);
     }
 
@@ -207,22 +197,11 @@ impl Mixed {
             assert_eq!(state(*member), first, "member {member}");
         }
     }
-
-    fn log(&self, member: usize) -> String {
-        std::fs::read_to_string(self.cluster.log_path(member)).expect("a log")
-    }
 }
 
 /// A transaction of so many levels, with `op` in the innermost one.
 fn nested(levels: usize, op: pb::RequestOp) -> pb::TxnRequest {
-    let around = |op| pb::TxnRequest { success: vec![op], ..Default::default() };
-    (1..levels).fold(around(op), |inner, _| {
-        around(pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(inner)) })
-    })
-}
-
-fn put_op(key: &str, value: &str) -> pb::RequestOp {
-    let (key, value) = (key.to_owned().into(), value.to_owned().into());
-    let put = pb::PutRequest { key, value, ..Default::default() };
-    pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+    let innermost = pb::TxnRequest { success: vec![op], ..Default::default() };
+    (1..levels)
+        .fold(innermost, |inner, _| request::txn([pb::request_op::Request::RequestTxn(inner)]))
 }

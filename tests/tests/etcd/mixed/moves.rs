@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use kelson_testkit::cluster::{Cluster, Place};
-use kelson_testkit::page::{Count, Order, Page};
-use kelson_tests::programs::{kelson_binary, shim};
-use kelson_tests::tools::run;
+use kelson_testkit::cluster::Cluster;
+use kelson_testkit::page::{Count, Order};
+use kelson_testkit::retry;
+use kelson_tests::binaries::kelson_binary;
+use kelson_tests::start;
+use kelson_tests::tools::kelson;
 
-use super::{Mixed, etcd, retry};
+use super::{Mixed, etcd};
 
 /// A member would write former URLs within an election timeout.
 const WRITES_WITHIN: Duration = Duration::from_secs(3);
@@ -17,7 +19,7 @@ fn readdress(mixed: &Mixed, kelsons: &[usize]) {
     let new = mixed.cluster.initial_cluster();
     for member in kelsons {
         let dir = mixed.cluster.data_dir(*member).display().to_string();
-        run(&kelson_binary(), ["readdress", "--data-dir", &dir, &new]).ok();
+        kelson(["readdress", "--data-dir", &dir, &new]).ok();
     }
 }
 
@@ -32,8 +34,8 @@ fn wait_for_new_addresses(mixed: &Mixed, at: usize) {
 #[test]
 fn members_of_both_kinds_exchange_their_addresses() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
-    mixed.swap_in(0);
-    mixed.swap_in(1);
+    mixed.migrate(0);
+    mixed.migrate(1);
     (0..3).for_each(|member| mixed.cluster.kill(member));
     mixed.cluster.exchange_addresses();
     readdress(&mixed, &[0, 1]);
@@ -43,16 +45,16 @@ fn members_of_both_kinds_exchange_their_addresses() {
     wait_for_new_addresses(&mixed, 2);
     mixed.start_kelson(1);
     mixed.assert_same();
-    mixed.swap_out(0);
-    mixed.swap_out(1);
+    mixed.roll_back(0);
+    mixed.roll_back(1);
     mixed.assert_same();
 }
 
 /// The new Kelson member dials the former URLs first, and another member answers at each.
 #[test]
-fn a_member_is_swapped_before_it_has_learned_the_exchanged_addresses() {
+fn a_member_is_migrated_before_it_has_learned_the_exchanged_addresses() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
-    (0..2).for_each(|member| mixed.swap_in(member));
+    (0..2).for_each(|member| mixed.migrate(member));
     (0..3).for_each(|member| mixed.cluster.kill(member));
     mixed.cluster.exchange_addresses();
     readdress(&mixed, &[0, 1]);
@@ -71,8 +73,8 @@ fn a_member_is_swapped_before_it_has_learned_the_exchanged_addresses() {
 #[test]
 fn an_etcd_that_nobody_expects_is_found_at_its_new_address() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
-    mixed.swap_in(0);
-    mixed.swap_in(1);
+    mixed.migrate(0);
+    mixed.migrate(1);
     mixed.assert_same();
     (0..3).for_each(|member| mixed.cluster.kill(member));
     mixed.export(1);
@@ -90,7 +92,7 @@ fn an_etcd_that_nobody_expects_is_found_at_its_new_address() {
 fn members_that_run_etcd_and_are_ahead_elect_each_other_at_new_addresses() {
     for release in ["3.5", "3.7"] {
         let mut mixed = Mixed::start(release, 5, &[]);
-        mixed.swap_in(0);
+        mixed.migrate(0);
         mixed.cluster.kill(0);
         mixed.ctl(1, &["put", "ahead", &"x".repeat(7000)]);
         (1..5).for_each(|member| drop(mixed.ctl(member, &["get", "ahead"])));
@@ -108,7 +110,7 @@ fn members_that_run_etcd_and_are_ahead_elect_each_other_at_new_addresses() {
         mixed.cluster.stop(0);
         readdress(&mixed, &[0]);
         mixed.start_kelson(0);
-        let taken = || mixed.log(1).matches("closed TCP streaming connection").count();
+        let taken = || mixed.cluster.log(1).matches("closed TCP streaming connection").count();
         let before = taken();
         std::thread::sleep(Duration::from_secs(4));
         assert!(taken() < before + 4, "{}", mixed.cluster.log_tail(1));
@@ -121,7 +123,7 @@ fn the_only_kelson_member_needs_a_snapshot_at_its_new_address() {
     for moved in [Cluster::renew_addresses, Cluster::exchange_addresses] {
         let mut mixed =
             Mixed::start("3.7", 3, &["--snapshot-count=10", "--snapshot-catchup-entries=5"]);
-        mixed.swap_in(0);
+        mixed.migrate(0);
         mixed.cluster.kill(0);
         (0..30).for_each(|_| drop(mixed.ctl(1, &["put", "ahead", "x"])));
         (1..3).for_each(|member| mixed.cluster.kill(member));
@@ -142,15 +144,13 @@ fn the_only_kelson_member_needs_a_snapshot_at_its_new_address() {
 #[test]
 fn a_member_that_has_missed_one_move_makes_the_next() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
-    (0..2).for_each(|member| mixed.swap_in(member));
+    (0..2).for_each(|member| mixed.migrate(member));
     for kelson in 0..2 {
         (0..3).for_each(|member| mixed.cluster.kill(member));
         mixed.cluster.renew_addresses();
         readdress(&mixed, &[0, 1]);
-        mixed.cluster.become_of(&kelson_binary());
-        mixed.cluster.spawn(kelson);
-        mixed.cluster.become_of(&etcd(mixed.release));
-        mixed.cluster.spawn(2);
+        mixed.cluster.spawn_as(kelson, &kelson_binary());
+        mixed.cluster.spawn_as(2, &etcd(mixed.release));
         wait_for_new_addresses(&mixed, kelson);
         mixed.ctl(kelson, &["put", "served", "x"]);
     }
@@ -162,7 +162,7 @@ fn a_member_that_has_missed_one_move_makes_the_next() {
 /// The cluster stops being mixed when the announced member starts as Kelson, in the middle of the move.
 #[test]
 fn a_move_is_finished_after_a_hand_back_was_given_up() {
-    let mut mixed = Mixed::of(Cluster::start(&kelson_binary(), 3, "http", &[]), "3.7", 3);
+    let mut mixed = Mixed::of_kelson("3.7", 3);
     mixed.kelson(0, &["hand-back", "m0"]).ok();
     (0..3).for_each(|member| mixed.cluster.kill(member));
     mixed.cluster.renew_addresses();
@@ -176,13 +176,13 @@ fn a_move_is_finished_after_a_hand_back_was_given_up() {
 #[test]
 fn an_update_counts_more_than_a_move_that_is_not_yet_written() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
-    mixed.swap_in(0);
+    mixed.migrate(0);
     (0..3).for_each(|member| mixed.cluster.kill(member));
     // Only a second URL is new, so the members that run etcd need no Kelson to find each other.
     let second = || format!("http://127.0.0.1:{}", kelson_testkit::free_port());
     let moved = format!("{},m2={}", mixed.cluster.initial_cluster(), second());
     let dir = mixed.cluster.data_dir(0).display().to_string();
-    run(&kelson_binary(), ["readdress", "--data-dir", &dir, &moved]).ok();
+    kelson(["readdress", "--data-dir", &dir, &moved]).ok();
     mixed.cluster.become_of(&etcd(mixed.release));
     (1..3).for_each(|member| mixed.cluster.spawn(member));
     let urls = format!("--peer-urls={},{}", mixed.cluster.peer_url(2), second());
@@ -197,13 +197,12 @@ fn an_update_counts_more_than_a_move_that_is_not_yet_written() {
 fn moved_without_one() -> Mixed {
     let mut mixed =
         Mixed::start("3.7", 3, &["--snapshot-count=20", "--snapshot-catchup-entries=5"]);
-    (0..2).for_each(|member| mixed.swap_in(member));
+    (0..2).for_each(|member| mixed.migrate(member));
     (0..3).for_each(|member| mixed.cluster.kill(member));
     mixed.cluster.renew_addresses();
     readdress(&mixed, &[0, 1]);
     mixed.cluster.spawn(0);
-    mixed.cluster.become_of(&etcd(mixed.release));
-    mixed.cluster.spawn(2);
+    mixed.cluster.spawn_as(2, &etcd(mixed.release));
     wait_for_new_addresses(&mixed, 2);
     mixed
 }
@@ -217,7 +216,8 @@ fn update(mixed: &Mixed, member: usize, urls: &str) {
 
 /// A second URL leaves the member within reach.
 fn add_url(mixed: &Mixed, member: usize) {
-    let (url, port) = (mixed.cluster.peer_url(member), kelson_testkit::free_port());
+    let url = mixed.cluster.peer_url(member);
+    let port = kelson_testkit::free_port();
     update(mixed, member, &format!("{url},http://127.0.0.1:{port}"));
 }
 
@@ -240,12 +240,11 @@ fn assert_updates_stay(mixed: &mut Mixed, updated: &[usize]) {
 fn updates_after_a_move_count_for_a_member_that_gets_them_in_a_snapshot() {
     let mut mixed = moved_without_one();
     // Slow syncs give it time to act between the steps of the installation.
-    let page = Page::create(&mixed.cluster.dir().join("page")).expect("a page");
+    let page = start::preload_shim(&mut mixed.cluster, 1);
     page.set(Order::DelaySyncs, 70_000).expect("an order");
-    let env = vec![("LD_PRELOAD", shim()), ("KELSON_FAULT_PAGE", page.path().into())];
-    mixed.cluster.set_place(1, Place { env, ..Place::default() });
+
     assert_updates_stay(&mut mixed, &[0, 2]);
-    assert!(page.count(Count::SyncsHurt).expect("a word") > 0, "no sync was slow");
+    assert!(page.count(Count::SyncsInjected).expect("a word") > 0, "no sync was slow");
 }
 
 #[test]

@@ -6,24 +6,24 @@ use std::path::Path;
 
 use kelson_testkit::certs::Authority;
 use kelson_testkit::cluster::Cluster;
-use kelson_testkit::free_port;
-use kelson_tests::door::Door;
-use kelson_tests::programs::kelson_binary;
-use kelson_tests::tools::{Said, files, peer, run};
+use kelson_testkit::proxy::Proxy;
+use kelson_testkit::{eventually, free_port, retry};
+use kelson_tests::binaries::kelson_binary;
+use kelson_tests::tools::{Said, assert_contains, files, kelson, peer, temp_dir};
 use kelson_tests::users::CHEAP;
 
 use super::guards::with_damaged;
-use super::{Mixed, actual, etcd, retry};
+use super::{Mixed, actual, etcd};
 
 fn preflight(words: &[&str]) -> Said {
-    run(&kelson_binary(), [&["preflight"], words].concat())
+    kelson([&["preflight"], words].concat())
 }
 
 fn beside(cluster: &Cluster, member: usize) -> Said {
     preflight(&["--pid", &cluster.pid(member).expect("it runs").to_string()])
 }
 
-/// The command line of a running member, with the name of its program.
+/// The command line of a running member, with the name of its binary.
 fn command_line(cluster: &Cluster, member: usize) -> Vec<String> {
     let text =
         std::fs::read_to_string(format!("/proc/{}/cmdline", cluster.pid(member).expect("it runs")));
@@ -36,10 +36,7 @@ fn with_flags(cluster: &Cluster, member: usize, more: &[&str]) -> Said {
 }
 
 fn says_yes(ask: impl Fn() -> Said) -> String {
-    retry(|| match ask() {
-        said if said.code == Some(0) => Ok(said.out),
-        said => Err(format!("{said:?}")),
-    })
+    retry(|| ask().result())
 }
 
 /// Checks that a NO has this text and is followed by this fix.
@@ -69,7 +66,7 @@ fn certify(dir: &Path, authority: &str, names: &[&str]) {
 
 #[test]
 fn preflight_passes_with_kubeadms_flags_and_users_and_changes_no_file() {
-    let pki = tempfile::tempdir().expect("a directory");
+    let pki = temp_dir();
     certify(pki.path(), "ca", &["server", "peer"]);
     certify(pki.path(), "other-ca", &[]);
     let file = |flag: &str, name: &str| format!("--{flag}={}", pki.path().join(name).display());
@@ -98,17 +95,7 @@ fn preflight_passes_with_kubeadms_flags_and_users_and_changes_no_file() {
     mixed.cluster.stop(0);
     mixed.cluster.spawn_with(0, &only_tls);
     let said = says_yes(|| beside(&mixed.cluster, 0));
-    for subject in [
-        "flags",
-        "files",
-        "certificates",
-        "addresses",
-        "members",
-        "release",
-        "keys",
-        "disk",
-        "time",
-    ] {
+    for subject in "flags files certificates addresses members release keys disk time".split(' ') {
         assert!(said.contains(&format!("yes   {subject} ")), "{said}");
     }
     assert!(
@@ -165,20 +152,17 @@ fn preflight_takes_no_silence_for_a_yes_and_names_the_damaged_member() {
     says_no(&beside(&mixed.cluster, 0), "no hash has a majority", "delete no data");
 }
 
-#[test]
-fn preflight_says_no_if_the_others_cannot_connect_to_this_member() {
-    kelson_tests::run(async {
-        let mut cluster = Cluster::reserved(&etcd(actual("3.7")), 2);
-        let flags = [format!("--initial-cluster={}", cluster.initial_cluster())];
-        let door = Door::before(&mut cluster, 0).await;
-        (0..2).for_each(|member| cluster.spawn_finding(member, &flags));
-        (0..2).for_each(|member| cluster.wait_ready(member));
-        says_yes(|| beside(&cluster, 0));
-        door.remove();
-        let text = "has no connection to the peer port";
-        kelson_testkit::eventually(text, || beside(&cluster, 0).out.contains(text));
-        says_no(&beside(&cluster, 0), text, "firewall");
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn preflight_says_no_if_the_others_cannot_connect_to_this_member() {
+    let mut cluster = Cluster::reserved(&etcd(actual("3.7")), 2);
+
+    let proxy = Proxy::before(&mut cluster, 0).await;
+    cluster.bootstrap(&[]);
+    says_yes(|| beside(&cluster, 0));
+    proxy.remove();
+    let text = "has no connection to the peer port";
+    eventually(text, || beside(&cluster, 0).out.contains(text));
+    says_no(&beside(&cluster, 0), text, "firewall");
 }
 
 #[test]
@@ -189,8 +173,7 @@ fn preflight_says_no_to_keys_of_the_v2_api() {
         let mut stream =
             TcpStream::connect(("127.0.0.1", mixed.cluster.client_port(0))).expect("runs");
         stream.write_all(b"PUT /v2/keys/old?value=1 HTTP/1.0\r\n\r\n").expect("sent");
-        let answer = std::io::read_to_string(stream).expect("an answer");
-        assert!(answer.contains("201 Created"), "{answer}");
+        assert_contains(std::io::read_to_string(stream).expect("an answer"), "201 Created");
         says_no(&beside(&mixed.cluster, 0), "v2 API", "--enable-v2");
     }
 }
@@ -208,28 +191,18 @@ fn preflight_reads_each_form_of_settings_and_refuses_what_would_fail() {
     let file = mixed.cluster.data_dir(0).with_extension("yml").display().to_string();
     let lines: Vec<String> = pairs.map(|(name, value)| format!("{name}: {value}\n")).collect();
     std::fs::write(&file, lines.concat()).expect("writes");
-    let said = preflight(&["--config-file", &file]).ok();
-    assert!(said.contains("the cluster does not serve"), "{said}");
+    assert_contains(preflight(&["--config-file", &file]).ok(), "the cluster does not serve");
 
     let with = |flag: &str| with_flags(&mixed.cluster, 0, &[flag]);
     says_no(&with("--snapshot-cuont=5"), "snapshot-cuont", "Correct");
     says_no(&with("--force-new-cluster"), "--force-new-cluster", "Remove");
     says_no(&with("--name=m7"), "m7", "--name");
-    mixed.ctl(
-        0,
-        &[
-            "member",
-            "add",
-            "new",
-            "--learner",
-            &format!("--peer-urls=http://127.0.0.1:{}", free_port()),
-        ],
-    );
+    mixed.add_learner(0);
     says_no(&beside(&mixed.cluster, 0), "a member that has never run", "member remove");
     mixed.cluster.stop(0);
     says_no(&preflight(&["--config-file", &file]), "no etcd runs", "Start etcd");
 
-    let log = tempfile::tempdir().expect("a directory");
+    let log = temp_dir();
     let flag = format!("--wal-dir={}/wal", log.path().display());
     let apart = Cluster::start(&etcd(mixed.release), 1, "http", &[flag]);
     let said = says_yes(|| beside(&apart, 0));

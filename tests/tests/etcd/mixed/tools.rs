@@ -1,11 +1,11 @@
-//! A swap meets the rules by which the tools of docs/INSTALL.md replace members and wait for them.
+//! A migration meets the rules by which the tools of docs/INSTALL.md replace members and wait for them.
 //! tests/kube has kubeadm's. Kelson's own tools say beforehand what a move needs.
 
-use kelson_testkit::cluster::Cluster;
-use kelson_tests::programs::kelson_binary;
-use kelson_tests::tools::run;
+use kelson_testkit::{eventually, retry};
+use kelson_tests::binaries::kelson_binary;
+use kelson_tests::tools::kelson;
 
-use super::{Mixed, etcd, retry};
+use super::{Mixed, etcd};
 
 #[test]
 fn each_tool_goes_on_after_each_step() {
@@ -27,13 +27,11 @@ fn each_tool_goes_on_after_each_step() {
 /// The start script runs the member until it logs one of five lines, and stops it. After the other four it
 /// deletes the data.
 fn bitnami_looks_for_a_peer(mixed: &mut Mixed, member: usize) {
-    let before = mixed.log(member).len();
+    let before = mixed.cluster.log(member).len();
     mixed.cluster.spawn(member);
-    let log = |mixed: &Mixed| mixed.log(member).split_off(before);
-    retry(|| match log(mixed) {
-        log if log.contains("established TCP streaming connection with remote peer") => Ok(()),
-        log => Err(log),
-    });
+    let log = |mixed: &Mixed| mixed.cluster.log(member).split_off(before);
+    let line = "established TCP streaming connection with remote peer";
+    eventually(line, || log(mixed).contains(line).then_some(()).ok_or_else(|| log(mixed)));
     mixed.cluster.stop(member);
     let log = log(mixed);
     for line in ["permanently removed", "ID mismatch", "\"level\":\"fatal\""] {
@@ -45,10 +43,7 @@ fn bitnami_looks_for_a_peer(mixed: &mut Mixed, member: usize) {
 fn kubespray_waits(mixed: &mut Mixed, members: &[usize]) {
     members.iter().for_each(|member| mixed.cluster.wait_for(*member, "/health"));
     for check in ["status", "health"] {
-        retry(|| match mixed.kelson(0, &["endpoint", "--cluster", check]) {
-            said if said.code == Some(0) => Ok(()),
-            said => Err(format!("{said:?}")),
-        });
+        retry(|| mixed.kelson(0, &["endpoint", "--cluster", check]).result());
     }
 }
 
@@ -81,8 +76,8 @@ fn talos_waits(mixed: &Mixed) {
 
 /// Kelson's quota counts compressed files. etcd used to raise NOSPACE at its first write.
 #[test]
-fn the_way_back_names_the_quota_that_etcd_needs() {
-    let mut mixed = Mixed::of(Cluster::start(&kelson_binary(), 2, "http", &[]), "3.7", 2);
+fn the_rollback_names_the_quota_that_etcd_needs() {
+    let mut mixed = Mixed::of_kelson("3.7", 2);
     mixed.cluster.stop(0);
     mixed.cluster.spawn_with(0, &["--quota-backend-bytes=3000000".to_owned()]);
     mixed.wait_healthy(0);
@@ -102,10 +97,11 @@ fn the_way_back_names_the_quota_that_etcd_needs() {
     assert!(told.contains("etcd needs a quota above 3."), "{told}");
 
     mixed.cluster.stop(0);
-    let (dir, to) = (mixed.cluster.data_dir(0), mixed.cluster.data_dir(0).with_extension("out"));
-    let (from, to_flag) =
-        (format!("--data-dir={}", dir.display()), format!("--to={}", to.display()));
-    let export = |words: &[&str]| run(&kelson_binary(), [&["export", &from], words].concat());
+    let dir = mixed.cluster.data_dir(0);
+    let to = mixed.cluster.data_dir(0).with_extension("out");
+    let from = format!("--data-dir={}", dir.display());
+    let to_flag = format!("--to={}", to.display());
+    let export = |words: &[&str]| kelson([&["export", &from], words].concat());
     for form in [&[&to_flag[..]][..], &[&to_flag, "--each-member"], &["--in-place"]] {
         advised(&export(form).failure(1));
     }
@@ -126,11 +122,11 @@ fn the_way_back_names_the_quota_that_etcd_needs() {
 }
 
 #[test]
-fn each_swap_is_told_once_and_outlives_a_time_with_etcd() {
+fn each_migration_is_told_once_and_outlives_a_time_with_etcd() {
     let mut mixed = Mixed::start("3.7", 3, &[]);
-    (0..2).for_each(|member| mixed.swap_in(member));
-    mixed.swap_out(1);
-    mixed.swap_in(1);
+    (0..2).for_each(|member| mixed.migrate(member));
+    mixed.roll_back(1);
+    mixed.migrate(1);
     let told = mixed.kelson(0, &["events"]).ok();
     let count =
         |code, text| told.lines().filter(|it| it.contains(code) && it.contains(text)).count();

@@ -1,22 +1,26 @@
-//! Members are stopped, killed or lose power at random, and start with either program, without any command.
+//! Members are stopped, killed or lose power at random, and start with either binary, without any command.
 //! KELSON_MIXED_SEED and KELSON_MIXED_SECONDS choose the run.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use kelson_api::etcdserverpb as pb;
-use kelson_testkit::cluster::{Cluster, Place};
-use kelson_testkit::eventually;
+use kelson_testkit::cluster::{Cluster, MemberSetup};
+use kelson_testkit::{eventually, retry};
+use kelson_tests::binaries::kelson_binary;
 use kelson_tests::image::{Image, Kind};
-use kelson_tests::programs::kelson_binary;
+use kelson_tests::request::with_token;
+use kelson_tests::tools::env_number;
 use kelson_tests::users::CHEAP;
+use kelson_tests::{calls, request};
 use tokio_stream::StreamExt;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use super::{Mixed, actual, etcd, retry};
+use super::{Mixed, actual, etcd};
 
 const MEMBERS: usize = 3;
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,15 +44,12 @@ impl Session {
     async fn open(endpoint: &str) -> Result<Self, Status> {
         let channel = Channel::from_shared(endpoint.to_owned()).expect("a URL");
         let channel = channel.timeout(CALL_TIMEOUT).connect_lazy();
-        let login = pb::AuthenticateRequest { name: "root".into(), password: "r00t".into() };
-        let answer = pb::auth_client::AuthClient::new(channel.clone()).authenticate(login).await?;
-        Ok(Self(channel, answer.into_inner().token))
+        let token = calls::log_in(&channel, "root", "r00t").await?;
+        Ok(Self(channel, token))
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        request.metadata_mut().insert("token", self.1.parse().expect("a token"));
-        request
+        with_token(&self.1, message)
     }
 }
 
@@ -60,11 +61,7 @@ async fn write(endpoint: String, writer: usize, seen: Arc<Seen>) {
             while !seen.is_over.load(SeqCst) {
                 number += 1;
                 let key = format!("w/{number:07}/{writer}");
-                let put = pb::PutRequest {
-                    key: key.clone().into(),
-                    value: vec![b'v'; number % 900].into(),
-                    ..Default::default()
-                };
+                let put = request::put(&key, vec![b'v'; number % 900]);
                 let answer = pb::kv_client::KvClient::new(session.0.clone())
                     .put(session.request(put))
                     .await?;
@@ -86,12 +83,7 @@ async fn watch(endpoints: Vec<String>, seen: Arc<Seen>) {
         let attempt = async {
             let session = Session::open(endpoint).await?;
             let start_revision = seen.watched_revision.load(SeqCst) + 1;
-            let create = pb::WatchCreateRequest {
-                key: "w/".into(),
-                range_end: "w0".into(),
-                start_revision,
-                ..Default::default()
-            };
+            let create = pb::WatchCreateRequest { start_revision, ..request::watcher("w/", "w0") };
             let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
             let requests = tokio_stream::once(pb::WatchRequest { request_union })
                 .chain(tokio_stream::pending());
@@ -137,9 +129,9 @@ impl Run {
         let release = actual(release);
         let images =
             Vec::from_iter([Kind::Ext4, Kind::Xfs, Kind::Ext4].map(|kind| Image::new(kind, 4000)));
-        let place = |image: &Image| Place {
+        let setup = |image: &Image| MemberSetup {
             data_dir: Some(image.mount_point().join("data")),
-            ..Place::default()
+            ..MemberSetup::default()
         };
         let prefix = if release == "3.5" { "experimental-" } else { "" };
         let flags = [
@@ -147,9 +139,9 @@ impl Run {
             "--snapshot-count=100".into(),
             format!("--{prefix}snapshot-catchup-entries=10"),
         ];
-        let cluster = Cluster::start_at(&etcd(release), images.iter().map(place).collect(), &flags);
+        let cluster = Cluster::start_at(&etcd(release), images.iter().map(setup).collect(), &flags);
         let mut mixed = Mixed::of(cluster, release, MEMBERS);
-        (0..MEMBERS).for_each(|member| mixed.wait_for_release(member));
+        (0..MEMBERS).for_each(|member| mixed.cluster.wait_for_release(member, release));
         mixed.enable_users(0);
         Self {
             mixed,
@@ -194,9 +186,8 @@ impl Run {
     }
 
     fn spawn(&mut self, member: usize, runs_kelson: bool) {
-        let program = if runs_kelson { kelson_binary() } else { etcd(self.mixed.release) };
-        self.mixed.cluster.become_of(&program);
-        self.mixed.cluster.spawn(member);
+        let binary = if runs_kelson { kelson_binary() } else { etcd(self.mixed.release) };
+        self.mixed.cluster.spawn_as(member, &binary);
         self.runs_kelson[member] = runs_kelson;
         self.starts += 1;
     }
@@ -222,7 +213,7 @@ impl Run {
         }
         (0..MEMBERS).for_each(|member| self.mixed.wait_healthy(member));
         for member in (0..MEMBERS).filter(|member| self.runs_kelson[*member]) {
-            assert!(self.mixed.has_window(member), "{}", self.mixed.log(member));
+            assert!(self.mixed.has_window(member), "{}", self.mixed.cluster.log(member));
         }
     }
 
@@ -287,12 +278,7 @@ impl Run {
         let acknowledged = self.seen.acknowledged.lock().expect("no panic").clone();
         let read = async || {
             let session = Session::open(&self.mixed.cluster.endpoint(member)).await?;
-            let all = pb::RangeRequest {
-                key: "w/".into(),
-                range_end: "w0".into(),
-                keys_only: true,
-                ..Default::default()
-            };
+            let all = pb::RangeRequest { keys_only: true, ..request::range("w/", "w0") };
             let mut kv = pb::kv_client::KvClient::new(session.0.clone())
                 .max_decoding_message_size(usize::MAX);
             kv.range(session.request(all)).await
@@ -315,11 +301,10 @@ impl Run {
     }
 }
 
-fn changes_programs_at_random(release: &'static str) {
-    let number =
-        |name, usual| std::env::var(name).map_or(usual, |it| it.parse().expect("a number"));
-    let seed = number("KELSON_MIXED_SEED", 1);
-    let end = Instant::now() + Duration::from_secs(number("KELSON_MIXED_SECONDS", 40));
+fn changes_binaries_at_random(release: &'static str) {
+    let seed = env_number("KELSON_MIXED_SEED").unwrap_or(1);
+    let end =
+        Instant::now() + Duration::from_secs(env_number("KELSON_MIXED_SECONDS").unwrap_or(40));
     println!("seed {seed}");
     let runtime = kelson_tests::runtime();
     let mut run = Run::start(release, seed);
@@ -360,8 +345,9 @@ fn changes_programs_at_random(release: &'static str) {
     let last = stored.last().expect("a write").1;
     eventually("the watch has the last write", || run.seen.watched_revision.load(SeqCst) >= last);
     assert!(*run.seen.watched.lock().expect("no panic") == stored, "the watch has other events");
-    let count =
-        |words| all.iter().map(|it| run.mixed.log(*it).matches(words).count()).sum::<usize>();
+    let count = |words| {
+        all.iter().map(|it| run.mixed.cluster.log(*it).matches(words).count()).sum::<usize>()
+    };
     println!(
         "{} starts, {} writes, {} renewals, {} snapshots to Kelson",
         run.starts,
@@ -373,15 +359,19 @@ fn changes_programs_at_random(release: &'static str) {
 
 #[test]
 fn etcd_3_5_and_kelson_take_turns() {
-    changes_programs_at_random("3.5");
+    changes_binaries_at_random("3.5");
 }
 
 #[test]
 fn etcd_3_6_and_kelson_take_turns() {
-    changes_programs_at_random("3.6");
+    changes_binaries_at_random("3.6");
 }
 
-#[test]
-fn etcd_3_7_and_kelson_take_turns() {
-    changes_programs_at_random("3.7");
+mod slow {
+    use super::*;
+
+    #[test]
+    fn etcd_3_7_and_kelson_take_turns() {
+        changes_binaries_at_random("3.7");
+    }
 }

@@ -2,22 +2,14 @@
 //! token.
 
 use kelson_api::etcdserverpb as pb;
+use kelson_tests::request;
 use pb::kv_client::KvClient;
-
-use super::requests::put_of;
+use tonic::transport::Channel;
 
 /// Takes the lock, which must be free. Returns the create revision of its key as the fencing token.
-pub(crate) async fn lock(
-    kv: &mut KvClient<tonic::transport::Channel>,
-    owner: &str,
-    lease: i64,
-) -> i64 {
-    let put = pb::request_op::Request::RequestPut(put_of("lock", owner, lease));
-    let txn = pb::TxnRequest {
-        compare: vec![created_at("lock", 0)],
-        success: vec![pb::RequestOp { request: Some(put) }],
-        ..Default::default()
-    };
+pub(crate) async fn lock(kv: &mut KvClient<Channel>, owner: &str, lease: i64) -> i64 {
+    let put = pb::request_op::Request::RequestPut(request::leased("lock", owner, lease));
+    let txn = pb::TxnRequest { compare: vec![created_at("lock", 0)], ..request::txn([put]) };
     let answer = kv.txn(txn).await.expect("a txn").into_inner();
     assert!(answer.succeeded, "{owner} does not get a lock that nobody has");
     answer.header.expect("a header").revision
@@ -34,16 +26,8 @@ fn created_at(key: &str, revision: i64) -> pb::Compare {
 }
 
 /// Writes `value` if the lock's key still has the create revision `token`. Returns whether it did.
-pub(crate) async fn fenced(
-    kv: &mut KvClient<tonic::transport::Channel>,
-    token: i64,
-    value: &str,
-) -> bool {
-    let put = pb::request_op::Request::RequestPut(put_of("data", value, 0));
-    let txn = pb::TxnRequest {
-        compare: vec![created_at("lock", token)],
-        success: vec![pb::RequestOp { request: Some(put) }],
-        ..Default::default()
-    };
+pub(crate) async fn fenced(kv: &mut KvClient<Channel>, token: i64, value: &str) -> bool {
+    let put = request::put_op("data", value);
+    let txn = pb::TxnRequest { compare: vec![created_at("lock", token)], ..request::txn([put]) };
     kv.txn(txn).await.expect("a txn").into_inner().succeeded
 }

@@ -1,27 +1,28 @@
 //! Lets a paused member fall so far behind that it needs a snapshot, and reads in its log whether
 //! it has received one.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use kelson_api::etcdserverpb as pb;
 use kelson_testkit::cluster::Cluster;
-use kelson_tests::programs::kelson_binary;
+use kelson_tests::calls;
+use kelson_tests::tools::last_purged;
 use kelson_tests::watch::Written;
-use pb::maintenance_client::MaintenanceClient;
 
 use super::requests::put;
 
 /// Keeps so little log that a member that was away for some seconds needs a snapshot.
 pub(crate) const LITTLE_LOG: [&str; 2] = ["--snapshot-count=100", "--snapshot-catchup-entries=50"];
 
+/// What a member logs once a snapshot is in force.
+pub(crate) const RECEIVED: &str = "installed a received state";
+
 /// Writes through other members until both have purged the log entries that the paused member
 /// `away` needs next, so that it must receive a snapshot. Entries already sent to `away` wait in
 /// network and stream buffers of about 10 MB, so it must miss more than those hold.
 pub(crate) async fn outrun(cluster: &Cluster, away: usize, written: &mut Written) {
     let others: Vec<usize> = (0..3).filter(|other| *other != away).collect();
-    let mut client = MaintenanceClient::new(cluster.channel(others[0]));
-    let before = client.status(pb::StatusRequest {}).await.expect("a status").into_inner();
+    let before = calls::try_status(&cluster.channel(others[0])).await.expect("a status");
     let buffered = 80;
     // Counted in writes, because they take the time on a busy machine.
     for number in 0..800 {
@@ -29,7 +30,7 @@ pub(crate) async fn outrun(cluster: &Cluster, away: usize, written: &mut Written
         let key = format!("key/{}", number % 40);
         let revision = put(cluster, others[0], &key, &value).await;
         written.insert(revision, vec![(key, Some(value))]);
-        let gone = |member| purged(cluster, member) > before.raft_applied_index + buffered;
+        let gone = |member| last_purged(cluster, member) > before.raft_applied_index + buffered;
         // Reading the logs is slow, and with fewer entries the members purge nothing that counts.
         if number >= 159 && number % 40 == 39 && others.iter().all(|other| gone(*other)) {
             return;
@@ -42,25 +43,12 @@ pub(crate) async fn outrun(cluster: &Cluster, away: usize, written: &mut Written
     panic!("the log is never cut");
 }
 
-/// Returns the index of the last log entry that a member has purged.
-pub(crate) fn purged(cluster: &Cluster, member: usize) -> u64 {
-    let mut log = std::process::Command::new(kelson_binary());
-    log.args(["log", "--json"]).arg(cluster.data_dir(member));
-    let output = log.output().expect("kelson log").stdout;
-    let output = String::from_utf8_lossy(&output);
-    let purges = output.lines().filter(|line| line.contains("\"kind\":\"purged\""));
-    let index =
-        |line: &str| serde_json::from_str::<serde_json::Value>(line).ok()?["index"].as_u64();
-    purges.filter_map(index).max().unwrap_or(0)
-}
-
 pub(crate) fn received(cluster: &Cluster, member: usize) -> usize {
-    logged(cluster, member, "installed a received state")
+    logged(cluster, member, RECEIVED)
 }
 
 pub(crate) fn logged(cluster: &Cluster, member: usize, text: &str) -> usize {
-    let log = std::fs::read_to_string(cluster.log_path(member)).expect("a log");
-    log.lines().filter(|line| line.contains(text)).count()
+    cluster.log(member).lines().filter(|line| line.contains(text)).count()
 }
 
 /// The directories of the member's state: the one in force, and one that it is receiving.
@@ -68,12 +56,4 @@ pub(crate) fn generations(cluster: &Cluster, member: usize) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(cluster.data_dir(member).join("member/state"));
     let paths = entries.expect("a state").flatten().map(|entry| entry.path());
     paths.filter(|path| path.is_dir()).collect()
-}
-
-/// Files that the member removes meanwhile count as empty.
-pub(crate) fn bytes_below(path: &Path) -> u64 {
-    match std::fs::read_dir(path) {
-        Ok(entries) => entries.flatten().map(|entry| bytes_below(&entry.path())).sum(),
-        Err(_) => path.metadata().map_or(0, |file| file.len()),
-    }
 }

@@ -25,8 +25,8 @@ pub(super) enum Role {
 
 /// The entry for a change of the member on a host.
 pub(super) fn change(kind: ConfChangeKind, id: u64, host: &str, is_promote: bool) -> RaftEntry {
-    let (peer_ur_ls, is_learner) =
-        (vec![format!("http://{host}:2380")], kind == ConfChangeKind::AddLearner);
+    let peer_ur_ls = vec![format!("http://{host}:2380")];
+    let is_learner = kind == ConfChangeKind::AddLearner;
     let member = Some(Member { id, peer_ur_ls, is_learner, ..Member::default() });
     ConfChange { kind, member_id: id, member, is_promote }.entry()
 }
@@ -51,7 +51,7 @@ pub(super) struct Etcd {
     pub(super) role: Role,
     leader: u64,
     ticks: u64,
-    patience: u64,
+    time_limit: u64,
     /// The members that have granted a vote, or have answered the leader lately.
     heard: BTreeSet<u64>,
     /// For each member, the next index to send and the last one that it has.
@@ -69,7 +69,7 @@ pub(super) struct Etcd {
 impl Etcd {
     /// A founder, whose log begins with these committed entries.
     pub(super) fn new(id: u64, first: &[RaftEntry]) -> Self {
-        let mut etcd = Self { id, term: 1, patience: ELECTION_TICKS, ..Self::default() };
+        let mut etcd = Self { id, term: 1, time_limit: ELECTION_TICKS, ..Self::default() };
         etcd.log = first
             .iter()
             .zip(1..)
@@ -128,9 +128,12 @@ impl Etcd {
 
     fn follow(&mut self, term: u64, leader: u64) {
         if term > self.term {
-            (self.term, self.vote) = (term, 0);
+            self.term = term;
+            self.vote = 0;
         }
-        (self.role, self.leader, self.ticks) = (Role::Follower, leader, 0);
+        self.role = Role::Follower;
+        self.leader = leader;
+        self.ticks = 0;
         self.reads.clear();
     }
 
@@ -145,8 +148,8 @@ impl Etcd {
                     self.follow(self.term, 0);
                 }
             }
-        } else if self.ticks >= self.patience {
-            self.patience = ELECTION_TICKS + rng.below(ELECTION_TICKS);
+        } else if self.ticks >= self.time_limit {
+            self.time_limit = ELECTION_TICKS + rng.below(ELECTION_TICKS);
             self.campaign(Role::PreCandidate, &[]);
         }
     }
@@ -155,14 +158,18 @@ impl Etcd {
         if !self.voters().contains(&self.id) {
             return;
         }
-        let (kind, term) =
-            (if role == Role::Candidate { Kind::Vote } else { Kind::PreVote }, self.term + 1);
+        let kind = if role == Role::Candidate { Kind::Vote } else { Kind::PreVote };
+        let term = self.term + 1;
         if role == Role::Candidate {
-            (self.term, self.vote) = (term, self.id);
+            self.term = term;
+            self.vote = self.id;
         }
-        (self.role, self.leader, self.ticks) = (role, 0, 0);
+        self.role = role;
+        self.leader = 0;
+        self.ticks = 0;
         self.heard.clear();
-        let (index, log_term) = (self.last(), self.term_at(self.last()));
+        let index = self.last();
+        let log_term = self.term_at(self.last());
         for id in self.voters().into_iter().filter(|id| *id != self.id).collect::<Vec<_>>() {
             self.send(
                 id,
@@ -179,7 +186,9 @@ impl Etcd {
         if self.role == Role::PreCandidate {
             return self.campaign(Role::Candidate, &[]);
         }
-        (self.role, self.leader, self.ticks) = (Role::Leader, self.id, 0);
+        self.role = Role::Leader;
+        self.leader = self.id;
+        self.ticks = 0;
         self.progress.clear();
         self.pending_change = self.last();
         self.propose(RaftEntry::default());
@@ -214,7 +223,8 @@ impl Etcd {
     fn replicate(&mut self, id: u64) {
         let end = self.last() + 1;
         let index = std::mem::replace(&mut self.progress_of(id).0, end) - 1;
-        let (entries, commit) = (self.log[index as usize..].to_vec(), self.commit);
+        let entries = self.log[index as usize..].to_vec();
+        let commit = self.commit;
         let head = Message::new(Kind::Append, self.term);
         self.send(id, Message { index, log_term: self.term_at(index), entries, commit, ..head });
     }
@@ -269,7 +279,8 @@ impl Etcd {
         if self.is_deaf() {
             return;
         }
-        let (kind, from) = (message.kind(), message.from);
+        let kind = message.kind();
+        let from = message.from;
         let is_from_leader = matches!(kind, Kind::Append | Kind::Heartbeat);
         if message.term > self.term {
             let has_leader = self.leader != 0 && self.ticks < ELECTION_TICKS;
@@ -335,7 +346,8 @@ impl Etcd {
         let grants = is_free
             && (message.log_term, message.index) >= (self.term_at(self.last()), self.last());
         if grants && !is_pre_vote {
-            (self.vote, self.ticks) = (message.from, 0);
+            self.vote = message.from;
+            self.ticks = 0;
         }
         let kind = if is_pre_vote { Kind::PreVoteReply } else { Kind::VoteReply };
         let term = if grants { message.term } else { self.term };
@@ -343,7 +355,8 @@ impl Etcd {
     }
 
     fn append(&mut self, message: Message) {
-        let (reply, from) = (Message::new(Kind::AppendReply, self.term), message.from);
+        let reply = Message::new(Kind::AppendReply, self.term);
+        let from = message.from;
         if message.index < self.commit {
             return self.send(from, Message { index: self.commit, ..reply });
         }
@@ -365,7 +378,8 @@ impl Etcd {
     }
 
     fn lead(&mut self, message: Message) {
-        let (from, last) = (message.from, self.last());
+        let from = message.from;
+        let last = self.last();
         let (next, matched) = *self.progress_of(from);
         match message.kind() {
             Kind::AppendReply if message.reject && message.index >= matched => {
@@ -403,7 +417,8 @@ impl Etcd {
         }
         for read in std::mem::take(&mut self.reads) {
             if self.is_quorum(|id| read.confirmed.contains(&id)) {
-                let (index, entries) = (read.index, read.question.entries);
+                let index = read.index;
+                let entries = read.question.entries;
                 self.send(
                     read.question.from,
                     Message { index, entries, ..Message::new(Kind::ReadIndexReply, self.term) },

@@ -48,7 +48,7 @@ pub(super) async fn live(
     }
     let served = etcd.clone();
     tokio::task::spawn_local(async {
-        net::serve_http(move |request| answer(served.clone(), request)).await.is_ok()
+        net::serve_http(net::PORT, move |request| answer(served.clone(), request)).await.is_ok()
     });
     for now in 1.. {
         tokio::time::sleep(Duration::from_millis(1)).await;

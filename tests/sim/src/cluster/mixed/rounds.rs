@@ -55,8 +55,10 @@ pub(super) fn split(stage: &mut Stage) -> Result<(), String> {
 
 /// One etcd always stays.
 fn draw_change(stage: &mut Stage) -> Option<Change> {
-    let (learners, mut voters) = (stage.ids(true), stage.ids(false));
-    let (may_shrink, etcds) = (voters.len() > 3, kinds(stage).1.len());
+    let learners = stage.ids(true);
+    let mut voters = stage.ids(false);
+    let may_shrink = voters.len() > 3;
+    let etcds = kinds(stage).1.len();
     voters.retain(|id| may_shrink && (is_kelson(*id) || etcds > 1));
     let rng = &mut stage.driver.rng;
     match (learners.is_empty(), voters.is_empty()) {
@@ -84,7 +86,8 @@ fn kill_all(stage: &mut Stage) -> Vec<u64> {
 fn kill_after_two_changes(stage: &mut Stage) -> Result<(), String> {
     stage.driver.world.count("two-changes");
     let (_, etcds) = kinds(stage);
-    let (leader, lagging) = (etcds[0], etcds[1]);
+    let leader = etcds[0];
+    let lagging = etcds[1];
     stage.lead(leader)?;
     stage.kill(lagging);
     for learner in stage.ids(true).into_iter().take(2) {
@@ -168,7 +171,8 @@ fn kill_after_removal(stage: &mut Stage) -> Result<(), String> {
 fn lose_leader_of_removal(stage: &mut Stage) -> Result<(), String> {
     stage.driver.world.count("open-removal");
     let (_, etcds) = even_halves(stage)?;
-    let (leader, leaving) = (etcds[0], etcds[1]);
+    let leader = etcds[0];
+    let leaving = etcds[1];
     stage.lead(leader)?;
     stage.wait(100)?;
     stage.split(&etcds[1..]);

@@ -20,7 +20,7 @@ use crate::cluster::world::{Task, name};
 /// Number of Kelson members. Their ids count from 1, and those of the etcds follow.
 pub(super) const KELSONS: usize = 4;
 /// Longest wait for something that must happen. Unit: milliseconds.
-const PATIENCE: u64 = 30_000;
+const TIMEOUT: u64 = 30_000;
 /// Pause before a request is repeated. Unit: milliseconds.
 const REPEAT: u64 = 300;
 
@@ -78,19 +78,30 @@ impl Stage {
             .collect();
         for slot in &driver.world.slots[..KELSONS] {
             let mut slot = slot.lock();
-            (slot.cluster, slot.is_joining) = (cluster.clone(), true);
+            slot.cluster = cluster.clone();
+            slot.is_joining = true;
         }
         let mut etcds = Vec::new();
         for (id, host) in founders {
             let etcd = Arc::new(Mutex::new(Etcd::new(id, &first)));
-            let (shared, hosts, seed) = (etcd.clone(), hosts.clone(), driver.rng.draw());
+            let shared = etcd.clone();
+            let hosts = hosts.clone();
+            let seed = driver.rng.draw();
             driver
                 .sim
                 .host(host, move || host::live(shared.clone(), hosts.clone(), Rng::fork(seed, 0)));
             etcds.push(etcd);
         }
-        let (members, committed) = Default::default();
-        Self { driver, etcds, hosts, members, members_at: 0, committed, cut: Vec::new() }
+
+        Self {
+            driver,
+            etcds,
+            hosts,
+            members: Default::default(),
+            members_at: 0,
+            committed: Default::default(),
+            cut: Vec::new(),
+        }
     }
 
     pub(super) fn etcd(&self, id: u64) -> &Shared {
@@ -173,7 +184,7 @@ impl Stage {
     /// Like [`Stage::make`], but asks only these members.
     pub(super) fn make_through(&mut self, asked: &[u64], wanted: Change) -> Result<(), String> {
         self.driver.world.count("change");
-        for time in 0..PATIENCE {
+        for time in 0..TIMEOUT {
             if time.is_multiple_of(REPEAT) {
                 let through = *self.driver.rng.pick(asked);
                 self.propose(through, wanted);
@@ -225,7 +236,7 @@ impl Stage {
         self.driver.say("heal");
     }
 
-    /// Lets the clients finish, and judges what they have seen.
+    /// Lets the clients finish, and checks what they have seen.
     pub(super) fn finish(&mut self) -> Result<(), String> {
         self.driver.say("the end");
         // The clients stop at this time.
@@ -236,9 +247,9 @@ impl Stage {
             return Err("the clients do not finish".to_owned());
         }
         self.until("all members have the same log", Self::is_whole)?;
-        (0..KELSONS).for_each(|member| self.driver.look(member));
+        (0..KELSONS).for_each(|member| self.driver.poll(member));
         self.driver.compare_states();
-        self.driver.world.history.lock().judge();
+        self.driver.world.history.lock().check();
         Ok(())
     }
 
@@ -254,7 +265,8 @@ impl Stage {
             if let Some(reader) = slot.lock().running.as_ref().map(|running| &running.reader)
                 && reader.applied().index > self.members_at
             {
-                (self.members_at, self.members) = (reader.applied().index, roles(reader.members()));
+                self.members_at = reader.applied().index;
+                self.members = roles(reader.members());
             }
         }
     }
@@ -297,7 +309,7 @@ impl Stage {
         goal: &str,
         mut holds: impl FnMut(&mut Self) -> bool,
     ) -> Result<(), String> {
-        for _ in 0..PATIENCE / 10 {
+        for _ in 0..TIMEOUT / 10 {
             self.wait(10)?;
             if holds(self) {
                 return Ok(());
@@ -328,7 +340,8 @@ impl Stage {
         for id in members.keys().filter(|id| **id <= KELSONS as u64) {
             let slot = self.driver.world.slots[*id as usize - 1].lock();
             let Some(running) = &slot.running else { return false };
-            let (status, applied) = (running.node.status(), running.reader.applied());
+            let status = running.node.status();
+            let applied = running.reader.applied();
             stands.push((
                 status.is_leader,
                 status.term,

@@ -61,7 +61,8 @@ impl Walk {
 
 /// Replaces a part of a directory by the same part of a copy.
 fn put_back(copy: &Path, dir: &Path, part: &str) -> io::Result<()> {
-    let (from, to) = (copy.join(part), dir.join(part));
+    let from = copy.join(part);
+    let to = dir.join(part);
     fs::remove_dir_all(&to)?;
     copy_tree(&from, &to)
 }

@@ -7,9 +7,9 @@
 //! - `plan`: draws the transitions of a seed and the faults during them
 //! - `steps`: carries out the steps of a transition
 //! - `operator`: requests membership changes and checks the answers
-//! - `hurts`, `loss`: faults and lost data
+//! - `injections`, `loss`: faults and lost data
 
-mod hurts;
+mod injections;
 mod loss;
 mod operator;
 mod plan;
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use kelson_random::Rng;
 use kelson_storage::log::SimDisk;
 
-use self::hurts::Due;
+use self::injections::Due;
 use self::plan::Leg;
 pub use self::plan::{Path, Plan};
 use super::driver::Driver;
@@ -34,9 +34,9 @@ use super::{Report, Run};
 /// Most members that a cluster may have at once.
 const SEATS: usize = 4;
 /// How often a condition is checked. Unit: milliseconds.
-const LOOK_EVERY: u64 = 10;
+const POLL_EVERY: u64 = 10;
 /// Longest simulated time for a step after its last fault has ended. Unit: milliseconds.
-const PATIENCE: u64 = 10_000;
+const TIMEOUT: u64 = 10_000;
 
 /// Runs one seed on the calling thread. The process must not do anything else.
 pub(super) fn simulate(run: Run, path: &Path, home: &FilePath) -> Report {
@@ -150,8 +150,8 @@ impl Walk {
         for (number, step) in row.steps.iter().enumerate() {
             self.place = format!("{} step {number} {step:?}", row.name);
             self.driver.say(&format!("walk {}", self.place));
-            let injuries = leg.injuries.iter().filter(|injury| injury.step == number);
-            self.expect_hurts(injuries);
+            let injections = leg.injections.iter().filter(|injection| injection.step == number);
+            self.schedule_faults(injections);
             self.carry_out(*step);
             if self.driver.is_over() {
                 return;
@@ -183,10 +183,10 @@ impl Walk {
             return;
         }
         for member in 0..SEATS {
-            self.driver.look(member);
+            self.driver.poll(member);
         }
         self.driver.compare_states();
-        self.driver.world.history.lock().judge();
+        self.driver.world.history.lock().check();
     }
 
     /// Waits until all faults are over and the cluster is healthy, with the expected members.
@@ -213,7 +213,7 @@ impl Walk {
         self.driver.step();
         self.hear_endings();
         self.carry_out_due();
-        if self.driver.now.is_multiple_of(LOOK_EVERY) {
+        if self.driver.now.is_multiple_of(POLL_EVERY) {
             self.dismiss_removed();
         }
     }
@@ -233,22 +233,23 @@ impl Walk {
             if self.driver.now >= until || self.driver.is_over() {
                 return false;
             }
-            self.pass(LOOK_EVERY);
+            self.pass(POLL_EVERY);
         }
         true
     }
 
-    /// Waits until the condition is true. It is a violation if that takes longer than `PATIENCE`
+    /// Waits until the condition is true. It is a violation if that takes longer than `TIMEOUT`
     /// without faults.
     fn must(&mut self, what: &str, is_so: impl Fn(&Self) -> bool) {
         while !self.driver.is_over() {
-            let hurts = !self.due.is_empty();
-            if self.until(PATIENCE, &is_so) || self.driver.is_over() {
+            let faults = !self.due.is_empty();
+            if self.until(TIMEOUT, &is_so) || self.driver.is_over() {
                 return;
             }
-            if !hurts {
-                let (place, text) = (&self.place, self.positions());
-                let text = format!("{place}: not so after {PATIENCE} ms: {what}: {text}");
+            if !faults {
+                let place = &self.place;
+                let text = self.positions();
+                let text = format!("{place}: not so after {TIMEOUT} ms: {what}: {text}");
                 return self.driver.world.history.lock().violate(text);
             }
         }
@@ -264,7 +265,8 @@ impl Walk {
         let mut text = format!("m{member} is to be {role:?} {id:x} at {urls:?}");
         let slot = self.driver.world.slots[member].lock();
         let Some(running) = &slot.running else { return text + " and does not run; " };
-        let (status, voters) = (running.node.status(), running.node.voters());
+        let status = running.node.status();
+        let voters = running.node.voters();
         text += &format!(
             ", leads {}, awaits vote {}, term {}, applied {}, knows voters {voters:x?}",
             status.is_leader, status.awaits_vote, status.term, status.applied_index
@@ -331,7 +333,8 @@ impl Walk {
         let slot = self.driver.world.slots[member].lock();
         let Some(running) = &slot.running else { return false };
         let voters: BTreeSet<u64> = running.node.voters().into_iter().collect();
-        let (stands, status) = (running.reader.applied().index, running.node.status());
+        let stands = running.reader.applied().index;
+        let status = running.node.status();
         let directory = running.node.storage_uuid();
         drop(slot);
         let is_accepted = self.leader().is_some_and(|leader| {

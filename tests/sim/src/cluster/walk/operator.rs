@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::super::world::{Job, Task};
 use super::table::Who;
-use super::{PATIENCE, Role, Walk};
+use super::{Role, TIMEOUT, Walk};
 
 /// Longest wait for an answer. Unit: milliseconds.
 const ANSWER: u64 = 3_000;
@@ -64,7 +64,7 @@ impl Walk {
 
     /// The member list, read with a linearizable read.
     pub(super) fn list(&mut self) -> Option<Vec<Member>> {
-        let until = self.driver.now + PATIENCE + ANSWER;
+        let until = self.driver.now + TIMEOUT + ANSWER;
         while self.driver.now < until && !self.driver.is_over() {
             let running: Vec<usize> = self.present().filter(|member| self.runs(*member)).collect();
             let Some(member) = self.pick(&running) else {
@@ -89,7 +89,7 @@ impl Walk {
         change: &MemberChange,
         is_made: impl Fn(&[Member]) -> bool,
     ) -> Option<Vec<Member>> {
-        let until = self.driver.now + 3 * PATIENCE;
+        let until = self.driver.now + 3 * TIMEOUT;
         let mut is_open = false;
         while !self.driver.is_over() {
             if self.driver.now > until {
@@ -104,9 +104,10 @@ impl Walk {
             };
             self.acting = member;
             let is_lost = std::mem::take(&mut self.is_answer_lost);
-            let patience = if is_lost { 3 + self.rng.below(60) } else { ANSWER };
-            let (asked, request) = (change.clone(), Arc::clone(&self.requests));
-            let told = self.ask(member, patience, move |node| async move {
+            let time_limit = if is_lost { 3 + self.rng.below(60) } else { ANSWER };
+            let asked = change.clone();
+            let request = Arc::clone(&self.requests);
+            let told = self.ask(member, time_limit, move |node| async move {
                 let _request = request;
                 node.change_members(asked).await
             });
@@ -120,11 +121,11 @@ impl Walk {
             let members = self.list()?;
             match (told, is_made(&members)) {
                 (Some(Err(error)), true) if is_refused && !is_open => {
-                    self.judge(&format!("a change was made and told as refused ({error})"), change);
+                    self.check(&format!("a change was made and told as refused ({error})"), change);
                     return None;
                 }
                 (Some(Ok(_)), false) => {
-                    self.judge("a change was told as made and is not", change);
+                    self.check("a change was told as made and is not", change);
                     return None;
                 }
                 (_, true) => return Some(members),
@@ -146,7 +147,7 @@ impl Walk {
         });
     }
 
-    fn judge(&self, text: &str, change: &MemberChange) {
+    fn check(&self, text: &str, change: &MemberChange) {
         let text = format!("{text}: {change:?}: {}", self.place);
         self.driver.world.history.lock().violate(text);
     }

@@ -5,7 +5,7 @@ use std::fmt;
 
 use kelson_random::Rng;
 
-use super::table::{Hurt, TABLE, Transition};
+use super::table::{FaultKind, TABLE, Transition};
 
 /// Fewest transitions in a random walk.
 const LEGS: u64 = 3;
@@ -19,16 +19,16 @@ pub struct Leg {
     /// The transition.
     pub transition: &'static Transition,
     /// The faults during its steps.
-    pub injuries: Vec<Injury>,
+    pub injections: Vec<Injection>,
 }
 
 /// A fault during a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Injury {
+pub struct Injection {
     /// The index of the step in the transition.
     pub step: usize,
     /// The kind of fault.
-    pub hurt: Hurt,
+    pub fault: FaultKind,
     /// When the fault begins, relative to the start of the step. Unit: milliseconds.
     pub after: u64,
     /// How long the fault lasts. Unit: milliseconds.
@@ -57,7 +57,7 @@ impl Plan {
         for number in 0..count as usize {
             let transition = path.get(number).copied().unwrap_or_else(|| next(&mut rng, voters));
             voters = transition.voters_after(voters);
-            legs.push(Leg { transition, injuries: injuries(&mut rng, transition) });
+            legs.push(Leg { transition, injections: injections(&mut rng, transition) });
         }
         Plan { founders, legs }.without(without)
     }
@@ -71,7 +71,7 @@ impl Plan {
         };
         self.legs.retain_mut(|leg| {
             let is_leg_kept = is_kept();
-            leg.injuries.retain(|_| is_kept());
+            leg.injections.retain(|_| is_kept());
             is_leg_kept
         });
         self
@@ -80,18 +80,18 @@ impl Plan {
     /// Describes all parts that can be left out.
     pub fn parts(&self) -> Vec<String> {
         let mut parts = Vec::new();
-        for Leg { transition, injuries } in &self.legs {
+        for Leg { transition, injections } in &self.legs {
             parts.push(transition.name.to_owned());
-            parts.extend(injuries.iter().map(|injury| format!("  {injury}")));
+            parts.extend(injections.iter().map(|injection| format!("  {injection}")));
         }
         parts
     }
 }
 
-impl fmt::Display for Injury {
+impl fmt::Display for Injection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Injury { step, hurt, after, lasts } = self;
-        write!(f, "step {step} after {after} ms for {lasts} ms: {hurt:?}")
+        let Injection { step, fault, after, lasts } = self;
+        write!(f, "step {step} after {after} ms for {lasts} ms: {fault:?}")
     }
 }
 
@@ -102,27 +102,27 @@ fn next(rng: &mut Rng, voters: usize) -> &'static Transition {
     fitting[rng.below(fitting.len() as u64) as usize]
 }
 
-fn injuries(rng: &mut Rng, transition: &'static Transition) -> Vec<Injury> {
-    let mut injuries = Vec::new();
+fn injections(rng: &mut Rng, transition: &'static Transition) -> Vec<Injection> {
+    let mut injections = Vec::new();
     for step in 0..transition.steps.len() {
         // Half of all steps have no fault; a few have two.
         for chance in [2, 6] {
-            if transition.hurts.is_empty() || rng.below(chance) != 0 {
+            if transition.faults.is_empty() || rng.below(chance) != 0 {
                 break;
             }
-            let hurt = transition.hurts[rng.below(transition.hurts.len() as u64) as usize];
+            let fault = transition.faults[rng.below(transition.faults.len() as u64) as usize];
             // A membership change consists of two log entries, some milliseconds apart, or more if
             // messages are slow. The short ranges make it likely that a fault hits between them.
             let within = [12, 80, 400][rng.below(3) as usize];
             if within == 80 {
-                injuries.push(Injury { step, hurt: Hurt::Slow, after: 0, lasts: 300 });
+                injections.push(Injection { step, fault: FaultKind::Slow, after: 0, lasts: 300 });
             }
             let after = rng.below(within);
             let lasts = [20 + rng.below(200), 200 + rng.below(1_300)][rng.below(2) as usize];
-            injuries.push(Injury { step, hurt, after, lasts });
+            injections.push(Injection { step, fault, after, lasts });
         }
     }
-    injuries
+    injections
 }
 
 #[cfg(test)]

@@ -56,7 +56,8 @@ impl Walk {
                 for member in self.resolve(who) {
                     let place = self.home.join("kept");
                     let log = self.driver.copy(member, false, &place);
-                    (self.subject, self.copy) = (Some(member), Some((place, log)));
+                    self.subject = Some(member);
+                    self.copy = Some((place, log));
                 }
             }
             Step::Work => {
@@ -171,7 +172,9 @@ impl Walk {
         // The directory may not exist.
         drop(fs::remove_dir_all(&slot.dir));
         slot.disk = LogDisk::new(SimDisk::new(), lies);
-        (slot.is_joining, slot.has_lost, slot.refusal) = (true, false, None);
+        slot.is_joining = true;
+        slot.has_lost = false;
+        slot.refusal = None;
         drop(slot);
         self.driver.world.history.lock().forget(member);
     }

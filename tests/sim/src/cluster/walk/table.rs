@@ -11,7 +11,7 @@ pub struct Transition {
     /// The steps in order.
     pub steps: &'static [Step],
     /// The possible faults during each step.
-    pub hurts: &'static [Hurt],
+    pub faults: &'static [FaultKind],
 }
 
 /// One step, carried out by an operator or by the members themselves.
@@ -90,7 +90,7 @@ pub enum Loss {
 /// A fault during a step. The acting member is the one that handles the operator's request, or that
 /// is starting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hurt {
+pub enum FaultKind {
     /// The acting member is killed.
     Kill,
     /// Another member is killed, the leader if possible.
@@ -114,33 +114,33 @@ pub enum Hurt {
 }
 
 /// Faults that a cluster must survive during most steps.
-const ANY: &[Hurt] = &[
-    Hurt::Kill,
-    Hurt::KillOther,
-    Hurt::Power,
-    Hurt::PowerOther,
-    Hurt::Pause,
-    Hurt::PauseOther,
-    Hurt::Link,
-    Hurt::Slow,
+const ANY: &[FaultKind] = &[
+    FaultKind::Kill,
+    FaultKind::KillOther,
+    FaultKind::Power,
+    FaultKind::PowerOther,
+    FaultKind::Pause,
+    FaultKind::PauseOther,
+    FaultKind::Link,
+    FaultKind::Slow,
     // Listed three times to make it more likely: if a change of two log entries was left halfway,
     // the next leader has to finish it.
-    Hurt::Lead,
-    Hurt::Lead,
-    Hurt::Lead,
-    Hurt::Repeat,
+    FaultKind::Lead,
+    FaultKind::Lead,
+    FaultKind::Lead,
+    FaultKind::Repeat,
 ];
 
 /// While one member has lost data, no other member may fail.
-const CALM: &[Hurt] = &[Hurt::Slow, Hurt::Repeat];
+const CALM: &[FaultKind] = &[FaultKind::Slow, FaultKind::Repeat];
 
 const fn row(
     name: &'static str,
     voters: (usize, usize),
     steps: &'static [Step],
-    hurts: &'static [Hurt],
+    faults: &'static [FaultKind],
 ) -> Transition {
-    Transition { name, voters, steps, hurts }
+    Transition { name, voters, steps, faults }
 }
 
 use Loss::{All, Back, Log, LogAndState, LogBack, State, StateBack};
@@ -169,7 +169,7 @@ pub const TABLE: &[Transition] = &[
     row("move-leader", (2, 3), &[Lead], ANY),
     row("whole-state", (3, 3), &[FallBehind(Follower), Work], ANY),
     // All other members are lost.
-    row("force-new-cluster", (2, 3), &[Force(Any), Work], &[Hurt::Kill, Hurt::Power]),
+    row("force-new-cluster", (2, 3), &[Force(Any), Work], &[FaultKind::Kill, FaultKind::Power]),
     row("force-learner", (1, 2), &[AddLearner, Join, Force(Newest), Work], &[]),
     // A member has lost data.
     row("older-copy", (3, 3), &[Keep(Any), Work, Lose(Back), Replace], CALM),
@@ -193,17 +193,17 @@ pub const TABLE: &[Transition] = &[
 /// Only `--path` selects this. Another row in [`TABLE`] would change the walk of every seed that a test names.
 const LATE: Transition = row("add-late", (1, 3), &[AddLearner, Remove(Newest), Step::AddLate], &[]);
 
-impl Hurt {
+impl FaultKind {
     /// The name for statistics.
     pub fn name(self) -> &'static str {
         match self {
-            Hurt::Kill | Hurt::KillOther => "kill",
-            Hurt::Power | Hurt::PowerOther => "power",
-            Hurt::Pause | Hurt::PauseOther => "pause",
-            Hurt::Link => "link",
-            Hurt::Slow => "slow",
-            Hurt::Lead => "lead",
-            Hurt::Repeat => "repeat",
+            FaultKind::Kill | FaultKind::KillOther => "kill",
+            FaultKind::Power | FaultKind::PowerOther => "power",
+            FaultKind::Pause | FaultKind::PauseOther => "pause",
+            FaultKind::Link => "link",
+            FaultKind::Slow => "slow",
+            FaultKind::Lead => "lead",
+            FaultKind::Repeat => "repeat",
         }
     }
 }
@@ -216,7 +216,8 @@ impl Transition {
 
     /// The number of voters after this transition, if there are `before` voters at its beginning.
     pub fn voters_after(&self, before: usize) -> usize {
-        let (mut voters, mut newest_votes) = (before, false);
+        let mut voters = before;
+        let mut newest_votes = false;
         for step in self.steps {
             match step {
                 AddVoter | Promote => (voters, newest_votes) = (voters + 1, true),
