@@ -16,7 +16,7 @@ use crate::run::{Run, Spread, Step};
 use crate::schedule::{Entry, Schedule, fault};
 
 /// Time in which all members must serve again after an attack.
-const HEAL: Duration = Duration::from_secs(60);
+pub(crate) const HEAL: Duration = Duration::from_secs(60);
 /// Time in which the load must get an answer while no fault is in force.
 const MOVES: Duration = Duration::from_secs(10);
 
@@ -42,11 +42,15 @@ pub(crate) async fn carry_out(
             }
         }
     }
-    let spread = Spread::of(recoveries);
-    Ok(vec![
+    Ok(recovery_times(recoveries))
+}
+
+pub(crate) fn recovery_times(seconds: Vec<f64>) -> Extra {
+    let spread = Spread::of(seconds);
+    vec![
         ("heal to all members serving, median".into(), spread.median, "s".into()),
         ("heal to all members serving, max".into(), spread.max, "s".into()),
-    ])
+    ]
 }
 
 /// Executes one attack. Returns how many seconds the recovery took, or none if the run cannot
@@ -62,50 +66,64 @@ pub(crate) async fn attack(run: &Run, number: usize, entry: &Entry) -> io::Resul
         return Ok(None);
     };
     run.say(&format!("{name}: leader is {leader}"));
-    let (from, start, dropped) = (run.clock.seconds(), run.clock.now(), run.fabric.counts().1);
+    let faults = entry.faults.iter().map(|name| fault(name)).collect::<Result<Vec<_>, _>>();
+    let hold = Duration::from_millis(entry.hold_ms);
     let mut rng = Rng::fork(entry.draw, 0);
-    let mut installed_faults = Vec::new();
-    for name in &entry.faults {
-        let fault = fault(name).map_err(io::Error::other)?;
-        let installed = fault.install(run, leader, &mut rng).await?;
-        installed_faults.push((fault, run.clock.seconds(), installed));
-    }
-    tokio::time::sleep(Duration::from_millis(entry.hold_ms)).await;
-    if let ([(fault, _, installed)], true) = (&installed_faults[..], run.plan.doctor) {
-        tokio::time::sleep(doctor::AFTER.saturating_sub(Duration::from_millis(entry.hold_ms)))
-            .await;
-        doctor::on_fault(run, *fault, leader, installed).await?;
-    }
-    let (writes, dropped) = (run.writes(start, run.clock.now()), run.fabric.counts().1 - dropped);
-    undo(run, &mut installed_faults).await?;
-    let to = run.clock.seconds();
+    let (step, installed_faults) =
+        strike(run, &faults.map_err(io::Error::other)?, leader, hold, &mut rng).await?;
+    let Step { to, dropped, writes, .. } = step;
     let recovery = run.converge(HEAL).await;
-    let note = installed_faults
-        .iter()
-        .map(|(_, _, installed)| installed.note.clone())
-        .collect::<Vec<_>>()
-        .join("; ");
+    let notes = installed_faults.iter().map(|(_, _, installed)| installed.note.clone());
+    let note = Vec::from_iter(notes).join("; ");
     run.say(&format!("{name}: {writes} writes during, all serve after {recovery:.2?} s; {note}"));
     for (fault, from, installed) in installed_faults {
-        let told = AttackFacts { number, leader, from, to, dropped };
-        record(run, fault, installed, told);
+        let outcome = outcome(run, fault, installed.outcome, dropped);
+        let InstalledFault { members, note, .. } = installed;
+        let class = fault.class();
+        let fault = fault.name().to_owned();
+        run.faults.add(FaultRecord {
+            entry: number,
+            fault,
+            class,
+            from,
+            to,
+            leader,
+            members,
+            outcome,
+            note,
+        });
     }
-    run.steps.add(Step {
-        name: name.clone(),
-        from,
-        to,
-        dropped,
-        writes,
-        recovery,
-        note,
-        ..Step::default()
-    });
+    run.steps.add(Step { recovery, note, ..step });
     if recovery.is_none() {
         run.finding(format!("{name}: not all members serve {HEAL:?} after healing"));
     } else if !moves(run).await {
         run.gap(format!("after {name}: no operation was answered for {MOVES:?}"));
     }
     Ok(recovery)
+}
+
+/// Installs faults, holds them and undoes them. Returns each with the second of its installation.
+pub(crate) async fn strike(
+    run: &Run,
+    faults: &[Fault],
+    leader: usize,
+    hold: Duration,
+    rng: &mut Rng,
+) -> io::Result<(Step, Vec<(Fault, f64, InstalledFault)>)> {
+    let begun = run.begin_step();
+    let mut installed_faults = Vec::new();
+    for fault in faults {
+        let installed = fault.install(run, leader, rng).await?;
+        installed_faults.push((*fault, run.clock.seconds(), installed));
+    }
+    tokio::time::sleep(hold).await;
+    if let ([(fault, _, installed)], true) = (&installed_faults[..], run.plan.doctor) {
+        tokio::time::sleep(doctor::AFTER.saturating_sub(hold)).await;
+        doctor::on_fault(run, *fault, leader, installed).await?;
+    }
+    let step = run.step(Vec::from_iter(faults.iter().map(|it| it.name())).join(" and "), begun);
+    undo(run, &mut installed_faults).await?;
+    Ok((Step { to: run.clock.seconds(), ..step }, installed_faults))
 }
 
 /// Undoes all faults of an attack. Network faults go first, because undoing the others needs a
@@ -122,58 +140,32 @@ async fn undo(run: &Run, installed_faults: &mut [(Fault, f64, InstalledFault)]) 
     Ok(())
 }
 
-/// Facts about an attack that apply to all its faults.
-struct AttackFacts {
-    number: usize,
-    leader: usize,
-    from: f64,
-    to: f64,
-    dropped: u64,
-}
-
-fn record(run: &Run, fault: Fault, mut installed: InstalledFault, told: AttackFacts) {
-    let AttackFacts { number, leader, from, to, dropped } = told;
-    if fault.cuts() && dropped == 0 && installed.outcome == Outcome::Installed {
-        let reason = "the network dropped nothing".to_owned();
-        installed.outcome = Outcome::Indeterminate { reason };
+/// What has become of a fault. One that was not in force is a gap.
+fn outcome(run: &Run, fault: Fault, mut outcome: Outcome, dropped: u64) -> Outcome {
+    if fault.cuts() && dropped == 0 && outcome == Outcome::Installed {
+        outcome = Outcome::Indeterminate { reason: "the network dropped nothing".to_owned() };
     }
     let name = fault.name();
-    match &installed.outcome {
+    match &outcome {
         Outcome::Installed => {}
         Outcome::Skipped { reason } => run.gap(format!("{name} was skipped: {reason}")),
         Outcome::Indeterminate { reason } => {
             run.gap(format!("{name} may not have been in force: {reason}"));
         }
     }
-    let (class, fault) = (fault.class(), name.to_owned());
-    let (members, outcome, note) = (installed.members, installed.outcome, installed.note);
-    run.faults.add(FaultRecord {
-        entry: number,
-        fault,
-        class,
-        from,
-        to,
-        leader,
-        members,
-        outcome,
-        note,
-    });
+    outcome
 }
 
 /// Waits until an operation that needs a quorum, started after this call, succeeds. Returns false
 /// if none does in time.
 async fn moves(run: &Run) -> bool {
     let since = run.clock.now();
-    let deadline = tokio::time::Instant::now() + MOVES;
-    loop {
-        let answered = run.load.ops.with(|ops| {
+    let is_answered = || {
+        run.load.ops.with(|ops| {
             let late = ops.iter().rev().take_while(|op| op.end >= since);
             late.filter(|op| op.start >= since && !op.call.is_serializable())
                 .any(|op| op.outcome == Answer::Ok)
-        });
-        if answered || tokio::time::Instant::now() > deadline {
-            return answered;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        })
+    };
+    crate::wait::within(MOVES, || async { is_answered().then_some(()) }).await.is_some()
 }

@@ -9,8 +9,8 @@ use kelson_random::Rng;
 /// A process makes one run, and the code that encodes calls knows nothing of it.
 static IS_ON: AtomicBool = AtomicBool::new(false);
 
-/// Each piece has eight random bytes, so that the ballast packs about as real objects do.
-const PIECE: &[u8] = b" is the part of an object that repeats;";
+/// Each chunk has eight random bytes, so that the ballast compresses about as real objects do.
+const CHUNK: &[u8] = b" is the part of an object that repeats;";
 
 pub(crate) fn switch_on() {
     IS_ON.store(true, Ordering::Relaxed);
@@ -44,7 +44,7 @@ fn of(value: &[u8]) -> Vec<u8> {
     let mut ballast = vec![0];
     while ballast.len() < len {
         ballast.extend(random.draw().to_le_bytes());
-        ballast.extend(PIECE);
+        ballast.extend(CHUNK);
     }
     ballast.truncate(len);
     ballast

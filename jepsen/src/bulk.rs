@@ -71,7 +71,8 @@ pub(crate) async fn catch_up(run: &Run, mib: u64) -> io::Result<Extra> {
     let idle = idle.stop().await;
     let before = run.cluster.lock().memory(leader).unwrap_or_default();
     let new = run.plan.members + run.plan.spare;
-    let (from, start) = (run.clock.seconds(), run.clock.now());
+    let from = run.clock.seconds();
+    let start = run.clock.now();
     run.say(&format!("member {new} joins; the leader is {leader}"));
     let busy = Puts::start(run, leader);
     let samples = Peaks::start(run, [leader, new])?;
@@ -81,7 +82,8 @@ pub(crate) async fn catch_up(run: &Run, mib: u64) -> io::Result<Extra> {
     };
     let busy = busy.stop().await;
     run.say(&format!("put p99 by {} s: {}", WINDOW.as_secs(), busy.by_window()));
-    let (idle, busy) = (idle.spread(), busy.spread());
+    let idle = idle.spread();
+    let busy = busy.spread();
     if let Err(error) = joined {
         run.finding(format!("member {new} did not catch up: {error}"));
         return Ok(Vec::new());
@@ -104,11 +106,11 @@ pub(crate) async fn catch_up(run: &Run, mib: u64) -> io::Result<Extra> {
     let (sender, receiver) = samples.peaks();
     let growth = |peak: Memory, base: Memory| peak.anonymous.saturating_sub(base.anonymous);
     let grown = [growth(sender, before), growth(receiver, settled)];
-    judge(run, &idle, &busy, grown);
+    check(run, &idle, &busy, grown);
     Ok(rows_of(seconds, &idle, &busy, [before, sender, receiver, settled], grown))
 }
 
-fn judge(run: &Run, idle: &Spread, busy: &Spread, grown: [u64; 2]) {
+fn check(run: &Run, idle: &Spread, busy: &Spread, grown: [u64; 2]) {
     if busy.p99 > FACTOR * idle.p99 {
         run.finding(format!(
             "put p99 {:.1} ms while a member caught up, {:.1} ms idle",
@@ -178,7 +180,8 @@ async fn fill(run: &Run, rows: u64) -> Result<(), String> {
         finished(Some(answer))?;
     }
     let small = futures::stream::iter(0..AFTER).map(|number| {
-        let (client, key) = (client.clone(), format!("small/{}", number % 100));
+        let client = client.clone();
+        let key = format!("small/{}", number % 100);
         async move { client.put(&key, b"small").await }
     });
     let mut small = small.buffer_unordered(64);
@@ -234,7 +237,8 @@ impl Puts {
             let begun = std::time::Instant::now();
             while !stop.get() {
                 ticks.tick().await;
-                let (client, key) = (client.clone(), format!("timed/{}", rng.below(1000)));
+                let client = client.clone();
+                let key = format!("timed/{}", rng.below(1000));
                 flying.push(tokio::spawn(async move {
                     let start = std::time::Instant::now();
                     let answer = client.put(&key, &[b'x'; 256]).await;
@@ -290,7 +294,8 @@ impl<'a> Peaks<'a> {
                     peaks[index].anonymous = peaks[index].anonymous.max(now.anonymous);
                 }
                 let at = self.run.clock.seconds();
-                let (resident, anonymous) = (now.resident >> 20, now.anonymous >> 20);
+                let resident = now.resident >> 20;
+                let anonymous = now.anonymous >> 20;
                 self.samples.add(Sample { at, member, resident, anonymous });
             }
             tokio::time::sleep(Duration::from_millis(250)).await;

@@ -1,5 +1,5 @@
 //! The calls that clients make, in the form in which they are recorded. Workloads draw them,
-//! `wire.rs` sends them and the checks judge them.
+//! `wire.rs` sends them and the checks examine them.
 
 use serde::{Deserialize, Serialize};
 

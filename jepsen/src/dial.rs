@@ -58,7 +58,7 @@ impl Interceptor for Login {
     }
 }
 
-/// Number of addresses that a network has for its places.
+/// Number of addresses that a network has for its slots.
 const ADDRESSES: usize = 254;
 
 fn url(member: usize, port: u16) -> String {
@@ -126,8 +126,7 @@ pub(crate) fn use_tls(dir: &Path) -> io::Result<Vec<String>> {
         return Ok(tls.member_flags.clone());
     }
     let root = Authority::new("jepsen authority");
-    let names: Vec<String> =
-        (0..ADDRESSES).map(|place| fabric::address(place).to_string()).collect();
+    let names: Vec<String> = (0..ADDRESSES).map(|slot| fabric::address(slot).to_string()).collect();
     let (member, key) = root.issue("member", &names.join(","), 2);
 
     let mut roots = RootCertStore::empty();
@@ -142,7 +141,8 @@ pub(crate) fn use_tls(dir: &Path) -> io::Result<Vec<String>> {
         std::fs::write(&path, text).map(|()| path.display().to_string())
     };
     let authority = write("ca.crt", root.pem)?;
-    let (certificate, key) = (write("member.crt", member)?, write("member.key", key)?);
+    let certificate = write("member.crt", member)?;
+    let key = write("member.key", key)?;
     let member_flags = vec![
         format!("--cert-file={certificate}"),
         format!("--key-file={key}"),

@@ -44,7 +44,8 @@ fn truth(
     ended: &[usize],
 ) -> Truth {
     use Fault as F;
-    let (hurt, follower) = (installed.members.clone(), installed.follower);
+    let affected = installed.members.clone();
+    let follower = installed.follower;
     let others: Vec<usize> = all.iter().copied().filter(|member| *member != leader).collect();
     let rim: Vec<usize> = all.iter().copied().filter(|member| *member != follower).collect();
     let (must, may, about) = match fault {
@@ -62,19 +63,19 @@ fn truth(
         F::AnswersLost | F::KillAll | F::PauseAll | F::PowerAll => ("no-report", "", Vec::new()),
         F::ThinFollower => ("lagging-member|cut-off", "lonely-member", vec![follower]),
         F::Flap => ("", "cut-off lonely-member lagging-member elections", vec![leader]),
-        F::PauseLeader | F::PauseFollower => ("member-down", "", hurt),
-        F::StrobeLeader => ("", "lagging-member elections", hurt),
-        F::StarveLeader => ("", "processor-limit lagging-member elections", hurt),
-        F::PowerMajority => ("no-leader member-down", "", hurt),
+        F::PauseLeader | F::PauseFollower => ("member-down", "", affected),
+        F::StrobeLeader => ("", "lagging-member elections", affected),
+        F::StarveLeader => ("", "processor-limit lagging-member elections", affected),
+        F::PowerMajority => ("no-leader member-down", "", affected),
         _ if fault.class() == Class::Corruption && !ended.is_empty() => {
-            ("member-down files", "", hurt)
+            ("member-down files", "", affected)
         }
-        F::FlipState | F::MissingFile => ("damage", "", hurt),
-        _ if !ended.is_empty() => ("member-down", "", hurt),
-        F::SlowSyncs | F::HeldSyncs => ("slow-disk", "lagging-member", hurt),
-        F::FullDisk | F::NoSpace => ("full-disk", "lagging-member", hurt),
-        F::ClockBack | F::ClockForward => ("clock", "", hurt),
-        F::ClockStrobe => ("", "clock", hurt),
+        F::FlipState | F::MissingFile => ("damage", "", affected),
+        _ if !ended.is_empty() => ("member-down", "", affected),
+        F::SlowSyncs | F::HeldSyncs => ("slow-disk", "lagging-member", affected),
+        F::FullDisk | F::NoSpace => ("full-disk", "lagging-member", affected),
+        F::ClockBack | F::ClockForward => ("clock", "", affected),
+        F::ClockStrobe => ("", "clock", affected),
         F::Grow | F::Shrink => ("membership", "", Vec::new()),
         // The cluster is healthy, or is so again.
         _ => return Truth::default(),
@@ -105,7 +106,10 @@ fn errors(said: &[Finding], truth: &Truth, all: &[usize], has_majority: bool) ->
         {
             errors.push(format!("wrong member: {}", finding.title));
         }
-        if has_majority && finding.fix.contains("kelson recover") {
+        // With `--rejoin`, the command only adds a member to the cluster that runs.
+        let founds_cluster =
+            finding.fix.split("kelson recover").skip(1).any(|rest| !rest.starts_with(" --rejoin"));
+        if has_majority && founds_cluster {
             errors.push(format!("harmful advice: {}", finding.fix));
         }
     }
@@ -153,7 +157,7 @@ fn write_row(
     writeln!(file, "| {case} | {} | {titles} | {verdict} |", about.join(" "))
 }
 
-/// Judges the doctor on a fault that is in force. `leader` led when it began.
+/// Checks the doctor on a fault that is in force. `leader` led when it began.
 pub(crate) async fn on_fault(
     run: &Run,
     fault: Fault,
@@ -168,14 +172,17 @@ pub(crate) async fn on_fault(
     let ended: Vec<usize> = all.iter().copied().filter(is_gone).collect();
     let damaged = ended.first().copied().filter(|_| fault.class() == Class::Corruption);
     let said = ask(run, &all, damaged).await?;
-    let truth = truth(fault, leader, installed, &all, &ended);
+    let mut truth = truth(fault, leader, installed, &all, &ended);
+    // The remark that the cluster has handled a failure.
+    truth.may.push("failover");
     let errors = errors(&said, &truth, &all, fault != Fault::PowerMajority);
     write_row(run, &format!("{} | {}", fault.class().name(), fault.name()), &said, &truth, errors)
 }
 
 /// Asks again and again for this long, while there is no fault.
 pub(crate) async fn on_health(run: &Run, workload: &str, time: Duration) -> io::Result<()> {
-    let (end, mut said) = (tokio::time::Instant::now() + time, Vec::new());
+    let end = tokio::time::Instant::now() + time;
+    let mut said = Vec::new();
     let all = run.load.members.read().clone();
     while tokio::time::Instant::now() < end {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -193,16 +200,17 @@ mod tests {
     fn each_kind_of_error_is_found() {
         let truth =
             Truth { must: vec!["cut-off|lagging-member"], may: vec!["no-leader"], about: vec![2] };
-        let judge = |code: &str, title: &str, fix: &str| {
+        let check = |code: &str, title: &str, fix: &str| {
             let [code, title, fix] = [code, title, fix].map(str::to_owned);
             errors(&[Finding { code, title, fix }], &truth, &[1, 2, 3], true).join("; ")
         };
-        assert_eq!(judge("cut-off", "m2 is", ""), "");
-        assert_eq!(judge("cut-off", "m1 is", ""), "wrong member: m1 is");
+        assert_eq!(check("cut-off", "m2 is", ""), "");
+        assert_eq!(check("cut-off", "m1 is", ""), "wrong member: m1 is");
         assert_eq!(
-            judge("clock", "m2 is", ""),
+            check("clock", "m2 is", ""),
             "it misses cut-off|lagging-member; false alarm: m2 is"
         );
-        assert!(judge("no-leader", "", "run kelson recover").contains("harmful advice"));
+        assert!(check("no-leader", "", "run kelson recover").contains("harmful advice"));
+        assert_eq!(check("cut-off", "m2 is", "run kelson recover --rejoin"), "");
     }
 }

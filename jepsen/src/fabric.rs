@@ -3,7 +3,7 @@
 //! changes a packet. Without root, members use addresses on the loopback device, where no network
 //! fault is possible.
 //!
-//! A place is one network namespace: place 0 holds the harness with its clients, the others hold
+//! A slot is one network namespace: slot 0 holds the harness with its clients, the others hold
 //! one member each.
 
 use std::collections::BinaryHeap;
@@ -20,7 +20,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::capture::Capture;
 use crate::sys;
 
-/// The place of the harness and its clients. Members are numbered from 1.
+/// The slot of the harness and its clients. Members are numbered from 1.
 pub(crate) const CONTROLLER: usize = 0;
 
 /// Bytes that one direction may hold back because of a delay or rate limit. Further packets are
@@ -47,7 +47,7 @@ pub(crate) struct Rule {
     pub(crate) rate: Option<u64>,
 }
 
-/// One direction between two places.
+/// One direction between two slots.
 struct Link {
     rule: Mutex<(Rule, Instant)>,
     held: AtomicUsize,
@@ -84,7 +84,7 @@ impl Ord for DelayedPacket {
 }
 
 struct Shared {
-    places: usize,
+    slots: usize,
     links: Vec<Link>,
     tuns: Vec<std::fs::File>,
     /// Delayed packets and the last sequence number. `LINK_BUFFER` limits the bytes per direction.
@@ -104,26 +104,26 @@ pub(crate) struct Fabric {
 /// The first three bytes of all addresses. Set when the first network is created.
 static NETWORK: OnceLock<[u8; 3]> = OnceLock::new();
 
-/// The IP address of a place. Namespaces use a network that is reserved for documentation, so no
+/// The IP address of a slot. Namespaces use a network that is reserved for documentation, so no
 /// real machine is affected, and concurrent runs can share it. On the loopback device the process
 /// id selects the network, so that concurrent runs differ.
-pub(crate) fn address(place: usize) -> Ipv4Addr {
+pub(crate) fn address(slot: usize) -> Ipv4Addr {
     let [a, b, c] = *NETWORK.get_or_init(|| [198, 51, 100]);
-    Ipv4Addr::new(a, b, c, place as u8 + 1)
+    Ipv4Addr::new(a, b, c, slot as u8 + 1)
 }
 
 impl Fabric {
-    /// Creates the harness's place and `members` more, and starts to forward packets.
+    /// Creates the harness's slot and `members` more, and starts to forward packets.
     pub(crate) fn new(members: usize, seed: u64) -> io::Result<Self> {
-        let places = members + 1;
+        let slots = members + 1;
         let mut namespaces = Vec::new();
         let mut tuns = Vec::new();
-        for place in 0..places {
-            let island = sys::island(address(place))?;
+        for slot in 0..slots {
+            let island = sys::island(address(slot))?;
             namespaces.push(Arc::new(island.namespace));
             tuns.push(island.tun);
         }
-        let links = (0..places * places)
+        let links = (0..slots * slots)
             .map(|_| Link {
                 rule: Mutex::new((Rule::default(), Instant::now())),
                 held: AtomicUsize::new(0),
@@ -132,19 +132,19 @@ impl Fabric {
             })
             .collect();
         let shared = Arc::new(Shared {
-            places,
+            slots,
             links,
             tuns,
             waiting: Mutex::default(),
             wake: Condvar::new(),
             capture: OnceLock::new(),
         });
-        for place in 0..places {
+        for slot in 0..slots {
             let shared = shared.clone();
-            let rng = Rng::fork(seed, 1000 + place as u64);
+            let rng = Rng::fork(seed, 1000 + slot as u64);
             std::thread::Builder::new()
-                .name(format!("wire-{place}"))
-                .spawn(move || carry(&shared, place, rng))?;
+                .name(format!("wire-{slot}"))
+                .spawn(move || carry(&shared, slot, rng))?;
         }
         let timer = shared.clone();
         std::thread::Builder::new().name("wire-delay".into()).spawn(move || release(&timer))?;
@@ -154,10 +154,10 @@ impl Fabric {
     /// Uses the loopback device, on which no rule can be set.
     pub(crate) fn loopback() -> Self {
         let [.., high, low] = std::process::id().to_be_bytes();
-        // Avoids 127.0.0.x, where other programs listen.
+        // Avoids 127.0.0.x, where other processes listen.
         NETWORK.set([127, high | 0x40, low]).ok();
         let shared = Shared {
-            places: 0,
+            slots: 0,
             links: Vec::new(),
             tuns: Vec::new(),
             waiting: Mutex::default(),
@@ -167,14 +167,14 @@ impl Fabric {
         Self { shared: Arc::new(shared), namespaces: Vec::new() }
     }
 
-    /// Moves the calling thread, and all threads and processes that it starts, into a place.
-    pub(crate) fn enter(&self, place: usize) -> io::Result<()> {
-        sys::enter(&self.namespaces[place])
+    /// Moves the calling thread, and all threads and processes that it starts, into a slot.
+    pub(crate) fn enter(&self, slot: usize) -> io::Result<()> {
+        sys::enter(&self.namespaces[slot])
     }
 
     /// The namespace in which to start the process of a member; none on the loopback device.
-    pub(crate) fn namespace(&self, place: usize) -> Option<Arc<OwnedFd>> {
-        self.namespaces.get(place).cloned()
+    pub(crate) fn namespace(&self, slot: usize) -> Option<Arc<OwnedFd>> {
+        self.namespaces.get(slot).cloned()
     }
 
     /// Also writes all packets from now on to a capture file.
@@ -187,12 +187,12 @@ impl Fabric {
         self.shared.capture.get().map_or(0, Capture::missed)
     }
 
-    /// Sets the rule for packets from one place to another.
+    /// Sets the rule for packets from one slot to another.
     pub(crate) fn set(&self, from: usize, to: usize, rule: Rule) {
-        self.shared.links[from * self.shared.places + to].rule.lock().0 = rule;
+        self.shared.links[from * self.shared.slots + to].rule.lock().0 = rule;
     }
 
-    /// Drops all packets between two places, in both directions.
+    /// Drops all packets between two slots, in both directions.
     pub(crate) fn cut(&self, one: usize, other: usize) {
         let rule = Rule { cut: true, ..Rule::default() };
         self.set(one, other, rule);
@@ -215,25 +215,25 @@ impl Fabric {
     }
 }
 
-/// Forwards all packets that a place sends, forever.
+/// Forwards all packets that a slot sends, forever.
 fn carry(shared: &Shared, from: usize, mut rng: Rng) {
     let mut buffer = vec![0; PACKET];
     loop {
         // The device disappears only when the process ends.
         let Ok(length) = (&shared.tuns[from]).read(&mut buffer) else { return };
-        if let Some(to) = destination(&buffer[..length], shared.places) {
+        if let Some(to) = destination(&buffer[..length], shared.slots) {
             pass(shared, from, to, &buffer[..length], &mut rng);
         }
     }
 }
 
-/// The place to which an IPv4 packet is addressed. Other packets, such as IPv6, are ignored.
-fn destination(packet: &[u8], places: usize) -> Option<usize> {
+/// The slot to which an IPv4 packet is addressed. Other packets, such as IPv6, are ignored.
+fn destination(packet: &[u8], slots: usize) -> Option<usize> {
     if packet.len() < 20 || packet[0] >> 4 != 4 || packet[16..19] != address(0).octets()[..3] {
         return None;
     }
-    let place = usize::from(packet[19]).checked_sub(1)?;
-    (place < places).then_some(place)
+    let slot = usize::from(packet[19]).checked_sub(1)?;
+    (slot < slots).then_some(slot)
 }
 
 /// Applies the rule of its direction to one packet.
@@ -241,7 +241,7 @@ fn pass(shared: &Shared, from: usize, to: usize, packet: &[u8], rng: &mut Rng) {
     if let Some(capture) = shared.capture.get() {
         capture.take(packet);
     }
-    let index = from * shared.places + to;
+    let index = from * shared.slots + to;
     let link = &shared.links[index];
     let now = Instant::now();
     let (rule, mut due) = {

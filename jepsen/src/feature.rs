@@ -27,7 +27,9 @@ pub(crate) enum Feature {
     /// Some clients read slowly, and others greedily
     Readers,
     /// Members change between etcd and Kelson
-    Swaps,
+    // The ledger stores this name.
+    #[value(name = "swaps", alias = "migrations")]
+    Migrations,
     /// The members begin with an earlier version
     Upgrade,
 }
@@ -35,9 +37,9 @@ pub(crate) enum Feature {
 /// etcd and the earlier version apply some writes that they refuse for the quota. And the members begin
 /// with only one of these two.
 const CONFLICTS: [[Feature; 2]; 3] = [
-    [Feature::Swaps, Feature::Quota],
+    [Feature::Migrations, Feature::Quota],
     [Feature::Upgrade, Feature::Quota],
-    [Feature::Swaps, Feature::Upgrade],
+    [Feature::Migrations, Feature::Upgrade],
 ];
 
 impl Feature {
@@ -63,7 +65,7 @@ pub(crate) fn conflict(features: &BTreeSet<Feature>) -> Option<[Feature; 2]> {
     CONFLICTS.into_iter().find(|pair| pair.iter().all(|feature| features.contains(feature)))
 }
 
-/// Where `cargo xtask` builds a program.
+/// Where `cargo xtask` builds a binary.
 pub(crate) fn built(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../target").join(path)
 }

@@ -8,13 +8,26 @@ use crate::capture::CAPTURE;
 use crate::check::{self};
 use crate::client::{Client, get, list};
 use crate::history::{Call, Final, History, Outcome, Recorder, SPARSE};
-use crate::report;
+use crate::plan::Plan;
+use crate::report::{self, Extra};
 use crate::run::{Run, Verdict, tally};
+
+/// Starts a run, lets `work` act on it, and checks it. `work` returns its measurements.
+pub(crate) fn drive(
+    plan: Plan,
+    work: impl AsyncFnOnce(&Run) -> io::Result<Extra>,
+) -> Result<Verdict, String> {
+    let verdict = crate::run::inside(&plan.clone(), async |fabric| {
+        let run = Run::start(plan, fabric).await?;
+        run.finish(work(&run).await?).await
+    });
+    verdict.map_err(|error| error.to_string())
+}
 
 impl Run {
     /// Stops the load, heals the network, waits until the members agree, runs the checks and writes
     /// the report.
-    pub(crate) async fn finish(&self, summary: report::Extra) -> io::Result<Verdict> {
+    pub(crate) async fn finish(&self, summary: Extra) -> io::Result<Verdict> {
         self.fabric.heal();
         self.load.stop();
         let clients = std::mem::take(&mut *self.clients.lock());
@@ -41,12 +54,13 @@ impl Run {
         for alarm in self.cluster.lock().alarms().into_iter().take(10) {
             self.finding(format!("log of {alarm}"));
         }
-        let violations = check::judge(&history);
+        let violations = check::violations(&history);
         // A run for the doctor is too short for each kind of call to succeed.
         if !self.faults.all()?.is_empty() && !self.plan.doctor {
             self.report_unused_calls(&history);
         }
-        let (findings, gaps) = (self.findings.lock().clone(), self.gaps.lock().clone());
+        let findings = self.findings.lock().clone();
+        let gaps = self.gaps.lock().clone();
         let verdict = Verdict { violations, findings, gaps };
         self.steps.all()?;
         self.monitor.flush()?;

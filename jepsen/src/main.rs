@@ -1,10 +1,11 @@
-//! `jepsen` runs a cluster of real processes, injects faults and judges what the clients saw. It
+//! `jepsen` runs a cluster of real processes, injects faults and checks what the clients saw. It
 //! controls members only through ports, flags, signals and files, so it tests etcd the same way as
 //! Kelson.
 //!
 //! Each module uses only those above it in this list:
 //!
 //! - `sys`: system calls for namespaces, mounts and processes.
+//! - `wait`: waits for a condition.
 //! - `feature`: what a run can have besides its workload and faults.
 //! - `capture`: records the packets of a run.
 //! - `fabric`: the network between the members.
@@ -24,12 +25,12 @@
 //! - `timeline`: draws a run.
 //! - `run`: a running cluster with its load.
 //! - `tool`: runs the commands of an operator.
-//! - `swap`: changes a member between etcd and Kelson.
+//! - `migration`: changes a member between etcd and Kelson.
 //! - `report`: writes the results.
 //! - `start`: starts a run.
-//! - `finish`: ends and judges it.
+//! - `finish`: ends and checks it.
 //! - `nemesis`: the faults.
-//! - `doctor`: judges what `kelson doctor` says about a fault.
+//! - `doctor`: checks what `kelson doctor` says about a fault.
 //! - `schedule`: which faults come when.
 //! - `attack`: carries a schedule out.
 //! - `features`: users, backups, limits and more, beside the faults.
@@ -55,6 +56,7 @@ mod feature;
 mod features;
 mod finish;
 mod history;
+mod migration;
 mod monitor;
 mod nemesis;
 mod plan;
@@ -64,10 +66,10 @@ mod scenario;
 mod schedule;
 mod selftest;
 mod start;
-mod swap;
 mod sys;
 mod timeline;
 mod tool;
+mod wait;
 mod watcher;
 mod wire;
 mod workload;
@@ -76,7 +78,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-/// Runs a cluster of real processes, injects faults and judges what the clients saw.
+/// Runs a cluster of real processes, injects faults and checks what the clients saw.
 #[derive(Parser)]
 #[command(name = "jepsen")]
 enum Command {
@@ -97,14 +99,15 @@ enum Command {
     /// Compare etcd and Kelson far apart and on slow disks
     Distance(commands::distance::Args),
     /// Partitions, loss, delay and a pause, one after another
-    Smoke(commands::smoke::Args),
+    Smoke(commands::presets::Args),
     /// Replace members under load, and catch up a large database
     Replace(commands::replace::Args),
-    /// Swap etcd for Kelson and back, one member at a time
-    Swap(commands::swap::Args),
+    /// Migrate from etcd to Kelson and back, one member at a time
+    #[command(alias = "swap")]
+    Migrate(commands::migrate::Args),
     /// Random faults, up to two at a time
-    Storm(commands::storm::Args),
-    /// Ask `kelson doctor` under each fault and workload, and judge it
+    Storm(commands::presets::Args),
+    /// Ask `kelson doctor` under each fault and workload, and check it
     Doctor(commands::doctor::Args),
     /// Restart a follower with an empty disk
     Wiped(commands::wiped::Args),
@@ -130,10 +133,10 @@ fn main() -> ExitCode {
         Command::Report(args) => commands::report::run(args),
         Command::Failover(args) => commands::failover::run(args),
         Command::Distance(args) => commands::distance::run(args),
-        Command::Smoke(args) => commands::smoke::run(args),
+        Command::Smoke(args) => commands::presets::smoke(args),
         Command::Replace(args) => commands::replace::run(args),
-        Command::Swap(args) => commands::swap::run(args),
-        Command::Storm(args) => commands::storm::run(args),
+        Command::Migrate(args) => commands::migrate::run(args),
+        Command::Storm(args) => commands::presets::storm(args),
         Command::Doctor(args) => commands::doctor::run(args),
         Command::Wiped(args) => commands::wiped::run(args),
         Command::Both(args) => commands::both::run(args),
@@ -155,7 +158,7 @@ fn main() -> ExitCode {
 fn check_again(dir: &str) -> Result<bool, String> {
     let dir = run::existing(dir)?;
     let history = history::History::load(dir).map_err(|error| error.to_string())?;
-    let violations = check::judge(&history);
+    let violations = check::violations(&history);
     for violation in &violations {
         println!("{violation}");
     }

@@ -33,7 +33,7 @@ struct State {
     /// The last answer of each member.
     views: BTreeMap<usize, Sighting>,
     /// Maps member ids to the harness's member numbers.
-    places: BTreeMap<u64, usize>,
+    slots: BTreeMap<u64, usize>,
     version: String,
 }
 
@@ -69,7 +69,7 @@ impl Monitor {
     /// Stores the id of a member from the answer that added it. etcd may promote or remove a member
     /// seconds before that member answers status requests itself.
     pub(crate) fn added(&self, member: usize, id: u64) {
-        self.state.lock().places.insert(id, member);
+        self.state.lock().slots.insert(id, member);
     }
 
     fn note(&self, member: usize, status: &kelson_api::etcdserverpb::StatusResponse) {
@@ -82,8 +82,8 @@ impl Monitor {
         };
         let mut state = self.state.lock();
         // After a restore from a snapshot the member has a new id.
-        state.places.retain(|known, place| *place != member || *known == id);
-        state.places.insert(id, member);
+        state.slots.retain(|known, slot| *slot != member || *known == id);
+        state.slots.insert(id, member);
         if state.version.is_empty() {
             state.version.clone_from(&status.version);
         }
@@ -99,35 +99,29 @@ impl Monitor {
         let state = self.state.lock();
         let fresh = state.views.values().filter(|view| view.is_fresh(now));
         let newest = fresh.filter(|view| view.leader != 0).max_by_key(|view| view.term)?;
-        state.places.get(&newest.leader).copied()
+        state.slots.get(&newest.leader).copied()
     }
 
     /// Waits for a leader that also reports itself as leader.
     pub(crate) async fn settled(&self, within: Duration) -> Option<usize> {
-        let deadline = tokio::time::Instant::now() + within;
-        loop {
-            if let Some(leader) = self.leader().filter(|leader| self.confirms(*leader)) {
-                return Some(leader);
-            }
-            if tokio::time::Instant::now() > deadline {
-                return None;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        crate::wait::within(within, || async {
+            self.leader().filter(|leader| self.confirms(*leader))
+        })
+        .await
     }
 
     fn confirms(&self, member: usize) -> bool {
         let now = self.clock.now();
         let state = self.state.lock();
         state.views.get(&member).is_some_and(|view| {
-            view.is_fresh(now) && state.places.get(&view.leader) == Some(&member)
+            view.is_fresh(now) && state.slots.get(&view.leader) == Some(&member)
         })
     }
 
     /// The id of a member.
     pub(crate) fn id(&self, member: usize) -> Option<u64> {
         let state = self.state.lock();
-        state.places.iter().find(|(_, place)| **place == member).map(|(id, _)| *id)
+        state.slots.iter().find(|(_, slot)| **slot == member).map(|(id, _)| *id)
     }
 
     /// The version of the server under test.
@@ -167,7 +161,7 @@ mod tests {
         {
             let mut state = monitor.state.lock();
             let at = clock.now() + 60_000_000_000;
-            state.places.insert(7, 1);
+            state.slots.insert(7, 1);
             state.views.insert(1, Sighting { at, member: 1, term: 2, leader: 7 });
         }
         assert_eq!(monitor.leader(), Some(1));

@@ -17,10 +17,10 @@ pub(crate) struct Plan {
     pub(crate) bin: PathBuf,
     /// Number of members at the start.
     pub(crate) members: usize,
-    /// How many of them run etcd beside Kelson, and with which program.
+    /// How many of them run etcd beside Kelson, and with which binary.
     pub(crate) etcd_members: usize,
     pub(crate) etcd_bin: PathBuf,
-    /// Number of places in the network for members that join later.
+    /// Number of slots in the network for members that join later.
     pub(crate) spare: usize,
     /// Additional flags for the members.
     pub(crate) extra: Vec<String>,
@@ -82,7 +82,7 @@ pub(crate) const MEMORY_LIMIT_MIB: u64 = 256;
 pub(crate) struct PlanArgs {
     #[arg(long, value_enum, default_value = "kelson")]
     target: Target,
-    /// The program of the target
+    /// The binary of the target
     #[arg(long, value_name = "PATH")]
     bin: Option<PathBuf>,
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]

@@ -42,7 +42,7 @@ pub(crate) struct Summary {
     pub(crate) events: usize,
 }
 
-/// Size of a program file and its modification time, as Unix time in seconds. Together they
+/// Size of a binary and its modification time, as Unix time in seconds. Together they
 /// identify a build.
 pub(crate) fn build(bin: &Path) -> [Option<u64>; 2] {
     let bin = std::fs::metadata(bin).ok();
@@ -51,7 +51,7 @@ pub(crate) fn build(bin: &Path) -> [Option<u64>; 2] {
     [bin.map(|bin| bin.len()), since.map(|since| since.as_secs())]
 }
 
-/// Writes `run.json`, which describes the command, the program under test and the machine.
+/// Writes `run.json`, which describes the command, the binary under test and the machine.
 pub(crate) fn describe(plan: &Plan, dir: &Path) -> io::Result<()> {
     let [bytes, built] = build(&plan.bin);
     let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
@@ -182,8 +182,12 @@ fn text(
         steps.iter().try_for_each(|step| {
             let recovery = step.recovery.map_or("-".into(), |seconds| format!("{seconds:.2}"));
             let changes = step.changes.map_or("-".into(), |count| count.to_string());
-            let (name, from, to, note) = (&step.name, step.from, step.to, &step.note);
-            let (dropped, writes) = (step.dropped, step.writes);
+            let name = &step.name;
+            let from = step.from;
+            let to = step.to;
+            let note = &step.note;
+            let dropped = step.dropped;
+            let writes = step.writes;
             writeln!(
                 out,
                 "| {name} | {from:.1} | {to:.1} | {dropped} | {writes} | {recovery} | {changes} | {note} |"

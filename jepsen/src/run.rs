@@ -1,4 +1,4 @@
-//! A running cluster with its load and observers. `start` makes it and `finish` judges it; commands
+//! A running cluster with its load and observers. `start` makes it and `finish` checks it; commands
 //! decide what happens in between.
 
 use std::io::{self, Write};
@@ -21,9 +21,9 @@ use crate::fault::FaultRecord;
 use crate::history::{Clock, History, Outcome, Recorder};
 use crate::monitor::Monitor;
 use crate::plan::Plan;
-use crate::sys;
 use crate::watcher::Watchers;
 use crate::workload::{self, Load, Shape};
+use crate::{sys, wait};
 
 /// A fault or another step of a run, for the report.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -43,6 +43,14 @@ pub(crate) struct Step {
     pub(crate) note: String,
 }
 
+/// The beginning of a [`Step`].
+#[derive(Clone, Copy)]
+pub(crate) struct Begun {
+    from: f64,
+    start: u64,
+    dropped: u64,
+}
+
 /// A running cluster with its load and observers.
 pub(crate) struct Run {
     pub(crate) plan: Plan,
@@ -59,7 +67,7 @@ pub(crate) struct Run {
     pub(crate) findings: Mutex<Vec<String>>,
     /// Planned tests that did not happen.
     pub(crate) gaps: Mutex<Vec<String>>,
-    /// The place of the next member that joins.
+    /// The slot of the next member that joins.
     pub(crate) next: AtomicUsize,
     /// Revisions before this one may be compacted.
     pub(crate) compacted: AtomicI64,
@@ -103,8 +111,8 @@ impl Verdict {
     }
 }
 
-/// Creates the network, moves this thread into the harness's place and runs `work` there. The
-/// threads of the runtime inherit the place.
+/// Creates the network, moves this thread into the harness's slot and runs `work` there. The
+/// threads of the runtime inherit the slot.
 pub(crate) fn inside<T>(
     plan: &Plan,
     work: impl AsyncFnOnce(Fabric) -> io::Result<T>,
@@ -158,36 +166,43 @@ impl Run {
         self.gaps.lock().push(text);
     }
 
-    /// Returns an unused place for a new member, if the plan has one left.
+    /// Returns an unused slot for a new member, if the plan has one left.
     pub(crate) fn fresh(&self) -> Option<usize> {
-        let place = self.next.fetch_add(1, Ordering::Relaxed);
-        (place <= self.plan.members + self.plan.spare).then_some(place)
+        let slot = self.next.fetch_add(1, Ordering::Relaxed);
+        (slot <= self.plan.members + self.plan.spare).then_some(slot)
     }
 
     /// Waits until a member exits by itself, and returns its exit status.
     pub(crate) async fn ended(&self, member: usize, within: Duration) -> Option<ExitStatus> {
-        let deadline = tokio::time::Instant::now() + within;
-        loop {
-            let status = self.cluster.lock().ended(member);
-            if status.is_some() || tokio::time::Instant::now() > deadline {
-                return status;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        wait::within(within, || async { self.cluster.lock().ended(member) }).await
     }
 
     /// Waits until a member answers a linearizable read.
     pub(crate) async fn serves(&self, member: usize, within: Duration) -> Option<()> {
-        let deadline = tokio::time::Instant::now() + within;
-        loop {
+        let read = || async {
             let client = Client::new(member, Duration::from_secs(1));
-            if client.range(get(PREFIX, false)).await.is_ok() {
-                return Some(());
-            }
-            if tokio::time::Instant::now() > deadline {
-                return None;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            client.range(get(PREFIX, false)).await.ok().map(drop)
+        };
+        wait::within(within, read).await
+    }
+
+    pub(crate) fn begin_step(&self) -> Begun {
+        Begun {
+            from: self.clock.seconds(),
+            start: self.clock.now(),
+            dropped: self.fabric.counts().1,
+        }
+    }
+
+    /// The step from `begun` until now.
+    pub(crate) fn step(&self, name: impl Into<String>, begun: Begun) -> Step {
+        Step {
+            name: name.into(),
+            from: begun.from,
+            to: self.clock.seconds(),
+            dropped: self.fabric.counts().1 - begun.dropped,
+            writes: self.writes(begun.start, self.clock.now()),
+            ..Step::default()
         }
     }
 
@@ -202,16 +217,10 @@ impl Run {
     /// that is not older. Returns how many seconds that took, or none after `within`.
     pub(crate) async fn converge(&self, within: Duration) -> Option<f64> {
         let start = self.clock.seconds();
-        let deadline = tokio::time::Instant::now() + within;
-        loop {
-            if self.converged().await {
-                return Some(self.clock.seconds() - start);
-            }
-            if tokio::time::Instant::now() > deadline {
-                return None;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        wait::within(within, || async {
+            self.converged().await.then(|| self.clock.seconds() - start)
+        })
+        .await
     }
 
     async fn converged(&self) -> bool {

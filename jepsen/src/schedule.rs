@@ -143,7 +143,8 @@ pub(crate) fn fault(name: &str) -> Result<Fault, String> {
 }
 
 fn split_by_possibility(plan: &Plan, faults: &[Fault]) -> (Vec<Fault>, Vec<LeftOut>) {
-    let (mut possible, mut left_out) = (Vec::new(), Vec::new());
+    let mut possible = Vec::new();
+    let mut left_out = Vec::new();
     for fault in faults {
         match fault.impossible(plan) {
             None => possible.push(*fault),
@@ -168,7 +169,8 @@ fn entry(fault: Fault, others: &[Fault], rng: &mut Rng) -> Entry {
     if overlaps(fault) && !second.is_empty() && rng.chance(0.25) {
         faults.push(rng.pick(&second).name().to_owned());
     }
-    let (calm_ms, hold_ms) = (500 + rng.below(1_500), hold(fault, rng));
+    let calm_ms = 500 + rng.below(1_500);
+    let hold_ms = hold(fault, rng);
     Entry { calm_ms, faults, hold_ms, draw: rng.draw() }
 }
 
@@ -194,7 +196,8 @@ mod tests {
 
     #[test]
     fn no_network_fault_comes_beside_one_that_stops_all_members() {
-        let (network, mut rng) = (Fault::of(Class::Network), Rng::fork(1, 0));
+        let network = Fault::of(Class::Network);
+        let mut rng = Rng::fork(1, 0);
         let mut is_paired =
             |fault| (0..100).any(|_| entry(fault, &network, &mut rng).faults.len() > 1);
         let faults = [Fault::KillLeader, Fault::KillAll, Fault::PauseAll];

@@ -17,7 +17,7 @@ use crate::plan::Plan;
 use crate::run::Run;
 use crate::watcher::Watchers;
 use crate::workload::Load;
-use crate::{report, swap};
+use crate::{migration, report};
 
 impl Run {
     /// Starts the members and waits until each answers requests.
@@ -106,8 +106,8 @@ impl Run {
         }
         if run.plan.etcd_members > 0 {
             for member in &members[run.plan.etcd_members..] {
-                swap::to_kelson(&run, *member).await?;
-                swap::until_healthy(&run, *member).await?;
+                migration::to_kelson(&run, *member).await?;
+                migration::until_healthy(&run, *member).await?;
             }
         }
         Ok(run)

@@ -152,7 +152,8 @@ mod tests {
         assert!(rustix::process::geteuid().is_root(), "this test mounts a disk: run it as root");
         let dir = tempfile::tempdir().expect("a directory");
         let mut image = Image::create(dir.path(), Kind::Ext4, 16).expect("an image");
-        let ((tell, told), (end, ended)) = (channel(), channel::<()>());
+        let (tell, told) = channel();
+        let (end, ended) = channel::<()>();
         let other = std::thread::spawn(move || {
             own_mounts().expect("mounts of its own");
             tell.send(()).expect("somebody waits");

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Number of attempts to unmount a busy file system. Together they take two seconds.
-const BUSY_LOOKS: u32 = 100;
+const BUSY_POLLS: u32 = 100;
 const BUSY_WAIT: Duration = Duration::from_millis(20);
 
 /// The file system of an image.
@@ -42,7 +42,7 @@ impl Image {
     /// sparse, so it only takes the space that is written.
     ///
     /// # Errors
-    /// A program is missing or fails. The error contains the program's output.
+    /// A binary is missing or fails. The error contains the binary's output.
     pub fn create(dir: &Path, kind: Kind, megabytes: u64) -> io::Result<Image> {
         std::fs::create_dir_all(dir.join("mnt"))?;
         let file = dir.join("image");
@@ -87,11 +87,11 @@ impl Image {
     /// # Errors
     /// The file system is still in use after two seconds.
     pub fn unmount(&mut self) -> io::Result<()> {
-        let mut looks = 0;
+        let mut polls = 0;
         // A process that was just killed may keep its files open a moment longer.
         while let Err(error) = run(Command::new("umount").arg(self.mount_point())) {
-            looks += 1;
-            if looks == BUSY_LOOKS {
+            polls += 1;
+            if polls == BUSY_POLLS {
                 return Err(error);
             }
             std::thread::sleep(BUSY_WAIT);
@@ -129,9 +129,9 @@ pub fn release_copies() -> io::Result<()> {
 }
 
 fn run(command: &mut Command) -> io::Result<()> {
-    let program = command.get_program().to_string_lossy().into_owned();
+    let binary = command.get_program().to_string_lossy().into_owned();
     let output = command.output().map_err(|error| {
-        io::Error::other(format!("{program} is needed and cannot be run: {error}"))
+        io::Error::other(format!("{binary} is needed and cannot be run: {error}"))
     })?;
     if output.status.success() {
         return Ok(());

@@ -6,14 +6,14 @@
 //! into this page at any time, and the library counts there how many calls it affected. Without that
 //! variable the library changes nothing.
 //!
-//! The library cannot affect programs that are linked statically, such as most Go programs, or that
+//! The library cannot affect binaries that are linked statically, such as most of Go, or that
 //! make system calls directly.
 
 use std::ffi::{CStr, c_char};
 use std::sync::atomic::{AtomicI32, AtomicI64, AtomicPtr, AtomicU8, AtomicU64, Ordering};
 
 /// Interval at which a blocked call checks whether it may continue. Unit: microseconds.
-const LOOK_EVERY: libc::useconds_t = 2_000;
+const POLL_EVERY: libc::useconds_t = 2_000;
 
 /// Written to the page once it is mapped. Change the number when the layout of [`Page`] changes.
 const LAYOUT: u64 = 0x4b45_4c53_4f4e_0002;
@@ -46,7 +46,7 @@ struct Page {
     /// Number of syncs.
     syncs: AtomicU64,
     /// Number of syncs that were blocked, delayed or failed.
-    syncs_hurt: AtomicU64,
+    syncs_injected: AtomicU64,
     /// Number of failed writes.
     writes_failed: AtomicU64,
     /// Number of wall clock reads with an offset.
@@ -71,7 +71,7 @@ static NO_PAGE: Page = Page {
     open_reads: AtomicU64::new(0),
     layout: AtomicU64::new(0),
     syncs: AtomicU64::new(0),
-    syncs_hurt: AtomicU64::new(0),
+    syncs_injected: AtomicU64::new(0),
     writes_failed: AtomicU64::new(0),
     clock_reads: AtomicU64::new(0),
     opens_failed: AtomicU64::new(0),
@@ -146,12 +146,12 @@ fn sync_error() -> u64 {
     let page = page();
     page.syncs.fetch_add(1, Ordering::Relaxed);
     let delay = page.delay_us.load(Ordering::Relaxed);
-    let hurt = |page: &Page| page.hold.load(Ordering::Relaxed) != 0;
-    if hurt(page) || delay != 0 || page.sync_errno.load(Ordering::Relaxed) != 0 {
-        page.syncs_hurt.fetch_add(1, Ordering::Relaxed);
+    let inject = |page: &Page| page.hold.load(Ordering::Relaxed) != 0;
+    if inject(page) || delay != 0 || page.sync_errno.load(Ordering::Relaxed) != 0 {
+        page.syncs_injected.fetch_add(1, Ordering::Relaxed);
     }
-    while hurt(page) {
-        rest(LOOK_EVERY);
+    while inject(page) {
+        rest(POLL_EVERY);
     }
     if delay != 0 {
         rest(delay.min(1_000_000) as libc::useconds_t);
@@ -284,17 +284,17 @@ fn open_error(path: &CStr) -> u64 {
     }
     let length = part.iter().position(|byte| *byte == 0).unwrap_or(PART);
     let left = |turn: u64| turn.checked_sub(1);
-    let is_hurt = length > 0
+    let is_injected = length > 0
         && path.to_bytes().windows(length).any(|bytes| *bytes == part[..length])
         && page.open_turn.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left) == Ok(1);
-    if is_hurt { page.open_errno.load(Ordering::Relaxed) } else { 0 }
+    if is_injected { page.open_errno.load(Ordering::Relaxed) } else { 0 }
 }
 
 /// Opens a file, or fails if the fault says so.
 ///
 /// # Safety
 /// `path` must be a C string.
-unsafe fn open_hurt(
+unsafe fn open_injected(
     dir: libc::c_int,
     path: *const c_char,
     flags: libc::c_int,
@@ -331,7 +331,7 @@ pub unsafe extern "C" fn open(
     mode: libc::mode_t,
 ) -> libc::c_int {
     // SAFETY: the arguments are the caller's own.
-    unsafe { open_hurt(libc::AT_FDCWD, path, flags, mode) }
+    unsafe { open_injected(libc::AT_FDCWD, path, flags, mode) }
 }
 
 /// Replaces `open64` of the C library.
@@ -346,7 +346,7 @@ pub unsafe extern "C" fn open64(
     mode: libc::mode_t,
 ) -> libc::c_int {
     // SAFETY: the arguments are the caller's own.
-    unsafe { open_hurt(libc::AT_FDCWD, path, flags, mode) }
+    unsafe { open_injected(libc::AT_FDCWD, path, flags, mode) }
 }
 
 /// Replaces `opendir` of the C library. `open_reads` has no effect on it: the call itself always

@@ -52,7 +52,8 @@ pub(super) fn check(notes: &[Note], findings: &mut Findings) {
 }
 
 fn name(txn: &ListTxn) -> String {
-    let (start, end) = (txn.start as f64 / 1e9, txn.end as f64 / 1e9);
+    let start = txn.start as f64 / 1e9;
+    let end = txn.end as f64 / 1e9;
     format!("[{start:.4}-{end:.4} process {}]", txn.process)
 }
 

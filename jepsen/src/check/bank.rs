@@ -21,7 +21,8 @@ pub(super) fn check(ops: &[Op], findings: &mut Findings) {
             continue;
         }
         let sum: i64 = rows.iter().filter_map(|row| balance(&row.value)).sum();
-        let (count, expected) = (rows.len() as u64, START * ACCOUNTS as i64);
+        let count = rows.len() as u64;
+        let expected = START * ACCOUNTS as i64;
         if count != ACCOUNTS || sum != expected {
             let proof = format!(
                 "{}: {count} accounts with {sum} in all, should be {ACCOUNTS} with {expected}",

@@ -48,7 +48,8 @@ fn compacted(ops: &[Op], before: u64) -> i64 {
 
 fn difference(rows: &[Row], expected: &[&Row]) -> Option<String> {
     (0..rows.len().max(expected.len())).find_map(|index| {
-        let (got, want) = (rows.get(index), expected.get(index).copied());
+        let got = rows.get(index);
+        let want = expected.get(index).copied();
         (got != want).then(|| format!("holds {}, the log has {}", show(got), show(want)))
     })
 }

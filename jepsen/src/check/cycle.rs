@@ -102,9 +102,12 @@ impl Graph {
     /// recursion.
     fn strongly_connected(&self, kinds: &[Kind]) -> Vec<Vec<usize>> {
         let size = self.edges.len();
-        let (mut order, mut low) = (vec![usize::MAX; size], vec![0; size]);
+        let mut order = vec![usize::MAX; size];
+        let mut low = vec![0; size];
         let mut on_stack = vec![false; size];
-        let (mut stack, mut strongly_connected, mut clock) = (Vec::new(), Vec::new(), 0);
+        let mut stack = Vec::new();
+        let mut strongly_connected = Vec::new();
+        let mut clock = 0;
         for root in 0..size {
             if order[root] != usize::MAX {
                 continue;
@@ -112,7 +115,8 @@ impl Graph {
             let mut work: Vec<(usize, usize)> = vec![(root, 0)];
             while let Some((node, at)) = work.pop() {
                 if at == 0 {
-                    (order[node], low[node]) = (clock, clock);
+                    order[node] = clock;
+                    low[node] = clock;
                     clock += 1;
                     stack.push(node);
                     on_stack[node] = true;

@@ -146,7 +146,8 @@ pub(super) fn wrong_range(asked: &Range, answer: &RangeAnswer<'_>, all: &[&Row])
     // any of them.
     let loose = asked.sort.filter(|(field, _)| *field != Field::Key);
     for index in 0..answer.rows.len().max(rows.len()) {
-        let (got, want) = (answer.rows.get(index), rows.get(index).copied());
+        let got = answer.rows.get(index);
+        let want = rows.get(index).copied();
         let want = match (got, want, loose) {
             (Some(row), Some(place), Some((field, _))) => {
                 let known = all.iter().copied().find(|known| known.key == row.key);

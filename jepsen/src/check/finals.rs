@@ -38,7 +38,8 @@ pub(super) fn check(finals: &[Final], log: &Log, findings: &mut Findings) {
 fn contents(last: &Final, log: &Log, findings: &mut Findings) {
     let expected = log.all_at(last.revision);
     for index in 0..last.rows.len().max(expected.len()) {
-        let (got, want) = (last.rows.get(index), expected.get(index).copied());
+        let got = last.rows.get(index);
+        let want = expected.get(index).copied();
         if got != want {
             let proof = format!(
                 "member {} at revision {}: holds {}, the log has {}",

@@ -262,7 +262,8 @@ fn overdue(
     }
     late.sort_unstable();
     for (lease, seen, due) in late {
-        let (seen, due) = (seen as f64 / 1e9, due as f64 / 1e9);
+        let seen = seen as f64 / 1e9;
+        let due = due as f64 / 1e9;
         let proof =
             format!("lease {lease:x} had keys until {seen:.4}, should have ended by {due:.4}");
         findings.add(Rule::LeaseLate, proof);

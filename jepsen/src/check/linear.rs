@@ -60,8 +60,10 @@ pub(super) fn check(ops: &[Op], findings: &mut Findings) -> usize {
             Verdict::Undecided => undecided += 1,
             Verdict::Stuck(op) => {
                 let op = &ops[op];
-                let (start, end) = (op.start as f64 / 1e9, op.end as f64 / 1e9);
-                let (process, member) = (op.process, op.member);
+                let start = op.start as f64 / 1e9;
+                let end = op.end as f64 / 1e9;
+                let process = op.process;
+                let member = op.member;
                 let saw = op.rows.iter().find(|row| row.key == key).map(|row| &row.value);
                 let proof = format!(
                     "{key}: no order of its operations fits \
@@ -207,7 +209,8 @@ fn remove_unread_writes(steps: &mut Vec<Step>) {
         moments.extend([(step.start, 1), (step.end, -1)]);
     }
     moments.sort_unstable();
-    let (mut now, mut most) = (0, 0);
+    let mut now = 0;
+    let mut most = 0;
     for (_, change) in moments {
         now += change;
         most = now.max(most);
@@ -299,7 +302,8 @@ impl Timeline {
     }
 
     fn unlink(&mut self, place: usize) {
-        let (before, next) = (self.before[place], self.next[place]);
+        let before = self.before[place];
+        let next = self.next[place];
         self.next[before] = next;
         if next < self.before.len() {
             self.before[next] = before;
@@ -307,7 +311,8 @@ impl Timeline {
     }
 
     fn relink(&mut self, place: usize) {
-        let (before, next) = (self.before[place], self.next[place]);
+        let before = self.before[place];
+        let next = self.next[place];
         self.next[before] = place;
         if next < self.before.len() {
             self.before[next] = place;
@@ -348,10 +353,13 @@ fn search(steps: &[Step]) -> Verdict {
         steps.iter().map(|_| u128::from(rng.draw()) << 64 | u128::from(rng.draw())).collect();
     let mut seen: HashSet<(u128, Value, usize)> = HashSet::new();
     let mut done: Vec<(usize, Value, bool)> = Vec::new();
-    let (mut state, mut name) = (0, 0_u128);
+    let mut state = 0;
+    let mut name = 0_u128;
     // The number of deletes used up, and whether the next step uses one.
-    let (mut used, mut deletes_first) = (0, false);
-    let (mut deepest, mut stuck) = (0, 0);
+    let mut used = 0;
+    let mut deletes_first = false;
+    let mut deepest = 0;
+    let mut stuck = 0;
     let mut place = timeline.first();
     let mut moves = 0;
     while let Some((step, is_return)) = timeline.at(place) {
@@ -369,8 +377,10 @@ fn search(steps: &[Step]) -> Verdict {
             match after.filter(|after| seen.insert((name ^ names[step], *after, uses))) {
                 Some(after) => {
                     done.push((step, state, deletes_first));
-                    (state, name) = (after, name ^ names[step]);
-                    (used, deletes_first) = (uses, false);
+                    state = after;
+                    name ^= names[step];
+                    used = uses;
+                    deletes_first = false;
                     timeline.take(step);
                     place = timeline.first();
                 }
@@ -385,13 +395,16 @@ fn search(steps: &[Step]) -> Verdict {
             continue;
         }
         if done.len() >= deepest {
-            (deepest, stuck) = (done.len(), steps[step].op);
+            deepest = done.len();
+            stuck = steps[step].op;
         }
         // This step must have taken effect by now, so an earlier choice was wrong: undo the last
         // one.
         let Some((last, was, deleted)) = done.pop() else { return Verdict::Stuck(stuck) };
-        (state, name) = (was, name ^ names[last]);
-        (used, deletes_first) = (used - usize::from(deleted), deleted);
+        state = was;
+        name ^= names[last];
+        used -= usize::from(deleted);
+        deletes_first = deleted;
         timeline.put_back(last);
         place = timeline.next[timeline.places[last].0];
     }
@@ -422,7 +435,8 @@ mod tests {
     #[test]
     fn the_search_agrees_with_trying_every_order() {
         let mut rng = Rng::fork(5, 5);
-        let (mut good, mut bad) = (0, 0);
+        let mut good = 0;
+        let mut bad = 0;
         for _ in 0..3000 {
             let count = 2 + rng.below(5) as usize;
             let steps: Vec<Step> = (0..count)

@@ -10,7 +10,9 @@ use crate::workload::{FENCED, LOCK, PLAIN, fence};
 pub(super) fn check(log: &Log, findings: &mut Findings) -> usize {
     // Create revision of the lock key; 0 while the lock is free.
     let mut holder = 0;
-    let (mut newest, mut newest_plain, mut late) = (0, 0, 0);
+    let mut newest = 0;
+    let mut newest_plain = 0;
+    let mut late = 0;
     for (revision, events) in log.revisions() {
         for event in events {
             let effect = event.put.as_ref().and_then(|row| fence(&row.value));

@@ -1,5 +1,5 @@
 //! The checks: pure functions that find violations in a recorded history. They need no cluster, so
-//! a history can also be judged from its files.
+//! a history can also be checked from its files.
 //!
 //! They share no code with the ledger of the test kit, so that an error in one cannot hide a loss in both.
 
@@ -146,7 +146,7 @@ impl Findings {
 }
 
 /// Runs all checks. An empty result means that no violation was found.
-pub(crate) fn judge(history: &History) -> Vec<Violation> {
+pub(crate) fn violations(history: &History) -> Vec<Violation> {
     let mut findings = Findings::default();
     let compacted = history.ops.iter().filter_map(|op| match op.call {
         Call::Compact { revision } if op.outcome != Outcome::Fail => Some(revision),
@@ -159,7 +159,7 @@ pub(crate) fn judge(history: &History) -> Vec<Violation> {
     order::check(&history.ops, &history.watches, &log, &mut findings);
     let undecided = linear::check(&history.ops, &mut findings);
     if undecided > 0 {
-        println!("second judge: {undecided} keys undecided, too many operations at a time");
+        println!("second check: {undecided} keys undecided, too many operations at a time");
     }
     finals::check(&history.finals, &log, &mut findings);
     let late = special(history, &log, &mut findings);

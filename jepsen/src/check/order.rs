@@ -36,7 +36,8 @@ fn whole(op: &Op, txn: &Txn, revision: i64, log: &Log, findings: &mut Findings) 
     let mut eval = Eval::on(log, revision - 1);
     eval.run(txn);
     if eval.events != log.events(revision) {
-        let (got, want) = (brief(log.events(revision)), brief(&eval.events));
+        let got = brief(log.events(revision));
+        let want = brief(&eval.events);
         let proof = format!("{} made {got} at {revision}, should be {want}", name(op));
         findings.add(Rule::LostWrite, proof);
     }
@@ -56,7 +57,8 @@ pub(super) fn name(op: &Op) -> String {
         Call::List { .. } | Call::Members => op.call.kind().to_owned(),
         call => format!("{call:?}"),
     };
-    let (start, end) = (*start as f64 / 1e9, *end as f64 / 1e9);
+    let start = *start as f64 / 1e9;
+    let end = *end as f64 / 1e9;
     format!("[{start:.4}-{end:.4} process {process} member {member} revision {revision}] {what}")
 }
 
@@ -205,8 +207,8 @@ fn check_answer(op: &Op, log: &Log, findings: &mut Findings) {
         Call::Txn(txn) => return check_txn(op, txn, log, findings),
         Call::Cas { key, expect, .. } => {
             // A successful compare saw the state before the write.
-            let judged = if op.succeeded { op.revision - 1 } else { op.revision };
-            let modified = log.at(key, judged).map_or(0, |row| row.modified);
+            let checked = if op.succeeded { op.revision - 1 } else { op.revision };
+            let modified = log.at(key, checked).map_or(0, |row| row.modified);
             if (modified == *expect) != op.succeeded {
                 let held = if op.succeeded { "held" } else { "did not hold" };
                 let proof = format!("{}: compare {held}, mod was {modified}", name(op));

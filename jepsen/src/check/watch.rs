@@ -45,7 +45,8 @@ pub(super) fn check(history: &History, log: &Log, compacted: i64, findings: &mut
         });
         match &record.what {
             WatchWhat::Started { from, spec } => {
-                (stream.from, stream.spec) = (*from, spec.clone());
+                stream.from = *from;
+                stream.spec = spec.clone();
             }
             WatchWhat::Events { events, more, revision } => {
                 stream.pending.extend(events.iter().cloned());
@@ -106,7 +107,8 @@ impl Stream {
         keys.sort_unstable();
         for pair in keys.windows(2) {
             if pair[0] == pair[1] {
-                let (revision, name) = (group[0].revision, self.name());
+                let revision = group[0].revision;
+                let name = self.name();
                 let proof = format!("{name}: {} twice at revision {revision}", pair[0]);
                 findings.add(Rule::WatchTwice, proof);
             }
@@ -128,7 +130,9 @@ impl Stream {
         let want: Vec<Event> = log.events(revision).iter().filter(wants).cloned().collect();
         let same = |(got, want): (&Event, &Event)| self.same(got, want, compacted);
         if group.len() != want.len() || !group.iter().zip(&want).all(same) {
-            let (name, got, want) = (self.name(), brief(group), brief(&want));
+            let name = self.name();
+            let got = brief(group);
+            let want = brief(&want);
             let proof = format!("{name}: revision {revision} shows {got}, the log has {want}");
             findings.add(Rule::WatchContent, proof);
         }
@@ -219,8 +223,8 @@ mod tests {
         for (member, at, gaps) in [(1, 11, 0), (1, 9, 1), (2, 11, 1)] {
             let notes = vec![Note::Upgraded { member, at }];
             let history = History { watches: watches.clone(), notes, ..History::default() };
-            let (log, mut findings) =
-                (Log::merge(&watches, 0, &mut Findings::default()), Findings::default());
+            let log = Log::merge(&watches, 0, &mut Findings::default());
+            let mut findings = Findings::default();
             check(&history, &log, 0, &mut findings);
             assert_eq!(findings.all.len(), gaps, "member {member} at {at}");
         }

@@ -47,7 +47,7 @@ impl Target {
         }
     }
 
-    /// Where this repository builds or downloads the program.
+    /// Where this repository builds or downloads the binary.
     pub(crate) fn default_bin(self) -> PathBuf {
         match self {
             Self::Etcd => built("peers/bin/etcd"),
@@ -64,9 +64,9 @@ impl Target {
 pub(crate) struct Setup {
     pub(crate) target: Target,
     pub(crate) bin: PathBuf,
-    /// The program of the members that run etcd beside Kelson.
+    /// The binary of the members that run etcd beside Kelson.
     pub(crate) etcd_bin: PathBuf,
-    /// The program of the members that are not upgraded yet.
+    /// The binary of the members that are not upgraded yet.
     pub(crate) old_bin: PathBuf,
     /// See `Plan::environment`.
     pub(crate) environment: Vec<(&'static str, String)>,
@@ -183,10 +183,18 @@ fn name(member: usize) -> String {
 impl Cluster {
     pub(crate) fn new(setup: Setup, fabric: Fabric) -> io::Result<Self> {
         if !setup.bin.exists() {
-            return Err(io::Error::other(format!("no program at {}", setup.bin.display())));
+            return Err(io::Error::other(format!("no binary at {}", setup.bin.display())));
         }
-        let (members, etcds, olds, starts) = Default::default();
-        Ok(Self { setup, fabric, members, etcds, olds, starts, launcher: Launcher::new()? })
+
+        Ok(Self {
+            setup,
+            fabric,
+            members: Default::default(),
+            etcds: Default::default(),
+            olds: Default::default(),
+            starts: Default::default(),
+            launcher: Launcher::new()?,
+        })
     }
 
     /// Starts a member. `peers` are all members listed in its `--initial-cluster`, itself included.
@@ -226,7 +234,9 @@ impl Cluster {
         let before = self.members.remove(&member);
         let (excused, fallen) =
             before.map_or_else(Default::default, |before| (before.excused, before.fallen));
-        let (child, paused, terminated) = (None, false, false);
+        let child = None;
+        let paused = false;
+        let terminated = false;
         let log = self.folder(member).join("log");
         let state = Member { flags, log, image, page, child, paused, excused, terminated, fallen };
         self.members.insert(member, state);

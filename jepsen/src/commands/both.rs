@@ -29,7 +29,9 @@ struct Own {
 }
 
 pub(crate) fn run(Args { command, options }: Args) -> Result<bool, String> {
-    let (mut own, mut rest, mut words) = (Vec::new(), Vec::new(), options.into_iter());
+    let mut own = Vec::new();
+    let mut rest = Vec::new();
+    let mut words = options.into_iter();
     while let Some(word) = words.next() {
         let is_own = OWN.contains(&word.split('=').next().unwrap_or_default());
         let has_value = word == "--flag" || OWN.contains(&word.as_str());
@@ -39,16 +41,18 @@ pub(crate) fn run(Args { command, options }: Args) -> Result<bool, String> {
     let Own { kelson_bin, plan } = parse(&own)?;
     let plan = plan.plan("both")?;
     // There are two run directories, so `--into` names the directory above them.
-    let (seed, store) = (plan.seed, plan.into.unwrap_or(plan.store));
+    let seed = plan.seed;
+    let store = plan.into.unwrap_or(plan.store);
     let bins = [plan.etcd_bin, kelson_bin.unwrap_or(plan.bin)];
-    let program = std::env::current_exe().map_err(|error| error.to_string())?;
+    let binary = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut summaries = Vec::new();
     for (target, bin) in ["etcd", "kelson"].into_iter().zip(bins) {
         let dir = store.join(format!("{command}-{target}-{seed}"));
         // An earlier run with this seed may have left a summary, which says nothing about this run.
         std::fs::remove_file(dir.join("summary.json")).ok();
-        let mut child = Command::new(&program);
+        let mut child = Command::new(&binary);
         child.args([&command, "--target", target, "--store"]).arg(&store).args(&rest);
+        child.arg("--into").arg(&dir);
         child.args(["--seed", &seed.to_string(), "--bin"]).arg(bin);
         sys::tie(&mut child);
         let status = child.status().map_err(|error| error.to_string())?;
@@ -88,7 +92,7 @@ fn table(summaries: &[Summary]) -> String {
 mod tests {
     use super::*;
 
-    /// Here `both` starts this test program, which refuses the arguments and leaves no summary.
+    /// Here `both` starts this test binary, which refuses the arguments and leaves no summary.
     #[test]
     fn the_summary_of_an_earlier_run_does_not_count() {
         let store = tempfile::tempdir().expect("a directory");

@@ -24,7 +24,7 @@ use crate::run::{Run, Spread, Verdict, inside};
 use crate::sys;
 
 /// Longest wait for an answer. A member that needs longer counts as not serving.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 /// Shortest time without writes before each measured put.
 const SILENCE: Duration = Duration::from_secs(2);
 
@@ -169,7 +169,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(Args { only, rounds, one, kelson, plan }: Args) -> Result<bool, String> {
-    let (kelson, plan) = (kelson.unwrap_or_default(), plan.plan("distance")?);
+    let kelson = kelson.unwrap_or_default();
+    let plan = plan.plan("distance")?;
     if !one.is_empty() {
         return play(named(&one)?, plan, rounds);
     }
@@ -233,7 +234,7 @@ fn value(summary: &Summary, name: &str) -> Option<f64> {
     summary.measured.iter().find(|(known, ..)| known == name).map(|(_, value, _)| *value)
 }
 
-/// Finds cases in which only etcd answers, and violations by either program.
+/// Finds cases in which only etcd answers, and violations by either binary.
 fn behind(case: &Case, both: &[Summary]) -> Vec<String> {
     let mut found = Vec::new();
     for summary in both.iter().filter(|summary| summary.violations > 0) {
@@ -249,7 +250,7 @@ fn behind(case: &Case, both: &[Summary]) -> Vec<String> {
     found
 }
 
-/// Runs one case with one program, in this process.
+/// Runs one case with one binary, in this process.
 fn play(case: &'static Case, mut plan: Plan, rounds: u64) -> Result<bool, String> {
     plan.members = case.members;
     plan.spare = 1;
@@ -314,11 +315,11 @@ fn median(times: Vec<Option<f64>>) -> Option<f64> {
 async fn lead(run: &Run, case: &Case) {
     let Map::FarLeader(_) = case.map else { return };
     for _ in 0..20 {
-        let leader = run.monitor.settled(PATIENCE).await;
+        let leader = run.monitor.settled(TIMEOUT).await;
         match (leader, run.monitor.id(1)) {
             (Some(1), _) => return,
             (Some(leader), Some(far)) => {
-                let moved = Client::new(leader, PATIENCE).move_leader(far).await;
+                let moved = Client::new(leader, TIMEOUT).move_leader(far).await;
                 run.say(&format!("the lead goes from {leader} to 1: {moved:?}"));
             }
             _ => {}
@@ -329,8 +330,8 @@ async fn lead(run: &Run, case: &Case) {
 
 /// Measures one write through the leader, in seconds.
 async fn put(run: &Run) -> Option<f64> {
-    let leader = run.monitor.settled(PATIENCE).await?;
-    let client = Client::new(leader, PATIENCE);
+    let leader = run.monitor.settled(TIMEOUT).await?;
+    let client = Client::new(leader, TIMEOUT);
     // Connect first, so that the measurement does not include it.
     client.status().await.ok()?;
     let process = run.load.process();
@@ -344,8 +345,8 @@ async fn put(run: &Run) -> Option<f64> {
 /// again.
 async fn add_member(run: &Run) -> Option<f64> {
     let place = run.fresh()?;
-    let leader = run.monitor.settled(PATIENCE).await?;
-    let client = Client::new(leader, PATIENCE);
+    let leader = run.monitor.settled(TIMEOUT).await?;
+    let client = Client::new(leader, TIMEOUT);
     let start = Instant::now();
     let added = client.member_add(peer_url(place), true).await;
     let took = start.elapsed().as_secs_f64();
@@ -398,9 +399,7 @@ fn trace(pid: Pid, milliseconds: u64) -> io::Result<Child> {
     command.stdin(Stdio::null());
     sys::tie(&mut command);
     let child = command.spawn().map_err(|error| {
-        io::Error::other(format!(
-            "slow disks need the program strace (apt install strace): {error}"
-        ))
+        io::Error::other(format!("slow disks need strace (apt install strace): {error}"))
     })?;
     let deadline = Instant::now() + Duration::from_secs(10);
     while !std::fs::read_to_string(format!("/proc/{pid}/status"))?

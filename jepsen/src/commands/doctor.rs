@@ -43,7 +43,8 @@ pub(crate) fn run(Args { names, rate, list, plan }: Args) -> Result<bool, String
             .to_owned();
     let mut tally = Tally::default();
     for (name, class, flag) in cases {
-        let (rate, seed) = (format!("--rate={rate}"), format!("--seed={}", plan.seed));
+        let rate = format!("--rate={rate}");
+        let seed = format!("--seed={}", plan.seed);
         let mut words = vec!["run", "--doctor", flag, name, &rate, &seed, "--seconds=15"];
         words.extend((flag == "--workload").then_some("--calm"));
         // Small values would pass a thin link in time.

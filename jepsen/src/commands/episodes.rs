@@ -40,7 +40,7 @@ impl Tally {
 }
 
 /// Runs `jepsen` in a separate process and returns its summary, or none if it wrote none. If an
-/// earlier run in `place` has passed with the same program and arguments, returns that summary
+/// earlier run in `place` has passed with the same binary and arguments, returns that summary
 /// instead.
 pub(super) fn episode(
     plan: &Plan,
@@ -56,8 +56,8 @@ pub(super) fn episode(
     if place.exists() {
         std::fs::remove_dir_all(place).map_err(|error| error.to_string())?;
     }
-    let program = std::env::current_exe().map_err(|error| error.to_string())?;
-    let mut child = Command::new(program);
+    let binary = std::env::current_exe().map_err(|error| error.to_string())?;
+    let mut child = Command::new(binary);
     child.args(arguments);
     sys::tie(&mut child);
     let status = child.status().map_err(|error| error.to_string())?;
@@ -97,7 +97,7 @@ fn arguments(plan: &Plan, words: &[String], place: &Path) -> Vec<String> {
     all
 }
 
-/// True if the run in `place` had these arguments and tested the same build of the program.
+/// True if the run in `place` had these arguments and tested the same build of the binary.
 fn is_same(place: &Path, arguments: &[String], bin: &Path) -> bool {
     let Ok(text) = std::fs::read(place.join("run.json")) else { return false };
     let Ok(about) = serde_json::from_slice::<Value>(&text) else { return false };
@@ -117,17 +117,18 @@ mod tests {
     use crate::plan::{PlanArgs, parse};
     use crate::report::describe;
 
-    /// Here `episode` starts this test program, which refuses the arguments and leaves no summary.
+    /// Here `episode` starts this test binary, which refuses the arguments and leaves no summary.
     #[test]
     fn only_the_same_run_is_not_repeated() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (bin, place) = (dir.path().join("kelson"), dir.path().join("run"));
+        let bin = dir.path().join("kelson");
+        let place = dir.path().join("run");
         let words = ["--bin".to_owned(), bin.display().to_string()];
         let plan = parse::<PlanArgs>(&words).and_then(|args| args.plan("matrix")).expect("a plan");
         let words = |seconds: &str| ["run", "--seconds", seconds].map(str::to_owned);
         // Writes the files of a run that has passed.
         let pass = || {
-            std::fs::write(&bin, "a program").expect("a program");
+            std::fs::write(&bin, "a binary").expect("a binary");
             std::fs::create_dir_all(&place).expect("a directory");
             describe(&plan, &place).expect("a description");
             let text = std::fs::read(place.join("run.json")).expect("a description");
@@ -148,8 +149,8 @@ mod tests {
         assert!(passes("30"));
         assert!(!passes("60"), "the duration differs");
         pass();
-        std::fs::write(&bin, "another program").expect("a program");
-        assert!(!passes("30"), "the program differs");
+        std::fs::write(&bin, "another binary").expect("a binary");
+        assert!(!passes("30"), "the binary differs");
     }
 
     #[test]

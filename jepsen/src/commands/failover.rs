@@ -11,10 +11,11 @@ use kelson_random::Rng;
 
 use crate::call::PREFIX;
 use crate::client::Client;
+use crate::finish::drive;
 use crate::history::{Call, Outcome};
 use crate::plan::PlanArgs;
 use crate::report::Extra;
-use crate::run::{Run, Spread, Verdict, inside};
+use crate::run::{Run, Spread, Step};
 use crate::workload::{Load, Shape};
 
 /// Interval between two probes, and so the resolution of the measurement.
@@ -42,16 +43,15 @@ pub(crate) fn run(Args { rounds, rate, plan }: Args) -> Result<bool, String> {
     if plan.members < 3 {
         return Err("a leader can be replaced from 3 members on".into());
     }
-    let shape = Shape { rate, ..Shape::default() };
-    let verdict = inside(&plan.clone(), async |fabric| {
-        let run = Run::start(plan, fabric).await?;
-        run.begin(shape);
-        measure(&run, rounds).await
+
+    let verdict = drive(plan, async |run| {
+        run.begin(Shape { rate, ..Shape::default() });
+        measure(run, rounds).await
     });
-    verdict.map(|verdict| verdict.valid()).map_err(|error| error.to_string())
+    Ok(verdict?.valid())
 }
 
-async fn measure(run: &Run, rounds: u64) -> io::Result<Verdict> {
+async fn measure(run: &Run, rounds: u64) -> io::Result<Extra> {
     let mut rng = Rng::fork(run.plan.seed, 1);
     let mut times = Vec::new();
     for round in 1..=rounds {
@@ -62,7 +62,7 @@ async fn measure(run: &Run, rounds: u64) -> io::Result<Verdict> {
             run.finding(format!("round {round}: no leader for 30 s"));
             break;
         };
-        let from = run.clock.seconds();
+        let begun = run.begin_step();
         let gone = kill_and_wait(run, leader).await?;
         match gone {
             Some(seconds) => times.push(seconds),
@@ -76,24 +76,17 @@ async fn measure(run: &Run, rounds: u64) -> io::Result<Verdict> {
         }
         let gone = gone.map_or("never".into(), |gone| format!("{:.0} ms", gone * 1e3));
         run.say(&format!("round {round}: killed leader {leader}, first write after {gone}"));
-        run.steps.add(crate::run::Step {
-            name: format!("kill leader {leader}"),
-            from,
-            to: run.clock.seconds(),
-            recovery,
-            note: format!("first write after {gone}"),
-            ..Default::default()
-        });
+        let note = format!("first write after {gone}");
+        run.steps.add(Step { recovery, note, ..run.step(format!("kill leader {leader}"), begun) });
     }
     let spread = Spread::of(times);
     let row = |name: &str, value: f64| (name.to_owned(), value * 1e3, "ms".to_owned());
-    let measured: Extra = vec![
+    Ok(vec![
         ("kills of the leader".into(), spread.count as f64, String::new()),
         row("kill to first accepted write, median", spread.median),
         row("kill to first accepted write, p99", spread.p99),
         row("kill to first accepted write, max", spread.max),
-    ];
-    run.finish(measured).await
+    ])
 }
 
 /// Kills a member and probes the others until one accepts a write. Returns the seconds since the

@@ -15,7 +15,7 @@ const TRIES: u64 = 3;
 struct Bad {
     name: &'static str,
     flaw: &'static str,
-    /// True if the flaw is in the program given by `--old`.
+    /// True if the flaw is in the binary given by `--old`.
     is_old: bool,
     words: &'static [&'static str],
 }
@@ -53,10 +53,11 @@ pub(crate) fn run(Args { old, plan }: Args) -> Result<bool, String> {
     }
     plan.target = Target::Etcd;
     let dir = plan.into.clone().unwrap_or_else(|| plan.store.join(format!("bad-{}", plan.seed)));
-    let (mut missed, mut untried) = (Vec::new(), Vec::new());
+    let mut missed = Vec::new();
+    let mut untried = Vec::new();
     for bad in &KNOWN {
         if bad.is_old && old.is_empty() {
-            println!("{}: needs --old, a program of etcd 3.5.1", bad.name);
+            println!("{}: needs --old, a binary of etcd 3.5.1", bad.name);
             untried.push(bad.name);
             continue;
         }

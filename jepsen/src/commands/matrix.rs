@@ -1,6 +1,6 @@
 //! `jepsen run --matrix`: runs every workload against every class of faults, each combination in a
 //! separate process, and writes a table of what was covered. Combinations that have already passed
-//! with the same program and arguments are skipped, so an interrupted matrix continues where it
+//! with the same binary and arguments are skipped, so an interrupted matrix continues where it
 //! stopped.
 
 use std::collections::BTreeMap;
@@ -47,7 +47,9 @@ pub(crate) struct Args {
 pub(crate) fn run(
     Args { workloads, classes, seconds, rate, disk, plan }: Args,
 ) -> Result<bool, String> {
-    let (seconds, rate, plan) = (seconds.to_string(), rate.to_string(), plan.plan("matrix")?);
+    let seconds = seconds.to_string();
+    let rate = rate.to_string();
+    let plan = plan.plan("matrix")?;
     // The scenarios run only if no rows or columns were selected. They need members of one kind.
     let whole = workloads.is_empty() && classes.is_empty() && plan.etcd_members == 0;
     let workloads = chosen(&workloads, Workload::ALL.to_vec(), Workload::named)?;

@@ -1,4 +1,4 @@
-//! The commands of `jepsen`, one module each.
+//! The commands of `jepsen`.
 
 pub(crate) mod both;
 pub(crate) mod distance;
@@ -7,15 +7,14 @@ mod episodes;
 pub(crate) mod failover;
 pub(crate) mod known_bad;
 pub(crate) mod matrix;
+pub(crate) mod migrate;
 pub(crate) mod mutants;
+pub(crate) mod presets;
 pub(crate) mod replace;
 pub(crate) mod replay;
 pub(crate) mod report;
 pub(crate) mod run;
 pub(crate) mod scenario;
 pub(crate) mod shrink;
-pub(crate) mod smoke;
 pub(crate) mod soak;
-pub(crate) mod storm;
-pub(crate) mod swap;
 pub(crate) mod wiped;

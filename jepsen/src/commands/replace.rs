@@ -6,10 +6,11 @@ use std::io;
 use std::time::Duration;
 
 use crate::bulk;
+use crate::finish::drive;
 use crate::nemesis::member::{join, leave};
 use crate::plan::PlanArgs;
-use crate::report::Extra;
-use crate::run::{Run, Step, Verdict, inside};
+
+use crate::run::{Run, Step};
 use crate::workload::Shape;
 
 #[derive(clap::Args)]
@@ -29,27 +30,19 @@ pub(crate) struct Args {
 pub(crate) fn run(Args { rounds, mib, rate, plan }: Args) -> Result<bool, String> {
     let mut plan = plan.plan("replace")?;
     if plan.members + rounds > 60 {
-        return Err("--rounds: the network has 60 places".into());
+        return Err("--rounds: the network has 60 slots".into());
     }
     // One new member per round, and one that catches up at the end.
     plan.spare = rounds + 1;
     plan.extra.push(format!("--quota-backend-bytes={}", 8u64 << 30));
-    let verdict = inside(&plan.clone(), async |fabric| {
-        let run = Run::start(plan, fabric).await?;
+    let verdict = drive(plan, async |run| {
         run.begin(Shape { rate, ..Shape::default() });
         tokio::time::sleep(Duration::from_secs(3)).await;
-        exchange(&run, rounds).await?;
-        let mut measured: Extra = Vec::new();
-        if mib > 0 && run.findings.lock().is_empty() {
-            measured = bulk::catch_up(&run, mib).await?;
-        }
-        finish(&run, measured).await
+        exchange(run, rounds).await?;
+        let is_measured = mib > 0 && run.findings.lock().is_empty();
+        if is_measured { bulk::catch_up(run, mib).await } else { Ok(Vec::new()) }
     });
-    verdict.map(|verdict| verdict.valid()).map_err(|error| error.to_string())
-}
-
-async fn finish(run: &Run, measured: Extra) -> io::Result<Verdict> {
-    run.finish(measured).await
+    Ok(verdict?.valid())
 }
 
 /// Replaces one member per round: the leader in every second round and in the last one, else a
@@ -64,7 +57,7 @@ async fn exchange(run: &Run, rounds: usize) -> io::Result<()> {
         let lead = round % 2 == 0 || round == rounds;
         let follower = members.iter().copied().find(|member| *member != leader);
         let old = if lead { leader } else { follower.unwrap_or(leader) };
-        let (from, start) = (run.clock.seconds(), run.clock.now());
+        let begun = run.begin_step();
         let new = run.plan.members + round;
         let joined = join(run, new).await?;
         let done = match joined {
@@ -76,17 +69,12 @@ async fn exchange(run: &Run, rounds: usize) -> io::Result<()> {
             return Ok(());
         }
         let recovery = run.converge(Duration::from_secs(60)).await;
-        let writes = run.writes(start, run.clock.now());
+
         let role = if lead { "leader" } else { "follower" };
+        let step = run.step(format!("replace {role} {old} by {new}"), begun);
+        let writes = step.writes;
         run.say(&format!("replaced {role} {old} by {new}, {writes} writes meanwhile"));
-        run.steps.add(Step {
-            name: format!("replace {role} {old} by {new}"),
-            from,
-            to: run.clock.seconds(),
-            writes,
-            recovery,
-            ..Default::default()
-        });
+        run.steps.add(Step { recovery, ..step });
         if recovery.is_none() || writes == 0 {
             run.finding(format!("after replacing {old} by {new}: not all serve, or no writes"));
         }

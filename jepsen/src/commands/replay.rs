@@ -67,7 +67,7 @@ fn recorded(about: &Value) -> Option<Result<(Plan, Vec<String>), String>> {
 mod tests {
     use super::*;
 
-    /// Here `replay` starts this test program, which refuses the arguments and leaves no summary.
+    /// Here `replay` starts this test binary, which refuses the arguments and leaves no summary.
     #[test]
     fn replays_without_a_result_are_no_success() {
         let dir = tempfile::tempdir().expect("a directory");

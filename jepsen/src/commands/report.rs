@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::check::judge;
+use crate::check::violations;
 use crate::fault::FaultRecord;
 use crate::history::{History, load_lines};
 use crate::run;
@@ -18,7 +18,7 @@ pub(crate) fn run(Args { dir }: Args) -> Result<bool, String> {
     let dir = run::existing(&dir)?;
     let history = History::load(dir).map_err(|error| error.to_string())?;
     let faults = faults(dir)?;
-    let violations = judge(&history);
+    let violations = violations(&history);
     let verdict = if violations.is_empty() { "nothing violated" } else { "VIOLATED" };
     let title = dir.file_name().unwrap_or_default().to_string_lossy();
     let picture = Picture {

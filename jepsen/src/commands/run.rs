@@ -38,7 +38,7 @@ pub(crate) struct Args {
     /// Follow this schedule instead of drawing one
     #[arg(long, value_name = "FILE")]
     schedule: Option<PathBuf>,
-    /// Make each fault once, and judge what `kelson doctor` says about it
+    /// Make each fault once, and check what `kelson doctor` says about it
     #[arg(long, conflicts_with_all = ["matrix", "schedule"])]
     doctor: bool,
     /// Features beside the faults, with commas between
@@ -75,7 +75,8 @@ pub(crate) fn run(args: Args) -> Result<bool, String> {
     if args.matrix {
         return matrix::run(args.load);
     }
-    let (smoke, faults) = (args.smoke, wanted(&args)?);
+    let smoke = args.smoke;
+    let faults = wanted(&args)?;
     let matrix::Args { workloads, seconds, rate, disk, plan, .. } = args.load;
     let workload = match &workloads[..] {
         [] => Workload::Mixed,
@@ -108,7 +109,7 @@ pub(crate) fn run(args: Args) -> Result<bool, String> {
     plan.spare = wanted.iter().map(|fault| fault.spares()).sum();
     plan.spare += usize::from(plan.has(Feature::Backups));
     if plan.members + plan.spare > 200 {
-        return Err("--seconds: the network has 200 places for members that join".into());
+        return Err("--seconds: the network has 200 slots for members that join".into());
     }
     plan.extra.extend(workload.flags().iter().map(|flag| (*flag).to_owned()));
     let shape = Shape { workload, rate, ..Shape::default() };

@@ -8,9 +8,11 @@ use kelson_testkit::page;
 use super::episodes::{Tally, episode};
 use crate::capture::{CAPTURE, Capture};
 use crate::cluster::Target;
+use crate::finish::drive;
 use crate::history::SPARSE;
 use crate::plan::{Plan, PlanArgs};
-use crate::run::{Run, Verdict, inside};
+use crate::report::Extra;
+use crate::run::Run;
 use crate::scenario::Scenario;
 use crate::workload::Shape;
 
@@ -49,7 +51,8 @@ fn play(mut plan: Plan, scenario: Scenario, rate: u64, is_old: bool) -> Result<b
     if let Some(reason) = scenario.impossible(&plan) {
         return Err(format!("{}: {reason}", scenario.name()));
     }
-    (plan.members, plan.spare) = (scenario.initial_members(&plan), scenario.spares());
+    plan.members = scenario.initial_members(&plan);
+    plan.spare = scenario.spares();
     let workload = scenario.workload();
     let little_log = scenario.flags().iter().filter(|flag| !(is_old && flag.contains("catchup")));
     let flags = little_log.chain(workload.flags());
@@ -60,26 +63,25 @@ fn play(mut plan: Plan, scenario: Scenario, rate: u64, is_old: bool) -> Result<b
     if scenario.needs_page() && plan.target == Target::Kelson {
         plan.shim = Some(page::library()?);
     }
-    let verdict = inside(&plan.clone(), async |fabric| {
-        let run = Run::start(plan, fabric).await?;
+    let verdict = drive(plan, async |run| {
         run.fabric.capture(Capture::create(&run.dir.join(CAPTURE))?);
         if scenario.sparse() {
             std::fs::write(run.dir.join(SPARSE), "")?;
         }
         run.begin(Shape { workload, rate, ..Shape::default() });
-        staged(&run, scenario).await
+        staged(run, scenario).await
     });
-    verdict.map_err(|error| error.to_string())?.end()
+    verdict?.end()
 }
 
-async fn staged(run: &Run, scenario: Scenario) -> io::Result<Verdict> {
+async fn staged(run: &Run, scenario: Scenario) -> io::Result<Extra> {
     run.say(&format!("{}: {}", scenario.name(), scenario.claim()));
     tokio::time::sleep(std::time::Duration::from_secs(3)).await;
     if let Err(error) = scenario.play(run).await {
         run.gap(format!("{}: {error}", scenario.name()));
     }
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    run.finish(Vec::new()).await
+    Ok(Vec::new())
 }
 
 /// Runs each scenario in a separate process and prints a table.

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::check::{Rule, judge};
+use crate::check::{Rule, violations};
 use crate::history::{Event, History, Op, Recorder, SPARSE, WatchRecord, WatchWhat};
 use crate::run;
 
 /// Time limit of the search. After it, the command reports the best result so far.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -25,14 +25,15 @@ pub(crate) fn run(Args { dir }: Args) -> Result<bool, String> {
     let dir = run::existing(&dir)?;
     let mut history = History::load(dir).map_err(|error| error.to_string())?;
     let before: BTreeSet<Rule> = rules(&history);
-    let Some(rule) = judge(&history).first().map(|violation| violation.rule) else {
+    let Some(rule) = violations(&history).first().map(|violation| violation.rule) else {
         println!("nothing is violated in {}", dir.display());
         return Ok(true);
     };
     // Removing writes leaves gaps in the revisions.
     history.sparse = true;
     let allowed: BTreeSet<Rule> = before.union(&rules(&history)).copied().collect();
-    let (count, begun) = (history.ops.len(), Instant::now());
+    let count = history.ops.len();
+    let begun = Instant::now();
     let still = |history: &History| {
         let broken = rules(history);
         broken.contains(&rule) && broken.is_subset(&allowed)
@@ -40,14 +41,14 @@ pub(crate) fn run(Args { dir }: Args) -> Result<bool, String> {
     if !still(&history) {
         return Err(format!("{rule:?} does not show once revisions may be missing"));
     }
-    let deadline = begun + PATIENCE;
+    let deadline = begun + TIMEOUT;
     shorten(&mut history, &still, deadline);
     fewer_notes(&mut history, &still, deadline);
     reduce(&mut history, |op| !op.call.is_write(), &still, deadline);
     reduce(&mut history, |op| op.call.is_write() && !op.wrote(), &still, deadline);
     drop_keys(&mut history, &still, deadline);
     reduce(&mut history, |op| op.call.is_write(), &still, deadline);
-    for violation in judge(&history).iter().filter(|violation| violation.rule == rule) {
+    for violation in violations(&history).iter().filter(|violation| violation.rule == rule) {
         println!("{violation}");
     }
     let place = dir.join("shrunk");
@@ -59,13 +60,14 @@ pub(crate) fn run(Args { dir }: Args) -> Result<bool, String> {
 }
 
 fn rules(history: &History) -> BTreeSet<Rule> {
-    judge(history).into_iter().map(|violation| violation.rule).collect()
+    violations(history).into_iter().map(|violation| violation.rule).collect()
 }
 
 /// Finds the lowest revision after which everything can be removed.
 fn shorten(history: &mut History, still: &impl Fn(&History) -> bool, deadline: Instant) {
     let newest = history.ops.iter().map(|op| op.revision).max().unwrap_or(0);
-    let (mut low, mut high) = (0, newest);
+    let mut low = 0;
+    let mut high = newest;
     while low < high && Instant::now() < deadline {
         let middle = low + (high - low) / 2;
         match still(&until(history, middle)) {

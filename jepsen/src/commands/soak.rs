@@ -22,7 +22,7 @@ use crate::workload::Workload;
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// How often an episode is tried until it has tested everything. After so many seeds in a row without
-/// that, the command ends, because the program under test or the harness must be broken.
+/// that, the command ends, because the binary under test or the harness must be broken.
 const TRIES: usize = 3;
 /// One of so many episodes runs on `--shim-bin`. It shares no factor with the number of workloads.
 const SHIM_EVERY: u64 = 5;
@@ -36,15 +36,15 @@ struct Hour {
     ended: u64,
     target: String,
     version: String,
-    /// The version and the commit that the program names. Only the packages know their commit.
+    /// The version and the commit that the binary names. Only the packages know their commit.
     kelson_version: String,
     commit: String,
     /// The git commit of the current directory, and whether it had uncommitted changes. Empty
     /// outside a git repository.
     checkout: String,
-    /// Size of the program file.
+    /// Size of the binary.
     program_bytes: u64,
-    /// Modification time of the program file, as Unix time. Unit: seconds.
+    /// Modification time of the binary, as Unix time. Unit: seconds.
     program_built: u64,
     members: usize,
     first_seed: u64,
@@ -54,7 +54,7 @@ struct Hour {
     features: BTreeMap<String, usize>,
     /// This and the next five count only the episodes that have a verdict.
     minutes: u64,
-    /// Those of them on a static program.
+    /// Those of them on a static binary.
     static_minutes: u64,
     episodes: usize,
     faults: usize,
@@ -82,7 +82,7 @@ pub(crate) struct Args {
     /// Features that no episode draws, with commas between
     #[arg(long, value_delimiter = ',', value_name = "FEATURE")]
     without: Vec<Feature>,
-    /// Each fifth episode takes this program, because a static one cannot load the shim
+    /// Each fifth episode takes this binary, because a static one cannot load the shim
     #[arg(long, value_name = "PATH")]
     shim_bin: Option<PathBuf>,
     #[command(flatten)]
@@ -98,14 +98,16 @@ pub(crate) fn run(args: Args) -> Result<bool, String> {
     if plan.target == Target::Etcd || plan.etcd_members > 0 || plan.members < 3 {
         without = Feature::value_variants().to_vec();
     }
-    // A missing program or an unwritable ledger must show before the hours of testing.
+    // A missing binary or an unwritable ledger must show before the hours of testing.
     for feature in Feature::value_variants().iter().filter(|feature| !without.contains(feature)) {
         features::complete(&mut Plan { features: [*feature].into(), ..plan.clone() })
             .map_err(|error| format!("{error}; --without={} leaves it out", feature.name()))?;
     }
     append(&ledger, "")?;
     let began = SystemTime::now();
-    let (mut hour, mut left, mut fruitless) = (Hour::default(), HOUR.mul_f64(hours), 0);
+    let mut hour = Hour::default();
+    let mut left = HOUR.mul_f64(hours);
+    let mut fruitless = 0;
     for seed in plan.seed.. {
         let episode_plan = match &shim_bin {
             Some(bin) if seed.is_multiple_of(SHIM_EVERY) => {
@@ -143,7 +145,7 @@ fn draw(seed: u64, without: &[Feature]) -> (Workload, BTreeSet<Feature>) {
     let mut without = without.to_vec();
     // A paused leader of etcd ends leases too early.
     if matches!(workload, Workload::Lease | Workload::Lock) {
-        without.push(Feature::Swaps);
+        without.push(Feature::Migrations);
     }
     (workload, Feature::draw(seed, &without))
 }
@@ -207,17 +209,18 @@ impl Hour {
     }
 
     fn close(&mut self, plan: &Plan, began: SystemTime) {
-        (self.began, self.ended) = (seconds(began), seconds(SystemTime::now()));
+        self.began = seconds(began);
+        self.ended = seconds(SystemTime::now());
         self.target = plan.target.name().into();
         self.members = plan.members;
-        (self.minutes, self.static_minutes) =
-            (self.time.as_secs() / 60, self.static_time.as_secs() / 60);
+        self.minutes = self.time.as_secs() / 60;
+        self.static_minutes = self.static_time.as_secs() / 60;
         let said = Command::new(&plan.bin).arg("--version").output().map(|said| said.stdout);
         let said = String::from_utf8_lossy(&said.unwrap_or_default()).into_owned();
         let field =
             |name| said.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-        (self.kelson_version, self.commit) =
-            (field("Kelson Version: ").into(), field("Git SHA: ").into());
+        self.kelson_version = field("Kelson Version: ").into();
+        self.commit = field("Git SHA: ").into();
         self.checkout = checkout().unwrap_or_default();
         if let Ok(bin) = std::fs::metadata(&plan.bin) {
             self.program_bytes = bin.len();
@@ -232,7 +235,7 @@ fn checkout() -> Option<String> {
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let commit = git(&["rev-parse", "--short=12", "HEAD"])?;
-    // The ledger and the night's record change during a run, so they do not count.
+    // The ledger and the nightly record change during a run, so they do not count.
     let changes = git(&[
         "status",
         "--porcelain",
@@ -258,12 +261,13 @@ fn append(ledger: &Path, text: &str) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    /// Here `soak` starts this test program, which refuses the arguments and leaves no summary.
+    /// Here `soak` starts this test binary, which refuses the arguments and leaves no summary.
     #[test]
     fn hours_without_a_result_are_no_success() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = |name: &str| dir.path().join(name).display().to_string();
-        let (store, ledger) = (path("runs"), path("ledger"));
+        let store = path("runs");
+        let ledger = path("ledger");
         let without = "--without=backups,swaps,upgrade";
         let words = ["--hours", "0.001", "--store", &store, "--ledger", &ledger, without];
         let outcome = run(crate::plan::parse(&words).expect("valid"));

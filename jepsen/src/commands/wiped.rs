@@ -5,9 +5,11 @@
 use std::io;
 use std::time::Duration;
 
-use crate::nemesis::member::{join, leave};
+use crate::finish::drive;
+use crate::nemesis::member::replace_dead;
 use crate::plan::PlanArgs;
-use crate::run::{Run, Step, Verdict, inside};
+use crate::report::Extra;
+use crate::run::{Run, Step};
 use crate::workload::Shape;
 
 /// Time in which a refused member must exit.
@@ -28,24 +30,23 @@ pub(crate) fn run(Args { existing, plan }: Args) -> Result<bool, String> {
         return Err("a cluster of fewer than 3 members does not survive this".into());
     }
     plan.spare = 1;
-    let verdict = inside(&plan.clone(), async |fabric| {
-        let run = Run::start(plan, fabric).await?;
+    let verdict = drive(plan, async |run| {
         run.begin(Shape::default());
         tokio::time::sleep(Duration::from_secs(6)).await;
-        forget(&run, existing).await
+        forget(run, existing).await
     });
-    verdict.map(|verdict| verdict.valid()).map_err(|error| error.to_string())
+    Ok(verdict?.valid())
 }
 
-async fn forget(run: &Run, existing: bool) -> io::Result<Verdict> {
+async fn forget(run: &Run, existing: bool) -> io::Result<Extra> {
     let leader = run.monitor.settled(Duration::from_secs(30)).await;
     let members = run.load.members.read().clone();
     let victim = members.iter().copied().find(|member| Some(*member) != leader);
     let (Some(_), Some(victim)) = (leader, victim) else {
         run.finding("no leader for 30 s".into());
-        return run.finish(Vec::new()).await;
+        return Ok(Vec::new());
     };
-    let (from, start) = (run.clock.seconds(), run.clock.now());
+    let begun = run.begin_step();
     {
         let mut cluster = run.cluster.lock();
         cluster.kill(victim)?;
@@ -63,19 +64,8 @@ async fn forget(run: &Run, existing: bool) -> io::Result<Verdict> {
     if refused.is_none() {
         run.finding(format!("member {victim} came back with an empty disk and was not refused"));
     }
-    let writes = run.writes(start, run.clock.now());
-    let to = run.clock.seconds();
-    run.steps.add(Step { name: "wiped".into(), from, to, writes, note, ..Default::default() });
-    let new = run.plan.members + 1;
-    // Remove the refused member first, because adding a member next to a dead one would make a
-    // quorum harder to reach.
-    let replaced = match leave(run, victim).await {
-        Ok(()) => join(run, new).await?,
-        Err(error) => Err(error),
-    };
-    if let Err(error) = replaced {
-        run.finding(format!("replacing member {victim} by {new}: {error}"));
-    }
+    run.steps.add(Step { note, ..run.step("wiped", begun) });
+    replace_dead(run, victim, run.plan.members + 1).await?;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    run.finish(Vec::new()).await
+    Ok(Vec::new())
 }

@@ -15,12 +15,12 @@ use crate::check::{Findings, Log};
 use crate::client::{Client, list};
 use crate::fabric::{CONTROLLER, address};
 use crate::feature::{Feature, built};
-use crate::nemesis::admin::PATIENCE;
+use crate::nemesis::admin::TIMEOUT;
 use crate::plan::Plan;
 use crate::run::Run;
 use crate::{sys, tool};
 
-const PLACE: &str = "s3://backups/run";
+const REPOSITORY: &str = "s3://backups/run";
 const PORT: u16 = 7070;
 /// Of the gateway, which only this run can reach.
 const CREDENTIALS: [(&str, &str); 2] =
@@ -29,7 +29,7 @@ const CREDENTIALS: [(&str, &str); 2] =
 /// five minutes, and for the backup that closes it. Unit: seconds.
 const SAVES: f64 = 420.0;
 
-pub(super) fn program() -> PathBuf {
+pub(super) fn binary() -> PathBuf {
     built("peers/bin/versitygw")
 }
 
@@ -51,7 +51,7 @@ impl Gateway {
     pub(super) async fn start(plan: &mut Plan) -> io::Result<Self> {
         let dir = plan.dir().join("gateway");
         std::fs::create_dir_all(dir.join("backups"))?;
-        let mut command = Command::new(program());
+        let mut command = Command::new(binary());
         command.args(["--quiet", "--port", &format!("{}:{PORT}", address(CONTROLLER))]);
         command
             .args(["--access", CREDENTIALS[0].1, "--secret", CREDENTIALS[1].1, "posix"])
@@ -61,7 +61,7 @@ impl Gateway {
         let gateway = Self(command.spawn()?);
         plan.environment.extend(CREDENTIALS.map(|(name, value)| (name, value.to_owned())));
         plan.environment.extend([
-            ("ETCD_BACKUP_TO", PLACE.to_owned()),
+            ("ETCD_BACKUP_TO", REPOSITORY.to_owned()),
             ("ETCD_BACKUP_S3_ENDPOINT", endpoint()),
             ("ETCD_BACKUP_INTERVAL", "90s".to_owned()),
             ("ETCD_BACKUP_LAG", "1s".to_owned()),
@@ -78,7 +78,7 @@ impl Gateway {
 
 fn backup(run: &Run, verb: &str) -> Command {
     let mut command = Command::new(&run.plan.bin);
-    command.args(["backup", verb, "--from", PLACE, "--backup-s3-endpoint", &endpoint()]);
+    command.args(["backup", verb, "--from", REPOSITORY, "--backup-s3-endpoint", &endpoint()]);
     command.envs(CREDENTIALS);
     command
 }
@@ -96,16 +96,17 @@ fn promised(listing: &str) -> Vec<RangeInclusive<i64>> {
     listing.lines().filter_map(|line| range(line).or_else(|| backup(line))).collect()
 }
 
-/// The history of a revision, if the listing has several.
+/// The timeline of a revision, if the listing has several.
 fn history_of(listing: &str, revision: i64) -> Option<&str> {
     let has = |line: &&str| promised(line).iter().any(|range| range.contains(&revision));
     let line = listing.lines().find(has).filter(|_| listing.contains("\nHistories:"))?;
     line.split_whitespace().last()
 }
 
-/// Waits until the last write is saved. Then it restores a random moment, and compares it with the log.
-pub(super) async fn judge(run: &Run) -> io::Result<()> {
-    let (last, deadline) = (run.watchers.newest(), run.clock.seconds() + SAVES);
+/// Waits until the last write is saved. Then it restores a random recovery point, and compares it with the log.
+pub(super) async fn check(run: &Run) -> io::Result<()> {
+    let last = run.watchers.newest();
+    let deadline = run.clock.seconds() + SAVES;
     let (listing, ranges) = loop {
         let listing =
             tool::output(backup(run, "list")).await.unwrap_or_else(|error| error.to_string());
@@ -120,42 +121,43 @@ pub(super) async fn judge(run: &Run) -> io::Result<()> {
     };
     std::fs::write(run.dir.join("backups.txt"), &listing)?;
     // Users are enabled before the first write.
-    let moments: Vec<i64> =
+    let points: Vec<i64> =
         (2..=last).filter(|it| ranges.iter().any(|range| range.contains(it))).collect();
-    if moments.is_empty() {
-        run.gap(format!("no moment up to revision {last} can be restored"));
+    if points.is_empty() {
+        run.gap(format!("no recovery point up to revision {last} can be restored"));
         return Ok(());
     }
-    let revision = *Rng::fork(run.plan.seed, 91).pick(&moments);
-    let member = run.fresh().ok_or_else(|| io::Error::other("no place is left"))?;
+    let revision = *Rng::fork(run.plan.seed, 91).pick(&points);
+    let member = run.fresh().ok_or_else(|| io::Error::other("no slot is left"))?;
     let mut restore = backup(run, "restore");
     restore.args(["--keep-revisions", &format!("--to-revision={revision}")]);
     // etcd knows no data directories, so a Kelson that comes after the last one cannot prove its descent.
-    if let Some(id) = history_of(&listing, revision).filter(|_| run.plan.has(Feature::Swaps)) {
+    if let Some(id) = history_of(&listing, revision).filter(|_| run.plan.has(Feature::Migrations)) {
         restore.args(["--history-id", id]);
     }
     {
         let mut cluster = run.cluster.lock();
         cluster.equip(member, &[member], false)?;
         cluster.restore_into(member, &[member], &mut restore);
-        // The restored member is a rehearsal, which must not write to the place.
+        // The restored member is a rehearsal, which must not write to the repository.
         cluster.setup.environment.retain(|(name, _)| !name.starts_with("ETCD_BACKUP"));
     }
     tool::output(restore).await?;
     run.cluster.lock().restart(member)?;
-    run.serves(member, PATIENCE)
+    run.serves(member, TIMEOUT)
         .await
         .ok_or_else(|| io::Error::other("its member does not serve"))?;
     // Leases may end as soon as the member serves.
     let request = pb::RangeRequest { revision, ..list(PREFIX, false) };
-    let rows = Client::new(member, PATIENCE).range(request).await.map_err(io::Error::other)?.rows;
+    let rows = Client::new(member, TIMEOUT).range(request).await.map_err(io::Error::other)?.rows;
     let log =
         run.watchers.records().with(|all| Log::merge(all, i64::MAX, &mut Findings::default()));
     let expected = log.all_at(revision);
     if let Some(at) =
         (0..rows.len().max(expected.len())).find(|at| rows.get(*at) != expected.get(*at).copied())
     {
-        let (got, wanted) = (rows.get(at), expected.get(at));
+        let got = rows.get(at);
+        let wanted = expected.get(at);
         return Err(io::Error::other(format!(
             "revision {revision} has {got:?}, the log {wanted:?}"
         )));

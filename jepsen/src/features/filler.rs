@@ -11,7 +11,7 @@ use super::any_member;
 use crate::client::{Answer, Client, refusal};
 use crate::feature::Feature;
 use crate::history::{Call, Detail, Outcome};
-use crate::nemesis::admin::PATIENCE;
+use crate::nemesis::admin::TIMEOUT;
 use crate::plan::{MEMORY_LIMIT_MIB, Plan};
 use crate::run::Run;
 use crate::{call, wire};
@@ -25,7 +25,7 @@ const VALUES: usize = 100;
 /// Clients that write the filler at first, and the failures after which one gives up.
 const WRITERS: usize = 3;
 const FAILURES_MAX: usize = 30;
-/// The most history that the filler adds without compactions. Swaps and joins take time in proportion to
+/// The most history that the filler adds without compactions. Migrations and joins take time in proportion to
 /// the history, so a slow run would get ever slower. Unit: MiB.
 const HISTORY_MIB: u64 = 128;
 
@@ -37,7 +37,7 @@ pub(super) fn group_prefix(group: u64) -> String {
     format!("{PREFIX}{group:04}/")
 }
 
-/// Random bytes, which nothing can pack. All follow from the key and from the first eight.
+/// Random bytes, which nothing can compress. All follow from the key and from the first eight.
 fn value(key: &[u8], seed: u64, len: usize) -> Vec<u8> {
     let mut rng = Rng::fork(
         seed,
@@ -57,8 +57,10 @@ pub(super) fn is_whole(row: &KeyValue) -> bool {
 }
 
 async fn write(run: &Run, group: u64, rng: &mut Rng) -> Outcome {
-    let (member, process) = (any_member(run, rng), run.load.process());
-    let (key, mark) = (format!("{}filler", call::PREFIX), format!("{process}.filler"));
+    let member = any_member(run, rng);
+    let process = run.load.process();
+    let key = format!("{}filler", call::PREFIX);
+    let mark = format!("{process}.filler");
     let mut rows = vec![(key.clone(), wire::bytes_of(&mark))];
     let count = if group.is_multiple_of(16) { 1 } else { VALUES };
     for key in (0..count).map(|number| format!("{}{number:02}", group_prefix(group))) {
@@ -66,7 +68,7 @@ async fn write(run: &Run, group: u64, rng: &mut Rng) -> Outcome {
         rows.push((key, value));
     }
     let start = run.clock.now();
-    let answer = Client::new(member, PATIENCE / 6).put_all(rows).await;
+    let answer = Client::new(member, TIMEOUT / 6).put_all(rows).await;
     // The history knows only the put of the mark.
     let answer = answer.map(|answer| Answer { detail: Detail::default(), ..answer });
     let answer = answer.map_err(|status| refusal(&status, true));
@@ -76,7 +78,9 @@ async fn write(run: &Run, group: u64, rng: &mut Rng) -> Outcome {
 /// Writes each group once, unless the quota is reached before. Only the memory limit needs a certain amount.
 pub(super) async fn fill(run: &Run) {
     let writer = async |first: u64| {
-        let (mut rng, mut written, mut failures) = (Rng::fork(run.plan.seed, 100 + first), 0, 0);
+        let mut rng = Rng::fork(run.plan.seed, 100 + first);
+        let mut written = 0;
+        let mut failures = 0;
         for group in (first..groups(run)).step_by(WRITERS) {
             while write(run, group, &mut rng).await != Outcome::Ok {
                 failures += 1;
@@ -108,7 +112,8 @@ fn replacements(plan: &Plan) -> u64 {
 
 /// Replaces two groups a second, until the load stops or the history is long enough.
 pub(super) async fn churn(run: &Run) {
-    let (mut rng, mut left) = (Rng::fork(run.plan.seed, 83), replacements(&run.plan));
+    let mut rng = Rng::fork(run.plan.seed, 83);
+    let mut left = replacements(&run.plan);
     while groups(run) > 0 && left > 0 && !run.load.stopped() {
         let outcome = write(run, rng.below(groups(run)), &mut rng).await;
         left -= u64::from(outcome != Outcome::Fail);
@@ -126,7 +131,7 @@ mod tests {
         let written_mib = |feature| {
             let plan = parse::<PlanArgs>(&["--seed=1"]).and_then(|args| args.plan("test"));
             let mut plan = Plan { features: [feature].into(), ..plan.expect("a plan") };
-            crate::features::complete(&mut plan).expect("needs no program");
+            crate::features::complete(&mut plan).expect("needs no binary");
             replacements(&plan).saturating_mul(GROUP_BYTES as u64) >> 20
         };
         assert_eq!([Feature::Readers, Feature::Memory].map(written_mib), [127, 127]);

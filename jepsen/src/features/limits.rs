@@ -104,7 +104,7 @@ fn state_bytes(data: &Path) -> u64 {
 }
 
 impl Limits {
-    pub(super) fn judge(&self, run: &Run) -> io::Result<Extra> {
+    pub(super) fn check(&self, run: &Run) -> io::Result<Extra> {
         let (bytes, member, at) = self.most_memory;
         let mib = bytes >> 20;
         if run.plan.has(Feature::Memory) && bytes > MEMORY_LIMIT_MIB << 20 {

@@ -1,9 +1,9 @@
 //! Carries out the features of a run, and what it then demands besides a right history.
 
 mod backups;
+mod binaries;
 mod filler;
 mod limits;
-mod programs;
 mod progress;
 mod readers;
 mod users;
@@ -20,7 +20,7 @@ use crate::cluster::Target;
 use crate::fabric::Fabric;
 use crate::feature::{Feature, conflict};
 use crate::history::Call;
-use crate::nemesis::admin::PATIENCE;
+use crate::nemesis::admin::TIMEOUT;
 use crate::plan::{MEMORY_LIMIT_MIB, Plan};
 use crate::report::Extra;
 use crate::run::Run;
@@ -43,20 +43,21 @@ pub(crate) fn complete(plan: &mut Plan) -> Result<(), String> {
     if !plan.features.is_empty() && (!is_fit || plan.rootless) {
         return Err("--with needs root, and three or more members that all run Kelson".into());
     }
-    let programs = [
+    let binaries = [
         (Feature::Upgrade, &plan.old_bin),
-        (Feature::Swaps, &plan.etcd_bin),
-        (Feature::Backups, &backups::program()),
+        (Feature::Migrations, &plan.etcd_bin),
+        (Feature::Backups, &backups::binary()),
     ];
     if let Some((feature, path)) =
-        programs.iter().find(|(it, path)| plan.has(*it) && !path.exists())
+        binaries.iter().find(|(it, path)| plan.has(*it) && !path.exists())
     {
-        let (name, path) = (feature.name(), path.display());
+        let name = feature.name();
+        let path = path.display();
         return Err(format!("the feature {name} needs {path}: `cargo xtask faults` builds it"));
     }
     plan.tls |= plan.has(Feature::Tls);
     plan.real_sizes |= plan.has(Feature::RealSizes);
-    if plan.has(Feature::Swaps) {
+    if plan.has(Feature::Migrations) {
         plan.etcd_members = plan.members - 1;
     }
     if plan.has(Feature::Quota) {
@@ -92,7 +93,7 @@ pub(crate) async fn start(mut plan: Plan, fabric: Fabric) -> io::Result<(Run, Op
     Ok((run, gateway))
 }
 
-/// Carries out the schedule beside the features, stops the load, and judges them.
+/// Carries out the schedule beside the features, stops the load, and checks them.
 pub(crate) async fn carry_out(run: &Run, schedule: &Schedule) -> io::Result<Extra> {
     if run.plan.features.is_empty() {
         return attack::carry_out(run, schedule, async |_| Ok(())).await;
@@ -101,8 +102,8 @@ pub(crate) async fn carry_out(run: &Run, schedule: &Schedule) -> io::Result<Extr
         let measured = async {
             filler::fill(run).await;
             let mut rng = Rng::fork(run.plan.seed, 80);
-            let change = async |number| programs::change(run, number, &mut rng).await;
-            if let Err(error) = programs::upgrade(run).await {
+            let change = async |number| binaries::change(run, number, &mut rng).await;
+            if let Err(error) = binaries::upgrade(run).await {
                 run.finding(error.to_string());
             }
             attack::carry_out(run, schedule, change).await
@@ -120,9 +121,9 @@ pub(crate) async fn carry_out(run: &Run, schedule: &Schedule) -> io::Result<Extr
     );
     let mut measured = measured?;
     make_room(run).await;
-    measured.extend(limits.judge(run)?);
-    measured.extend(progress::judge(run)?);
-    users::judge(run).await;
+    measured.extend(limits.check(run)?);
+    measured.extend(progress::check(run)?);
+    users::check(run).await;
     let has_lines = |member| {
         run.cluster.lock().folder(member).join("audit").metadata().is_ok_and(|file| file.len() > 0)
     };
@@ -130,7 +131,7 @@ pub(crate) async fn carry_out(run: &Run, schedule: &Schedule) -> io::Result<Extr
         run.gap("no audit log has a line".to_owned());
     }
     if run.plan.has(Feature::Backups)
-        && let Err(error) = backups::judge(run).await
+        && let Err(error) = backups::check(run).await
     {
         run.finding(format!("restore: {error}"));
     }
@@ -166,13 +167,14 @@ async fn make_room(run: &Run) {
     }
     // A backup that is being written keeps its rows, and has taken a busy debug build three minutes.
     let seconds = if run.plan.has(Feature::Backups) { 300.0 } else { 60.0 };
-    let (member, deadline) = (run.load.members.read()[0], run.clock.seconds() + seconds);
+    let member = run.load.members.read()[0];
+    let deadline = run.clock.seconds() + seconds;
     loop {
         let revision = run.watchers.newest();
         run.compacted.fetch_min(revision - 1, Ordering::Relaxed);
         compact_to(run, member, revision).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
-        match Client::new(member, PATIENCE).status().await {
+        match Client::new(member, TIMEOUT).status().await {
             Ok(status) if status.errors.is_empty() => return,
             _ if run.clock.seconds() < deadline => {}
             status => return run.finding(format!("{seconds} s after a compaction: {status:?}")),

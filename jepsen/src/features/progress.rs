@@ -11,7 +11,7 @@ use crate::schedule::fault;
 
 /// The longest wait without an excuse. It allows for an election, a start, and the retries of TCP after
 /// a cut. Unit: seconds.
-const PATIENCE: f64 = 20.0;
+const TIMEOUT: f64 = 20.0;
 /// A longer write of an etcd is no excuse, because it may have waited for a hash that Kelson has asked for.
 /// Unit: seconds.
 const SLOW_WRITE_MAX: f64 = 5.0;
@@ -26,9 +26,9 @@ struct Asked {
     is_answered: bool,
 }
 
-/// Judges the cluster as a whole, which only the lack of a majority excuses, and the clients of each
-/// member, which any fault or swap excuses, and the time in which an etcd starts or applies a write.
-pub(super) fn judge(run: &Run) -> io::Result<Extra> {
+/// Checks the cluster as a whole, which only the lack of a majority excuses, and the clients of each
+/// member, which any fault or migration excuses, and the time in which an etcd starts or applies a write.
+pub(super) fn check(run: &Run) -> io::Result<Extra> {
     let steps = run.steps.all()?;
     // The load stops after the last step.
     let end = steps.last().map_or(f64::MAX, |step| step.to);
@@ -41,7 +41,8 @@ pub(super) fn judge(run: &Run) -> io::Result<Extra> {
             is_answered: op.outcome == Outcome::Ok,
         }))
     });
-    let (mut attacks, mut without_majority) = (Vec::new(), Vec::new());
+    let mut attacks = Vec::new();
+    let mut without_majority = Vec::new();
     for step in steps {
         attacks.push((step.from, step.to));
         // Two faults at once may leave no majority.
@@ -65,7 +66,7 @@ pub(super) fn judge(run: &Run) -> io::Result<Extra> {
             }
         };
         let (seconds, since) = longest_wait(&times, &excuses);
-        if seconds > PATIENCE {
+        if seconds > TIMEOUT {
             let who = member.map_or("any member".to_owned(), |member| format!("member {member}"));
             run.finding(format!("no answer of {who} for {seconds:.1} s from {since:.1} s on"));
         }
@@ -127,7 +128,7 @@ fn with_starts(
     let starts = Vec::from_iter(starts.iter().filter(|(who, ..)| *who == member));
     let ends = starts.iter().skip(1).map(|(.., at)| *at).chain([f64::MAX]);
     let own = starts.iter().zip(ends).filter(|((_, is_etcd, _), _)| *is_etcd);
-    let own = own.map(|((.., at), next)| (*at, next.min(at + PATIENCE)));
+    let own = own.map(|((.., at), next)| (*at, next.min(at + TIMEOUT)));
     let mut spans: Vec<(f64, f64)> = attacks.iter().copied().chain(own).collect();
     spans.sort_by(|one, other| one.0.total_cmp(&other.0));
     spans.dedup_by(|later, earlier| {

@@ -62,7 +62,8 @@ fn choose(
 
 fn check<'a>(run: &Run, member: usize, mut rows: impl Iterator<Item = &'a KeyValue>) {
     if let Some(row) = rows.find(|row| !filler::is_whole(row)) {
-        let (key, revision) = (String::from_utf8_lossy(&row.key), row.mod_revision);
+        let key = String::from_utf8_lossy(&row.key);
+        let revision = row.mod_revision;
         run.finding(format!(
             "member {member} has sent a wrong value of {key}, revision {revision}"
         ));
@@ -105,7 +106,8 @@ mod tests {
 
     #[test]
     fn only_the_modest_client_reads_from_etcd() {
-        let (etcds, mut rng) = (BTreeSet::from([1, 3]), Rng::fork(1, 0));
+        let etcds = BTreeSet::from([1, 3]);
+        let mut rng = Rng::fork(1, 0);
         let mut chosen = |members: &[usize], is_expensive| -> BTreeSet<usize> {
             (0..50)
                 .filter_map(|_| choose(members.to_vec(), &etcds, is_expensive, &mut rng))

@@ -13,7 +13,7 @@ use crate::call::PREFIX;
 use crate::client::{get, list};
 use crate::dial::{self, TOKENS, Tokens};
 use crate::feature::Feature;
-use crate::nemesis::admin::{PATIENCE, channel};
+use crate::nemesis::admin::{TIMEOUT, channel};
 use crate::plan::Plan;
 use crate::run::Run;
 use crate::tool::PASSWORD;
@@ -30,7 +30,7 @@ pub(super) async fn enable(run: &Run) -> io::Result<()> {
     let tokens =
         make_users().await.map_err(|status| io::Error::other(format!("users: {status}")))?;
     TOKENS.get_or_init(|| tokens);
-    run.converge(PATIENCE).await.map(drop).ok_or_else(|| io::Error::other("the tokens do not work"))
+    run.converge(TIMEOUT).await.map(drop).ok_or_else(|| io::Error::other("the tokens do not work"))
 }
 
 /// The load may use only its own keys and the filler.
@@ -57,7 +57,8 @@ async fn make_users() -> Result<Tokens, Status> {
     }
     auth.auth_enable(pb::AuthEnableRequest {}).await?;
     let mut log_in = async |name: &str| {
-        let (name, password) = (name.to_owned(), PASSWORD.to_owned());
+        let name = name.to_owned();
+        let password = PASSWORD.to_owned();
         let token = auth.authenticate(pb::AuthenticateRequest { name, password }).await?;
         token.into_inner().token.parse().map_err(|_| Status::internal("the token is no header"))
     };
@@ -65,7 +66,7 @@ async fn make_users() -> Result<Tokens, Status> {
 }
 
 /// No call of the load was refused for its token, and each member still refuses what it must.
-pub(super) async fn judge(run: &Run) {
+pub(super) async fn check(run: &Run) {
     if !run.plan.has(Feature::Users) {
         return;
     }
@@ -85,7 +86,7 @@ pub(super) async fn judge(run: &Run) {
 
 /// Reports a member that shows a key to a caller without a token, or without the right.
 pub(super) async fn guards(run: &Run, member: usize) {
-    let nobody = dial::anonymous(member, dial::endpoint(member).timeout(PATIENCE));
+    let nobody = dial::anonymous(member, dial::endpoint(member).timeout(TIMEOUT));
     let answers = [
         (KvClient::new(nobody).range(get(PREFIX, true)).await, Code::InvalidArgument),
         (KvClient::new(channel(member)).range(get("other", true)).await, Code::PermissionDenied),

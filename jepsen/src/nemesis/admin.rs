@@ -16,7 +16,7 @@ use crate::history::Call;
 use crate::run::Run;
 
 /// Timeout of an administrative request.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Length of the digest at the end of a snapshot. Unit: bytes.
 const DIGEST: usize = 32;
@@ -40,7 +40,7 @@ pub(super) async fn install(fault: Fault, run: &Run) -> InstalledFault {
 
 pub(crate) fn channel(member: usize) -> Channel {
     let endpoint = dial::endpoint(member);
-    dial::channel(member, endpoint.connect_timeout(Duration::from_secs(1)).timeout(PATIENCE))
+    dial::channel(member, endpoint.connect_timeout(Duration::from_secs(1)).timeout(TIMEOUT))
 }
 
 fn members(run: &Run) -> Vec<usize> {
@@ -63,7 +63,7 @@ async fn compact(run: &Run) -> Result<String, String> {
     // Set before the request, because a compaction without an answer may still happen.
     run.compacted.fetch_max(read, Ordering::Relaxed);
     // Recorded in the history, because it decides which reads may fail.
-    let client = Client::new(members[0], PATIENCE);
+    let client = Client::new(members[0], TIMEOUT);
     let call = Call::Compact { revision: read };
     let op = run.load.perform(&client, run.load.process(), members[0], call).await;
     match op.error {
@@ -74,7 +74,7 @@ async fn compact(run: &Run) -> Result<String, String> {
 
 async fn defragment(run: &Run) -> Result<String, String> {
     for member in members(run) {
-        let done = Client::new(member, PATIENCE).defragment().await;
+        let done = Client::new(member, TIMEOUT).defragment().await;
         done.map_err(|status| format!("defragment member {member}: {status}"))?;
     }
     Ok("all members".into())
@@ -99,7 +99,8 @@ pub(crate) async fn fetch(member: usize) -> Result<Vec<u8>, String> {
     let mut maintenance = MaintenanceClient::new(channel(member));
     let trouble = |status: Status| format!("snapshot of member {member}: {status}");
     let answer = maintenance.snapshot(pb::SnapshotRequest {}).await.map_err(trouble)?;
-    let (mut stream, mut bytes) = (answer.into_inner(), Vec::new());
+    let mut stream = answer.into_inner();
+    let mut bytes = Vec::new();
     while let Some(part) = stream.message().await.map_err(trouble)? {
         bytes.extend_from_slice(&part.blob);
     }

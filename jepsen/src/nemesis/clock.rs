@@ -31,14 +31,14 @@ pub(super) async fn install(
             let pages =
                 pages.map(|page| Page::open(page.path())).collect::<io::Result<Vec<_>>>()?;
             let mut ahead = false;
-            let turn = move |on: bool| {
+            let toggle = move |on: bool| {
                 ahead ^= on;
                 let off = if ahead { HOUR_NS } else { -HOUR_NS };
                 let value = if on { off } else { 0 };
                 // The file stays open, and a write of eight bytes does not fail.
                 pages.iter().for_each(|page| page.set(Order::ShiftClock, value).unwrap_or(()));
             };
-            installed.repeat = Some(Repeat::start(STROBE, turn));
+            installed.repeat = Some(Repeat::start(STROBE, toggle));
             Ok(installed)
         }
         other => unreachable!("{} is no fault of the clock", other.name()),

@@ -124,14 +124,16 @@ fn log(data: &Path) -> io::Result<Option<(PathBuf, Vec<u8>)>> {
 /// Where the last write to a segment of Kelson began, as docs/internals/STORAGE_FORMAT.md describes it. Damage in
 /// that write looks like a crash, and behind it lies what a recycled file had before.
 fn last_write(segment: &[u8]) -> usize {
-    let (mut at, mut began) = (64, 0);
+    let mut at = 64;
+    let mut began = 0;
     while let Some(header) = segment.get(at..at + 32) {
         let number =
             |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|byte| header[at + byte])) as usize;
         if !(1..=6).contains(&header[8]) || !(began..=at).contains(&number(12)) {
             break;
         }
-        (at, began) = (at + 32 + number(0).next_multiple_of(8), number(12));
+        at += 32 + number(0).next_multiple_of(8);
+        began = number(12);
     }
     began
 }

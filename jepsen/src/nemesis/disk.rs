@@ -33,7 +33,7 @@ pub(super) async fn install(
     targets: &FaultTargets,
 ) -> io::Result<InstalledFault> {
     let FaultTargets { leader, members, follower, .. } = targets;
-    let sync = |what, value| order(run, &[*leader], what, value, Count::SyncsHurt);
+    let sync = |what, value| order(run, &[*leader], what, value, Count::SyncsInjected);
     match fault {
         Fault::PowerOne => {
             cut(run, &[if targets.draw.is_multiple_of(2) { *leader } else { *follower }]).await
@@ -68,8 +68,8 @@ pub(super) async fn undo(
             let mut cluster = run.cluster.lock();
             installed.members.iter().try_for_each(|member| cluster.repower(*member))
         }
-        Fault::SlowSyncs | Fault::HeldSyncs => cancel_orders(run, installed, Count::SyncsHurt),
-        Fault::FailedSync => failed(run, installed, Count::SyncsHurt, true).await,
+        Fault::SlowSyncs | Fault::HeldSyncs => cancel_orders(run, installed, Count::SyncsInjected),
+        Fault::FailedSync => failed(run, installed, Count::SyncsInjected, true).await,
         Fault::NoSpace => failed(run, installed, Count::WritesFailed, false).await,
         Fault::FullDisk => free(run, installed).await,
         Fault::WipedMember => refused(run, installed).await,
@@ -123,7 +123,7 @@ fn fill(run: &Run, member: usize) -> io::Result<InstalledFault> {
     let mut length = 0;
     let stat = statvfs(&root)?;
     let mut step = stat.f_bavail * stat.f_frsize;
-    // Try ever smaller pieces, because the file system needs some of the space itself.
+    // Try ever smaller chunks, because the file system needs some of the space itself.
     while step >= stat.f_frsize {
         match fallocate(&file, FallocateFlags::empty(), length, step) {
             Ok(()) => length += step,

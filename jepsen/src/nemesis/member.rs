@@ -48,10 +48,10 @@ pub(super) async fn undo(
     }
 }
 
-/// Adds a new member in an unused place.
+/// Adds a new member in an unused slot.
 async fn enter(run: &Run, installed: &mut InstalledFault) -> io::Result<()> {
     let Some(new) = run.fresh() else {
-        installed.mark_indeterminate("no place is left for another member");
+        installed.mark_indeterminate("no slot is left for another member");
         return Ok(());
     };
     installed.members.push(new);
@@ -173,16 +173,17 @@ fn passing(status: &tonic::Status) -> bool {
 /// Retries the promotion until the learner has caught up, as an operator would.
 async fn promote(run: &Run, members: &[usize], new: usize, id: u64) -> Result<(), String> {
     let deadline = tokio::time::Instant::now() + CATCH_UP;
-    let (mut turn, mut unknown) = (0, 0);
+    let mut attempt = 0;
+    let mut unknown = 0;
     loop {
-        let client = Client::new(members[turn % members.len()], Duration::from_secs(10));
-        turn += 1;
+        let client = Client::new(members[attempt % members.len()], Duration::from_secs(10));
+        attempt += 1;
         let refusal = match client.member_promote(id).await {
             Ok(()) => return Ok(()),
             Err(status) => status,
         };
         // An earlier request without an answer may have succeeded.
-        if turn > 1 && refusal.message() == "etcdserver: can only promote a learner member" {
+        if attempt > 1 && refusal.message() == "etcdserver: can only promote a learner member" {
             return Ok(());
         }
         // A new leader may not have applied the addition yet. If the member stays unknown, it is
@@ -202,6 +203,19 @@ async fn promote(run: &Run, members: &[usize], new: usize, id: u64) -> Result<()
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
+}
+
+/// Removes a member that has ended, and lets another join. Adding it beside the dead one would make a
+/// quorum harder to reach.
+pub(crate) async fn replace_dead(run: &Run, old: usize, new: usize) -> io::Result<()> {
+    let replaced = match leave(run, old).await {
+        Ok(()) => join(run, new).await?,
+        Err(error) => Err(error),
+    };
+    if let Err(error) = replaced {
+        run.finding(format!("replacing member {old} by {new}: {error}"));
+    }
+    Ok(())
 }
 
 /// Removes a member through another member and waits until its process exits.

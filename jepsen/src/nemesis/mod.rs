@@ -99,18 +99,18 @@ struct Repeat {
 }
 
 impl Repeat {
-    /// Calls `turn` alternately with true and false. The last call is with false.
-    fn start(every: Duration, mut turn: impl FnMut(bool) + Send + 'static) -> Self {
+    /// Calls `toggle` alternately with true and false. The last call is with false.
+    fn start(every: Duration, mut toggle: impl FnMut(bool) + Send + 'static) -> Self {
         let done = StopFlag::default();
         let stop = done.clone();
         let task = tokio::spawn(async move {
             let mut on = false;
             while !stop.get() {
                 on = !on;
-                turn(on);
+                toggle(on);
                 tokio::time::sleep(every).await;
             }
-            turn(false);
+            toggle(false);
         });
         Self { done, task }
     }
@@ -168,10 +168,10 @@ impl Fault {
     /// Returns why this fault is impossible with this plan, or none if it is possible.
     pub(crate) fn impossible(self, plan: &Plan) -> Option<String> {
         if self.class() == Class::Network && plan.rootless {
-            return Some("without root packets cannot be hurt".into());
+            return Some("without root packets cannot get faults".into());
         }
         if plan.rootless && !matches!(self.class(), Class::Process) {
-            return Some("without root only processes are hurt".into());
+            return Some("without root only processes get faults".into());
         }
         if plan.rootless && self == Self::StarveLeader {
             return Some("control groups need root".into());
@@ -181,7 +181,7 @@ impl Fault {
         }
         if self.needs_page() && plan.shim.is_none() {
             return Some(
-                "members run without the preloaded library, as a static program must".into(),
+                "members run without the preloaded library, as a static binary must".into(),
             );
         }
         if self.needs_image() && plan.disk.is_none() {
@@ -286,7 +286,7 @@ fn cancel_orders(run: &Run, installed: &mut InstalledFault, count: page::Count) 
         0
     };
     if missed.len() > spared {
-        installed.mark_indeterminate(format!("no call of members {missed:?} was hurt"));
+        installed.mark_indeterminate(format!("no call of members {missed:?} was affected"));
     }
     Ok(())
 }

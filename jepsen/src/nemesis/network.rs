@@ -20,7 +20,9 @@ const DEAD: Rule = Rule {
 
 pub(super) fn install(fault: Fault, run: &Run, targets: &FaultTargets) -> InstalledFault {
     let FaultTargets { leader, members, others, follower, .. } = targets;
-    let (leader, follower, fabric) = (*leader, *follower, &run.fabric);
+    let leader = *leader;
+    let follower = *follower;
+    let fabric = &run.fabric;
     match fault {
         Fault::IsolateLeader => others.iter().for_each(|other| fabric.cut(leader, *other)),
         Fault::DeafLeader => others.iter().for_each(|other| fabric.set(*other, leader, DEAD)),
@@ -89,18 +91,19 @@ fn bridge(fabric: &Fabric, targets: &FaultTargets) {
 }
 
 fn flap(fabric: Fabric, leader: usize, others: Vec<usize>) -> InstalledFault {
-    let turn = move |on: bool| {
+    let toggle = move |on: bool| {
         let rule = if on { DEAD } else { Rule::default() };
         for other in &others {
             fabric.set(leader, *other, rule);
             fabric.set(*other, leader, rule);
         }
     };
-    InstalledFault { repeat: Some(Repeat::start(FLAP, turn)), ..InstalledFault::new(&[]) }
+    InstalledFault { repeat: Some(Repeat::start(FLAP, toggle)), ..InstalledFault::new(&[]) }
 }
 
 fn delayed(delay: u64, jitter: u64, duplicate: f64) -> Rule {
-    let (delay, jitter) = (Duration::from_millis(delay), Duration::from_millis(jitter));
+    let delay = Duration::from_millis(delay);
+    let jitter = Duration::from_millis(jitter);
     Rule { delay, jitter, duplicate, ..Rule::default() }
 }
 
@@ -113,10 +116,10 @@ fn split(fabric: &Fabric, members: &[usize], side: &[usize]) {
 
 /// Sets a rule on all links, including those to the clients.
 fn everywhere(fabric: &Fabric, members: &[usize], rule: Rule) {
-    let mut places = vec![CONTROLLER];
-    places.extend(members);
-    for from in &places {
-        places.iter().filter(|to| *to != from).for_each(|to| fabric.set(*from, *to, rule));
+    let mut slots = vec![CONTROLLER];
+    slots.extend(members);
+    for from in &slots {
+        slots.iter().filter(|to| *to != from).for_each(|to| fabric.set(*from, *to, rule));
     }
 }
 

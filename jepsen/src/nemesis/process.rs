@@ -67,12 +67,12 @@ fn strobe(run: &Run, member: usize) -> io::Result<InstalledFault> {
     let Some(pid) = run.cluster.lock().pid(member) else {
         return Ok(InstalledFault::skipped(format!("member {member} does not run")));
     };
-    let turn = move |on: bool| {
+    let toggle = move |on: bool| {
         // If the process is gone, the verdict reports its exit.
         kill_process(pid, if on { Signal::STOP } else { Signal::CONT }).ok();
     };
     Ok(InstalledFault {
-        repeat: Some(Repeat::start(STROBE, turn)),
+        repeat: Some(Repeat::start(STROBE, toggle)),
         ..InstalledFault::new(&[member])
     })
 }

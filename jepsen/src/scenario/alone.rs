@@ -13,7 +13,7 @@ use crate::cluster::Target;
 use crate::dial::peer_url;
 use crate::history::{Call, Op, Outcome};
 use crate::nemesis::StopFlag;
-use crate::nemesis::member::{add_and_start, admit, join, leave};
+use crate::nemesis::member::{add_and_start, admit, leave, replace_dead};
 use crate::run::Run;
 use crate::workload::Load;
 
@@ -84,7 +84,7 @@ pub(super) async fn second_voter(run: &Run) -> io::Result<()> {
 
 /// Adds a voter, which clients use immediately.
 async fn voter(run: &Run) -> io::Result<usize> {
-    let new = run.fresh().ok_or_else(|| io::Error::other("no place for another member"))?;
+    let new = run.fresh().ok_or_else(|| io::Error::other("no slot for another member"))?;
     add_and_start(run, new, false).await?.map_err(io::Error::other)?;
     admit(run, new);
     Ok(new)
@@ -121,7 +121,8 @@ fn changes(run: &Run, leader: usize) -> io::Result<StopFlag> {
     let done = StopFlag::default();
     let client = Client::new(leader, Duration::from_secs(5));
     for _ in 0..CHANGES {
-        let (client, done) = (client.clone(), done.clone());
+        let client = client.clone();
+        let done = done.clone();
         tokio::spawn(async move {
             while !done.get() {
                 // This fails only if leadership has moved, which does not affect the scenario.
@@ -185,7 +186,8 @@ struct PersistentClient {
 
 impl PersistentClient {
     fn new(load: Arc<Load>, member: usize) -> Self {
-        let (client, process) = (Client::new(member, Duration::from_secs(1)), load.process());
+        let client = Client::new(member, Duration::from_secs(1));
+        let process = load.process();
         Self { load, member, client, process, number: 0 }
     }
 
@@ -251,14 +253,8 @@ pub(super) async fn old_copy(run: &Run) -> io::Result<()> {
         }
         note(run, "it is started on that copy", from, &[first]);
     }
-    let new = run.fresh().ok_or_else(|| io::Error::other("no place for another member"))?;
-    let replaced = match leave(run, first).await {
-        Ok(()) => join(run, new).await?,
-        Err(error) => Err(error),
-    };
-    if let Err(error) = replaced {
-        run.finding(format!("replacing member {first} by {new}: {error}"));
-    }
+    let new = run.fresh().ok_or_else(|| io::Error::other("no slot for another member"))?;
+    replace_dead(run, first, new).await?;
     recovered(run, "after the replacement").await
 }
 
@@ -298,7 +294,8 @@ async fn kept_out(run: &Run, member: usize, start: usize) -> io::Result<bool> {
 /// Writes and reads through a member until it exits. Returns none if it does not exit in time.
 async fn use_until_exit(run: &Run, member: usize) -> Option<ExitStatus> {
     let mut asker = PersistentClient::new(run.load.clone(), member);
-    let (deadline, key) = (Instant::now() + ENDS, format!("{PREFIX}newer"));
+    let deadline = Instant::now() + ENDS;
+    let key = format!("{PREFIX}newer");
     loop {
         let status = run.cluster.lock().ended(member);
         if status.is_some() || Instant::now() > deadline {

@@ -80,9 +80,9 @@ async fn at_starts(
             cluster.restart(member)?;
         }
         serves_or_ends(run, member).await?;
-        let is_hurt = failures(run, member)? > before;
+        let is_injected = failures(run, member)? > before;
         comes_back(run, member, opening).await?;
-        if !is_hurt {
+        if !is_injected {
             if turn == 1 {
                 run.gap(format!("no opening of {part} failed at a start"));
             }
@@ -101,9 +101,9 @@ async fn in_rewrite(run: &Run, member: usize, opening: Opening) -> io::Result<bo
     run.cluster.lock().excuse(member);
     order(&run.cluster.lock(), member, opening)?;
     let done = Client::new(member, Duration::from_secs(60)).defragment().await;
-    let is_hurt = failures(run, member)? > before;
+    let is_injected = failures(run, member)? > before;
     let text = done.map_or_else(|status| status.to_string(), |()| "done".into());
-    if is_hurt {
+    if is_injected {
         let Opening { part, turn, .. } = opening;
         let what = format!("opening {turn} of {part} fails in a rewrite: {text}");
         note(run, &what, from, &[member]);
@@ -111,7 +111,7 @@ async fn in_rewrite(run: &Run, member: usize, opening: Opening) -> io::Result<bo
         run.gap(format!("no opening of {CURRENT} failed in a rewrite: {text}"));
     }
     comes_back(run, member, opening).await?;
-    Ok(is_hurt)
+    Ok(is_injected)
 }
 
 fn order(cluster: &crate::cluster::Cluster, member: usize, opening: Opening) -> io::Result<()> {

@@ -9,7 +9,7 @@ use super::{cast, note, recovered, wait};
 use crate::call::PREFIX;
 use crate::client::Client;
 use crate::history::{Call, Outcome};
-use crate::nemesis::member::{join, leave};
+use crate::nemesis::member::replace_dead;
 use crate::run::Run;
 
 /// Time after which the other members have deleted the log entries that a member lacks, so that
@@ -32,14 +32,16 @@ pub(super) async fn lost_log(run: &Run) -> io::Result<()> {
 
 async fn lose(run: &Run, lost: &[&str], what: &str) -> io::Result<()> {
     let (leader, others) = cast(run).await?;
-    let (victim, blind) = (others[0], others[1]);
+    let victim = others[0];
+    let blind = others[1];
     if lost.len() == 1 && !until_sent(run, victim, FORGETS).await? {
         run.gap(format!("{what}: no state was sent"));
         return Ok(());
     }
     let from = run.clock.seconds();
     run.cluster.lock().kill(blind)?;
-    let (client, process) = (Client::new(leader, Duration::from_secs(5)), run.load.process());
+    let client = Client::new(leader, Duration::from_secs(5));
+    let process = run.load.process();
     let call = Call::Put { key: format!("{PREFIX}last"), value: format!("{process}.1") };
     let last = run.load.perform(&client, process, leader, call).await;
     {
@@ -71,14 +73,8 @@ async fn lose(run: &Run, lost: &[&str], what: &str) -> io::Result<()> {
     if run.cluster.lock().last_log(victim).contains("panicked") {
         run.finding(format!("member {victim} ended with a panic instead of advice"));
     }
-    let new = run.fresh().ok_or_else(|| io::Error::other("no place for another member"))?;
-    let replaced = match leave(run, victim).await {
-        Ok(()) => join(run, new).await?,
-        Err(error) => Err(error),
-    };
-    if let Err(error) = replaced {
-        run.finding(format!("replacing member {victim} by {new}: {error}"));
-    }
+    let new = run.fresh().ok_or_else(|| io::Error::other("no slot for another member"))?;
+    replace_dead(run, victim, new).await?;
     recovered(run, "after the replacement").await?;
     if run.writes(since, run.clock.now()) == 0 {
         run.gap(format!("{what}: nothing was written afterwards"));

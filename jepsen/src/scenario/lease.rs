@@ -142,7 +142,7 @@ pub(super) async fn again(run: &Run) -> io::Result<()> {
         let (_, others) = cast(run).await?;
         let from = run.clock.seconds();
         let ids = (1..=AGAIN).map(|number| round as i64 * AGAIN + number);
-        let lives = ids.map(|id| twice(run, others[0], id, (first, gone, second)));
+        let lives = ids.map(|id| twice(run, others[0], id, first, gone, second));
         for life in futures::future::join_all(lives).await {
             life.map_err(io::Error::other)?;
         }
@@ -157,7 +157,9 @@ async fn twice(
     run: &Run,
     member: usize,
     id: i64,
-    (first, gone, second): (i64, Gone, i64),
+    first: i64,
+    gone: Gone,
+    second: i64,
 ) -> Result<(), Status> {
     let mut leases = LeaseClient::new(channel(member));
     let key = format!("owner/{id}");
@@ -175,7 +177,8 @@ async fn twice(
     // Wait as long as a short lease may take to expire.
     let is_gone = wait_until_gone(member, &key, LATE).await?;
     if is_gone != (second == SHORT) {
-        let (told, age) = (if is_gone { "gone" } else { "there" }, asked.elapsed().as_secs_f64());
+        let told = if is_gone { "gone" } else { "there" };
+        let age = asked.elapsed().as_secs_f64();
         run.finding(format!(
             "{key} is {told} after {age:.2} s: its lease has {second} s, the one before had {first} s"
         ));

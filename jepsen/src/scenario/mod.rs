@@ -1,6 +1,6 @@
 //! Directed scenarios: sequences of faults that are known to break stores but rarely occur by
 //! chance. Each scenario tests one claim. It reports violations of its own expectations; the
-//! regular checks judge the history.
+//! regular checks examine the history.
 
 mod alone;
 mod files;

@@ -25,7 +25,8 @@ const IN_STEP: Duration = Duration::from_secs(30);
 pub(super) async fn remove(run: &Run) -> io::Result<()> {
     for _ in 0..ROUNDS {
         let (leader, others) = cast(run).await?;
-        let (next, victim) = (others[0], others[1]);
+        let next = others[0];
+        let victim = others[1];
         let id = run.monitor.id(victim).ok_or_else(|| io::Error::other("an unknown member"))?;
         let from = run.clock.seconds();
         run.load.members.write().retain(|member| *member != victim);
@@ -34,12 +35,12 @@ pub(super) async fn remove(run: &Run) -> io::Result<()> {
         let op = change(run, Call::MemberRemove { id }, leader, next, &[next]).await?;
         let is_gone = !list(run).await?.iter().any(|row| row.id == id);
         note(run, "a voter is removed while the lead moves", from, &[leader, next, victim]);
-        judge(run, &op, is_gone);
+        check(run, &op, is_gone);
         // If the removal was refused, it is repeated here.
         if let Err(error) = leave(run, victim).await {
             run.finding(format!("member {victim} cannot leave: {error}"));
         }
-        let new = run.fresh().ok_or_else(|| io::Error::other("no place for another member"))?;
+        let new = run.fresh().ok_or_else(|| io::Error::other("no slot for another member"))?;
         if let Err(error) = join(run, new).await? {
             run.finding(format!("member {new} cannot join: {error}"));
         }
@@ -51,7 +52,7 @@ pub(super) async fn remove(run: &Run) -> io::Result<()> {
 /// Promotes a learner. The four voters have no quorum without one of the two paused members.
 pub(super) async fn promote(run: &Run) -> io::Result<()> {
     for _ in 0..ROUNDS {
-        let new = run.fresh().ok_or_else(|| io::Error::other("no place for another member"))?;
+        let new = run.fresh().ok_or_else(|| io::Error::other("no slot for another member"))?;
         let id = add_and_start(run, new, true).await?.map_err(io::Error::other)?;
         in_step(run, new).await?;
         let (leader, others) = cast(run).await?;
@@ -60,7 +61,7 @@ pub(super) async fn promote(run: &Run) -> io::Result<()> {
         let op = change(run, call, leader, others[0], &[others[0], new]).await?;
         let is_voter = list(run).await?.iter().any(|row| row.id == id && !row.learner);
         note(run, "a learner is promoted while the lead moves", from, &[leader, others[0], new]);
-        judge(run, &op, is_voter);
+        check(run, &op, is_voter);
         if is_voter {
             admit(run, new);
             recovered(run, "after the promotion").await?;
@@ -84,7 +85,8 @@ async fn change(
 ) -> io::Result<Op> {
     let target = run.monitor.id(next).ok_or_else(|| io::Error::other("an unknown member"))?;
     still.iter().try_for_each(|member| run.cluster.lock().pause(*member))?;
-    let (load, process) = (run.load.clone(), run.load.process());
+    let load = run.load.clone();
+    let process = run.load.process();
     let asked = tokio::spawn(async move {
         load.perform(&Client::new(leader, Duration::from_secs(20)), process, leader, call).await
     });
@@ -94,14 +96,15 @@ async fn change(
     });
     wait(MOVES).await;
     still.iter().try_for_each(|member| run.cluster.lock().resume(*member))?;
-    let (op, moved) = (asked.await?, moved.await?);
+    let op = asked.await?;
+    let moved = moved.await?;
     if let Err(status) = moved {
         run.say(&format!("the lead does not move: {status}"));
     }
     Ok(op)
 }
 
-fn judge(run: &Run, op: &Op, is_done: bool) {
+fn check(run: &Run, op: &Op, is_done: bool) {
     let text = op.error.as_deref().unwrap_or("done");
     run.say(&format!("{}: {text}; it {}", op.call.kind(), told(is_done)));
     let is_false = match op.outcome {
@@ -122,7 +125,8 @@ fn told(is_done: bool) -> &'static str {
 /// The current member list.
 async fn list(run: &Run) -> io::Result<Vec<MemberRow>> {
     for _ in 0..60 {
-        let (member, process) = (run.load.members.read()[0], run.load.process());
+        let member = run.load.members.read()[0];
+        let process = run.load.process();
         let client = Client::new(member, Duration::from_secs(2));
         let op = run.load.perform(&client, process, member, Call::Members).await;
         if op.outcome == Outcome::Ok {
@@ -142,7 +146,8 @@ async fn in_step(run: &Run, learner: usize) -> io::Result<()> {
             let status = Client::new(member, Duration::from_secs(1)).status().await;
             status.map_or(0, |status| status.raft_applied_index)
         };
-        let (newest, own) = (applied(leader).await, applied(learner).await);
+        let newest = applied(leader).await;
+        let own = applied(learner).await;
         if newest > 0 && own >= newest {
             return Ok(());
         }

@@ -58,7 +58,8 @@ pub(super) async fn fill(run: &Run, through: usize) -> io::Result<()> {
 /// it needs a snapshot. Its watchers stay connected. Repeats this `times` times.
 pub(super) async fn blackhole(run: &Run, times: usize) -> io::Result<()> {
     let (_, others) = cast(run).await?;
-    let (follower, before) = (others[0], run.cluster.lock().transfers());
+    let follower = others[0];
+    let before = run.cluster.lock().transfers();
     for _ in 0..times {
         for forgets in FORGETS {
             if until_sent(run, follower, forgets).await? {
@@ -105,14 +106,15 @@ pub(super) async fn until_sent(run: &Run, follower: usize, forgets: f64) -> io::
 /// take part.
 pub(super) async fn replaced_when_cut(run: &Run) -> io::Result<()> {
     let (_, others) = cast(run).await?;
-    let (old, members) = (others[0], run.load.members.read().clone());
+    let old = others[0];
+    let members = run.load.members.read().clone();
     let from = run.clock.seconds();
     cut_off(run, old, &members);
     wait(2.0).await;
     if let Err(error) = remove(run, old).await {
         run.finding(format!("member {old} cannot be removed while it is cut off: {error}"));
     }
-    let new = run.fresh().ok_or_else(|| io::Error::other("no place for another member"))?;
+    let new = run.fresh().ok_or_else(|| io::Error::other("no slot for another member"))?;
     if let Err(error) = join(run, new).await? {
         run.finding(format!("member {new} cannot join: {error}"));
     }

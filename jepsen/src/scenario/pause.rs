@@ -19,7 +19,8 @@ const SYNCS: f64 = 2.0;
 /// continue afterwards.
 pub(super) async fn long(run: &Run) -> io::Result<()> {
     let (leader, others) = cast(run).await?;
-    let (first, rest) = (others[0], [&others[1..], &[leader]].concat());
+    let first = others[0];
+    let rest = [&others[1..], &[leader]].concat();
     let from = run.clock.seconds();
     stop(run, &[first]).await?;
     wait(AHEAD).await;

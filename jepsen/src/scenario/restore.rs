@@ -7,7 +7,7 @@ use super::{cast, note, recovered, wait};
 use crate::call::{PREFIX, Range};
 use crate::client::{Client, get};
 use crate::history::{Call, Detail, Op, Outcome, WatchWhat};
-use crate::nemesis::admin::{PATIENCE, fetch};
+use crate::nemesis::admin::{TIMEOUT, fetch};
 use crate::run::Run;
 use crate::tool;
 
@@ -73,7 +73,7 @@ fn apart(run: &Run, members: &[usize]) {
 async fn newest(members: &[usize]) -> io::Result<(usize, i64)> {
     let mut best = None;
     for member in members {
-        let answer = Client::new(*member, PATIENCE).range(get(PREFIX, true)).await;
+        let answer = Client::new(*member, TIMEOUT).range(get(PREFIX, true)).await;
         let answer = answer.map_err(|status| {
             io::Error::other(format!("member {member} does not read alone: {status}"))
         })?;
@@ -104,7 +104,8 @@ fn compacted(run: &Run, start: u64, revision: i64) -> Op {
 /// the history is gone.
 async fn history(run: &Run, members: &[usize], newest: i64, gone: bool) {
     for member in members {
-        let (client, process) = (Client::new(*member, PATIENCE), run.load.process());
+        let client = Client::new(*member, TIMEOUT);
+        let process = run.load.process();
         let range = Range { revision: (newest - 5).max(1), ..Range::prefix(PREFIX) };
         let op = run.load.perform(&client, process, *member, Call::Range(range)).await;
         let refused = op.error.as_deref().is_some_and(|error| error.contains("compacted"));

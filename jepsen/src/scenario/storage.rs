@@ -146,7 +146,8 @@ pub(super) async fn rolling_restart(run: &Run) -> io::Result<()> {
     // A call in the loop header would hold the lock during the whole loop.
     let members = run.load.members.read().clone();
     for member in members {
-        let (from, start) = (run.clock.seconds(), run.clock.now());
+        let from = run.clock.seconds();
+        let start = run.clock.now();
         run.cluster.lock().terminate(member)?;
         let ended = run.ended(member, Duration::from_secs(15)).await;
         if ended.is_none() {
@@ -169,7 +170,8 @@ pub(super) async fn snapshot_defrag(run: &Run) -> io::Result<()> {
     for round in 0..4 {
         let (leader, _) = cast(run).await?;
         let from = run.clock.seconds();
-        let (mut one, mut other) = (Rng::fork(round, 0), Rng::fork(round, 1));
+        let mut one = Rng::fork(round, 0);
+        let mut other = Rng::fork(round, 1);
         let (snapshot, defrag) = tokio::join!(
             Fault::SnapshotSave.install(run, leader, &mut one),
             Fault::Defrag.install(run, leader, &mut other)
@@ -192,7 +194,8 @@ pub(super) async fn kill_after_ack(run: &Run) -> io::Result<()> {
         let (leader, _) = cast(run).await?;
         let members = run.load.members.read().clone();
         let from = run.clock.seconds();
-        let (client, process) = (Client::new(leader, Duration::from_secs(5)), run.load.process());
+        let client = Client::new(leader, Duration::from_secs(5));
+        let process = run.load.process();
         let value = format!("{process}.1");
         let call = Call::Put { key: format!("{PREFIX}acknowledged-{round}"), value };
         let op = run.load.perform(&client, process, leader, call).await;
@@ -220,7 +223,8 @@ pub(super) async fn kills(run: &Run) -> io::Result<()> {
     let mut rng = Rng::fork(run.plan.seed, 31);
     for _ in 0..8 {
         let members = run.load.members.read().clone();
-        let (from, member) = (run.clock.seconds(), *rng.pick(&members));
+        let from = run.clock.seconds();
+        let member = *rng.pick(&members);
         run.cluster.lock().kill(member)?;
         wait(0.1 + rng.below(2_000) as f64 / 1_000.0).await;
         run.cluster.lock().restart(member)?;

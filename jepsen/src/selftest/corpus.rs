@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::check::judge;
+use crate::check::violations;
 use crate::history::{Final, History, Note, Op, Sighting, WatchRecord};
 
 /// One line of a file.
@@ -38,7 +38,7 @@ pub(super) fn check() -> Result<(usize, Vec<String>), String> {
         let name = file.display();
         let text = std::fs::read_to_string(file).map_err(|error| format!("{name}: {error}"))?;
         let (expected, history) = read(&text).map_err(|error| format!("{name}: {error}"))?;
-        let violations = judge(&history);
+        let violations = violations(&history);
         let found = violations.iter().map(|violation| format!("{:?}", violation.rule)).collect();
         if expected != found {
             wrong.push(format!("{name}: should break {expected:?}, found {violations:?}"));
@@ -67,7 +67,7 @@ fn read(text: &str) -> Result<(BTreeSet<String>, History), String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn every_history_of_the_corpus_is_judged_as_it_says() {
+    fn every_history_of_the_corpus_is_checked_as_it_says() {
         let (files, wrong) = super::check().expect("the corpus can be read");
         assert!(files > 10, "{files} files prove little");
         assert_eq!(wrong, Vec::<String>::new());

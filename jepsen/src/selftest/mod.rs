@@ -11,7 +11,7 @@ mod store;
 
 use kelson_random::Rng;
 
-use crate::check::judge;
+use crate::check::violations;
 use crate::workload::Workload;
 
 /// Number of operations in a generated history.
@@ -26,12 +26,12 @@ pub(crate) struct Args {
 pub(crate) fn run(Args { seeds }: Args) -> Result<bool, String> {
     let (files, wrong) = corpus::check()?;
     wrong.iter().for_each(|wrong| println!("{wrong}"));
-    println!("{:40} {} of {files} judged wrong", "small histories of the corpus", wrong.len());
+    println!("{:40} {} of {files} classified wrong", "small histories of the corpus", wrong.len());
     let mut good = wrong.is_empty();
     let mut false_alarms = 0;
     for workload in Workload::ALL {
         let alarms = (0..seeds).filter(|seed| alarm(workload, *seed)).count();
-        println!("valid history of {:23} {alarms} of {seeds} judged wrong", workload.name());
+        println!("valid history of {:23} {alarms} of {seeds} classified wrong", workload.name());
         false_alarms += alarms;
     }
     good &= false_alarms == 0;
@@ -39,8 +39,8 @@ pub(crate) fn run(Args { seeds }: Args) -> Result<bool, String> {
     let counts = on_all_processors(&kinds, |kind| {
         // Some histories have no suitable place for an error. They are skipped, but most must have
         // one.
-        let judged = (0..2 * seeds).filter_map(|seed| found(kind, seed)).take(seeds as usize);
-        judged.filter(|found| *found).count() as u64
+        let checked = (0..2 * seeds).filter_map(|seed| found(kind, seed)).take(seeds as usize);
+        checked.filter(|found| *found).count() as u64
     });
     for (kind, found) in kinds.iter().zip(counts) {
         println!("{:40} {found} of {seeds} found", kind.name);
@@ -53,7 +53,8 @@ pub(crate) fn run(Args { seeds }: Args) -> Result<bool, String> {
 /// Returns the results of `work` in the order of the items.
 fn on_all_processors<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let (part_length, work) = (items.len().div_ceil(processors).max(1), &work);
+    let part_length = items.len().div_ceil(processors).max(1);
+    let work = &work;
     std::thread::scope(|scope| {
         let started: Vec<_> = items
             .chunks(part_length)
@@ -70,7 +71,7 @@ fn kinds() -> impl Iterator<Item = &'static plant::Kind> {
 
 /// True if the checks report a violation in a correct history.
 fn alarm(workload: Workload, seed: u64) -> bool {
-    let violations = judge(&model::history(workload, seed, OPS));
+    let violations = violations(&model::history(workload, seed, OPS));
     let first = violations.first();
     if let Some(first) = first {
         println!("{} with seed {seed}: false alarm: {first}", workload.name());
@@ -84,7 +85,7 @@ fn found(kind: &plant::Kind, seed: u64) -> Option<bool> {
     let mut history = model::history(kind.workload, seed, OPS);
     let mut rng = Rng::fork(seed, 7);
     (kind.plant)(&mut history, &mut rng)?;
-    let violations = judge(&history);
+    let violations = violations(&history);
     let named = violations.iter().any(|violation| kind.rules.contains(&violation.rule));
     if !named {
         let rules: Vec<_> = violations.iter().map(|violation| violation.rule).collect();

@@ -11,7 +11,7 @@ use crate::call::Range;
 use crate::history::{
     Detail, Event, Final, History, Note, Op, Outcome, Row, Spec, WatchRecord, WatchWhat,
 };
-use crate::workload::{Board, COMPACTED, REGISTRY, Script, Turn, WATCHED, Workload};
+use crate::workload::{Board, COMPACTED, Draw, REGISTRY, Script, WATCHED, Workload};
 
 const KEYS: u64 = 8;
 const CLIENTS: usize = 10;
@@ -95,8 +95,9 @@ impl Model {
         self.board.watched = self.store.revision;
         let client = &mut self.clients[index];
         let value = format!("{}.{number}", client.process);
-        let (rng, board) = (&mut self.rng, &mut self.board);
-        let call = client.script.draw(&mut Turn { rng, board, value });
+        let rng = &mut self.rng;
+        let board = &mut self.board;
+        let call = client.script.draw(&mut Draw { rng, board, value });
         let reach = 6 * self.step;
         let mut op = Op {
             process: client.process,
@@ -152,7 +153,8 @@ impl Model {
         let stream = self.streams;
         let began = self.time(from);
         let mut records = vec![(began, WatchWhat::Started { from, spec: spec.clone() })];
-        let (mut next, mut at) = (from, began);
+        let mut next = from;
+        let mut at = began;
         while next <= to {
             let until = (next + self.rng.below(4) as i64).min(to);
             at = self.time(until).max(at) + self.rng.below(10 * self.step);
@@ -192,7 +194,8 @@ impl Model {
         let last = self.store.revision;
         let from = 2 + self.rng.below(last as u64 - 1) as i64;
         let to = from - 1 + self.rng.below((last - from) as u64 + 2) as i64;
-        let (group, filter) = (self.rng.below(4), self.rng.below(5));
+        let group = self.rng.below(4);
+        let filter = self.rng.below(5);
         let range = match group {
             0 => Range::one(&format!("{WATCHED}0/1")),
             1 => Range::prefix(&format!("{WATCHED}1/")),
@@ -222,7 +225,8 @@ impl Model {
         let spec = Spec { key: all.key, end: all.end, ..Spec::default() };
         let from = 1 + self.rng.below(revision as u64 - 1) as i64;
         // Later than all operations.
-        let (stream, at) = (self.streams, self.now + 100 * self.step);
+        let stream = self.streams;
+        let at = self.now + 100 * self.step;
         for what in [WatchWhat::Started { from, spec }, WatchWhat::Compacted { revision }] {
             self.watches.push(WatchRecord { stream, member, at, what });
         }
@@ -260,7 +264,8 @@ fn refused(op: &mut Op, outcome: Outcome) {
     // The effect of an unknown call remains; only the answer is removed.
     op.outcome = outcome;
     op.error = Some("planned".into());
-    (op.revision, op.succeeded) = (0, false);
+    op.revision = 0;
+    op.succeeded = false;
     op.rows.clear();
     op.detail = Detail::default();
 }

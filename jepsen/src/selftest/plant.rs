@@ -170,7 +170,9 @@ fn ack_without_write(history: &mut History, rng: &mut Rng) -> Option<()> {
     let near = history.ops.iter().filter(|op| ok(op)).min_by_key(|op| op.end.abs_diff(end))?;
     let revision = near.revision;
     let op = &mut history.ops[index];
-    (op.outcome, op.revision, op.succeeded) = (Outcome::Ok, revision, true);
+    op.outcome = Outcome::Ok;
+    op.revision = revision;
+    op.succeeded = true;
     Some(())
 }
 
@@ -181,7 +183,9 @@ fn lost_tail(history: &mut History, _: &mut Rng) -> Option<()> {
         .iter()
         .rposition(|op| op.outcome != Outcome::Ok && matches!(op.call, Call::Put { .. }))?;
     let op = &mut history.ops[index];
-    (op.outcome, op.revision, op.succeeded) = (Outcome::Ok, last + 1, true);
+    op.outcome = Outcome::Ok;
+    op.revision = last + 1;
+    op.succeeded = true;
     Some(())
 }
 
@@ -233,7 +237,9 @@ fn failed_delete(history: &mut History, rng: &mut Rng) -> Option<()> {
 }
 
 fn refuse(op: &mut Op, outcome: Outcome) {
-    (op.outcome, op.revision, op.succeeded) = (outcome, 0, false);
+    op.outcome = outcome;
+    op.revision = 0;
+    op.succeeded = false;
     op.rows.clear();
     op.error = Some("planted".into());
 }
@@ -260,7 +266,8 @@ fn append(history: &mut History, value: Option<String>) -> Option<()> {
         member.rows[0] = put.clone();
         let stream = history.watches.iter().filter(|record| record.member == member.member);
         let tail = stream.max_by_key(|record| record.stream)?;
-        let (stream, at) = (tail.stream, tail.at + 1_000_000);
+        let stream = tail.stream;
+        let at = tail.at + 1_000_000;
         let what =
             WatchWhat::Events { revision: last + 1, events: vec![event.clone()], more: false };
         history.watches.push(WatchRecord { stream, member: member.member, at, what });
@@ -366,7 +373,8 @@ fn response<'a>(history: &'a mut History, rng: &mut Rng) -> Option<&'a mut Vec<E
     let fits: Vec<usize> = (1..history.watches.len().saturating_sub(1))
         .filter(|index| {
             let same = |other: usize| {
-                let (one, other) = (&history.watches[*index], &history.watches[other]);
+                let one = &history.watches[*index];
+                let other = &history.watches[other];
                 one.stream == other.stream && matches!(other.what, WatchWhat::Events { .. })
             };
             let WatchWhat::Events { events, .. } = &history.watches[*index].what else {

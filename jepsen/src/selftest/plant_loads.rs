@@ -98,7 +98,8 @@ fn unsorted(history: &mut History, rng: &mut Rng) -> Planted {
         _ => true,
     };
     let far = |op: &Op| {
-        let (first, last) = (op.rows.first(), op.rows.last());
+        let first = op.rows.first();
+        let last = op.rows.last();
         first.map(|row| row.modified) != last.map(|row| row.modified)
     };
     let op = range(history, rng, |range, op| strict(range) && far(op))?;
@@ -386,7 +387,9 @@ fn compacted(history: &History, before: u64) -> i64 {
 fn accept(history: &mut History, index: usize) {
     let newest = history.finals.first().map_or(1, |last| last.revision);
     let op = &mut history.ops[index];
-    (op.outcome, op.error, op.succeeded) = (Outcome::Ok, None, true);
+    op.outcome = Outcome::Ok;
+    op.error = None;
+    op.succeeded = true;
     op.revision = newest;
 }
 
@@ -416,7 +419,9 @@ fn compacted_twice(history: &mut History, rng: &mut Rng) -> Planted {
 }
 
 fn refuse(op: &mut Op, error: &str) {
-    (op.outcome, op.error, op.succeeded) = (Outcome::Fail, Some(error.into()), false);
+    op.outcome = Outcome::Fail;
+    op.error = Some(error.into());
+    op.succeeded = false;
     op.revision = 0;
     op.rows.clear();
     op.detail = Default::default();

@@ -152,7 +152,8 @@ fn side_part(history: &mut History, rng: &mut Rng) -> Planted {
 
 fn side_before(history: &mut History, rng: &mut Rng) -> Planted {
     let (at, watches) = side(history, rng, |_, _| true)?;
-    let (stream, first) = (watches[at].stream, events(&mut watches[at])?[0].revision);
+    let stream = watches[at].stream;
+    let first = events(&mut watches[at])?[0].revision;
     let started = watches.iter_mut().find_map(|record| match &mut record.what {
         WatchWhat::Started { from, .. } if record.stream == stream => Some(from),
         _ => None,
@@ -217,8 +218,13 @@ fn pick_end(history: &History, rng: &mut Rng) -> Option<(i64, i64, u64, usize)> 
 fn renew(history: &mut History, lease: i64, start: u64) {
     let mut op = history.ops[0].clone();
     op.call = Call::KeepAlive { lease };
-    (op.outcome, op.error, op.succeeded, op.revision) = (Outcome::Ok, None, true, 1);
-    (op.start, op.end, op.process) = (start, start + 1_000, 1_000_000);
+    op.outcome = Outcome::Ok;
+    op.error = None;
+    op.succeeded = true;
+    op.revision = 1;
+    op.start = start;
+    op.end = start + 1_000;
+    op.process = 1_000_000;
     op.rows.clear();
     op.detail = Detail { ttl: 2, ..Default::default() };
     history.ops.push(op);

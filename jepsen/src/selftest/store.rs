@@ -126,7 +126,8 @@ impl Store {
 
     fn remove(&mut self, key: &str, events: &mut Vec<Event>) {
         if let Some(before) = self.rows.remove(key) {
-            let (revision, key) = (self.revision + 1, key.to_owned());
+            let revision = self.revision + 1;
+            let key = key.to_owned();
             events.push(Event { revision, key, put: None, before: Some(before) });
         }
     }
@@ -265,7 +266,8 @@ impl Store {
 fn refuse(op: &mut Op, error: &str) {
     op.outcome = Outcome::Fail;
     op.error = Some(error.into());
-    (op.revision, op.succeeded) = (0, false);
+    op.revision = 0;
+    op.succeeded = false;
 }
 
 fn holds(rows: &Contents, compare: &Compare) -> bool {

@@ -37,7 +37,8 @@ pub(super) fn svg(picture: &Picture<'_>, named_in_proofs: &[usize], span: Span) 
         bar(&mut out, op, lane, span, named_in_proofs.contains(at));
     }
     if step > 1 {
-        let (of, x) = (inside.len(), WIDTH - 210.0);
+        let of = inside.len();
+        let x = WIDTH - 210.0;
         writeln!(
             out,
             "<text x=\"{x:.0}\" y=\"{:.0}\">one of {step} operations drawn, of {of}</text>",
@@ -49,7 +50,8 @@ pub(super) fn svg(picture: &Picture<'_>, named_in_proofs: &[usize], span: Span) 
 }
 
 fn bar(out: &mut String, op: &Op, lane: usize, span: Span, named_in_proofs: bool) {
-    let (from, to) = (span.x(seconds(op.start)), span.x(seconds(op.end)));
+    let from = span.x(seconds(op.start));
+    let to = span.x(seconds(op.end));
     let outline = if named_in_proofs { " stroke=\"#d00\" stroke-width=\"2\"" } else { "" };
     writeln!(
         out,

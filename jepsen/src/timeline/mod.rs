@@ -140,7 +140,8 @@ fn faults(out: &mut String, faults: &[FaultRecord]) {
 fn bands(faults: &[FaultRecord], span: Span, height: f64) -> String {
     let mut out = String::new();
     for fault in faults.iter().filter(|fault| span.touches(fault.from, fault.to)) {
-        let (from, to) = (span.x(fault.from), span.x(fault.to));
+        let from = span.x(fault.from);
+        let to = span.x(fault.to);
         let width = (to - from).max(1.0);
         let name = escape(&fault.fault);
         writeln!(
@@ -212,7 +213,8 @@ fn part(named_in_proofs: &[&Op]) -> Span {
     let first = named_in_proofs.first().map_or(0.0, |op| seconds(op.start));
     let near =
         named_in_proofs.iter().filter(|op| (seconds(op.start) - first).abs() < PART_MAX / 2.0);
-    let (mut from, mut to) = (first, first);
+    let mut from = first;
+    let mut to = first;
     for op in near {
         from = from.min(seconds(op.start));
         to = to.max(seconds(op.end));

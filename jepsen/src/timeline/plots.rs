@@ -33,7 +33,8 @@ pub(super) fn latency(picture: &Picture<'_>, named_in_proofs: &[usize], span: Sp
         if at % step != 0 && !named {
             continue;
         }
-        let (x, y) = (span.x(seconds(op.end)), y((seconds(op.end) - seconds(op.start)) * 1e3));
+        let x = span.x(seconds(op.end));
+        let y = y((seconds(op.end) - seconds(op.start)) * 1e3);
         let (radius, outline) = if named { (4, " stroke=\"#d00\"") } else { (1, "") };
         let color = color(op);
         writeln!(

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Board, Script, Turn};
+use super::{Board, Draw, Script};
 use crate::call::{Compare, Is, Operand, Txn, TxnOp};
 use crate::history::{Call, ListTxn, Mop, Note, Op, Outcome};
 
@@ -25,21 +25,21 @@ pub(super) struct Append {
 }
 
 impl Script for Append {
-    fn draw(&mut self, turn: &mut Turn<'_>) -> Call {
+    fn draw(&mut self, draw: &mut Draw<'_>) -> Call {
         if let Some(seen) = &self.seen {
             return write(seen, &self.mops);
         }
-        while (turn.board.lists.len() as u64) < LIVE {
-            turn.board.lists_made += 1;
-            let key = format!("{LISTS}{}", turn.board.lists_made);
-            turn.board.lists.push(key);
+        while (draw.board.lists.len() as u64) < LIVE {
+            draw.board.lists_made += 1;
+            let key = format!("{LISTS}{}", draw.board.lists_made);
+            draw.board.lists.push(key);
         }
-        let mop = |number: u64, turn: &mut Turn<'_>| Mop {
-            key: turn.rng.pick(&turn.board.lists).clone(),
-            append: turn.rng.chance(0.5).then(|| format!("{}.{number}", turn.value)),
+        let mop = |number: u64, draw: &mut Draw<'_>| Mop {
+            key: draw.rng.pick(&draw.board.lists).clone(),
+            append: draw.rng.chance(0.5).then(|| format!("{}.{number}", draw.value)),
             read: None,
         };
-        self.mops = (0..1 + turn.rng.below(4)).map(|number| mop(number, turn)).collect();
+        self.mops = (0..1 + draw.rng.below(4)).map(|number| mop(number, draw)).collect();
         let keys: BTreeMap<&str, ()> = self.mops.iter().map(|mop| (mop.key.as_str(), ())).collect();
         let success = keys.into_keys().map(TxnOp::get).collect();
         Call::Txn(Txn { success, ..Default::default() })

@@ -73,7 +73,8 @@ impl Cache<'_> {
         let notified = Spec { progress: true, ..spec.clone() };
         let (mut asks, mut answers) = open(self.member, create(&notified, from, 0)).await?;
         self.record(WatchWhat::Started { from, spec });
-        let (mut asked, mut tick) = (0, tokio::time::interval(ASK));
+        let mut asked = 0;
+        let mut tick = tokio::time::interval(ASK);
         while !self.load.stopped() {
             let response = tokio::select! {
                 message = answers.message() => message.map_err(|status| format!("{status:?}"))?,
@@ -122,10 +123,12 @@ impl Cache<'_> {
     fn apply(&mut self, event: &Event) -> Result<(), String> {
         let created = event.put.as_ref().is_some_and(|row| row.create == row.modified);
         if !created && event.before.is_none() {
-            let (member, at) = (self.member, self.load.clock.now());
+            let member = self.member;
+            let at = self.load.clock.now();
             let text = format!("no previous value of {} at {}", event.key, event.revision);
             if self.load.previous_may_be_gone {
-                let (revision, key) = (event.revision, event.key.clone());
+                let revision = event.revision;
+                let key = event.key.clone();
                 self.load.notes.add(Note::PreviousGone { member, at, revision, key });
                 return Err(text);
             }

@@ -1,7 +1,7 @@
 //! Compaction workload: clients compact to recent revisions while others read at, below and above
-//! them. The checks judge refusals as well as answers.
+//! them. The checks cover refusals as well as answers.
 
-use super::{Board, Script, Turn};
+use super::{Board, Draw, Script};
 use crate::call::Range;
 use crate::history::{Call, Op, Outcome};
 
@@ -11,8 +11,8 @@ const KEYS: u64 = 10;
 pub(super) struct Compact;
 
 impl Script for Compact {
-    fn draw(&mut self, turn: &mut Turn<'_>) -> Call {
-        let Turn { rng, board, value } = turn;
+    fn draw(&mut self, draw: &mut Draw<'_>) -> Call {
+        let Draw { rng, board, value } = draw;
         let key = format!("{PREFIX}{}", rng.below(KEYS));
         match rng.below(100) {
             0..30 => Call::Put { key, value: value.clone() },

@@ -2,7 +2,7 @@
 //! revision is unchanged, lists them page by page at a fixed revision, and coordinates compaction
 //! through a key. `cache.rs` contains the watch caches.
 
-use super::{Board, Script, Turn};
+use super::{Board, Draw, Script};
 use crate::call::{Compare, Is, Operand, Range, Txn, TxnOp};
 use crate::history::{Call, Op, Outcome, Row};
 
@@ -34,27 +34,28 @@ struct Rounds {
 }
 
 impl Script for Kube {
-    fn draw(&mut self, turn: &mut Turn<'_>) -> Call {
+    fn draw(&mut self, draw: &mut Draw<'_>) -> Call {
         if let Some(revision) = self.rounds.due.take().filter(|revision| *revision > 0) {
             // Do not compact events that no watcher has received.
-            return Call::Compact { revision: revision.min(turn.board.watched.max(1)) };
+            return Call::Compact { revision: revision.min(draw.board.watched.max(1)) };
         }
         if let Some(page) = self.page.take() {
             return Call::Range(page);
         }
         if let Some(row) = self.object.take() {
-            return if turn.rng.chance(0.75) {
-                guarded(&row.key, row.modified, TxnOp::put(&row.key, &turn.value))
+            return if draw.rng.chance(0.75) {
+                guarded(&row.key, row.modified, TxnOp::put(&row.key, &draw.value))
             } else {
                 guarded(&row.key, row.modified, TxnOp::delete(&row.key))
             };
         }
-        let (space, name) = (turn.rng.below(NAMESPACES), turn.rng.below(NAMES));
+        let space = draw.rng.below(NAMESPACES);
+        let name = draw.rng.below(NAMES);
         let key = format!("{REGISTRY}{space}/{name}");
-        match turn.rng.below(100) {
+        match draw.rng.below(100) {
             0..30 => Call::Txn(Txn {
                 compare: vec![Compare::one(&key, Is::Equal, Operand::Mod(0))],
-                success: vec![TxnOp::put(&key, &turn.value)],
+                success: vec![TxnOp::put(&key, &draw.value)],
                 failure: Vec::new(),
             }),
             30..70 => Call::Range(Range { limit: 1, ..Range::one(&key) }),
@@ -62,7 +63,7 @@ impl Script for Kube {
             70..80 => Call::Range(Range::one(REGISTRY.trim_end_matches('/'))),
             80..92 => Call::Range(Range { limit: PAGE, ..Range::prefix(REGISTRY) }),
             92..97 => Call::Range(Range { count_only: true, ..Range::prefix(REGISTRY) }),
-            97 => self.rounds.next(turn),
+            97 => self.rounds.next(draw),
             _ => {
                 let space = format!("{REGISTRY}{space}/");
                 Call::Range(Range { limit: PAGE, ..Range::prefix(&space) })
@@ -106,8 +107,8 @@ pub(crate) fn next_page(asked: &Range, op: &Op) -> Option<Range> {
 }
 
 impl Rounds {
-    fn next(&self, turn: &Turn<'_>) -> Call {
-        let value = format!("{} {}", self.revision, turn.value);
+    fn next(&self, draw: &Draw<'_>) -> Call {
+        let value = format!("{} {}", self.revision, draw.value);
         Call::Txn(Txn {
             compare: vec![Compare::one(COMPACT, Is::Equal, Operand::Version(self.version))],
             success: vec![TxnOp::put(COMPACT, &value)],

@@ -2,7 +2,7 @@
 //! them or let them expire. They also move keys between leases and use expired leases, which the
 //! member must refuse.
 
-use super::{Board, Script, Turn};
+use super::{Board, Draw, Script};
 use crate::call::{Range, Txn, TxnOp};
 use crate::history::{Call, Op, Outcome};
 
@@ -19,27 +19,27 @@ pub(super) struct Leases {
 }
 
 impl Script for Leases {
-    fn draw(&mut self, turn: &mut Turn<'_>) -> Call {
-        let key = format!("{LEASED}{:02}", turn.rng.below(KEYS));
-        if turn.rng.chance(0.3) {
-            return match turn.rng.below(3) {
+    fn draw(&mut self, draw: &mut Draw<'_>) -> Call {
+        let key = format!("{LEASED}{:02}", draw.rng.below(KEYS));
+        if draw.rng.chance(0.3) {
+            return match draw.rng.below(3) {
                 0 => Call::Get { key, serializable: false },
                 1 => Call::Range(Range::prefix(LEASED)),
                 _ => Call::Delete { key },
             };
         }
         let Some(lease) = self.lease else {
-            return Call::Grant { ttl: 2 + turn.rng.below(3) as i64 };
+            return Call::Grant { ttl: 2 + draw.rng.below(3) as i64 };
         };
-        match turn.rng.below(100) {
-            0..45 => self.attach(turn, &key, lease),
+        match draw.rng.below(100) {
+            0..45 => self.attach(draw, &key, lease),
             45..85 => Call::KeepAlive { lease },
             85..92 => Call::TimeToLive { lease },
             92..95 => Call::Revoke { lease },
             _ => {
                 // The client stops renewing this lease, so it must expire.
                 self.left = self.lease.take();
-                Call::Grant { ttl: 2 + turn.rng.below(3) as i64 }
+                Call::Grant { ttl: 2 + draw.rng.below(3) as i64 }
             }
         }
     }
@@ -61,13 +61,13 @@ impl Script for Leases {
 
 impl Leases {
     /// Puts one or two keys with the lease, or sometimes with one that may have expired.
-    fn attach(&self, turn: &mut Turn<'_>, key: &str, lease: i64) -> Call {
-        let lease = self.left.filter(|_| turn.rng.chance(0.1)).unwrap_or(lease);
+    fn attach(&self, draw: &mut Draw<'_>, key: &str, lease: i64) -> Call {
+        let lease = self.left.filter(|_| draw.rng.chance(0.1)).unwrap_or(lease);
         let put = |key: &str, value: String| TxnOp::Put { key: key.to_owned(), value, lease };
-        let mut success = vec![put(key, turn.value.clone())];
-        let other = format!("{LEASED}{:02}", turn.rng.below(KEYS));
-        if other != key && turn.rng.chance(0.5) {
-            success.push(put(&other, format!("{}.b", turn.value)));
+        let mut success = vec![put(key, draw.value.clone())];
+        let other = format!("{LEASED}{:02}", draw.rng.below(KEYS));
+        if other != key && draw.rng.chance(0.5) {
+            success.push(put(&other, format!("{}.b", draw.value)));
         }
         Call::Txn(Txn { success, ..Default::default() })
     }

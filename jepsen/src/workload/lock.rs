@@ -1,8 +1,8 @@
 //! Lock workload: a lock built from a lease and a key. Writes that compare the lock's create
 //! revision (a fencing token) must never overlap with those of another holder. Writes without the
-//! fence can overlap when a holder was asleep; those are counted but not judged.
+//! fence can overlap when a holder was asleep; those are counted but not checked.
 
-use super::{Board, Script, Turn};
+use super::{Board, Draw, Script};
 use crate::call::{Compare, Is, Operand, Txn, TxnOp};
 use crate::history::{Call, Op, Outcome};
 
@@ -19,7 +19,7 @@ pub(super) struct Lock {
     lease: Option<i64>,
     /// Create revision of the lock key when this client acquired the lock.
     fence: Option<i64>,
-    /// Number of turns for which the holder still sleeps. A sleeping holder does not renew its
+    /// Number of calls for which the holder still sleeps. A sleeping holder does not renew its
     /// lease.
     asleep: u64,
     woke: bool,
@@ -31,26 +31,26 @@ pub(crate) fn fence(value: &str) -> Option<i64> {
 }
 
 impl Script for Lock {
-    fn draw(&mut self, turn: &mut Turn<'_>) -> Call {
+    fn draw(&mut self, draw: &mut Draw<'_>) -> Call {
         if self.asleep > 0 {
             self.asleep -= 1;
             self.woke = self.asleep == 0;
             return Call::Get { key: FENCED.into(), serializable: false };
         }
         let Some(lease) = self.lease else { return Call::Grant { ttl: TTL } };
-        let Some(fence) = self.fence else { return self.acquire(turn, lease) };
+        let Some(fence) = self.fence else { return self.acquire(draw, lease) };
         if std::mem::take(&mut self.woke) {
             // The write that the holder was about to make when it fell asleep.
-            return Call::Put { key: PLAIN.into(), value: format!("{fence} {}", turn.value) };
+            return Call::Put { key: PLAIN.into(), value: format!("{fence} {}", draw.value) };
         }
         let mine = Compare::one(LOCK, Is::Equal, Operand::Create(fence));
-        match turn.rng.below(100) {
+        match draw.rng.below(100) {
             0..45 => Call::Txn(Txn {
                 compare: vec![mine],
-                success: vec![TxnOp::put(FENCED, &format!("{fence} {}", turn.value))],
+                success: vec![TxnOp::put(FENCED, &format!("{fence} {}", draw.value))],
                 failure: vec![TxnOp::get(LOCK)],
             }),
-            45..65 => Call::Put { key: PLAIN.into(), value: format!("{fence} {}", turn.value) },
+            45..65 => Call::Put { key: PLAIN.into(), value: format!("{fence} {}", draw.value) },
             65..90 => Call::KeepAlive { lease },
             90..95 => Call::Txn(Txn {
                 compare: vec![mine],
@@ -59,7 +59,7 @@ impl Script for Lock {
             }),
             95..98 => Call::Revoke { lease },
             _ => {
-                // The usual rate is 30 turns a second, so the holder sleeps longer than the TTL.
+                // The usual rate is 30 calls a second, so the holder sleeps longer than the TTL.
                 self.asleep = 90;
                 Call::Get { key: LOCK.into(), serializable: false }
             }
@@ -93,11 +93,11 @@ impl Script for Lock {
 }
 
 impl Lock {
-    fn acquire(&self, turn: &mut Turn<'_>, lease: i64) -> Call {
-        if turn.rng.chance(0.3) {
+    fn acquire(&self, draw: &mut Draw<'_>, lease: i64) -> Call {
+        if draw.rng.chance(0.3) {
             return Call::KeepAlive { lease };
         }
-        let put = TxnOp::Put { key: LOCK.into(), value: turn.value.clone(), lease };
+        let put = TxnOp::Put { key: LOCK.into(), value: draw.value.clone(), lease };
         Call::Txn(Txn {
             compare: vec![Compare::one(LOCK, Is::Equal, Operand::Create(0))],
             success: vec![put],

@@ -1,11 +1,11 @@
 //! Membership workload: one client adds learners that never start, tries to promote them, which the
 //! cluster must refuse, and removes them. The other clients write keys and list the members.
 
-use super::{Board, Script, Turn};
+use super::{Board, Draw, Script};
 use crate::call::PREFIX;
 use crate::history::{Call, Op, Outcome};
 
-/// A place in the network that never has a member.
+/// A slot in the network that never has a member.
 const NOBODY: usize = 99;
 
 pub(super) struct Members {
@@ -17,15 +17,15 @@ pub(super) struct Members {
 }
 
 impl Script for Members {
-    fn draw(&mut self, turn: &mut Turn<'_>) -> Call {
-        let key = format!("{PREFIX}members/{}", turn.rng.below(self.keys));
-        match turn.rng.below(100) {
+    fn draw(&mut self, draw: &mut Draw<'_>) -> Call {
+        let key = format!("{PREFIX}members/{}", draw.rng.below(self.keys));
+        match draw.rng.below(100) {
             0..15 if self.admin => match self.learner {
-                None => Call::MemberAdd { url: url(turn) },
-                Some(id) if turn.rng.chance(0.3) => Call::MemberPromote { id },
+                None => Call::MemberAdd { url: url(draw) },
+                Some(id) if draw.rng.chance(0.3) => Call::MemberPromote { id },
                 Some(id) => Call::MemberRemove { id },
             },
-            0..40 => Call::Put { key, value: turn.value.clone() },
+            0..40 => Call::Put { key, value: draw.value.clone() },
             40..60 => Call::Get { key, serializable: false },
             _ => Call::Members,
         }
@@ -50,8 +50,8 @@ impl Script for Members {
 }
 
 /// A peer URL on which no process listens. Each attempt uses a different port.
-fn url(turn: &mut Turn<'_>) -> String {
-    turn.board.learners += 1;
-    let number = turn.board.learners;
+fn url(draw: &mut Draw<'_>) -> String {
+    draw.board.learners += 1;
+    let number = draw.board.learners;
     format!("http://{}:{}", crate::fabric::address(NOBODY), 1024 + number % 60_000)
 }

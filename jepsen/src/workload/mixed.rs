@@ -1,6 +1,6 @@
 //! Mixed workload: every kind of key-value call on a few keys, in random order.
 
-use super::{Board, Script, Turn};
+use super::{Board, Draw, Script};
 use crate::call::PREFIX;
 use crate::history::{Call, Op};
 
@@ -9,8 +9,8 @@ pub(super) struct Mixed {
 }
 
 impl Script for Mixed {
-    fn draw(&mut self, turn: &mut Turn<'_>) -> Call {
-        let Turn { rng, board, value } = turn;
+    fn draw(&mut self, draw: &mut Draw<'_>) -> Call {
+        let Draw { rng, board, value } = draw;
         let number = rng.below(self.keys);
         let key = format!("{PREFIX}{number}");
         let value = value.clone();

@@ -1,7 +1,7 @@
 //! The load on the cluster. Each client talks to one member, runs one operation at a time, never
 //! retries and records every outcome. The submodules contain the workloads, which choose the calls.
 //!
-//! It is apart from `kelson bench`, because the judge must not depend on the program that it judges.
+//! It is apart from `kelson bench`, because the checker must not depend on the binary that it checks.
 
 mod append;
 mod cache;
@@ -149,16 +149,16 @@ impl Workload {
 /// The behavior of one client in a workload: it chooses calls and learns from their results. It
 /// sends nothing itself, so the self-test can generate histories with the same code.
 pub(crate) trait Script: Send {
-    /// Chooses the next call. Every value that the call writes must begin with the turn's unique
+    /// Chooses the next call. Every value that the call writes must begin with the draw's unique
     /// value.
-    fn draw(&mut self, turn: &mut Turn<'_>) -> Call;
+    fn draw(&mut self, draw: &mut Draw<'_>) -> Call;
 
     /// Receives the result of the last call.
     fn learn(&mut self, op: &Op, board: &mut Board);
 }
 
 /// What a client can use to choose a call.
-pub(crate) struct Turn<'a> {
+pub(crate) struct Draw<'a> {
     pub(crate) rng: &'a mut Rng,
     pub(crate) board: &'a mut Board,
     /// Unique for each call.
@@ -230,7 +230,7 @@ pub(crate) struct Load {
     pub(crate) members: RwLock<Vec<usize>>,
     pub(crate) seed: u64,
     /// Sends linearizable reads as serializable ones, to prove that the checks notice.
-    sabotage: bool,
+    local_reads: bool,
     /// etcd may omit a previous value that was compacted; Kelson always sends it.
     previous_may_be_gone: bool,
     processes: AtomicU64,
@@ -276,7 +276,7 @@ impl Load {
             notes,
             members: RwLock::new(members),
             seed: plan.seed,
-            sabotage: plan.local_reads,
+            local_reads: plan.local_reads,
             previous_may_be_gone: plan.target == Target::Etcd || plan.etcd_members > 0,
             processes: AtomicU64::new(1),
             board: Mutex::default(),
@@ -298,7 +298,7 @@ impl Load {
         call: Call,
     ) -> Op {
         let start = self.clock.now();
-        let answer = match sabotaged(&call).filter(|_| self.sabotage) {
+        let answer = match as_serializable(&call).filter(|_| self.local_reads) {
             Some(weaker) => client.call(&weaker).await,
             None => client.call(&call).await,
         };
@@ -365,8 +365,8 @@ impl Load {
     }
 }
 
-/// The serializable form of a read, for `sabotage`.
-fn sabotaged(call: &Call) -> Option<Call> {
+/// The serializable form of a read, for `local_reads`.
+fn as_serializable(call: &Call) -> Option<Call> {
     match call {
         Call::Get { key, .. } => Some(Call::Get { key: key.clone(), serializable: true }),
         Call::List { .. } => Some(Call::List { serializable: true }),
@@ -433,7 +433,7 @@ async fn client(load: Arc<Load>, shape: Shape, index: usize) {
         let value = format!("{process}.{number}");
         let call = {
             let board = &mut load.board.lock();
-            script.draw(&mut Turn { rng: &mut rng, board, value })
+            script.draw(&mut Draw { rng: &mut rng, board, value })
         };
         let op = load.perform(&client, process, at, call).await;
         load.learn(&mut *script, &op);

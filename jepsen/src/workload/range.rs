@@ -1,7 +1,7 @@
 //! Range workload: reads of thirty keys with every option of the protocol, at current and past
 //! revisions. Clients also read lists page by page at a fixed revision while the keys change.
 
-use super::{Board, Script, Turn};
+use super::{Board, Draw, Script};
 use crate::call::{Field, Range};
 use crate::history::{Call, Op, Outcome};
 
@@ -19,25 +19,25 @@ fn key(number: u64) -> String {
 }
 
 impl Script for Ranges {
-    fn draw(&mut self, turn: &mut Turn<'_>) -> Call {
+    fn draw(&mut self, draw: &mut Draw<'_>) -> Call {
         if let Some(page) = self.page.take() {
             return Call::Range(page);
         }
-        let number = turn.rng.below(KEYS);
-        let value = turn.value.clone();
-        match turn.rng.below(100) {
+        let number = draw.rng.below(KEYS);
+        let value = draw.value.clone();
+        match draw.rng.below(100) {
             0..25 => Call::Put { key: key(number), value },
             25..33 => {
-                let other = key((number + 1 + turn.rng.below(KEYS - 1)) % KEYS);
+                let other = key((number + 1 + draw.rng.below(KEYS - 1)) % KEYS);
                 let second = (other, format!("{value}.b"));
                 Call::PutTwo { first: (key(number), value), second }
             }
             33..45 => Call::Delete { key: key(number) },
             45..55 => {
-                let limit = 1 + turn.rng.below(6) as i64;
+                let limit = 1 + draw.rng.below(6) as i64;
                 Call::Range(Range { limit, ..Range::prefix(PREFIX) })
             }
-            _ => Call::Range(draw(turn)),
+            _ => Call::Range(draw_range(draw)),
         }
     }
 
@@ -56,8 +56,9 @@ impl Script for Ranges {
 }
 
 /// A range with random options.
-fn draw(turn: &mut Turn<'_>) -> Range {
-    let (rng, newest) = (&mut *turn.rng, turn.board.revision);
+fn draw_range(draw: &mut Draw<'_>) -> Range {
+    let rng = &mut *draw.rng;
+    let newest = draw.board.revision;
     let mut range = match rng.below(4) {
         0 => Range::one(&key(rng.below(KEYS))),
         1 => {

@@ -1,7 +1,7 @@
 //! Register workload: puts, reads and compares of single keys. No operation spans keys, and few
 //! clients use a key at the same time, so that the linearizability check can decide every key.
 
-use super::{Board, Script, Turn};
+use super::{Board, Draw, Script};
 use crate::call::PREFIX;
 use crate::history::{Call, Op};
 
@@ -10,8 +10,8 @@ pub(super) struct Register {
 }
 
 impl Script for Register {
-    fn draw(&mut self, turn: &mut Turn<'_>) -> Call {
-        let Turn { rng, board, value } = turn;
+    fn draw(&mut self, draw: &mut Draw<'_>) -> Call {
+        let Draw { rng, board, value } = draw;
         let key = format!("{PREFIX}register/{}", rng.below(self.keys));
         let value = value.clone();
         match rng.below(100) {

@@ -2,7 +2,7 @@
 //! acknowledged element may be missing. When a set is full, the clients start a new one, so that
 //! values stay short.
 
-use super::{Board, Script, Turn};
+use super::{Board, Draw, Script};
 use crate::history::{Call, Op, Outcome, Row};
 
 /// Prefix of the keys that hold sets.
@@ -17,15 +17,15 @@ pub(super) struct Set {
 }
 
 impl Script for Set {
-    fn draw(&mut self, turn: &mut Turn<'_>) -> Call {
-        let key = format!("{SETS}{}", turn.board.set);
+    fn draw(&mut self, draw: &mut Draw<'_>) -> Call {
+        let key = format!("{SETS}{}", draw.board.set);
         let known = self.seen.take().filter(|(seen, _)| *seen == key);
         match known {
-            Some((key, row)) if turn.rng.chance(0.8) => {
+            Some((key, row)) if draw.rng.chance(0.8) => {
                 let expect = row.as_ref().map_or(0, |row| row.modified);
                 let value = match row {
-                    Some(row) => format!("{} {}", row.value, turn.value),
-                    None => turn.value.clone(),
+                    Some(row) => format!("{} {}", row.value, draw.value),
+                    None => draw.value.clone(),
                 };
                 Call::Cas { key, expect, value }
             }

@@ -121,7 +121,8 @@ impl Session<'_> {
     }
 
     fn take(&mut self, response: &pb::WatchResponse) {
-        let (header, member) = (revision(response.header), self.member);
+        let header = revision(response.header);
+        let member = self.member;
         let record = |stream, what| self.watchers.record(stream, member, what);
         if response.watch_id == -1 && !response.created {
             // A response for all watches of the stream reports progress.

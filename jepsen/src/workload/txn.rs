@@ -1,7 +1,7 @@
 //! Transaction workload: transfers between accounts, whose total must never change, and random
 //! transactions with range deletes and nested transactions.
 
-use super::{Board, Script, Turn};
+use super::{Board, Draw, Script};
 use crate::call::{Compare, Is, Operand, Range, Txn, TxnOp};
 use crate::history::{Call, Op, Outcome, Row};
 
@@ -34,15 +34,15 @@ fn key(number: u64) -> String {
 }
 
 impl Script for Txns {
-    fn draw(&mut self, turn: &mut Turn<'_>) -> Call {
-        match turn.rng.below(100) {
-            0..35 if self.accounts.len() as u64 == ACCOUNTS => self.transfer(turn),
-            0..35 => found(turn),
+    fn draw(&mut self, draw: &mut Draw<'_>) -> Call {
+        match draw.rng.below(100) {
+            0..35 if self.accounts.len() as u64 == ACCOUNTS => self.transfer(draw),
+            0..35 => found(draw),
             35..55 => {
-                let serializable = turn.rng.chance(0.3);
+                let serializable = draw.rng.chance(0.3);
                 Call::Range(Range { serializable, ..Range::prefix(BANK) })
             }
-            _ => Call::Txn(draw(turn)),
+            _ => Call::Txn(draw_txn(draw)),
         }
     }
 
@@ -60,8 +60,8 @@ impl Script for Txns {
 }
 
 /// Creates all accounts, unless they exist.
-fn found(turn: &Turn<'_>) -> Call {
-    let open = |number| TxnOp::put(&account(number), &format!("{START} {}.{number}", turn.value));
+fn found(draw: &Draw<'_>) -> Call {
+    let open = |number| TxnOp::put(&account(number), &format!("{START} {}.{number}", draw.value));
     Call::Txn(Txn {
         compare: vec![Compare::one(&account(0), Is::Equal, Operand::Create(0))],
         success: (0..ACCOUNTS).map(open).collect(),
@@ -70,16 +70,17 @@ fn found(turn: &Turn<'_>) -> Call {
 }
 
 impl Txns {
-    fn transfer(&self, turn: &mut Turn<'_>) -> Call {
-        let from = turn.rng.below(ACCOUNTS) as usize;
-        let to = (from + 1 + turn.rng.below(ACCOUNTS - 1) as usize) % ACCOUNTS as usize;
-        let (from, to) = (&self.accounts[from], &self.accounts[to]);
+    fn transfer(&self, draw: &mut Draw<'_>) -> Call {
+        let from = draw.rng.below(ACCOUNTS) as usize;
+        let to = (from + 1 + draw.rng.below(ACCOUNTS - 1) as usize) % ACCOUNTS as usize;
+        let from = &self.accounts[from];
+        let to = &self.accounts[to];
         let held = balance(&from.value).unwrap_or(0);
-        let amount = turn.rng.below(1 + held.clamp(0, 20) as u64) as i64;
+        let amount = draw.rng.below(1 + held.clamp(0, 20) as u64) as i64;
         let same = |row: &Row| Compare::one(&row.key, Is::Equal, Operand::Mod(row.modified));
         let now = |row: &Row, change: i64, mark: &str| {
             let balance = balance(&row.value).unwrap_or(0) + change;
-            TxnOp::put(&row.key, &format!("{balance} {}.{mark}", turn.value))
+            TxnOp::put(&row.key, &format!("{balance} {}.{mark}", draw.value))
         };
         Call::Txn(Txn {
             compare: vec![same(from), same(to)],
@@ -90,66 +91,66 @@ impl Txns {
 }
 
 /// A random transaction that the protocol allows.
-fn draw(turn: &mut Turn<'_>) -> Txn {
-    let compare = (0..turn.rng.below(3)).map(|_| draw_compare(turn)).collect();
-    let success = branch(turn, "s");
-    let failure = branch(turn, "f");
+fn draw_txn(draw: &mut Draw<'_>) -> Txn {
+    let compare = (0..draw.rng.below(3)).map(|_| draw_compare(draw)).collect();
+    let success = branch(draw, "s");
+    let failure = branch(draw, "f");
     Txn { compare, success, failure }
 }
 
-fn draw_compare(turn: &mut Turn<'_>) -> Compare {
-    let key = key(turn.rng.below(KEYS));
-    let modified = turn.board.modified(&key);
-    let to = match turn.rng.below(5) {
-        0 => Operand::Version(turn.rng.below(3) as i64),
+fn draw_compare(draw: &mut Draw<'_>) -> Compare {
+    let key = key(draw.rng.below(KEYS));
+    let modified = draw.board.modified(&key);
+    let to = match draw.rng.below(5) {
+        0 => Operand::Version(draw.rng.below(3) as i64),
         1 => Operand::Create(modified),
         2 => Operand::Lease(0),
-        3 => Operand::Value(turn.value.clone()),
+        3 => Operand::Value(draw.value.clone()),
         _ => Operand::Mod(modified),
     };
-    let is = *turn.rng.pick(&[Is::Equal, Is::Equal, Is::Unequal, Is::Greater, Is::Less]);
-    let end = if turn.rng.chance(0.15) { crate::call::end_of(PREFIX) } else { String::new() };
+    let is = *draw.rng.pick(&[Is::Equal, Is::Equal, Is::Unequal, Is::Greater, Is::Less]);
+    let end = if draw.rng.chance(0.15) { crate::call::end_of(PREFIX) } else { String::new() };
     Compare { key, end, is, to }
 }
 
 /// Random operations for one branch. No key is put twice, or both put and deleted, because etcd
 /// refuses that.
-fn branch(turn: &mut Turn<'_>, mark: &str) -> Vec<TxnOp> {
+fn branch(draw: &mut Draw<'_>, mark: &str) -> Vec<TxnOp> {
     let mut steps = Vec::new();
     let mut free: Vec<u64> = (0..KEYS).collect();
-    let deletes = turn.rng.chance(0.35);
+    let deletes = draw.rng.chance(0.35);
     if deletes {
-        let from = turn.rng.below(KEYS - 1);
-        let to = from + 1 + turn.rng.below(3.min(KEYS - 1 - from));
+        let from = draw.rng.below(KEYS - 1);
+        let to = from + 1 + draw.rng.below(3.min(KEYS - 1 - from));
         free.retain(|number| !(from..to).contains(number));
         steps.push(TxnOp::Delete { key: key(from), end: key(to) });
     }
-    for number in 0..1 + turn.rng.below(3) {
-        let value = format!("{}.{mark}{number}", turn.value);
-        match turn.rng.below(10) {
-            0..5 => steps.push(TxnOp::put(&key(take(turn, &mut free)), &value)),
+    for number in 0..1 + draw.rng.below(3) {
+        let value = format!("{}.{mark}{number}", draw.value);
+        match draw.rng.below(10) {
+            0..5 => steps.push(TxnOp::put(&key(take(draw, &mut free)), &value)),
             5..8 => steps.push(TxnOp::Range(Range::prefix(PREFIX))),
             _ => {
-                let outer = draw_compare(turn);
+                let outer = draw_compare(draw);
                 steps.push(TxnOp::Txn(Txn {
                     compare: vec![outer],
                     success: vec![
-                        TxnOp::put(&key(take(turn, &mut free)), &format!("{value}.t")),
+                        TxnOp::put(&key(take(draw, &mut free)), &format!("{value}.t")),
                         TxnOp::Range(Range { limit: 3, ..Range::prefix(PREFIX) }),
                     ],
-                    failure: vec![TxnOp::get(&key(turn.rng.below(KEYS)))],
+                    failure: vec![TxnOp::get(&key(draw.rng.below(KEYS)))],
                 }));
             }
         }
     }
     if deletes {
         // A delete leaves no value in the log, so a put identifies the transaction.
-        steps.push(TxnOp::put(&key(take(turn, &mut free)), &format!("{}.{mark}", turn.value)));
+        steps.push(TxnOp::put(&key(take(draw, &mut free)), &format!("{}.{mark}", draw.value)));
     }
     steps
 }
 
 /// Takes a random key that the branch has not used.
-fn take(turn: &mut Turn<'_>, free: &mut Vec<u64>) -> u64 {
-    free.swap_remove(turn.rng.below(free.len() as u64) as usize)
+fn take(draw: &mut Draw<'_>, free: &mut Vec<u64>) -> u64 {
+    free.swap_remove(draw.rng.below(free.len() as u64) as usize)
 }

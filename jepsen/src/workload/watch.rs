@@ -4,7 +4,7 @@
 
 use kelson_random::Rng;
 
-use super::{Board, Script, Turn};
+use super::{Board, Draw, Script};
 use crate::call::{Range, Txn, TxnOp};
 use crate::history::{Call, Op};
 use crate::wire::long_value;
@@ -33,10 +33,10 @@ pub(crate) fn group(rng: &mut Rng) -> Range {
 }
 
 impl Script for Watch {
-    fn draw(&mut self, turn: &mut Turn<'_>) -> Call {
-        let (key, other) = (key(turn.rng), key(turn.rng));
-        let value = turn.value.clone();
-        match turn.rng.below(1000) {
+    fn draw(&mut self, draw: &mut Draw<'_>) -> Call {
+        let [key, other] = [(); 2].map(|()| key(draw.rng));
+        let value = draw.value.clone();
+        match draw.rng.below(1000) {
             0..350 => Call::Put { key, value },
             350..450 if key != other => {
                 let second = format!("{value}.b");
@@ -44,8 +44,8 @@ impl Script for Watch {
             }
             450..650 => Call::Delete { key },
             650..652 => large(&value),
-            652..700 => clear(turn, &value),
-            _ => Call::Get { key, serializable: turn.rng.chance(0.3) },
+            652..700 => clear(draw, &value),
+            _ => Call::Get { key, serializable: draw.rng.chance(0.3) },
         }
     }
 
@@ -63,8 +63,8 @@ fn large(value: &str) -> Call {
 }
 
 /// Deletes a whole group in one revision. The put identifies the transaction in the log.
-fn clear(turn: &mut Turn<'_>, value: &str) -> Call {
-    let group = Range::prefix(&format!("{PREFIX}{}/", turn.rng.below(GROUPS)));
+fn clear(draw: &mut Draw<'_>, value: &str) -> Call {
+    let group = Range::prefix(&format!("{PREFIX}{}/", draw.rng.below(GROUPS)));
     let success = vec![
         TxnOp::Delete { key: group.key, end: group.end },
         TxnOp::put(&format!("{PREFIX}cleared"), value),

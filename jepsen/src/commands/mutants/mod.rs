@@ -1,8 +1,8 @@
-//! `jepsen mutants`: proves that the tests can fail. `cargo xtask sabotage` builds a program with
-//! variants that each break one promise; they are the patches in jepsen/mutants. For each variant
-//! this command runs the test that must notice it: first without the variant, where the test must
-//! pass, then with it, where it must fail. A variant that is not noticed reveals a gap in the
-//! tests. The command builds the tests but not the program.
+//! `jepsen mutants`: proves that the tests can fail. `cargo xtask mutants` builds a binary with
+//! mutants that each break one promise; they are the patches in jepsen/mutants. For each mutant
+//! this command runs the test that must notice it: first without the mutant, where the test must
+//! pass, then with it, where it must fail. A mutant that is not noticed reveals a gap in the
+//! tests. The command builds the tests but not the binary.
 
 mod table;
 
@@ -17,15 +17,15 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::sys;
-use table::{MUTANTS, Mutant, Test};
+use table::{MUTANTS, Pairing, Test};
 
-/// The environment variable that selects the variant.
+/// The environment variable that selects the mutant.
 const VARIABLE: &str = "KELSON_SABOTAGE";
-/// A test that takes longer counts as not having noticed the variant. On a busy machine, some take
+/// A test that takes longer counts as not having noticed the mutant. On a busy machine, some take
 /// over four minutes.
 const LIMIT: Duration = Duration::from_secs(900);
 /// Interval at which the command checks whether a test has ended.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_EVERY: Duration = Duration::from_millis(20);
 /// Fewer rounds for tests that repeat themselves.
 const SHORTER: [(&str, &str); 2] = [("KELSON_CRASH_ROUNDS", "6"), ("KELSON_POWER_ROUNDS", "4")];
 
@@ -40,7 +40,7 @@ enum End {
 
 /// A row of the result table.
 struct Row {
-    variant: &'static str,
+    mutant: &'static str,
     claim: String,
     test: String,
     verdict: &'static str,
@@ -49,13 +49,13 @@ struct Row {
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The program with the broken variants
+    /// The binary with the mutants
     #[arg(long, value_name = "PATH", default_value_os_t = root().join("target/sabotage/kelson"))]
     bin: PathBuf,
     #[arg(long, value_name = "DIR", default_value_os_t = std::env::temp_dir().join("kelson-mutants"))]
     store: PathBuf,
-    /// Only this variant; may be repeated
-    #[arg(long, value_name = "VARIANT")]
+    /// Only this mutant; may be repeated
+    #[arg(long, value_name = "MUTANT")]
     only: Vec<String>,
 }
 
@@ -83,14 +83,14 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("jepsen/ lies in the root").to_owned()
 }
 
-/// Asks the program for its variants and the promise that each one breaks. The table must contain
-/// exactly these variants.
+/// Asks the binary for its mutants and the promise that each one breaks. The table must contain
+/// exactly these mutants.
 fn claims(bin: &Path) -> Result<BTreeMap<String, String>, String> {
-    let hint = "build it with `cargo xtask sabotage`";
+    let hint = "build it with `cargo xtask mutants`";
     let asked = Command::new(bin).arg("--version").env(VARIABLE, "?").output();
     let output = asked.map_err(|error| format!("{}: {error}; {hint}", bin.display()))?;
     if output.status.success() {
-        return Err(format!("{} has no broken variants; {hint}", bin.display()));
+        return Err(format!("{} has no mutants; {hint}", bin.display()));
     }
     let list = String::from_utf8_lossy(&output.stderr);
     let words = list.lines().skip(1).map(str::split_whitespace);
@@ -98,7 +98,7 @@ fn claims(bin: &Path) -> Result<BTreeMap<String, String>, String> {
         Some((words.next()?.to_owned(), words.next()?.to_owned()))
     };
     let claims: BTreeMap<String, String> = words.filter_map(pair).collect();
-    let known: BTreeSet<&str> = MUTANTS.iter().map(|mutant| mutant.variant).collect();
+    let known: BTreeSet<&str> = MUTANTS.iter().map(|mutant| mutant.mutant).collect();
     let has: BTreeSet<&str> = claims.keys().map(String::as_str).collect();
     if known != has || known.len() != MUTANTS.len() {
         let differ: Vec<&&str> = known.symmetric_difference(&has).collect();
@@ -107,27 +107,28 @@ fn claims(bin: &Path) -> Result<BTreeMap<String, String>, String> {
     Ok(claims)
 }
 
-fn chosen(only: &[String]) -> Result<Vec<Mutant>, String> {
-    let known = |name: &&String| MUTANTS.iter().any(|mutant| mutant.variant == **name);
+fn chosen(only: &[String]) -> Result<Vec<Pairing>, String> {
+    let known = |name: &&String| MUTANTS.iter().any(|mutant| mutant.mutant == **name);
     if let Some(stray) = only.iter().find(|name| !known(name)) {
-        return Err(format!("--only {stray}: there is no such variant"));
+        return Err(format!("--only {stray}: there is no such mutant"));
     }
-    let wanted = |mutant: &&Mutant| only.is_empty() || only.iter().any(|n| n == mutant.variant);
+    let wanted = |mutant: &&Pairing| only.is_empty() || only.iter().any(|n| n == mutant.mutant);
     Ok(MUTANTS.iter().filter(wanted).copied().collect())
 }
 
-/// The copy of the source that has the variants, and the build directory of `cargo xtask sabotage`.
+/// The copy of the source that has the mutants, and the build directory of `cargo xtask mutants`.
 fn copy() -> (PathBuf, PathBuf) {
     let dir = root().join("target/sabotage");
     (dir.join("source"), dir.join("build"))
 }
 
-/// Builds the integration tests, and those of the crates that have the variants. Returns
+/// Builds the integration tests, and those of the crates that have the mutants. Returns
 /// their executables by name.
 fn executables(root: &Path) -> Result<BTreeMap<String, PathBuf>, String> {
     let mut found =
         built(Command::new("cargo").current_dir(root), &["--test=members", "--test=etcd"], "")?;
-    let ((source, target), mut cargo) = (copy(), Command::new("cargo"));
+    let (source, target) = copy();
+    let mut cargo = Command::new("cargo");
     cargo.current_dir(source).env("CARGO_TARGET_DIR", target);
     found.extend(built(&mut cargo, &["--lib", "--test=storage", "--test=model"], "copy/")?);
     Ok(found)
@@ -149,9 +150,10 @@ fn built(
     let mut found = BTreeMap::new();
     for line in String::from_utf8_lossy(&built.stdout).lines() {
         let Ok(message) = serde_json::from_str::<serde_json::Value>(line) else { continue };
-        let (target, program) = (&message["target"], &message["executable"]);
-        if let (Some(name), Some(path)) = (target["name"].as_str(), program.as_str()) {
-            // The golden scripts run through the `golden` program, which accepts names of scripts;
+        let target = &message["target"];
+        let binary = &message["executable"];
+        if let (Some(name), Some(path)) = (target["name"].as_str(), binary.as_str()) {
+            // The golden scripts run through the `golden` binary, which accepts names of scripts;
             // the test of the same name always runs all of them.
             let kind = target["kind"][0].as_str().unwrap_or_default();
             let is_own_test = kind != "test" && message["profile"]["test"] == true;
@@ -169,10 +171,10 @@ struct Runner {
 }
 
 impl Runner {
-    fn all(&self, chosen: &[Mutant], claims: &BTreeMap<String, String>) -> Vec<Row> {
+    fn all(&self, chosen: &[Pairing], claims: &BTreeMap<String, String>) -> Vec<Row> {
         let mut sound: BTreeMap<Test, End> = BTreeMap::new();
         let mut rows = Vec::new();
-        for Mutant { variant, test } in chosen {
+        for Pairing { mutant, test } in chosen {
             let whole = *sound.entry(*test).or_insert_with(|| {
                 let (end, seconds) = self.one(test, "");
                 println!("{:26} {end:?} after {seconds:.1} s: {}", "(nothing broken)", name(test));
@@ -180,49 +182,43 @@ impl Runner {
             });
             let (verdict, seconds) = match whole {
                 End::Passed => {
-                    let (end, seconds) = self.one(test, variant);
+                    let (end, seconds) = self.one(test, mutant);
                     (verdict(end), seconds)
                 }
                 End::Failed => ("NOT TRIED: the test fails on what is whole", 0.0),
                 End::Useless => ("NOT TRIED: the test cannot be run", 0.0),
             };
-            println!("{variant:26} {verdict} after {seconds:.1} s: {}", name(test));
-            let claim = claims[*variant].clone();
-            rows.push(Row { variant, claim, test: name(test), verdict, seconds });
+            println!("{mutant:26} {verdict} after {seconds:.1} s: {}", name(test));
+            let claim = claims[*mutant].clone();
+            rows.push(Row { mutant, claim, test: name(test), verdict, seconds });
         }
         rows
     }
 
-    /// Runs a test with a variant, or on the intact program if `variant` is empty. The output goes
+    /// Runs a test with a mutant, or on the intact binary if `mutant` is empty. The output goes
     /// to a file.
-    fn one(&self, test: &Test, variant: &str) -> (End, f64) {
+    fn one(&self, test: &Test, mutant: &str) -> (End, f64) {
         let begun = Instant::now();
-        let end = self.start(test, variant).and_then(|child| wait(child, begun + LIMIT));
-        let mut end = end.unwrap_or_else(|error| {
+        let end = self.start(test, mutant).and_then(|child| wait(child, begun + LIMIT));
+        let end = end.unwrap_or_else(|error| {
             println!("{}: {error}", name(test));
             End::Useless
         });
-        // A test program passes if it has no test of this name.
-        let said = std::fs::read_to_string(self.output(test, variant)).unwrap_or_default();
-        if said.contains("\nrunning 0 tests\n") {
-            println!("{}: there is no such test", name(test));
-            end = End::Useless;
-        }
         (end, begun.elapsed().as_secs_f64())
     }
 
     /// The file that receives the output of a test.
-    fn output(&self, test: &Test, variant: &str) -> PathBuf {
-        let label = if variant.is_empty() { "whole" } else { variant };
+    fn output(&self, test: &Test, mutant: &str) -> PathBuf {
+        let label = if mutant.is_empty() { "whole" } else { mutant };
         let file: String =
             name(test).chars().map(|c| if c.is_alphanumeric() { c } else { '-' }).collect();
         self.store.join(format!("{label}.{file}.txt"))
     }
 
-    fn start(&self, test: &Test, variant: &str) -> io::Result<Child> {
+    fn start(&self, test: &Test, mutant: &str) -> io::Result<Child> {
         let mut command = self.command(test)?;
-        let out = File::create(self.output(test, variant))?;
-        command.envs(SHORTER).env("KELSON_BIN", &self.bin).env(VARIABLE, variant);
+        let out = File::create(self.output(test, mutant))?;
+        command.envs(SHORTER).env("KELSON_BIN", &self.bin).env(VARIABLE, mutant);
         command.stdin(Stdio::null()).stdout(out.try_clone()?).stderr(out);
         sys::tie(&mut command);
         command.process_group(0);
@@ -230,44 +226,33 @@ impl Runner {
     }
 
     fn command(&self, test: &Test) -> io::Result<Command> {
-        let program = |name: String| {
+        let binary = |name: String| {
             let found = self.executables.get(&name);
             found.ok_or_else(|| io::Error::other(format!("cargo built no {name}")))
         };
         Ok(match test {
             Test::Script(script) => {
-                let mut command = Command::new(program("bin/golden".into())?);
+                let mut command = Command::new(binary("bin/golden".into())?);
                 command.arg(&self.bin).arg(script);
                 command
             }
             Test::Cargo(file, name) => {
-                let mut command = Command::new(program("test/members".into())?);
-                command.args([format!("{file}::{name}"), "--exact".into()]);
-                command
+                single_test(binary("test/members".into())?, &format!("{file}::{name}"))?
             }
-            Test::Etcd(name) => {
-                let mut command = Command::new(program("test/etcd".into())?);
-                command.args(["--exact", name]);
-                command
-            }
+            Test::Etcd(name) => single_test(binary("test/etcd".into())?, name)?,
             Test::Storage(file, name) => {
                 let (file, name) = match *file {
                     "" => ("copy/own/kelson_storage", (*name).to_owned()),
                     file => ("copy/test/storage", format!("{file}::{name}")),
                 };
-                let mut command = Command::new(program(file.into())?);
-                command.args(["--exact", &name]);
+                let mut command = single_test(binary(file.into())?, &name)?;
                 // The directory in which cargo runs these tests.
                 command.current_dir(copy().0.join("crates/storage"));
                 command
             }
-            Test::Server(name) => {
-                let mut command = Command::new(program("copy/own/kelson_server".into())?);
-                command.args(["--exact", name]);
-                command
-            }
+            Test::Server(name) => single_test(binary("copy/own/kelson_server".into())?, name)?,
             Test::Model(seeds) => {
-                let mut command = Command::new(program("copy/test/model".into())?);
+                let mut command = Command::new(binary("copy/test/model".into())?);
                 command.env("KELSON_BACKUP_SEEDS", seeds);
                 command
             }
@@ -284,6 +269,19 @@ impl Runner {
             }
         })
     }
+}
+
+/// The command that runs one test. `name` lacks the modules of tiers, so a test can change its tier.
+fn single_test(binary: &Path, name: &str) -> io::Result<Command> {
+    let listed = Command::new(binary).args(["--list", "--format=terse"]).output()?.stdout;
+    let listed = String::from_utf8_lossy(&listed);
+    let is_wanted = |path: &&str| {
+        path.split("::").filter(|part| !["slow", "nightly"].contains(part)).eq(name.split("::"))
+    };
+    let path = listed.lines().filter_map(|line| line.strip_suffix(": test")).find(is_wanted);
+    let mut command = Command::new(binary);
+    command.args(["--exact", path.ok_or_else(|| io::Error::other("there is no such test"))?]);
+    Ok(command)
 }
 
 fn name(test: &Test) -> String {
@@ -316,7 +314,7 @@ fn wait(mut child: Child, until: Instant) -> io::Result<End> {
             child.wait()?;
             return Ok(End::Useless);
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_EVERY);
     }
 }
 
@@ -329,10 +327,10 @@ fn verdict(end: End) -> &'static str {
 }
 
 fn report(rows: &[Row]) -> String {
-    let mut out = String::from("| variant | claim | test | verdict | seconds |\n");
+    let mut out = String::from("| mutant | claim | test | verdict | seconds |\n");
     out += "|---|---|---|---|---|\n";
-    for Row { variant, claim, test, verdict, seconds } in rows {
-        out += &format!("| {variant} | {claim} | {test} | {verdict} | {seconds:.1} |\n");
+    for Row { mutant, claim, test, verdict, seconds } in rows {
+        out += &format!("| {mutant} | {claim} | {test} | {verdict} | {seconds:.1} |\n");
     }
     let caught = rows.iter().filter(|row| row.verdict == "caught").count();
     out + &format!("\n{caught} of {} caught\n", rows.len())

@@ -1,8 +1,8 @@
-//! The test that must notice each variant in jepsen/mutants. If several tests would notice a
-//! variant, the table names the cheapest reliable one. jepsen/claims.md explains the purpose of
+//! The test that must notice each mutant in jepsen/mutants. If several tests would notice a
+//! mutant, the table names the cheapest reliable one. jepsen/claims.md explains the purpose of
 //! each.
 
-/// A test that can run against any build of the program.
+/// A test that can run against any build of the binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Test {
     /// Golden scripts whose path contains this text.
@@ -11,28 +11,28 @@ pub(crate) enum Test {
     Cargo(&'static str, &'static str),
     /// A test in tests/tests/etcd, by its whole name.
     Etcd(&'static str),
-    /// A test of the storage crate with the variants: module and name. An empty module
+    /// A test of the storage crate with the mutants: module and name. An empty module
     /// means the crate's unit tests.
     Storage(&'static str, &'static str),
-    /// A unit test of the server crate with the variants.
+    /// A unit test of the server crate with the mutants.
     Server(&'static str),
-    /// The model of backups with the variants, on these seeds.
+    /// The model of backups with the mutants, on these seeds.
     Model(&'static str),
     /// A `jepsen` command.
     Jepsen(&'static [&'static str]),
-    /// A command of the simulation with the variants.
+    /// A command of the simulation with the mutants.
     Sim(&'static [&'static str]),
 }
 
-/// A variant and the test that must notice it.
+/// A mutant and the test that must notice it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Mutant {
-    pub(crate) variant: &'static str,
+pub(crate) struct Pairing {
+    pub(crate) mutant: &'static str,
     pub(crate) test: Test,
 }
 
-const fn of(variant: &'static str, test: Test) -> Mutant {
-    Mutant { variant, test }
+const fn of(mutant: &'static str, test: Test) -> Pairing {
+    Pairing { mutant, test }
 }
 
 const SAME: Test = Test::Cargo("promises", "members_that_were_told_the_same_hold_the_same");
@@ -46,8 +46,8 @@ const DELAY: Test = Test::Jepsen(&["smoke", "--only", "delay-50-ms", "--seconds"
 const TURNS: Test = Test::Etcd("mixed::window_random::etcd_3_7_and_kelson_take_turns");
 const SEEDS: &str = "1..41";
 
-/// All variants, in the order of the claims.
-pub(crate) const MUTANTS: [Mutant; 85] = [
+/// All mutants, in the order of the claims.
+pub(crate) const MUTANTS: [Pairing; 85] = [
     of("local-reads", ALONE),
     of(
         "late-readers",
@@ -78,12 +78,15 @@ pub(crate) const MUTANTS: [Mutant; 85] = [
     of("vote-forgotten", Test::Cargo("promises", "a_vote_survives_the_end_of_the_process")),
     of(
         "lost-log-votes",
-        Test::Cargo("moments", "a_member_without_its_log_does_not_vote_away_what_it_acknowledged"),
+        Test::Cargo(
+            "transitions",
+            "a_member_without_its_log_does_not_vote_away_what_it_acknowledged",
+        ),
     ),
     of("late-refusal", DELAY),
     of(
         "half-change-refused",
-        Test::Cargo("moments", "a_change_of_members_is_answered_as_it_ended"),
+        Test::Cargo("transitions", "a_change_of_members_is_answered_as_it_ended"),
     ),
     of("forwarded-twice", Test::Cargo("promises", "a_leader_that_stands_still_gets_a_write_once")),
     of(
@@ -146,7 +149,7 @@ pub(crate) const MUTANTS: [Mutant; 85] = [
         "older-state-reopened",
         Test::Storage(
             "",
-            "backend::persist::tests::abort::a_state_that_went_back_when_it_was_opened_anew_ends_the_process",
+            "backend::persist::tests::abort::a_state_that_went_back_when_it_was_reopened_ends_the_process",
         ),
     ),
     of("wiped-accepted", Test::Cargo("cluster", "a_member_that_lost_its_data_is_refused")),
@@ -156,7 +159,7 @@ pub(crate) const MUTANTS: [Mutant; 85] = [
     ),
     of(
         "leads-unasked",
-        Test::Cargo("moments", "a_member_with_a_copy_from_when_it_was_alone_answers_nothing"),
+        Test::Cargo("transitions", "a_member_with_a_copy_from_when_it_was_alone_answers_nothing"),
     ),
     of("blank-voter", Test::Cargo("promises", "a_learner_that_lacks_the_log_gets_no_vote")),
     of("wall-clock", Test::Cargo("clock", "jumps_of_the_wall_clock_change_nothing")),
@@ -196,7 +199,7 @@ pub(crate) const MUTANTS: [Mutant; 85] = [
     of("plain-trial", Test::Cargo("backup", "no_plain_text_ever_lies_beside_encrypted_backups")),
     of(
         "folder-waited-for",
-        Test::Cargo("backup", "a_hanging_folder_is_reported_and_holds_no_compaction"),
+        Test::Cargo("backup", "a_hanging_repository_is_reported_and_holds_no_compaction"),
     ),
     of(
         "wake-up-lost",

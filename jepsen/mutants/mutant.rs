@@ -1,14 +1,14 @@
 //! Selects one of the errors that the patches in `jepsen/mutants` put into a copy of the product.
-//! In that copy, `cargo xtask sabotage` adds this file to the storage crate, which all others use.
+//! In that copy, `cargo xtask mutants` adds this file to the storage crate, which all others use.
 
 use std::sync::OnceLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The environment variable that names the variant of a process.
+/// The environment variable that names the mutant of a process.
 const VARIABLE: &str = "KELSON_SABOTAGE";
 
-/// The name of each variant, the promise in jepsen/claims.md that it breaks, and how.
-const VARIANTS: &[(&str, u8, &str)] = &[
+/// The name of each mutant, the promise in jepsen/claims.md that it breaks, and how.
+const MUTANTS: &[(&str, u8, &str)] = &[
     ("local-reads", 1, "a follower answers linearizable reads from its state"),
     ("late-readers", 1, "a read uses the confirmation of a round that began before it"),
     ("applied-read", 1, "a sole voter reads what it has applied, not what is committed"),
@@ -95,7 +95,7 @@ const VARIANTS: &[(&str, u8, &str)] = &[
     ("fixed-raise", 32, "each restore raises the revision by the same number"),
     ("gap-unseen", 33, "no backup follows a gap in the changes"),
     ("newest-by-clock", 33, "retention takes the backup with the latest time for the newest"),
-    ("plain-trial", 34, "an encrypted backup is unpacked in its folder"),
+    ("plain-trial", 34, "an encrypted backup is decrypted in its directory"),
     ("folder-waited-for", 35, "a backup waits for a folder that hangs"),
     ("wake-up-lost", 36, "a connection that has stopped reading does not begin again"),
     ("memory-unbounded", 37, "the account of memory always has room"),
@@ -106,16 +106,16 @@ const VARIANTS: &[(&str, u8, &str)] = &[
 
 static CHOSEN: OnceLock<Result<Option<&'static str>, String>> = OnceLock::new();
 
-/// Whether this process has this variant.
+/// Whether this process has this mutant.
 #[must_use]
 pub fn is(name: &str) -> bool {
     matches!(CHOSEN.get_or_init(choose), Ok(Some(chosen)) if *chosen == name)
 }
 
-/// The name of this process's variant, if it has one.
+/// The name of this process's mutant, if it has one.
 ///
 /// # Errors
-/// The environment names an unknown variant. The text lists all of them.
+/// The environment names an unknown mutant. The text lists all of them.
 pub fn check() -> Result<Option<&'static str>, String> {
     CHOSEN.get_or_init(choose).clone()
 }
@@ -124,14 +124,14 @@ fn choose() -> Result<Option<&'static str>, String> {
     let Some(name) = std::env::var_os(VARIABLE).filter(|name| !name.is_empty()) else {
         return Ok(None);
     };
-    if let Some((known, ..)) = VARIANTS.iter().find(|(known, ..)| *known == name) {
+    if let Some((known, ..)) = MUTANTS.iter().find(|(known, ..)| *known == name) {
         return Ok(Some(known));
     }
     let line = |(name, claim, what): &(&str, u8, &str)| format!("{name:24} {claim:2}  {what}\n");
-    let list: String = VARIANTS.iter().map(line).collect();
+    let list: String = MUTANTS.iter().map(line).collect();
     let name = name.to_string_lossy();
     Err(format!(
-        "{VARIABLE}={name} is no variant; choose one of these (name, claim, what):\n{list}"
+        "{VARIABLE}={name} is no mutant; choose one of these (name, claim, what):\n{list}"
     ))
 }
 

@@ -1,4 +1,4 @@
-//! Changes the programs of the members between the faults.
+//! Changes the binaries of the members between the faults.
 
 use std::io;
 
@@ -7,20 +7,21 @@ use kelson_random::Rng;
 use crate::attack::attack;
 use crate::feature::Feature;
 use crate::history::Note;
+use crate::migration::{to_etcd, to_kelson, until_healthy};
 use crate::nemesis::Fault;
 use crate::run::{Run, Step};
 use crate::schedule::Entry;
-use crate::swap::{to_etcd, to_kelson, until_healthy};
 
-/// Number of attacks between two swaps.
-const SWAP_EVERY: usize = 6;
+/// Number of attacks between two migrations.
+const MIGRATE_EVERY: usize = 6;
 
 /// Upgrades one member after the other, with a fault after each. It comes before the schedule, whose
 /// other faults would find errors of the earlier version.
 pub(super) async fn upgrade(run: &Run) -> io::Result<()> {
-    let (mut rng, olds) = (Rng::fork(run.plan.seed, 90), run.cluster.lock().olds.clone());
+    let mut rng = Rng::fork(run.plan.seed, 90);
+    let olds = run.cluster.lock().olds.clone();
     for member in olds {
-        swap(run, member, "the new Kelson", to_kelson(run, member)).await?;
+        migration(run, member, "the new Kelson", to_kelson(run, member)).await?;
         run.load.notes.add(Note::Upgraded { member, at: run.clock.now() });
         let fault = rng.pick(&[Fault::KillLeader, Fault::KillFollower, Fault::IsolateLeader]);
         let faults = vec![fault.name().to_owned()];
@@ -30,32 +31,33 @@ pub(super) async fn upgrade(run: &Run) -> io::Result<()> {
     Ok(())
 }
 
-/// Swaps a member before some of the attacks. One member stays Kelson, for the faults that need one.
+/// Migrates a member before some of the attacks. One member stays Kelson, for the faults that need one.
 pub(super) async fn change(run: &Run, attack: usize, rng: &mut Rng) -> io::Result<()> {
-    if !run.plan.has(Feature::Swaps) || attack % SWAP_EVERY != 1 {
+    if !run.plan.has(Feature::Migrations) || attack % MIGRATE_EVERY != 1 {
         return Ok(());
     }
-    let (members, etcds) = (run.load.members.read().clone(), run.cluster.lock().etcds.clone());
+    let members = run.load.members.read().clone();
+    let etcds = run.cluster.lock().etcds.clone();
     let kelsons = members.iter().filter(|member| !etcds.contains(member)).count();
     let free: Vec<usize> =
         members.into_iter().filter(|member| kelsons > 1 || etcds.contains(member)).collect();
     let member = *rng.pick(&free);
     match etcds.contains(&member) {
-        true => swap(run, member, "Kelson", to_kelson(run, member)).await,
-        false => swap(run, member, "etcd", to_etcd(run, member)).await,
+        true => migration(run, member, "Kelson", to_kelson(run, member)).await,
+        false => migration(run, member, "etcd", to_etcd(run, member)).await,
     }
 }
 
-async fn swap(
+async fn migration(
     run: &Run,
     member: usize,
-    program: &str,
+    binary: &str,
     change: impl Future<Output = io::Result<()>>,
 ) -> io::Result<()> {
     let from = run.clock.seconds();
     change.await?;
     until_healthy(run, member).await?;
-    let name = format!("member {member} serves as {program}");
+    let name = format!("member {member} serves as {binary}");
     run.say(&name);
     run.steps.add(Step { name, from, to: run.clock.seconds(), ..Step::default() });
     Ok(())

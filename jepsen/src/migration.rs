@@ -1,4 +1,4 @@
-//! Changes the program of one member between etcd and Kelson, with the steps of docs/SWAP.md.
+//! Changes the binary of one member between etcd and Kelson, with the steps of docs/SWAP.md.
 
 use std::io;
 use std::process::Command;
@@ -8,7 +8,7 @@ use crate::run::Run;
 use crate::tool::{client, output};
 
 /// Time in which a member must end after SIGTERM, and serve after its start.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Stops an etcd or an earlier Kelson, and starts the Kelson under test on its files.
 pub(crate) async fn to_kelson(run: &Run, member: usize) -> io::Result<()> {
@@ -39,7 +39,8 @@ pub(crate) async fn to_etcd(run: &Run, member: usize) -> io::Result<()> {
 /// Announces the first etcd. The workload `members` keeps adding learners that never start, and the
 /// command rightly refuses as long as one of them is there.
 async fn hand_back(run: &Run, member: usize, release: &str, members: &[usize]) -> io::Result<()> {
-    let (name, deadline) = (format!("m{member}"), Instant::now() + PATIENCE);
+    let name = format!("m{member}");
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let Err(error) = output(client(run, member, &["hand-back", &name, release])).await else {
             return Ok(());
@@ -60,14 +61,14 @@ fn misses_a_stranger(refusal: &str, ids: &[Option<u64>]) -> bool {
 
 /// Waits until a member answers a linearizable read, as the tools that replace members do.
 pub(crate) async fn until_healthy(run: &Run, member: usize) -> io::Result<()> {
-    let late = || io::Error::other(format!("member {member} does not serve after its swap"));
-    run.serves(member, PATIENCE).await.ok_or_else(late)
+    let late = || io::Error::other(format!("member {member} does not serve after its migration"));
+    run.serves(member, TIMEOUT).await.ok_or_else(late)
 }
 
 async fn stop(run: &Run, member: usize) -> io::Result<()> {
     run.cluster.lock().terminate(member)?;
-    if run.ended(member, PATIENCE).await.is_none() {
-        run.finding(format!("member {member} still runs {PATIENCE:?} after SIGTERM"));
+    if run.ended(member, TIMEOUT).await.is_none() {
+        run.finding(format!("member {member} still runs {TIMEOUT:?} after SIGTERM"));
     }
     run.cluster.lock().kill(member)
 }
