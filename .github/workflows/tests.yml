@@ -51,7 +51,7 @@ jobs:
         run: |
           sudo apt-get install -y strace
           rustup toolchain install nightly --profile minimal
-          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask night --all
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask nightly --all
       - name: Let the cache read what root has built
         run: sudo chown -R "$USER" target ~/.cache ~/.cargo ~/go
 

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use serde_json::Value;
 
-use crate::programs::{cargo, root, run_command};
+use crate::binaries::{cargo, root, run_command};
 
 /// The result of one benchmark.
 struct Measured {

@@ -26,7 +26,8 @@ pub(crate) fn since(repository: &Path, commit: &str) -> Result<Vec<String>, Stri
     let git = |words: &[&str]| capture(Command::new("git").args(words).current_dir(repository));
     let diff = ["diff", "--name-status", "--no-renames", "-z", commit, "HEAD", "--"];
     let listed = git(&[&diff[..], &PRODUCT].concat())?;
-    let (mut words, mut changed) = (listed.split_terminator('\0'), Vec::new());
+    let mut words = listed.split_terminator('\0');
+    let mut changed = Vec::new();
     while let (Some(status), Some(path)) = (words.next(), words.next()) {
         let code_at = |commit: &str| code(path, &git(&["show", &format!("{commit}:{path}")]).ok()?);
         let is_same =
@@ -50,7 +51,8 @@ fn code(path: &str, text: &str) -> Option<Vec<String>> {
 
 /// The tokens without doc comments and test modules. The lexer has dropped the other comments.
 fn tokens(stream: TokenStream) -> Vec<String> {
-    let (mut trees, mut kept) = (stream.into_iter().peekable(), Vec::<String>::new());
+    let mut trees = stream.into_iter().peekable();
+    let mut kept = Vec::<String>::new();
     while let Some(tree) = trees.next() {
         let TokenTree::Group(group) = tree else {
             kept.push(tree.to_string());

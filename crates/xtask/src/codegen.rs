@@ -4,7 +4,7 @@
 
 use std::fs;
 
-use crate::programs::root;
+use crate::binaries::root;
 
 const FILES: [&str; 9] = [
     "etcd/kv.proto",

@@ -3,8 +3,8 @@
 
 use std::process::Command;
 
-use crate::programs::run_command;
-use crate::{peers, programs};
+use crate::binaries::run_command;
+use crate::{binaries, peers};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -21,7 +21,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(Args { against_etcd, bless, tls, filters }: Args) -> Result<(), String> {
-    let server = programs::build(&["--bin=golden"])?;
+    let server = binaries::build(&["--bin=golden"])?;
     let mut command = Command::new(server.with_file_name("golden"));
     command.arg(if against_etcd || bless { peers::ensure_newest()?.join("etcd") } else { server });
     command.args(bless.then_some("--bless")).args(tls.then_some("--tls")).args(filters);

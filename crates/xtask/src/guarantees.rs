@@ -1,30 +1,30 @@
 //! `cargo xtask guarantees`: generates docs/GUARANTEES.md from jepsen/claims.md (the promises and
-//! their tests) and jepsen/ledger.jsonl (the recorded runs). All tests and broken variants that
+//! their tests) and jepsen/ledger.jsonl (the recorded runs). All tests and mutants that
 //! are named there or in docs/internals/TRANSITIONS.md must exist. `--check` fails if the document is out of
 //! date. No tests are run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
+use crate::binaries::root;
 use crate::ledger::Ledger;
-use crate::programs::root;
 
 const CLAIMS: &str = "jepsen/claims.md";
 const VIOLATIONS: &str = "jepsen/violations.md";
-pub(crate) const VARIANTS: &str = "jepsen/mutants/sabotage.rs";
-pub(crate) const MUTANTS: &str = "jepsen/src/commands/mutants/table.rs";
+pub(crate) const MUTANTS: &str = "jepsen/mutants/mutant.rs";
+pub(crate) const MUTANT_TESTS: &str = "jepsen/src/commands/mutants/table.rs";
 const DOCUMENT: &str = "docs/GUARANTEES.md";
 const RUNS: &str = "jepsen/runs.md";
 const TRANSITIONS: &str = "docs/internals/TRANSITIONS.md";
 const WALK: &str = "tests/sim/src/cluster/walk/table.rs";
 
-/// One promise, with its tests and the broken variants that they must detect.
+/// One promise, with its tests and the mutants that they must detect.
 #[derive(Debug, PartialEq, Eq)]
 struct Claim {
     number: u32,
     promise: String,
     tests: Vec<String>,
-    variants: Vec<String>,
+    mutants: Vec<String>,
 }
 
 pub(crate) fn run(is_check: bool) -> Result<(), String> {
@@ -60,15 +60,16 @@ fn claims(text: &str) -> Result<Vec<Claim>, String> {
     let mut claims = Vec::new();
     for line in text.lines().filter(|line| line.starts_with("| ")) {
         let cells: Vec<&str> = line.trim_matches('|').split(" | ").map(str::trim).collect();
-        let [number, promise, tests, variants] = cells[..] else {
+        let [number, promise, tests, mutants] = cells[..] else {
             return Err(format!("{CLAIMS}: not four cells: {line}"));
         };
         if number == "#" {
             continue;
         }
         let number = number.parse().map_err(|_| format!("{CLAIMS}: {number:?} is no number"))?;
-        let (promise, tests) = (promise.to_owned(), quoted(tests));
-        claims.push(Claim { number, promise, tests, variants: quoted(variants) });
+        let promise = promise.to_owned();
+        let tests = quoted(tests);
+        claims.push(Claim { number, promise, tests, mutants: quoted(mutants) });
     }
     if claims.is_empty() {
         return Err(format!("{CLAIMS} has no table of claims"));
@@ -108,11 +109,11 @@ fn quoted(cell: &str) -> Vec<String> {
     cell.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
-/// Returns errors for tests and variants that do not exist, and for variants that no promise names.
+/// Returns errors for tests and mutants that do not exist, and for mutants that no promise names.
 fn missing(claims: &[Claim]) -> Result<Vec<String>, String> {
     let mut missing = Vec::new();
-    let known = variants(&read(VARIANTS)?);
-    let mutants = read(MUTANTS)?;
+    let known = mutants(&read(MUTANTS)?);
+    let table = read(MUTANT_TESTS)?;
     let mut named = BTreeSet::new();
     for claim in claims {
         for test in &claim.tests {
@@ -120,24 +121,24 @@ fn missing(claims: &[Claim]) -> Result<Vec<String>, String> {
                 missing.push(format!("claim {}: there is no test `{test}`", claim.number));
             }
         }
-        for variant in &claim.variants {
-            named.insert(variant.clone());
-            if known.get(variant) != Some(&claim.number) {
-                let text = format!("claim {}: {VARIANTS} has no `{variant}`", claim.number);
+        for mutant in &claim.mutants {
+            named.insert(mutant.clone());
+            if known.get(mutant) != Some(&claim.number) {
+                let text = format!("claim {}: {MUTANTS} has no `{mutant}`", claim.number);
                 missing.push(text);
             }
-            if !mutants.contains(&format!("\"{variant}\"")) {
-                missing.push(format!("`{variant}` is not in {MUTANTS}"));
+            if !table.contains(&format!("\"{mutant}\"")) {
+                missing.push(format!("`{mutant}` is not in {MUTANT_TESTS}"));
             }
         }
     }
-    let unnamed = known.keys().filter(|variant| !named.contains(*variant));
-    missing.extend(unnamed.map(|variant| format!("variant `{variant}` proves no claim")));
+    let unnamed = known.keys().filter(|mutant| !named.contains(*mutant));
+    missing.extend(unnamed.map(|mutant| format!("mutant `{mutant}` proves no claim")));
     Ok(missing)
 }
 
-/// Reads name and promise of each variant from the source text of [`VARIANTS`].
-pub(crate) fn variants(source: &str) -> BTreeMap<String, u32> {
+/// Reads name and promise of each mutant from the source text of [`MUTANTS`].
+pub(crate) fn mutants(source: &str) -> BTreeMap<String, u32> {
     let mut found = BTreeMap::new();
     for row in source.split('(').skip(1) {
         let mut cells = row.splitn(3, ',').map(str::trim);
@@ -153,9 +154,9 @@ fn exists(test: &str) -> Result<bool, String> {
     let defines = |text: &str, name: &str| text.contains(&format!("fn {name}("));
     if let Some((file, name)) = test.split_once("::") {
         let mut texts = Vec::new();
-        for program in ["tests/tests/members", "tests/tests/etcd"] {
-            texts.extend(sources(&root().join(program).join(file)));
-            texts.extend(read(&format!("{program}/{file}.rs")));
+        for dir in ["members", "members/slow", "members/nightly", "etcd", "etcd/slow"] {
+            texts.extend(sources(&root().join("tests/tests").join(dir).join(file)));
+            texts.extend(read(&format!("tests/tests/{dir}/{file}.rs")));
         }
         return Ok(texts.iter().any(|text| defines(text, name)));
     }
@@ -183,9 +184,9 @@ fn jepsen_knows(words: &str) -> Result<bool, String> {
     let is_known = |word: &str| {
         word.starts_with("--") || sources.iter().any(|text| text.contains(&format!("\"{word}\"")))
     };
-    let variant = format!("command::{}(args) =>", command.replace('-', ""));
+    let mutant = format!("command::{}(args) =>", command.replace('-', ""));
     let main = read("jepsen/src/main.rs")?.to_lowercase();
-    let has_command = main.contains(&variant);
+    let has_command = main.contains(&mutant);
     Ok(has_command && words.all(is_known))
 }
 
@@ -213,25 +214,25 @@ fn document(claims: &[Claim]) -> String {
          | # | Promise | Tests | Mutants |\n|---|---|---|---|\n",
     );
     for claim in claims {
-        let variants =
-            if claim.variants.is_empty() { "none".to_owned() } else { claim.variants.join(", ") };
+        let mutants =
+            if claim.mutants.is_empty() { "none".to_owned() } else { claim.mutants.join(", ") };
         let tests = match claim.tests.len() {
             0 => "none".to_owned(),
             number => number.to_string(),
         };
         let Claim { number, promise, .. } = claim;
-        writeln!(out, "| {number} | {promise} | {tests} | {variants} |").expect("text grows");
+        writeln!(out, "| {number} | {promise} | {tests} | {mutants} |").expect("text grows");
     }
-    let variants: usize = claims.iter().map(|claim| claim.variants.len()).sum();
+    let mutants: usize = claims.iter().map(|claim| claim.mutants.len()).sum();
     let unproven: Vec<String> = claims
         .iter()
-        .filter(|claim| claim.tests.is_empty() || claim.variants.is_empty())
+        .filter(|claim| claim.tests.is_empty() || claim.mutants.is_empty())
         .map(|claim| claim.number.to_string())
         .collect();
-    writeln!(out, "\n{} promises, {variants} mutants.", claims.len()).expect("text grows");
+    writeln!(out, "\n{} promises, {mutants} mutants.", claims.len()).expect("text grows");
     if !unproven.is_empty() {
         let list = unproven.join(", ");
-        writeln!(out, "Promises without a test or a variant: {list}. They are intentions.")
+        writeln!(out, "Promises without a test or a mutant: {list}. They are intentions.")
             .expect("text grows");
     }
     out
@@ -251,7 +252,7 @@ mod tests {
         let says = |text: &str| missing.iter().any(|line| line.contains(text));
         assert!(says("no test `crash::no_such_test`") && !says("kv/put"), "{missing:?}");
         assert!(says("has no `local-reads`"), "it belongs to another claim: {missing:?}");
-        assert!(says("variant `skip-fsync` proves no claim"), "{missing:?}");
+        assert!(says("mutant `skip-fsync` proves no claim"), "{missing:?}");
     }
 
     #[test]
@@ -267,8 +268,8 @@ mod tests {
     }
 
     #[test]
-    fn every_variant_of_the_source_is_read() {
-        let known = variants(&read(VARIANTS).expect("the table"));
+    fn every_mutant_of_the_source_is_read() {
+        let known = mutants(&read(MUTANTS).expect("the table"));
         assert_eq!(known.get("local-reads"), Some(&1));
         assert_eq!(known.get("events-lost-at-install"), Some(&10), "written over several lines");
         assert!(known.len() > 40, "{known:?}");

@@ -13,8 +13,8 @@ use std::sync::{Mutex, PoisonError};
 
 use kelson_testkit::free_port;
 
+use crate::binaries::root;
 use crate::member::{Server, Transport};
-use crate::programs::root;
 use crate::{etcdctl, peers, restore};
 
 /// How much is tested.
@@ -34,8 +34,8 @@ pub(crate) fn test(server: &Path, only: &str, extent: Extent) -> Result<(), Stri
     };
     let scratch = tempfile::tempdir().map_err(|e| format!("make a scratch directory: {e}"))?;
     let tally = Tally::default();
-    let trial = Trial { server, peers: &peers, scratch: scratch.path(), tally: &tally };
-    trial.run_clients(only, extent, transports);
+    let setup = Setup { server, peers: &peers, scratch: scratch.path(), tally: &tally };
+    setup.run_clients(only, extent, transports);
     if "etcdctl".contains(only) {
         for (script, transport) in SCRIPTS {
             let outcomes =
@@ -46,9 +46,10 @@ pub(crate) fn test(server: &Path, only: &str, extent: Extent) -> Result<(), Stri
         }
     }
     if extent == Extent::All && "kelson ctl".contains(only) {
-        trial.compare_own_client();
+        setup.compare_own_client();
     }
-    let (passed, failed) = (tally.passed.into_inner(), tally.failed.into_inner());
+    let passed = tally.passed.into_inner();
+    let failed = tally.failed.into_inner();
     println!("{passed} passed, {failed} failed");
     if failed == 0 { Ok(()) } else { Err("some clients failed".to_string()) }
 }
@@ -58,7 +59,7 @@ pub(crate) fn differential(server: &Path, first: u64, seeds: u64) -> Result<(), 
     let mut command = peers::go("run");
     command.args(["./differential", &format!("-first={first}"), &format!("-seeds={seeds}")]);
     command.arg("-etcd").arg(peers::ensure_newest()?.join("etcd")).arg("-kelson").arg(server);
-    crate::programs::run_command(command.current_dir(root().join("tests/clients/go")))
+    crate::binaries::run_command(command.current_dir(root().join("tests/clients/go")))
 }
 
 /// The scripts for etcdctl. What the longer one prints contains URLs, so it has no TLS.
@@ -68,14 +69,14 @@ const SCRIPTS: [(&str, Transport); 2] = [("script", Transport::Plain), ("auth", 
 const AT_ONCE: usize = 4;
 
 /// What all tests of one call need.
-struct Trial<'a> {
+struct Setup<'a> {
     server: &'a Path,
     peers: &'a Path,
     scratch: &'a Path,
     tally: &'a Tally,
 }
 
-impl Trial<'_> {
+impl Setup<'_> {
     /// Runs each client with each transport, on a server of its own.
     fn run_clients(&self, only: &str, extent: Extent, transports: &[Transport]) {
         let chosen = clients(extent).filter(|(name, _)| name.contains(only));
@@ -126,9 +127,9 @@ impl Trial<'_> {
             {
                 scope.spawn(move || {
                     let scratch = self.scratch.join("kelson-ctl").join(name);
-                    let programs = [self.server, server];
+                    let binaries = [self.server, server];
                     let outcome =
-                        etcdctl::compare_client(script, transport, programs, self.peers, &scratch);
+                        etcdctl::compare_client(script, transport, binaries, self.peers, &scratch);
                     let name = format!("kelson ctl on {name}, {script}.txt");
                     self.tally.count(&name, transport, outcome);
                 });
@@ -247,8 +248,8 @@ fn virtual_environment(name: &str, requirements: &str) -> Result<PathBuf, String
 fn install_node() -> Result<Command, String> {
     let dir = clients_target()?.join("node");
     fs::create_dir_all(&dir).map_err(|e| format!("make {}: {e}", dir.display()))?;
-    let (manifest, lock) =
-        (source("node").join("package.json"), source("node").join("package-lock.json"));
+    let manifest = source("node").join("package.json");
+    let lock = source("node").join("package-lock.json");
     // Node searches for packages next to the script, so the check runs from a copy.
     for file in ["package.json", "package-lock.json", "check.js"] {
         fs::copy(source("node").join(file), dir.join(file))
@@ -269,8 +270,8 @@ fn install_node() -> Result<Command, String> {
 /// the project changes.
 fn install_java() -> Result<Command, String> {
     let dir = clients_target()?.join("java");
-    let (project, check) =
-        (source("java").join("pom.xml"), source("java").join("src/main/java/Check.java"));
+    let project = source("java").join("pom.xml");
+    let check = source("java").join("src/main/java/Check.java");
     fs::create_dir_all(&dir).map_err(|e| format!("make {}: {e}", dir.display()))?;
     if !up_to_date(&dir, &[&project, &check])? {
         require_apt("mvn", "maven", || {
@@ -285,7 +286,8 @@ fn install_java() -> Result<Command, String> {
         stamp(&dir, &[&project, &check])?;
     }
     let mut command = Command::new("java");
-    let (classes, jars) = (dir.join("classes"), dir.join("dependency"));
+    let classes = dir.join("classes");
+    let jars = dir.join("dependency");
     command.arg("-cp").arg(format!("{}:{}/*", classes.display(), jars.display())).arg("Check");
     Ok(command)
 }

@@ -1,14 +1,14 @@
 //! `cargo xtask kube [--bin PATH] [--run PATTERN]`: builds the unmodified kube-apiserver,
 //! and runs the tests in tests/kube with it and the server under test. The tests build
-//! nothing, and fail if a program is missing.
+//! nothing, and fail if a binary is missing.
 
 use std::path::Path;
 use std::process::Command;
 
 use kelson_testkit::free_port;
 
-use crate::peers::{self, Program};
-use crate::programs::{root, run_command};
+use crate::binaries::{root, run_command};
+use crate::peers::{self, Binary};
 
 const MODULE_DIR: &str = "tests/kube";
 
@@ -33,14 +33,9 @@ pub(crate) fn test(server: &Path, pattern: &str) -> Result<(), String> {
 
 /// Tests with the controllers of Kubernetes. They take kube-apiserver from the same package, which has their version.
 pub(crate) fn with_controllers(server: &Path, pattern: &str) -> Result<(), String> {
-    const PACKAGE: &str = "kubernetes-server=1.34.3";
-    let home = root().join("target/kube").join(PACKAGE.replace('=', "-"));
-    let controllers = home.join("bin/kube-controller-manager");
-    if !controllers.exists() {
-        peers::install(&home, PACKAGE)?;
-    }
-    let mut command = command_with(server, pattern, &home.join("bin/kube-apiserver"));
-    run_command(command.env("KUBE_CONTROLLER_MANAGER_BIN", controllers))
+    let bin = peers::ensure_server_package()?;
+    let mut command = command_with(server, pattern, &bin.join("kube-apiserver"));
+    run_command(command.env("KUBE_CONTROLLER_MANAGER_BIN", bin.join("kube-controller-manager")))
 }
 
 /// The command for the tests of [`test`].
@@ -97,7 +92,8 @@ fn apiserver() -> Result<std::path::PathBuf, String> {
     let module_dir = root().join(RELEASE_DIR);
     let version = peers::required_version(&module_dir, "k8s.io/kubernetes")?;
     let mut numbers = version.trim_start_matches('v').split('.');
-    let (major, minor) = (numbers.next().unwrap_or("0"), numbers.next().unwrap_or("0"));
+    let major = numbers.next().unwrap_or("0");
+    let minor = numbers.next().unwrap_or("0");
     // The Kubernetes release build sets these values. Without them, kube-apiserver treats itself as
     // a development build.
     let stamp = "k8s.io/component-base/version";
@@ -105,7 +101,7 @@ fn apiserver() -> Result<std::path::PathBuf, String> {
         "-s -w -X {stamp}.gitVersion={version} -X {stamp}.gitMajor={major} \
          -X {stamp}.gitMinor={minor} -X {stamp}.gitTreeState=archive"
     );
-    let program = Program {
+    let binary = Binary {
         name: "kube-apiserver",
         go_module_dir: RELEASE_DIR,
         toolchain: Some(TOOLCHAIN),
@@ -113,5 +109,5 @@ fn apiserver() -> Result<std::path::PathBuf, String> {
         versioned_by: "k8s.io/kubernetes",
         build_args: vec!["-ldflags".to_string(), link],
     };
-    peers::build(&program, &root().join(Path::new("target/kube")).join(&version))
+    peers::build(&binary, &root().join(Path::new("target/kube")).join(&version))
 }

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 use syn::visit::{self, Visit};
 
+use crate::binaries::{cargo, root};
 use crate::peers::capture;
-use crate::programs::{cargo, root};
 
 /// The path of a module or an item inside its crate.
 type Name = Vec<String>;
@@ -24,7 +24,7 @@ pub(crate) fn run() -> Result<(), String> {
     if wrong.is_empty() { Ok(()) } else { Err(format!("\n  {}", wrong.join("\n  "))) }
 }
 
-/// The folders of all libraries and programs of the workspace.
+/// The folders of all libraries and binaries of the workspace.
 fn sources() -> Result<BTreeSet<PathBuf>, String> {
     let text = capture(cargo().args(["metadata", "--no-deps", "--format-version=1"]))?;
     let metadata: Value =
@@ -33,15 +33,15 @@ fn sources() -> Result<BTreeSet<PathBuf>, String> {
     let targets = items(&metadata["packages"]).into_iter().flat_map(|it| items(&it["targets"]));
     let tops = targets.filter_map(|target| target["src_path"].as_str().map(PathBuf::from));
     let is_source = |top: &PathBuf| top.ends_with("src/lib.rs") || top.ends_with("src/main.rs");
-    let is_program = |top: &PathBuf| top.ends_with("main.rs") && top.iter().any(|it| it == "bin");
-    let tops = tops.filter(|top| is_source(top) || is_program(top));
+    let is_binary = |top: &PathBuf| top.ends_with("main.rs") && top.iter().any(|it| it == "bin");
+    let tops = tops.filter(|top| is_source(top) || is_binary(top));
     Ok(tops.filter_map(|top| top.parent().map(Path::to_owned)).collect())
 }
 
 /// Returns a line for each import that the order of the modules forbids, and for each circle.
 fn check(source: &Path) -> Result<Vec<String>, String> {
     let mut files = BTreeMap::new();
-    // The programs in `bin`, and one beside a library, are crates of their own.
+    // The binaries in `bin`, and one beside a library, are crates of their own.
     let has_library = source.join("lib.rs").exists();
     let is_own = |path: &PathBuf| {
         !(path.starts_with(source.join("bin")) || has_library && *path == source.join("main.rs"))

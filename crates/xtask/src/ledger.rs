@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use serde::Deserialize;
 
-use crate::programs::{VERSION, root};
+use crate::binaries::{VERSION, root};
 
 const FILE: &str = "jepsen/ledger.jsonl";
 /// What a version needs: members and minutes.
@@ -19,7 +19,7 @@ struct Hour {
     target: String,
     #[serde(default)]
     kelson_version: String,
-    /// Only the program of the packages names it.
+    /// Only the binary of the packages names it.
     #[serde(default)]
     commit: String,
     checkout: String,
@@ -113,7 +113,7 @@ impl Ledger {
         format!(
             "\n## Long runs under faults\n\n\
              Commits of version {VERSION} have [run](../jepsen/runs.md) for {} minutes under {} faults, with {} operations and {}\n\
-             watch events checked. {} runs reported a violation; [each has a cause and a test](../jepsen/violations.md). What remains\n\
+             watch events checked. {} runs reported a violation; [each fault of Kelson has a test](../jepsen/violations.md). What remains\n\
              open is among the [known issues](COMPATIBILITY.md#known-issues).\n",
             sum(|hour| hour.minutes),
             sum(|hour| hour.faults),
@@ -127,7 +127,7 @@ impl Ledger {
     pub(crate) fn page(&self) -> String {
         let mut out = format!(
             "# Long runs under faults\n\n\
-             `cargo xtask faults --hours H --members N` runs [the soak](../jepsen/README.md#the-soak) on the static program of the\n\
+             `cargo xtask faults --hours H --members N` runs [the soak](../jepsen/README.md#the-soak) on the static binary of the\n\
              packages. Only the runs of version {VERSION} count here. A release needs three hours on three members and one on five.\n\
              A later change needs only [the nightly steps for its paths](../CONTRIBUTING.md#a-release).\n\n"
         );
@@ -285,9 +285,9 @@ mod tests {
         assert_eq!(ledger.allows_release(|_| true, |_| Some(violated)), Ok(()));
     }
 
-    /// The first episode may run on the program with the shim, or end within a minute.
+    /// The first episode may run on the binary with the shim, or end within a minute.
     #[test]
-    fn a_violation_counts_also_without_a_minute_on_the_static_program() {
+    fn a_violation_counts_also_without_a_minute_on_the_static_binary() {
         let mut ledger = ledger(&[
             (VERSION, "a", 3, 180, "valid"),
             (VERSION, "a", 5, 60, "valid"),

@@ -1,16 +1,16 @@
-//! Developer commands: code generation, building the programs to compare with, golden scripts, and
+//! Developer commands: code generation, building the binaries to compare with, golden scripts, and
 //! the whole CI run. None of it is part of the `kelson` binary.
 //!
 //! Each module uses only those above it in this list:
 //!
-//! - `programs`: runs commands, and builds this workspace.
-//! - `peers`: builds etcd and other programs of others.
+//! - `binaries`: runs commands, and builds this workspace.
+//! - `peers`: builds etcd and other third-party binaries.
 //! - `changes`: the files whose code has changed since a commit.
 //! - `codegen`: Rust code from proto/.
 //! - `ledger`: the hours under faults.
 //! - `guarantees`: docs/GUARANTEES.md.
 //! - `layers`: which modules may use which.
-//! - `sabotage`: the broken variants.
+//! - `mutants`: builds the mutants.
 //! - `golden`: the golden scripts.
 //! - `servers`: members for measurements, and what they use.
 //! - `member`: a member for the tests of clients.
@@ -18,18 +18,17 @@
 //! - `etcdctl`: compares what etcdctl prints.
 //! - `interop`: client libraries.
 //! - `kube`: a real kube-apiserver.
-//! - `releases`: mixed clusters with each release of etcd.
-//! - `pasts`: swaps of clusters with a past.
-//! - `operator`: the tired operator, and upgrades.
+//! - `versions`: mixed clusters and migrations with each release of etcd.
+//! - `operator`: the randomized operations, and upgrades.
 //! - `bench`: timings of single parts.
 //! - `compare`: timings beside etcd.
-//! - `soak`: memory and files under churn.
 //! - `dist`: the packages.
 //! - `faults`: the soak under faults.
 //! - `tiers`: the three tiers of tests.
 //! - `release`: all files of a release, and their checks.
 
 mod bench;
+mod binaries;
 mod changes;
 mod codegen;
 mod compare;
@@ -43,17 +42,14 @@ mod kube;
 mod layers;
 mod ledger;
 mod member;
+mod mutants;
 mod operator;
-mod pasts;
 mod peers;
-mod programs;
 mod release;
-mod releases;
 mod restore;
-mod sabotage;
 mod servers;
-mod soak;
 mod tiers;
+mod versions;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -72,7 +68,8 @@ enum Command {
     /// What CI adds: kube-apiserver, etcd, clients, faults
     Ci { steps: Vec<String> },
     /// The nightly suite: the steps that are due, or all if none is
-    Night(tiers::night::Args),
+    #[command(alias = "night")]
+    Nightly(tiers::nightly::Args),
     /// Rust code from proto/
     Codegen(Check),
     /// Golden scripts
@@ -81,7 +78,7 @@ enum Command {
     Dist(dist::Request),
     /// Check this commit, and make the files of a release
     Release { steps: Vec<String> },
-    /// Hours under faults, with all features, on the program of the packages
+    /// Hours under faults, with all features, on the binary of the packages
     Faults {
         /// Those of `jepsen soak`, such as --hours 3 --members 5
         #[arg(allow_hyphen_values = true)]
@@ -114,17 +111,18 @@ enum Command {
     },
     /// Mixed clusters with each recent release of etcd
     Releases(Releases),
-    /// Swaps of etcd clusters that have a past
-    Pasts(Releases),
+    /// Migrations from etcd clusters of each origin
+    #[command(alias = "pasts")]
+    Migrations(Releases),
     /// Two tasks of an operator at a time, under faults
     Operator {
         /// --seed N, --minutes N, --members 3|5
         #[arg(allow_hyphen_values = true)]
         flags: Vec<String>,
     },
-    /// From the earlier version and back, under load
+    /// From each released version and back, under load
     Upgrade {
-        /// The earlier version; without it, that is built from the history
+        /// Only from this binary; without it, the versions are built from the history
         #[arg(long, value_name = "PATH")]
         old: Option<PathBuf>,
     },
@@ -132,10 +130,17 @@ enum Command {
     Compare(compare::Args),
     /// Timings of single parts
     Bench { names: Vec<String> },
-    /// Broken variants for `jepsen mutants`
-    Sabotage(Check),
+    /// Mutants for `jepsen mutants`
+    #[command(alias = "sabotage")]
+    Mutants(Check),
     /// Memory and files under churn
-    Soak(soak::Options),
+    Soak {
+        #[command(flatten)]
+        server: Server,
+        /// The test has one size, so `--minutes`, `--keys` and the like have no effect.
+        #[arg(allow_hyphen_values = true, hide = true)]
+        ignored: Vec<String>,
+    },
 }
 
 #[derive(clap::Args)]
@@ -154,7 +159,7 @@ struct Server {
 
 impl Server {
     fn path(&self) -> Result<PathBuf, String> {
-        programs::server(self.bin.as_deref())
+        binaries::server(self.bin.as_deref())
     }
 }
 
@@ -163,15 +168,15 @@ struct Releases {
     #[command(flatten)]
     server: Server,
     /// Only these, such as v3.6.5
-    #[arg(value_parser = releases::version)]
+    #[arg(value_parser = versions::version)]
     versions: Vec<String>,
 }
 
 fn run(command: Command) -> Result<(), String> {
     match command {
-        Command::Test { words } => tiers::gate::run(&words),
+        Command::Test { words } => tiers::pre_commit::run(&words),
         Command::Ci { steps } => tiers::ci::run(&steps),
-        Command::Night(args) => tiers::night::run(args),
+        Command::Nightly(args) => tiers::nightly::run(args),
         Command::Codegen(Check { check }) => codegen::run(check),
         Command::Golden(args) => golden::run(args),
         Command::Dist(request) => dist::run(request),
@@ -184,17 +189,20 @@ fn run(command: Command) -> Result<(), String> {
             interop::test(&server.path()?, &only, interop::Extent::All)
         }
         Command::Kube { server, run, next: _ } => kube::test(&server.path()?, &run),
-        Command::Releases(it) => releases::run(&it.server.path()?, &it.versions),
-        Command::Pasts(it) => {
-            programs::run_command(&mut pasts::command(&it.server.path()?, &it.versions)?)
-        }
-        Command::Operator { flags } => operator::tired(&flags),
+        Command::Releases(it) => versions::mixed(&it.server.path()?, &it.versions),
+        Command::Migrations(it) => versions::migrations(&it.server.path()?, &it.versions),
+        Command::Operator { flags } => operator::randomized(&flags),
         Command::Upgrade { old } => operator::upgrade(old),
         Command::Compare(args) => compare::run(args),
         Command::Bench { names } => bench::run(&names),
-        Command::Sabotage(Check { check: true }) => sabotage::check(),
-        Command::Sabotage(Check { check: false }) => sabotage::build(),
-        Command::Soak(options) => soak::run(&options),
+        Command::Mutants(Check { check: true }) => mutants::check(),
+        Command::Mutants(Check { check: false }) => mutants::build(),
+        Command::Soak { server, ignored } => {
+            if !ignored.is_empty() {
+                eprintln!("warning: the test has one size, and ignores {}", ignored.join(" "));
+            }
+            tiers::nightly::ageing(server.bin.as_deref())
+        }
     }
 }
 
@@ -224,12 +232,9 @@ mod tests {
         assert!(
             parse("dist deb --bin etcd --target t").is_ok() && parse("operator --seed 1").is_ok()
         );
-        let soak =
-            ["--minutes=-1", "--minutes", "--keys x", "--rate 0", "--beside all", "--else 1"];
+
         let compare = ["--minutes", "--minutes 0", "--seconds x", "--else", "putt"];
-        for (command, wrongs) in
-            [("soak", &soak[..]), ("compare", &compare), ("dist", &["rpm", "--bin"])]
-        {
+        for (command, wrongs) in [("compare", &compare[..]), ("dist", &["rpm", "--bin"])] {
             for wrong in wrongs {
                 assert!(parse(&format!("{command} {wrong}")).is_err(), "{command} {wrong}");
             }

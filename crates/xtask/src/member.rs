@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use kelson_testkit::member::Member;
 
-use crate::programs::root;
+use crate::binaries::root;
 
 /// How clients reach a server.
 #[derive(Clone, Copy, PartialEq)]
@@ -43,7 +43,8 @@ impl Server {
     ) -> Result<Server, String> {
         fs::create_dir_all(dir).map_err(|e| format!("make {}: {e}", dir.display()))?;
         let mut member = Member::in_dir(bin, dir);
-        (member.name, member.peer_port) = ("default".to_owned(), peer_port);
+        member.name = "default".to_owned();
+        member.peer_port = peer_port;
         let tls_port = (transport == Transport::Tls).then_some(client_port);
         match tls_port {
             None => member.client_port = client_port,

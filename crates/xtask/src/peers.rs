@@ -1,24 +1,24 @@
-//! Builds the programs that Kelson is compared with or works with, from the Go modules under tests/, whose
+//! Builds the binaries that Kelson is compared with or works with, from the Go modules under tests/, whose
 //! go.sum files pin all sources. The results stay below target/.
 //!
 //! - `cargo xtask peers` builds etcd, etcdctl, etcdutl, benchmark, older releases of etcd and
 //!   etcdctl, and the S3 gateway versitygw in target/peers/bin, and installs SeaweedFS there. Patroni,
-//!   PostgreSQL, CoreDNS and Traefik go to target/peers/programs.
+//!   PostgreSQL, CoreDNS and Traefik go to target/peers/programs, and Helm to target/peers/helm.
 //! - `kube` builds kube-apiserver with the same functions.
 //!
 //! Each binary has a stamp file with module, version and Go release. If the stamp still matches,
-//! nothing is built, so callers can ask for the programs before every run.
+//! nothing is built, so callers can ask for the binaries before every run.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
-use crate::programs::root;
+use crate::binaries::root;
 
-/// A program to build: the directory of its Go module, its package, and the module that defines its
+/// A binary to build: the directory of its Go module, its package, and the module that defines its
 /// version.
-pub(crate) struct Program {
+pub(crate) struct Binary {
     pub(crate) name: &'static str,
     pub(crate) go_module_dir: &'static str,
     pub(crate) package: &'static str,
@@ -29,7 +29,7 @@ pub(crate) struct Program {
 }
 
 /// All releases of etcdctl to test, oldest first. The last one has the version of the other
-/// programs.
+/// binaries.
 pub(crate) const ETCDCTLS: [&str; 4] = ["etcdctl-3.4", "etcdctl-3.5", "etcdctl-3.6", "etcdctl"];
 
 /// etcd's load generator, which only measurements need.
@@ -42,7 +42,7 @@ const BENCHMARK: (&str, &str, &str, &str) = (
 
 /// Every older release has its own Go module. The older etcds create data directories, which Kelson
 /// has to be able to take over.
-const PROGRAMS: [(&str, &str, &str, &str); 11] = [
+const BINARIES: [(&str, &str, &str, &str); 11] = [
     ("etcd", "tests/peers", "go.etcd.io/etcd/server/v3", "go.etcd.io/etcd/server/v3"),
     ("etcdctl", "tests/peers", "go.etcd.io/etcd/etcdctl/v3", "go.etcd.io/etcd/etcdctl/v3"),
     ("etcdutl", "tests/peers", "go.etcd.io/etcd/etcdutl/v3", "go.etcd.io/etcd/etcdutl/v3"),
@@ -83,14 +83,14 @@ pub(crate) fn run() -> Result<(), String> {
     Ok(())
 }
 
-/// Builds the programs that tests need, unless they are up to date. Returns their directory.
+/// Builds the binaries that tests need, unless they are up to date. Returns their directory.
 pub(crate) fn ensure() -> Result<PathBuf, String> {
-    ensure_these(&PROGRAMS)
+    ensure_these(&BINARIES)
 }
 
 /// Builds only the newest etcd, etcdctl and etcdutl.
 pub(crate) fn ensure_newest() -> Result<PathBuf, String> {
-    ensure_these(&PROGRAMS[..3])
+    ensure_these(&BINARIES[..3])
 }
 
 /// Like [`ensure`], but also builds the load generator.
@@ -99,9 +99,10 @@ fn ensure_all() -> Result<PathBuf, String> {
     ensure_these(&[BENCHMARK])
 }
 
-/// Like [`ensure`], with the programs that take long to build or are not written in Go.
+/// Like [`ensure`], with the binaries that take long to build or are not written in Go.
 pub(crate) fn ensure_with_packages() -> Result<(), String> {
-    let (link, peers) = (ensure()?.join("weed"), root().join("target/peers"));
+    let link = ensure()?.join("weed");
+    let peers = root().join("target/peers");
     if !link.exists() {
         install(&peers.join("seaweedfs"), "seaweedfs=4.18")?;
         std::os::unix::fs::symlink(peers.join("seaweedfs/bin/weed"), &link)
@@ -112,7 +113,27 @@ pub(crate) fn ensure_with_packages() -> Result<(), String> {
         install(&home, "coredns=1.8.4 traefik=3.7.1 postgresql=17 python=3.12 psycopg2 pip")?;
         capture(Command::new(home.join("bin/pip")).args(["install", "patroni[etcd3]==4.1.5"]))?;
     }
-    Ok(())
+    ensure_helm()?;
+    ensure_server_package().map(drop)
+}
+
+/// Installs kube-apiserver and the controllers of one release, and returns their directory.
+pub(crate) fn ensure_server_package() -> Result<PathBuf, String> {
+    const PACKAGE: &str = "kubernetes-server=1.34.3";
+    let home = root().join("target/kube").join(PACKAGE.replace('=', "-"));
+    if !home.join("bin/kube-controller-manager").exists() {
+        install(&home, PACKAGE)?;
+    }
+    Ok(home.join("bin"))
+}
+
+/// Installs the tools for the tests of the Helm chart.
+pub(crate) fn ensure_helm() -> Result<(), String> {
+    let home = root().join("target/peers/helm");
+    if home.join("bin/helm").exists() {
+        return Ok(());
+    }
+    install(&home, "kubernetes-helm=4.2.0 kubernetes-client=1.34.3 jq")
 }
 
 /// Installs packages of conda-forge in a folder of their own.
@@ -126,55 +147,55 @@ pub(crate) fn install(home: &Path, packages: &str) -> Result<(), String> {
 
 /// Builds only etcd and its load generator.
 pub(crate) fn ensure_measured() -> Result<PathBuf, String> {
-    ensure_these(&[PROGRAMS[0], BENCHMARK])
+    ensure_these(&[BINARIES[0], BENCHMARK])
 }
 
 fn ensure_these(
-    programs: &[(&'static str, &'static str, &'static str, &'static str)],
+    binaries: &[(&'static str, &'static str, &'static str, &'static str)],
 ) -> Result<PathBuf, String> {
     let bin = root().join("target/peers/bin");
-    for &(name, go_module_dir, package, versioned_by) in programs {
+    for &(name, go_module_dir, package, versioned_by) in binaries {
         // Omit debug information, which makes linking a third faster.
         let build_args = vec!["-ldflags".to_string(), "-s -w".to_string()];
-        let program =
-            Program { name, go_module_dir, package, versioned_by, build_args, toolchain: None };
-        build(&program, &bin)?;
+        let binary =
+            Binary { name, go_module_dir, package, versioned_by, build_args, toolchain: None };
+        build(&binary, &bin)?;
     }
     Ok(bin)
 }
 
-/// Builds one program into `bin`, unless its stamp is up to date.
-pub(crate) fn build(program: &Program, bin: &Path) -> Result<PathBuf, String> {
-    // Another thread may be building the same program.
+/// Builds one binary into `bin`, unless its stamp is up to date.
+pub(crate) fn build(binary: &Binary, bin: &Path) -> Result<PathBuf, String> {
+    // Another thread may be building the same binary.
     static BUILDING: Mutex<()> = Mutex::new(());
     let _building = BUILDING.lock().unwrap_or_else(PoisonError::into_inner);
-    let module_dir = root().join(program.go_module_dir);
-    let version = required_version(&module_dir, program.versioned_by)?;
+    let module_dir = root().join(binary.go_module_dir);
+    let version = required_version(&module_dir, binary.versioned_by)?;
     let go_release = capture(Command::new("go").args(["env", "GOVERSION"]))?;
     let stamp = format!(
         "{}@{version} {} {}\n",
-        program.package,
-        program.toolchain.unwrap_or(go_release.trim()),
-        program.build_args.join(" ")
+        binary.package,
+        binary.toolchain.unwrap_or(go_release.trim()),
+        binary.build_args.join(" ")
     );
-    let output = bin.join(program.name);
-    let stamp_file = bin.join(format!(".{}.stamp", program.name));
+    let output = bin.join(binary.name);
+    let stamp_file = bin.join(format!(".{}.stamp", binary.name));
     if output.exists() && fs::read_to_string(&stamp_file).is_ok_and(|old| old == stamp) {
         return Ok(output);
     }
     fs::create_dir_all(bin).map_err(|e| format!("make {}: {e}", bin.display()))?;
-    println!("building {} {version}", program.name);
+    println!("building {} {version}", binary.name);
     let status = go("build")
-        .args(&program.build_args)
+        .args(&binary.build_args)
         .arg("-o")
         .arg(&output)
-        .arg(program.package)
+        .arg(binary.package)
         .current_dir(&module_dir)
-        .env("GOTOOLCHAIN", program.toolchain.unwrap_or("auto"))
+        .env("GOTOOLCHAIN", binary.toolchain.unwrap_or("auto"))
         .status()
         .map_err(|e| format!("start go build: {e}"))?;
     if !status.success() {
-        return Err(format!("go build {} ended with {status}", program.package));
+        return Err(format!("go build {} ended with {status}", binary.package));
     }
     fs::write(&stamp_file, stamp).map_err(|e| format!("write {}: {e}", stamp_file.display()))?;
     Ok(output)
@@ -204,11 +225,11 @@ pub(crate) fn required_version(module_dir: &Path, module: &str) -> Result<String
 
 /// Runs a command and returns its standard output. A non-zero exit status is an error.
 pub(crate) fn capture(command: &mut Command) -> Result<String, String> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    let output = command.output().map_err(|e| format!("start {program}: {e}"))?;
+    let binary = command.get_program().to_string_lossy().into_owned();
+    let output = command.output().map_err(|e| format!("start {binary}: {e}"))?;
     if !output.status.success() {
         let errors = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("{program} ended with {}: {}", output.status, errors.trim()));
+        return Err(format!("{binary} ended with {}: {}", output.status, errors.trim()));
     }
-    String::from_utf8(output.stdout).map_err(|e| format!("output of {program}: {e}"))
+    String::from_utf8(output.stdout).map_err(|e| format!("output of {binary}: {e}"))
 }

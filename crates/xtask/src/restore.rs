@@ -1,4 +1,4 @@
-//! Checks the way back to etcd: etcdutl restores a snapshot of the server under test, and the real
+//! Checks the rollback to etcd: etcdutl restores a snapshot of the server under test, and the real
 //! etcd has to start with it and hold the same history.
 
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! The table of a single run: one column for each program, and their ratio.
+//! The table of a single run: one column for each binary, and their ratio.
 
 use super::Peer;
 use super::target::Target;
@@ -24,10 +24,10 @@ pub(super) fn print(
         let mut cells: Vec<_> = figures.iter().map(|figure| format!("{figure:.1}")).collect();
         if let [etcd, kelson] = figures[..] {
             let ratio = kelson / etcd;
-            let judged = figure(targets, name).and_then(|target| target.judge(ratio, kelson));
+            let checked = figure(targets, name).and_then(|target| target.check(ratio, kelson));
             cells.push(if etcd > 0.0 { format!("{ratio:.2}") } else { String::new() });
             cells.push(
-                judged.map(|(text, verdict)| format!("{text}: {verdict}")).unwrap_or_default(),
+                checked.map(|(text, verdict)| format!("{text}: {verdict}")).unwrap_or_default(),
             );
         }
         println!("| {name} | {} |", cells.join(" | "));

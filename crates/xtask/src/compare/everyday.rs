@@ -22,14 +22,14 @@ const REPLAY: &str = "kube --plot= --duration=50s";
 const ONE_CLIENT: &str = "put --clients=1 --val-size=256 --key-space-size=10000 --duration=2s";
 const ROUNDS: usize = 5;
 
-const CPU: &str = "CPU time per write, us";
-const WRITE_P99: &str = "write, p99, ms";
+pub(super) const CPU: &str = "CPU time per write, us";
+pub(super) const WRITE_P99: &str = "write, p99, ms";
 const WATCH_P99: &str = "watch delay, p99, ms";
 const RATE: &str = "one client, writes per second";
 const CHARGED: &str = "bytes charged for each that the device gets";
 
 /// The rows that come from the result of the replay, with their places in it.
-const ROWS: [(&str, &str); 4] = [
+pub(super) const ROWS: [(&str, &str); 4] = [
     (CPU, "/server_cpu_us"),
     ("write, median, ms", "/kinds/write/p50_ms"),
     (WRITE_P99, "/kinds/write/p99_ms"),
@@ -65,7 +65,7 @@ fn start(peer: &Peer) -> Result<(Cluster, TlsClient), Box<dyn Error>> {
     Ok((cluster, client))
 }
 
-/// The medians of several rounds, in which the programs take turns.
+/// The medians of several rounds, in which the binaries take turns.
 fn one_client(options: &Options, peers: &[&Peer]) -> Result<Vec<Rows>, Box<dyn Error>> {
     let running = peers.iter().map(|peer| start(peer)).collect::<Result<Vec<_>, _>>()?;
     let mut samples = vec![(Vec::new(), Vec::new()); peers.len()];

@@ -31,9 +31,11 @@ pub(super) fn measure(cluster: &mut Cluster, members: usize) -> Result<Rows, Box
     // The member checks its values for a while after its start.
     wait_until_calm(cluster.pid(0));
     let (alone, ()) = beside_puts(&runtime, &channel, || std::thread::sleep(PUTS_ALONE))?;
-    let (mut times, mut latencies) = (Vec::new(), Vec::new());
+    let mut times = Vec::new();
+    let mut latencies = Vec::new();
     for _ in 0..ROUNDS {
-        let (mut admin, new) = (ClusterClient::new(channel.clone()), cluster.reserve());
+        let mut admin = ClusterClient::new(channel.clone());
+        let new = cluster.reserve();
         cluster.members[new].patience = cluster.members[0].patience;
         let add = MemberAddRequest { peer_ur_ls: vec![cluster.peer_url(new)], is_learner: true };
         let added = runtime.block_on(admin.member_add(add))?.into_inner().member;
@@ -90,9 +92,11 @@ fn beside_puts<T>(
 ) -> Result<(f64, T), Box<dyn Error>> {
     let is_done = AtomicBool::new(false);
     let puts = async {
-        let (mut ticks, mut calls) = (tokio::time::interval(PUT_EVERY), JoinSet::new());
+        let mut ticks = tokio::time::interval(PUT_EVERY);
+        let mut calls = JoinSet::new();
         while calls.is_empty() || !is_done.load(Ordering::Relaxed) {
-            let (planned, mut kv) = (ticks.tick().await, KvClient::new(channel.clone()));
+            let planned = ticks.tick().await;
+            let mut kv = KvClient::new(channel.clone());
             let put = PutRequest {
                 key: PUT_KEY.into(),
                 value: vec![0; 256].into(),

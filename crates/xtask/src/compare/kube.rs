@@ -4,8 +4,8 @@ use std::error::Error;
 
 use super::target::Target::{self, AtMost};
 use super::{Options, columns};
+use crate::binaries::run_command;
 use crate::kube;
-use crate::programs::run_command;
 
 /// Selects this measurement on the command line.
 pub(super) const NAME: &str = "kube";
@@ -18,7 +18,8 @@ const TARGETS: [(&str, Target); 4] = [
 ];
 
 pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
-    let (peers, file) = (options.chosen_peers(), tempfile::NamedTempFile::new()?);
+    let peers = options.chosen_peers();
+    let file = tempfile::NamedTempFile::new()?;
     let mut columns: Vec<Vec<(String, f64)>> = Vec::new();
     for peer in &peers {
         let mut test = kube::command(&std::path::absolute(&peer.binary)?, "^TestFeel$")?;

@@ -32,8 +32,8 @@ use std::time::{Duration, Instant};
 
 use clap::builder::PossibleValuesParser;
 
+use crate::binaries::{build_release, root};
 use crate::peers;
-use crate::programs::{build_release, root};
 use crate::servers;
 use table::Table;
 use work::{WORKS, Work};
@@ -84,7 +84,7 @@ pub(crate) struct Args {
     failover: failover::Settings,
 }
 
-/// What to measure, and with which programs.
+/// What to measure, and with which binaries.
 struct Options {
     names: Vec<String>,
     budget: Duration,
@@ -101,13 +101,13 @@ struct Options {
     failover: failover::Settings,
 }
 
-/// A program to measure.
+/// A binary to measure.
 struct Peer {
     name: &'static str,
     binary: PathBuf,
 }
 
-/// The running members of one program.
+/// The running members of one binary.
 struct Cluster {
     peer: &'static str,
     running: kelson_testkit::cluster::Cluster,
@@ -180,7 +180,8 @@ pub(crate) fn run(args: Args) -> Result<(), String> {
     if works.is_empty() && !has_million {
         return Ok(());
     }
-    let (started, mut table) = (Instant::now(), Table::default());
+    let started = Instant::now();
+    let mut table = Table::default();
     for round in 0.. {
         let begin = Instant::now();
         let mut order = [&options.pair[0], &options.pair[1]];
@@ -267,13 +268,13 @@ impl Options {
         })
     }
 
-    /// Both programs, or the one that `--only` names.
+    /// Both binaries, or the one that `--only` names.
     fn chosen_peers(&self) -> Vec<&Peer> {
         let is_wanted = |peer: &&Peer| self.only.as_ref().is_none_or(|name| name == peer.name);
         self.pair.iter().filter(is_wanted).collect()
     }
 
-    /// The program with the light client.
+    /// The binary with the light client.
     fn bench(&self) -> &PathBuf {
         &self.pair[1].binary
     }

@@ -47,21 +47,24 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
         // The first puts still wait for the disk to finish with those keys.
         p99()?;
         p99()?;
-        let (alone, memory_alone) = (p99()?, memory());
+        let alone = p99()?;
+        let memory_alone = memory();
         let _watchers = runtime.block_on(stalled_watchers(&cluster))?;
         // The watchers still accept events until their buffers are full.
         work(10, "put --val-size=256 --rate=200 --total=600")?;
         let mut highest = 0;
         let (beside, lists) = thread::scope(|threads| {
-            let (puts, lists) =
-                (threads.spawn(|| (p99(), p99())), threads.spawn(|| work(10, LISTS)));
+            let puts = threads.spawn(|| (p99(), p99()));
+            let lists = threads.spawn(|| work(10, LISTS));
             while !lists.is_finished() {
                 highest = highest.max(memory());
                 thread::sleep(Duration::from_millis(100));
             }
             (puts.join().expect("it does not panic"), lists.join().expect("it does not panic"))
         });
-        let (first, next, lists) = (beside.0?, beside.1?, &lists?["kinds"]["range"]["count"]);
+        let first = beside.0?;
+        let next = beside.1?;
+        let lists = &lists?["kinds"]["range"]["count"];
         println!(
             "| {} | {alone:.1} | {first:.1} | {next:.1} | {memory_alone} | {highest} | {lists} |",
             peer.name

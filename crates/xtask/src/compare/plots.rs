@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::work::{fill, light};
 use super::{Cluster, KEYS, Options};
-use crate::programs::root;
+use crate::binaries::root;
 
 /// Select the plots on the command line.
 pub(super) const NAMES: [&str; 2] = ["load", "size"];
@@ -106,7 +106,8 @@ fn measure(options: &Options, cluster: &Cluster, args: &str, keys: u64) -> Resul
     let args = format!("{args} --duration={}s", options.seconds);
     std::thread::sleep(CALM);
     let mut result = light(options.bench(), cluster, (1000, 100), &args)?;
-    (result["label"], result["keys"]) = (json!(label), json!(keys));
+    result["label"] = json!(label);
+    result["keys"] = json!(keys);
     eprintln!("{label}, {keys} keys: {}/s, {} us", result["per_second"], result["server_cpu_us"]);
     Ok(result)
 }

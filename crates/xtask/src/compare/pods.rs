@@ -58,8 +58,8 @@ fn fill(cluster: &Cluster, pods: u64) -> Result<(), Box<dyn Error>> {
     Runtime::new()?.block_on(async {
         let kv = KvClient::new(cluster.channel(0));
         let puts = futures::stream::iter(0..pods).map(|number| {
-            let (mut kv, key) =
-                (kv.clone(), format!("/registry/pods/team-{}/{number}", number % 500));
+            let mut kv = kv.clone();
+            let key = format!("/registry/pods/team-{}/{number}", number % 500);
             let put =
                 PutRequest { key: key.into(), value: pod(number).into(), ..Default::default() };
             async move { kv.put(put).await.map(drop) }
@@ -68,13 +68,13 @@ fn fill(cluster: &Cluster, pods: u64) -> Result<(), Box<dyn Error>> {
     })
 }
 
-/// A quarter of its pieces are its own, so it compresses about four to one, as real pods do.
+/// A quarter of its chunks are its own, so it compresses about four to one, as real pods do.
 fn pod(number: u64) -> Vec<u8> {
     let mut value = vec![0; POD_BYTES];
-    for (at, piece) in (0..).zip(value.chunks_mut(60)) {
+    for (at, chunk) in (0..).zip(value.chunks_mut(60)) {
         let seed = if at % 4 == 0 { (number + 1) << 8 | at } else { at };
         let mut rng = fastrand::Rng::with_seed(seed);
-        piece.fill_with(|| rng.alphanumeric() as u8);
+        chunk.fill_with(|| rng.alphanumeric() as u8);
     }
     value
 }

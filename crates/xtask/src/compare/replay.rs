@@ -11,7 +11,7 @@ use super::join::{self, JOIN};
 use super::target::Target::{self, AtMost};
 use super::tls_client::{FAILED, Rows, TlsClient, WRONG, rows_of};
 use super::{Options, Peer};
-use crate::programs::root;
+use crate::binaries::root;
 use crate::servers;
 
 /// Selects this measurement on the command line.
@@ -80,14 +80,14 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
     columns::print(&title, &peers, &columns, &TARGETS);
     if options.finds_largest {
         let names = [WRITE_P99, FAILED, MEMORY, DISK, RESTART];
-        println!("\n| program | members | nodes | {} | holds |", names.join(" | "));
+        println!("\n| binary | members | nodes | {} | holds |", names.join(" | "));
         println!("|---|---|---|{}---|", "---|".repeat(names.len()));
         let kelson = peers.iter().find(|peer| peer.name == options.pair[1].name);
         let played =
             peers.iter().zip(columns).map(|(peer, rows)| (peer, options.members, Some(rows)));
         let three = kelson.filter(|_| options.members != 3).map(|peer| (peer, 3, None));
         for (peer, members, first) in played.chain(three) {
-            find_largest(options, (peer, members), first, &names);
+            find_largest(options, peer, members, first, &names);
         }
     }
     Ok(())
@@ -97,7 +97,8 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
 /// each. `first` is the result for `--nodes`, if that is known.
 fn find_largest(
     options: &Options,
-    (peer, members): (&Peer, usize),
+    peer: &Peer,
+    members: usize,
     mut first: Option<Rows>,
     names: &[&str],
 ) {

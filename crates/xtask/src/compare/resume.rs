@@ -36,10 +36,12 @@ const WIDE_CHANGES: usize = 2000;
 const WIDE_WATCHERS: usize = 200;
 
 pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
-    let (runtime, peers, mut all) =
-        (tokio::runtime::Runtime::new()?, options.chosen_peers(), Vec::new());
+    let runtime = tokio::runtime::Runtime::new()?;
+    let peers = options.chosen_peers();
+    let mut all = Vec::new();
     for peer in &peers {
-        let (mut cluster, mut rows) = (Cluster::start(peer, 1), Vec::new());
+        let mut cluster = Cluster::start(peer, 1);
+        let mut rows = Vec::new();
         for (prefix, changes, _) in KINDS {
             (0..changes).try_for_each(|_| runtime.block_on(for_each_key(&cluster, prefix, put)))?;
         }
@@ -48,7 +50,8 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
             cluster.running.spawn(0);
             cluster.running.wait_ready(0);
             std::thread::sleep(Duration::from_secs(2));
-            let (cpu, start) = (cluster.cpu_seconds(), Instant::now());
+            let cpu = cluster.cpu_seconds();
+            let start = Instant::now();
             runtime.block_on(for_each_key(&cluster, prefix, |channel, key| {
                 let create =
                     WatchCreateRequest { key: key.into(), start_revision: 1, ..Default::default() };

@@ -21,7 +21,8 @@ pub(super) fn measure(options: &Options) -> Result<(), String> {
     println!("|---|---|---|---|---|---|---|");
     for peer in &options.pair {
         let mut cluster = Cluster::start(peer, 1);
-        let (mut filled, mut mib_per_million) = (0, 0);
+        let mut filled = 0;
+        let mut mib_per_million = 0;
         // Keys of another length are other keys.
         for (key_size, millions) in (16..).zip(MILLIONS) {
             let expected = mib_per_million * millions;
@@ -39,8 +40,8 @@ pub(super) fn measure(options: &Options) -> Result<(), String> {
             let begin = Instant::now();
             member.try_spawn()?;
             let restart = begin.elapsed().as_secs_f64();
-            let (memory, disk) =
-                (servers::rss_mib(member.pid()), servers::disk_mib(&member.data_dir));
+            let memory = servers::rss_mib(member.pid());
+            let disk = servers::disk_mib(&member.data_dir);
             mib_per_million = memory / millions;
             // The range has seven eighths of the keys.
             let list =

@@ -103,10 +103,12 @@ impl Table {
             rounds = etcd.len();
             let mut ratios: Vec<f64> =
                 etcd.iter().zip(kelson).map(|(etcd, kelson)| kelson / etcd).collect();
-            let (etcd, kelson) = (median(&mut etcd.clone()), median(&mut kelson.clone()));
+            let etcd = median(&mut etcd.clone());
+            let kelson = median(&mut kelson.clone());
             let ratio = median(&mut ratios);
-            let (lowest, highest) = (ratios[0], ratios[ratios.len() - 1]);
-            let (target, verdict) = target.judge(ratio, kelson).unwrap_or_default();
+            let lowest = ratios[0];
+            let highest = ratios[ratios.len() - 1];
+            let (target, verdict) = target.check(ratio, kelson).unwrap_or_default();
             text += &format!(
                 "| {title} | {} | {} | **{ratio:.3}** | {lowest:.2} to {highest:.2} | {target} | \
                  {verdict} |\n",

@@ -22,7 +22,8 @@ pub(super) struct TlsClient {
 impl TlsClient {
     /// Starts each member again, with a second port that has TLS.
     pub(super) fn of(cluster: &mut Cluster) -> Result<TlsClient, Box<dyn Error>> {
-        let (mut endpoints, mut pids) = (Vec::new(), Vec::new());
+        let mut endpoints = Vec::new();
+        let mut pids = Vec::new();
         for index in 0..cluster.members.len() {
             // A member that never starts holds the port.
             let spare = cluster.reserve();

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use kelson_testkit::cluster::Cluster;
 
+use super::everyday::{CPU, ROWS, WRITE_P99};
 use super::target::Target::{self, AtMost};
 use super::tls_client::{Rows, TlsClient, rows_of};
 use super::{Options, Peer, columns};
@@ -20,16 +21,11 @@ pub(super) const NAME: &str = "rollback-window";
 const LONG_REPLAY: &str = "--duration=130s --cycle=60s";
 const SHORT_REPLAY: &str = "--duration=40s";
 
-const CPU: &str = "CPU time per write, us";
-const WRITE_P99: &str = "write, p99, ms";
+/// The first of the rows are about writes.
+const WRITE_ROWS: usize = 3;
+
 const LOG: &str = "largest size of etcd's log, MiB";
 const START: &str = "start of etcd after a kill, s";
-
-const ROWS: [(&str, &str); 3] = [
-    (CPU, "/server_cpu_us"),
-    ("write, median, ms", "/kinds/write/p50_ms"),
-    (WRITE_P99, "/kinds/write/p99_ms"),
-];
 
 const TARGETS: [(&str, Target); 3] =
     [(CPU, AtMost(1.0)), (WRITE_P99, AtMost(1.0)), (START, AtMost(2.0))];
@@ -80,7 +76,7 @@ fn start(
 
 fn replay(options: &Options, client: &TlsClient, times: &str) -> Result<Rows, String> {
     let words = format!("kube --plot= {times} --nodes={}", options.nodes);
-    Ok(rows_of(&client.bench(options, None, &words)?, &ROWS))
+    Ok(rows_of(&client.bench(options, None, &words)?, &ROWS[..WRITE_ROWS]))
 }
 
 /// Also returns the largest size of `dir` during the work, in MiB.

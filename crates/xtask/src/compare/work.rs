@@ -25,14 +25,14 @@ pub(super) struct Work {
     args: &'static str,
     /// The calls that count, by their name in the result.
     kind: &'static str,
-    program: Program,
+    client: Client,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Program {
+enum Client {
     Light,
     /// Also the light client, but at a fixed rate. The server then does all work within the time.
-    Paced,
+    FixedRate,
     /// etcd's `benchmark`.
     Official,
 }
@@ -49,7 +49,7 @@ pub(super) const WORKS: [Work; 12] = [
     work("lease", 1, "lease-keepalive", "keepalive"),
     Work {
         load: (10, 10),
-        program: Program::Paced,
+        client: Client::FixedRate,
         ..work(
             "watch",
             1,
@@ -59,18 +59,18 @@ pub(super) const WORKS: [Work; 12] = [
     },
     Work {
         load: (100, 10),
-        program: Program::Paced,
+        client: Client::FixedRate,
         ..work("put-1000", 1, "put --val-size=256 --key-space-size=100000 --rate=1000", "put")
     },
     work("put-3", 3, PUT, "put"),
     work("txn-3", 3, TXN, "update"),
     Work { load: (1, 1), ..work("one-3", 3, PUT, "put") },
-    Work { program: Program::Official, ..work("official-put", 1, PUT, "") },
-    Work { program: Program::Official, ..work("official-range", 1, "range foo", "") },
+    Work { client: Client::Official, ..work("official-put", 1, PUT, "") },
+    Work { client: Client::Official, ..work("official-range", 1, "range foo", "") },
 ];
 
 const fn work(name: &'static str, members: usize, args: &'static str, kind: &'static str) -> Work {
-    Work { name, members, load: (1000, 100), args, kind, program: Program::Light }
+    Work { name, members, load: (1000, 100), args, kind, client: Client::Light }
 }
 
 /// The result of a work.
@@ -94,14 +94,14 @@ impl fmt::Display for Sample {
 impl Work {
     /// Lets a cluster do the work.
     pub(super) fn run(&self, options: &Options, cluster: &Cluster) -> Result<Sample, String> {
-        if self.program == Program::Official {
+        if self.client == Client::Official {
             let before = cluster.cpu_seconds();
             let (sample, calls) = official(&options.benchmark, cluster, self.load, self.args)?;
             std::thread::sleep(AFTERWARDS);
             let cpu = (cluster.cpu_seconds() - before) * 1e6 / calls;
             return Ok(Sample { cpu, ..sample });
         }
-        let settle = if self.program == Program::Paced { 0 } else { AFTERWARDS.as_millis() };
+        let settle = if self.client == Client::FixedRate { 0 } else { AFTERWARDS.as_millis() };
         let args = format!("{} --duration={}s --settle={settle}ms", self.args, options.seconds);
         let result = light(options.bench(), cluster, self.load, &args)?;
         read(&result, self.kind).ok_or_else(|| format!("no {} in {result}", self.kind))
@@ -110,12 +110,13 @@ impl Work {
 
 /// Runs `kelson bench` and returns its result.
 pub(super) fn light(
-    program: &Path,
+    client: &Path,
     cluster: &Cluster,
-    (clients, conns): (usize, usize),
+    load: (usize, usize),
     args: &str,
 ) -> Result<Value, String> {
-    let output = Command::new(program)
+    let (clients, conns) = load;
+    let output = Command::new(client)
         .arg("bench")
         .args(args.split_whitespace())
         .args([format!("--clients={clients}"), format!("--conns={conns}")])
@@ -123,7 +124,7 @@ pub(super) fn light(
         .arg(format!("--pids={}", cluster.pids()))
         .arg("--write-out=json")
         .output()
-        .map_err(|error| format!("run {}: {error}", program.display()))?;
+        .map_err(|error| format!("run {}: {error}", client.display()))?;
     serde_json::from_slice(&output.stdout).map_err(|_| {
         format!(
             "kelson bench {args}, {}: {}",
@@ -164,9 +165,10 @@ pub(super) fn fill(options: &Options, cluster: &Cluster, keys: u64) -> Result<()
 fn official(
     benchmark: &Path,
     cluster: &Cluster,
-    (clients, conns): (usize, usize),
+    load: (usize, usize),
     args: &str,
 ) -> Result<(Sample, f64), String> {
+    let (clients, conns) = load;
     let output = Command::new(benchmark)
         .arg(format!("--endpoints={}", cluster.endpoints()))
         .args([format!("--conns={conns}"), format!("--clients={clients}")])

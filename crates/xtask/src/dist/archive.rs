@@ -173,8 +173,10 @@ mod tests {
         assert!(status.expect("tar runs").success());
         let etcd = folder.path().join("usr/bin/etcd");
         assert_eq!(std::fs::read(&etcd).expect("unpacked"), b"program");
-        let (etcd, etcdctl) = (etcd.metadata(), folder.path().join("usr/bin/etcdctl").metadata());
-        let (etcd, etcdctl) = (etcd.expect("a file"), etcdctl.expect("a file"));
+        let etcd = etcd.metadata();
+        let etcdctl = folder.path().join("usr/bin/etcdctl").metadata();
+        let etcd = etcd.expect("a file");
+        let etcdctl = etcdctl.expect("a file");
         assert_eq!((etcd.mtime(), etcd.mode()), (1_700_000_000, 0o100_755));
         assert_eq!(etcd.ino(), etcdctl.ino());
         let tmp = folder.path().join("tmp").metadata().expect("a directory");
@@ -201,7 +203,8 @@ mod tests {
     #[test]
     fn gzip_gives_the_same_bytes_each_time() {
         let text = b"a text that repeats itself ".repeat(100_000);
-        let (first, second) = (gzip(&text).expect("gzip"), gzip(&text).expect("gzip"));
+        let first = gzip(&text).expect("gzip");
+        let second = gzip(&text).expect("gzip");
         assert!(first == second && first.len() < text.len() / 100);
         assert_eq!(&first[..2], [0x1f, 0x8b]);
     }

@@ -1,5 +1,5 @@
-//! The crates that the program consists of: a bill of materials in the format CycloneDX, and their
-//! license texts, which have to come with the program.
+//! The crates that the binary consists of: a bill of materials in the format CycloneDX, and their
+//! license texts, which have to come with the binary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,13 +8,13 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use crate::binaries::root;
 use crate::peers::capture;
-use crate::programs::root;
 
-/// All crates that are linked into the program, by their references.
+/// All crates that are linked into the binary, by their references.
 pub(super) type Crates = BTreeMap<String, Crate>;
 
-/// A crate that is part of the program.
+/// A crate that is part of the binary.
 pub(super) struct Crate {
     name: String,
     version: String,
@@ -27,7 +27,7 @@ pub(super) struct Crate {
     uses: Vec<String>,
 }
 
-/// The libraries of the program that cargo does not know of.
+/// The libraries of the binary that cargo does not know of.
 pub(super) struct Toolchain {
     /// The name of the C library, with its version if that is known.
     pub(super) c_library: String,
@@ -50,7 +50,7 @@ pub(super) fn source_directories(crates: &Crates) -> BTreeSet<PathBuf> {
 
 /// Finds the crates that a build for this target needs. Downloads them if they are missing.
 pub(super) fn linked(triple: &str) -> Result<Crates, String> {
-    // `cargo tree` knows which features this program needs, and `cargo metadata` everything else.
+    // `cargo tree` knows which features this binary needs, and `cargo metadata` everything else.
     let mut tree = cargo(&["tree", "--package", "kelson", "--edges", "normal,no-proc-macro"]);
     let tree = capture(tree.args(["--prefix", "none", "--target", triple]))?;
     let selected: BTreeSet<String> = tree
@@ -164,7 +164,7 @@ pub(super) fn bill_of_materials(
         }
     }
     components.extend(of_toolchain(toolchain));
-    let kelson = crates.get(&main).ok_or("the program does not contain the crate kelson")?;
+    let kelson = crates.get(&main).ok_or("the binary does not contain the crate kelson")?;
     let bill = json!({
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
@@ -228,7 +228,7 @@ pub(super) fn licenses(crates: &Crates, toolchain: &Toolchain) -> Result<String,
         .collect();
     sections.sort();
     let mut page = format!(
-        "The program contains the libraries below, under these licenses.\n\n\
+        "The binary contains the libraries below, under these licenses.\n\n\
          It also contains the standard library of Rust {}, under the MIT License or the\n\
          Apache License 2.0. COPYRIGHT-library.html of that Rust names the crates in it.\n",
         toolchain.rust

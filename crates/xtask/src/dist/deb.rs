@@ -4,11 +4,11 @@
 use std::process::Command;
 
 use super::archive::{Content, Entry, ar, filter, gzip, tar, with_parents};
-use super::{PROGRAMS, Release, manual};
+use super::{BINARIES, Release, manual};
 
 pub(super) fn file_name(release: &Release) -> String {
-    let version = &release.program.kelson_version;
-    format!("kelson_{version}_{}.deb", release.program.target.architecture)
+    let version = &release.binary.kelson_version;
+    format!("kelson_{version}_{}.deb", release.binary.target.architecture)
 }
 
 pub(super) fn package(release: &Release) -> Result<Vec<u8>, String> {
@@ -49,9 +49,9 @@ fn files(release: &Release) -> Result<Vec<Entry<'_>>, String> {
     for (name, page) in manual::pages(release)? {
         files.push(compressed(&format!("usr/share/man/man1/{name}.1"), &page)?);
     }
-    let [first, others @ ..] = PROGRAMS;
+    let [first, others @ ..] = BINARIES;
     let path = |name: &str| format!("usr/bin/{name}");
-    files.push(Entry::file(&path(first), 0o755, release.program.bytes.as_slice()));
+    files.push(Entry::file(&path(first), 0o755, release.binary.bytes.as_slice()));
     let links = others.into_iter().chain(["kelson"]);
     files.extend(links.map(|name| Entry::hard_link(&path(name), &path(first))));
     Ok(with_parents(files))

@@ -1,14 +1,14 @@
-//! The container image, laid out as etcd's own: no shell, no entry point, the three programs in
+//! The container image, laid out as etcd's own: no shell, no entry point, the three binaries in
 //! `/usr/local/bin`. It is written as an OCI archive, which `docker load` reads, too.
 
 use serde_json::{Value, json};
 
 use super::archive::{Entry, gzip, tar, with_parents};
-use super::{PROGRAMS, Release, sha256};
+use super::{BINARIES, Release, sha256};
 
 /// The name that `podman load` and `docker load` give to the image.
 pub(super) fn name(release: &Release) -> String {
-    format!("localhost/kelson/etcd:v{}", release.program.etcd_version)
+    format!("localhost/kelson/etcd:v{}", release.binary.etcd_version)
 }
 
 /// The whole archive.
@@ -27,7 +27,7 @@ pub(super) fn archive(release: &Release) -> Result<Vec<u8>, String> {
     let manifest = Blob::json("application/vnd.oci.image.manifest.v1+json", &manifest);
     let mut listed = manifest.descriptor();
     listed["platform"] =
-        json!({ "architecture": release.program.target.architecture, "os": "linux" });
+        json!({ "architecture": release.binary.target.architecture, "os": "linux" });
     listed["annotations"] = json!({
         "org.opencontainers.image.ref.name": name(release),
         "io.containerd.image.name": name(release),
@@ -84,7 +84,7 @@ impl Blob {
 fn config(release: &Release, content_digest: &str) -> Value {
     json!({
         "created": release.date,
-        "architecture": release.program.target.architecture,
+        "architecture": release.binary.target.architecture,
         "os": "linux",
         "config": {
             "Env": ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"],
@@ -93,7 +93,7 @@ fn config(release: &Release, content_digest: &str) -> Value {
             "ExposedPorts": { "2379/tcp": {}, "2380/tcp": {} },
             "Labels": {
                 "org.opencontainers.image.title": "Kelson",
-                "org.opencontainers.image.version": release.program.kelson_version,
+                "org.opencontainers.image.version": release.binary.kelson_version,
                 "org.opencontainers.image.revision": release.revision,
                 "org.opencontainers.image.licenses": "Apache-2.0",
             },
@@ -127,9 +127,9 @@ fn root_files(release: &Release) -> Vec<Entry<'_>> {
         ]),
         Err(error) => println!("warning: the image has no CA certificates: {error}"),
     }
-    let [first, others @ ..] = PROGRAMS;
+    let [first, others @ ..] = BINARIES;
     let path = |name: &str| format!("usr/local/bin/{name}");
-    entries.push(Entry::file(&path(first), 0o755, release.program.bytes.as_slice()));
+    entries.push(Entry::file(&path(first), 0o755, release.binary.bytes.as_slice()));
     entries.extend(others.map(|name| Entry::hard_link(&path(name), &path(first))));
     with_parents(entries)
 }

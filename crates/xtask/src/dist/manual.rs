@@ -1,37 +1,37 @@
-//! Manual pages, made of the help texts that the program prints.
+//! Manual pages, made of the help texts that the binary prints.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use super::{PROGRAMS, Release};
+use super::{BINARIES, Release};
 use crate::peers::capture;
 
-/// One line on each program, in the order of [`PROGRAMS`].
+/// One line on each binary, in the order of [`BINARIES`].
 const SUMMARIES: [&str; 3] = [
     "serve a replicated key-value store",
     "control a running etcd or Kelson",
     "work on snapshots and on the files of a stopped member",
 ];
 
-/// The pages, each with the name of its program. A program for another architecture prints its help
+/// The pages, each with the name of its binary. A binary for another architecture prints its help
 /// under qemu-user; without that, its packages have no manual pages.
 pub(super) fn pages(release: &Release) -> Result<Vec<(&'static str, String)>, String> {
-    let architecture = release.program.target.triple.split('-').next().unwrap_or_default();
-    let (is_native, qemu) =
-        (architecture == std::env::consts::ARCH, format!("qemu-{architecture}"));
+    let architecture = release.binary.target.triple.split('-').next().unwrap_or_default();
+    let is_native = architecture == std::env::consts::ARCH;
+    let qemu = format!("qemu-{architecture}");
     if !is_native && let Err(error) = capture(Command::new(&qemu).arg("--version")) {
         println!("no manual pages without {qemu}, which is in Debian's qemu-user: {error}");
         return Ok(Vec::new());
     }
     let mut pages = Vec::new();
-    for (name, summary) in PROGRAMS.into_iter().zip(SUMMARIES) {
+    for (name, summary) in BINARIES.into_iter().zip(SUMMARIES) {
         let help = if is_native {
             capture(Command::new(&release.path).arg0(name).arg("--help"))?
         } else {
             capture(Command::new(&qemu).args(["-0", name]).arg(&release.path).arg("--help"))?
         };
         let day = release.date.split('T').next().unwrap_or_default();
-        let version = &release.program.kelson_version;
+        let version = &release.binary.kelson_version;
         pages.push((name, page(name, summary, &help, day, version)));
     }
     pages.push(("kelson", ".so man1/etcd.1\n".to_string()));

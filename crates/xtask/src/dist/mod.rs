@@ -1,36 +1,36 @@
 //! `cargo xtask dist`: everything that an operator installs. docs/INSTALL.md says how.
 //!
-//! One build of the program serves all packages. They go to `target/dist/`, and the same commit
+//! One build of the binary serves all packages. They go to `target/dist/`, and the same commit
 //! gives the same bytes with the same compiler.
 
 mod archive;
 mod authorities;
+mod binary;
 mod crates;
 mod deb;
 mod image;
 mod manual;
-mod program;
 mod tarball;
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use program::{Program, Target};
+use binary::{Binary, Target};
 use sha2::{Digest, Sha256};
 
 use self::authorities::Authorities;
+use crate::binaries::root;
 use crate::changes::PRODUCT;
 use crate::peers::capture;
-use crate::programs::root;
 
-/// The names under which the program is installed: it is the server and both of etcd's tools.
-const PROGRAMS: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
+/// The names under which the binary is installed: it is the server and both of etcd's tools.
+const BINARIES: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
 
 /// What all packages contain.
 struct Release {
-    program: Program,
-    /// Where the program is, to ask it for its help texts.
+    binary: Binary,
+    /// Where the binary is, to ask it for its help texts.
     path: PathBuf,
     /// The commit, shortened.
     revision: String,
@@ -41,7 +41,7 @@ struct Release {
     /// The same time as in letters and Debian's changelogs.
     long_date: String,
     license: String,
-    /// The licenses of the libraries in the program.
+    /// The licenses of the libraries in the binary.
     libraries: String,
     authorities: Result<Authorities, String>,
 }
@@ -49,7 +49,7 @@ struct Release {
 impl Release {
     /// The name of an artifact without its ending, as etcd names its releases.
     fn name(&self) -> String {
-        let Program { etcd_version, target, .. } = &self.program;
+        let Binary { etcd_version, target, .. } = &self.binary;
         format!("etcd-v{etcd_version}-linux-{}", target.architecture)
     }
 
@@ -57,24 +57,24 @@ impl Release {
     fn template(&self, name: &str) -> Result<String, String> {
         let text = read(&root().join("crates/cli/dist").join(name))?;
         Ok(text
-            .replace("@ETCD_VERSION@", &self.program.etcd_version)
-            .replace("@KELSON_VERSION@", &self.program.kelson_version)
-            .replace("@ARCHITECTURE@", self.program.target.architecture)
+            .replace("@ETCD_VERSION@", &self.binary.etcd_version)
+            .replace("@KELSON_VERSION@", &self.binary.kelson_version)
+            .replace("@ARCHITECTURE@", self.binary.target.architecture)
             .replace("@DATE@", &self.long_date))
     }
 }
 
-/// The arguments of the command: what to build, and from which program.
+/// The arguments of the command: what to build, and from which binary.
 #[derive(clap::Args)]
 pub(crate) struct Request {
-    /// tar: etcd, etcdctl and etcdutl as static programs. deb: a package for Debian and Ubuntu. image: a
-    /// container image. sbom: the crates that the program consists of (CycloneDX)
+    /// tar: etcd, etcdctl and etcdutl as static binaries. deb: a package for Debian and Ubuntu. image: a
+    /// container image. sbom: the crates that the binary consists of (CycloneDX)
     #[arg(value_parser = ARTIFACTS, default_values = ARTIFACTS)]
     artifacts: Vec<String>,
     /// Build for this target, such as aarch64-unknown-linux-gnu
     #[arg(long, value_name = "TRIPLE")]
     target: Option<String>,
-    /// Package this static program instead of building one
+    /// Package this static binary instead of building one
     #[arg(long, value_name = "PATH")]
     bin: Option<PathBuf>,
 }
@@ -94,21 +94,21 @@ impl Request {
     }
 }
 
-/// Refuses changes that are not committed, because a program names its commit. The records of the soak and
-/// of the night are no part of it.
+/// Refuses changes that are not committed, because a binary names its commit. The records of the soak and
+/// of the nightly suite are no part of it.
 pub(crate) fn demand_commit() -> Result<(), String> {
     let changes =
         git(&["status", "--short", "--", ".", ":!jepsen/ledger.jsonl", ":!jepsen/night.txt"])?;
     if changes.is_empty() { Ok(()) } else { Err(format!("commit these first:\n{changes}")) }
 }
 
-/// Builds the program of the packages for this machine.
-pub(crate) fn static_program() -> Result<PathBuf, String> {
+/// Builds the binary of the packages for this machine.
+pub(crate) fn static_binary() -> Result<PathBuf, String> {
     let target = Target::choose(None)?;
-    program::build(&target, &crates::linked(&target.triple)?, &product_commit()?)
+    binary::build(&target, &crates::linked(&target.triple)?, &product_commit()?)
 }
 
-/// The last commit that changes the product. The program names this one, so that a later commit of
+/// The last commit that changes the product. The binary names this one, so that a later commit of
 /// tests, pages or the ledger ships the very bytes that were tested.
 pub(crate) fn product_commit() -> Result<String, String> {
     git(&[&["log", "-1", "--abbrev=7", "--format=%h", "--"], &PRODUCT[..]].concat())
@@ -120,9 +120,9 @@ pub(crate) fn run(request: Request) -> Result<(), String> {
     let revision = git(&["rev-parse", "--short=7", "HEAD"])?;
     let path = match request.bin {
         Some(path) => path,
-        None => program::build(&target, &crates, &product_commit()?)?,
+        None => binary::build(&target, &crates, &product_commit()?)?,
     };
-    let program = program::read(target, &path)?;
+    let binary = binary::read(target, &path)?;
     let time = git(&["log", "-1", "--format=%ct"])?;
     let release = Release {
         path,
@@ -131,9 +131,9 @@ pub(crate) fn run(request: Request) -> Result<(), String> {
         date: commit_date("%Y-%m-%dT%H:%M:%SZ")?,
         long_date: commit_date("%a, %d %b %Y %H:%M:%S +0000")?,
         license: read(&root().join("LICENSE"))?,
-        libraries: crates::licenses(&crates, &program.toolchain)?,
+        libraries: crates::licenses(&crates, &binary.toolchain)?,
         authorities: Authorities::read(),
-        program,
+        binary,
     };
     let folder = root().join("target/dist");
     std::fs::create_dir_all(&folder).map_err(|e| format!("make {}: {e}", folder.display()))?;
@@ -145,7 +145,7 @@ pub(crate) fn run(request: Request) -> Result<(), String> {
             "image" => (format!("{name}.oci.tar"), image::archive(&release)?),
             _ => {
                 let bill =
-                    crates::bill_of_materials(&crates, &release.program.toolchain, &release.date)?;
+                    crates::bill_of_materials(&crates, &release.binary.toolchain, &release.date)?;
                 (format!("{name}.cdx.json"), bill.into_bytes())
             }
         };
@@ -204,11 +204,11 @@ mod tests {
     use super::*;
 
     impl Release {
-        /// A release for tests, with a shell script as its program.
+        /// A release for tests, with a shell script as its binary.
         pub(super) fn sample() -> Self {
             let target = Target::choose(Some("x86_64-unknown-linux-gnu")).expect("a known target");
             Self {
-                program: Program {
+                binary: Binary {
                     bytes: b"#!/bin/sh\necho help of \"$0\"\n".to_vec(),
                     target,
                     toolchain: crates::Toolchain {

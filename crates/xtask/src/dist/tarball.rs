@@ -1,11 +1,11 @@
-//! The archive with the programs, laid out as etcd's own: installers unpack it by these names.
+//! The archive with the binaries, laid out as etcd's own: installers unpack it by these names.
 
 use super::archive::{Entry, gzip, tar, with_parents};
-use super::{PROGRAMS, Release};
+use super::{BINARIES, Release};
 
 pub(super) fn archive(release: &Release) -> Result<Vec<u8>, String> {
     let readme = release.template("tarball/README.md")?;
-    // The package for Debian has the programs in another directory.
+    // The package for Debian has the binaries in another directory.
     let unit = release.template("etcd.service")?.replace("/usr/bin/", "/usr/local/bin/");
     let texts = [
         ("LICENSE", release.license.as_bytes()),
@@ -18,8 +18,8 @@ pub(super) fn archive(release: &Release) -> Result<Vec<u8>, String> {
     let mut entries: Vec<_> =
         texts.into_iter().map(|(name, text)| Entry::file(&path(name), 0o644, text)).collect();
     // Three whole files, because many scripts unpack only one of them. A link would fail there.
-    let program = release.program.bytes.as_slice();
-    entries.extend(PROGRAMS.map(|name| Entry::file(&path(name), 0o755, program)));
+    let binary = release.binary.bytes.as_slice();
+    entries.extend(BINARIES.map(|name| Entry::file(&path(name), 0o755, binary)));
     gzip(&tar("", &with_parents(entries), release.time)?)
 }
 
@@ -30,18 +30,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_program_can_be_unpacked_alone() {
+    fn each_binary_can_be_unpacked_alone() {
         let release = Release::sample();
         let folder = tempfile::tempdir().expect("a temporary directory");
         let file = folder.path().join("etcd.tar.gz");
         std::fs::write(&file, archive(&release).expect("an archive")).expect("written");
-        for name in PROGRAMS {
+        for name in BINARIES {
             let path = format!("etcd-v3.9.1-linux-amd64/{name}");
             let mut tar = Command::new("tar");
             tar.arg("-xzf").arg(&file).arg("-C").arg(folder.path()).arg(&path);
             assert!(tar.status().expect("tar runs").success());
             let unpacked = std::fs::read(folder.path().join(path)).expect("a file");
-            assert_eq!(unpacked, release.program.bytes);
+            assert_eq!(unpacked, release.binary.bytes);
         }
     }
 }

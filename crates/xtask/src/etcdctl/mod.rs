@@ -19,12 +19,12 @@ use kelson_testkit::http::get;
 use self::output::{
     masked_id, masked_number, named_id, shape, sorted_words, without_logs, without_usage,
 };
+use crate::binaries::root;
 use crate::member::{Server, Transport};
 use crate::peers::ETCDCTLS;
-use crate::programs::root;
 
 /// Longest time for a command to end, or for a watch to print its lines.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How the outputs of both servers are compared.
 #[derive(Clone, Copy, PartialEq)]
@@ -109,7 +109,7 @@ fn compare(
 ) -> Result<(), String> {
     let steps = parse(script)?;
     let scratch = &scratch.join(script);
-    let place = Place { ports: [free_port(), free_port()], transport };
+    let place = Listener { ports: [free_port(), free_port()], transport };
     let tools = Tools { peers, etcdctl: peers.join(etcdctl) };
     let ours = play(&steps, server, &tools, &scratch.join("ours"), place)?;
     let theirs = play(&steps, &peers.join("etcd"), &tools, &scratch.join("etcd"), place)?;
@@ -137,18 +137,19 @@ pub(crate) fn compare_client(
     steps.retain(|step| !is_for_files(step));
     let scratch = &scratch.join(script);
     fs::create_dir_all(scratch).map_err(|e| format!("make {}: {e}", scratch.display()))?;
-    // If the program has this name, it behaves like etcdctl.
+    // If the binary has this name, it behaves like etcdctl.
     let link = scratch.join("etcdctl");
     std::os::unix::fs::symlink(kelson, &link)
         .map_err(|e| format!("link {}: {e}", link.display()))?;
-    let place = Place { ports: [free_port(), free_port()], transport };
+    let place = Listener { ports: [free_port(), free_port()], transport };
     let run = |etcdctl: PathBuf, dir: &str| {
         let answers = play(&steps, server, &Tools { peers, etcdctl }, &scratch.join(dir), place);
         let with_message =
             |answer: Answer| Answer { stderr: without_usage(&answer.stderr), ..answer };
         answers.map(|answers| answers.into_iter().map(with_message).collect::<Vec<_>>())
     };
-    let (ours, theirs) = (run(link, "ours")?, run(peers.join(name), "theirs")?);
+    let ours = run(link, "ours")?;
+    let theirs = run(peers.join(name), "theirs")?;
     report(&format!("{script}.txt: our client"), &steps, "our client", &ours, &theirs)
 }
 
@@ -279,7 +280,8 @@ fn formats(step: Step, each: bool) -> Vec<Step> {
 fn split(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();
-    let (mut quoted, mut started) = (false, false);
+    let mut quoted = false;
+    let mut started = false;
     for c in line.chars() {
         match c {
             '"' => (quoted, started) = (!quoted, true),
@@ -301,7 +303,7 @@ fn split(line: &str) -> Vec<String> {
     words
 }
 
-/// The directory of the etcd programs, and the etcdctl to use.
+/// The directory of the etcd binaries, and the etcdctl to use.
 struct Tools<'a> {
     peers: &'a Path,
     etcdctl: PathBuf,
@@ -309,7 +311,7 @@ struct Tools<'a> {
 
 /// Where the servers of a comparison listen, one after the other.
 #[derive(Clone, Copy)]
-struct Place {
+struct Listener {
     ports: [u16; 2],
     transport: Transport,
 }
@@ -330,7 +332,7 @@ fn play(
     server: &Path,
     tools: &Tools,
     dir: &Path,
-    place: Place,
+    place: Listener,
 ) -> Result<Vec<Answer>, String> {
     let server = Server::start(server, dir, place.ports, place.transport)?;
     let mut play = Play {
@@ -413,7 +415,7 @@ impl Play<'_> {
     }
 
     fn until(&mut self, step: &Step, lines: usize) -> Result<Answer, String> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let answer = self.run(step)?;
             if answer.stdout.lines().count() == lines || Instant::now() > deadline {
@@ -452,7 +454,7 @@ impl Play<'_> {
     }
 }
 
-/// Waits for a process to end and collects its output. After [`PATIENCE`] the process is killed.
+/// Waits for a process to end and collects its output. After [`TIMEOUT`] the process is killed.
 fn finish(mut child: Child, what: &str) -> Result<Answer, String> {
     let mut out = child.stdout.take().expect("the output was asked for");
     let mut err = child.stderr.take().expect("the errors were asked for");
@@ -464,7 +466,7 @@ fn finish(mut child: Child, what: &str) -> Result<Answer, String> {
         let mut text = String::new();
         err.read_to_string(&mut text).map(|_| text)
     });
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let code = loop {
         match child.try_wait().map_err(|e| format!("wait for {what}: {e}"))? {
             Some(status) => break status.code(),
@@ -524,7 +526,7 @@ impl Background {
     }
 
     fn finish(mut self) -> Result<Answer, String> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let mut stdout = String::new();
         for _ in 0..self.want {
             let left = deadline.saturating_duration_since(Instant::now());

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use crate::binaries::root;
 use crate::changes;
 use crate::dist::read;
-use crate::programs::root;
 
 /// Each says "commit" before the commit that it was measured on.
-const PAGES: [&str; 3] = ["README.md", "docs/PERFORMANCE.md", "docs/reference/DIFFERENCES.md"];
+const PAGES: [&str; 2] = ["README.md", "docs/PERFORMANCE.md"];
 
 pub(super) fn check() -> Result<(), String> {
     for page in PAGES {

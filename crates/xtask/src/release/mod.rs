@@ -1,18 +1,18 @@
 //! `cargo xtask release [STEP...]`: checks the commit, and makes the files of a release in target/dist.
 
 mod figures;
-mod trial;
+mod smoke;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::binaries::{VERSION, cargo, root, run_command};
 use crate::changes;
 use crate::dist::{self, Request, git, read};
 use crate::ledger::Ledger;
-use crate::programs::{VERSION, cargo, root, run_command};
 use crate::tiers::steps::{self, Step};
-use crate::tiers::{ci, gate, night};
+use crate::tiers::{ci, nightly, pre_commit};
 
 const TARGETS: [&str; 2] = ["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"];
 const DENY: &str = "0.19.0";
@@ -21,14 +21,14 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let all: [Step; 10] = [
         ("commit", &|| dist::demand_commit().and_then(|()| notes().map(drop))),
         ("soak", &soak),
-        ("night", &night::demand_passed),
+        ("nightly", &nightly::demand_passed),
         ("figures", &figures::check),
         ("libraries", &libraries),
-        ("tests", &|| gate::run(&[]).and_then(|()| ci::run(&[]))),
+        ("tests", &|| pre_commit::run(&[]).and_then(|()| ci::run(&[]))),
         ("packages", &packages),
-        ("trial", &|| trial::packages(&folder(&root()))),
+        ("smoke", &|| smoke::packages(&folder(&root()))),
         ("again", &again),
-        ("install", &trial::install),
+        ("install", &smoke::install),
     ];
     steps::run(&steps::chosen(&all, args)?, |_, has_passed| has_passed)
 }

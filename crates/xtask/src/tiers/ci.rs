@@ -1,4 +1,4 @@
-//! `cargo xtask ci [STEP...]`: what `.ci/run` adds to the gate. It needs root, Go and the languages of
+//! `cargo xtask ci [STEP...]`: what `.ci/run` adds to the pre-commit checks. It needs root, Go and the languages of
 //! the clients.
 
 use std::path::Path;
@@ -6,25 +6,27 @@ use std::process::Command;
 
 use super::steps::{self, Step};
 use super::{lints, nextest};
+use crate::binaries::{self, root, run_command};
 use crate::interop::{self, Extent};
-use crate::programs::{self, root, run_command};
 use crate::{kube, peers};
 
 /// Exit code of `jepsen` if it found no violation but a planned fault did not take effect.
 const NOT_COVERED: i32 = 2;
 
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    let tests = |profile| run_command(&mut nextest::command(profile, &programs::build_all()?)?);
+    let tests = |profile| run_command(&mut nextest::command(profile, &binaries::build_all()?)?);
     let all: [Step; 9] = [
         ("peers", &prepare),
         ("features", &lints::features),
         ("members", &|| with_go_in_background(|| tests("ci"))),
         ("go", &lints::go),
-        ("faults", &|| smoke_run(&programs::build_all()?)),
-        ("swap", &|| peers::ensure_newest().and_then(|_| tests("swap"))),
-        ("kube", &|| kube::test(&programs::build_all()?, "^TestKube$")),
-        ("clients", &|| interop::test(&programs::build_all()?, "", Extent::Once)),
-        ("differential", &|| interop::differential(&programs::build_all()?, 1, 3)),
+        ("faults", &|| smoke_run(&binaries::build_all()?)),
+        ("migration", &|| {
+            peers::ensure_newest().and(peers::ensure_helm()).and_then(|()| tests("migration"))
+        }),
+        ("kube", &|| kube::test(&binaries::build_all()?, "^TestKube$")),
+        ("clients", &|| interop::test(&binaries::build_all()?, "", Extent::Once)),
+        ("differential", &|| interop::differential(&binaries::build_all()?, 1, 3)),
     ];
     let mut chosen = steps::chosen(&all, args)?;
     if args.is_empty() {
@@ -34,9 +36,10 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     steps::run(&chosen, |_, _| true)
 }
 
-/// Builds the programs of others.
+/// Builds the third-party binaries.
 fn prepare() -> Result<(), String> {
     peers::ensure_newest()?;
+    peers::ensure_helm()?;
     interop::prepare(Extent::Once);
     Ok(())
 }

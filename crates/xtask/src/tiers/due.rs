@@ -4,35 +4,39 @@ use std::path::Path;
 
 use crate::changes;
 
-const CONSENSUS: &[&str] = &["simulation", "soak"];
+/// Any change of the product makes these due. They run every Rust test that is not ignored.
+pub(super) const ALWAYS: [&str; 5] = ["packages", "crates", "members", "shim", "etcd"];
 
-/// Each row that is a prefix of a changed path counts. A path without a row, such as `Cargo.lock`,
-/// makes every step due.
-pub(super) const TABLE: [(&str, &[&str]); 24] = [
+const CONSENSUS: &[&str] = &["promises", "simulation", "soak", "failpoints"];
+
+/// What else a change makes due. Each row that is a prefix of a changed path counts. A path without
+/// a row, such as `Cargo.lock`, makes every step due.
+pub(super) const TABLE: [(&str, &[&str]); 25] = [
     ("crates/raft/", CONSENSUS),
-    ("crates/raft/src/etcd/", &["etcd"]),
-    ("crates/raft/src/offline/", &["etcd", "operator"]),
-    ("crates/raft/src/core/", &["upgrade"]),
+    ("crates/raft/src/etcd/", &["kube-migration"]),
+    ("crates/raft/src/offline/", &["operator"]),
+    ("crates/raft/src/core/", &["upgrade", "kube-failover", "mutants"]),
     ("crates/storage/", CONSENSUS),
-    ("crates/storage/src/backend/", &["crates", "upgrade"]),
+    ("crates/storage/src/backend/", &["upgrade"]),
+    ("crates/storage/src/mvcc/", &["benches"]),
     ("crates/storage/src/transfer/", &["upgrade"]),
-    ("crates/storage/src/wal/", &["crates", "upgrade"]),
-    ("crates/storage/src/etcd/", &["etcd", "pasts", "fuzzers"]),
-    ("crates/server/", &["members", "kube"]),
-    ("crates/server/src/watch/", &["soak", "kube-integration"]),
+    ("crates/storage/src/wal/", &["upgrade", "benches"]),
+    ("crates/storage/src/etcd/", &["migrations", "kube-migration", "fuzzers"]),
+    ("crates/server/", &["promises", "kube"]),
+    ("crates/server/src/watch/", &["soak", "kube-integration", "benches"]),
     ("crates/server/src/lease/", &["soak"]),
     ("crates/server/src/report/", &["doctor", "status-page"]),
-    ("crates/backup/", &["crates", "members", "kube-undelete"]),
+    ("crates/report/", &["doctor", "status-page"]),
+    ("crates/backup/", &["kube-undelete"]),
     ("crates/http2/", &["clients", "fuzzers"]),
     ("crates/net/", &["clients", "faults"]),
-    ("crates/config/", &["etcd"]),
+    ("crates/config/", &[]),
     ("crates/client/", &["clients"]),
-    ("crates/lab/", &["members"]),
-    ("crates/cli/", &["members"]),
-    ("crates/commands/", &["members"]),
+    ("crates/lab/", &[]),
+    ("crates/cli/", &[]),
+    ("crates/commands/", &[]),
     ("crates/commands/src/backup/", &["kube-undelete"]),
     ("crates/commands/src/ctl/", &["clients"]),
-    ("crates/commands/src/mirror/", &["etcd"]),
 ];
 
 /// Whether a step that has passed on `commit` must run again on HEAD. It must if the repository
@@ -40,7 +44,9 @@ pub(super) const TABLE: [(&str, &[&str]); 24] = [
 pub(super) fn is_due(repository: &Path, step: &str, commit: &str) -> bool {
     let concerns = |path: &String| {
         let mut rows = TABLE.iter().filter(|(prefix, _)| path.starts_with(prefix)).peekable();
-        rows.peek().is_none() || rows.any(|(_, steps)| steps.contains(&step))
+        ALWAYS.contains(&step)
+            || rows.peek().is_none()
+            || rows.any(|(_, steps)| steps.contains(&step))
     };
     changes::since(repository, commit).map_or(true, |paths| paths.iter().any(concerns))
 }

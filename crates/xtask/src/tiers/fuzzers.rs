@@ -7,8 +7,8 @@ use std::{fs, io};
 use kelson_testkit::member::Member;
 
 use super::budget::Budget;
+use crate::binaries::{cargo, root, run_command};
 use crate::peers::{self, capture};
-use crate::programs::{cargo, root, run_command};
 
 /// What fills etcd's files, as commands of etcdctl.
 const PAST: [&str; 8] = [
@@ -47,13 +47,13 @@ pub(super) fn run(budget: &Budget) -> Result<(), String> {
 
 /// Random bytes hardly get past the first pages of a database.
 fn seed_with_files_of_etcd() -> Result<(), String> {
-    let programs = peers::ensure_newest()?;
+    let binaries = peers::ensure_newest()?;
     let dir = tempfile::tempdir().map_err(|error| format!("a folder for etcd: {error}"))?;
-    let mut etcd = Member::in_dir(&programs.join("etcd"), dir.path());
+    let mut etcd = Member::in_dir(&binaries.join("etcd"), dir.path());
     etcd.flags.push("--snapshot-count=5".to_owned());
     etcd.try_spawn()?;
     for line in PAST.into_iter().chain(["snapshot save saved.db"]) {
-        let mut etcdctl = Command::new(programs.join("etcdctl"));
+        let mut etcdctl = Command::new(binaries.join("etcdctl"));
         etcdctl.args(line.split(' ')).args(["--endpoints", &etcd.endpoint()]);
         capture(etcdctl.current_dir(dir.path()))?;
     }
@@ -71,7 +71,8 @@ fn write_seeds(snapshot: &Path, member: &Path) -> io::Result<()> {
         let path = paths.find(|path| path.extension().is_some_and(|end| end == kind));
         fs::read(path.ok_or(io::Error::other(format!("etcd has left no .{kind} file")))?)
     };
-    let (mut database, mut log) = (fs::read(snapshot)?, file_of("wal")?);
+    let mut database = fs::read(snapshot)?;
+    let mut log = file_of("wal")?;
     database.truncate(database.len().saturating_sub(DIGEST));
     log.truncate(LOG);
     let seeds = [

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
+use crate::binaries::{cargo, root, run_command};
 use crate::dist::git;
 use crate::peers::{self, capture};
-use crate::programs::{cargo, root, run_command};
 
 /// Packages whose Go files all date from this commit or before are not vetted.
 const VETTED_AFTER: &str = "3f8217c6";

@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::programs::{cargo, root, run_command, with_clippy, without_package_variables};
+use crate::binaries::{cargo, root, run_command, with_clippy, without_package_variables};
 
 const VERSION: &str = "0.9.132";
 
 /// The command that runs the tests of a profile in `.config/nextest.toml` on this server.
 pub(super) fn command(profile: &str, server: &Path) -> Result<Command, String> {
-    let mut command = with_clippy(without_package_variables(Command::new(program()?)));
+    let mut command = with_clippy(without_package_variables(Command::new(binary()?)));
     command.args(["nextest", "run", "--profile", profile, "--workspace"]);
     command.current_dir(root()).env("KELSON_BIN", server);
     Ok(command)
@@ -17,11 +17,11 @@ pub(super) fn command(profile: &str, server: &Path) -> Result<Command, String> {
 
 /// Installs nextest below target/ unless it is there. conda-forge has it ready to run, and cargo needs
 /// minutes to build it.
-fn program() -> Result<PathBuf, String> {
+fn binary() -> Result<PathBuf, String> {
     let dir = root().join("target/tools").join(format!("nextest-{VERSION}"));
-    let program = dir.join("bin/cargo-nextest");
-    if program.exists() {
-        return Ok(program);
+    let binary = dir.join("bin/cargo-nextest");
+    if binary.exists() {
+        return Ok(binary);
     }
     println!("installing cargo-nextest {VERSION} in {}", dir.display());
     let mut conda = Command::new("micromamba");
@@ -31,5 +31,5 @@ fn program() -> Result<PathBuf, String> {
         let install = ["install", "--locked", "--debug", "cargo-nextest", "--version", VERSION];
         run_command(cargo().args(install).arg("--root").arg(&dir))?;
     }
-    Ok(program)
+    Ok(binary)
 }

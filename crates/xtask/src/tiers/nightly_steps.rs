@@ -7,11 +7,11 @@ use std::process::Command;
 
 use super::budget::Budget;
 use super::{ci, fuzzers, nextest};
-use crate::dist::{self, static_program as shipped};
+use crate::binaries::{self, build_fast, cargo, root, run_command};
+use crate::dist::{self, static_binary as shipped};
 use crate::interop::{self, Extent};
 use crate::peers::{self, capture};
-use crate::programs::{self, build_fast, cargo, root, run_command};
-use crate::{faults, guarantees, kube, operator, pasts, sabotage};
+use crate::{faults, guarantees, kube, mutants, operator, versions};
 
 /// A name, the budget in minutes, and the test.
 pub(super) type NightlyStep = (&'static str, u64, fn(&Budget) -> Result<(), String>);
@@ -34,7 +34,7 @@ pub(super) const STEPS: [NightlyStep; 24] = [
         budget.build(|| kube::integration(&server, true))?;
         kube::integration(&server, false)
     }),
-    ("kube-swap", 3, |budget| apiserver(budget, "TestSwapUnderAPIServer")),
+    ("kube-migration", 3, |budget| apiserver(budget, "TestSwapUnderAPIServer")),
     ("kube-failover", 2, |budget| apiserver(budget, "TestFailover")),
     ("kube-undelete", 6, |budget| {
         let server = budget.build(shipped)?;
@@ -42,24 +42,24 @@ pub(super) const STEPS: [NightlyStep; 24] = [
         kube::with_controllers(&server, "TestUndelete")
     }),
     ("status-page", 2, status_page),
-    ("pasts", 2, histories),
+    ("migrations", 2, migrations),
     ("upgrade", 4, upgrade),
     ("operator", 4, operations),
-    ("variants", 3, mutants),
+    ("mutants", 3, mutants),
     ("fuzzers", 3, fuzzers::run),
     ("failpoints", 1, failpoints),
     ("benches", 1, benches),
 ];
 
 const WITH_SHIM: &str = "package(kelson-tests) \
-    & test(/^(clock|cluster_disk|moments)::|::updates_after_a_move_|::with_users_a_learner_is_promoted/)";
+    & test(/^nightly::(clock|cluster_disk|transitions)::|::updates_after_a_move_|::with_users_a_learner_is_promoted/)";
 
 /// Builds the tests, and returns the command for those of the filter.
 fn nextest(budget: &Budget, server: &Path, filter: &str) -> Result<Command, String> {
     let mut command = budget.build(|| {
         peers::ensure_with_packages()?;
-        programs::build_all()?;
-        nextest::command("night", server)
+        binaries::build_all()?;
+        nextest::command("nightly", server)
     })?;
     command.args(["--filterset", filter]);
     command.env("KELSON_BACKUP_SEEDS", format!("{:?}", budget.seeds(0, budget.size(40, 1000))));
@@ -69,18 +69,12 @@ fn nextest(budget: &Budget, server: &Path, filter: &str) -> Result<Command, Stri
     Ok(command)
 }
 
-/// Runs the tests of the filter in parts, as far as the budget goes.
 fn tests(budget: &Budget, server: &Path, filter: &str) -> Result<(), String> {
-    let parts = budget.size(4, 1);
-    budget.rotate(1..=parts, |part| {
-        run_command(
-            nextest(budget, server, filter)?.arg(format!("--partition=count:{part}/{parts}")),
-        )
-    })
+    run_command(&mut nextest(budget, server, filter)?)
 }
 
 fn crates(budget: &Budget) -> Result<(), String> {
-    tests(budget, &budget.build(programs::build_all)?, "not (package(kelson-tests) & kind(test))")
+    tests(budget, &budget.build(binaries::build_all)?, "not (package(kelson-tests) & kind(test))")
 }
 
 fn real(budget: &Budget, binary: &str) -> Result<(), String> {
@@ -89,9 +83,12 @@ fn real(budget: &Budget, binary: &str) -> Result<(), String> {
 }
 
 fn members(budget: &Budget) -> Result<(), String> {
-    let mut ageing = nextest(budget, &budget.build(shipped)?, "test(/^ageing::/)")?;
-    run_command(ageing.arg("--run-ignored=only"))?;
+    ageing(budget, &budget.build(shipped)?)?;
     real(budget, "members")
+}
+
+pub(super) fn ageing(budget: &Budget, server: &Path) -> Result<(), String> {
+    run_command(nextest(budget, server, "test(/::ageing::/)")?.arg("--run-ignored=only"))
 }
 
 /// The run takes its seed from the clock, and prints it.
@@ -105,7 +102,8 @@ fn jepsen(server: &Path, line: &str) -> Command {
 /// Runs every test that jepsen/claims.md cites.
 fn promises(budget: &Budget) -> Result<(), String> {
     let server = budget.build(|| build_fast(&["jepsen"]))?;
-    let (mut filters, mut commands) = (Vec::new(), Vec::new());
+    let mut filters = Vec::new();
+    let mut commands = Vec::new();
     for test in guarantees::cited_tests()? {
         match (test.split_once(' '), test.rsplit_once(':')) {
             (Some(("jepsen", line)), _) => commands.push(line.to_owned()),
@@ -121,7 +119,7 @@ fn promises(budget: &Budget) -> Result<(), String> {
             Some("failover") => "--rounds=5",
             Some("replace") => "--rounds=2 --mib=32",
             Some("storm") => "--seconds=20",
-            Some("swap") => "--rounds=1",
+            Some("migrate") => "--rounds=1",
             _ => "",
         };
         ci::until_covered(&mut jepsen(&server, &format!("{line} {}", budget.size(shorter, ""))))
@@ -135,9 +133,9 @@ fn simulation(budget: &Budget) -> Result<(), String> {
     for sync in [0, 700] {
         simulate(&format!("links --members={members} --sync={sync}"))?;
     }
-    budget.rotate(0..125, |batch| {
+    budget.batches(125, |batch| {
         [("turmoil", 4), ("walk", 16), ("mixed", 16)].into_iter().try_for_each(|(kind, seeds)| {
-            simulate(&format!("{kind} --seeds={:?}", budget.seeds(*batch, seeds)))
+            simulate(&format!("{kind} --seeds={:?}", budget.seeds(batch, seeds)))
         })
     })
 }
@@ -183,36 +181,43 @@ fn status_page(budget: &Budget) -> Result<(), String> {
     kube::test(&server, "TestStatusPage")
 }
 
-fn histories(budget: &Budget) -> Result<(), String> {
+fn migrations(budget: &Budget) -> Result<(), String> {
     let server = budget.build(shipped)?;
-    budget.rotate(budget.build(pasts::usual)?, |version| {
-        run_command(&mut budget.build(|| pasts::command(&server, std::slice::from_ref(version)))?)
+    budget.build(binaries::build_all)?;
+    budget.rotate(budget.build(versions::usual)?, |version| {
+        budget.build(|| versions::binary(version))?;
+        versions::migrations(&server, std::slice::from_ref(version))
     })
 }
 
 fn upgrade(budget: &Budget) -> Result<(), String> {
-    let old = budget.build(operator::build_old)?;
-    run_command(budget.build(operator::command)?.arg("upgrade").arg(old))
+    budget.rotate(operator::RELEASED, |commit| {
+        let old = budget.build(|| operator::build_old(commit))?;
+        run_command(budget.build(operator::command)?.arg("upgrade").arg(old))
+    })
 }
 
 fn operations(budget: &Budget) -> Result<(), String> {
     budget.rotate(["--members=3", "--members=5"], |members| {
-        let (minutes, seed) =
-            (budget.size("--minutes=3", "--minutes=45"), format!("--seed={}", budget.seed()));
-        run_command(budget.build(operator::command)?.args(["tired", minutes, members, &seed]))
+        let minutes = budget.size("--minutes=3", "--minutes=45");
+        let seed = format!("--seed={}", budget.seed());
+        run_command(budget.build(operator::command)?.args(["randomized", minutes, members, &seed]))
     })
 }
 
 fn mutants(budget: &Budget) -> Result<(), String> {
-    budget.build(sabotage::build)?;
-    let server = budget.build(programs::build_all)?;
-    let names = guarantees::variants(&dist::read(&root().join(guarantees::VARIANTS))?);
-    budget.rotate(names.keys().map(Some).chain([None]), |name| match name {
-        Some(name) => run_command(
-            Command::new(server.with_file_name("jepsen")).args(["mutants", "--only", name]),
-        ),
+    budget.build(mutants::build)?;
+    let server = budget.build(binaries::build_all)?;
+    let names = guarantees::mutants(&dist::read(&root().join(guarantees::MUTANTS))?);
+    let names = Vec::from_iter(names.keys().map(|name| format!("--only={name}")));
+    // One command runs a test only once without a mutant, however many mutants it has to catch.
+    let groups = names.chunks(if budget.is_due() { names.len() } else { 1 });
+    budget.rotate(groups.map(Some).chain([None]), |group| match group {
+        Some(group) => {
+            run_command(Command::new(server.with_file_name("jepsen")).arg("mutants").args(*group))
+        }
         None => run_command(
-            nextest(budget, &server, "test(broken_variants_are_found)")?.arg("--run-ignored=only"),
+            nextest(budget, &server, "test(mutants_are_found)")?.arg("--run-ignored=only"),
         ),
     })
 }
@@ -226,8 +231,8 @@ fn failpoints(budget: &Budget) -> Result<(), String> {
         return Err(format!("{} was built with failpoints", shipped.display()));
     }
     let tests = ["--features=kelson/failpoints,kelson-storage/failpoints", "--test=failpoints"];
-    budget.build(|| programs::build(&tests))?;
-    run_command(nextest::command("night", &shipped)?.args(tests))
+    budget.build(|| binaries::build(&tests))?;
+    run_command(nextest::command("nightly", &shipped)?.args(tests))
 }
 
 /// Under `cargo test`, criterion runs each benchmark once.

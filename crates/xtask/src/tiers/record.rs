@@ -5,18 +5,27 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::steps::present_name;
 use crate::dist::read;
 
 pub(super) const FILE: &str = "jepsen/night.txt";
-const HEADING: &str = "# `cargo xtask night` writes this: each step whose last run passed, the commit that it tested, and its seconds.\n";
+const HEADING: &str = "# `cargo xtask nightly` writes this: each step that has passed and not failed since, the commit that it tested, and its seconds.\n";
 
-/// The record holds only its path, because several runs of the night can write the file.
+/// The record holds only its path, because several runs of the nightly suite can write the file.
 pub(super) struct Record(pub(super) PathBuf);
 
 #[derive(Debug, PartialEq)]
 struct Pass {
     commit: String,
     seconds: Option<u64>,
+}
+
+/// How a step ended that found no error.
+pub(super) enum Coverage {
+    /// It tested all its targets, in this time after its builds.
+    Complete(Duration),
+    /// Its budget cut it short.
+    Partial,
 }
 
 impl Record {
@@ -31,11 +40,12 @@ impl Record {
         Ok(steps.iter().copied().filter(lacks).collect())
     }
 
-    /// Runs a step. It is recorded only if `tested` names the same product before and after it.
+    /// Runs a step. It is recorded only if it is complete, and `tested` names the same product before
+    /// and after it.
     pub(super) fn run(
         &self,
         name: &str,
-        step: impl FnOnce() -> Result<Duration, String>,
+        step: impl FnOnce() -> Result<Coverage, String>,
         tested: impl Fn() -> Result<String, String>,
     ) -> Result<(), String> {
         let Ok(product) =
@@ -44,8 +54,12 @@ impl Record {
             return step().map(drop);
         };
         // An earlier pass must not hide a run that hangs and is killed.
+        let earlier = self.read()?.remove(name);
         self.set(name, None)?;
-        let seconds = Some(step()?.as_secs());
+        let seconds = match step()? {
+            Coverage::Complete(time) => Some(time.as_secs()),
+            Coverage::Partial => return self.set(name, earlier),
+        };
         match tested() {
             Ok(now) if now == product => self.set(name, Some(Pass { commit: product, seconds })),
             now => Err(format!(
@@ -62,7 +76,7 @@ impl Record {
                 [] | ["#", ..] => {}
                 [step, commit, seconds] => {
                     let pass = Pass { commit: commit.to_owned(), seconds: seconds.parse().ok() };
-                    passed.insert(step.to_owned(), pass);
+                    passed.insert(present_name(step).to_owned(), pass);
                 }
                 _ => {
                     return Err(format!(
@@ -116,7 +130,10 @@ mod tests {
         };
         assert_eq!(record.run("failed", fails, tested), Err("broken".to_owned()));
         for name in ["again", "new"] {
-            assert_eq!(record.run(name, || Ok(Duration::from_secs(7)), tested), Ok(()));
+            assert_eq!(
+                record.run(name, || Ok(Coverage::Complete(Duration::from_secs(7))), tested),
+                Ok(())
+            );
             assert_eq!(record.read().expect("a record")[name].seconds, Some(7));
         }
         let steps = ["old", "again", "new", "failed"];
@@ -132,10 +149,11 @@ mod tests {
         let changes = Err("changes");
         for (before, after) in [(changes, Ok("bbb")), (Ok("bbb"), changes), (Ok("aaa"), Ok("bbb"))]
         {
-            let ((_dir, record), now) = (record(""), Cell::new(before));
+            let (_dir, record) = record("");
+            let now = Cell::new(before);
             let step = || {
                 now.set(after);
-                Ok(Duration::ZERO)
+                Ok(Coverage::Complete(Duration::ZERO))
             };
             let outcome =
                 record.run("step", step, || now.get().map(Into::into).map_err(Into::into));

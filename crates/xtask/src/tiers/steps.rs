@@ -5,13 +5,27 @@ use std::time::Instant;
 /// A name, and what it does.
 pub(crate) type Step<'a> = (&'static str, &'a dyn Fn() -> Result<(), String>);
 
+/// The present name of a step. Scripts and the nightly record may have a former one.
+pub(crate) fn present_name(name: &str) -> &str {
+    match name {
+        "variants" => "mutants",
+        "swap" => "migration",
+        "kube-swap" => "kube-migration",
+        "pasts" => "migrations",
+        "night" => "nightly",
+        "trial" => "smoke",
+        name => name,
+    }
+}
+
 /// The steps that `names` select; without names, all.
 pub(crate) fn chosen<'a>(steps: &[Step<'a>], names: &[String]) -> Result<Vec<Step<'a>>, String> {
+    let names = Vec::from_iter(names.iter().map(|name| present_name(name)));
     let known: Vec<&str> = steps.iter().map(|(name, _)| *name).collect();
-    if let Some(stray) = names.iter().find(|name| !known.contains(&name.as_str())) {
+    if let Some(stray) = names.iter().find(|name| !known.contains(name)) {
         return Err(format!("there is no step {stray:?}, only {}", known.join(", ")));
     }
-    let is_chosen = |(name, _): &&Step| names.is_empty() || names.iter().any(|it| it == name);
+    let is_chosen = |(name, _): &&Step| names.is_empty() || names.contains(name);
     Ok(steps.iter().filter(is_chosen).copied().collect())
 }
 
@@ -20,7 +34,8 @@ pub(crate) fn run(
     steps: &[Step],
     mut goes_on: impl FnMut(&str, bool) -> bool,
 ) -> Result<(), String> {
-    let (mut table, mut failed) = (String::new(), Vec::new());
+    let mut table = String::new();
+    let mut failed = Vec::new();
     for (name, step) in steps {
         println!("== {name}");
         let start = Instant::now();
@@ -61,6 +76,8 @@ mod tests {
     fn an_unknown_name_is_refused() {
         let names = |name: &str| chosen(&STEPS, &[name.to_owned()]).map(|steps| steps[0].0);
         assert_eq!(names("three"), Ok("three"));
+        let renamed: Step = ("mutants", &|| Ok(()));
+        assert_eq!(chosen(&[renamed], &["variants".to_owned()]).map(|it| it.len()), Ok(1));
         assert_eq!(names("four"), Err("there is no step \"four\", only one, two, three".into()));
     }
 }

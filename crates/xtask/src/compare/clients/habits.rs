@@ -102,12 +102,14 @@ async fn connect(port: u16) -> Result<Channel, Failure> {
 
 /// Passes one connection on to `port`, and its answers at `rate` bytes per second.
 async fn slow_link(listener: TcpListener, port: u16, rate: usize) -> std::io::Result<()> {
-    let (mut near, mut far) =
-        (listener.accept().await?.0, TcpStream::connect(("127.0.0.1", port)).await?);
+    let mut near = listener.accept().await?.0;
+    let mut far = TcpStream::connect(("127.0.0.1", port)).await?;
     near.set_nodelay(true).and(far.set_nodelay(true))?;
-    let ((mut requests, mut to_client), (mut answers, mut to_server)) = (near.split(), far.split());
+    let (mut requests, mut to_client) = near.split();
+    let (mut answers, mut to_server) = far.split();
     let slowly = async {
-        let (mut buffer, mut due) = (vec![0; 64 << 10], Instant::now());
+        let mut buffer = vec![0; 64 << 10];
+        let mut due = Instant::now();
         while let len @ 1.. = answers.read(&mut buffer).await? {
             to_client.write_all(&buffer[..len]).await?;
             // The link makes up for a late timer, but for at most 20 ms.
@@ -127,12 +129,14 @@ async fn slow_link(listener: TcpListener, port: u16, rate: usize) -> std::io::Re
 
 /// Waits for `events` events of the keys with a prefix, from the first revision on.
 async fn watch(channel: Channel, prefix: String, events: usize) -> Result<(), Failure> {
-    let (range_end, key) = (format!("{prefix}~").into(), prefix.into());
+    let range_end = format!("{prefix}~").into();
+    let key = prefix.into();
     let create = pb::WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
-    let (mut responses, mut seen) = (client.watch(requests).await?.into_inner(), 0);
+    let mut responses = client.watch(requests).await?.into_inner();
+    let mut seen = 0;
     while seen < events {
         seen += responses.message().await?.ok_or("the watch has ended")?.events.len();
     }
@@ -141,8 +145,8 @@ async fn watch(channel: Channel, prefix: String, events: usize) -> Result<(), Fa
 
 impl Store {
     pub(super) async fn fill(self, port: u16) -> Result<(), Failure> {
-        let (mut kv, step) =
-            (KvClient::new(connect(port).await?), (1_000_000 / self.value).clamp(1, 100));
+        let mut kv = KvClient::new(connect(port).await?);
+        let step = (1_000_000 / self.value).clamp(1, 100);
         for first in (0..self.keys).step_by(step) {
             let numbers = first..self.keys.min(first + step);
             kv.txn(txn(numbers.map(|number| Request::RequestPut(put(key(number), self.value)))))
@@ -165,25 +169,28 @@ impl Client {
             let far = std::mem::replace(&mut port, listener.local_addr()?.port());
             link.spawn(slow_link(listener, far, rate));
         }
-        let (channel, own) = (connect(port).await?, format!("own/{number}/"));
+        let channel = connect(port).await?;
+        let own = format!("own/{number}/");
         let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         match self.habit {
             Habit::List => expect(kv.range(all_keys()).await?.into_inner().kvs.len(), store.keys),
             Habit::Retry => {
-                let (mut lists, mut patience) = (0, Duration::from_secs(1));
+                let mut lists = 0;
+                let mut time_limit = Duration::from_secs(1);
                 while lists < 3 {
-                    match timeout(patience, kv.range(all_keys())).await {
+                    match timeout(time_limit, kv.range(all_keys())).await {
                         Ok(list) => {
                             expect(list?.into_inner().kvs.len(), store.keys)?;
                             lists += 1;
                         }
-                        Err(_) => patience *= 2,
+                        Err(_) => time_limit *= 2,
                     }
                 }
                 Ok(())
             }
             Habit::Pages => {
-                let (mut seen, limit) = (0, 500.max(store.keys / 20));
+                let mut seen = 0;
+                let limit = 500.max(store.keys / 20);
                 while seen < store.keys {
                     let request = pb::RangeRequest {
                         key: key(seen).into(),
@@ -209,7 +216,8 @@ impl Client {
             Habit::Gets => {
                 let mut gets = JoinSet::new();
                 for number in 0..store.keys.min(500) {
-                    let (mut kv, key) = (kv.clone(), key(number).into());
+                    let mut kv = kv.clone();
+                    let key = key(number).into();
                     let request = pb::RangeRequest { key, ..Default::default() };
                     gets.spawn(async move {
                         expect(kv.range(request).await?.into_inner().kvs.len(), 1)

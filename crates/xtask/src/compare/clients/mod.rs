@@ -21,7 +21,7 @@ pub(super) const NAME: &str = "clients";
 
 const RATIO_MAX: f64 = 1.5;
 /// A client that takes longer has not completed.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 struct Mix {
     store: Store,
@@ -112,27 +112,30 @@ pub(super) fn compare(options: &Options) -> Result<(), String> {
 fn run(runtime: &Runtime, binary: &Path, flag: Option<&str>, mix: &Mix) -> Result<Outcome, String> {
     let flags = flag.into_iter().chain(["--log-level=error"]).map(str::to_owned);
     let member = Member::start(binary, &Vec::from_iter(flags));
-    let (port, store) = (member.client_port, mix.store);
+    let port = member.client_port;
+    let store = mix.store;
     runtime.block_on(async {
         store.fill(port).await.map_err(|error| format!("fill {}: {error}", binary.display()))?;
         // The member still writes the keys to its disk.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        let (before, start) = (rss_mib(member.pid()), Instant::now());
+        let before = rss_mib(member.pid());
+        let start = Instant::now();
         let mut running = JoinSet::new();
         for (number, client) in mix.clients.iter().copied().enumerate() {
             running.spawn(async move {
-                let end =
-                    match tokio::time::timeout(PATIENCE, client.run(port, store, number)).await {
-                        Ok(result) => result.map_err(|error| error.to_string()),
-                        Err(_) => Err("it has not ended".to_owned()),
-                    };
+                let end = match tokio::time::timeout(TIMEOUT, client.run(port, store, number)).await
+                {
+                    Ok(result) => result.map_err(|error| error.to_string()),
+                    Err(_) => Err("it has not ended".to_owned()),
+                };
                 // The time of a lease holder is that of its pauses.
                 let time =
                     if client.habit == Habit::Lease { Duration::ZERO } else { start.elapsed() };
                 (number, end.map(|()| time))
             });
         }
-        let (mut ends, mut highest) = (Vec::new(), before);
+        let mut ends = Vec::new();
+        let mut highest = before;
         while !running.is_empty() {
             tokio::time::sleep(Duration::from_millis(20)).await;
             highest = highest.max(rss_mib(member.pid()));

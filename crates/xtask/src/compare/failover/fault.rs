@@ -1,5 +1,5 @@
 //! The faults of one member, and the troubles of all that must cause no election.
-//! strace delays the syncs, because a Go program loads no library.
+//! strace delays the syncs, because a Go binary loads no library.
 
 use std::io;
 use std::process::{Command, Stdio};

@@ -58,11 +58,13 @@ struct Put {
 }
 
 pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
-    let (settings, peers) = (&options.failover, options.chosen_peers());
+    let settings = &options.failover;
+    let peers = options.chosen_peers();
     let faults = if settings.fault.is_empty() { Fault::value_variants() } else { &settings.fault };
     for &fault in faults {
         let name = fault.to_possible_value().ok_or("a fault without a name")?.get_name().to_owned();
-        let (mut medians, mut points) = (Vec::new(), Vec::new());
+        let mut medians = Vec::new();
+        let mut points = Vec::new();
         for peer in &peers {
             let mut figures = BTreeMap::<_, Vec<f64>>::new();
             for number in 0..settings.runs {
@@ -92,14 +94,16 @@ pub(super) fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
 
 /// Returns the puts of each member, those of the faulty one first.
 async fn run(peer: &Peer, fault: Fault, options: &Options) -> Result<Vec<Vec<Put>>, Failure> {
-    let (count, settings) = (options.members.max(3), &options.failover);
+    let count = options.members.max(3);
+    let settings = &options.failover;
     let cluster = match fault.drops_packets() {
         true => network::start(&peer.binary, count)?,
         false => Cluster::start(peer, count).running,
     };
     cluster.wait_for_version();
     let faulty = (cluster.leader().await + usize::from(!fault.hits_leader())) % count;
-    let (start, channel) = (Instant::now(), |step| cluster.channel((faulty + step) % count));
+    let start = Instant::now();
+    let channel = |step| cluster.channel((faulty + step) % count);
     let length = |step| {
         BEFORE
             + Duration::from_secs(if step == 0 && fault.stops_member() {
@@ -152,15 +156,18 @@ async fn client(
     settings: Settings,
 ) -> Vec<Put> {
     let now = move || 1000.0 * (start.elapsed().as_secs_f64() - BEFORE.as_secs_f64());
-    let (mut puts, mut due) = (JoinSet::new(), Duration::ZERO);
+    let mut puts = JoinSet::new();
+    let mut due = Duration::ZERO;
     while due < length {
         tokio::time::sleep_until((start + due).into()).await;
         due += Duration::from_secs_f64((0.5 + fastrand::f64()) / f64::from(settings.rate));
-        let (key, mut value) = (format!("{member}/{}", puts.len()), vec![0; settings.value_bytes]);
+        let key = format!("{member}/{}", puts.len());
+        let mut value = vec![0; settings.value_bytes];
         fastrand::Rng::new().fill(&mut value);
         let request =
             PutRequest { key: key.clone().into(), value: value.into(), ..Default::default() };
-        let (mut kv, begun) = (KvClient::new(channel.clone()), now());
+        let mut kv = KvClient::new(channel.clone());
+        let begun = now();
         puts.spawn(async move {
             let response = tokio::time::timeout(DEADLINE, kv.put(request)).await.ok();
             Put {

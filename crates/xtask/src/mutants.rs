@@ -1,6 +1,6 @@
-//! `cargo xtask sabotage`: copies the source to target/sabotage/source, applies the patches in
+//! `cargo xtask mutants`: copies the source to target/sabotage/source, applies the patches in
 //! jepsen/mutants to the copy, and builds the server and the simulation there, for `jepsen
-//! mutants`. Each patch is a variant that breaks one promise if an environment variable selects it.
+//! mutants`. Each patch is a mutant that breaks one promise if an environment variable selects it.
 //! `--check` only verifies that the patches fit the source.
 
 use std::collections::BTreeSet;
@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
-use crate::guarantees::{MUTANTS, VARIANTS, variants};
-use crate::programs::{cargo, root, run_command};
+use crate::binaries::{cargo, root, run_command};
+use crate::guarantees::{MUTANT_TESTS, MUTANTS, mutants};
 
 const PATCHES: &str = "jepsen/mutants";
-/// The patch that is no variant: it connects the programs with [`VARIANTS`], which selects one.
+/// The patch that is no mutant: it connects the binaries with [`MUTANTS`], which selects one.
 const SWITCH: &str = "switch";
-/// Where the copy has [`VARIANTS`].
-const SWITCH_SOURCE: &str = "crates/storage/src/sabotage.rs";
+/// Where the copy has [`MUTANTS`].
+const SWITCH_SOURCE: &str = "crates/storage/src/mutant.rs";
 
 pub(crate) fn check() -> Result<(), String> {
     let patches = patches()?;
@@ -25,10 +25,7 @@ pub(crate) fn check() -> Result<(), String> {
         wrong.push(error);
     }
     if !wrong.is_empty() {
-        return Err(format!(
-            "broken variants, see docs/internals/TESTING.md:\n{}",
-            wrong.join("\n")
-        ));
+        return Err(format!("mutants, see docs/internals/TESTING.md:\n{}", wrong.join("\n")));
     }
     println!("{} patches apply", patches.len());
     Ok(())
@@ -43,12 +40,13 @@ pub(crate) fn build() -> Result<(), String> {
     let mut build = cargo();
     build.args(["build", "--workspace", "--bins", "--tests"]);
     run_command(build.current_dir(source).env("CARGO_TARGET_DIR", &target))?;
-    for program in ["kelson", "kelson-sim"] {
-        let (new, path) = (dir.join(format!("{program}.new")), dir.join(program));
-        // The old program may be running, so it is replaced and not overwritten.
-        let copied = fs::copy(target.join("debug").join(program), &new)
-            .and_then(|_| fs::rename(&new, &path));
-        copied.map_err(|error| format!("copy {program} to {}: {error}", dir.display()))?;
+    for binary in ["kelson", "kelson-sim"] {
+        let new = dir.join(format!("{binary}.new"));
+        let path = dir.join(binary);
+        // The old binary may be running, so it is replaced and not overwritten.
+        let copied =
+            fs::copy(target.join("debug").join(binary), &new).and_then(|_| fs::rename(&new, &path));
+        copied.map_err(|error| format!("copy {binary} to {}: {error}", dir.display()))?;
         println!("{}", path.display());
     }
     Ok(())
@@ -74,12 +72,13 @@ fn patches() -> Result<Vec<Patch>, String> {
     Ok(patches)
 }
 
-/// Compares the patches with the two tables of variants.
+/// Compares the patches with the two tables of mutants.
 fn differences(patches: &[Patch]) -> Result<Vec<String>, String> {
     let read = |path: &str| {
         fs::read_to_string(root().join(path)).map_err(|error| format!("{path}: {error}"))
     };
-    let (listed, tested) = (variants(&read(VARIANTS)?), read(MUTANTS)?);
+    let listed = mutants(&read(MUTANTS)?);
+    let tested = read(MUTANT_TESTS)?;
     let tested: BTreeSet<&str> = tested
         .split("of(")
         .skip(1)
@@ -87,11 +86,11 @@ fn differences(patches: &[Patch]) -> Result<Vec<String>, String> {
         .collect();
     let mut wrong = Vec::new();
     for (name, text) in patches.iter().filter(|(name, _)| name != SWITCH) {
-        if !text.contains(&format!("sabotage::is(\"{name}\")")) {
-            wrong.push(format!("{name}.patch: it never asks for sabotage::is(\"{name}\")"));
+        if !text.contains(&format!("mutant::is(\"{name}\")")) {
+            wrong.push(format!("{name}.patch: it never asks for mutant::is(\"{name}\")"));
         }
         if !listed.contains_key(name) {
-            wrong.push(format!("{name}.patch: {VARIANTS} has no row for it"));
+            wrong.push(format!("{name}.patch: {MUTANTS} has no row for it"));
         }
     }
     for name in listed.keys() {
@@ -99,11 +98,11 @@ fn differences(patches: &[Patch]) -> Result<Vec<String>, String> {
             wrong.push(format!("{name}: {PATCHES} has no patch for it"));
         }
         if !tested.contains(name.as_str()) {
-            wrong.push(format!("{name}: {MUTANTS} names no test for it"));
+            wrong.push(format!("{name}: {MUTANT_TESTS} names no test for it"));
         }
     }
     let strangers = tested.iter().filter(|name| !listed.contains_key(**name));
-    wrong.extend(strangers.map(|name| format!("{name}: it is only in {MUTANTS}")));
+    wrong.extend(strangers.map(|name| format!("{name}: it is only in {MUTANT_TESTS}")));
     Ok(wrong)
 }
 
@@ -117,7 +116,7 @@ fn patched(patches: &[Patch]) -> Result<tempfile::TempDir, String> {
     for path in changed.into_iter().filter(|path| root().join(path).is_file()) {
         copy(&root().join(path), &dir.path().join(path)).map_err(failed)?;
     }
-    copy(&root().join(VARIANTS), &dir.path().join(SWITCH_SOURCE)).map_err(failed)?;
+    copy(&root().join(MUTANTS), &dir.path().join(SWITCH_SOURCE)).map_err(failed)?;
     let mut wrong = Vec::new();
     for (name, text) in patches {
         let mut git = Command::new("git");
@@ -210,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_variant_needs_a_patch_and_a_row_in_both_tables() {
+    fn a_mutant_needs_a_patch_and_a_row_in_both_tables() {
         let mut patches = patches().expect("the patches");
         assert_eq!(differences(&patches).expect("the tables"), Vec::<String>::new());
         let (removed, _) = patches.remove(0);
@@ -218,6 +217,6 @@ mod tests {
         let wrong = differences(&patches).expect("the tables").join("\n");
         assert!(wrong.contains(&format!("{removed}: jepsen/mutants has no patch")), "{wrong}");
         assert!(wrong.contains("stranger.patch: it never asks"), "{wrong}");
-        assert!(wrong.contains("stranger.patch: jepsen/mutants/sabotage.rs has no row"), "{wrong}");
+        assert!(wrong.contains("stranger.patch: jepsen/mutants/mutant.rs has no row"), "{wrong}");
     }
 }

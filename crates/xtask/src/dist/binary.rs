@@ -1,13 +1,13 @@
-//! Builds the program as one static file, which runs on any Linux and in an empty image.
+//! Builds the binary as one static file, which runs on any Linux and in an empty image.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::crates::{Crates, Toolchain, source_directories};
+use crate::binaries::{cargo, root, run_command};
 use crate::peers::capture;
-use crate::programs::{cargo, root, run_command};
 
-/// The platform for which the program is built.
+/// The platform for which the binary is built.
 pub(super) struct Target {
     /// As rustc names it.
     pub(super) triple: String,
@@ -15,8 +15,8 @@ pub(super) struct Target {
     pub(super) architecture: &'static str,
 }
 
-/// A built program, and what packages say about it.
-pub(super) struct Program {
+/// A built binary, and what packages say about it.
+pub(super) struct Binary {
     pub(super) bytes: Vec<u8>,
     pub(super) target: Target,
     pub(super) toolchain: Toolchain,
@@ -53,7 +53,7 @@ fn of_compiler(field: &str) -> Result<String, String> {
     value.map(str::to_owned).ok_or(format!("`rustc -vV` names no {field}"))
 }
 
-/// Builds the program with the flags that all packages need, and returns its path.
+/// Builds the binary with the flags that all packages need, and returns its path.
 pub(super) fn build(target: &Target, crates: &Crates, revision: &str) -> Result<PathBuf, String> {
     let mut flags = vec!["-Ctarget-feature=+crt-static".to_string()];
     // Messages name source files. Without these flags, they would contain paths of this machine.
@@ -87,8 +87,8 @@ pub(super) fn build(target: &Target, crates: &Crates, revision: &str) -> Result<
     Ok(folder.join(&target.triple).join("dist/kelson"))
 }
 
-/// Reads the program and finds out what packages say about it.
-pub(super) fn read(target: Target, path: &Path) -> Result<Program, String> {
+/// Reads the binary and finds out what packages say about it.
+pub(super) fn read(target: Target, path: &Path) -> Result<Binary, String> {
     let bytes = std::fs::read(path).map_err(|e| format!("read {}: {e}", path.display()))?;
     check(&bytes, &target).map_err(|reason| format!("{}: {reason}", path.display()))?;
     let c_library = if target.triple.contains("musl") {
@@ -102,10 +102,10 @@ pub(super) fn read(target: Target, path: &Path) -> Result<Program, String> {
             "glibc".to_string()
         }
     };
-    let versions = root().join("crates/server/src/version.rs");
+    let versions = root().join("crates/config/src/version.rs");
     let versions = std::fs::read_to_string(&versions)
         .map_err(|e| format!("read {}: {e}", versions.display()))?;
-    Ok(Program {
+    Ok(Binary {
         bytes,
         target,
         toolchain: Toolchain { c_library, rust: of_compiler("release")? },
@@ -114,27 +114,27 @@ pub(super) fn read(target: Target, path: &Path) -> Result<Program, String> {
     })
 }
 
-/// The etcd version that the server reports, from its source: a program for another architecture
+/// The etcd version that the server reports, from its source: a binary for another architecture
 /// cannot be asked.
 fn etcd_version(source: &str) -> Result<String, String> {
     let rest = source.split_once("pub const ETCD_VERSION: &str = \"").map(|(_, rest)| rest);
     rest.and_then(|rest| rest.split_once('"'))
         .map(|(version, _)| version.to_string())
-        .ok_or_else(|| "crates/server/src/version.rs defines no ETCD_VERSION".to_string())
+        .ok_or_else(|| "crates/config/src/version.rs defines no ETCD_VERSION".to_string())
 }
 
-/// Refuses a program that would not run in an empty image: one for another machine, or one that
+/// Refuses a binary that would not run in an empty image: one for another machine, or one that
 /// needs a dynamic linker.
-fn check(program: &[u8], target: &Target) -> Result<(), String> {
+fn check(binary: &[u8], target: &Target) -> Result<(), String> {
     /// The type of the program header that names the dynamic linker (`PT_INTERP`).
     const INTERPRETER: u32 = 3;
     let number = |start: usize, length: usize| {
-        let bytes = program.get(start..start + length)?;
+        let bytes = binary.get(start..start + length)?;
         Some(bytes.iter().rev().fold(0_usize, |sum, &byte| sum << 8 | usize::from(byte)))
     };
     let machine = if target.architecture == "amd64" { 62 } else { 183 };
-    if !program.starts_with(b"\x7fELF\x02\x01") || number(18, 2) != Some(machine) {
-        return Err(format!("is not a program for {}", target.triple));
+    if !binary.starts_with(b"\x7fELF\x02\x01") || number(18, 2) != Some(machine) {
+        return Err(format!("is not a binary for {}", target.triple));
     }
     let headers = || Some((number(32, 8)?, number(54, 2)?, number(56, 2)?));
     let (start, size, count) = headers().ok_or("has no program headers")?;
@@ -142,7 +142,7 @@ fn check(program: &[u8], target: &Target) -> Result<(), String> {
         (0..count).any(|index| number(start + index * size, 4) == Some(INTERPRETER as usize));
     if linked {
         return Err(
-            "needs shared libraries. `cargo xtask dist` builds a program without --bin".into()
+            "needs shared libraries. `cargo xtask dist` builds a binary without --bin".into()
         );
     }
     Ok(())
@@ -154,25 +154,24 @@ mod tests {
 
     #[test]
     fn the_version_comes_from_the_source_of_the_server() {
-        let source = std::fs::read_to_string(root().join("crates/server/src/version.rs"));
+        let source = std::fs::read_to_string(root().join("crates/config/src/version.rs"));
         let version = etcd_version(&source.expect("version.rs")).expect("a version");
         assert!(version.starts_with("3.") && version.split('.').count() == 3, "{version}");
         assert!(etcd_version("pub const OTHER: &str = \"1\";").is_err());
     }
 
     #[test]
-    fn a_program_that_needs_libraries_is_refused() {
+    fn a_binary_that_needs_libraries_is_refused() {
         let target = Target::named("x86_64-unknown-linux-gnu").expect("a known target");
         // This test itself is linked to the C library.
-        let program =
-            std::fs::read(std::env::current_exe().expect("a path")).expect("this program");
+        let binary = std::fs::read(std::env::current_exe().expect("a path")).expect("this binary");
         if cfg!(all(target_arch = "x86_64", target_env = "gnu", not(target_feature = "crt-static")))
         {
-            let error = check(&program, &target).expect_err("a dynamic program");
+            let error = check(&binary, &target).expect_err("a dynamic binary");
             assert!(error.contains("shared libraries"), "{error}");
         }
         let error = check(b"#!/bin/sh\n", &target).expect_err("a script");
-        assert!(error.contains("not a program"), "{error}");
+        assert!(error.contains("not a binary"), "{error}");
     }
 
     #[test]

@@ -7,23 +7,25 @@ use std::process::Command;
 use kelson_testkit::member::Member;
 use serde_json::Value;
 
+use crate::binaries::{cargo, root, run_command};
 use crate::dist::{git, read};
 use crate::peers::capture;
-use crate::programs::{cargo, root, run_command};
 
 /// Runs a command in the root `$0`, with the mounts that each container gets.
 const ENTER: &str = r#"for it in dev proc; do mkdir -p "$0/$it" && mount --rbind /$it "$0/$it" || exit; done
 exec chroot --userspec=65532:65532 "$0" "$@""#;
 
 /// Tries the tarballs, Debian packages and images of a folder. An image runs under chroot, without root
-/// rights. Programs for another processor run under qemu-user.
+/// rights. Binaries for another processor run under qemu-user.
 pub(super) fn packages(folder: &Path) -> Result<(), String> {
     let sums = read(&folder.join("SHA256SUMS"))?;
     let mut tried = 0;
     for name in sums.lines().filter_map(|line| line.split_once("  ")).map(|(_, name)| name) {
-        let (file, dir) = (folder.join(name), scratch()?);
-        let (dir, top) = (dir.path(), dir.path().join("unpacked"));
-        let programs = if let Some(stem) = name.strip_suffix(".tar.gz") {
+        let file = folder.join(name);
+        let dir = scratch()?;
+        let dir = dir.path();
+        let top = dir.join("unpacked");
+        let binaries = if let Some(stem) = name.strip_suffix(".tar.gz") {
             unpack(&file, &top)?;
             top.join(stem)
         } else if name.ends_with(".deb") {
@@ -35,17 +37,18 @@ pub(super) fn packages(folder: &Path) -> Result<(), String> {
         } else {
             continue;
         };
-        let (programs, top) = (programs.display(), top.display());
+        let binaries = binaries.display();
+        let top = top.display();
         let processor = if name.contains("arm64") { "aarch64" } else { "x86_64" };
         let (prefix, data) = if processor != std::env::consts::ARCH {
-            (format!("qemu-{processor} '{programs}'"), dir.join("data"))
+            (format!("qemu-{processor} '{binaries}'"), dir.join("data"))
         } else if name.ends_with(".oci.tar") {
             (
                 format!("unshare --mount sh -c '{ENTER}' '{top}' /usr/local/bin"),
                 "/var/lib/etcd/data".into(),
             )
         } else {
-            (format!("'{programs}'"), dir.join("data"))
+            (format!("'{binaries}'"), dir.join("data"))
         };
         let [server, client] = ["etcd", "etcdctl"].map(|name| script(dir, name, &prefix));
         serves(name, &server?, &client?, dir, data)?;
@@ -56,17 +59,18 @@ pub(super) fn packages(folder: &Path) -> Result<(), String> {
 
 /// Tries `cargo install --git`.
 pub(super) fn install() -> Result<(), String> {
-    let (dir, commit) = (scratch()?, git(&["rev-parse", "HEAD"])?);
+    let dir = scratch()?;
+    let commit = git(&["rev-parse", "HEAD"])?;
     let url = format!("file://{}", root().display());
     let mut install = cargo();
     install.args(["install", "--locked", "--git", &url, "--rev", &commit, "kelson", "--root=."]);
     run_command(install.current_dir(dir.path()))?;
-    let program = dir.path().join("bin/kelson");
-    serves("cargo install", &program, &program, dir.path(), dir.path().join("data"))
+    let binary = dir.path().join("bin/kelson");
+    serves("cargo install", &binary, &binary, dir.path(), dir.path().join("data"))
 }
 
 fn scratch() -> Result<tempfile::TempDir, String> {
-    tempfile::tempdir().map_err(|error| format!("a folder for the trial: {error}"))
+    tempfile::tempdir().map_err(|error| format!("a folder for the smoke test: {error}"))
 }
 
 fn unpack(archive: &Path, into: &Path) -> Result<(), String> {
@@ -83,7 +87,7 @@ fn layer(image: &Path, into: &Path) -> Result<PathBuf, String> {
     Ok(into.join(layer))
 }
 
-/// Writes a script that becomes the program `name` behind `prefix`.
+/// Writes a script that becomes the binary `name` behind `prefix`.
 fn script(dir: &Path, name: &str, prefix: &str) -> Result<PathBuf, String> {
     let path = dir.join(name);
     let written = fs::write(&path, format!("#!/bin/sh\nexec {prefix}/{name} \"$@\"\n"));

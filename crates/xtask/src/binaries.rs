@@ -1,4 +1,4 @@
-//! Runs commands, and builds the programs of this workspace.
+//! Runs commands, and builds the binaries of this workspace.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -17,7 +17,7 @@ pub(crate) fn root() -> PathBuf {
     crate_dir.ancestors().nth(2).expect("crates/xtask lies two levels below the root").to_path_buf()
 }
 
-/// Builds and lints all targets. Returns the server, beside which the other programs lie.
+/// Builds and lints all targets. Returns the server, beside which the other binaries lie.
 pub(crate) fn build_all() -> Result<PathBuf, String> {
     build(&["--all-targets"])
 }
@@ -61,7 +61,7 @@ fn built_server(command: &mut Command) -> Result<PathBuf, String> {
         message["target"]["name"] == "kelson" && message["profile"]["test"] == false
     });
     let server = servers.find_map(|message| message["executable"].as_str().map(PathBuf::from));
-    server.ok_or_else(|| "cargo build names no program `kelson`".to_owned())
+    server.ok_or_else(|| "cargo build names no binary `kelson`".to_owned())
 }
 
 /// The server under test: `--bin`, KELSON_BIN, or a new debug build.
@@ -75,7 +75,7 @@ pub(crate) fn cargo() -> Command {
     without_package_variables(Command::new("cargo"))
 }
 
-/// Removes the variables that cargo sets for this program. If they were passed on, build scripts of
+/// Removes the variables that cargo sets for this binary. If they were passed on, build scripts of
 /// other packages would run again, now and at the next manual build.
 pub(crate) fn without_package_variables(mut command: Command) -> Command {
     for (name, _) in std::env::vars_os() {

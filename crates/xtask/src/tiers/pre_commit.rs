@@ -5,8 +5,8 @@ use std::process::Command;
 
 use super::nextest;
 use super::steps::{self, Step};
-use crate::programs::{self, cargo, run_command};
-use crate::{codegen, guarantees, layers, sabotage};
+use crate::binaries::{self, cargo, run_command};
+use crate::{codegen, guarantees, layers, mutants};
 
 /// What needs no build.
 fn checks() -> [Step<'static>; 5] {
@@ -15,7 +15,7 @@ fn checks() -> [Step<'static>; 5] {
         ("codegen", &|| codegen::run(true)),
         ("guarantees", &|| guarantees::run(true)),
         ("layers", &layers::run),
-        ("variants", &sabotage::check),
+        ("mutants", &mutants::check),
     ]
 }
 
@@ -32,7 +32,9 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
         });
     }
     let checks = [&checks()[..], &[build]].concat();
-    let is_step = |word: &String| word == "tests" || checks.iter().any(|(name, _)| name == word);
+    let is_step = |word: &String| {
+        word == "tests" || checks.iter().any(|(name, _)| *name == steps::present_name(word))
+    };
     let words = args.iter().map(|word| if word == "clippy" { "build" } else { word });
     let (mut names, patterns): (Vec<_>, Vec<_>) = words.map(str::to_owned).partition(is_step);
     if !patterns.is_empty() {
@@ -43,10 +45,10 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
 }
 
 fn tests(patterns: &[String]) -> Result<(), String> {
-    let mut command = nextest::command("gate", &programs::build_all()?)?;
+    let mut command = nextest::command("pre-commit", &binaries::build_all()?)?;
     for pattern in patterns {
         // nextest refuses a filter for a package that does not exist.
-        let is_crate = programs::root().join("crates").join(pattern).is_dir() || pattern == "sim";
+        let is_crate = binaries::root().join("crates").join(pattern).is_dir() || pattern == "sim";
         command.arg("--filterset").arg(match pattern.as_str() {
             "cli" => "package(=kelson)".to_owned(),
             _ if is_crate => format!("package(~{pattern})"),
@@ -64,7 +66,7 @@ fn format() -> Result<(), String> {
 
 fn build() -> Result<(), String> {
     require("clippy", "clippy")?;
-    programs::build_all().map(drop)
+    binaries::build_all().map(drop)
 }
 
 /// Installs a component of Rust if cargo does not have its command.
