@@ -21,6 +21,12 @@ impl Node {
     pub async fn change_members(&self, change: MemberChange) -> Result<u64, ProposeError> {
         let inner = &self.inner;
         let removes_itself = change == MemberChange::Remove(inner.member_id);
+        // Until the log has the addresses of `kelson readdress`, the members that run etcd may reach
+        // each other only through this one.
+        if removes_itself && inner.peers.binaries().is_mixed() && inner.peers.moved().is_under_way()
+        {
+            return Err(ProposeError::NotProposed(Error::UnhealthyCluster));
+        }
         let (id, request) = change.request();
         let deadline = tokio::time::Instant::now() + inner.timeout;
         let mut status = inner.status.clone();

@@ -7,8 +7,9 @@ use kelson_testkit::page::{Count, Order};
 use kelson_testkit::retry;
 use kelson_tests::binaries::kelson_binary;
 use kelson_tests::start;
-use kelson_tests::tools::kelson;
+use kelson_tests::tools::{kelson, try_etcdctl};
 
+use super::members::AT_ONCE;
 use super::{Mixed, etcd};
 
 /// A member would write former URLs within an election timeout.
@@ -115,6 +116,29 @@ fn members_that_run_etcd_and_are_ahead_elect_each_other_at_new_addresses() {
         std::thread::sleep(Duration::from_secs(4));
         assert!(taken() < before + 4, "{}", mixed.cluster.log_tail(1));
     }
+}
+
+/// Without it, the members that run etcd would never learn each other's addresses.
+#[test]
+fn the_only_kelson_member_leaves_only_after_it_has_written_the_new_addresses() {
+    let mut mixed = Mixed::start("3.7", 3, &[AT_ONCE]);
+    mixed.migrate(0);
+    let leaving = mixed.id(0);
+    (0..3).for_each(|member| mixed.cluster.kill(member));
+    mixed.cluster.renew_addresses();
+    readdress(&mixed, &[0]);
+    mixed.cluster.spawn(0);
+    // The removal and the addresses wait for the same election.
+    let endpoint = mixed.cluster.endpoint(0);
+    let removal = std::thread::spawn(move || {
+        retry(|| try_etcdctl(&endpoint, &["member", "remove", &leaving]).result())
+    });
+    mixed.cluster.become_of(&etcd(mixed.release));
+    (1..3).for_each(|member| mixed.cluster.spawn(member));
+    removal.join().expect("the member is removed in the end");
+    mixed.members.retain(|member| *member != 0);
+    wait_for_new_addresses(&mixed, 1);
+    mixed.assert_same();
 }
 
 /// The leader can send the snapshot only to the new address, and it has only some of the others then.
