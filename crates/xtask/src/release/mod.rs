@@ -3,9 +3,9 @@
 mod figures;
 mod smoke;
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{fs, io};
 
 use crate::binaries::{VERSION, cargo, root, run_command};
 use crate::changes;
@@ -89,12 +89,24 @@ fn packages() -> Result<(), String> {
     let folder = folder(&root());
     let failed = |error| format!("{}: {error}", folder.display());
     if folder.exists() {
-        fs::remove_dir_all(&folder).map_err(failed)?;
+        remove_packages(&folder).map_err(failed)?;
     }
     run_command(Command::new("rustup").args(["target", "add"]).args(TARGETS))?;
     TARGETS.into_iter().try_for_each(|target| dist::run(Request::all_for(target)))?;
     fs::write(folder.join("NOTES.md"), notes()?).map_err(failed)?;
     dist::write_checksums(&folder)
+}
+
+/// Cargo keeps the macros of the profile `dist` in this folder. Without them, it would build the tested
+/// binary again.
+fn remove_packages(folder: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        if entry.file_type()?.is_file() && entry.file_name() != ".cargo-lock" {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// Makes the packages in a clone of this commit, and compares the bytes.
@@ -120,6 +132,16 @@ fn again() -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn former_packages_are_removed_and_the_build_stays() {
+        let dir = tempfile::tempdir().expect("a folder");
+        fs::create_dir(dir.path().join("deps")).expect("made");
+        let paths = ["old.deb", ".cargo-lock", "deps/macro.so"].map(|name| dir.path().join(name));
+        paths.iter().for_each(|path| fs::write(path, "").expect("written"));
+        remove_packages(dir.path()).expect("removed");
+        assert_eq!(paths.map(|path| path.exists()), [false, true, true]);
+    }
 
     #[test]
     fn the_notes_are_those_of_one_version() {
