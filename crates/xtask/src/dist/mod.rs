@@ -164,7 +164,8 @@ pub(crate) fn write_checksums(folder: &Path) -> Result<(), String> {
     for entry in std::fs::read_dir(folder).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        if name != NAME && path.is_file() {
+        // Cargo has its lock in this folder.
+        if name != NAME && !name.starts_with('.') && path.is_file() {
             let bytes =
                 std::fs::read(&path).map_err(|e| format!("read {}: {e}", path.display()))?;
             lines.push((name, sha256(&bytes)));

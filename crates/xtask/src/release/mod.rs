@@ -141,6 +141,10 @@ mod tests {
         paths.iter().for_each(|path| fs::write(path, "").expect("written"));
         remove_packages(dir.path()).expect("removed");
         assert_eq!(paths.map(|path| path.exists()), [false, true, true]);
+        fs::write(dir.path().join("new.deb"), "").expect("written");
+        dist::write_checksums(dir.path()).expect("written");
+        let sums = read(&dir.path().join("SHA256SUMS")).expect("the list");
+        assert_eq!(Vec::from_iter(sums.split_whitespace().skip(1)), ["new.deb"]);
     }
 
     #[test]
