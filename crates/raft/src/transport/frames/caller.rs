@@ -18,7 +18,7 @@ use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 
 use super::codec::{self, Frame, Reader};
-use super::{FRAMES, SERVICE, Timing, until_connected};
+use super::{FRAMES, SERVICE, Timing, until_connected, with_keepalives};
 use crate::core::connect::PeerIo;
 use crate::peers::Peers;
 use crate::peers::credentials::SENDER;
@@ -67,13 +67,14 @@ impl Move {
             let upgraded = timeout(limit, upgrading).await.unwrap_or_else(|late| Err(late.into()));
             upgraded.inspect_err(|error| tracing::debug!(%error, "a stream stays on gRPC")).ok()
         };
+        let keepalive_timing = timing.clone();
         let requests = until_connected(requests, upgrading, |connection, rest| {
             tracing::debug!("a stream moves to plain frames");
             let (read_half, write_half) = tokio::io::split(connection);
-            let frames = stream::iter([Frame::Keepalive]).chain(rest.map(Frame::Message));
+            let rest = with_keepalives(rest.map(Ok), keepalive_timing, || true);
+            let frames = stream::iter([Frame::Keepalive]).chain(rest);
             let mut writer = JoinSet::new();
-            writer
-                .spawn(codec::write(write_half, frames.chain(stream::iter([Frame::End]))).boxed());
+            writer.spawn(codec::write(write_half, frames).boxed());
             drop(has_moved.send(Moved { reader: Reader::new(read_half), _writer: writer }));
         });
         (Self { token, moved, timing }, requests)

@@ -3,12 +3,16 @@
 
 use std::io;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
 use futures::{Stream, StreamExt};
 use kelson_api::Message;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::peers::MESSAGE_MAX;
@@ -90,14 +94,25 @@ pub(super) async fn write<T: Message>(
     }
 }
 
+/// Since when a [`Reader`] waits for its next byte, if it does. Clones share it.
+#[derive(Clone, Default)]
+pub(super) struct ReadWait(Arc<Mutex<Option<Instant>>>);
+
+impl ReadWait {
+    pub(super) fn exceeds(&self, limit: Duration) -> bool {
+        self.0.lock().is_some_and(|since| since.elapsed() > limit)
+    }
+}
+
 pub(super) struct Reader<R> {
     connection: R,
     buffer: BytesMut,
+    pub(super) wait: ReadWait,
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
     pub(super) fn new(connection: R) -> Self {
-        Self { connection, buffer: BytesMut::new() }
+        Self { connection, buffer: BytesMut::new(), wait: ReadWait::default() }
     }
 
     /// Cancel safe.
@@ -125,7 +140,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             if self.buffer.capacity() < len {
                 self.buffer.reserve(len - self.buffer.len() + READ_BYTES);
             }
-            match self.connection.read_buf(&mut self.buffer).await {
+            *self.wait.0.lock() = Some(Instant::now());
+            let read = self.connection.read_buf(&mut self.buffer).await;
+            *self.wait.0.lock() = None;
+            match read {
                 Ok(0) => return Err(Status::unavailable("the member has closed the connection")),
                 Ok(_) => {}
                 Err(error) => return Err(Status::unavailable(error.to_string())),

@@ -9,6 +9,9 @@
 //!
 //! Each side reads the gRPC stream to its end before the first frame, so no message is lost, overtaken or
 //! delayed. A stream stays on gRPC if an older member makes no offer, or if step 2 fails.
+//!
+//! Both sides send keepalives, and only the caller gives a connection up. A receiver that waits in vain for
+//! the caller's bytes sends none, so that the caller also notices a connection that fails in one direction.
 
 mod caller;
 mod codec;
@@ -23,8 +26,11 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{FutureExt, Stream, StreamExt};
+use tokio::time::Instant;
+use tonic::Status;
 
 pub(crate) use self::caller::Move;
+use self::codec::Frame;
 pub(crate) use self::receiver::Offers;
 pub use self::receiver::{FrameObserver, is_frames_request};
 use crate::core::ticker::Clock;
@@ -52,8 +58,8 @@ impl Timing {
         self.election_timeout / 10
     }
 
-    /// A receiver sends a keepalive at each multiple of this, unless it has just sent a reply. It does so also
-    /// while it reads no requests.
+    /// Each side sends a keepalive at each multiple of this, unless it has just sent a message. A receiver does
+    /// so also while it reads no requests.
     fn keepalive_interval(&self) -> Duration {
         self.election_timeout
     }
@@ -69,6 +75,34 @@ impl Timing {
             Some(((), ticker))
         }))
     }
+}
+
+/// The frames of these messages, with keepalives while `is_connected` holds. A failure ends the frames without
+/// `End`, which closes the connection. The caller learns the reason with its next call.
+fn with_keepalives<T>(
+    mut messages: impl Stream<Item = Result<T, Status>> + Unpin,
+    timing: Timing,
+    is_connected: impl Fn() -> bool,
+) -> impl Stream<Item = Frame<T>> {
+    let interval = timing.keepalive_interval();
+    let mut ticks = timing.ticks(interval);
+    let mut last_message = Instant::now();
+    futures::stream::poll_fn(move |context| match messages.poll_next_unpin(context) {
+        Poll::Ready(Some(Ok(message))) => {
+            last_message = Instant::now();
+            Poll::Ready(Some(Frame::Message(message)))
+        }
+        Poll::Ready(Some(Err(_))) => Poll::Ready(None),
+        Poll::Ready(None) => Poll::Ready(Some(Frame::End)),
+        Poll::Pending => {
+            while ticks.poll_next_unpin(context).is_ready() {
+                if last_message.elapsed() > interval / 4 && is_connected() {
+                    return Poll::Ready(Some(Frame::Keepalive));
+                }
+            }
+            Poll::Pending
+        }
+    })
 }
 
 /// The items until `connecting` yields a connection. `resume` then gets that and the remaining items.

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
-use futures::{FutureExt, Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
@@ -17,19 +17,26 @@ use parking_lot::Mutex;
 use tokio::io::WriteHalf;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
 
-use super::codec::{self, Frame, Reader};
-use super::{FRAMES, SERVICE, Timing, until_connected};
+use super::codec::{self, Frame, ReadWait, Reader};
+use super::{FRAMES, SERVICE, Timing, until_connected, with_keepalives};
 
 type Messages<T> = BoxStream<'static, Result<T, Status>>;
 type Observer = Option<Arc<dyn FrameObserver>>;
 type Connection = TokioIo<Upgraded>;
 /// The task that answers the first keepalive, and returns the connection.
 type Upgrade = JoinHandle<Option<(Connection, Observer)>>;
+
+/// What the replies of a stream need after its move.
+struct ReplySide {
+    connection: WriteHalf<Connection>,
+    observer: Observer,
+    read_wait: ReadWait,
+}
 
 /// Counts the messages of a stream that has moved. A server may put an `Arc` of it into the extensions of a
 /// request for which [`is_frames_request`] holds.
@@ -77,8 +84,8 @@ impl Offers {
         let rest = rest.map(stream::iter).flatten_stream().flatten();
         let timing = self.timing.clone();
         let mut response = answer(over_grpc.chain(rest).boxed()).map(|replies| {
-            let resume = move |(connection, observer), rest| {
-                let writing = codec::write(connection, with_keepalives(rest, observer, &timing));
+            let resume = move |side, rest| {
+                let writing = write_replies(side, rest, timing);
                 tokio::spawn(futures::future::select(writing.boxed(), stopped).map(drop).boxed());
             };
             until_connected(replies, moved.map(Result::ok), resume).boxed()
@@ -115,16 +122,22 @@ impl Offers {
 /// Returns the requests that come as frames; `None` if the caller has not moved after all.
 async fn take_over<Q: Message + Default + 'static>(
     upgrade: Upgrade,
-    has_moved: oneshot::Sender<(WriteHalf<Connection>, Observer)>,
+    has_moved: oneshot::Sender<ReplySide>,
 ) -> Option<Messages<Q>> {
     let (mut connection, observer) = upgrade.await.ok()??;
     codec::read_keepalive(&mut connection).await.ok()?;
     let (read_half, write_half) = tokio::io::split(connection);
-    has_moved.send((write_half, observer.clone())).ok()?;
-    let requests = stream::try_unfold(Reader::new(read_half), |mut reader| async {
-        match reader.next::<Q>().await? {
-            Frame::Message(request) => Ok(Some((request, reader))),
-            Frame::Keepalive | Frame::End => Ok(None),
+    let reader = Reader::new(read_half);
+    let read_wait = reader.wait.clone();
+    let side = ReplySide { connection: write_half, observer: observer.clone(), read_wait };
+    has_moved.send(side).ok()?;
+    let requests = stream::try_unfold(reader, |mut reader| async {
+        loop {
+            match reader.next::<Q>().await? {
+                Frame::Message(request) => return Ok(Some((request, reader))),
+                Frame::Keepalive => {}
+                Frame::End => return Ok(None),
+            }
         }
     });
     let count = move |request: &Result<Q, Status>| match (&observer, request) {
@@ -135,32 +148,14 @@ async fn take_over<Q: Message + Default + 'static>(
     Some(requests.inspect(count).boxed())
 }
 
-/// A failure closes the connection. The caller learns the reason with its next call.
-fn with_keepalives<R: Message>(
-    mut replies: Messages<R>,
-    observer: Observer,
-    timing: &Timing,
-) -> impl Stream<Item = Frame<R>> + use<R> {
-    let interval = timing.keepalive_interval();
-    let mut ticks = timing.ticks(interval);
-    let mut last_reply = Instant::now();
-    stream::poll_fn(move |context| match replies.poll_next_unpin(context) {
-        Poll::Ready(Some(Ok(reply))) => {
-            observer.as_ref().inspect(|observer| observer.sent(reply.encoded_len()));
-            last_reply = Instant::now();
-            Poll::Ready(Some(Frame::Message(reply)))
-        }
-        Poll::Ready(Some(Err(_))) => Poll::Ready(None),
-        Poll::Ready(None) => Poll::Ready(Some(Frame::End)),
-        Poll::Pending => {
-            while ticks.poll_next_unpin(context).is_ready() {
-                if last_reply.elapsed() > interval / 4 {
-                    return Poll::Ready(Some(Frame::Keepalive));
-                }
-            }
-            Poll::Pending
-        }
-    })
+async fn write_replies<R: Message>(side: ReplySide, replies: Messages<R>, timing: Timing) {
+    let ReplySide { connection, observer, read_wait } = side;
+    let replies = replies.inspect_ok(move |reply| {
+        observer.as_ref().inspect(|observer| observer.sent(reply.encoded_len()));
+    });
+    let limit = timing.timeout();
+    let frames = with_keepalives(replies, timing, move || !read_wait.exceeds(limit));
+    drop(codec::write(connection, frames).await);
 }
 
 impl NamedService for Offers {

@@ -7,9 +7,9 @@ use futures::TryStreamExt;
 use futures::channel::mpsc;
 use hyper_util::rt::TokioIo;
 use kelson_api::peer::ForwardRequest;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, copy_bidirectional, duplex};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, copy, copy_bidirectional, duplex};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::body::Body;
 use tower::ServiceExt;
@@ -39,6 +39,8 @@ struct Echo {
     replies: BoxStream<'static, Result<ForwardRequest, Status>>,
     over_grpc: Arc<AtomicUsize>,
     stall: Arc<Notify>,
+    /// Stalls only the direction of the requests.
+    stall_requests: Arc<Notify>,
     close: Arc<Notify>,
     stop: Arc<Notify>,
 }
@@ -74,10 +76,11 @@ impl Echo {
     fn open(network: Network, delay: Duration) -> Self {
         let timing = Timing { clock: Clock::new(), election_timeout: ELECTION_TIMEOUT };
         let offers = Offers::new(timing.clone());
-        let [stall, close, stop] = [(); 3].map(|()| Arc::new(Notify::new()));
+        let [stall, stall_requests, close, stop] = [(); 4].map(|()| Arc::new(Notify::new()));
         let (near, mut near_relay) = duplex(4096);
         let (mut far_relay, far) = duplex(4096);
         let stalled = Arc::clone(&stall).notified_owned();
+        let requests_stalled = Arc::clone(&stall_requests).notified_owned();
         let closed = Arc::clone(&close).notified_owned();
         tokio::spawn(async move {
             if network == Network::PassesNoFrames {
@@ -89,6 +92,7 @@ impl Echo {
                 _ = copy_bidirectional(&mut near_relay, &mut far_relay) => {}
                 () = closed => {}
                 () = stalled => std::future::pending().await,
+                () = requests_stalled => drop(copy(&mut far_relay, &mut near_relay).await),
             }
         });
         tokio::spawn(serve(far, offers.clone(), network));
@@ -111,7 +115,7 @@ impl Echo {
             metadata.clear();
         }
         let replies = to_frames.replies(&metadata, carried(replies));
-        Self { requests, replies, over_grpc, stall, close, stop }
+        Self { requests, replies, over_grpc, stall, stall_requests, close, stop }
     }
 
     async fn moved(delay: Duration) -> Self {
@@ -171,6 +175,22 @@ async fn a_lost_connection_or_receiver_is_a_failure_and_no_end() {
         assert!(matches!(echo.call().await, Some(Err(_))));
         assert!(begun.elapsed() <= 3 * ELECTION_TIMEOUT);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_that_passes_only_replies_is_a_failure() {
+    let mut echo = Echo::moved(Duration::ZERO).await;
+    echo.stall_requests.notify_one();
+    sleep(Duration::from_millis(1)).await;
+    assert!(matches!(timeout(5 * ELECTION_TIMEOUT, echo.call()).await, Ok(Some(Err(_)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_caller_keeps_its_stream() {
+    let mut echo = Echo::moved(Duration::ZERO).await;
+    assert!(timeout(100 * ELECTION_TIMEOUT, echo.replies.next()).await.is_err());
+    assert!(matches!(echo.call().await, Some(Ok(_))));
+    assert_eq!(echo.over_grpc.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test]
