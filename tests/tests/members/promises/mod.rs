@@ -359,6 +359,9 @@ mod nightly {
             kills += usize::from(received(&cluster, away) == before);
             cluster.spawn(away);
             cluster.try_ready(away).unwrap_or_else(|log| panic!("round {round}: {log}"));
+            // A repair would hide that the kill has left neither the old state nor the new one.
+            let repairs = logged(&cluster, away, "the state cannot be used");
+            assert_eq!(repairs, 0, "round {round}: {}", cluster.log_tail(away));
             calls::all_equal(&cluster, 0..3).await;
             // Remove this round's old versions from the next snapshot, which takes long to send on
             // a busy machine.
