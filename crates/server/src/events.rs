@@ -63,7 +63,7 @@ pub(crate) fn causes() -> Causes {
     Causes::of(&RECORD.lock().all)
 }
 
-/// Reads the events of earlier runs, and tells this start. Blocks.
+/// Reads the events of earlier runs, and records the event of this start. Blocks.
 pub(crate) fn begin(member_dir: &Path, name: &str, id: u64) -> EventFile {
     let (file, earlier) = EventFile::open(member_dir);
     let last = earlier.last().map(|it| it.event.clone());

@@ -26,7 +26,7 @@ pub(crate) struct Progress {
     at_start: LogId,
     /// Term of the last entry of the log at startup.
     last_term_at_start: u64,
-    /// Raised by whoever learns of a commit first: the log store, the state machine or replication.
+    /// The log store, the state machine and replication each raise it when they learn of a commit.
     committed: AtomicU64,
     log: LogProgress,
     vote: VoteProgress,

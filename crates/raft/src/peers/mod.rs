@@ -96,7 +96,7 @@ struct Inner {
     progress: Arc<Progress>,
     binaries: Binaries,
     moved: Moved,
-    /// Runs consensus, and so the connections, whoever opens them.
+    /// The runtime of consensus. All connections to peers run on it.
     runtime: Handle,
 }
 
