@@ -122,11 +122,19 @@ async fn run(seed: u64) -> Totals {
     }
     let mut totals =
         Totals { overflows: world.hub.stats().streams_overflowed(), ..Totals::default() };
-    for stream in &mut streams {
-        finish(&world.model, stream).await;
-        totals.add(&stream.totals);
+    // A hub that is behind may still queue events that a complete stream has no use for.
+    let started = tokio::time::Instant::now();
+    loop {
+        for stream in &mut streams {
+            finish(&world.model, stream).await;
+        }
+        let pending = world.hub.stats().pending_events();
+        if pending == 0 {
+            break;
+        }
+        assert!(started.elapsed() < 2 * watch_support::DEADLINE, "{pending} events stay queued");
     }
-    assert_eq!(world.hub.stats().pending_events(), 0);
+    streams.iter().for_each(|stream| totals.add(&stream.totals));
     totals
 }
 
