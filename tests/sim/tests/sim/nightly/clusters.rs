@@ -42,7 +42,7 @@ fn number(line: &str, before: &str, after: &str) -> u64 {
 
 #[test]
 fn a_fixed_set_of_seeds_breaks_no_rule() {
-    let output = turmoil(&["--seeds", "17..21"]);
+    let output = turmoil(&["--seeds", "8..13"]);
     let text = said(&output);
     assert!(output.status.success(), "{text}");
     let last = text.lines().last().unwrap_or_default();
@@ -51,7 +51,7 @@ fn a_fixed_set_of_seeds_breaks_no_rule() {
     let operations = number(last, "operations ", " (");
     let unknown = number(last, " (", " unknown");
     let reads = number(last, " unknown, ", " linearizable reads");
-    assert!(operations >= 4 * 1_000, "{last}");
+    assert!(operations >= 5 * 1_000, "{last}");
     assert!(unknown * 20 < operations, "{last}");
     assert!(reads * 5 > operations, "{last}");
     // Each kind of fault must occur, or this set of seeds proves nothing about it.
