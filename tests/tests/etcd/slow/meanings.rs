@@ -217,6 +217,18 @@ async fn serve(channel: &tonic::transport::Channel) {
     leases.lease_revoke(pb::LeaseRevokeRequest { id }).await.expect("a revocation");
 }
 
+/// An etcd that returns may publish itself before the leader makes the snapshot for it. It then never
+/// applies that entry, counts the proposal as failed, and retries.
+fn discount_publication_retries(scrape: &mut Scrape) {
+    for (series, value) in scrape {
+        if series.contains("ClusterMemberAttrSet") {
+            *value = value.min(1.0);
+        } else if family(series) == "etcd_server_proposals_failed_total" {
+            *value = 0.0;
+        }
+    }
+}
+
 async fn observe(binary: &Path) -> Observed {
     let flags = [
         CALM,
@@ -294,6 +306,9 @@ async fn observe(binary: &Path) -> Observed {
     // The snapshots have other sizes, and other senders.
     for (_, scrape) in experiment.scrapes.range_mut("3".to_owned()..) {
         scrape.retain(|series, _| !series.contains("_peer_") || !series.contains("_bytes_"));
+        if binary == etcd_binary() {
+            discount_publication_retries(scrape);
+        }
     }
 
     let logs = experiment.cluster.members.iter().map(|member| member.log()).collect::<String>();
