@@ -83,6 +83,7 @@ impl Driver {
             history: Arc::default(),
             joined: Mutex::default(),
             counts: Mutex::default(),
+            awaits_transfer: Arc::default(),
             run,
         });
         let mut builder = turmoil::Builder::new();

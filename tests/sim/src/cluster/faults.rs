@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kelson_raft::MemberChange;
@@ -15,8 +16,6 @@ use super::world::{Slot, Task, name, url};
 
 /// How long a fault waits for its event. Unit: milliseconds.
 const OCCASION: u64 = 6_000;
-/// The same while a fault waits for a state transfer to interrupt. Unit: milliseconds.
-const SLOW: u64 = 30;
 
 impl Driver {
     pub(super) fn begin(&mut self, step: &Step) {
@@ -60,7 +59,6 @@ impl Driver {
             }
             Fault::BreakTransfer(_) => {
                 self.active.push((self.now + OCCASION, step.fault.clone()));
-                self.refresh_latency();
                 return;
             }
             // The member that carries out the change counts it once it has succeeded.
@@ -109,7 +107,6 @@ impl Driver {
                 self.refresh_links();
             }
             Fault::Latency(_) => self.refresh_latency(),
-            Fault::BreakTransfer(_) => return self.refresh_latency(),
             Fault::Ring(ring) => {
                 self.cut_ring(ring, false);
             }
@@ -141,7 +138,9 @@ impl Driver {
     /// Triggers faults that wait for an event.
     pub(super) fn take_occasions(&mut self) {
         let waits = |fault: &Fault| matches!(fault, Fault::BreakTransfer(_));
-        let Some(at) = self.active.iter().position(|(_, fault)| waits(fault)) else { return };
+        let waiting = self.active.iter().position(|(_, fault)| waits(fault));
+        self.world.awaits_transfer.store(waiting.is_some(), Ordering::Relaxed);
+        let Some(at) = waiting else { return };
         let Some((sender, receiver)) = self.transfer() else { return };
         let (_, fault) = self.active.remove(at);
         self.say(&format!("a transfer from m{sender} to m{receiver} is under way"));
@@ -157,7 +156,6 @@ impl Driver {
                 true
             }
         };
-        self.refresh_latency();
         if happens {
             self.count(&fault);
         }
@@ -210,13 +208,10 @@ impl Driver {
 
     // The network.
 
-    /// Sets the longest message delay that an active fault asks for. A fault that waits for a state
-    /// transfer also slows messages down, because a state of a few kilobytes would otherwise arrive
-    /// within milliseconds.
+    /// Sets the longest message delay that an active fault asks for.
     pub(super) fn refresh_latency(&mut self) {
         let most = self.active.iter().map(|(_, fault)| match fault {
             Fault::Latency(most) => *most,
-            Fault::BreakTransfer(_) => SLOW,
             _ => NORMAL,
         });
         let most = most.max().unwrap_or(NORMAL);

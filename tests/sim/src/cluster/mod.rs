@@ -25,6 +25,7 @@ mod mixed;
 mod net;
 mod panics;
 pub mod schedule;
+mod throttle;
 pub mod walk;
 mod world;
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use kelson_api::command::{MemberPublish, command::Op};
@@ -17,8 +18,7 @@ use tokio::sync::{mpsc, watch};
 use super::clients::Client;
 use super::disk::LogDisk;
 use super::history::{History, Shown};
-use super::net;
-use super::{Flaw, Run};
+use super::{Flaw, Run, net, throttle};
 
 /// Number of clients per member.
 const CLIENTS: u64 = 2;
@@ -81,6 +81,8 @@ pub(super) struct World {
     pub(super) joined: Mutex<Option<Cluster>>,
     /// Number of faults that happened, by kind.
     pub(super) counts: Mutex<BTreeMap<&'static str, u64>>,
+    /// A fault waits for a state transfer to interrupt.
+    pub(super) awaits_transfer: Arc<AtomicBool>,
 }
 
 impl World {
@@ -200,7 +202,10 @@ fn config(world: &World, member: usize, slot: &Slot) -> NodeConfig {
         snapshot_catchup_entries: if world.run.is_mixed { u64::MAX } else { 40 },
         max_learners: if world.run.is_mixed { world.slots.len() } else { 1 },
         log_segment_bytes: 64 << 10,
-        connect: net::resettable_connector(slot.resets.clone()),
+        connect: throttle::connector(
+            net::resettable_connector(slot.resets.clone()),
+            world.awaits_transfer.clone(),
+        ),
         force_new_cluster: slot.is_forced,
         simulated: Some(slot.disk.for_a_life(Rng::fork(world.run.seed, stream))),
         storage,

@@ -217,7 +217,7 @@ fn mutants_are_found() {
         ("revision-forgotten", "turmoil --seeds 1..3", "members differ"),
         ("applied-behind", "turmoil --seeds 1..3", "members differ"),
         ("repeat-appended", "turmoil --seeds 1..3", "and again at"),
-        ("former-transfer-stays", "turmoil --seeds 8..18", "not whole"),
+        ("former-transfer-stays", "turmoil --seeds 8..13", "not whole"),
         ("lease-ttl-forgotten", "turmoil --seeds 1..3", "members hold different leases"),
         ("applied-read", "walk --seeds 1..2 --path add-voter", "a read may be stale"),
         ("leads-unasked", "walk --seeds 1..2 --path copy-of-one", "has two leaders"),
