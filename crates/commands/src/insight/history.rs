@@ -9,7 +9,8 @@ use kelson_api::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use kelson_api::mvccpb::KeyValue;
 use kelson_client::{Watch, WatchEnd};
 use kelson_report::text::shown;
-use serde_json::{Value, json};
+use serde::de::IgnoredAny;
+use serde_json::json;
 use similar::{Algorithm, capture_diff_slices_deadline, group_diff_ops};
 
 use super::{print, text, wants_json};
@@ -22,6 +23,8 @@ const ASK_EVERY: Duration = Duration::from_millis(200);
 /// After this time, a difference may be longer than it has to be.
 const DIFF_TIME: Duration = Duration::from_secs(1);
 const CONTEXT_LINES: usize = 2;
+/// Deeper levels of JSON get no more indentation, so that the lines grow no faster than the value.
+const DEPTH_MAX: usize = 32;
 
 pub(super) async fn history(matches: &ArgMatches) -> Result<(), Failure> {
     let settings = Settings::read(matches).await?;
@@ -125,8 +128,10 @@ impl Printer {
 /// Cuts a value into lines that make small differences. JSON gets a line per field. Binary values,
 /// such as the objects of Kubernetes, get one per piece of text.
 fn lines(value: &[u8]) -> Vec<String> {
-    if let Ok(json @ (Value::Object(_) | Value::Array(_))) = serde_json::from_slice(value) {
-        return format!("{json:#}").lines().map(|line| shown(line.as_bytes())).collect();
+    if matches!(value.trim_ascii().first(), Some(b'{' | b'['))
+        && serde_json::from_slice::<IgnoredAny>(value).is_ok()
+    {
+        return indented(value).split(|byte| *byte == b'\n').map(shown).collect();
     }
     let is_binary = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
     if value.iter().any(is_binary) {
@@ -136,4 +141,37 @@ fn lines(value: &[u8]) -> Vec<String> {
             .collect();
     }
     value.split(|byte| *byte == b'\n').filter(|_| !value.is_empty()).map(shown).collect()
+}
+
+/// Changes only the white space of valid JSON. A parser would round long numbers, and drop repeated names.
+fn indented(json: &[u8]) -> Vec<u8> {
+    let mut text = Vec::new();
+    let mut depth = 0;
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+    let mut last = b' ';
+    for &byte in json {
+        if is_in_string {
+            is_in_string = is_escaped || byte != b'"';
+            is_escaped = !is_escaped && byte == b'\\';
+            text.push(byte);
+            continue;
+        }
+        if byte.is_ascii_whitespace() {
+            continue;
+        }
+        let has_opened = matches!(last, b'{' | b'[');
+        let closes = matches!(byte, b'}' | b']');
+        depth = depth + usize::from(has_opened) - usize::from(closes);
+        if has_opened != closes || last == b',' {
+            text.push(b'\n');
+            text.resize(text.len() + 2 * depth.min(DEPTH_MAX), b' ');
+        } else if last == b':' {
+            text.push(b' ');
+        }
+        text.push(byte);
+        is_in_string = byte == b'"';
+        last = byte;
+    }
+    text
 }

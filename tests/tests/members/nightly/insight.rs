@@ -162,6 +162,22 @@ fn history_shows_differences_across_deletions_and_compactions() {
 }
 
 #[test]
+fn history_shows_json_with_the_digits_and_the_names_that_were_stored() {
+    let server = start("");
+    for last in [4, 5] {
+        let value = format!(r#"{{"id":12345678901234567890123{last},"a":[1.10,{{}}],"a":"\",["}}"#);
+        script(&server, &format!("put k {value}"));
+    }
+    let said = ctl(&server, "history k").ok();
+    for part in [
+        "  +   \"a\": [\n  +     1.10,\n  +     {}\n  +   ],\n  +   \"a\": \"\\\\\",[\"\n  + }\n",
+        "  -   \"id\": 123456789012345678901234,\n  +   \"id\": 123456789012345678901235,\n",
+    ] {
+        assert!(said.contains(part), "{said}");
+    }
+}
+
+#[test]
 fn the_audit_log_says_who_has_changed_what() {
     let dir = temp_dir();
     let path = dir.path().join("audit");
