@@ -13,11 +13,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path as Key;
 use object_store::{
-    Certificate, ClientOptions, GetOptions, GetRange, MultipartId, ObjectStore, ObjectStoreExt,
-    PutMode, RetryConfig,
+    BackoffConfig, Certificate, ClientOptions, GetOptions, GetRange, MultipartId, ObjectStore,
+    ObjectStoreExt, PutMode, RetryConfig,
 };
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -32,8 +33,15 @@ const PART_BYTES: usize = 8 << 20;
 /// Longest time for one part, and for an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A request is repeated only for a short time. The whole work is repeated later.
+/// A member repeats a request only for a short time, because it repeats the whole work later.
 const RETRIES: usize = 3;
+
+/// Longest pause before a request is repeated.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// Each name in a repository begins with a year. The client fails a whole listing for one name that it cannot parse,
+/// such as `/old.db`, so other names are not asked for.
+const MILLENNIUM: &str = "2";
 
 /// An error of a store is cut at this length. Some send whole web pages.
 const REASON_MAX: usize = 300;
@@ -52,6 +60,8 @@ pub struct BucketSettings {
     pub ca_file: String,
     /// Whether a service of the cloud may be asked for credentials.
     pub cloud_credentials: bool,
+    /// Whether a request that fails is repeated for a minute. Nobody repeats a command.
+    pub is_patient: bool,
 }
 
 /// A bucket, or the names in it that begin with a prefix.
@@ -145,10 +155,23 @@ impl Bucket {
 
     /// Names and sizes of all objects, also of those that stand for unfinished ones.
     pub(super) fn names(&self) -> Result<Vec<(String, u64)>, BackupError> {
-        let list = self.store.list_with_delimiter(Some(&self.prefix));
-        let objects = self.wait("read", &self.url, list)?.objects.into_iter();
-        let name = |key: &Key| key.filename().map(str::to_owned);
-        Ok(objects.filter_map(|object| Some((name(&object.location)?, object.size))).collect())
+        let prefix = format!("{}/{MILLENNIUM}", self.prefix);
+        let prefix = Some(prefix.trim_start_matches('/'));
+        let mut names = Vec::new();
+        let mut options =
+            PaginatedListOptions { delimiter: Some("/".into()), ..Default::default() };
+        loop {
+            let page =
+                self.wait("read", &self.url, self.store.list_paginated(prefix, options.clone()))?;
+            let objects = page.result.objects.iter();
+            names.extend(
+                objects.filter_map(|it| Some((it.location.filename()?.to_owned(), it.size))),
+            );
+            options.page_token = page.page_token.filter(|token| !token.is_empty());
+            if options.page_token.is_none() {
+                return Ok(names);
+            }
+        }
     }
 
     pub(super) fn read(&self, name: &str) -> Result<Box<dyn Read + Send>, BackupError> {
@@ -274,8 +297,11 @@ fn connect(bucket: &str, settings: &BucketSettings) -> Result<AmazonS3Builder, S
         }
         options = authorities.into_iter().fold(options, ClientOptions::with_root_certificate);
     }
-    let retry =
-        RetryConfig { max_retries: RETRIES, retry_timeout: ANSWER_TIMEOUT, ..Default::default() };
+    let retry = RetryConfig {
+        max_retries: if settings.is_patient { usize::MAX } else { RETRIES },
+        retry_timeout: ANSWER_TIMEOUT,
+        backoff: BackoffConfig { max_backoff: PAUSE_MAX, ..Default::default() },
+    };
     Ok(builder
         .with_bucket_name(bucket)
         .with_client_options(options)
@@ -296,6 +322,12 @@ fn failed(doing: &'static str, path: &Path, error: &object_store::Error) -> Back
 
 /// What the store or the network has said, without numbers that differ from one attempt to the next.
 fn reason(error: &(dyn Error + 'static)) -> String {
+    if let Some(object_store::Error::InvalidPath { source }) = error.downcast_ref() {
+        return format!(
+            "rename the object, or move it out of the prefix: {}",
+            source.to_string().escape_debug()
+        );
+    }
     let mut cause = error;
     while let Some(source) = cause.source() {
         cause = source;

@@ -5,17 +5,16 @@ use std::collections::BTreeSet;
 use kelson_storage::Position;
 
 use super::changes::{Catalog, ListedTimeline, RecoveryPoint, RecoveryPointError, RecoveryPoints};
-use super::record::Record;
+use super::record::{BackupName, Record};
 use super::repository::{Backup, Repository};
-use super::utc::UtcTime;
+
+const NO_SUCH: &str = "there is no such backup: `kelson backup list` shows all";
 
 /// Which backups the user means.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreTarget {
-    /// Not after this revision.
-    pub revision: Option<i64>,
-    /// Not after this time.
-    pub time: Option<UtcTime>,
+    /// This backup, and older ones of its timeline in its place.
+    pub backup: Option<BackupName>,
     /// Id of the cluster.
     pub cluster: Option<String>,
     /// Id of the timeline.
@@ -23,12 +22,6 @@ pub struct RestoreTarget {
 }
 
 impl RestoreTarget {
-    /// Whether it is about an older backup than the newest.
-    #[must_use]
-    pub fn is_named(&self) -> bool {
-        self.revision.is_some() || self.time.is_some()
-    }
-
     /// A restore may give a cluster another id. It is still the one that is meant.
     fn means_cluster(&self, catalog: &Catalog, id: &str, timeline: &str) -> bool {
         self.cluster.as_ref().is_none_or(|meant| {
@@ -38,15 +31,16 @@ impl RestoreTarget {
     }
 
     fn fits(&self, catalog: &Catalog, backup: &Backup) -> bool {
-        // A record that cannot be read may be of any cluster.
+        // A damaged record may be of any cluster.
         let is_meant = backup.found.record.as_ref().is_none_or(|record| {
             self.means_cluster(catalog, &record.cluster_id, &backup.history)
                 && self.history.as_ref().is_none_or(|timeline| *timeline == backup.history)
         });
         is_meant
             && !backup.found.is_unfinished()
-            && self.revision.is_none_or(|revision| backup.found.revision <= revision)
-            && self.time.is_none_or(|time| backup.found.time <= time)
+            && self.backup.is_none_or(|name| {
+                backup.found.revision <= name.revision && backup.found.time <= name.time
+            })
     }
 
     /// The timelines that are meant, the oldest first. Each has ended before the next began.
@@ -55,6 +49,12 @@ impl RestoreTarget {
     /// A question: there are several clusters, or timelines that ran side by side.
     pub fn histories<'a>(&self, catalog: &'a Catalog) -> Result<Vec<&'a ListedTimeline>, String> {
         let fitting = || catalog.backups.iter().filter(|backup| self.fits(catalog, backup));
+        if let Some(name) = self.backup {
+            let named = fitting().find(|backup| backup.found.name() == name).ok_or(NO_SUCH)?;
+            if let Some(listed) = catalog.histories.iter().find(|it| it.id == named.history) {
+                return Ok(vec![listed]);
+            }
+        }
         let records = fitting().filter_map(|backup| backup.found.record.as_ref());
         let clusters: BTreeSet<&str> = records.map(|record| record.cluster_id.as_str()).collect();
         let is_of_clusters = |listed: &&ListedTimeline| {
@@ -68,20 +68,16 @@ impl RestoreTarget {
                 .iter()
                 .any(|it| it.cluster_id != listed.cluster_id && !listed.replaces(it))
         };
-        if self.cluster.is_none() && meant.iter().enumerate().any(has_stranger) {
+        if self.cluster.is_none()
+            && self.history.is_none()
+            && meant.iter().enumerate().any(has_stranger)
+        {
             let clusters = Vec::from_iter(clusters).join(", ");
             return Err(format!(
                 "there are backups of several clusters: choose with --cluster: {clusters}"
             ));
         }
-        // The exact time of a backup names its timeline.
-        let named = fitting().filter(|backup| {
-            self.time == Some(backup.found.time)
-                && self.revision.is_none_or(|it| it == backup.found.revision)
-        });
-        let named = Vec::from_iter(BTreeSet::from_iter(named.map(|backup| &backup.history)));
-        let id = if let [id] = named[..] { Some(id) } else { self.history.as_ref() };
-        meant.retain(|listed| id.is_none_or(|id| *id == listed.id));
+        meant.retain(|listed| self.history.as_ref().is_none_or(|id| *id == listed.id));
         let succeeds_all = |(index, listed): (usize, &&ListedTimeline)| {
             meant[..index].iter().all(|it| listed.succeeds(it))
         };
@@ -122,10 +118,15 @@ impl RestoreTarget {
     /// The last backup that fits, also if it cannot be used.
     pub(super) fn last_backup<'a>(&self, catalog: &'a Catalog) -> Result<&'a Backup, String> {
         let fitting = self.fitting(catalog)?;
+        if let Some((_, named)) =
+            fitting.iter().find(|(_, it)| Some(it.found.name()) == self.backup)
+        {
+            return Ok(named);
+        }
         let by_time = |backup: &Backup| (backup.found.time, backup.order());
         // format version 1 knew no timelines, so only the clock can tell that one of its clusters went back.
         let is_former = fitting.iter().all(|(_, backup)| backup.notes.is_none());
-        let latest = match is_former || self.time.is_some() {
+        let latest = match is_former {
             true => fitting.iter().max_by_key(|(_, backup)| by_time(backup)),
             false => fitting.iter().max_by_key(|(rank, backup)| (*rank, backup.order())),
         };
@@ -133,16 +134,16 @@ impl RestoreTarget {
             .iter()
             .max_by_key(|(rank, backup)| (backup.found.revision, *rank, backup.order()));
         let (Some((_, latest)), Some((_, highest))) = (latest, highest) else {
-            return Err("there is no such backup: `kelson backup list` shows all".to_owned());
+            return Err(NO_SUCH.to_owned());
         };
-        if !self.is_named() && latest.found.path != highest.found.path {
+        if latest.found.path != highest.found.path {
             return Err(format!(
-                "the latest backup has revision {}, but that of {} has the higher revision {}: choose \
-                 with --time or --revision",
-                latest.found.revision, highest.found.time, highest.found.revision
+                "the latest backup is {}, but {} has a higher revision: choose with --backup",
+                latest.found.name(),
+                highest.found.name()
             ));
         }
-        Ok(if self.time.is_some() { latest } else { highest })
+        Ok(latest)
     }
 
     /// The recovery points that follow the backups that fit.
@@ -198,6 +199,18 @@ impl RestoreTarget {
             history: timelines.last().map(|last| last.id.clone()).or(self.history.clone()),
             ..self.clone()
         };
+        // Its member may have died before the verification. A restore checks it.
+        let newest = timelines.last().and_then(|last| {
+            catalog
+                .backups_of(&last.id)
+                .filter(|it| !it.found.is_unfinished())
+                .max_by_key(|it| it.order())
+        });
+        if let Some(backup) = newest.filter(|it| it.position() > at && it.found.problem.is_none())
+            && let Some(record) = &backup.found.record
+        {
+            return Ok(RecoveryPoint::of_backup(backup, record));
+        }
         target
             .points(repository, catalog)
             .map_err(RecoveryPointError::Unknown)?
@@ -210,6 +223,7 @@ mod tests {
     use super::*;
     use crate::record::tests::record;
     use crate::repository::tests::backup;
+    use crate::utc::UtcTime;
 
     fn time(day: u32) -> UtcTime {
         UtcTime::parse(&format!("2026-12-{day:02}")).expect("a time")
@@ -227,16 +241,19 @@ mod tests {
         target.choose(&Catalog::new(all.to_vec(), Vec::new())).map(|(_, record)| record.revision)
     }
 
+    fn named(day: u32, revision: i64) -> RestoreTarget {
+        RestoreTarget {
+            backup: Some(BackupName { time: time(day), revision }),
+            ..RestoreTarget::default()
+        }
+    }
+
     #[test]
-    fn the_last_backup_not_after_the_target_is_chosen() {
-        let all = [found(1, 10, "a"), found(2, 20, "a"), found(3, 30, "a")];
-        let target = |revision, time| RestoreTarget { revision, time, ..RestoreTarget::default() };
-        assert_eq!(chosen(&all, &RestoreTarget::default()), Ok(30));
-        assert_eq!(chosen(&all, &target(Some(29), None)), Ok(20));
-        assert_eq!(chosen(&all, &target(Some(20), None)), Ok(20));
-        assert_eq!(chosen(&all, &target(None, Some(time(1)))), Ok(10));
-        let none = chosen(&all, &target(Some(9), None)).expect_err("none is so old");
-        assert!(none.contains("no such backup"), "{none}");
+    fn a_name_means_exactly_one_backup() {
+        let all = [found(1, 10, "a"), found(2, 20, "b"), found(3, 30, "a")];
+        assert_eq!(chosen(&all, &named(2, 20)), Ok(20));
+        assert_eq!(chosen(&all, &named(1, 10)), Ok(10));
+        assert_eq!(chosen(&all, &named(2, 21)), Err(NO_SUCH.to_owned()));
     }
 
     #[test]
@@ -244,16 +261,9 @@ mod tests {
         // A cluster was restored with its old revisions.
         let all = [found(1, 10, "a"), found(2, 20, "a"), found(3, 15, "a")];
         let doubt = chosen(&all, &RestoreTarget::default()).expect_err("two could be meant");
-        assert!(doubt.contains("--time or --revision"), "{doubt}");
-        let target = |revision, time| RestoreTarget { revision, time, ..RestoreTarget::default() };
-        assert_eq!(chosen(&all, &target(None, Some(time(3)))), Ok(15));
-        assert_eq!(chosen(&all, &target(Some(100), None)), Ok(20));
-        for one in &all {
-            assert_eq!(
-                chosen(&all, &target(Some(one.found.revision), Some(one.found.time))),
-                Ok(one.found.revision)
-            );
-        }
+        assert!(doubt.contains("choose with --backup"), "{doubt}");
+        assert_eq!(chosen(&all, &named(3, 15)), Ok(15));
+        assert_eq!(chosen(&all, &named(2, 20)), Ok(20));
 
         let all = [found(1, 10, "a"), found(2, 20, "b")];
         let doubt = chosen(&all, &RestoreTarget::default()).expect_err("two clusters");
@@ -270,10 +280,7 @@ mod tests {
         all[1].found.problem = Some("it is short".to_owned());
         let refused = chosen(&all, &RestoreTarget::default()).expect_err("it is damaged");
         assert!(refused.contains("2-20 cannot be used: it is short"), "{refused}");
-        assert_eq!(
-            chosen(&all, &RestoreTarget { revision: Some(19), ..RestoreTarget::default() }),
-            Ok(10)
-        );
+        assert_eq!(chosen(&all, &named(1, 10)), Ok(10));
         all[1].found.record = None;
         assert!(
             chosen(&all, &RestoreTarget { cluster: Some("a".into()), ..RestoreTarget::default() })

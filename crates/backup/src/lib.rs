@@ -25,7 +25,6 @@
 //! - `choose`: the backup or the recovery point that a user means.
 //! - `restore`: the one function that chooses a recovery point, and the snapshot of it.
 //! - `bump`: the revision with which a restored cluster begins.
-//! - `former_paths`: what has another name now, under its old one.
 
 mod backend;
 mod bucket;
@@ -38,7 +37,6 @@ mod deadline;
 mod encryption;
 mod error;
 mod files;
-mod former_paths;
 mod keep;
 pub mod kubernetes;
 mod record;
@@ -57,8 +55,7 @@ pub use bump::RevisionBump;
 pub use choose::RestoreTarget;
 pub use cycle::{BackupCycle, CycleOutcome};
 pub use error::BackupError;
-pub use former_paths::*;
-pub use record::{Cluster, Notes, Record};
+pub use record::{BackupName, Cluster, Notes, Record};
 pub use repository::{Backup, Found, Repository};
 pub use restore::{RestorePlan, Until};
 pub use retention::Keep;

@@ -1,5 +1,7 @@
 //! What is known about a backup. It stands in a JSON file beside the backup.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use super::timeline::Timeline;
@@ -38,7 +40,7 @@ impl Record {
     /// The beginning of the names of the backup's files.
     #[must_use]
     pub fn name(&self) -> String {
-        format!("{}-revision-{}", self.time.in_file_name(), self.revision)
+        BackupName { time: self.time, revision: self.revision }.to_string()
     }
 
     /// Order of the backups of one cluster. The revision comes first, because it never goes back;
@@ -72,12 +74,34 @@ pub struct Notes {
     pub keep: Option<crate::keep::Keep>,
 }
 
-/// Time and revision in the name of a backup's file, without its ending. `None`: the file is foreign.
-pub(super) fn parse_name(name: &str) -> Option<(UtcTime, i64)> {
-    let (time, revision) = name.split_once("-revision-")?;
-    let time = UtcTime::parse(time)?;
-    let revision = revision.parse().ok()?;
-    (name == format!("{}-revision-{revision}", time.in_file_name())).then_some((time, revision))
+/// What the names of a backup's files begin with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BackupName {
+    /// When it was begun.
+    pub time: UtcTime,
+    /// Its revision.
+    pub revision: i64,
+}
+
+impl BackupName {
+    /// `None`: the file is foreign.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (time, revision) = text.split_once("-revision-")?;
+        let name = Self { time: UtcTime::parse(time)?, revision: revision.parse().ok()? };
+        (name.to_string() == text).then_some(name)
+    }
+
+    /// Reads a name, or the path of one of the backup's files.
+    #[must_use]
+    pub fn of_path(path: &str) -> Option<Self> {
+        Self::parse(path.trim().rsplit('/').next()?.split('.').next()?)
+    }
+}
+
+impl fmt::Display for BackupName {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}-revision-{}", self.time.in_file_name(), self.revision)
+    }
 }
 
 /// A cluster, as its backups name it.
@@ -117,9 +141,11 @@ pub(super) mod tests {
     fn a_name_tells_time_and_revision() {
         let record = record("2026-12-24T18:30:05Z", 1234, true);
         assert_eq!(record.name(), "2026-12-24T18-30-05Z-revision-1234");
-        assert_eq!(parse_name(&record.name()), Some((record.time, 1234)));
+        let name = Some(BackupName { time: record.time, revision: 1234 });
+        assert_eq!(BackupName::parse(&record.name()), name);
+        assert_eq!(BackupName::of_path(&format!("s3://a.b/c/{}.db.zst.age", record.name())), name);
         for foreign in ["notes", "2026-12-24-revision-1", "2026-12-24T18-30-05Z-revision-x"] {
-            assert_eq!(parse_name(foreign), None, "{foreign}");
+            assert_eq!(BackupName::parse(foreign), None, "{foreign}");
         }
     }
 }

@@ -13,7 +13,7 @@ use super::backend::{Backend, ENCRYPTED, NewBackup};
 use super::bucket::BucketSettings;
 use super::encryption::plain_len;
 use super::error::{BackupError, OTHER_KEY};
-use super::record::{Cluster, Notes, Record, parse_name};
+use super::record::{BackupName, Cluster, Notes, Record};
 use super::utc::UtcTime;
 
 const DATA: &str = ".db.zst";
@@ -39,13 +39,19 @@ pub struct Found {
     pub revision: i64,
     /// The file with the data.
     pub path: PathBuf,
-    /// Its record; `None` if that cannot be read.
+    /// Its record; `None` if that is missing or damaged.
     pub record: Option<Record>,
     /// Why it cannot be used.
     pub problem: Option<String>,
 }
 
 impl Found {
+    /// The beginning of the names of its files.
+    #[must_use]
+    pub fn name(&self) -> BackupName {
+        BackupName { time: self.time, revision: self.revision }
+    }
+
     /// The record of a backup that was verified and is still there.
     #[must_use]
     pub fn good(&self) -> Option<&Record> {
@@ -65,12 +71,12 @@ impl Found {
 pub struct Backup {
     /// Its files.
     pub found: Found,
-    /// `None` if format version 1 has made it, or if its record cannot be read.
+    /// `None` if format version 1 has made it, or if its record is missing or damaged.
     pub notes: Option<Notes>,
     /// Id of its timeline; empty if that is not known.
     pub history: String,
     pub(super) is_encrypted: bool,
-    /// Whether there is a record, be it one that cannot be read.
+    /// Whether there is a record, be it a damaged one.
     pub(super) has_record: bool,
 }
 
@@ -85,7 +91,7 @@ impl Backup {
     /// The error for a backup with a problem.
     pub(super) fn unusable(&self) -> String {
         format!(
-            "{} cannot be used: {}; choose an older one with --time or --revision",
+            "{} cannot be used: {}; choose an older one with --backup",
             self.found.path.display(),
             self.found.problem.as_deref().unwrap_or("it has no record")
         )
@@ -168,7 +174,7 @@ impl Repository {
     /// # Errors
     /// The repository cannot be read.
     pub fn list(&self) -> Result<Vec<Found>, BackupError> {
-        let mut all = self.backups(&self.backend.stored_names()?.into_iter().collect());
+        let mut all = self.backups(&self.backend.stored_names()?.into_iter().collect())?;
         all.iter_mut().for_each(|backup| backup.check_key(&self.backend));
         Ok(all.into_iter().map(|backup| backup.found).collect())
     }
@@ -178,27 +184,34 @@ impl Repository {
     /// # Errors
     /// The repository cannot be read.
     pub fn has_since(&self, name: &str) -> Result<bool, BackupError> {
-        let Some(wanted) = parse_name(name) else { return Ok(true) };
+        let Some(wanted) = BackupName::parse(name) else { return Ok(true) };
         let is_later = |(name, _): &(String, u64)| {
-            name.strip_suffix(RECORD).and_then(parse_name) > Some(wanted)
+            name.strip_suffix(RECORD).and_then(BackupName::parse) > Some(wanted)
         };
         Ok(self.backend.has(&format!("{name}{RECORD}"))?
             || self.backend.stored_names()?.iter().any(is_later))
     }
 
     /// The backups among these files, the oldest first, whatever keys are at hand.
-    pub(super) fn backups(&self, files: &BTreeMap<String, u64>) -> Vec<Backup> {
+    pub(super) fn backups(
+        &self,
+        files: &BTreeMap<String, u64>,
+    ) -> Result<Vec<Backup>, BackupError> {
         let names = files.keys().filter_map(|name| {
             let data = || name.strip_suffix(ENCRYPTED).unwrap_or(name).strip_suffix(DATA);
             let name = name.strip_suffix(RECORD).or_else(data)?;
-            Some((parse_name(name)?, name))
+            Some((BackupName::parse(name)?, name))
         });
-        let backup = |((time, revision), name): (_, &str)| {
+        let backup = |(BackupName { time, revision }, name): (_, &str)| {
             let plain = files.get(&format!("{name}{DATA}")).copied();
             let encrypted = files.get(&format!("{name}{DATA}{ENCRYPTED}")).copied();
             let has_record = files.contains_key(&format!("{name}{RECORD}"));
             let stored = match has_record {
-                true => self.read_record(name),
+                true => match self.read_record(name) {
+                    // A record that cannot be read now may be that of the newest timeline.
+                    Err(error) if !error.is_lasting() => return Err(error),
+                    read => read.map_err(|error| error.to_string()),
+                },
                 false => Err(format!("{name}{RECORD} is missing")),
             };
             // Somebody may have decrypted it by hand.
@@ -212,30 +225,30 @@ impl Repository {
             let path = self.backend.path().join(format!("{name}{DATA}"));
             let timeline = notes.as_ref().map(|notes| notes.history.id.clone()).unwrap_or_default();
             let found = Found { time, revision, path, record, problem };
-            Backup {
+            Ok(Backup {
                 found,
                 notes,
                 history: timeline,
                 is_encrypted: encrypted.is_some(),
                 has_record,
-            }
+            })
         };
         BTreeMap::from_iter(names).into_iter().map(backup).collect()
     }
 
-    fn read_record(&self, name: &str) -> Result<Stored, String> {
+    fn read_record(&self, name: &str) -> Result<Stored, BackupError> {
         let file_name = format!("{name}{RECORD}");
         let path = self.backend.path().join(&file_name);
         let mut text = Vec::new();
-        let read = self.backend.read(&file_name).and_then(|file| {
-            file.take(RECORD_MAX).read_to_end(&mut text).map_err(BackupError::io("read", &path))
-        });
-        read.map_err(|error| error.to_string())?;
-        let stored: Stored = serde_json::from_slice(&text)
-            .map_err(|error| format!("{}: {error}", path.display()))?;
+        let read = self.backend.read(&file_name)?.take(RECORD_MAX).read_to_end(&mut text);
+        read.map_err(BackupError::io("read", &path))?;
+        let stored: Stored =
+            serde_json::from_slice(&text).map_err(|error| BackupError::damaged(&path, error))?;
         match stored.record.name() == name {
             true => Ok(stored),
-            false => Err(format!("{} belongs to {}", path.display(), stored.record.name())),
+            false => {
+                Err(BackupError::damaged(&path, format!("it belongs to {}", stored.record.name())))
+            }
         }
     }
 

@@ -90,7 +90,7 @@ impl<'a> RestorePlan<'a> {
                 }
             }
             Until::Latest => target.latest(repository, catalog)?,
-            Until::Position(at) => meant()?.at_position(*at, target.is_named())?,
+            Until::Position(at) => meant()?.at_position(*at, target.backup.is_some())?,
             Until::Time(time) => meant()?.at_time(*time)?,
             Until::BeforeDelete { key, is_prefix } => {
                 let (point, text) = meant()?.before_delete(key, *is_prefix)?;
@@ -112,6 +112,9 @@ impl<'a> RestorePlan<'a> {
             Until::Time(time) => time,
             _ => points.time_of(&point)?,
         };
+        if matches!(until, Until::Latest | Until::BeforeDelete { .. }) && target.backup.is_none() {
+            refuse_unplaced(catalog, target, &point)?;
+        }
         let later_revisions = catalog.revisions_after(&point.history, point.revision);
         Ok(Self { point, time, later_revisions, deletion, bypassed, until, repository, points })
     }
@@ -153,7 +156,7 @@ impl<'a> RestorePlan<'a> {
         {
             return Err(RecoveryPointError::Unknown(format!(
                 "{terminating}, and the change log lacks that time: choose an earlier recovery point with \
-                 --to-time or --time"
+                 --to-time or --backup"
             )));
         }
         Ok((path, Some(sha256)))
@@ -168,6 +171,37 @@ impl<'a> RestorePlan<'a> {
         is_named: &dyn Fn(&[u8]) -> bool,
     ) -> Result<BTreeSet<Vec<u8>>, BackupError> {
         self.points.deleted_with(&self.point, is_named)
+    }
+}
+
+/// Fails if files without a record may have later changes than the timeline of a point. They may be all that is left of
+/// its successor.
+fn refuse_unplaced(
+    catalog: &Catalog,
+    target: &RestoreTarget,
+    point: &RecoveryPoint<'_>,
+) -> Result<(), RecoveryPointError> {
+    let own = catalog.histories.iter().find(|listed| listed.id == point.history);
+    let last =
+        catalog.successors(&point.history).last().filter(|_| target.history.is_none()).or(own);
+    let Some(end) = last.map(|listed| listed.end) else { return Ok(()) };
+    // A named timeline may own such a backup, but no file that names another one.
+    let is_open = target.history.is_none();
+    let is_later =
+        |revision: i64, time: UtcTime| revision > end.revision || is_open && time > end.time;
+    let backups = catalog.backups.iter().filter(|backup| {
+        backup.found.record.is_none() && is_later(backup.found.revision, backup.found.time)
+    });
+    let files =
+        catalog.strays().filter(|file| is_open && is_later(file.to.revision, file.last_time()));
+    let files = files.map(|file| format!("{} belongs to no backup", file.name()));
+    match backups.filter_map(Backup::damage).chain(files).next() {
+        None => Ok(()),
+        Some(doubt) => Err(RecoveryPointError::Unknown(format!(
+            "{doubt}, and it may have later changes than revision {}: to restore without them, choose \
+             --timeline {} --to-revision {}",
+            end.revision, point.history, point.revision
+        ))),
     }
 }
 

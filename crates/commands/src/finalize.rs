@@ -11,7 +11,7 @@ use tonic::Code;
 use crate::ctl::Failure;
 use crate::ctl::args::connection_flags;
 use crate::ctl::settings::Settings;
-use crate::process_1::end_on_signals;
+use crate::interrupt::end_on_signals;
 use crate::tools::out;
 
 const ABOUT: &str = "\

@@ -4,7 +4,7 @@
 //! Each module uses only those above it in this list:
 //!
 //! - `output`: printing, also if nobody reads it.
-//! - `process_1`: signals for a command in a container.
+//! - `interrupt`: Ctrl-C, and the temporary files that must not outlive it.
 //! - `tools`: the commands for snapshots and for the files of a stopped member.
 //! - `ctl`: the command line client, `etcdctl`.
 //! - `backup`: `kelson backup`, for the backups that a cluster makes by itself.
@@ -24,9 +24,9 @@ pub mod ctl;
 pub mod finalize;
 pub mod hand_back;
 pub mod insight;
+mod interrupt;
 pub mod log;
 pub mod mirror;
 pub mod preflight;
-mod process_1;
 pub mod recover;
 pub mod tools;

@@ -16,11 +16,6 @@ pub(crate) fn is_for_person() -> bool {
     std::io::stdout().is_terminal()
 }
 
-/// What standard output calls a timeline.
-pub(crate) fn timeline_noun() -> &'static str {
-    if is_for_person() { "timeline" } else { "history" }
-}
-
 /// Writes to standard error. Without a reader the work goes on, so that the exit code is its own.
 pub fn err(text: &str) {
     let _reader_is_gone = std::io::stderr().write_all(text.as_bytes());

@@ -86,8 +86,10 @@ fn backup(run: &Run, verb: &str) -> Command {
 /// The revisions that `kelson backup list` promises: its ranges, and those of verified backups.
 fn promised(listing: &str) -> Vec<RangeInclusive<i64>> {
     let range = |line: &str| {
-        let (from, rest) = line.split_once(", revisions ")?.1.split_once(" to ")?;
-        Some(from.parse().ok()?..=rest.split(',').next()?.parse().ok()?)
+        let [_, _, from, "to", until, ..] = Vec::from_iter(line.split_whitespace())[..] else {
+            return None;
+        };
+        Some(from.parse().ok()?..=until.parse().ok()?)
     };
     let backup = |line: &str| {
         let revision = line.split_whitespace().nth(1)?.parse().ok()?;
@@ -99,7 +101,7 @@ fn promised(listing: &str) -> Vec<RangeInclusive<i64>> {
 /// The timeline of a revision, if the listing has several.
 fn history_of(listing: &str, revision: i64) -> Option<&str> {
     let has = |line: &&str| promised(line).iter().any(|range| range.contains(&revision));
-    let line = listing.lines().find(has).filter(|_| listing.contains("\nHistories:"))?;
+    let line = listing.lines().find(has).filter(|_| listing.contains("\nTimelines:"))?;
     line.split_whitespace().last()
 }
 
@@ -133,7 +135,7 @@ pub(super) async fn check(run: &Run) -> io::Result<()> {
     restore.args(["--keep-revisions", &format!("--to-revision={revision}")]);
     // etcd knows no data directories, so a Kelson that comes after the last one cannot prove its descent.
     if let Some(id) = history_of(&listing, revision).filter(|_| run.plan.has(Feature::Migrations)) {
-        restore.args(["--history-id", id]);
+        restore.args(["--timeline", id]);
     }
     {
         let mut cluster = run.cluster.lock();
@@ -175,13 +177,12 @@ mod tests {
 
     #[test]
     fn the_ranges_of_a_listing_are_read() {
-        let listing = "E  99  12 MB  yes  5a\nF  120  12 MB  no  5a\nAny moment between:\n\
-                       A and B, revisions 1 to 40, cluster 5a\n\
-                       C and D, revisions 55 to 90, cluster 5a\n";
+        let listing = "E  99  12 MB  yes  5a\nF  120  12 MB  no  5a\nRecovery points:\n\
+                       A  B  1 to 40  5a\n\
+                       C  D  55 to 90  5a\n";
         assert_eq!(promised(listing), [99..=99, 1..=40, 55..=90]);
         assert_eq!(history_of(listing, 60), None);
-        let several =
-            listing.replace("90, cluster 5a", "90, cluster 5a, history 7c") + "\nHistories:";
+        let several = listing.replace("90  5a", "90  5a  7c") + "\nTimelines:";
         assert_eq!(history_of(&several, 60), Some("7c"));
     }
 }

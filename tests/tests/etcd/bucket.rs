@@ -215,7 +215,10 @@ async fn backups_in_a_bucket_survive_the_leader_and_the_gateway() {
     let from = "--from=s3://backups/etcd";
     let list = gateway.kelson(SECRET, &["list", from]).ok();
     assert!(list.contains(&last.to_string()) && list.contains("  yes  "), "{list}");
-    let wanted = format!("--revision={last}");
+    let wanted = format!(
+        "--backup={}-revision-{last}",
+        record["time"].as_str().expect("a time").replace(':', "-")
+    );
     gateway.kelson(SECRET, &["verify", from, &wanted]).ok();
     let target = temp_dir();
     let data_dir = format!("--data-dir={}", target.path().join("data").display());
@@ -261,7 +264,7 @@ async fn any_recovery_point_comes_back_from_the_bucket() {
         }
         let last = write().await;
         let is_saved =
-            || gateway.kelson(SECRET, &["list", from]).out.contains(&format!(" 1 to {last}, "));
+            || gateway.kelson(SECRET, &["list", from]).out.contains(&format!(" 1 to {last}  "));
         eventually("the changes are saved", is_saved);
         for revision in fastrand::choose_multiple(2..=last, count) {
             let hash = calls::hash(&channel, revision).await.hash;
@@ -295,7 +298,7 @@ async fn a_bucket_with_object_lock_takes_backups_and_lets_old_ones_go() {
         let from = "--from=s3://backups/etcd";
         let list = || gateway.kelson(SECRET, &["list", from]).ok();
         let list = eventually("saved changes", || {
-            Some(list()).filter(|it| it.contains(&format!(" {last} to {later},")))
+            Some(list()).filter(|it| it.contains(&format!(" {last} to {later}  ")))
         });
         assert_eq!(list.matches("  yes  ").count(), 1, "{binary}: {list}");
         (0..3).for_each(|index| cluster.kill(index));

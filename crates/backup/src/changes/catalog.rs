@@ -98,7 +98,7 @@ impl Catalog {
     /// The repository cannot be read.
     pub fn read(repository: &Repository) -> Result<Self, BackupError> {
         let names = BTreeMap::from_iter(repository.backend().stored_names()?);
-        Ok(Self::new(repository.backups(&names), files(names.keys())))
+        Ok(Self::new(repository.backups(&names)?, files(names.keys())))
     }
 
     pub(crate) fn new(mut backups: Vec<Backup>, files: Vec<ChangeFile>) -> Self {
@@ -142,6 +142,13 @@ impl Catalog {
         Parent { id, revision, entry, known, ..Parent::default() }
     }
 
+    /// The files of timelines that no record names.
+    pub(crate) fn strays(&self) -> impl Iterator<Item = &ChangeFile> {
+        let listed = self.histories.iter().flat_map(|listed| self.files_of(&listed.id));
+        let listed = BTreeSet::from_iter(listed.map(|file| file.line.as_str()));
+        self.files.iter().filter(move |file| !listed.contains(file.line.as_str()))
+    }
+
     /// The files that name a timeline.
     pub(crate) fn exact_files(&self, timeline: &str) -> impl Iterator<Item = &ChangeFile> {
         self.files.iter().filter(move |file| file.line == timeline)
@@ -163,11 +170,17 @@ impl Catalog {
         self.histories.iter().rev().filter(move |it| own.is_some_and(|own| own.replaces(it)))
     }
 
+    /// The timelines that began after this one had ended, the oldest first.
+    pub fn successors(&self, id: &str) -> impl Iterator<Item = &ListedTimeline> {
+        let own = self.histories.iter().find(|listed| listed.id == id);
+        self.histories.iter().filter(move |it| own.is_some_and(|own| it.replaces(own)))
+    }
+
     /// How many saved revisions come after one, in its timeline and in those that succeed it.
     pub(crate) fn revisions_after(&self, id: &str, revision: i64) -> i64 {
         let Some(own) = self.histories.iter().find(|listed| listed.id == id) else { return 0 };
-        let later = self.histories.iter().filter(|listed| listed.replaces(own));
-        let later = later.map(|listed| listed.end.revision.saturating_sub(listed.first_revision()));
+        let later =
+            self.successors(id).map(|it| it.end.revision.saturating_sub(it.first_revision()));
         later.fold(own.end.revision.saturating_sub(revision).max(0), i64::saturating_add)
     }
 

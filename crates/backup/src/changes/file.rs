@@ -76,7 +76,7 @@ impl ChangeFile {
     }
 
     /// The last time that its name tells.
-    pub(super) fn last_time(&self) -> UtcTime {
+    pub(crate) fn last_time(&self) -> UtcTime {
         self.until().unwrap_or(self.time)
     }
 

@@ -15,7 +15,6 @@ mod catalog;
 mod current_timeline;
 mod deletion;
 mod file;
-mod former_paths;
 mod gaps;
 mod member;
 mod merge;
@@ -33,7 +32,6 @@ pub use block::{
 pub use catalog::{Catalog, ListedTimeline};
 pub use current_timeline::CurrentTimeline;
 pub use file::ChangeFile;
-pub use former_paths::*;
 pub use gaps::Gap;
 pub use member::Member;
 pub use point::RecoveryPoint;

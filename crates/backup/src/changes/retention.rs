@@ -112,7 +112,7 @@ impl<'a> Superseded<'a> {
     ) -> Self {
         let own = || fates.iter().rev().filter(|one| one.0.history == timeline);
         let with = |fate| own().filter(move |one| one.1 == fate).map(|one| one.0);
-        // A record that cannot be read at the moment may be of this timeline, too.
+        // A damaged record may be of this timeline, too.
         let bases: Vec<&Backup> = with(Fate::Stays).chain(unread(catalog)).collect();
         // The first backup may be on its way.
         let has_base = bases.iter().any(|base| base.notes.is_some() && base.found.good().is_some());
@@ -171,10 +171,8 @@ pub(crate) fn remove_strays(
     if unread(catalog).next().is_some() {
         return Ok(());
     }
-    let listed = catalog.histories.iter().flat_map(|listed| catalog.files_of(&listed.id));
-    let listed = BTreeSet::from_iter(listed.map(|file| file.line.as_str()).chain([timeline]));
     let mut strays: BTreeMap<&str, Vec<&ChangeFile>> = BTreeMap::new();
-    for file in catalog.files.iter().filter(|file| !listed.contains(file.line.as_str())) {
+    for file in catalog.strays().filter(|file| file.line != timeline) {
         strays.entry(&file.line).or_default().push(file);
     }
     for files in strays.into_values() {

@@ -200,7 +200,7 @@ impl Cluster {
 
     /// The repository has held up compactions for too long.
     pub(crate) fn give_way(&self) {
-        self.shipper.iter().for_each(|shipper| shipper.hold().release());
+        self.shipper.iter().for_each(|shipper| shipper.pin_handle().release());
     }
 
     /// Saves the changes, as the server's task does. `full` is a repository that takes no file.

@@ -1,7 +1,7 @@
 //! The command line of `kelson backup`.
 
 use clap::{Arg, ArgAction, ArgGroup, Command, value_parser};
-use kelson_backup::UtcTime;
+use kelson_backup::{BackupName, UtcTime};
 use kelson_config::parse_long_duration;
 
 use crate::ctl::args::connection_flags;
@@ -14,8 +14,8 @@ snapshot in the format of etcd: `zstd -d` decompresses it, for etcdutl too.";
 const SHORT: &str = "Makes the data directory of one member of a new cluster.";
 
 const RESTORE: &str = "\
-Makes the data directory of one member of a new cluster from the newest backup, from an older one, or with
-any recovery point between them.
+Makes the data directory of one member of a new cluster from the last saved change, or from an earlier
+recovery point.
 
 It prints the commands for the other members, and the one that starts this member. The revisions of the
 new cluster are so much higher that no client sees one twice.";
@@ -60,7 +60,6 @@ pub(super) fn command() -> Command {
             Arg::new("sha256")
                 .long("sha256")
                 .value_name("DIGEST")
-                .requires("moment")
                 .help("fail unless the state is the same as on another member"),
         )
         .mut_arg("bump-revision", |arg| {
@@ -129,7 +128,7 @@ fn prune() -> Command {
                 "all",
                 "remove all backups and changes of the timeline, such as that of a rehearsal",
             )
-            .requires("history-id")
+            .requires("timeline")
             .conflicts_with_all(rules)
             .conflicts_with("keep-for"),
         )
@@ -163,7 +162,9 @@ fn restore_keys() -> Command {
         .arg(switch("overwrite", "also write keys that exist"))
         .arg(switch("dry-run", "print the keys and their kinds, and change nothing"))
         .arg(work_dir());
-    recovery_point(choice(command)).args(connection_flags())
+    let point = ["to-time", "to-revision", "before-delete", "latest", "backup"];
+    let point = ArgGroup::new("point").args(point).multiple(true).required(true);
+    recovery_point(choice(command)).group(point).args(connection_flags())
 }
 
 fn write_out() -> Arg {
@@ -194,9 +195,11 @@ pub(super) const REPOSITORY_FLAGS: [(&str, &str, &str); 4] = [
 pub(super) const CLOUD_CREDENTIALS: &str = "backup-s3-cloud-credentials";
 
 /// Adds the flags that say where the backups are.
-fn from(command: Command) -> Command {
-    let from = Arg::new("from").long("from").value_name("REPOSITORY").required(true);
-    let command = command.arg(from.help("the repository: a directory, or s3://BUCKET/PREFIX"));
+pub(crate) fn from(command: Command) -> Command {
+    let from = Arg::new("from").long("from").value_name("REPOSITORY");
+    let command = command.arg(from.help(
+        "the repository: a directory, or s3://BUCKET/PREFIX [default: $ETCD_BACKUP_TO, with the members' other variables]",
+    ));
     let command = REPOSITORY_FLAGS.into_iter().fold(command, |command, (name, value, help)| {
         command.arg(Arg::new(name).long(name).value_name(value).help(help))
     });
@@ -217,9 +220,15 @@ fn from(command: Command) -> Command {
     )
 }
 
-fn time(text: &str) -> Result<UtcTime, &'static str> {
-    UtcTime::parse(text)
-        .ok_or("expected a time such as 2026-12-24T18:30:05Z or 2026-12-24T19:30:05+01:00")
+/// Reads a time, or an age such as `10m`.
+pub(crate) fn time(text: &str) -> Result<UtcTime, &'static str> {
+    let by_age = || {
+        let age = parse_long_duration(text).ok()?;
+        UtcTime::from_seconds(UtcTime::now().seconds().checked_sub(age.as_secs())?)
+    };
+    UtcTime::parse(text).or_else(by_age).ok_or(
+        "expected a time such as 2026-12-24T18:30:05Z or 2026-12-24T19:30:05+01:00, or an age such as 10m",
+    )
 }
 
 /// Adds the flags that choose a recovery point between two backups.
@@ -230,7 +239,7 @@ fn recovery_point(command: Command) -> Command {
                 .long("to-time")
                 .value_name("TIME")
                 .value_parser(time)
-                .help("the state at this time in UTC"),
+                .help("the state at this time in UTC, or so long ago, such as 10m"),
         )
         .arg(
             Arg::new("to-revision")
@@ -246,43 +255,40 @@ fn recovery_point(command: Command) -> Command {
                 .help("the state before the last deletion of this key began"),
         )
         .arg(
-            switch("latest", "the last state that is saved")
-                .conflicts_with_all(["time", "revision"]),
+            switch("latest", "the last saved change, which `restore` takes by default")
+                .conflicts_with("backup"),
         )
         .group(ArgGroup::new("moment").args(["to-time", "to-revision", "before-delete", "latest"]))
 }
 
 /// Adds the flags that choose a backup.
 fn choice(command: Command) -> Command {
-    origin(command)
-        .arg(
-            Arg::new("revision")
-                .long("revision")
-                .value_name("N")
-                .value_parser(value_parser!(i64))
-                .help("the last full backup up to this revision, without later changes"),
-        )
-        .arg(
-            Arg::new("time")
-                .long("time")
-                .value_name("TIME")
-                .value_parser(time)
-                .help("the last full backup up to this time in UTC, without later changes"),
-        )
+    let name = |text: &str| {
+        BackupName::of_path(text)
+            .ok_or("expected a name such as 2026-12-24T18-30-05Z-revision-1234")
+    };
+    origin(command).arg(
+        Arg::new("backup")
+            .long("backup")
+            .value_name("NAME")
+            .value_parser(name)
+            .help("this full backup, as `kelson backup list` names it, without later changes"),
+    )
 }
 
 /// Adds the flags that say whose backups are meant.
 fn origin(command: Command) -> Command {
     from(command)
         .arg(
-            Arg::new("history-id")
+            Arg::new("timeline")
                 .long("timeline")
-                .visible_alias("history-id")
+                .alias("history-id")
                 .value_name("ID")
                 .help("only backups of this timeline, as `kelson backup list` names it"),
         )
         .arg(
-            Arg::new("cluster")
+            // The client has a switch with the id `cluster`.
+            Arg::new("cluster-id")
                 .long("cluster")
                 .value_name("ID")
                 .help("only backups of this cluster; a restore also takes those of its successors"),

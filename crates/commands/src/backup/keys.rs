@@ -11,7 +11,7 @@ use kelson_api::Message;
 use kelson_api::etcdserverpb::{PutRequest, ResponseHeader};
 use kelson_api::mvccpb::KeyValue;
 use kelson_backup::changes::Catalog;
-use kelson_backup::{Repository, RestorePlan, Until, UtcTime};
+use kelson_backup::{Repository, RestorePlan, UtcTime};
 use kelson_client::CallError;
 use kelson_storage::RevisionKey;
 use kelson_storage::etcd::Database;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::live::{Live, Put, failure};
 use super::objects::{self, Request};
-use super::{catalog, point, target, work_dir};
+use super::{catalog, point, scratch, target, work_dir};
 use crate::ctl::settings::Settings;
 use crate::tools::progress::{Progress, Unit};
 use crate::tools::{out, report_io};
@@ -48,12 +48,9 @@ pub(super) fn restore(
     let client = runtime.block_on(async { Settings::read(matches).await?.client(None).await });
     let mut live = Live::new(client.map_err(|failure| failure.text)?, runtime);
     let header = live.header()?;
-    let catalog = match matches.contains_id("moment") {
-        true => wait_until_saved(repository, matches, &header)?,
-        false => catalog(repository)?,
-    };
+    let catalog = wait_until_saved(repository, matches, &header)?;
     let mut plan = point::choose(repository, &catalog, matches)?;
-    remark_on_cluster(&plan, &header);
+    refuse_other_cluster(&catalog, &plan, matches, &live.header()?)?;
     let name = matches.get_one::<String>("name").or(matches.get_one("before-delete"));
     let request = Request {
         name: name.map(String::as_bytes).unwrap_or_default(),
@@ -75,23 +72,27 @@ pub(super) fn restore(
     Ok(String::new())
 }
 
-fn remark_on_cluster(plan: &RestorePlan<'_>, now: &ResponseHeader) {
+/// The keys go only to the cluster that they come from, or to its successor, unless the user has named their source.
+fn refuse_other_cluster(
+    catalog: &Catalog,
+    plan: &RestorePlan<'_>,
+    matches: &ArgMatches,
+    now: &ResponseHeader,
+) -> Result<(), String> {
+    let live = format!("{:x}", now.cluster_id);
     let saved = &plan.point.base.cluster_id;
-    if u64::from_str_radix(saved, 16) != Ok(now.cluster_id) {
-        eprintln!(
-            "note: the backup is of cluster {saved}, and its keys go to cluster {:x}",
-            now.cluster_id
-        );
-    } else if *plan.until() == Until::Backup
-        && plan.later_revisions == 0
-        && now.revision > plan.point.revision
-    {
-        eprintln!(
-            "note: the cluster has revision {}, so the values of this full backup may be stale; --latest, \
-             --to-time and --before-delete also use the change log",
-            now.revision
-        );
-    }
+    let is_own =
+        *saved == live || catalog.successors(&plan.point.history).any(|it| it.cluster_id == live);
+    let doubt = match is_own {
+        _ if matches.contains_id("cluster-id") => return Ok(()),
+        // Clusters with the same flags have the same id.
+        true if now.revision >= plan.point.revision => return Ok(()),
+        true => format!("the cluster at the endpoints has only come to revision {}", now.revision),
+        false => format!("the endpoints are those of cluster {live}"),
+    };
+    Err(format!(
+        "the backup is of cluster {saved}, but {doubt}: check --endpoints, or add --cluster {saved} to copy its keys there"
+    ))
 }
 
 /// Writes keys that are no objects of Kubernetes.
@@ -190,39 +191,45 @@ fn wait_until_saved(
     let deadline = Instant::now() + SAVED_WITHIN;
     let revision = matches.get_one("to-revision").map_or(now.revision, |it| now.revision.min(*it));
     let time = matches.get_one::<UtcTime>("to-time");
-    while !target.is_named() && target.history.is_none() {
+    let is_deletion = matches.contains_id("before-delete");
+    loop {
         let mut catalog = catalog(repository)?;
-        let last = target.histories(&catalog)?.pop();
-        let own = last.filter(|it| u64::from_str_radix(&it.cluster_id, 16) == Ok(now.cluster_id));
-        let Some(own) = own else { break };
+        let running = target.histories(&catalog)?.pop().filter(|last| {
+            target.backup.is_none()
+                && last.cluster_id == format!("{:x}", now.cluster_id)
+                && catalog.successors(&last.id).next().is_none()
+        });
+        let Some(own) = running else { return Ok(catalog) };
         // A full backup may be ahead of the changes, and does not tell what happened before it.
         let last = catalog.files_of(&own.id).map(|file| (file.to.revision, file.time)).max();
         let (saved, since) = last.unwrap_or((own.begin.revision, own.begin.time));
-        if saved >= revision && matches.contains_id("before-delete") {
+        if saved >= revision && is_deletion {
             // A backup that was made since this command began would look as if changes were missing before it.
             let id = own.id.clone();
             catalog.backups.retain(|backup| backup.history != id || backup.found.revision <= saved);
-            return Ok(catalog);
         }
         if saved >= revision || time.is_some_and(|time| *time < since) {
-            break;
+            return Ok(catalog);
         }
         if Instant::now() >= deadline {
-            eprintln!(
-                "warning: the cluster has revision {}, but its change log ends at {saved}: later changes and deletions are not considered",
+            // Each other flag names its point, or asks for what is saved.
+            if !is_deletion {
+                return Ok(catalog);
+            }
+            return Err(format!(
+                "the cluster has revision {}, but its change log ends at {saved}, so the last deletion may not be \
+                 saved: `kelson doctor` tells why. For the last saved values, name the key and take --latest",
                 now.revision
-            );
-            break;
+            )
+            .into());
         }
         std::thread::sleep(Duration::from_millis(500));
     }
-    Ok(catalog(repository)?)
 }
 
 /// Opens the state of the chosen recovery point. Its file has no name any more, so nothing is left behind.
 fn open(plan: &mut RestorePlan<'_>, work_dir: &Path) -> Result<Database, Failure> {
-    let scratch = tempfile::tempdir_in(work_dir);
-    let scratch = scratch.map_err(|error| format!("{error}: choose another --work-dir"))?;
+    let scratch = scratch(work_dir)?;
     Ok(Database::open(&point::write(plan, scratch.path())?.0)?)
 }
 

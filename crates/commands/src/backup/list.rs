@@ -4,7 +4,6 @@ use kelson_backup::changes::{Catalog, Gap, ListedTimeline, Range, RecoveryPoints
 use kelson_backup::{Backup, BackupError, Found, Repository};
 use serde_json::{Value, json};
 
-use crate::output::{is_for_person, timeline_noun};
 use crate::tools::human;
 
 pub(super) fn list(repository: &Repository, wants_json: bool) -> Result<String, String> {
@@ -19,6 +18,9 @@ pub(super) fn list(repository: &Repository, wants_json: bool) -> Result<String, 
     let catalog = read.with_keys(repository.backend());
     let backups = catalog.backups.iter().map(|backup| &backup.found);
     let windows = RecoveryPoints::of(repository, &catalog, backups).stretches();
+    if let Some(error) = windows.as_ref().err().filter(|error| !error.is_lasting()) {
+        return Err(error.to_string());
+    }
     if wants_json {
         return Ok(format!("{}\n", as_json(&catalog, &windows, gaps)));
     }
@@ -26,11 +28,7 @@ pub(super) fn list(repository: &Repository, wants_json: bool) -> Result<String, 
     let mut text = table(&catalog, has_several);
     match windows {
         Ok(windows) if windows.is_empty() => {}
-        Ok(windows) if is_for_person() => text += &recovery_points(&windows, has_several),
-        Ok(windows) => {
-            text += "\nAny moment between:\n";
-            text.extend(windows.iter().map(|window| lines(window, has_several)));
-        }
+        Ok(windows) => text += &recovery_points(&windows, has_several),
         Err(error) => text += &format!("\nThe changes between them cannot be read: {error}\n"),
     }
     if catalog.backups.iter().any(Backup::lacks_secret) {
@@ -40,7 +38,7 @@ pub(super) fn list(repository: &Repository, wants_json: bool) -> Result<String, 
         text += &format!("\nGaps, whose changes cannot be restored:\n{gap_lines}");
     }
     if has_several {
-        text += if is_for_person() { "\nTimelines:\n" } else { "\nHistories:\n" };
+        text += "\nTimelines:\n";
         text.extend(catalog.histories.iter().map(|listed| format!("{listed}\n")));
     }
     Ok(text)
@@ -50,8 +48,7 @@ const NEEDS_SECRET: &str =
     "The recovery points of encrypted backups need the secret key: give it with --backup-key-file";
 
 fn gap_line(Gap { timeline, after, until, .. }: &Gap<'_>, has_several: bool) -> String {
-    let timeline =
-        if has_several { format!(", {} {timeline}", timeline_noun()) } else { String::new() };
+    let timeline = if has_several { format!(", timeline {timeline}") } else { String::new() };
     format!("after revision {after}, before the backup of revision {until}{timeline}\n")
 }
 
@@ -62,20 +59,6 @@ fn is_verified(backup: &Backup) -> bool {
 
 fn problem(backup: &Backup) -> Option<&String> {
     backup.found.problem.as_ref().filter(|_| !backup.lacks_secret())
-}
-
-fn lines(stretch: &Stretch<'_>, has_several: bool) -> String {
-    let Range { cluster_id, from: (from, first), until: (until, last) } = stretch.range;
-    let timeline =
-        if has_several { format!(", history {}", stretch.history) } else { String::new() };
-    let untimed = stretch
-        .untimed
-        .iter()
-        .map(|(from, until)| format!("  but only by revision from {from} until {until}\n"));
-    let untimed: String = untimed.collect();
-    format!(
-        "{from} and {until}, revisions {first} to {last}, cluster {cluster_id}{timeline}\n{untimed}"
-    )
 }
 
 fn recovery_points(stretches: &[Stretch<'_>], has_several: bool) -> String {
@@ -102,16 +85,16 @@ fn recovery_points(stretches: &[Stretch<'_>], has_several: bool) -> String {
 fn table(catalog: &Catalog, has_several: bool) -> String {
     const ENCRYPTED: &str = "yes (encrypted)";
     let width = if catalog.backups.iter().any(Backup::lacks_secret) { ENCRYPTED.len() } else { 8 };
-    let row = |[time, revision, size, verified, cluster, timeline]: [&str; 6]| {
+    let names = catalog.backups.iter().map(|backup| backup.found.name().to_string().len());
+    let name_width = names.max().unwrap_or(0);
+    let row = |[name, revision, size, verified, cluster, timeline]: [&str; 6]| {
         let last =
             if has_several { format!("{cluster:<16}  {timeline}") } else { cluster.to_owned() };
-        format!("{time:<20}  {revision:>12}  {size:>8}  {verified:<width$}  {last}")
+        format!("{name:<name_width$}  {revision:>12}  {size:>8}  {verified:<width$}  {last}")
     };
-    let mut text =
-        row(["TIME", "REVISION", "SIZE", "VERIFIED", "CLUSTER", &timeline_noun().to_uppercase()])
-            + "\n";
+    let mut text = row(["NAME", "REVISION", "SIZE", "VERIFIED", "CLUSTER", "TIMELINE"]) + "\n";
     for backup in &catalog.backups {
-        let Backup { found: Found { time, revision, record, .. }, history: timeline, .. } = backup;
+        let Backup { found: Found { revision, record, .. }, history: timeline, .. } = backup;
         let size = record.as_ref().map_or("?".to_owned(), |record| human(record.size));
         let cluster = record.as_ref().map_or("?", |record| record.cluster_id.as_str());
         let verified = match is_verified(backup) {
@@ -119,8 +102,14 @@ fn table(catalog: &Catalog, has_several: bool) -> String {
             true => "yes",
             false => "no",
         };
-        text +=
-            &row([&time.to_string(), &revision.to_string(), &size, verified, cluster, timeline]);
+        text += &row([
+            &backup.found.name().to_string(),
+            &revision.to_string(),
+            &size,
+            verified,
+            cluster,
+            timeline,
+        ]);
         text.extend(problem(backup).map(|problem| format!("  cannot be used: {problem}")));
         text += "\n";
     }
@@ -135,6 +124,7 @@ fn as_json(
     let backup = |backup: &Backup| {
         let Found { time, revision, path, record, .. } = &backup.found;
         json!({
+            "name": backup.found.name().to_string(),
             "path": path.display().to_string(),
             "time": time,
             "revision": revision,

@@ -15,15 +15,18 @@ mod point;
 mod restore;
 mod verify;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::ArgMatches;
+use clap::parser::ValueSource;
 use kelson_backup::changes::{Catalog, Superseded};
-use kelson_backup::{BackupError, BucketSettings, Keep, Repository, RestoreTarget, UtcTime};
+use kelson_backup::{BucketSettings, Keep, Repository, RestoreTarget, UtcTime};
+use kelson_config::FlagValue as _;
 use tokio::runtime::Runtime;
 
+use crate::interrupt::Scratch;
 use crate::tools::{out, report_io};
 
 /// Exit code for an invalid command line, as for the server's own flags.
@@ -69,32 +72,46 @@ pub fn run(arguments: &[String]) -> ExitCode {
     }
 }
 
+/// The value of a flag about the repository. Without `--from`, the members' variables stand in for all of them: the
+/// name of a bucket means another one without its endpoint.
+fn setting(matches: &ArgMatches, flag: &str) -> Option<String> {
+    let name = if flag == "from" { "backup-to" } else { flag };
+    let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
+    let inherited = || std::env::var(variable).ok().filter(|_| !matches.contains_id("from"));
+    let is_given = matches.value_source(flag) == Some(ValueSource::CommandLine);
+    let given = matches.get_raw(flag).filter(|_| is_given).and_then(Iterator::last);
+    given
+        .map(|text| text.to_string_lossy().into_owned())
+        .or_else(inherited)
+        .filter(|it| !it.is_empty())
+}
+
 fn repository(matches: &ArgMatches, runtime: &Runtime) -> Result<Repository, String> {
-    let text = |flag: &str| matches.get_one::<String>(flag).cloned().unwrap_or_default();
+    let from =
+        setting(matches, "from").ok_or("name the repository with --from, or set ETCD_BACKUP_TO")?;
+    let text = |flag: &str| setting(matches, flag).unwrap_or_default();
+    let cloud = setting(matches, args::CLOUD_CREDENTIALS).map_or(Ok(false), |it| bool::parse(&it));
     let settings = BucketSettings {
         endpoint: text("backup-s3-endpoint"),
         region: text("backup-s3-region"),
         ca_file: text("backup-s3-ca-file"),
-        cloud_credentials: matches.get_flag(args::CLOUD_CREDENTIALS),
+        cloud_credentials: cloud
+            .map_err(|error| format!("--{}: {error}", args::CLOUD_CREDENTIALS))?,
+        is_patient: true,
     };
-    let repository =
-        Repository::open(&text("from"), &settings, &text("backup-key-file"), runtime.handle());
+    let repository = Repository::open(&from, &settings, &text("backup-key-file"), runtime.handle());
     repository.map_err(|error| error.to_string())
 }
 
 fn target(matches: &ArgMatches) -> RestoreTarget {
-    RestoreTarget {
-        revision: matches.get_one("revision").copied(),
-        time: matches.get_one("time").copied(),
-        ..origin(matches)
-    }
+    RestoreTarget { backup: matches.get_one("backup").copied(), ..origin(matches) }
 }
 
 fn origin(matches: &ArgMatches) -> RestoreTarget {
     let text = |flag| matches.get_one(flag).cloned();
     RestoreTarget {
-        cluster: text("cluster"),
-        history: text("history-id"),
+        cluster: text("cluster-id"),
+        history: text("timeline"),
         ..RestoreTarget::default()
     }
 }
@@ -114,28 +131,31 @@ fn work_dir(repository: &Repository, matches: &ArgMatches) -> PathBuf {
     given.or_else(beside).unwrap_or_else(std::env::temp_dir)
 }
 
+fn scratch(work_dir: &Path) -> Result<Scratch, String> {
+    Scratch::within(work_dir).map_err(|error| format!("{error}: choose another --work-dir"))
+}
+
 fn wants_json(matches: &ArgMatches) -> bool {
     matches.get_one::<String>("write-out").is_some_and(|format| format == "json")
 }
 
 /// Fails if the backup that replaces the others was damaged after the cluster had checked it.
 fn check_newest(repository: &Repository, timeline: &str) -> Result<(), String> {
-    let catalog = catalog(repository)?;
-    let target = RestoreTarget { history: Some(timeline.to_owned()), ..RestoreTarget::default() };
-    let checked = target.choose(&catalog).and_then(|(_, record)| {
-        let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
-        Ok(kelson_backup::verify(repository, record, &dir.path().join("backup"), &mut |_| Ok(())))
-    });
-    let reason = match checked {
-        Ok(Ok(())) => return Ok(()),
-        Ok(Err(error @ BackupError::Damaged { .. })) => {
-            return Err(format!("{error}; the older backups stay"));
-        }
-        Ok(Err(error)) => error.to_string(),
-        Err(reason) => reason,
-    };
-    eprintln!("warning: the newest backup is not checked again: {reason}");
-    Ok(())
+    let all = Catalog::read(repository).map_err(|error| error.to_string())?;
+    let good = all.backups_of(timeline).filter_map(|backup| backup.found.good());
+    let Some(record) = good.max_by_key(|record| record.position()).cloned() else { return Ok(()) };
+    let all = all.with_keys(repository.backend());
+    if all.backups.iter().any(|it| it.found.record.as_ref() == Some(&record) && it.lacks_secret()) {
+        eprintln!(
+            "without its secret key, {} counts as the cluster has verified it",
+            record.name()
+        );
+        return Ok(());
+    }
+    let dir =
+        Scratch::within(&std::env::temp_dir()).map_err(|error| format!("{error}: set TMPDIR"))?;
+    kelson_backup::verify(repository, &record, &dir.path().join("backup"), &mut |_| Ok(()))
+        .map_err(|error| format!("{error}; the older backups stay"))
 }
 
 fn prune(repository: &Repository, matches: &ArgMatches) -> Result<String, String> {
@@ -174,8 +194,7 @@ fn prune(repository: &Repository, matches: &ArgMatches) -> Result<String, String
         let files = old.files.len();
         let all = catalog.backups_of(id).count();
         out(&format!(
-            "{verb} {backups} of {all} backups and {files} files of changes of {} {id}\n",
-            crate::output::timeline_noun()
+            "{verb} {backups} of {all} backups and {files} files of changes of timeline {id}\n"
         ));
     }
     Ok(String::new())

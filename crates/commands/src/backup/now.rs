@@ -20,10 +20,7 @@ pub(super) async fn now(matches: &ArgMatches) -> Result<String, Failure> {
     for endpoint in given.iter().cloned().chain(listed.filter(|url| !given.contains(url))) {
         let reason = match ask(&settings, &endpoint).await {
             Ok(Ok(BackupReply { name, history: timeline })) => {
-                return Ok(format!(
-                    "made and verified {name} of {} {timeline}\n",
-                    crate::output::timeline_noun()
-                ));
+                return Ok(format!("made and verified {name} of timeline {timeline}\n"));
             }
             Ok(Err(CallError::Status(status))) => match status.code() {
                 Code::Unimplemented => "it is an etcd or an older Kelson".to_owned(),

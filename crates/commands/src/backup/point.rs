@@ -17,10 +17,10 @@ fn until(matches: &ArgMatches) -> Until {
         Until::Time(time)
     } else if let Some(key) = matches.get_one::<String>("before-delete") {
         Until::BeforeDelete { key: key.clone().into(), is_prefix: matches.get_flag("prefix") }
-    } else if matches.get_flag("latest") {
-        Until::Latest
-    } else {
+    } else if matches.contains_id("backup") {
         Until::Backup
+    } else {
+        Until::Latest
     }
 }
 
@@ -46,25 +46,6 @@ pub(super) fn choose<'a>(
         eprintln!(
             "restoring revision {revision}: from the full backup of {base} and the change log"
         );
-        return Ok(plan);
-    }
-    let last = catalog.files_of(&point.history).max_by_key(|file| file.to);
-    if let Some(last) = last.map(|file| file.to.revision).filter(|last| *last > revision) {
-        match (target.time, target.revision) {
-            (Some(time), _) => eprintln!(
-                "note: --time takes a full backup and ignores the changes saved after it; --to-time={time} \
-                 restores them up to that time"
-            ),
-            (_, Some(given)) => eprintln!(
-                "note: --revision takes a full backup and ignores the changes saved after it; \
-                 --to-revision={} restores them up to that revision",
-                given.min(last)
-            ),
-            _ => eprintln!(
-                "note: there are also changes after this full backup, and they are ignored: add \
-                 --to-revision={last} or --latest to restore them, or choose --to-time or --before-delete"
-            ),
-        }
     }
     Ok(plan)
 }

@@ -13,7 +13,7 @@ use kelson_storage::Position;
 use kelson_storage::etcd::Database;
 
 use super::args::{CLOUD_CREDENTIALS, REPOSITORY_FLAGS};
-use super::{catalog, point};
+use super::{catalog, point, setting};
 use crate::tools::snapshot::{carry_out, restore_options, warn_about_unused_flags};
 
 pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<String, String> {
@@ -75,7 +75,7 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
     let backend = repository_flags(repository, matches);
     let others = others.map(|(name, urls)| {
         let flags = backend.iter().chain(&point_flags).cloned();
-        let flags = flags.chain([("history-id", origin.id.clone())]);
+        let flags = flags.chain([("timeline", origin.id.clone())]);
         restore_command(matches, plan.point.base, &request, name, urls, flags)
     });
     let others: Vec<String> = others.collect();
@@ -135,19 +135,16 @@ fn repository_flags(repository: &Repository, matches: &ArgMatches) -> Vec<Flag> 
     let backend = backend.folder().map_or_else(|| backend.path().display().to_string(), absolute);
     let mut flags = vec![("from", backend)];
     for (name, kind, _) in REPOSITORY_FLAGS {
-        let value = matches.get_one::<String>(name);
+        let value = setting(matches, name);
         let value =
-            value.map(|text| if kind == "FILE" { absolute(Path::new(text)) } else { text.clone() });
+            value.map(|text| if kind == "FILE" { absolute(Path::new(&text)) } else { text });
         flags.extend(value.map(|value| (name, value)));
     }
-    if matches.get_flag(CLOUD_CREDENTIALS) {
-        flags.push((CLOUD_CREDENTIALS, "true".to_owned()));
-    }
+    flags.extend(setting(matches, CLOUD_CREDENTIALS).map(|value| (CLOUD_CREDENTIALS, value)));
     flags
 }
 
-/// The command that restores another member. Revision and time together name one backup, also if
-/// newer ones are made meanwhile.
+/// The command that restores another member. It names the backup, because newer ones may be made meanwhile.
 fn restore_command(
     matches: &ArgMatches,
     record: &Record,
@@ -159,9 +156,7 @@ fn restore_command(
     let text = |flag: &str| matches.get_one::<String>(flag).cloned().unwrap_or_default();
     let mut flags: Vec<Flag> = common.collect();
     flags.extend([
-        ("revision", record.revision.to_string()),
-        ("time", record.time.to_string()),
-        ("cluster", record.cluster_id.clone()),
+        ("backup", record.name()),
         ("name", name.to_owned()),
         ("data-dir", absolute(&request.data_dir)),
         ("initial-cluster", text("initial-cluster")),

@@ -6,7 +6,7 @@ use kelson_backup::{Repository, UtcTime};
 use serde::Serialize;
 
 use super::point::age;
-use super::{catalog, target, wants_json, work_dir};
+use super::{catalog, scratch, target, wants_json, work_dir};
 use crate::tools::out;
 
 /// What was found out before the first error. Its fields are those of `-w json`.
@@ -73,9 +73,9 @@ fn check(
         cluster: record.cluster_id.clone(),
         timeline: backup.history.clone(),
     });
-    let name = format!("{}.{}.verify", record.name(), std::process::id());
-    let scratch = work_dir(repository, matches).join(name);
-    let verified = kelson_backup::verify(repository, record, &scratch, &mut |_| Ok(()));
+    let scratch = scratch(&work_dir(repository, matches))?;
+    let verified =
+        kelson_backup::verify(repository, record, &scratch.path().join("backup"), &mut |_| Ok(()));
     verified.map_err(|error| error.to_string())?;
     let own = || catalog.backups_of(&backup.history).map(|backup| &backup.found);
     let ends = RecoveryPoints::of(repository, &catalog, own()).verify();

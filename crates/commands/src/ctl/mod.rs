@@ -41,7 +41,7 @@ use kelson_client::CallError;
 
 use invocation::Invocation;
 
-use crate::process_1::end_on_signals;
+use crate::interrupt::end_on_signals;
 
 /// Exit codes. Source: the package `cobrautl` of etcd.
 const BAD_CONNECTION: u8 = 2;

@@ -15,6 +15,7 @@ use tonic::Status;
 
 use super::args::{command, group};
 use super::{BAD_ARGUMENTS, Failure, INTERRUPTED, Invocation, go};
+use crate::interrupt::Unfinished;
 use crate::tools::progress::{Progress, Unit};
 
 /// Size of the checksum at the end, and of the blocks before it. Source: etcd's Go client.
@@ -62,6 +63,7 @@ pub(super) async fn snapshot(invocation: Invocation<'_>) -> Result<(), Failure> 
     }
     let client = settings.client(None).await.map_err(|error| interrupted(error.text))?;
     let part = PathBuf::from(format!("{path}.part"));
+    let _unfinished = Unfinished::new(&part).map_err(|error| interrupted(error.to_string()))?;
     let save = save(&client, &part, Path::new(path));
     let saved = match settings.is_timeout_set {
         // A snapshot may take long, so only a limit that the user has set counts.

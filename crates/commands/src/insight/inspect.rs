@@ -10,11 +10,10 @@ use kelson_api::mvccpb::KeyValue;
 use kelson_report::{fill, tables};
 use kelson_storage::Usage;
 use kelson_storage::etcd::Database;
-use kelson_storage::offline::open_stopped;
 
 use super::{print, text, wants_json};
 use crate::ctl::Failure;
-use crate::tools::{human, out, refuse_root_for_others, report_io};
+use crate::tools::{human, open_complete, out, refuse_root_for_others, report_io};
 
 pub(super) fn inspect(matches: &ArgMatches) -> Result<(), Failure> {
     let usage = report_io(|| read(Path::new(text(matches, "path")))).map_err(Failure::error)?;
@@ -50,7 +49,9 @@ fn read(path: &Path) -> Result<Usage, Box<dyn Error>> {
         return count(&Database::open(&path.join("member/snap/db"))?);
     }
     refuse_root_for_others(path, "member/identity")?;
-    Ok(open_stopped(path)?.reader.usage())
+    let (_copy, stopped) =
+        open_complete(path, &std::env::temp_dir()).map_err(|error| error.text)?;
+    Ok(stopped.reader.usage())
 }
 
 fn count(database: &Database) -> Result<Usage, Box<dyn Error>> {

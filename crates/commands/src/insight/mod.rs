@@ -22,7 +22,7 @@ use tonic::Code;
 
 use crate::ctl::settings::Settings;
 use crate::ctl::{Failure, FailureKind};
-use crate::process_1::end_on_signals;
+use crate::interrupt::end_on_signals;
 pub use args::tree;
 
 /// Runs the command that the first argument names.

@@ -18,8 +18,8 @@ use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 
+use crate::interrupt::end_on_signals;
 use crate::output::is_for_person;
-use crate::process_1::end_on_signals;
 use crate::tools::out;
 use answers::{Answers, Stop};
 

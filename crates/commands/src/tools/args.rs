@@ -273,7 +273,10 @@ fn export() -> Command {
                 .conflicts_with_all(["name", "initial-cluster", "initial-advertise-peer-urls"])
                 .help("make a directory for each voter of the present cluster, TO/NAME"),
         );
-    membership(command.args(quota_flags()))
+    let fence = switch("ignore-fence")
+        .conflicts_with("in-place")
+        .help("also export a fenced member, which may lack acknowledged writes");
+    membership(command.arg(fence).args(quota_flags()))
 }
 
 /// The flags of the commands that give data to etcd.

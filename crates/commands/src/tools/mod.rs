@@ -21,9 +21,10 @@ use std::process::ExitCode;
 use clap::ArgMatches;
 use kelson_config::version;
 
-use crate::process_1::end_on_signals;
+use crate::interrupt::end_on_signals;
 
 pub(crate) use import::refuse_root_for_others;
+pub(crate) use offline::open_complete;
 pub(crate) use order::command_first;
 pub use print::table;
 pub(crate) use print::{human, out};

@@ -4,16 +4,17 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::ArgMatches;
+use kelson_report::text::quoted;
 use kelson_storage::etcd::{Database, Imported};
 use kelson_storage::log::{LogOptions, verify};
 use kelson_storage::offline::{StoppedMember, open_stopped};
 use kelson_storage::{HashKv, OpenError, StoreMaintenance};
 use serde_json::Value;
-use tempfile::TempDir;
 
 use super::ToolError;
 use super::print::{self, ResultColumn};
 use super::progress::{Progress, Unit};
+use crate::interrupt::Scratch;
 
 /// The progress of an import. What an interrupted import had written does not count for the rate and
 /// the time left.
@@ -122,8 +123,7 @@ pub(super) fn hashkv(matches: &ArgMatches) -> Result<(), ToolError> {
 }
 
 fn hash_of_member(dir: &Path, revision: i64) -> Result<HashKv, ToolError> {
-    let stopped = open(dir)?;
-    warn_if_behind(&stopped)?;
+    let (_copy, stopped) = open_complete(dir, &std::env::temp_dir())?;
     stopped.reader.hash_kv(revision).map_err(ToolError::new)
 }
 
@@ -136,43 +136,17 @@ fn behind(stopped: &StoppedMember) -> Result<Option<(u64, u64)>, ToolError> {
     Ok((last > applied).then_some((applied, last)))
 }
 
-/// Warns if the state lacks entries of the log.
-fn warn_if_behind(stopped: &StoppedMember) -> Result<(), ToolError> {
-    if let Some((applied, last)) = behind(stopped)? {
-        eprintln!(
-            "warning: the state ends with entry {applied}, the log with {last}: if the member was \
-             killed, a start would add what is missing"
-        );
-    }
-    Ok(())
-}
-
 /// Opens a state that has each entry of the log. After a kill, that is a copy in a temporary directory
-/// beside `target`, which is returned first so that it is dropped last.
-pub(super) fn open_complete(
+/// within `work_dir`, which is returned first so that it is dropped last.
+pub(crate) fn open_complete(
     dir: &Path,
-    target: &Path,
-) -> Result<(Option<TempDir>, StoppedMember), ToolError> {
+    work_dir: &Path,
+) -> Result<(Option<Scratch>, StoppedMember), ToolError> {
     let stopped = open(dir)?;
-    if let Some(own) = stopped.data_dir.identity()
-        && stopped.data_dir.fence(own.member_id).map_err(ToolError::new)?.is_some()
-    {
-        eprintln!(
-            "warning: this member is fenced, and lacks acknowledged writes: export another one"
-        );
-    }
     let Some((applied, last)) = behind(&stopped)? else { return Ok((None, stopped)) };
-    if stopped.reader.voters().len() > 1 {
-        eprintln!(
-            "warning: a member that lagged may lack acknowledged writes: export the one that `kelson \
-             recover` shows as the most advanced"
-        );
-    }
     drop(stopped);
-    let target = std::path::absolute(target).map_err(ToolError::new)?;
-    let within = |parent: &Path| TempDir::with_prefix_in(".kelson-export-", parent);
-    let parent = target.ancestors().skip(1).find(|parent| parent.exists()).unwrap_or(dir);
-    let copy = within(parent).or_else(|_| within(dir)).map_err(ToolError::new)?;
+    let copy =
+        Scratch::within(work_dir).or_else(|_| Scratch::within(dir)).map_err(ToolError::new)?;
     eprintln!(
         "applying log entries {} to {last} to a copy in {}",
         applied + 1,
@@ -192,7 +166,7 @@ pub(super) fn open(dir: &Path) -> Result<StoppedMember, ToolError> {
         OpenError::Damaged { path, reason, .. } => ToolError::new(format!(
             "{} cannot be used: {reason}; `kelson check --data-dir {}` says what to do",
             path.display(),
-            dir.display()
+            quoted(&dir.to_string_lossy())
         )),
         error => ToolError::new(error),
     })

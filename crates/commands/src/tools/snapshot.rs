@@ -11,8 +11,9 @@ use clap::parser::ValueSource;
 use kelson_api::etcdserverpb::Member;
 use kelson_config::{Config, FlagValue as _, Url, parse_members};
 use kelson_raft::{Export, HandBack, Restore, RestoreError};
+use kelson_report::text::quoted;
 use kelson_storage::etcd::{
-    Database, DigestCheck, EtcdVersion, Imported, OutsideLog, QuotaRule, check_digest,
+    Database, DigestCheck, EtcdVersion, Imported, OutsideLog, PART_DIR, QuotaRule, check_digest,
 };
 use kelson_storage::offline::StoppedMember;
 use serde_json::Value;
@@ -20,6 +21,7 @@ use serde_json::Value;
 use super::args::quota_rule;
 use super::print::{self, ResultColumn};
 use super::{ToolError, offline};
+use crate::interrupt::Unfinished;
 
 /// Name of a member if no flag sets it.
 const DEFAULT_NAME: &str = "default";
@@ -104,9 +106,15 @@ pub(crate) fn carry_out(
     let data_dir = request.data_dir.display();
     say(&format!("restoring snapshot {snapshot} into {data_dir}"));
     let mut progress = offline::ImportProgress::default();
+    let mut unfinished = None;
+    let decompress = |part: &Path| {
+        unfinished =
+            Some(Unfinished::new(part).map_err(|error| RestoreError::Unpack(error.to_string()))?);
+        decompress(part)
+    };
     let done =
         kelson_raft::restore_decompressed(request, decompress, &mut |done| progress.report(done));
-    drop(progress);
+    drop((progress, unfinished));
     let (identity, imported) = done.map_err(ToolError::new)?;
     let Imported { rows, revision, compacted, leases, users, .. } = imported;
     let event = format!("{} is restored, and begins at revision {revision}", request.name);
@@ -117,8 +125,10 @@ pub(crate) fn carry_out(
     say(&format!(
         "restored snapshot to member {:x} of cluster {:x}: revision {revision}, compacted \
          {compacted}, {rows} rows, {leases} leases, {users} users; start it with \
-         --data-dir={data_dir}",
-        identity.member_id, identity.cluster_id,
+         --data-dir={}",
+        identity.member_id,
+        identity.cluster_id,
+        quoted(&data_dir.to_string()),
     ));
     Ok(())
 }
@@ -134,9 +144,20 @@ pub(super) fn export(matches: &ArgMatches) -> Result<(), ToolError> {
             quota_rule(matches),
         );
     }
-    let (_copy, stopped) =
-        offline::open_complete(Path::new(&text("data-dir")), Path::new(&text("to")))?;
     let to = PathBuf::from(text("to"));
+    let dir = PathBuf::from(text("data-dir"));
+    if matches.get_one("ignore-fence") != Some(&true) {
+        refuse_fenced(&dir)?;
+    }
+    let target = std::path::absolute(&to).map_err(ToolError::new)?;
+    let beside = target.ancestors().skip(1).find(|parent| parent.exists()).unwrap_or(&dir);
+    let (copy, stopped) = offline::open_complete(&dir, beside)?;
+    if copy.is_some() && stopped.reader.voters().len() > 1 {
+        say(
+            "warning: a member that lagged may lack acknowledged writes: export the one that `kelson \
+             recover` shows as the most advanced",
+        );
+    }
     let token = text("initial-cluster-token");
     if matches.get_one::<bool>("each-member").copied().unwrap_or_default() {
         // All are checked before the first one is written.
@@ -151,6 +172,18 @@ pub(super) fn export(matches: &ArgMatches) -> Result<(), ToolError> {
         false => single_member(&stopped, token)?,
     };
     export_member(&stopped, matches, member, to)
+}
+
+fn refuse_fenced(dir: &Path) -> Result<(), ToolError> {
+    let stopped = offline::open(dir)?;
+    let data_dir = &stopped.data_dir;
+    let fence = data_dir.identity().map(|own| data_dir.fence(own.member_id)).transpose();
+    match fence.map_err(ToolError::new)?.flatten() {
+        None => Ok(()),
+        Some(_) => Err(ToolError::new(
+            "this member is fenced, and may lack acknowledged writes: export another one, or add --ignore-fence",
+        )),
+    }
 }
 
 fn export_in_place(
@@ -228,6 +261,7 @@ fn export_member(
         },
         target,
     };
+    let _part = Unfinished::new(&request.target.join(PART_DIR)).map_err(ToolError::new)?;
     let (identity, need) = kelson_raft::export_within(stopped, &request, quota_rule(matches))
         .map_err(ToolError::new)?;
     let list: Vec<String> = request
@@ -241,9 +275,9 @@ fn export_member(
         identity.member_id,
         identity.cluster_id,
         stopped.reader.revision(),
-        request.target.display(),
-        request.name,
-        list.join(",")
+        quoted(&request.target.to_string_lossy()),
+        quoted(&request.name),
+        quoted(&list.join(","))
     ));
     say(&format!("the directory is for etcd {release}"));
     say(&need.to_string());

@@ -125,7 +125,7 @@ pub(super) async fn restore(stage: &mut Stage) -> Result<(), String> {
         stage.rename(&dir, &format!("{}-before", name(number)))?;
     }
     stage.load()?.goes_back_to(backup);
-    stage.tell("Restore each of them from the last backup before the deletion.");
+    stage.tell("Restore each of them to a revision before the deletion.");
     stage.kelson("backup list --from backups").await?;
     let all = stage.initial_cluster(",");
     let command = |stage: &Stage, number| {
@@ -133,7 +133,7 @@ pub(super) async fn restore(stage: &mut Stage) -> Result<(), String> {
         let dir = stage.data_dir(number);
         let peer = stage.peer_url(number);
         format!(
-            "backup restore --from backups --revision {backup} --name {name} --data-dir {dir} \
+            "backup restore --from backups --to-revision {backup} --name {name} --data-dir {dir} \
              --initial-cluster {all} --initial-advertise-peer-urls {peer}"
         )
     };

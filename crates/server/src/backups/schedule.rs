@@ -71,6 +71,7 @@ impl Schedule {
                 region: config.backup_s3_region.clone(),
                 ca_file: config.backup_s3_ca_file.clone(),
                 cloud_credentials: config.backup_s3_cloud_credentials,
+                is_patient: false,
             },
             key_file: config.backup_key_file.clone(),
             data_dir: config.data_dir.clone().into(),

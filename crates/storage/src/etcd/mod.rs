@@ -64,7 +64,7 @@ pub use record::{CONF_CHANGE, ConfState, RaftEntry, RaftSnapshot, SnapshotMetada
 pub use release::Release;
 pub use requests::{ConfChange, ConfChangeKind, EtcdPayload, RequestTranslator, TranslateError};
 pub use takeover::Takeover;
-pub use target::{ImportTarget, is_etcd_dir};
+pub use target::{ImportTarget, PART_DIR, is_etcd_dir};
 pub use v2_store::V2Cluster;
 pub(crate) use v2_store::fuzz as fuzz_snap;
 pub use wal::{EtcdEntry, EtcdLog, read_wal};

@@ -20,6 +20,8 @@ use pb::kv_client::KvClient;
 use serde_json::Value;
 use tonic::transport::Channel;
 
+use crate::nightly::changes::named;
+
 /// By how much a restore raises the revision.
 const BUMP: i64 = 1_000_000_000;
 
@@ -212,7 +214,7 @@ async fn files_of_others_stay_and_remains_of_this_cluster_go() {
     assert_contains(kelson(["backup", "list", &from]).ok(), "cannot be used: it has 1 bytes");
     assert_contains(kelson(["backup", "verify", &from]).failure(1), "choose with --timeline");
     let timeline = own["notes"]["history"]["id"].as_str().expect("an id");
-    kelson(["backup", "verify", &from, "--history-id", timeline]).ok();
+    kelson(["backup", "verify", &from, "--timeline", timeline]).ok();
 }
 
 #[tokio::test]
@@ -235,9 +237,8 @@ async fn a_damaged_backup_is_bypassed_or_refused() {
     }
     let from = format!("--from={}", repo.path().display());
     assert_contains(kelson(["backup", "verify", &from]).failure(1), "is damaged");
-    for (index, choice) in [None, Some("--latest"), Some(format!("--revision={late}").as_str())]
-        .into_iter()
-        .enumerate()
+    for (index, choice) in
+        [None, Some("--latest"), Some(named(repo.path(), late).as_str())].into_iter().enumerate()
     {
         let data_dir = format!("--data-dir={}", repo.path().join(index.to_string()).display());
         let said = kelson(
@@ -256,7 +257,7 @@ async fn a_damaged_backup_is_bypassed_or_refused() {
     let data_dir = format!("--data-dir={}", target.display());
     assert_contains(kelson(["backup", "restore", &from, &data_dir]).failure(1), "is damaged");
     assert!(!target.join("member").exists() && !target.join("import.part").exists());
-    let older = format!("--revision={}", late - 1);
+    let older = named(repo.path(), early);
     kelson(["backup", "restore", &from, &data_dir, &older, "--keep-revisions"]).ok();
     assert_contains(kelson(["hashkv", &data_dir]).ok(), format!(", {early}, "));
 }

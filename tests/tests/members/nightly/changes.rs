@@ -128,13 +128,13 @@ pub(crate) async fn listed(repo: &Path, has_it: impl Fn(&str) -> bool) -> String
     .await
 }
 
-/// Waits for a verified backup of a revision that is later than a time. Returns its time.
+/// Waits for a verified backup of a revision that is later than another one. Returns its name.
 pub(crate) async fn backed_up(repo: &Path, later: &str, revision: i64) -> String {
     let line = listed(repo, |line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         words.len() > 4 && words[0] > later && words[1] == revision.to_string() && words[4] == "yes"
     });
-    line.await.split_whitespace().next().expect("a time").to_owned()
+    line.await.split_whitespace().next().expect("a name").to_owned()
 }
 
 /// Waits until the changes up to a revision are saved. Returns the time of the last one.
@@ -152,6 +152,11 @@ pub(crate) fn has_file(repo: &Path, part: &str) -> PathBuf {
     })
 }
 
+/// The flag that names a full backup of a revision.
+pub(crate) fn named(repo: &Path, revision: i64) -> String {
+    format!("--backup={}", has_file(repo, &format!("-revision-{revision}.json")).display())
+}
+
 /// Waits until the log of a member tells of a verified backup of a revision.
 pub(crate) fn has_backup(server: &Member, revision: i64) {
     let field = format!("\"revision\":{revision},");
@@ -161,8 +166,10 @@ pub(crate) fn has_backup(server: &Member, revision: i64) {
 
 /// The last time and the last revision, if a line of the list is a range of recovery points.
 fn end(line: &str) -> Option<(&str, i64)> {
-    let (time, rest) = line.split_once(" and ")?.1.split_once(',')?;
-    Some((time, rest.split_once(" to ")?.1.split_once(',')?.0.parse().ok()?))
+    let [_, time, _, "to", revision, ..] = Vec::from_iter(line.split_whitespace())[..] else {
+        return None;
+    };
+    Some((time, revision.parse().ok()?))
 }
 
 /// Restores a recovery point, and returns the data directory.
@@ -354,9 +361,9 @@ async fn a_lost_timeline_is_never_mixed_with_the_new_one() {
     let point = hash(&channel, new).await;
     let revision = format!("--to-revision={new}");
     let refused = backup("restore", &repo, &[&revision]).failure(1);
-    let time = refused.trim_end().rsplit_once("--time ").expect("a choice").1;
+    let name = refused.trim_end().rsplit_once("--backup ").expect("a choice").1;
     assert!(refused.contains("there are 2 timelines"), "{refused}");
-    check(restore(&repo, dir.path(), &[&revision, &format!("--time={time}")]), point).await;
+    check(restore(&repo, dir.path(), &[&revision, &format!("--backup={name}")]), point).await;
 }
 
 #[tokio::test]
@@ -444,8 +451,7 @@ async fn changes_follow_the_key_file() {
         let point = hash(&server.channel(), wanted).await;
         has_file(repo, &format!("-until-{}-", put(&server.channel(), "later", 0).await));
         set_keys(keys.lines().next().expect("a key"));
-        let words =
-            [&format!("--to-revision={wanted}"), &format!("--revision={filled}"), &key_flag];
+        let words = [&format!("--to-revision={wanted}"), &named(repo, filled), &key_flag];
         let data_dir = dir.path().join(wanted.to_string());
         let target = format!("--data-dir={}", data_dir.display());
         backup("restore", repo, &[words[0], words[1], words[2], &target, "--keep-revisions"]).ok();

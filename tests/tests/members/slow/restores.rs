@@ -1,17 +1,18 @@
 //! Each restore says what it does, and `doctor` notices what would make one go wrong.
 
 use std::fs;
+use std::process::Command;
 
 use kelson_testkit::cluster::CALM;
 use kelson_testkit::eventually;
 use kelson_testkit::member::Member;
 use kelson_tests::binaries::kelson_binary;
 use kelson_tests::start;
-use kelson_tests::tools::{Said, kelson, temp_dir};
+use kelson_tests::tools::{Said, assert_contains, kelson, temp_dir};
 use serde_json::{Value, json};
 
 use crate::nightly::backup::KEYS;
-use crate::nightly::changes::{backup, has_backup, has_file, put, saved};
+use crate::nightly::changes::{backup, has_backup, has_file, named, put, saved};
 use crate::slow::timelines::{ctl, hourly};
 
 fn json(said: &Said) -> Value {
@@ -34,7 +35,7 @@ fn finds(endpoints: &[String], code: &str) -> bool {
 }
 
 #[tokio::test]
-async fn a_flag_that_ignores_saved_changes_names_the_other() {
+async fn each_restore_names_its_point_and_takes_the_latest_by_default() {
     let repo = temp_dir();
     let server = Member::start(&kelson_binary(), &hourly(repo.path()));
     has_backup(&server, 1);
@@ -43,15 +44,9 @@ async fn a_flag_that_ignores_saved_changes_names_the_other() {
     ctl(&server, "put password new");
     ctl(&server, "del password");
     saved(repo.path(), 4).await;
+    let full = named(repo.path(), 2);
     for (flag, revision, later, note) in [
-        (None, 2, "2 later saved revisions", "--to-revision=4 or --latest"),
-        (Some("--revision=3"), 2, "2 later saved revisions", "--to-revision=3 restores"),
-        (
-            Some("--time=2999-01-01"),
-            2,
-            "2 later saved revisions",
-            "--to-time=2999-01-01T00:00:00Z restores",
-        ),
+        (Some(full.as_str()), 2, "2 later saved revisions", ""),
         (Some("--to-revision=3"), 3, "1 later saved revision.", "and the change log"),
         (Some("--before-delete=password"), 3, "1 later saved revision.", "deleted by revision 4"),
     ] {
@@ -74,6 +69,16 @@ async fn a_flag_that_ignores_saved_changes_names_the_other() {
             assert!(said.code == Some(0) && said.err.contains(note), "{said:?}");
         }
     }
+    let target = temp_dir();
+    let mut plain = Command::new(kelson_binary());
+    plain.args(["backup", "restore", "--data-dir"]).arg(target.path());
+    let said = plain.env("ETCD_BACKUP_TO", repo.path()).output().expect("runs");
+    assert!(said.status.success(), "{said:?}");
+    assert_contains(String::from_utf8_lossy(&said.stderr), "revision 4. Leaves out 0 later");
+    let pointless = backup("restore-keys", repo.path(), &["password"]).failure(2);
+    assert_contains(pointless, "--latest");
+    let old = backup("restore", repo.path(), &["--to-time=2h"]).failure(1);
+    assert_contains(old, "is not in the backups; the nearest");
     let file = has_file(repo.path(), "-revision-2.db.zst").display().to_string();
     let mistaken = kelson(["snapshot", "restore", &file]).failure(1);
     assert!(mistaken.contains("is a compressed backup: use `kelson backup restore`"), "{mistaken}");
@@ -156,15 +161,41 @@ async fn commands_follow_a_restored_cluster_to_its_new_id() {
     for (choice, timelines) in [(None, 2), (Some(cluster.as_str()), 1)] {
         let flags = [&["--keep=1", "--dry-run"], choice.as_slice()].concat();
         let said = backup("prune", repo, &flags).ok();
-        assert_eq!(said.matches("files of changes of history").count(), timelines, "{said}");
+        assert_eq!(said.matches("files of changes of timeline").count(), timelines, "{said}");
     }
     let said =
         backup("restore-keys", repo, &["--before-delete=key", "--endpoints", &new.endpoint()]);
-    assert!(
-        said.err.contains("Leaves out 2 later") && said.err.contains("its keys go to cluster"),
-        "{said:?}"
-    );
+    assert!(said.err.contains("Leaves out 2 later") && said.code == Some(0), "{said:?}");
     assert_eq!(ctl(&new, "get key"), "key\nold\n");
+}
+
+#[tokio::test]
+async fn keys_are_not_restored_in_doubt() {
+    let repo = temp_dir();
+    let mounts = temp_dir();
+    let mount = mounts.path().join("mount");
+    std::os::unix::fs::symlink(repo.path(), &mount).expect("a link");
+    let server = Member::start(&kelson_binary(), &hourly(&mount));
+    has_backup(&server, 1);
+    ["put key revoked", "del key", "put key current"]
+        .iter()
+        .for_each(|line| drop(ctl(&server, line)));
+    saved(repo.path(), 4).await;
+    let keys = |server: &Member, words: &[&str]| {
+        backup("restore-keys", repo.path(), &[words, &["--endpoints", &server.endpoint()]].concat())
+    };
+
+    let other = start::member(&[]);
+    let refused = keys(&other, &["key", "--latest"]).failure(1);
+    assert_eq!(ctl(&other, "get key"), "");
+    let advice = refused.split_once("or add ").expect("the way on").1.split(' ').take(2);
+    keys(&other, &Vec::from_iter(advice.chain(["key", "--latest"]))).ok();
+    assert_eq!(ctl(&other, "get key"), "key\ncurrent\n");
+
+    fs::remove_file(&mount).expect("unmounts");
+    ctl(&server, "del key");
+    assert_contains(keys(&server, &["--before-delete=key"]).failure(1), "take --latest");
+    assert_eq!(ctl(&server, "get key"), "");
 }
 
 #[tokio::test]

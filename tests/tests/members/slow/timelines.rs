@@ -67,7 +67,7 @@ async fn a_second_restore_repeats_no_revision() {
     let low = backup(
         "restore",
         repo,
-        &["--cluster", cluster, "--revision=1", "--bump-revision=1000000000"],
+        &["--cluster", cluster, "--to-revision=1", "--bump-revision=1000000000"],
     );
     assert!(low.failure(1).contains(&format!("clients may have seen revision {seen}")));
 }
@@ -89,13 +89,13 @@ async fn a_member_that_is_restored_late_gets_the_revision_of_the_others() {
         backup("restore", repo.path(), &[&identity, choice, &[&data_dir]].concat())
     };
     for index in 0..2 {
-        restore(&cluster, index, &["--revision=1"]).ok();
+        restore(&cluster, index, &["--to-revision=1"]).ok();
     }
     (0..2).for_each(|index| cluster.spawn(index));
     backed_up(repo.path(), "", 1_000_000_001).await;
     let newer = restore(&cluster, 2, &[]).failure(1);
     assert!(newer.contains("not all members have started since the last restore"), "{newer}");
-    let late = restore(&cluster, 2, &["--revision=1"]);
+    let late = restore(&cluster, 2, &["--to-revision=1"]);
     assert!(late.err.contains(": revision 1000000001,"), "{late:?}");
 }
 
@@ -138,7 +138,7 @@ async fn backups_are_made_and_removed_by_command() {
     for _ in 0..3 {
         let revision = put(&cluster.channel(0), "key", 0).await;
         let said = kelson(["backup", "now", &follower]).ok();
-        assert!(said.contains(&format!("-revision-{revision} of history ")), "{said}");
+        assert!(said.contains(&format!("-revision-{revision} of timeline ")), "{said}");
         timeline = said.split_whitespace().last().expect("an id").to_owned();
     }
     (0..3).for_each(|index| cluster.kill(index));
@@ -156,7 +156,7 @@ async fn backups_are_made_and_removed_by_command() {
     backup("prune", repo.path(), &["--keep=0"]).ok();
     assert_eq!(count(), 1);
     backup("verify", repo.path(), &[]).ok();
-    backup("prune", repo.path(), &["--all", "--history-id", &timeline]).ok();
+    backup("prune", repo.path(), &["--all", "--timeline", &timeline]).ok();
     assert_eq!(count(), 0);
 }
 
@@ -293,7 +293,7 @@ async fn the_sample_repositories_restore_to_a_recovery_point() {
         has_backup(&server, 1_000_000_004);
         server.stop();
         let list = backup("list", repo.path(), &[&key_flag]).ok();
-        assert!(list.contains("revisions 1 to 5,") && list.contains(" at revision 4, "), "{list}");
+        assert!(list.contains("  1 to 5  ") && list.contains(" at revision 4, "), "{list}");
     }
 }
 

@@ -55,7 +55,7 @@ fn the_manual_and_the_help_use_no_synonym() {
 }
 
 #[test]
-fn a_person_reads_of_timelines_and_a_script_what_it_has_always_read() {
+fn a_person_and_a_script_read_of_timelines_and_recovery_points() {
     let repository = tempfile::tempdir().expect("a directory");
     let path = repository.path().display();
     let member = Member::start(
@@ -66,15 +66,15 @@ fn a_person_reads_of_timelines_and_a_script_what_it_has_always_read() {
     piped(&format!("put shop/1 tea {endpoints}")).ok();
     assert!(on_terminal(&format!("backup now {endpoints}")).contains(" of timeline "));
     let made = piped(&format!("backup now {endpoints}")).ok();
-    let (_, timeline) = made.trim().split_once(" of history ").expect("the former words");
+    let (_, timeline) = made.trim().split_once(" of timeline ").expect("the same words");
     for flag in ["--timeline", "--history-id"] {
         piped(&format!("backup verify --from={path} {flag}={timeline}")).ok();
     }
 
     piped(&format!("del shop/1 {endpoints}")).ok();
     let list = format!("backup list --from={path}");
-    eventually("the deletion is saved", || piped(&list).ok().contains(" to 3, cluster "));
-    assert!(piped(&list).ok().contains("\nAny moment between:\n"));
+    eventually("the deletion is saved", || piped(&list).ok().contains(" to 3  "));
+    assert!(piped(&list).ok().contains("\nRecovery points:\n"));
     let table = on_terminal(&list);
     let mut rows = table.lines().skip_while(|line| *line != "Recovery points:").skip(1);
     let mut cells = || Vec::from_iter(rows.next().expect("a row").split_whitespace());

@@ -279,8 +279,8 @@ impl<'a> RecoveryPoints<'a> {
         Ok(ends)
     }
 
-    /// The state at a revision. `is_named` says that the user has chosen the backups by their time or
-    /// revision; the last one is then the base. Otherwise, two timelines with this revision are an
+    /// The state at a revision. `is_named` says that the user has named a backup;
+    /// the last one is then the base. Otherwise, two timelines with this revision are an
     /// error.
     ///
     /// # Errors
@@ -312,7 +312,7 @@ impl<'a> RecoveryPoints<'a> {
         found.sort_by_key(|point| point.base.time);
         let is_one_timeline = found.iter().all(|point| point.history == found[0].history);
         if found.len() > 1 && !(is_named && is_one_timeline) {
-            let times = found.iter().map(|point| format!("--time {}", point.base.time));
+            let times = found.iter().map(|point| format!("--backup {}", point.base.name()));
             let ids = Vec::from_iter(found.iter().map(|point| point.history.as_str())).join(" or ");
             let by_id =
                 if is_one_timeline { String::new() } else { format!(" with --timeline {ids}, or") };

@@ -155,7 +155,8 @@ fn of_two_timelines_the_user_chooses_one() {
     let backups = [found(10, X), found(30, Y)];
     let points = RecoveryPoints::new(&repository, &backups).expect("reads");
     let doubt = points.at_revision(40, false).expect_err("two could be meant").to_string();
-    assert!(doubt.contains(&format!("--time {}, or --time {}", time(10), time(30))), "{doubt}");
+    let names = [0, 1].map(|at| backups[at].name());
+    assert!(doubt.contains(&format!("--backup {}, or --backup {}", names[0], names[1])), "{doubt}");
     let chosen = points.at_revision(40, true).expect("it is there");
     assert_eq!(chosen.base.revision, 30);
     let points = RecoveryPoints::new(&repository, &backups[..1]).expect("reads");

@@ -1,0 +1,109 @@
+//! Ends a command on SIGINT and SIGTERM, after its temporary files are removed: they hold users' data, often decrypted.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use tempfile::TempDir;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// The code with which etcd's tools end as process 1.
+const ENDED: i32 = 2;
+/// A shell adds the number of a signal to this.
+const SIGNALED: i32 = 128;
+/// The command goes on making files while they are removed, so one attempt may not be enough.
+const ATTEMPTS: usize = 100;
+
+/// What a signal removes; `None` until signals are taken.
+static DOOMED: Mutex<Option<Vec<PathBuf>>> = Mutex::new(None);
+
+/// Ends the process at once on a signal if it is process 1, as in a container. The kernel drops signals that process 1
+/// does not ask for.
+///
+/// # Errors
+/// The system refuses a thread or the signals.
+pub(crate) fn end_on_signals() -> io::Result<()> {
+    if std::process::id() == 1 { take_signals(None) } else { Ok(()) }
+}
+
+fn take_signals(path: Option<PathBuf>) -> io::Result<()> {
+    let mut doomed = DOOMED.lock();
+    if doomed.is_none() {
+        spawn_handler()?;
+    }
+    doomed.get_or_insert_default().extend(path);
+    Ok(())
+}
+
+fn spawn_handler() -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let (mut interrupt, mut terminate) = {
+        let _context = runtime.enter();
+        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
+    };
+    let wait = move || {
+        let kind = runtime.block_on(async {
+            tokio::select! {
+                _ = interrupt.recv() => SignalKind::interrupt(),
+                _ = terminate.recv() => SignalKind::terminate(),
+            }
+        });
+        // The lock keeps the command from ending first, with an error about its missing files.
+        let doomed = DOOMED.lock();
+        doomed.iter().flatten().for_each(|path| remove(path));
+        std::process::exit(if std::process::id() == 1 {
+            ENDED
+        } else {
+            SIGNALED + kind.as_raw_value()
+        });
+    };
+    std::thread::Builder::new().name("signals".into()).spawn(wait).map(drop)
+}
+
+fn remove(path: &Path) {
+    let attempt = |_| {
+        let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+        removed.is_ok() || !path.exists()
+    };
+    if !(0..ATTEMPTS).any(attempt) {
+        eprintln!("Error: cannot remove {}", path.display());
+    }
+}
+
+/// A file or directory that a signal removes as long as this lives.
+#[derive(Debug)]
+pub(crate) struct Unfinished(PathBuf);
+
+impl Unfinished {
+    pub(crate) fn new(path: &Path) -> io::Result<Self> {
+        take_signals(Some(path.to_owned())).map(|()| Self(path.to_owned()))
+    }
+}
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        DOOMED.lock().iter_mut().for_each(|paths| paths.retain(|path| *path != self.0));
+    }
+}
+
+/// A directory that only this user can enter. It is removed when this is dropped, or on a signal.
+#[derive(Debug)]
+pub(crate) struct Scratch {
+    dir: TempDir,
+    _unfinished: Unfinished,
+}
+
+impl Scratch {
+    pub(crate) fn within(parent: &Path) -> io::Result<Self> {
+        let private = Permissions::from_mode(0o700);
+        let dir =
+            tempfile::Builder::new().prefix(".kelson-").permissions(private).tempdir_in(parent)?;
+        Ok(Self { _unfinished: Unfinished::new(dir.path())?, dir })
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        self.dir.path()
+    }
+}
