@@ -12,6 +12,8 @@ use super::value::parse_integer;
 /// needs about 200 nodes and 4 levels.
 const NODES_MAX: usize = 10_000;
 const DEPTH_MAX: usize = 16;
+/// Most text that the aliases of a document stand for. Unit: bytes.
+const ALIASED_MAX: usize = 4 << 20;
 
 /// A document, and the keys that it contains twice.
 #[derive(Debug)]
@@ -83,6 +85,7 @@ pub(super) fn parse(text: &str) -> Result<Document, String> {
         column: 0,
         anchors: HashMap::new(),
         nodes: 0,
+        aliased: 0,
         repeated: Vec::new(),
     };
     loop {
@@ -103,6 +106,8 @@ struct Reader<'a> {
     column: usize,
     anchors: HashMap<usize, Node>,
     nodes: usize,
+    /// Unit: bytes.
+    aliased: usize,
     repeated: Vec<(String, usize)>,
 }
 
@@ -154,6 +159,13 @@ impl<'a> Reader<'a> {
                 let node = self.anchors.get(&anchor).cloned();
                 let node = node.ok_or(format!("line {line}: an alias inside its own anchor"))?;
                 self.count(size(&node), line)?;
+                self.aliased += text_bytes(&node);
+                if self.aliased > ALIASED_MAX {
+                    return Err(format!(
+                        "line {line}: the aliases stand for more than {} MiB",
+                        ALIASED_MAX >> 20
+                    ));
+                }
                 return Ok(Node { line, ..node });
             }
             Event::Scalar(text, style, anchor, tag) => {
@@ -236,6 +248,15 @@ fn size(node: &Node) -> usize {
         Value::Null | Value::Scalar(_) => 0,
         Value::List(items) => items.iter().map(size).sum(),
         Value::Map(entries) => entries.iter().map(|(_, node)| size(node)).sum(),
+    }
+}
+
+fn text_bytes(node: &Node) -> usize {
+    match &node.value {
+        Value::Null => 0,
+        Value::Scalar(scalar) => scalar.written.len(),
+        Value::List(items) => items.iter().map(text_bytes).sum(),
+        Value::Map(entries) => entries.iter().map(|(key, node)| key.len() + text_bytes(node)).sum(),
     }
 }
 
@@ -415,5 +436,16 @@ mod tests {
         assert!(parse(&laughs).expect_err("too large").contains("more than 10000 values"));
         let deep = format!("a: {}{}", "[".repeat(100), "]".repeat(100));
         assert!(parse(&deep).is_err());
+    }
+
+    #[test]
+    fn aliases_of_long_texts_are_refused_before_they_fill_the_memory() {
+        let long = "x".repeat(900_000);
+        for anchor in [long.clone(), format!("[{long}]"), format!("\n  ? {long}\n  : 1")] {
+            let refused = parse(&format!("a: &a {anchor}\nb: [{}]", "*a,".repeat(3000)));
+            assert!(
+                refused.is_err_and(|error| error.contains("aliases stand for more than 4 MiB"))
+            );
+        }
     }
 }
