@@ -365,18 +365,50 @@ async fn a_distant_endpoint_is_reached_behind_two_near_ones_without_a_leader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_mirror_logs_in_again_at_etcd_3_4() {
     let mut source = Member::start(&peer("etcd-3.4"), &[users::CHEAP.to_owned()]);
-    let target = start::member(&[]);
-    users::make(&source.endpoint());
-    users::enable(&source.endpoint());
-    let following = mirror(&source, &target, &["--source-user=root:r00t"]);
+    let target = start::member(&[users::CHEAP]);
+    for member in [&source, &target] {
+        users::make(&member.endpoint());
+        users::enable(&member.endpoint());
+    }
+    let following =
+        mirror(&source, &target, &["--source-user=root:r00t", "--target-user=root:r00t"]);
     for key in ["before", "after"] {
         etcdctl(&source.endpoint(), &["--user=root:r00t", "put", key, "1"]);
-        eventually_async(key, async || has(&target, key).await).await;
+        let has_it = || !etcdctl(&target.endpoint(), &["--user=root:r00t", "get", key]).is_empty();
+        eventually_async(key, async || has_it()).await;
         source.kill();
         source.launch(&[]);
         source.try_wait_for("/version").unwrap();
     }
     right(&terminate(following));
+}
+
+#[test]
+fn clients_may_move_only_if_both_guard_the_keys_alike() {
+    let source = Member::start(&peer("etcd"), &[users::CHEAP.to_owned()]);
+    let target = start::member(&[users::CHEAP]);
+    users::make(&source.endpoint());
+    users::enable(&source.endpoint());
+    let mut flags = vec!["--until-caught-up", "--source-user=root:r00t"];
+    let change = |member: &Member, line: &str| {
+        etcdctl(&member.endpoint(), &Vec::from_iter(line.split(' ').chain(["--user=root:r00t"])));
+    };
+    change(&source, "put secret x");
+    assert_contains(refused(&ended(mirror(&source, &target, &flags))), "the target does not");
+    assert_eq!(etcdctl(&target.endpoint(), &["get", "secret"]), "");
+    users::make(&target.endpoint());
+    users::enable(&target.endpoint());
+    flags.push("--target-user=root:r00t");
+    for (lines, difference) in [
+        (&["role add late"][..], "the role \"late\" differs"),
+        (&["user add late:old"], "the user \"late\" differs"),
+        (&["user delete late", "user add late:new"], "a password may differ"),
+    ] {
+        lines.iter().for_each(|line| change(&source, line));
+        assert_contains(refused(&ended(mirror(&source, &target, &flags))), difference);
+        lines.iter().for_each(|line| change(&target, line));
+        assert_contains(right(&ended(mirror(&source, &target, &flags))), "clients can move");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

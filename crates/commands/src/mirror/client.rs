@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use kelson_api::Error;
 use kelson_api::etcdserverpb::{
-    AuthStatusRequest, AuthenticateRequest, CompactionRequest, HashKvRequest, HashKvResponse,
-    RangeRequest, ResponseHeader,
+    AuthenticateRequest, CompactionRequest, HashKvRequest, HashKvResponse, RangeRequest,
+    ResponseHeader,
 };
 use kelson_client::{
     Address, AuthenticatedChannel, Call, CallError, Client, ClientOptions, Connector, Login,
@@ -192,11 +192,6 @@ impl MirrorClient {
         // An earlier attempt may have succeeded although its response was lost.
         let request = CompactionRequest { revision, physical: true };
         self.call_or(request, Some(Error::Compacted)).await.map(drop)
-    }
-
-    /// Returns the revision of users and roles; `None` if the request fails.
-    pub(super) async fn auth_revision(&self) -> Option<u64> {
-        self.attempt(AuthStatusRequest {}).await.ok().map(|reply| reply.auth_revision)
     }
 }
 

@@ -21,7 +21,7 @@ use tonic::{Code, Status, Streaming};
 use super::args::MirrorOptions;
 use super::client::{MESSAGE_MAX, MirrorClient};
 use super::leases::{MirroredLeases, pause_expiry, resume_expiry};
-use super::{distinct, replay};
+use super::{distinct, replay, users};
 
 /// Pause between two checks, which synchronize the leases and read the revisions of both clusters.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -161,6 +161,7 @@ impl Mirror {
         let target = self.target.clone();
         let unchecked = distinct::check(&options, &source, &target).await?;
         let mirroring = async {
+            users::refuse_open_target(&self.source, &self.target).await?;
             self.begin().await?;
             pause_expiry(&self.target).await;
             let end = self.follow(stop_signals).await?;
@@ -181,7 +182,7 @@ impl Mirror {
             return Err(format!(
                 "the target is at revision {target_revision}, the source only at \
                  {source_revision}: it holds something else. Restore a snapshot of the source \
-                 into it"
+                 into it, with --keep-revisions"
             ));
         }
         eprintln!("the target is at revision {target_revision}, the source at {source_revision}");
@@ -446,13 +447,7 @@ impl Mirror {
         if let Some(difference) = self.compare(source_revision).await? {
             return Err(format!("both differ at revision {source_revision}: {difference}"));
         }
-        let there = self.source.auth_revision().await;
-        let here = self.target.auth_revision().await;
-        if there != here {
-            eprintln!(
-                "users or roles may differ (revision {there:?} and {here:?}): they are not followed"
-            );
-        }
+        users::compare(&self.source, &self.target).await?;
         self.leases.check_ttls(&self.source).await?;
         // From now on, the clients must renew their leases in the target.
         self.leases.renew_all(&self.target).await?;

@@ -9,6 +9,7 @@ mod distinct;
 mod follow;
 mod leases;
 mod replay;
+mod users;
 
 use std::process::ExitCode;
 
