@@ -1,11 +1,20 @@
 //! By how much a restore raises the revision. No client may see a revision twice, so the new cluster begins above
-//! all that the repository knows of. And all its members must take the same number, also one that is restored after
-//! the others have begun to write to the repository.
+//! all that the repository knows of, earlier restores included. And all its members must take the same number, also one
+//! that is restored after the others have begun to write to the repository.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use super::changes::{Catalog, ListedTimeline};
+use super::repository::Repository;
+use super::restored::RestoredMember;
 use super::timeline::{Cause, Parent, REVISION_BUMP};
+use super::utc::UtcTime;
+
+/// After this time, nobody is still at work on a restore of which some members are missing.
+const ABANDONED: Duration = Duration::from_secs(24 * 3600);
+/// More than any cluster makes.
+const REVISIONS_PER_SECOND: u64 = 1_000_000;
 
 /// The restore of one member.
 #[derive(Debug)]
@@ -35,7 +44,14 @@ impl RevisionBump<'_> {
         let backups = catalog.backups.iter().map(|backup| backup.found.revision);
         let listed =
             backups.chain(catalog.histories.iter().map(|listed| listed.end.revision)).max();
-        let fresh = above(catalog.files.iter().map(|file| file.to.revision).chain(listed).max());
+        let saved = catalog.files.iter().map(|file| file.to.revision).chain(listed).max();
+        let restored = catalog.restored.iter().map(|member| member.revision).max();
+        let fresh = above(saved.max(restored));
+        if self.given.is_none()
+            && let Some(raise) = self.of_others(catalog, fresh)?
+        {
+            return Ok((raise, false));
+        }
         let begun = self.begun(catalog);
         let joins = begun.filter(|(listed, parent)| {
             (&parent.id, parent.revision, parent.entry) == (id, *revision, *entry)
@@ -48,6 +64,11 @@ impl RevisionBump<'_> {
             .iter()
             .filter(|it| own.is_some_and(|own| own.cluster_id == it.cluster_id));
         let seen = catalog.relatives(id).chain(twins).map(|listed| listed.end.revision).max();
+        let is_of_others = self.given.filter(|_| self.names.len() > 1).is_some_and(|given| {
+            let own = RestoredMember::new(self.origin, given, self.name);
+            catalog.restored.iter().any(|other| other.fits(&own))
+        });
+        let seen = if is_of_others { seen } else { seen.max(restored) };
         match (self.given, begun) {
             (Some(given), _) if Some(given) == joins => Ok((given, true)),
             (Some(given), _) if given <= distance(seen) => Err(format!(
@@ -59,12 +80,74 @@ impl RevisionBump<'_> {
                 "not all members have started since the last restore of this cluster ({listed}): to add one, run \
                  the command that was printed for it; to restore all again, add --bump-revision={fresh}"
             )),
-            (None, None) if self.names.len() > 1 && fresh != above(listed) => Err(format!(
+            (None, None) if self.names.len() > 1 && fresh != above(listed.max(restored)) => Err(format!(
                 "a cluster has just begun to write to this repository: if this member belongs to it, add \
                  --bump-revision={}; to restore all members again, add --bump-revision={fresh}",
-                above(listed)
+                above(listed.max(restored))
             )),
             (None, None) => Ok((fresh, false)),
+        }
+    }
+
+    /// The number of the last restore of this cluster, if this member belongs to it and it has saved nothing yet.
+    fn of_others(&self, catalog: &Catalog, fresh: u64) -> Result<Option<u64>, String> {
+        let own = RestoredMember::new(self.origin, 0, self.name);
+        let of_cluster = catalog.restored.iter().filter(|other| other.cluster == own.cluster);
+        let last = of_cluster.max_by_key(|other| (other.revision, other.time)).filter(|last| {
+            self.names.len() > 1
+                && catalog.relatives(&self.origin.id).all(|it| it.end.revision < last.revision)
+        });
+        let Some(last) = last else { return Ok(None) };
+        let done = catalog.restored.iter().filter(|other| other.fits(last));
+        let done = BTreeSet::from_iter(done.map(|other| &other.member));
+        let again =
+            format!("To restore all members again, give each of them --bump-revision={fresh}");
+        if last.point != own.point {
+            if done.contains(&own.member) || own.time.since(last.time) > ABANDONED {
+                return Ok(None);
+            }
+            return Err(format!(
+                "other members of this cluster were restored to another recovery point at {}: to add this one, run \
+                 the command that was printed for it. {again}",
+                last.time
+            ));
+        }
+        let raise = last.revision.abs_diff(self.origin.revision);
+        // Without a quorum of restored members, no client has seen a revision.
+        let may_have_served = done.contains(&own.member) && 2 * done.len() > self.names.len();
+        if may_have_served || catalog.restored.iter().any(|other| other.revision > last.revision) {
+            return Err(format!(
+                "this cluster was restored to the same recovery point at {}, and may have served since. {again}. If \
+                 this member has never been started and the others stay, give it --bump-revision={raise}",
+                last.time
+            ));
+        }
+        Ok(Some(raise))
+    }
+
+    /// Notes the restore in the repository, and returns the number to take. If the repository takes no file, that
+    /// follows the clock, which no earlier restore can have been ahead of.
+    ///
+    /// # Errors
+    /// The repository takes no file, and other members need the same number.
+    pub fn note(&self, repository: &Repository, raise: u64) -> Result<u64, String> {
+        let own = RestoredMember::new(self.origin, raise, self.name);
+        let content = serde_json::json!({"member": self.name, "origin": Parent { raise, ..self.origin.clone() }});
+        let Err(error) =
+            repository.backend().write(&own.file_name(), content.to_string().as_bytes())
+        else {
+            return Ok(raise);
+        };
+        let clock = UtcTime::now().seconds().saturating_mul(REVISIONS_PER_SECOND);
+        let by_clock =
+            raise.saturating_add(clock.saturating_sub(self.origin.revision.unsigned_abs()));
+        match self.given {
+            Some(given) => Ok(given),
+            None if self.names.len() == 1 => Ok(by_clock),
+            None => Err(format!(
+                "{error}. Without a note there, a later restore could repeat the revisions of this one: allow it, or \
+                 give each member --bump-revision={by_clock}"
+            )),
         }
     }
 
@@ -85,6 +168,49 @@ mod tests {
     use crate::record::Record;
     use crate::record::tests::record;
     use crate::repository::tests::backup;
+
+    /// Restores members of a cluster of three, each to a revision.
+    fn raises(steps: &[(&str, i64, Option<u64>)]) -> Vec<Result<u64, String>> {
+        let mut catalog = Catalog::new(vec![backup(record("2026-12-02", 9, true))], Vec::new());
+        let restore = |&(name, revision, given): &(&str, i64, Option<u64>)| {
+            let origin = Parent { id: "a".to_owned(), revision, ..Parent::default() };
+            let names = ["m1", "m2", "m3"].map(str::to_owned).into();
+            let (raise, _) =
+                RevisionBump { origin: &origin, name, names, given }.choose(&catalog)?;
+            catalog.restored.push(RestoredMember::new(&origin, raise, name));
+            Ok(raise / REVISION_BUMP)
+        };
+        steps.iter().map(restore).collect()
+    }
+
+    #[test]
+    fn the_members_of_a_restore_agree_and_the_next_restore_passes_them() {
+        let steps = [("m1", 9), ("m1", 9), ("m2", 9), ("m3", 9), ("m3", 5), ("m1", 5), ("m2", 5)];
+        assert_eq!(
+            raises(&steps.map(|(name, at)| (name, at, None))),
+            [1, 1, 1, 1, 2, 2, 2].map(Ok)
+        );
+    }
+
+    #[test]
+    fn a_member_that_may_not_fit_the_others_is_refused() {
+        let second = Some(2 * REVISION_BUMP);
+        let said = raises(&[
+            ("m1", 9, None),
+            ("m2", 5, None),
+            ("m2", 9, None),
+            ("m2", 9, None),
+            ("m2", 9, Some(REVISION_BUMP)),
+            ("m2", 9, second),
+            ("m1", 9, second),
+            ("m3", 5, second),
+        ]);
+        let refusal = |at: usize| said[at].as_ref().expect_err("a refusal");
+        assert!(refusal(1).contains("another recovery point"), "{said:?}");
+        assert!(refusal(3).contains("each of them --bump-revision=2000000000"), "{said:?}");
+        assert_eq!(said[4..7], [Ok(1), Ok(2), Ok(2)]);
+        assert!(refusal(7).contains("would repeat some"), "{said:?}");
+    }
 
     /// A restore by format version 1 names no parent, but keeps the id of the cluster.
     #[test]

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use kelson_storage::Position;
 
-use super::changes::{Catalog, Expiry, Member, remove_strays};
+use super::changes::{Catalog, Expiry, Member, Protection, remove_strays};
 use super::encryption::Keys;
 use super::error::BackupError;
 use super::files::{self, PART};
@@ -27,8 +27,10 @@ pub struct BackupCycle<'a> {
     pub folder: &'a Repository,
     /// The member on duty.
     pub member: &'a Member<'a>,
-    /// Which backups stay.
+    /// Which backups stay by the flags of this member.
     pub keep: Keep,
+    /// The flags of this member count from now on, also if the repository has noted stronger ones.
+    pub lowers_protection: bool,
     /// Up to which position changes are saved, or from which on they will be; `None` if none are.
     pub saved: Option<Position>,
     /// Where a backup is decompressed for its verification.
@@ -44,6 +46,8 @@ pub struct CycleOutcome {
     pub newest: Record,
     /// Id of its timeline.
     pub history: String,
+    /// The retention that holds.
+    pub keep: Keep,
     /// The revisions after which some changes are missing.
     pub gaps: BTreeSet<i64>,
     /// Why old backups stay.
@@ -58,6 +62,12 @@ impl BackupCycle<'_> {
     pub fn run(&self, after: AfterBytes<'_>) -> Result<CycleOutcome, BackupError> {
         let mut catalog = Catalog::read(self.folder)?;
         let timeline = self.member.timeline(self.folder, &catalog)?;
+        let protection = match self.lowers_protection {
+            true => Protection::default(),
+            false => Protection::of(&catalog, &timeline, &self.member.cluster.id),
+        };
+        protection.check(self.folder.backend())?;
+        let keep = protection.keep(self.keep);
         let is_cut_off = |catalog: &Catalog| {
             newest(catalog, &timeline, true)
                 .is_some_and(|(backup, ..)| !self.leads_on(catalog, backup))
@@ -69,13 +79,13 @@ impl BackupCycle<'_> {
         let newest =
             match newest(&catalog, &timeline, true).filter(|it| self.is_enough(&catalog, it.0)) {
                 Some((_, record, notes)) => {
-                    self.name_members(record, notes)?;
+                    self.update(record, notes, keep)?;
                     record.clone()
                 }
                 None => {
                     // The repository may have room only without them. A failure is reported after the backup.
-                    let _is_tried_again = self.remove_old(&catalog, &timeline);
-                    let record = self.make(&catalog, &timeline, after)?;
+                    let _is_tried_again = self.remove_old(&catalog, &timeline, keep);
+                    let record = self.make(&catalog, &timeline, keep, after)?;
                     let name = record.name();
                     let revision = record.revision;
                     let size = record.size;
@@ -93,12 +103,13 @@ impl BackupCycle<'_> {
                 }
             };
         let now = (self.member.now)().map_err(BackupError::State)?;
-        let expiry = Expiry::of(&catalog, &timeline, self.keep, now);
+        let expiry = Expiry::of(&catalog, &timeline, keep, now);
         let gaps = self.saved.map(|saved| expiry.gaps(saved.revision)).unwrap_or_default();
         Ok(CycleOutcome {
             newest,
+            keep,
             gaps,
-            removal: self.remove_old(&catalog, &timeline),
+            removal: self.remove_old(&catalog, &timeline, keep),
             history: timeline.id,
         })
     }
@@ -117,24 +128,30 @@ impl BackupCycle<'_> {
     }
 
     /// Adds new members to the newest record. They find their timeline by it, also once all others are gone.
-    fn name_members(&self, record: &Record, notes: &Notes) -> Result<(), BackupError> {
+    /// It also gets a retention that was raised.
+    fn update(&self, record: &Record, notes: &Notes, keep: Keep) -> Result<(), BackupError> {
         let joined = |known: &[String], present: &[String]| -> Vec<String> {
             known.iter().chain(present.iter().filter(|one| !known.contains(one))).cloned().collect()
         };
         let data_dirs = joined(&record.data_dirs, &self.member.cluster.data_dirs);
         let members = joined(&notes.members, &self.member.cluster.members);
-        if data_dirs == record.data_dirs && members == notes.members {
+        if data_dirs == record.data_dirs && members == notes.members && notes.keep == Some(keep) {
             return Ok(());
         }
         self.folder.write_record(
             &Record { data_dirs, ..record.clone() },
-            Some(&Notes { members, ..notes.clone() }),
+            Some(&Notes { members, keep: Some(keep), ..notes.clone() }),
         )
     }
 
-    fn remove_old(&self, catalog: &Catalog, timeline: &Timeline) -> Result<(), BackupError> {
+    fn remove_old(
+        &self,
+        catalog: &Catalog,
+        timeline: &Timeline,
+        keep: Keep,
+    ) -> Result<(), BackupError> {
         let now = (self.member.now)().map_err(BackupError::State)?;
-        Expiry::of(catalog, timeline, self.keep, now).remove(self.folder)?;
+        Expiry::of(catalog, timeline, keep, now).remove(self.folder)?;
         remove_strays(self.folder, catalog, &self.member.cluster, &timeline.id)
     }
 
@@ -142,6 +159,7 @@ impl BackupCycle<'_> {
         &self,
         catalog: &Catalog,
         timeline: &Timeline,
+        keep: Keep,
         after: AfterBytes<'_>,
     ) -> Result<Record, BackupError> {
         let Member { reader, cluster, now, .. } = self.member;
@@ -158,7 +176,7 @@ impl BackupCycle<'_> {
             && backup.found.problem.is_none()
             && self.is_enough(catalog, backup)
         {
-            match self.verify(record, notes, after) {
+            match self.verify(record, &Notes { keep: Some(keep), ..notes.clone() }, after) {
                 Err(error) if error.is_lasting() => {}
                 tried => return tried,
             }
@@ -166,7 +184,7 @@ impl BackupCycle<'_> {
         let number = last.map_or(0, |(.., notes)| notes.number + 1);
         let now = now().map_err(BackupError::State)?;
         let (record, notes) =
-            save(self.folder, reader, cluster, (timeline, number, now), self.keep, after)?;
+            save(self.folder, reader, cluster, (timeline, number, now), keep, after)?;
         self.verify(&record, &notes, after)
     }
 

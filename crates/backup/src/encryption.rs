@@ -118,7 +118,8 @@ impl Keys {
     }
 
     /// Tells for which keys new files are encrypted.
-    pub(super) fn prints(&self) -> Vec<String> {
+    #[must_use]
+    pub fn prints(&self) -> Vec<String> {
         self.recipients().map(|key| key.print.clone()).collect()
     }
 

@@ -35,6 +35,12 @@ pub enum BackupError {
         /// The last revision that was saved.
         after: i64,
     },
+    /// This member would write plain text among encrypted backups.
+    #[error(
+        "the backups of this cluster are encrypted, but this member has no --backup-key-file: give it one, or end the \
+         encryption with `kelson backup now --lower-protection`"
+    )]
+    NoKeyFile,
     /// The file is not what was saved.
     #[error("{} is damaged: {reason}", path.display())]
     Damaged {

@@ -1,5 +1,6 @@
 //! The settings of retention, which each record notes.
 
+use std::fmt;
 use std::time::Duration;
 
 /// Which backups stay.
@@ -30,5 +31,16 @@ impl Keep {
             daily: self.daily.max(other.daily),
             weekly: self.weekly.max(other.weekly),
         }
+    }
+}
+
+impl fmt::Display for Keep {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { count, time, hourly, daily, weekly, .. } = self;
+        let hours = time.as_secs_f64() / 3600.0;
+        write!(
+            out,
+            "{count} backups, {hours:.1} h, {hourly} hourly, {daily} daily and {weekly} weekly"
+        )
     }
 }

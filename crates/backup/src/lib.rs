@@ -8,6 +8,7 @@
 //! - `kubernetes`: what a restore has to know of its objects.
 //! - `streams`: readers and writers that hash, or spare the page cache.
 //! - `timeline`: what tells the backups of two clusters apart, or of one before and after a restore.
+//! - `restored`: the trace that each restore leaves.
 //! - `keep`: the settings of retention.
 //! - `record`: what is known about a backup.
 //! - `deadline`: ends the wait for a directory that hangs.
@@ -42,6 +43,7 @@ pub mod kubernetes;
 mod record;
 mod repository;
 mod restore;
+mod restored;
 mod retention;
 mod save;
 mod streams;
@@ -54,6 +56,7 @@ pub use bucket::{Bucket, BucketSettings};
 pub use bump::RevisionBump;
 pub use choose::RestoreTarget;
 pub use cycle::{BackupCycle, CycleOutcome};
+pub use encryption::Keys;
 pub use error::BackupError;
 pub use record::{BackupName, Cluster, Notes, Record};
 pub use repository::{Backup, Found, Repository};

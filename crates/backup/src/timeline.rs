@@ -73,7 +73,7 @@ pub struct Parent {
     pub raise: u64,
     /// The members and the token that a restore was given.
     pub cluster: String,
-    /// The related timelines that the repository had at a restore.
+    /// The related timelines that the repository had at a restore, which it succeeds; none for a rehearsal.
     pub known: Vec<String>,
 }
 

@@ -54,7 +54,7 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     /// It has no state in this report, but has answered the reader.
     pub is_cut_off: bool,
-    /// It has no state, and the reader has got no connection at any of its client URLs.
+    /// It has no state, and nothing listens at its peer URL or, for a command, at any of its client URLs.
     pub is_unreachable: bool,
     /// It has no state, but has told the reader that it has a leader.
     pub has_other_leader: bool,
@@ -213,6 +213,10 @@ pub struct Backups {
     pub failing_seconds: Option<u64>,
     /// Why it does not find the newest backup of the member on duty in its own repository.
     pub unshared: Option<String>,
+    /// The values of the flags that all members should have in common. Versions before 0.4.0 tell none.
+    pub flags: BTreeMap<String, String>,
+    /// The retention that it follows because the repository has noted it, if its own flags keep less.
+    pub held_retention: Option<String>,
 }
 
 /// What the clients of a member do.
@@ -333,9 +337,9 @@ impl Member {
     }
 
     /// Leaves ids and figures, as in `/metrics`. Names and addresses need a login, as in MemberList, and
-    /// events and errors may quote them.
+    /// events and errors may quote them. Of events, the kinds and the times stay.
     pub fn anonymize(&mut self) {
-        const HIDDEN: &str = "log in to see the reason, or read the member's log";
+        const HIDDEN: &str = "the reason is hidden, and the member's log has it";
         self.name.clone_from(&self.id);
         self.client_urls.clear();
         self.peer_urls.clear();
@@ -346,7 +350,10 @@ impl Member {
             HIDDEN.clone_into(&mut self.error);
         }
         if let Some(state) = &mut self.state {
-            state.events.clear();
+            state
+                .events
+                .iter_mut()
+                .for_each(|event| event.text = "The events are hidden".to_owned());
             if let Some(rollback) = &mut state.rollback {
                 rollback.waits_for.clear();
                 if !rollback.given_up.is_empty() {

@@ -312,3 +312,27 @@ async fn a_bucket_with_object_lock_takes_backups_and_lets_old_ones_go() {
         said.ok();
     }
 }
+
+#[test]
+fn a_command_waits_for_a_bucket_that_is_away() {
+    let mut gateway = Gateway::start();
+    let cluster = gateway.cluster(&[]);
+    eventually("a backup", || gateway.backup_of(1));
+    drop(cluster);
+    gateway.kill();
+    let mut list = Command::new(kelson_binary());
+    list.args(["backup", "list"]).env("ETCD_BACKUP_TO", "s3://backups/etcd");
+    list.env("ETCD_BACKUP_S3_ENDPOINT", format!("http://127.0.0.1:{}", gateway.port));
+    list.env("AWS_ENDPOINT_URL", "http://127.0.0.1:1");
+    list.env("AWS_ACCESS_KEY_ID", KEY_ID).env("AWS_SECRET_ACCESS_KEY", SECRET);
+    // The client of S3 cannot parse this name.
+    std::fs::write(gateway.repo().join("old\tsnapshot.db"), "x").expect("a foreign object");
+    let list = list.stdout(Stdio::piped()).spawn().expect("runs");
+    std::thread::sleep(std::time::Duration::from_secs(5));
+    gateway.spawn();
+    let output = list.wait_with_output().expect("ends");
+    assert!(
+        output.status.success() && String::from_utf8_lossy(&output.stdout).contains("  yes  "),
+        "{output:?}"
+    );
+}

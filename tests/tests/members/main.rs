@@ -10,13 +10,14 @@ mod slow {
     pub(crate) mod admission;
     mod cluster;
     mod data_dir;
+    mod defaults;
     mod docs;
     mod failover;
     mod huge_revisions;
     mod plain_http;
     mod recover;
     mod repair;
-    mod restores;
+    pub(crate) mod restores;
     mod space;
     pub(crate) mod timelines;
     mod undelete;

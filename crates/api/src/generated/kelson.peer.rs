@@ -496,7 +496,11 @@ pub struct ReportReply {
     pub json: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupRequest {}
+pub struct BackupRequest {
+    /// The flags of the member replace the encryption and the retention that the repository has noted.
+    #[prost(bool, tag = "1")]
+    pub lower_protection: bool,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupReply {
     /// The beginning of the names of its files.

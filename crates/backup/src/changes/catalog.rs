@@ -9,6 +9,7 @@ use super::file::{ChangeFile, files, reach};
 use crate::backend::Backend;
 use crate::error::BackupError;
 use crate::repository::{Backup, Repository};
+use crate::restored::RestoredMember;
 use crate::timeline::{Cause, End, Parent, REVISION_BUMP, Timeline};
 
 /// Backups, changes and their timelines.
@@ -20,6 +21,7 @@ pub struct Catalog {
     pub files: Vec<ChangeFile>,
     /// Each comes after those that it follows.
     pub histories: Vec<ListedTimeline>,
+    pub(crate) restored: Vec<RestoredMember>,
 }
 
 /// A timeline that has backups in the repository.
@@ -47,9 +49,17 @@ impl ListedTimeline {
         let noted = self.history.as_ref().and_then(|timeline| timeline.follows.get(&other.id));
         // Format version 1 and `snapshot restore` name no parent. Only their bumped revisions tell of
         // the restore.
-        let is_bumped = self.begin.revision.saturating_sub(other.end.revision)
-            > (REVISION_BUMP / 2).cast_signed();
+        let is_bumped = !self.is_rehearsal()
+            && self.begin.revision.saturating_sub(other.end.revision)
+                > (REVISION_BUMP / 2).cast_signed();
         noted.map_or(is_bumped && other.end.time <= self.begin.time, |noted| other.end <= *noted)
+    }
+
+    /// Whether it began with a restore that was to replace nothing.
+    fn is_rehearsal(&self) -> bool {
+        self.history.as_ref().is_some_and(|it| {
+            it.cause == Cause::Restore && it.parent.as_ref().is_some_and(|it| it.known.is_empty())
+        })
     }
 
     /// Like [`Self::succeeds`], and its records say so.
@@ -78,6 +88,7 @@ impl fmt::Display for ListedTimeline {
             let members = Vec::from_iter(self.members.iter().map(String::as_str)).join(",");
             write!(out, ", members {members}, since {began}")?;
             let how = match cause {
+                Cause::Restore if self.is_rehearsal() => "rehearsal, restored from",
                 Cause::Restore => "restored from",
                 Cause::Recover => "recovered from",
                 Cause::Start => "after",
@@ -98,12 +109,14 @@ impl Catalog {
     /// The repository cannot be read.
     pub fn read(repository: &Repository) -> Result<Self, BackupError> {
         let names = BTreeMap::from_iter(repository.backend().stored_names()?);
-        Ok(Self::new(repository.backups(&names)?, files(names.keys())))
+        let restored = names.keys().filter_map(|name| RestoredMember::parse(name)).collect();
+        Ok(Self { restored, ..Self::new(repository.backups(&names)?, files(names.keys())) })
     }
 
     pub(crate) fn new(mut backups: Vec<Backup>, files: Vec<ChangeFile>) -> Self {
         sort_in_former(&mut backups);
-        let mut catalog = Self { histories: listed(&backups), backups, files };
+        let mut catalog =
+            Self { histories: listed(&backups), backups, files, restored: Vec::new() };
         let ends = catalog.histories.iter().map(|listed| {
             let ends = catalog.files_of(&listed.id).map(|file| End::new(file.to, file.last_time()));
             ends.fold(listed.end, End::max)
@@ -140,6 +153,13 @@ impl Catalog {
     pub fn parent(&self, id: String, Position { revision, entry }: Position) -> Parent {
         let known = self.relatives(&id).map(|listed| listed.id.clone()).collect();
         Parent { id, revision, entry, known, ..Parent::default() }
+    }
+
+    /// Whether a cluster of these members and this token has succeeded a timeline before.
+    #[must_use]
+    pub fn has_moved_to(&self, id: &str, cluster: &str) -> bool {
+        let mut parents = self.relatives(id).filter_map(|it| it.history.as_ref()?.parent.as_ref());
+        parents.any(|parent| parent.cluster == cluster)
     }
 
     /// The files of timelines that no record names.

@@ -4,6 +4,7 @@
 //! - `block` and `file`: what is saved, and under which names. `catalog` sorts a repository into timelines.
 //! - `member` finds the `current_timeline` of a member, `resume` where it can go on, and `ship` saves its changes
 //!   with the `time_index` of their times. `gaps` finds what is missing, and `retention` removes what no backup needs.
+//!   `protection` holds each member to the encryption and the retention of its cluster.
 //! - `points` finds a `point` by its revision, by `times` or by a `deletion`, and `merge` makes a snapshot
 //!   of it from a backup and the changes after that.
 //!
@@ -20,6 +21,7 @@ mod member;
 mod merge;
 mod point;
 mod points;
+mod protection;
 mod resume;
 mod retention;
 mod ship;
@@ -36,6 +38,7 @@ pub use gaps::Gap;
 pub use member::Member;
 pub use point::RecoveryPoint;
 pub use points::{Range, RecoveryPointError, RecoveryPoints, Stretch};
+pub(crate) use protection::Protection;
 pub use retention::Superseded;
 pub(crate) use retention::{Expiry, remove_strays};
 pub use ship::{PinHandle, Shipper};

@@ -10,6 +10,7 @@ use super::catalog::Catalog;
 use super::current_timeline::CurrentTimeline;
 use super::file::ChangeFile;
 use super::member::Member;
+use super::protection::Protection;
 use super::resume::{Fit, Start, fit};
 use super::time_index::TimeIndex;
 use crate::backend::Backend;
@@ -68,7 +69,9 @@ impl Shipper {
         let backend = repository.backend().clone();
         let reader = member.reader.clone();
         let catalog = Catalog::read(repository)?;
-        let timeline = member.timeline(repository, &catalog)?.id;
+        let timeline = member.timeline(repository, &catalog)?;
+        Protection::of(&catalog, &timeline, &member.cluster.id).check(&backend)?;
+        let timeline = timeline.id;
         let start = match fit(&backend, &catalog, &timeline, &reader, member.lineage)? {
             Fit::Continues(start) => *start,
             Fit::Later | Fit::Differs => {

@@ -7,6 +7,7 @@ use kelson_backup::{Repository, RestorePlan, RestoreTarget, Until, UtcTime};
 use kelson_storage::Position;
 
 use crate::cluster::{Branch, Past};
+use crate::failed_read::FailedRead;
 use crate::store::State;
 use crate::world::World;
 
@@ -75,6 +76,42 @@ pub(crate) fn all(world: &mut World) -> (usize, usize) {
     }
     let right = answers.iter().flatten().count();
     (right, answers.len() - right)
+}
+
+/// Asks for the latest point while one read or the listing fails. Any answer must be the present state.
+pub(crate) fn latest_despite_failures(world: &mut World) {
+    world.settle();
+    let present = world.cluster().branch.last().clone();
+    let files = world.files();
+    let last_record = files.iter().rfind(|path| {
+        path.to_string_lossy().contains("-revision-") && path.extension() == Some("json".as_ref())
+    });
+    let drawn = world.random.choose_multiple(&files, 2);
+    for path in drawn.into_iter().chain(last_record) {
+        let (repository, whole) = world.catalog();
+        let is_listing = world.random.u8(..8) == 0;
+        let failure =
+            if is_listing { FailedRead::of_listing(path) } else { FailedRead::of_file(path) };
+        // The size of the link would pass for damage.
+        let is_data = !is_listing && path.to_string_lossy().contains(".db.zst");
+        let read = if is_data { Ok(whole) } else { Catalog::read(&repository) };
+        let Ok(catalog) = read.map(|catalog| catalog.with_keys(repository.backend())) else {
+            continue;
+        };
+        let plan =
+            RestorePlan::choose(&repository, &catalog, &RestoreTarget::default(), Until::Latest);
+        let Ok(mut plan) = plan else { continue };
+        let Ok((snapshot, _)) = plan.write(&world.new_dir()) else { continue };
+        drop(failure);
+        let is_present =
+            (plan.point.revision, &State::read(&snapshot)) == (present.revision, &present.state);
+        assert!(
+            is_present || world.has_lost,
+            "without {path:?}, the latest is {:?}\n{}",
+            plan.point,
+            tell(world)
+        );
+    }
 }
 
 /// Restores each revision in the span of retention, unless it is listed as a gap. Returns how many there were.

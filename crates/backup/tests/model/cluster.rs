@@ -261,6 +261,7 @@ impl Cluster {
             folder: repository,
             member,
             keep,
+            lowers_protection: false,
             saved,
             work_dir,
             is_recent: &|_| !is_due,

@@ -1,18 +1,21 @@
 //! A seeded model of a cluster and its backups. It draws writes, leases, users, compactions, changes of the leader
 //! and of members, restarts, crash loops, migrations, snapshots to new leaders, manual backups, restores, rollbacks,
-//! jumps of the clock, new keys, other clusters in the repository, and a repository that is away, full or loses
-//! files. Then it asks for recovery points. Each answer must be the model's state or a refusal. None is refused that
-//! the list has promised, nor one in the span of retention unless it is listed as a gap.
+//! jumps of the clock, new keys, members with weaker flags, rehearsals, restored clusters that never save, other
+//! clusters in the repository, and a repository that is away, full, loses files or fails reads and listings. Then it
+//! asks for recovery points. Each answer must be the model's state or a refusal. None is refused that the list has
+//! promised, nor one in the span of retention unless it is listed as a gap.
 //!
 //! `KELSON_BACKUP_SEEDS=1..1001` chooses the seeds. Stores, files and keys are real; Raft and the clock are not.
 
 mod ask;
 mod cluster;
+mod failed_read;
 mod store;
 mod world;
 
 use std::time::Duration;
 
+use fastrand::Rng;
 use kelson_backup::Keep;
 use world::World;
 
@@ -21,6 +24,14 @@ const STEPS: usize = 80;
 
 mod slow {
     use super::*;
+
+    fn keeping(seconds: u64) -> World {
+        let time = Duration::from_secs(seconds);
+        World::with(
+            Rng::with_seed(1),
+            Keep { count: 1, time, step: Duration::MAX, ..Keep::default() },
+        )
+    }
 
     #[test]
     fn each_restore_is_right_or_refused() {
@@ -43,6 +54,9 @@ mod slow {
                     right += answers.0;
                     refused += answers.1;
                 }
+                if step % (STEPS / 8) == 0 {
+                    ask::latest_despite_failures(&mut world);
+                }
             }
             in_span += ask::span(&mut world);
         }
@@ -55,13 +69,7 @@ mod slow {
 
     #[test]
     fn an_ended_timeline_expires_with_the_span() {
-        let mut world = World::new(1);
-        world.keep = Keep {
-            count: 1,
-            time: Duration::from_secs(200),
-            step: Duration::MAX,
-            ..Keep::default()
-        };
+        let mut world = keeping(200);
         world.write_and_save(true);
         world.restore(false);
         let timelines_after = |world: &mut World, seconds| {
@@ -82,12 +90,10 @@ mod slow {
     /// A restored member may have been started without the flags for retention.
     #[test]
     fn an_ended_timeline_keeps_its_own_retention() {
-        let mut world = World::new(1);
-        let brief = Keep { count: 1, step: Duration::MAX, ..Keep::default() };
-        world.keep = Keep { time: Duration::from_secs(1000), ..brief };
+        let mut world = keeping(1000);
         world.write_and_save(true);
         world.restore(false);
-        world.keep = brief;
+        world.keep.time = Duration::ZERO;
         let timelines = [1, 200, 200, 1000].map(|seconds| {
             world.wait(seconds, false);
             world.write_and_save(true);
@@ -99,8 +105,7 @@ mod slow {
     /// The cluster saves only once a minute while it is idle, and a rehearsal may keep fewer backups.
     #[test]
     fn a_timeline_that_has_just_been_followed_stays() {
-        let mut world = World::new(1);
-        world.keep = Keep { count: 1, step: Duration::MAX, ..Keep::default() };
+        let mut world = keeping(0);
         world.restore(false);
         for _ in 0..4 {
             world.wait(20, false);

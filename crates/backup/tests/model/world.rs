@@ -13,6 +13,7 @@ use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cluster::{Branch, Cluster};
+use crate::failed_read::FailedRead;
 use crate::store::{Disk, State, copy};
 
 /// The state of the repository.
@@ -37,6 +38,8 @@ pub(crate) struct World {
     /// The first revision of the present branch that retention has to keep for its span.
     pub(crate) kept_from: Option<i64>,
     pub(crate) now: u64,
+    /// The highest revision of a restored cluster that has never saved.
+    unsaved: i64,
     cluster: Option<Cluster>,
     /// A copy of the stopped member, and what it had been through.
     copy: Option<(PathBuf, kelson_backup::Cluster, Branch)>,
@@ -58,6 +61,10 @@ impl World {
             step: Duration::MAX,
             ..Keep::default()
         };
+        Self::with(random, keep)
+    }
+
+    pub(crate) fn with(random: Rng, keep: Keep) -> Self {
         let mut world = Self {
             random,
             story: Vec::new(),
@@ -66,6 +73,7 @@ impl World {
             has_lost: false,
             kept_from: None,
             now: 1_800_000_000,
+            unsaved: 0,
             cluster: None,
             copy: None,
             trouble: Trouble::None,
@@ -133,7 +141,7 @@ impl World {
     pub(crate) fn step(&mut self) {
         let now = self.now;
         let mut random = self.random.fork();
-        let (event, happen): (_, &dyn Fn(&mut Self)) = match self.random.u8(..108) {
+        let (event, happen): (_, &dyn Fn(&mut Self)) = match self.random.u8(..120) {
             0..28 => ("write", &|world| world.cluster().write(&mut random.clone(), now)),
             28..48 => ("second", &|world| world.wait(1, false)),
             48..62 => ("ship", &|world| world.save(false)),
@@ -160,6 +168,10 @@ impl World {
             }
             104..106 => ("migration", &|world| world.transfer(true)),
             106..108 => ("snapshot to a new leader", &|world| world.transfer(false)),
+            108..112 => ("weak member", &Self::lead_with_weaker_flags),
+            112..115 => ("failed read", &Self::save_beside_failure),
+            115..119 => ("restore without backups", &Self::restore_without_backups),
+            119 => ("last word of a rehearsal", &Self::rehearse_last),
             _ => ("trouble", &Self::change_trouble),
         };
         happen(self);
@@ -295,13 +307,69 @@ impl World {
         self.trouble = if self.trouble == Trouble::None { next } else { Trouble::None };
     }
 
+    /// Ids of timelines are drawn by the product, so only the beginning of a name follows from the seed.
+    pub(crate) fn files(&self) -> BTreeSet<PathBuf> {
+        fs::read_dir(self.path("place"))
+            .expect("lists")
+            .flatten()
+            .map(|entry| entry.path())
+            .collect()
+    }
+
+    /// A member leads for a while that keeps one backup, and may have no key file.
+    fn lead_with_weaker_flags(&mut self) {
+        self.settle();
+        let is_plain =
+            |path: &&PathBuf| path.extension().is_some_and(|it| it == "zst" || it == "changes");
+        let before = self.files();
+        let mut cluster = self.cluster.take().expect("it runs").elect();
+        let place = self.path("place").display().to_string();
+        let repository = match self.random.bool() {
+            true => self.open("place", "keys"),
+            false => {
+                Repository::open(&place, &BucketSettings::default(), "", self.runtime.handle())
+                    .expect("opens")
+            }
+        };
+        let keep = Keep { count: 1, step: Duration::MAX, ..Keep::default() };
+        for _ in 0..2 {
+            cluster.write(&mut self.random, self.now);
+            let _may_refuse = cluster.ship(&repository, None, self.now);
+            cluster.cycle(&repository, keep, self.now, true, false);
+        }
+        self.cluster = Some(cluster.elect());
+        let after = self.files();
+        let plain = Vec::from_iter(after.difference(&before).filter(is_plain));
+        assert!(self.secrets.is_empty() || plain.is_empty(), "{plain:?} after {:#?}", self.story);
+    }
+
+    /// The leader tries to save while a record or a file of changes cannot be read.
+    fn save_beside_failure(&mut self) {
+        let mut files = self.files();
+        files.retain(|path| !path.to_string_lossy().contains(".db.zst"));
+        let Some(path) = self.random.choice(files) else { return };
+        let _failure = if self.random.bool() {
+            FailedRead::of_file(&path)
+        } else {
+            FailedRead::of_listing(&path)
+        };
+        let repository = self.open("place", "keys");
+        let keep = self.keep;
+        let now = self.now;
+        self.cluster = self.cluster.take().map(Cluster::elect);
+        if self.cluster().ship(&repository, None, now).is_ok() {
+            self.cluster().cycle(&repository, keep, now, true, false);
+        }
+    }
+
     fn lose_file(&mut self) {
-        let files = fs::read_dir(self.path("place")).expect("lists").flatten();
-        // Ids of timelines are drawn by the product, so only the beginning of a name follows from the seed.
-        let files = BTreeSet::from_iter(files.map(|entry| entry.path()));
+        let files = self.files();
         let Some(lost) = self.random.choice(files) else { return };
         if !lost.to_string_lossy().contains(".changes") {
             self.kept_from = None;
+        }
+        if lost.to_string_lossy().contains("-restored-at-") {
+            self.unsaved = 0;
         }
         fs::remove_file(lost).expect("removes");
         self.has_lost = true;
@@ -388,6 +456,37 @@ impl World {
 
     /// Restores some revision of the cluster, in its place or beside it.
     pub(crate) fn restore(&mut self, is_rehearsal: bool) {
+        // A rehearsal with the addresses of the cluster looks like its successor, until the cluster saves again.
+        let Some(restored) = self.restored(true) else { return };
+        if is_rehearsal { self.run_beside(restored) } else { self.go_on_as(restored) }
+    }
+
+    fn restore_without_backups(&mut self) {
+        let Some(mut restored) = self.restored(true) else { return };
+        restored.write(&mut self.random, self.now);
+        self.unsaved = restored.disk.reader.revision();
+        restored.stop().0.close();
+    }
+
+    /// A rehearsal with other members saves to the repository, and the cluster has nothing to save afterwards.
+    fn rehearse_last(&mut self) {
+        self.settle();
+        let Some(mut rehearsal) = self.restored(false) else { return };
+        rehearsal.write(&mut self.random, self.now);
+        self.save_of(&mut rehearsal, true);
+        let (repository, catalog) = self.catalog();
+        let latest = RestoreTarget::default().latest(&repository, &catalog).map(|it| it.history);
+        assert!(
+            !latest.is_ok_and(|it| it == rehearsal.history) || self.has_lost,
+            "{:#?}",
+            self.story
+        );
+        let (disk, _, branch) = rehearsal.stop();
+        disk.close();
+        self.strangers.push(branch);
+    }
+
+    fn restored(&mut self, is_successor: bool) -> Option<Cluster> {
         let (repository, catalog) = self.catalog();
         let own = self.cluster().branch.clone();
         let branch =
@@ -398,36 +497,30 @@ impl World {
             .iter()
             .map(|listed| &listed.id)
             .filter(|id| branch.histories.contains(*id));
-        let Some(timeline) = named.next_back().cloned() else { return };
-        let Ok(points) = RestoreTarget { history: Some(timeline), ..RestoreTarget::default() }
-            .points(&repository, &catalog)
-        else {
-            return;
-        };
-        let Ok(point) = points.at_revision(revision, false) else { return };
-        let Ok((snapshot, _)) = point.write(&repository, &self.new_dir(), &mut |_| Ok(())) else {
-            return;
-        };
+        let target =
+            RestoreTarget { history: Some(named.next_back()?.clone()), ..RestoreTarget::default() };
+        let point = target.points(&repository, &catalog).ok()?.at_revision(revision, false).ok()?;
+        let (snapshot, _) = point.write(&repository, &self.new_dir(), &mut |_| Ok(())).ok()?;
         let mut origin = catalog.parent(point.history.clone(), point.position());
         let names = BTreeSet::from(["m".to_owned()]);
-        let raise =
-            RevisionBump { origin: &origin, name: "m", names, given: None }.choose(&catalog);
-        origin.raise = raise.expect("one member needs no question").0;
+        let bump = RevisionBump { origin: &origin, name: "m", names, given: None };
+        let raise = bump.choose(&catalog).expect("one member needs no question").0;
+        origin.raise = bump.note(&repository, raise).expect("it is noted");
+        origin.known.retain(|_| is_successor);
         let disk = Disk::restore(&snapshot, self.new_dir(), origin.raise);
         origin.write(&disk.dir).expect("writes");
         let begin = disk.reader.revision();
-        let seen = self.highest_seen(&catalog);
+        let seen = self.highest_seen(&catalog).max(self.unsaved);
         assert!(
             begin > seen,
             "clients have seen {seen}, and a restore begins at {begin}: {:#?}",
             self.story
         );
-        let restored = Cluster::start(
+        Some(Cluster::start(
             disk,
             self.names(),
             Branch::new(begin, State::read(&snapshot), self.now),
-        );
-        if is_rehearsal { self.run_beside(restored) } else { self.go_on_as(restored) }
+        ))
     }
 
     /// The highest revision of each branch that has a backup in the repository, also if that revision was not saved.

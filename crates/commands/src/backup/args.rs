@@ -41,6 +41,10 @@ pub(super) fn command() -> Command {
             .help("do not raise the revisions: only if no client remembers any"),
     );
     let restore = restore_flags(recovery_point(choice(restore)))
+        .arg(switch(
+            "successor",
+            "the new cluster replaces the old one, although all its members are others",
+        ))
         .arg(
             Arg::new("prefix")
                 .long("prefix")
@@ -81,6 +85,10 @@ pub(super) fn command() -> Command {
         .subcommand(
             Command::new("now")
                 .about("Lets the cluster make and verify a backup, and waits for it.")
+                .arg(switch(
+                    "lower-protection",
+                    "let the members' flags end the encryption, or shorten the retention, that the repository has noted",
+                ))
                 .args(connection_flags()),
         )
         .subcommand(prune())

@@ -1,5 +1,5 @@
-//! `kelson backup`: the commands for the backups that a cluster makes by itself. Only `prune` changes their
-//! directory or bucket.
+//! `kelson backup`: the commands for the backups that a cluster makes by itself. Only `prune` removes from their
+//! directory or bucket, and `restore` leaves a note there.
 //!
 //! `args` defines the flags. `list` shows what a repository has, and `verify` checks it. `point` chooses the recovery
 //! point, and `restore` makes a member of it. `keys` writes some of its keys into the `live` cluster, and `objects`

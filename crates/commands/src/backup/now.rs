@@ -16,9 +16,10 @@ pub(super) async fn now(matches: &ArgMatches) -> Result<String, Failure> {
     let listed =
         listed.map_err(Failure::error)?.members.into_iter().flat_map(|member| member.client_ur_ls);
     let given = &settings.options.endpoints;
+    let request = BackupRequest { lower_protection: matches.get_flag("lower-protection") };
     let mut reasons = String::new();
     for endpoint in given.iter().cloned().chain(listed.filter(|url| !given.contains(url))) {
-        let reason = match ask(&settings, &endpoint).await {
+        let reason = match ask(&settings, &endpoint, request).await {
             Ok(Ok(BackupReply { name, history: timeline })) => {
                 return Ok(format!("made and verified {name} of timeline {timeline}\n"));
             }
@@ -39,6 +40,7 @@ pub(super) async fn now(matches: &ArgMatches) -> Result<String, Failure> {
 async fn ask(
     settings: &Settings,
     endpoint: &str,
+    request: BackupRequest,
 ) -> Result<Result<BackupReply, CallError>, Failure> {
     let client = settings.client_of(vec![endpoint.to_owned()], settings.deadline()).await?;
     client
@@ -46,5 +48,5 @@ async fn ask(
         .call(MemberListRequest::default())
         .await
         .map_err(Failure::error)?;
-    Ok(client.until(None).call(BackupRequest {}).await)
+    Ok(client.until(None).call(request).await)
 }

@@ -23,7 +23,7 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
     let id = plan.point.history.clone();
     let Position { revision, entry } = plan.point.position();
     if !record.verified {
-        eprintln!("warning: the cluster has not verified this backup; it is checked now");
+        eprintln!("the cluster has not verified this backup; it is checked now");
     }
     if plan.point.has_rough_tables() {
         eprintln!(
@@ -33,29 +33,26 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
     if let Some(listed) =
         catalog.histories.iter().find(|it| it.id == id && catalog.histories.len() > 1)
     {
-        eprintln!("note: it is of timeline {listed}");
+        eprintln!("it is of timeline {listed}");
     }
     warn_about_unused_flags(matches);
     let mut request = restore_options(matches).map_err(|error| error.text)?;
-    let mut origin = Parent {
+    let origin = Parent {
         cluster: cluster_text(&request),
         ..catalog.parent(id, Position { revision, entry })
     };
-    if !matches.get_flag("keep-revisions") {
-        let given = matches.get_one::<u64>("bump-revision").copied().filter(|by| *by > 0);
-        let names = request.initial_cluster.iter().map(|(name, _)| name.clone()).collect();
-        let joins;
-        (origin.raise, joins) =
-            RevisionBump { origin: &origin, name: &request.name, names, given }.choose(&catalog)?;
-        if joins {
-            eprintln!(
-                "note: other members of this restore have started already, and this one joins them"
-            );
-        }
+    let bump = RevisionBump {
+        origin: &origin,
+        name: &request.name,
+        names: request.initial_cluster.iter().map(|(name, _)| name.clone()).collect(),
+        given: matches.get_one::<u64>("bump-revision").copied().filter(|by| *by > 0),
+    };
+    let chosen =
+        (!matches.get_flag("keep-revisions")).then(|| bump.choose(&catalog)).transpose()?;
+    if chosen.is_some_and(|(_, joins)| joins) {
+        eprintln!("other members of this restore have started already, and this one joins them");
     }
     request.snapshot = repository.data_file(record);
-    request.bump_revision = Some(origin.raise).filter(|by| *by > 0);
-    let mut former_members = Vec::new();
     // What tells the other members which recovery point is meant.
     let mut point_flags: Vec<Flag> = Vec::new();
     let decompress = |dir: &Path| {
@@ -65,11 +62,24 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
             point_flags = vec![("to-revision", revision.to_string()), ("sha256", sha256)];
             point_flags.extend((entry > 0).then(|| ("to-entry", entry.to_string())));
         }
-        origin.write(dir).map_err(|error| RestoreError::Unpack(error.to_string()))?;
-        former_members = Database::open(&path)?.metadata()?.members;
         Ok(path)
     };
-    carry_out(&request, decompress).map_err(|error| error.text)?;
+    let mut former_members = Vec::new();
+    let mut is_successor =
+        matches.get_flag("successor") || catalog.has_moved_to(&origin.id, &origin.cluster);
+    let mut raised = None;
+    let raise = |dir: &Path, database: &Database| {
+        former_members = database.metadata()?.members;
+        is_successor |= former_members.iter().any(|member| takes_place_of(&request, member));
+        let noted = chosen.map(|(raise, _)| bump.note(repository, raise)).transpose();
+        raised = noted.map_err(RestoreError::Unpack)?;
+        let known = if is_successor { origin.known.clone() } else { Vec::new() };
+        let own = Parent { raise: raised.unwrap_or(0), known, ..origin.clone() };
+        own.write(dir).map_err(|error| RestoreError::Unpack(error.to_string()))?;
+        Ok(raised)
+    };
+    carry_out(&request, decompress, raise).map_err(|error| error.text)?;
+    request.bump_revision = raised;
     let mut text = String::new();
     let others = request.initial_cluster.iter().filter(|(name, _)| *name != request.name);
     let backend = repository_flags(repository, matches);
@@ -90,8 +100,21 @@ pub(super) fn restore(repository: &Repository, matches: &ArgMatches) -> Result<S
     if start.contains("https://") {
         text += "\nAdd the flags for its certificates.\n";
     }
-    text += &format!("\nUnless this is a rehearsal, add {}\n", backup_flags(backend));
+    text += &match is_successor {
+        true => format!("\nFor its backups, add {}\n", backup_flags(backend)),
+        false => "\nNo member has the name and a peer URL of a former one, so this is a rehearsal: the backup commands \
+                  will not take it for the cluster. If it replaces the cluster, restore it with --successor.\n"
+            .to_owned(),
+    };
     Ok(text)
+}
+
+/// Whether the new cluster has the name and an address of a member, so that the two cannot both run.
+fn takes_place_of(request: &Restore, former: &Member) -> bool {
+    let mut members = request.initial_cluster.iter();
+    members.any(|(name, urls)| {
+        *name == former.name && urls.iter().any(|url| former.peer_ur_ls.contains(url))
+    })
 }
 
 /// What the members of one restore have in common.
@@ -164,6 +187,7 @@ fn restore_command(
         ("initial-advertise-peer-urls", urls.join(",")),
     ]);
     let mut words = vec!["kelson", "backup", "restore"];
+    words.extend(matches.get_flag("successor").then_some("--successor"));
     match request.bump_revision {
         None => words.push("--keep-revisions"),
         Some(by) => flags.push(("bump-revision", by.to_string())),
@@ -189,8 +213,7 @@ fn start_command(request: &Restore, former_members: &[Member]) -> String {
     command(&["kelson"], &flags)
 }
 
-/// No part of the start command: a rehearsal that saves to the repository would pass for the cluster's
-/// successor, and the key file of a restore has the secret key.
+/// No part of the start command, because the key file of a restore has the secret key.
 fn backup_flags(backend: Vec<Flag>) -> String {
     let flags = backend.into_iter().map(|(name, value)| match name {
         "from" => ("backup-to", value),

@@ -198,7 +198,12 @@ fn snapshot() -> Command {
     let restore = Command::new("restore")
         .about("Makes the data directory of a new member from a snapshot, of etcd or of Kelson.")
         .arg(file())
-        .arg(switch("skip-hash-check").help("take a file without a hash, or with another one"));
+        .arg(switch("skip-hash-check").help("take a file without a hash, or with another one"))
+        .arg(
+            switch("keep-revisions")
+                .conflicts_with_all(["bump-revision", "mark-compacted"])
+                .help("do not raise and compact the revisions of Kubernetes' data"),
+        );
     let status = Command::new("status").about("Sums up a snapshot file.").arg(file());
     Command::new("snapshot")
         .about("Inspects and restores snapshot files.")

@@ -8,12 +8,16 @@ use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
+use kelson_api::Message;
 use kelson_api::etcdserverpb::Member;
+use kelson_api::mvccpb::KeyValue;
+use kelson_backup::REVISION_BUMP;
 use kelson_config::{Config, FlagValue as _, Url, parse_members};
 use kelson_raft::{Export, HandBack, Restore, RestoreError};
 use kelson_report::text::quoted;
 use kelson_storage::etcd::{
-    Database, DigestCheck, EtcdVersion, Imported, OutsideLog, PART_DIR, QuotaRule, check_digest,
+    Database, DigestCheck, EtcdFileError, EtcdVersion, Imported, OutsideLog, PART_DIR, QuotaRule,
+    check_digest,
 };
 use kelson_storage::offline::StoppedMember;
 use serde_json::Value;
@@ -72,10 +76,46 @@ pub(super) fn restore(matches: &ArgMatches) -> Result<(), ToolError> {
     let request = Restore {
         snapshot: snapshot.clone(),
         skip_hash_check: flag("skip-hash-check"),
-        bump_revision: bump,
         ..restore_options(matches)?
     };
-    carry_out(&request, |_| Ok(snapshot))
+    let is_chosen = flag("keep-revisions")
+        || matches.value_source("bump-revision") == Some(ValueSource::CommandLine);
+    let raise = |_: &Path, database: &Database| {
+        if is_chosen || !is_of_kubernetes(database)? {
+            return Ok(bump);
+        }
+        say(&format!(
+            "these are data of Kubernetes, whose informers would miss a return to old revisions: raising the revision \
+             by {REVISION_BUMP}, and compacting. --keep-revisions declines that"
+        ));
+        Ok(Some(REVISION_BUMP))
+    };
+    carry_out(&request, |_| Ok(snapshot), raise)
+}
+
+fn is_of_kubernetes(database: &Database) -> Result<bool, EtcdFileError> {
+    let mut is_found = false;
+    database.for_each_row::<EtcdFileError>(|row| {
+        is_found = is_found
+            || KeyValue::decode(row.kv).is_ok_and(|kv| is_of_apiserver(&kv.key, &kv.value));
+        Ok(())
+    })?;
+    Ok(is_found)
+}
+
+/// Whether only kube-apiserver writes such a row. Other programs also have keys below `/registry/`.
+fn is_of_apiserver(key: &[u8], value: &[u8]) -> bool {
+    const VALUES: [&[u8]; 2] = [b"k8s\0", b"k8s:enc:"];
+    const KEYS: [&[u8]; 4] = [
+        b"/registry/namespaces/",
+        b"/registry/pods/",
+        b"/registry/minions/",
+        b"/registry/configmaps/",
+    ];
+    key == b"compact_rev_key"
+        || key.ends_with(b"/namespaces/kube-system")
+        || KEYS.iter().any(|start| key.starts_with(start))
+        || VALUES.iter().any(|start| value.starts_with(start))
 }
 
 /// A file of `--backup-to` is easily taken for a snapshot.
@@ -100,6 +140,7 @@ fn refuse_backup(path: &Path) -> Result<(), ToolError> {
 pub(crate) fn carry_out(
     request: &Restore,
     decompress: impl FnOnce(&Path) -> Result<PathBuf, RestoreError>,
+    raise: impl FnOnce(&Path, &Database) -> Result<Option<u64>, RestoreError>,
 ) -> Result<(), ToolError> {
     // Scripts wait for `added member` and `restored snapshot`, the words of etcdutl.
     let snapshot = request.snapshot.display();
@@ -112,8 +153,9 @@ pub(crate) fn carry_out(
             Some(Unfinished::new(part).map_err(|error| RestoreError::Unpack(error.to_string()))?);
         decompress(part)
     };
-    let done =
-        kelson_raft::restore_decompressed(request, decompress, &mut |done| progress.report(done));
+    let done = kelson_raft::restore_decompressed(request, decompress, raise, &mut |done| {
+        progress.report(done)
+    });
     drop((progress, unfinished));
     let (identity, imported) = done.map_err(ToolError::new)?;
     let Imported { rows, revision, compacted, leases, users, .. } = imported;

@@ -93,17 +93,24 @@ pub fn restore(
     request: &Restore,
     progress: &mut dyn FnMut(Imported),
 ) -> Result<(Identity, Imported), RestoreError> {
-    restore_decompressed(request, |_| Ok(request.snapshot.clone()), progress)
+    restore_decompressed(
+        request,
+        |_| Ok(request.snapshot.clone()),
+        |_, _| Ok(request.bump_revision),
+        progress,
+    )
 }
 
 /// Like [`restore`], with a snapshot that `decompress` makes. It gets a directory for the file, which is
-/// removed in the end, and returns the path. `request.snapshot` is not used.
+/// removed in the end, and returns the path. `raise` gets that directory and the checked snapshot, and returns by
+/// how much the revision rises. `request.snapshot` and `request.bump_revision` are not used.
 ///
 /// # Errors
 /// See [`RestoreError`].
 pub fn restore_decompressed(
     request: &Restore,
     decompress: impl FnOnce(&Path) -> Result<PathBuf, RestoreError>,
+    raise: impl FnOnce(&Path, &Database) -> Result<Option<u64>, RestoreError>,
     progress: &mut dyn FnMut(Imported),
 ) -> Result<(Identity, Imported), RestoreError> {
     let config = NodeConfig {
@@ -143,7 +150,7 @@ pub fn restore_decompressed(
         applied,
         membership: codec::encode_membership(&membership),
         members: members.into_values().collect(),
-        raise: request.bump_revision,
+        raise: raise(target.part_dir(), &database)?,
         ..ImportPlan::default()
     };
     let imported = import_restored(&database, target.dir()?, &plan, progress)?;

@@ -84,7 +84,7 @@ impl Findings {
             "Most members run. Check their logs, and the network between their peer URLs."
         } else if are_most(|member| !member.is_unreachable) {
             "The other members may serve without this one. Run `kelson doctor` with the client URLs of all \
-             members as --endpoints, and with the certificate that they ask for."
+             members as --endpoints."
         } else {
             "Start the members that do not run. If their machines are gone for good, and not only out of \
              reach from here, stop this one and run `kelson recover --data-dir DIR`."

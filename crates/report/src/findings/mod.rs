@@ -1,5 +1,6 @@
 //! Names the problems in a report, each with its evidence and its fix. docs/reference/DIAGNOSTICS.md lists them.
 
+mod backup_flags;
 mod clients;
 mod members;
 mod migration;
@@ -14,14 +15,17 @@ use crate::model::{Finding, Member, OLDER_VERSION, Report, State};
 use crate::tables::{duration, size};
 
 const SLOW_SYNC_MS: f64 = 50.0;
+/// After so long without a sync, its time is no longer the present one.
+const IDLE_SECONDS: usize = 5;
 /// Stops within five seconds from which they explain slow syncs: in half of the usual periods of 100 ms.
 const MANY_STOPS: u64 = 25;
 const DAY: i64 = 86_400;
 
 /// What these name does the cluster no harm, unless it is urgent.
-const REMARKS: [&str; 16] = [
+const REMARKS: &[&str] = &[
     "audit",
     "backup-gap",
+    "backup-retention",
     "certificate",
     "clock",
     "damage",
@@ -50,6 +54,7 @@ pub fn find(report: &Report, causes: &Causes) -> Vec<Finding> {
     found.cluster(report);
     found.mixed(report, has_same_keys);
     found.rollback(report);
+    found.backup_flags(report);
     found.flood(report);
     for member in &report.members {
         found.contact(report, member);
@@ -187,8 +192,13 @@ impl Findings {
                 fix,
             );
         } else if state.sync_ms >= SLOW_SYNC_MS {
-            let evidence =
-                format!("A sync takes {}; a good disk needs under 10 ms.", duration(state.sync_ms));
+            let sync = duration(state.sync_ms);
+            let evidence = match state.history.iter().position(|second| second.sync_ms.is_some()) {
+                Some(idle @ IDLE_SECONDS..) => {
+                    format!("A sync took {sync} when it last wrote, {idle} s ago")
+                }
+                _ => format!("A sync takes {sync}"),
+            } + "; a good disk needs under 10 ms.";
             let fix =
                 "Find what else uses it with `pidstat -d 1`, or move the member to a faster disk.";
             self.add("slow-disk", false, format!("The disk of {name} is slow"), evidence, fix);
@@ -201,9 +211,10 @@ impl Findings {
         }
         if state.quota_bytes > 0 && state.database_bytes >= state.quota_bytes / 5 * 4 {
             let evidence = format!(
-                "It has {} of {}.",
+                "It has {} of {}, which is {:.0} %.",
                 size(state.database_bytes as f64),
-                size(state.quota_bytes as f64)
+                size(state.quota_bytes as f64),
+                100.0 * state.database_bytes as f64 / state.quota_bytes as f64
             );
             let fix = format!(
                 "Run `kelson compaction {}`, or raise --quota-backend-bytes. If you delete keys that \

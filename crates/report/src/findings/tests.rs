@@ -97,22 +97,41 @@ fn each_problem_is_found_by_itself() {
     assert_eq!(codes(|_, leader| leader.round_trips_ms.retain(|id, _| id != "b")), "lonely-member");
     assert_eq!(codes(|_, leader| leader.version.push('2')), "versions");
     assert_eq!(codes(|_, leader| leader.database_bytes = 80), "quota");
-    let backups = |age| {
-        Some(Backups {
-            interval_seconds: 10,
-            age_seconds: Some(age),
-            failures: 1,
-            ..Backups::default()
+}
+
+#[test]
+fn each_problem_of_backups_is_found_by_itself() {
+    let of_leader = |own: Backups| {
+        codes(|report, leader| {
+            let others = report.members.iter_mut().flat_map(|member| &mut member.state);
+            let usual = Backups {
+                flags: [("--backup-keep".to_owned(), "24".to_owned())].into(),
+                ..Backups::default()
+            };
+            others.for_each(|state| state.backups = Some(usual.clone()));
+            leader.backups = Some(Backups { on_duty: true, ..own });
         })
     };
-    assert_eq!(codes(|_, leader| leader.backups = backups(30)), "");
-    assert_eq!(codes(|_, leader| leader.backups = backups(31)), "old-backup");
-    let failing = Some(Backups { failing_seconds: Some(20), on_duty: true, ..Backups::default() });
-    assert_eq!(codes(|_, leader| leader.backups = failing), "backup-failure");
-    let gap = Some(Backups { gaps: 1, ..Backups::default() });
-    assert_eq!(codes(|_, leader| leader.backups = gap), "backup-gap");
-    let unshared = Some(Backups { unshared: Some("it lacks it".to_owned()), ..Backups::default() });
-    assert_eq!(codes(|_, leader| leader.backups = unshared), "backup-repository");
+    let aged = |age| Backups {
+        interval_seconds: 10,
+        age_seconds: Some(age),
+        failures: 1,
+        ..Backups::default()
+    };
+    let text = || Some("a text".to_owned());
+    let flags = [("--backup-keep".to_owned(), "1".to_owned())].into();
+    for (own, code) in [
+        (aged(30), ""),
+        (aged(31), "old-backup"),
+        (Backups { failing_seconds: Some(20), ..Backups::default() }, "backup-failure"),
+        (Backups { gaps: 1, ..Backups::default() }, "backup-gap"),
+        (Backups { unshared: text(), ..Backups::default() }, "backup-repository"),
+        (Backups { held_retention: text(), ..Backups::default() }, "backup-retention"),
+        (Backups { flags, ..Backups::default() }, "backup-flags"),
+    ] {
+        assert_eq!(of_leader(own), code);
+    }
+    assert_eq!(codes(|_, leader| leader.backups = Some(Backups::default())), "backup-flags");
 }
 
 #[test]

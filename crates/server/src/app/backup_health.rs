@@ -55,6 +55,8 @@ pub(crate) struct BackupHealth {
     heard: Mutex<Option<String>>,
     /// Why the repository of this member lacks that backup.
     unshared: Mutex<Option<String>>,
+    /// The retention that this member has followed last, if its own flags keep less.
+    held_retention: Mutex<Option<String>>,
 }
 
 impl BackupHealth {
@@ -99,6 +101,14 @@ impl BackupHealth {
 
     pub(crate) fn unshared(&self) -> Option<String> {
         self.unshared.lock().clone()
+    }
+
+    pub(crate) fn set_held_retention(&self, retention: Option<String>) {
+        *self.held_retention.lock() = retention;
+    }
+
+    pub(crate) fn held_retention(&self) -> Option<String> {
+        self.held_retention.lock().clone()
     }
 
     pub(crate) fn note_no_schedule(&self) {

@@ -115,8 +115,12 @@ fn span(interval: &Interval, count: usize) -> Duration {
         .saturating_mul(u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX))
 }
 
-/// Gets the name and the timeline of a backup that somebody has asked for, or why it has failed.
-type Order = oneshot::Sender<Result<(String, String), String>>;
+/// A backup that somebody has asked for.
+struct Order {
+    lowers_protection: bool,
+    /// Gets its name and its timeline, or why it has failed.
+    answer: oneshot::Sender<Result<(String, String), String>>,
+}
 
 /// The running backups of a member.
 #[derive(Clone)]
@@ -169,10 +173,13 @@ impl Backups {
     }
 
     /// Makes a backup, and returns its name and its timeline. `None`: another member makes the backups.
-    pub(crate) async fn make_now(&self) -> Option<Result<(String, String), String>> {
+    pub(crate) async fn make_now(
+        &self,
+        lowers_protection: bool,
+    ) -> Option<Result<(String, String), String>> {
         let (order, answer) = oneshot::channel();
         let made = async {
-            self.orders.send(order).await.ok()?;
+            self.orders.send(Order { lowers_protection, answer: order }).await.ok()?;
             answer.await.ok()
         };
         let duty = async {
@@ -251,8 +258,10 @@ impl Maker {
             }
             let maker = self.clone();
             let is_ordered = order.is_some();
+            let lowers = order.as_ref().is_some_and(|order| order.lowers_protection);
             let members = cluster(&self.app);
-            let cycle = move || maker.cycle(until, is_ordered).map_err(|error| error.to_string());
+            let cycle =
+                move || maker.cycle(until, is_ordered, lowers).map_err(|error| error.to_string());
             let seen = tokio::task::spawn_blocking(cycle)
                 .await
                 .unwrap_or_else(|error| Err(error.to_string()));
@@ -263,7 +272,7 @@ impl Maker {
             }
             if let Some(order) = order.take() {
                 let made = seen.as_ref().map(|seen| (seen.newest.name(), seen.history.clone()));
-                let _nobody_waits = order.send(made.map_err(String::clone));
+                let _nobody_waits = order.answer.send(made.map_err(String::clone));
             }
             let rest = seen.and_then(|seen| {
                 last = Some(seen.newest.time);
@@ -321,6 +330,7 @@ impl Maker {
         &self,
         saved: Option<Position>,
         is_ordered: bool,
+        lowers_protection: bool,
     ) -> Result<CycleOutcome, BackupError> {
         let repository = &self.schedule.repository()?;
         let work_dir = repository.backend().plain_folder().unwrap_or(&self.schedule.data_dir);
@@ -334,8 +344,16 @@ impl Maker {
         let mut steps = Steps::new(&self.app, work_dir);
         let keep = self.schedule.keep;
         as_member(&self.app, &self.current_timeline, |member| {
-            BackupCycle { folder: repository, member, keep, saved, work_dir, is_recent }
-                .run(&mut |bytes| steps.after(bytes))
+            BackupCycle {
+                folder: repository,
+                member,
+                keep,
+                lowers_protection,
+                saved,
+                work_dir,
+                is_recent,
+            }
+            .run(&mut |bytes| steps.after(bytes))
         })
     }
 
@@ -345,6 +363,13 @@ impl Maker {
         metrics.verified_time.set(i64::try_from(seen.newest.time.seconds()).unwrap_or(i64::MAX));
         metrics.verified_revision.set(seen.newest.revision);
         self.app.probes.own_backups.set_newest(Some(seen.newest.name()));
+        // The span of a cron line is an average, which varies a little with the start of the member.
+        let own = Keep {
+            time: self.schedule.keep.time.saturating_add(self.schedule.keep.time / 100),
+            ..self.schedule.keep
+        };
+        let is_stronger = Keep { time: seen.keep.time.max(own.time), ..seen.keep } != own;
+        self.app.probes.own_backups.set_held_retention(is_stronger.then(|| seen.keep.to_string()));
         metrics.gaps.set(i64::try_from(seen.gaps.len()).unwrap_or(i64::MAX));
         for revision in seen.gaps.difference(told) {
             tracing::warn!(

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
+use kelson_backup::Keys;
 use kelson_config::version::KELSON_VERSION;
 use kelson_config::{Config, FLAGS};
 use kelson_raft::member_name;
@@ -74,6 +75,8 @@ pub(super) fn state(app: &App, config: &Config, history: &History) -> State {
             on_duty: crate::backups::is_on_duty(app),
             failing_seconds: app.probes.own_backups.failing_for().map(|time| time.as_secs()),
             unshared: app.probes.own_backups.unshared(),
+            flags: backup_flags(config),
+            held_retention: app.probes.own_backups.held_retention(),
         }),
         history,
         load: load(app),
@@ -101,6 +104,22 @@ fn rollback(app: &App, config: &Config) -> Option<Rollback> {
         rollback.given_up.clone_from(reason);
     }
     Some(rollback)
+}
+
+/// The flags that all members should have in common. Paths may differ, so the key file stands for its keys.
+fn backup_flags(config: &Config) -> BTreeMap<String, String> {
+    let is_common = |name: &str| {
+        name.starts_with("backup-keep") || ["backup-interval", "backup-lag"].contains(&name)
+    };
+    let flags = FLAGS.iter().filter(|flag| is_common(flag.name));
+    let keys = match config.backup_key_file.as_str() {
+        "" => "none".to_owned(),
+        path => Keys::read(path)
+            .map_or("unreadable".to_owned(), |keys| format!("key {}", keys.prints().join("+"))),
+    };
+    let flags =
+        flags.map(|flag| (flag.name, (flag.show)(config))).chain([("backup-key-file", keys)]);
+    flags.map(|(name, value)| (format!("--{name}"), value)).collect()
 }
 
 /// The median of the last five seconds that had syncs, so that a single slow one is no finding.

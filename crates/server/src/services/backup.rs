@@ -23,8 +23,10 @@ impl Backup for BackupService {
         caller.require_admin().await?;
         let backups =
             backups.as_ref().ok_or(Status::failed_precondition("it has no --backup-to"))?;
-        let made =
-            backups.make_now().await.ok_or(Status::failed_precondition("it does not lead"))?;
+        let made = backups
+            .make_now(request.get_ref().lower_protection)
+            .await
+            .ok_or(Status::failed_precondition("it does not lead"))?;
         let (name, history) = made.map_err(Status::aborted)?;
         Ok(Response::new(BackupReply { name, history }))
     }

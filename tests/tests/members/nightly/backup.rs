@@ -319,6 +319,7 @@ async fn fewer_backups_to_keep_make_room_in_a_full_repository() {
     server.stop();
     server.flags = flags(&repo, "1s", 2);
     server.spawn();
+    kelson(["backup", "now", "--lower-protection", "--endpoints", &server.endpoint()]).ok();
     backup_of(&repo, put(server.channel(), "served").await);
 }
 

@@ -100,6 +100,9 @@ fn a_reverted_member_stays_out_without_its_witness_until_it_rejoins() {
         Some(1),
         "it is fenced"
     );
+    let export = format!("export --data-dir={0} --to={0}.etcd", dir.display());
+    assert!(command(&export).failure(1).contains("--ignore-fence"));
+    command(&format!("{export} --ignore-fence")).ok();
     command(&format!("recover --data-dir={} --rejoin={}", dir.display(), cluster.endpoint(leader)))
         .ok();
     cluster.spawn(victim);

@@ -29,7 +29,7 @@ fn doctor(endpoints: &[String]) -> (Option<i32>, Vec<String>) {
     )
 }
 
-fn finds(endpoints: &[String], code: &str) -> bool {
+pub(crate) fn finds(endpoints: &[String], code: &str) -> bool {
     let (exit, codes) = doctor(endpoints);
     exit == Some(1) && codes.iter().any(|found| found == code)
 }
@@ -150,7 +150,7 @@ async fn commands_follow_a_restored_cluster_to_its_new_id() {
     let list = json(&backup("list", repo, &["-w=json"]));
     let cluster = format!("--cluster={}", list["backups"][0]["cluster"].as_str().expect("an id"));
     let to = format!("--data-dir={}", target.path().display());
-    backup("restore", repo, &["--latest", &to, "--initial-cluster-token=another"]).ok();
+    backup("restore", repo, &["--successor", &to, "--initial-cluster-token=another"]).ok();
     let new = Member::start_on(&kelson_binary(), &hourly(repo), target.path().to_owned());
     has_backup(&new, 1_000_000_003);
     saved(repo, put(&new.channel(), "new", 0).await).await;

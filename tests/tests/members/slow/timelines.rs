@@ -34,7 +34,7 @@ pub(crate) fn ctl(server: &Member, line: &str) -> String {
 /// Restores a member with raised revisions, and starts it.
 fn start_restored(repo: &Path, to: &Path, words: &[&str]) -> Member {
     let to_flag = format!("--data-dir={}", to.display());
-    backup("restore", repo, &[&[to_flag.as_str()], words].concat()).ok();
+    backup("restore", repo, &[&[to_flag.as_str(), "--successor"], words].concat()).ok();
     Member::start_on(&kelson_binary(), &hourly(repo), to.to_owned())
 }
 

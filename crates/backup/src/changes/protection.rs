@@ -1,0 +1,63 @@
+//! Encryption and retention belong to the cluster. Its newest backup notes them, and they hold for each member that
+//! saves later, whatever its own flags say.
+
+use super::catalog::{Catalog, ListedTimeline};
+use crate::backend::Backend;
+use crate::error::BackupError;
+use crate::keep::Keep;
+use crate::repository::Backup;
+use crate::timeline::Timeline;
+
+/// What the repository has noted.
+#[derive(Default)]
+pub(crate) struct Protection {
+    is_encrypted: bool,
+    keep: Option<Keep>,
+}
+
+impl Protection {
+    /// A timeline without a backup inherits from those that its data may come from.
+    pub(crate) fn of(catalog: &Catalog, timeline: &Timeline, cluster_id: &str) -> Self {
+        let newest = |id| catalog.backups_of(id).max_by_key(|backup| backup.order());
+        let is_source = |listed: &&ListedTimeline| {
+            listed.cluster_id == cluster_id
+                || timeline.follows.contains_key(&listed.id)
+                || timeline.parent.as_ref().is_some_and(|parent| parent.id == listed.id)
+        };
+        let noted = |backup: &Backup| Self {
+            is_encrypted: backup
+                .notes
+                .as_ref()
+                .map_or(backup.is_encrypted, |it| !it.keys.is_empty()),
+            keep: backup.notes.as_ref().and_then(|notes| notes.keep),
+        };
+        if let Some(own) = newest(&timeline.id) {
+            return noted(own);
+        }
+        let sources = catalog.histories.iter().filter(is_source);
+        let sources =
+            sources.filter(|listed| catalog.successors(&listed.id).all(|it| !is_source(&it)));
+        sources.filter_map(|listed| newest(&listed.id)).map(noted).fold(Self::default(), Self::or)
+    }
+
+    fn or(self, other: Self) -> Self {
+        Self {
+            is_encrypted: self.is_encrypted || other.is_encrypted,
+            keep: self.keep.into_iter().chain(other.keep).reduce(Keep::or),
+        }
+    }
+
+    /// Fails if a backend would write plain text among encrypted backups.
+    pub(crate) fn check(&self, backend: &Backend) -> Result<(), BackupError> {
+        if self.is_encrypted && backend.keys().is_none() {
+            Err(BackupError::NoKeyFile)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The retention for a member with these flags. The step follows from its schedule.
+    pub(crate) fn keep(&self, own: Keep) -> Keep {
+        self.keep.map_or(own, |noted| Keep { step: own.step, ..own.or(noted) })
+    }
+}

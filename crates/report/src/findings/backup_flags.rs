@@ -1,0 +1,40 @@
+//! The findings about members whose flags for backups are not those of their cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Findings;
+use crate::model::Report;
+
+impl Findings {
+    pub(super) fn backup_flags(&mut self, report: &Report) {
+        // By flag and value, the members that have it.
+        let mut flags: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
+        for (name, state) in report.states() {
+            let own = state.backups.iter().flat_map(|backups| &backups.flags);
+            let to = ("--backup-to", if state.backups.is_some() { "set" } else { "none" });
+            for (flag, value) in own.map(|(flag, value)| (&flag[..], &value[..])).chain([to]) {
+                flags.entry(flag).or_default().entry(value).or_default().push(name);
+            }
+        }
+        flags.retain(|_, values| values.len() > 1);
+        if !flags.is_empty() {
+            let describe = |(flag, values): (&&str, &BTreeMap<&str, Vec<&str>>)| {
+                let each =
+                    values.iter().map(|(value, names)| format!("{value} on {}", names.join(", ")));
+                format!("{flag}: {}.", Vec::from_iter(each).join("; "))
+            };
+            let title = "The members have different flags for backups".to_owned();
+            let evidence = Vec::from_iter(flags.iter().map(describe)).join(" ");
+            let fix = "Give all members the same, and restart them one at a time.";
+            return self.add("backup-flags", false, title, evidence, fix);
+        }
+        let on_duty =
+            report.states().filter_map(|(_, state)| state.backups.as_ref()).filter(|it| it.on_duty);
+        for held in BTreeSet::from_iter(on_duty.filter_map(|it| it.held_retention.as_ref())) {
+            let title = "More backups stay than the flags ask for".to_owned();
+            let evidence = format!("The repository has noted a retention of {held}.");
+            let fix = "If the flags are meant, run `kelson backup now --lower-protection`.";
+            self.add("backup-retention", false, title, evidence, fix);
+        }
+    }
+}
